@@ -207,7 +207,7 @@ class Router:
         self.behind.first(session, message, self._route_approved)
 
     def _route_approved(self, session: Session, message: Message) -> None:
-        self.route(session, message, approved=True)
+        self.route(session, message, True)
 
     def _reject_unknown_kind(self, message: Message) -> None:
         """Handle an unsupported frame kind: raise an error if the client expects a reply, and otherwise ignore it."""

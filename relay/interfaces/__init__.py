@@ -94,7 +94,7 @@ class ILocalProvider(Interface):
     """A procedure provider that runs inside this node."""
 
     def pull(session: Any, message: Message, answer: IResponder) -> None:
-        """Start handling a call. Must return promptly and never raise; asynchronous work continues in the background."""
+        """Start handling a call. Must return promptly and never raise; slow work continues in the background."""
 
     def push(session: Any, message: Message) -> None:
         """Handle a one-way message. Raises ``RelayError`` to reject it."""

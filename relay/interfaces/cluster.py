@@ -15,6 +15,7 @@ if TYPE_CHECKING:
 
     from relay.errors import RelayError
     from relay.interfaces.links import CallRoute, LinkRoute
+    from relay.util.node_ids import NodeId, NodeMask
     from relay.wire.internode import Done, MessageOrigin, NodeInfo, PresenceQuery, QueueRequest, Target
     from relay.wire.message import Fields, Message
 
@@ -41,7 +42,7 @@ class IRemoteNodes(Interface):
     Otherwise it is called once, after the method has returned.
     """
 
-    node: int = Attribute("This node's number on its links.")
+    node: NodeId = Attribute("This node's number on its links.")
     reports: bool = Attribute("Whether this is the one node that reports cluster-wide events, like occupied channels.")
     meeting: IStartupSync = Attribute("The start-up synchronization with the other nodes.")
     grouped: bool = Attribute("Whether another node has members of a shared subscription.")
@@ -70,14 +71,14 @@ class IRemoteNodes(Interface):
         """
 
     def call_route(
-        node: int, realm: str, target: Target, sender: Any, plan: object, fields: Fields | None, is_only: bool
+        node: NodeMask, realm: str, target: Target, sender: Any, plan: object, fields: Fields | None, is_only: bool
     ) -> CallRoute:
         """Return a route with which the C fast path can forward calls to ``node``, as ``pull`` would.
 
         ``plan``, ``fields`` and ``is_only`` are stored unchanged in the route; see ``CallRoute``.
         """
 
-    def await_counts(nodes: int, done: Done) -> int:
+    def await_counts(nodes: NodeMask, done: Done) -> int:
         """Arrange for ``done`` to be called when ``nodes`` have reported how many sessions a message reached.
 
         Return the request number that the caller must send with the message.
@@ -86,20 +87,20 @@ class IRemoteNodes(Interface):
     def others() -> Sequence[NodeInfo]:
         """Return the other nodes, including recently lost ones."""
 
-    def groups(realm: str, name: str) -> dict[str, tuple[int, ...]]:
+    def groups(realm: str, name: str) -> dict[str, tuple[NodeMask, ...]]:
         """Return the shared subscriptions that match channel ``name``.
 
         For each shared subscription, the result also identifies the nodes on which it has subscribers.
         """
 
-    def find(realm: str, target: Target, passed: int = 0) -> int:
+    def find(realm: str, target: Target, passed: NodeMask = 0) -> NodeMask:
         """Return a bitmask of the nodes that host ``target``, or 0 if there are none.
 
         Args:
             passed: Bitmask of nodes to skip because they reported that they do not host the target.
         """
 
-    def choose(realm: str, name: str, own: tuple[str, int, int] | None, message: Message, passed: int) -> int:
+    def choose(realm: str, name: str, own: tuple[str, int, int] | None, message: Message, passed: NodeMask) -> NodeMask:
         """Choose the node that should handle a call.
 
         Args:
@@ -110,7 +111,7 @@ class IRemoteNodes(Interface):
             A bitmask that contains only the chosen node. It is 0 if this node was chosen or there is no provider.
         """
 
-    def candidates(realm: str, name: str) -> int:
+    def candidates(realm: str, name: str) -> NodeMask:
         """Return a bitmask of the other nodes that ``choose`` considers for a call without a label or key."""
 
     def policy(realm: str, name: str) -> str:
@@ -126,7 +127,7 @@ class IRemoteNodes(Interface):
         """
 
     def pull(
-        node: int,
+        node: NodeMask,
         realm: str,
         target: Target,
         message: Message,
@@ -176,7 +177,7 @@ class IRemoteNodes(Interface):
         If so, the data that is waiting in its sockets may be out of date.
         """
 
-    def crowded(node: int) -> bool:
+    def crowded(node: NodeMask) -> bool:
         """Return whether the link to ``node`` is congested, so that non-urgent traffic should wait."""
 
     def ask(question: PresenceQuery, done: Callable[[Callable[[], Sequence[Any]], int], object]) -> int:
@@ -205,7 +206,7 @@ class IRemoteNodes(Interface):
 class IQueueRouting(Interface):
     """Routes queue requests among the nodes of a cluster, including this one. Each queue has one leader node."""
 
-    def leader(realm: str, queue: str) -> int:
+    def leader(realm: str, queue: str) -> NodeId:
         """Return the last known leader of a queue, or 0 if none is known.
 
         ``queue`` is the queue's name in the store.
@@ -214,10 +215,10 @@ class IQueueRouting(Interface):
     def leads(realm: str, queue: str) -> bool:
         """Return whether this node leads the queue and has loaded its state."""
 
-    def ask(node: int, realm: str, ask: QueueRequest, message: Message) -> bool:
+    def ask(node: NodeId, realm: str, ask: QueueRequest, message: Message) -> bool:
         """Forward a local session's queue request to ``node``. Return False if the node is unreachable."""
 
-    def tell(node: int, session: str, message: Message) -> None:
+    def tell(node: NodeId, session: str, message: Message) -> None:
         """Send a reply or a delivery to a session on ``node``. It is dropped if the node is unreachable."""
 
 
@@ -244,7 +245,7 @@ class ILocalNode(Interface):
             A function that cancels the call. For a multi-part call, pass it a message to deliver the next part.
         """
 
-    def linked(node: int) -> None:
+    def linked(node: NodeMask) -> None:
         """Report that the link to ``node`` has been established or restored. ``node`` is a bitmask with one bit set."""
 
     def reconcile() -> None:
@@ -310,7 +311,7 @@ class ISignaling(Interface):
 class IRooms(Interface):
     """Receives game room traffic from other nodes. ``Hub.rooms`` is None on a node without rooms."""
 
-    def told(node: int, realm: str, target: Target, message: Message) -> None:
+    def told(node: NodeMask, realm: str, target: Target, message: Message) -> None:
         """Handle a one-way message for a local room or session.
 
         ``node`` identifies the sending node. It is a bitmask with one bit set.

@@ -82,11 +82,11 @@ class HistoryAppend(msgspec.Struct, gc=False):
             HistoryAppend(self.realm, self.channel, frame, self.at_ms, self.retention, self.expires_ms)
             for frame in (self.frame, *self.more)
         ]
-        for index, each in enumerate(singles):
+        for index, single in enumerate(singles):
             if self.error is not None and index >= self.partly_stored:
-                each.error = self.error
+                single.error = self.error
             elif self.offset:
-                each.offset, each.epoch = self.offset + index, self.epoch
+                single.offset, single.epoch = self.offset + index, self.epoch
         return singles
 
 
@@ -311,4 +311,4 @@ class QueueState(msgspec.Struct, frozen=True, gc=False):
 
 def is_end(items: Sequence[QueueItem], limit: int) -> bool:
     """Return whether ``items`` is the last page of the queue. ``limit`` is the value that was passed to ``load``."""
-    return not items or (len(items) < limit and sum(len(each.frame) for each in items) < LOAD_BYTES_MIN)
+    return not items or (len(items) < limit and sum(len(item.frame) for item in items) < LOAD_BYTES_MIN)

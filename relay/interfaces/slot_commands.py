@@ -345,18 +345,18 @@ def appends_of(batch: Iterable[HistoryAppend]) -> Appends:
     return Appends(
         [
             AppendRow(
-                each.realm,
-                each.channel,
-                each.frame,
-                each.at_ms,
-                (each.retention.messages_max, each.retention.bytes_max, each.retention.age_ms_max),
-                each.expires_ms,
-                each.key,
-                each.digest,
-                each.retained,
-                each.more,
+                append.realm,
+                append.channel,
+                append.frame,
+                append.at_ms,
+                (append.retention.messages_max, append.retention.bytes_max, append.retention.age_ms_max),
+                append.expires_ms,
+                append.key,
+                append.digest,
+                append.retained,
+                append.more,
             )
-            for each in batch
+            for append in batch
         ]
     )
 
@@ -366,18 +366,18 @@ def puts_of(batch: Iterable[QueuePut]) -> Puts:
     return Puts(
         [
             PutRow(
-                each.realm,
-                each.queue,
-                each.frame,
-                each.at_ms,
-                each.due_ms,
-                each.expires_ms,
-                each.priority,
-                each.ordering_key,
-                each.key,
-                each.digest,
+                put.realm,
+                put.queue,
+                put.frame,
+                put.at_ms,
+                put.due_ms,
+                put.expires_ms,
+                put.priority,
+                put.ordering_key,
+                put.key,
+                put.digest,
             )
-            for each in batch
+            for put in batch
         ]
     )
 
@@ -386,15 +386,23 @@ def settles_of(batch: Iterable[QueueSettlement]) -> Settles:
     """Build the command that applies a batch of settlements."""
     return Settles(
         [
-            SettleRow(each.realm, each.queue, each.number, each.action, each.deliveries, each.due_ms, each.reason)
-            for each in batch
+            SettleRow(
+                settlement.realm,
+                settlement.queue,
+                settlement.number,
+                settlement.action,
+                settlement.deliveries,
+                settlement.due_ms,
+                settlement.reason,
+            )
+            for settlement in batch
         ]
     )
 
 
 def values_of(values: SetLastValues) -> list[LastValue]:
     """Convert a ``SetLastValues`` command to store records."""
-    return [LastValue(each.realm, each.channel, each.frame, each.at_ms, each.expires_ms) for each in values.rows]
+    return [LastValue(row.realm, row.channel, row.frame, row.at_ms, row.expires_ms) for row in values.rows]
 
 
 def batch_of(operation: Operation) -> list[Any]:
@@ -402,39 +410,39 @@ def batch_of(operation: Operation) -> list[Any]:
     if type(operation) is Puts:
         return [
             QueuePut(
-                each.realm,
-                each.queue,
-                each.frame,
-                each.at_ms,
-                each.due_ms,
-                each.expires_ms,
-                each.priority,
-                each.ordering_key,
-                each.key,
-                digest=each.digest,
+                row.realm,
+                row.queue,
+                row.frame,
+                row.at_ms,
+                row.due_ms,
+                row.expires_ms,
+                row.priority,
+                row.ordering_key,
+                row.key,
+                digest=row.digest,
             )
-            for each in operation.rows
+            for row in operation.rows
         ]
     if type(operation) is Settles:
         return [
-            QueueSettlement(each.realm, each.queue, each.number, each.action, each.deliveries, each.due_ms, each.reason)
-            for each in operation.rows
+            QueueSettlement(row.realm, row.queue, row.number, row.action, row.deliveries, row.due_ms, row.reason)
+            for row in operation.rows
         ]
     if type(operation) is not Appends:
         return []
     return [
         HistoryAppend(
-            each.realm,
-            each.channel,
-            each.frame,
-            each.at_ms,
-            _retention(*each.retention),
-            each.expires_ms,
-            each.key,
+            row.realm,
+            row.channel,
+            row.frame,
+            row.at_ms,
+            _retention(*row.retention),
+            row.expires_ms,
+            row.key,
             0,
-            each.retained,
-            digest=each.digest,
-            more=each.more,
+            row.retained,
+            digest=row.digest,
+            more=row.more,
         )
-        for each in operation.rows
+        for row in operation.rows
     ]

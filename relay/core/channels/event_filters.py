@@ -85,8 +85,8 @@ def is_from(event: Message, session: Session) -> bool:
     sender = event.sender
     if sender is None:
         session_id = event.get(kinds.FROM_SESSION)
-        user = event.get(kinds.FROM_USER, "")
-        device = event.get(kinds.FROM_DEVICE, "")
+        user: str = event.get(kinds.FROM_USER, "")
+        device: str = event.get(kinds.FROM_DEVICE, "")
     else:
         session_id = sender.session
         user = sender.user

@@ -76,7 +76,7 @@ class QueueAdmin:
         op = self._ops.get(command.op)
         if op is None:
             raise errors.BadBody(f"op must be one of {', '.join(self._ops)}")
-        if command.limit < 1 or command.after < 0 or any(each < 1 for each in command.offsets):
+        if command.limit < 1 or command.after < 0 or any(offset < 1 for offset in command.offsets):
             raise errors.BadBody("limit and offsets must be 1 or more, after 0 or more")
         if max((command.after, *command.offsets)) > NUMBER_MAX:
             raise errors.BadBody(f"after and offsets must be at most {NUMBER_MAX}")
@@ -84,7 +84,8 @@ class QueueAdmin:
             raise errors.LimitExceeded(
                 f"at most {self._hub.config.queue_limits.offsets_max} offsets at once (queue_limits.offsets_max)"
             )
-        _ = self._registry.store
+
+        _ = self._registry.store  # raises Unsupported if the node has no store
         op(session, message, name, command)
 
     def _reply(self, session: Session, message: Message, body: dict[str, Any]) -> None:
@@ -123,6 +124,7 @@ class QueueAdmin:
             if isinstance(items, errors.RelayError):
                 self._hub.refuse(session, message, items)
                 return
+
             listed: list[dict[str, Any]] = []
             size = 0
             for item in items:
@@ -153,12 +155,12 @@ class QueueAdmin:
     def _pause(self, session: Session, message: Message, name: str, command: QueueCommand) -> None:
         paused = command.op == "pause"
         queue = self._registry.get(session.realm.name, name)
-        before = queue.paused
+        was_paused = queue.paused
         queue.paused = paused
 
         def stored(error: errors.RelayError | None) -> None:
             if error is not None:
-                queue.paused = before
+                queue.paused = was_paused
                 self._hub.refuse(session, message, error)
             else:
                 self._reply(session, message, {"paused": paused})
@@ -174,18 +176,18 @@ class QueueAdmin:
         if queue is None:
             self._reply(session, message, {key: 0})
             return
-        steps = _DeadLetterBatch(self._registry, queue, REVIVED if command.op == "requeue" else REMOVED)
+        batch = _DeadLetterBatch(self._registry, queue, REVIVED if command.op == "requeue" else REMOVED)
 
         def finished(error: errors.RelayError | None) -> None:
             if error is not None:
                 self._hub.refuse(session, message, error)
             else:
-                self._reply(session, message, {key: steps.changed})
+                self._reply(session, message, {key: batch.changed})
 
         if command.offsets:
-            steps.change(command.offsets, finished)
+            batch.change(command.offsets, finished)
         else:
-            steps.change_all(finished)
+            batch.change_all(finished)
 
 
 class _DeadLetterBatch:
@@ -199,7 +201,8 @@ class _DeadLetterBatch:
 
     def change(self, offsets: Sequence[int], finished: Callable[[errors.RelayError | None], None]) -> None:
         """Apply the action to the dead letters with these numbers, ignoring numbers that do not exist."""
-        queue, revive = self._queue, self._action == REVIVED
+        queue = self._queue
+        revive = self._action == REVIVED
 
         def settled(batch: Sequence[QueueSettlement]) -> None:
             failed = None
@@ -229,11 +232,11 @@ class _DeadLetterBatch:
             elif not items:
                 finished(None)
             else:
-                before = self.changed
-                self.change([each.number for each in items], lambda error: proceed(before, error))
+                changed_before = self.changed
+                self.change([item.number for item in items], lambda error: proceed(changed_before, error))
 
-        def proceed(before: int, error: errors.RelayError | None) -> None:
-            if error is not None or self.changed == before:
+        def proceed(changed_before: int, error: errors.RelayError | None) -> None:
+            if error is not None or self.changed == changed_before:
                 finished(error)
             else:
                 # Scheduled, not called directly: a memory store completes synchronously and would recurse.
@@ -247,7 +250,7 @@ class _DeadLetterBatch:
 
 def _describe(item: QueueItem) -> dict[str, Any]:
     """Describe a stored message as a JSON-compatible dictionary, with its body in base64."""
-    found: dict[str, Any] = {
+    description: dict[str, Any] = {
         "offset": item.number,
         "accepted_at": item.at_ms,
         "priority": item.priority,
@@ -259,16 +262,18 @@ def _describe(item: QueueItem) -> dict[str, Any]:
         "ordering_key": item.ordering_key,
         "reason": item.reason,
     }
-    found.update({key: value for key, value in optional.items() if value})
+    description.update({key: value for key, value in optional.items() if value})
+
     try:
         stored = decode_frame(item.frame)
     except errors.RemoteProtocolError:
-        found["data"] = b64encode(item.frame).decode()
-        return found
-    found["name"] = stored.name
+        description["data"] = b64encode(item.frame).decode()
+        return description
+
+    description["name"] = stored.name
     user = stored.get(kinds.FROM_USER)
     if user:
-        found["from_user"] = user
-    found["codec"] = stored.codec
-    found["data"] = b64encode(stored.body).decode()
-    return found
+        description["from_user"] = user
+    description["codec"] = stored.codec
+    description["data"] = b64encode(stored.body).decode()
+    return description

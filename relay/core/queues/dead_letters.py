@@ -40,6 +40,7 @@ class DeadLetters:
         channel = queue.rule.dead_letter
         if not channel:
             return
+
         letter = dead_letter(channel, queue.name, entry, reason)
         try:
             try:
@@ -56,13 +57,13 @@ class DeadLetters:
 
     def _log_publish_failure(self, failure: BaseException | Failure, queue: Queue) -> None:
         error = failure.value if isinstance(failure, Failure) else failure
-        others = self._throttle.check("dead letter")
-        if others is not None:
+        suppressed = self._throttle.check("dead letter")
+        if suppressed is not None:
             log.warn(
                 "dead letter of queue {queue}: {error} ({others} more suppressed)",
                 queue=queue.name,
                 error=str(error),
-                others=others,
+                others=suppressed,
             )
 
 
@@ -76,6 +77,7 @@ def dead_letter(channel: str, queue: str, entry: WindowEntry, reason: str, own: 
         stored = decode_frame(entry.frame)
     except errors.RemoteProtocolError:
         stored = Message(kinds.PUSH, "", b"", kinds.RAW)
+
     metadata: dict[str, str] = dict(stored.get(kinds.METADATA, {})) if own else {}
     metadata.update(
         {
@@ -87,6 +89,7 @@ def dead_letter(channel: str, queue: str, entry: WindowEntry, reason: str, own: 
             "dead.user": stored.get(kinds.FROM_USER, ""),
         }
     )
+
     fields: dict[int, Any] = {kinds.METADATA: metadata}
     filters = stored.get(kinds.FILTERS)
     if filters:

@@ -73,16 +73,19 @@ class EnqueueHandler:
         # Fast path: a push without a target goes to a procedure.
         if fields is None:
             return None
+
         queue = fields.get(kinds.QUEUE)
         level = fields.get(kinds.LEVEL)
-        keyless = level == EXACTLY_ONCE and not fields.get(kinds.IDEMPOTENCY_KEY)
-        if level is not None and (level > EXACTLY_ONCE or keyless):
+        lacks_key = level == EXACTLY_ONCE and not fields.get(kinds.IDEMPOTENCY_KEY)
+        if level is not None and (level > EXACTLY_ONCE or lacks_key):
             raise errors.BadBody("level must be 0, 1 or 2; 2 needs an idempotency_key")
+
         if queue is not None:
             names.check_name(queue)
             names.refuse_own(queue)
             authorize(session, "push", "queue", queue)
             return str(queue)
+
         user = fields.get(kinds.USER)
         if user is None or kinds.SESSION in fields:
             if level:
@@ -94,15 +97,16 @@ class EnqueueHandler:
                     "level 1 and 2 need a user as target, without a device: an inbox belongs to the user"
                 )
             return None
+
         if level is None and not self._hub.config.pushes:
             return None
-        if level == AT_MOST_ONCE or (level is None and not self._by_rule(session, message.name, user)):
+        if level == AT_MOST_ONCE or (level is None and not self._rule_requires_inbox(session, message.name, user)):
             return None
         authorize(session, "push", "user", user)
         check_user(user)
         return inbox_of(user)
 
-    def _by_rule(self, session: Session, name: str, user: str) -> bool:
+    def _rule_requires_inbox(self, session: Session, name: str, user: str) -> bool:
         """Return whether the ``pushes`` rule for ``name`` sends this push to the user's inbox."""
         config = self._hub.config
         if config is not self._config or len(self._policies) >= PUSHES_KNOWN_MAX:
@@ -110,10 +114,11 @@ class EnqueueHandler:
             self._policies.clear()
         policy = self._policies.get(name)
         if policy is None:
-            found = next((each.inbox for each in config.pushes if names.matches(each.pattern, name)), "never")
-            policy = self._policies[name] = found
+            policy = next((rule.inbox for rule in config.pushes if names.matches(rule.pattern, name)), "never")
+            self._policies[name] = policy
+
         if policy == "away":
-            if any(each.peer is not None for each in session.realm.users.get(user, ())):
+            if any(receiver.peer is not None for receiver in session.realm.users.get(user, ())):
                 return False
             remote_nodes = self._hub.remote_nodes
             return remote_nodes is None or not remote_nodes.find(session.realm.name, Target(USER, user))
@@ -128,7 +133,10 @@ class EnqueueHandler:
             if put.error is not None:
                 hub.refuse(session, Message(kinds.PUSH, message.name, seq=seq), put.error)
             elif seq:
-                hub.answer(session, seq, {kinds.OFFSET: put.number, **({kinds.REPEATED: True} if put.repeated else {})})
+                fields = {kinds.OFFSET: put.number}
+                if put.repeated:
+                    fields[kinds.REPEATED] = True
+                hub.answer(session, seq, fields)
             self._sequencer.end(session)
 
         # Idempotency keys are scoped to the user, and shared by that user's sessions.
@@ -166,13 +174,14 @@ class EnqueueHandler:
             hub.forwarded(message.fields, by=by),
             sender,
         )
+
         registry = self._registry
         queue = registry.find(realm, name)
         rule = registry.rule(name) if queue is None else queue.rule
-        put = self._put(realm, name, rule, message, encode_frame(to_store), key, key_s)
+        put = self._build_put(realm, name, rule, message, encode_frame(to_store), key, key_s)
         registry.put(registry.get(realm, name) if queue is None else queue, put, done)
 
-    def _put(
+    def _build_put(
         self, realm: str, name: str, rule: QueueRule, message: Message, frame: bytes, key: str, key_s: float
     ) -> QueuePut:
         get = message.get
@@ -188,20 +197,25 @@ class EnqueueHandler:
             raise errors.LimitExceeded(
                 f"deliver_at may be at most {rule.delay_s_max:g} s ahead (delay_s_max in the queue's rule)"
             )
+
         priority: int = get(kinds.PRIORITY, PRIORITY_DEFAULT)
         if priority >= PRIORITIES:
             raise errors.BadBody(f"priority must be 0 to {PRIORITIES - 1}")
         ordering_key = get(kinds.ORDERING_KEY, "")
         if len(ordering_key.encode()) > KEY_BYTES_MAX:
             raise errors.BadBody(f"ordering_key may have at most {KEY_BYTES_MAX} bytes")
+
         ttl_ms: int = get(kinds.TTL_MS, 0)
-        most_ms = int(rule.ttl_s * 1000)
-        if most_ms and (not ttl_ms or ttl_ms > most_ms):
-            ttl_ms = most_ms
+        ttl_ms_max = int(rule.ttl_s * 1000)
+        if ttl_ms_max and (not ttl_ms or ttl_ms > ttl_ms_max):
+            ttl_ms = ttl_ms_max
         expires_ms = min((due_ms or now_ms) + ttl_ms, TIME_MS_MAX) if ttl_ms else 0
-        until_ms = now_ms + int(max(rule.idempotency_s, key_s) * 1000) if key else 0
-        room = self._hub.config.store.user_bytes_max if name.startswith(f"{INBOX}.") else 0
-        put = QueuePut(realm, name, frame, now_ms, due_ms, expires_ms, priority, ordering_key, key, until_ms, room)
+
+        key_until_ms = now_ms + int(max(rule.idempotency_s, key_s) * 1000) if key else 0
+        quota_bytes = self._hub.config.store.user_bytes_max if name.startswith(f"{INBOX}.") else 0
+        put = QueuePut(
+            realm, name, frame, now_ms, due_ms, expires_ms, priority, ordering_key, key, key_until_ms, quota_bytes
+        )
         if key:
             put.digest = digest_of(self._hub, message)
         return put

@@ -70,9 +70,9 @@ class QueueLoader:
                 queue.alarm.cancel()
             queue.alarm_due_ms = due_ms
             delay_s = min(max(due_ms - now_ms, 0) / 1000, TIMER_S_MAX)
-            queue.alarm = self._registry.wheel.after(delay_s, partial(self._alarmed, queue))
+            queue.alarm = self._registry.wheel.after(delay_s, partial(self._on_alarm, queue))
 
-    def _alarmed(self, queue: Queue) -> None:
+    def _on_alarm(self, queue: Queue) -> None:
         queue.alarm = None
         window = queue.window
         if window is not None:
@@ -114,6 +114,7 @@ class QueueLoader:
             if window.entries:
                 return False
             limit = 1
+
         queue.reading = True
         window.missed = False
         done = partial(self._loaded, queue, window, window.cursor, limit)
@@ -127,6 +128,7 @@ class QueueLoader:
             log.warn("reading queue {queue}: {error}", queue=queue.name, error=str(items))
             self._registry.wheel.after(READ_RETRY_S, partial(_retry_read, queue))
             return
+
         queue.reading = False
         # If the cursor was rewound during the read, earlier messages (perhaps with the same ordering key) must come
         # first. Discard these; they will be reloaded.
@@ -138,6 +140,7 @@ class QueueLoader:
                 if not window.knows(item.number):
                     self.offer(window, WindowEntry.of(queue, item), now_ms)
             window.stale.clear()
+
             if items:
                 window.cursor = items[-1].number
                 window.seen = max(window.seen, window.cursor)
@@ -152,13 +155,13 @@ class QueueLoader:
 
         The counts can be corrected only when all waiting messages are in memory.
         """
-        known = len(window.entries) + len(window.settling)
-        if not window.skipped_from and not window.skipped_keys and known < queue.waiting:
-            self._registry.metrics.queue_expired += queue.waiting - known
-            queue.counts.expired += queue.waiting - known
-            queue.waiting = known
+        in_memory = len(window.entries) + len(window.settling)
+        if not window.skipped_from and not window.skipped_keys and in_memory < queue.waiting:
+            self._registry.metrics.queue_expired += queue.waiting - in_memory
+            queue.counts.expired += queue.waiting - in_memory
+            queue.waiting = in_memory
             if not queue.dead:
-                queue.bytes = sum(each.size for group in (window.entries, window.settling) for each in group.values())
+                queue.bytes = sum(entry.size for group in (window.entries, window.settling) for entry in group.values())
 
 
 def _retry_read(queue: Queue) -> None:

@@ -27,23 +27,23 @@ class ConsumerRecord(msgspec.Struct, frozen=True):
 
 def export_consumers(clients: QueueProxy, session: Session) -> tuple[ConsumerRecord, ...]:
     """Detach and return a session's consumers. Its new node will register them with the queues' leaders."""
-    found = clients.sessions.pop(session, {}).values()
-    for consumer in found:
+    consumers = clients.sessions.pop(session, {}).values()
+    for consumer in consumers:
         consumer.moved = True
         clients.requests.send_waiting(consumer)
     return tuple(
         ConsumerRecord(consumer.queue, encode_frame(consumer.consume), tuple(consumer.held), consumer.stopped)
-        for consumer in found
+        for consumer in consumers
     )
 
 
 def import_consumers(clients: QueueProxy, session: Session, consumed: Iterable[ConsumerRecord]) -> None:
     """Restore a migrated session's consumers, and register them with the queues' leaders."""
-    for consumer in consumed:
-        request = decode_frame(consumer.request)
-        consuming = RemoteConsumer(session, consumer.queue, request)
-        consuming.held = dict.fromkeys(consumer.held, 0)
-        consuming.stopped = consumer.stopped
-        consuming.known = True
-        clients.sessions.setdefault(session, {})[request.name] = consuming
-        clients.join(consuming)
+    for record in consumed:
+        request = decode_frame(record.request)
+        consumer = RemoteConsumer(session, record.queue, request)
+        consumer.held = dict.fromkeys(record.held, 0)
+        consumer.stopped = record.stopped
+        consumer.known = True
+        clients.sessions.setdefault(session, {})[request.name] = consumer
+        clients.join(consumer)

@@ -101,14 +101,14 @@ class Queue:
         self._rotation: deque[Consumer] | None = None
         self._running = False
 
-    def chunk(self, size: int, most: int) -> int:
+    def chunk(self, size: int, count_max: int) -> int:
         """Estimate how many messages fit in ``size`` bytes, from their average size.
 
-        The result is between 1 and ``most``.
+        The result is between 1 and ``count_max``.
         """
         messages = self.waiting + self.dead
-        if messages <= 0 or self.bytes * most <= size * messages:
-            return most
+        if messages <= 0 or self.bytes * count_max <= size * messages:
+            return count_max
         return max(1, size * messages // self.bytes)
 
     # --- incoming messages --------------------------------------------------------------------------------------------
@@ -129,6 +129,7 @@ class Queue:
         window = self.window
         if window is None or put.number <= window.seen or put.number in window.entries:
             return  # a read may return the message before the store confirms the put
+
         now_ms = self.registry.now_ms()
         # A top-priority message without an ordering key need not wait for earlier messages to be loaded.
         urgent = put.priority == 0 and not put.ordering_key and put.due_ms <= now_ms
@@ -175,7 +176,9 @@ class Queue:
     def leave(self, consumer: Consumer, reason: str) -> None:
         """Remove a consumer, and requeue the messages that it holds."""
         consumer.stopped = True
-        held, consumer.held, consumer.held_bytes = consumer.held, {}, 0
+        held = consumer.held
+        consumer.held = {}
+        consumer.held_bytes = 0
         for entry in reversed(held.values()):
             if entry is not None and entry.state == LEASED and entry.consumer is consumer:
                 self.registry.outcomes.retry(entry, 0.0, reason)
@@ -206,10 +209,14 @@ class Queue:
             self._release_if_idle()
 
     def _deliver_all(self) -> None:
-        window, rotation, registry = self.window, self._rotation, self.registry
+        window = self.window
+        rotation = self._rotation
         if window is None or not rotation or self.paused or self.waits:
             return
-        counts, retries_max = window.counts, self.rule.retries_max
+
+        registry = self.registry
+        counts = window.counts
+        retries_max = self.rule.retries_max
         now_ms = registry.now_ms()
         while rotation and counts[RETRYING] < retries_max:
             consumer = rotation[0]
@@ -217,6 +224,7 @@ class Queue:
                 rotation.popleft()
                 consumer.in_rotation = False
                 continue
+
             entry = window.next()
             if entry is None:
                 return
@@ -225,13 +233,15 @@ class Queue:
                 self.counts.expired += 1
                 registry.outcomes.settle(entry, ACKED)
                 continue
+
             if registry.busy(self):
                 return
             if consumer.held and registry.is_memory_full(self):
-                if all(each.held for each in rotation):
+                if all(candidate.held for candidate in rotation):
                     return
                 rotation.rotate(-1)
                 continue
+
             rotation.popleft()
             consumer.in_rotation = False
             window.lease(entry)
@@ -247,6 +257,7 @@ class Queue:
         self.registry.wheel.add(entry, consumer.lease_s)
         self.registry.metrics.queue_delivered += 1
         self.counts.delivered += 1
+
         try:
             consumer.deliver(entry)
         except errors.RelayError as error:
@@ -292,6 +303,7 @@ class Queue:
             window.memory.bytes -= window.total
             fresh = self.window = QueueWindow(self.rule.window, self.rule.window_bytes, self.registry.memory)
             fresh.caught_up = True
+
         self.bytes = self.bytes * self.dead // max(1, self.dead + self.waiting)
         self.waiting = 0
         self.run()

@@ -91,8 +91,11 @@ class Queues:
                 log.error("the queues cannot be read: {error}", error=str(states))
                 self._hub.wheel.after(OPEN_RETRY_S, lambda: self.open(store, opened))
                 return
+
             self.registry.open(store, states)
-            early, self._early, self._early_bytes = self._early, None, 0
+            early = self._early
+            self._early = None
+            self._early_bytes = 0
             for session, message in early or ():
                 self._handle_buffered(session, message)
             if opened is not None:

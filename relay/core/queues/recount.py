@@ -42,10 +42,10 @@ class Recount:
         self._done = done
         self._after = 0
         self._limit = CHUNK
-        self._found = 0
-        self._size = 0
-        self._waiting = queue.waiting
-        self._bytes = queue.bytes
+        self._counted = 0
+        self._counted_bytes = 0
+        self._waiting_at_start = queue.waiting
+        self._bytes_at_start = queue.bytes
 
     def step(self) -> None:
         """Read the next chunk."""
@@ -56,17 +56,19 @@ class Recount:
         if isinstance(items, errors.RelayError):
             self._done()
             return
+
         for item in items:
-            self._size += len(item.frame) + OVERHEAD_BYTES
-        self._found += len(items)
+            self._counted_bytes += len(item.frame) + OVERHEAD_BYTES
+        self._counted += len(items)
         if not is_end(items, self._limit):
             self._after = items[-1].number
             self._call_soon(self.step)
             return
+
         queue = self._queue
         # Add any growth of the queue during the recount. A new message may be counted twice, but that can only make the
         # result too high, never too low.
-        queue.waiting = max(0, min(queue.waiting, self._found + max(0, queue.waiting - self._waiting)))
+        queue.waiting = max(0, min(queue.waiting, self._counted + max(0, queue.waiting - self._waiting_at_start)))
         if not queue.dead:
-            queue.bytes = max(0, min(queue.bytes, self._size + max(0, queue.bytes - self._bytes)))
+            queue.bytes = max(0, min(queue.bytes, self._counted_bytes + max(0, queue.bytes - self._bytes_at_start)))
         self._done()

@@ -75,7 +75,7 @@ class QueueRegistry:
         self.outcomes = SettlementHandler(self)
         self._store: IQueueStore | None = None
         self._puts: list[QueuePut] = []
-        self._settles: list[QueueSettlement] = []
+        self._settlements: list[QueueSettlement] = []
         self._scheduled = False
         self.putting = 0
         self.putting_bytes = 0
@@ -176,6 +176,7 @@ class QueueRegistry:
             self._recount(queue)
             queue.run()
             raise
+
         queue.putting += 1
         queue.putting_bytes += size
         self.putting += 1
@@ -203,7 +204,7 @@ class QueueRegistry:
         ``settle.context`` must be a pair: the message's in-memory entry, and a callback for the result or None.
         """
         self.settling += 1
-        self._settles.append(settle)
+        self._settlements.append(settle)
         if not self._scheduled:
             self._schedule()
 
@@ -229,7 +230,8 @@ class QueueRegistry:
     def _run_waiting(self) -> None:
         """Run the queues that were waiting for memory."""
         self._memory_timer = None
-        waiting, self._waiting_for_memory = self._waiting_for_memory, {}
+        waiting = self._waiting_for_memory
+        self._waiting_for_memory = {}
         for queue in waiting:
             queue.run()
 
@@ -240,13 +242,14 @@ class QueueRegistry:
     def flush(self) -> None:
         """Submit the buffered puts and settlements to the store."""
         self._scheduled = False
-        puts, settles = self._puts, self._settles
+        puts = self._puts
+        settlements = self._settlements
         if puts:
             self._puts = []
             self.store.put(puts, self._put_done)
-        if settles:
-            self._settles = []
-            self.store.settle(settles, self._settled)
+        if settlements:
+            self._settlements = []
+            self.store.settle(settlements, self._settled)
 
     def _put_done(self, batch: Sequence[QueuePut]) -> None:
         metrics = self.metrics
@@ -257,6 +260,7 @@ class QueueRegistry:
             self.putting_bytes -= size
             queue.putting -= 1
             queue.putting_bytes -= size
+
             # Deliver before calling ``done``, which may release the sender's later frames.
             if put.error is None and not put.repeated:
                 metrics.queue_put += 1
@@ -269,49 +273,52 @@ class QueueRegistry:
 
     def _settled(self, batch: Sequence[QueueSettlement]) -> None:
         self.settling -= len(batch)
-        for settle in batch:
-            entry, done = settle.context
+        for settlement in batch:
+            entry, done = settlement.context
             queue = entry.queue
-            error = settle.error
+            error = settlement.error
             if error is not None and not isinstance(error, errors.NotFound):
-                _report(self._throttle, queue, error)
-                if error.temporary and done is None and settle.action != RETRY:
+                _log_settlement_error(self._throttle, queue, error)
+                if error.temporary and done is None and settlement.action != RETRY:
                     # No caller will see the failure, so retry it here.
                     self.settling += 1
-                    self.wheel.after(SETTLE_RETRY_S, partial(self._retry_settlement, settle))
+                    self.wheel.after(SETTLE_RETRY_S, partial(self._retry_settlement, settlement))
                     continue
-            self.outcomes.settled(settle, entry)
+
+            self.outcomes.settled(settlement, entry)
             if done is not None:
                 # NotFound counts as success: the message has expired or was purged.
                 done(None if isinstance(error, errors.NotFound) else error)
             if not queue.settling:
                 queue.run()
+
         if self._stalled and self.settling < self._hub.config.queue_limits.pending_max:
-            stalled, self._stalled = self._stalled, {}
+            stalled = self._stalled
+            self._stalled = {}
             for queue in stalled:
                 queue.run()
 
-    def _retry_settlement(self, settle: QueueSettlement) -> None:
+    def _retry_settlement(self, settlement: QueueSettlement) -> None:
         """Retry a settlement that failed with a temporary store error."""
         self.settling -= 1
-        settle.error = None
-        self.settle(settle)
+        settlement.error = None
+        self.settle(settlement)
 
 
 def rule_of(rules: Sequence[QueueRule], name: str) -> QueueRule:
     """Return the first rule that matches a queue's stored name, or the default rule."""
     if name.startswith("$"):
         rule_name = INBOX if name.startswith(f"{INBOX}.") else name
-        rules = [each for each in rules if each.pattern.startswith("$")]
+        rules = [rule for rule in rules if rule.pattern.startswith("$")]
     else:
         rule_name = name
-    return next((each for each in rules if names.matches(each.pattern, rule_name)), NO_RULE)
+    return next((rule for rule in rules if names.matches(rule.pattern, rule_name)), NO_RULE)
 
 
-def _report(throttle: LogThrottle, queue: Queue, error: errors.RelayError) -> None:
+def _log_settlement_error(throttle: LogThrottle, queue: Queue, error: errors.RelayError) -> None:
     """Log a failed settlement, with rate limiting."""
-    others = throttle.check("settle")
-    if others is not None:
+    suppressed = throttle.check("settle")
+    if suppressed is not None:
         log.error(
-            "queue {queue}: {error} ({others} more suppressed)", queue=queue.name, error=str(error), others=others
+            "queue {queue}: {error} ({others} more suppressed)", queue=queue.name, error=str(error), others=suppressed
         )

@@ -75,7 +75,7 @@ class CronTimes:
         from cronsim import CronSim, CronSimError  # imported lazily: most nodes have no schedules
 
         self._cron = MACROS.get(cron.strip().lower(), cron)
-        self._make = CronSim
+        self._iterate = CronSim
         try:
             self._zone: Any = UTC if zone == "UTC" else ZoneInfo(zone)
         except (ValueError, OSError):  # OSError: the name is that of a directory
@@ -100,8 +100,8 @@ class CronTimes:
 
     def _first(self, from_s: float, *, backwards: bool) -> float | None:
         start = datetime.fromtimestamp(int(from_s), self._zone)
-        found = next(self._make(self._cron, start, reverse=backwards), None)
-        return found.timestamp() if found is not None else None
+        match = next(self._iterate(self._cron, start, reverse=backwards), None)
+        return match.timestamp() if match is not None else None
 
 
 class RecurringJob:
@@ -126,6 +126,7 @@ class RecurringJob:
             self._done_s = last_s
             if now_s - last_s <= max(self.config.missed_s, LATE_S):
                 self._run(last_s)
+
         if self._done_s < last_s:
             return  # enqueuing failed, and a retry is already scheduled
         next_s = self._times.next(max(now_s, self._done_s))
@@ -192,24 +193,26 @@ class Scheduler:
         """
         if not self._started:
             self._started = True
-            self._use(self._hub.config.schedules, late=True)
+            self._apply_schedules(self._hub.config.schedules, late=True)
 
     def reconfigure(self) -> None:
         """Apply a new configuration. New and changed schedules first run at their next due time."""
         if self._started:
-            self._use(self._hub.config.schedules, late=False)
+            self._apply_schedules(self._hub.config.schedules, late=False)
 
-    def _use(self, configs: Sequence[Schedule], *, late: bool) -> None:
+    def _apply_schedules(self, configs: Sequence[Schedule], *, late: bool) -> None:
         now_s = self._hub.clock_watch.check()
-        before, self._running = self._running, {}
+        previous = self._running
+        self._running = {}
         for config in configs:
-            known = before.pop(config.name, None)
-            if known is None or known.config != config:
-                if known is not None:
-                    known.stop()
-                known = RecurringJob(config, self._hub, self._put, now_s - (config.missed_s if late else 0.0))
-            self._running[config.name] = known
-        for removed in before.values():
+            job = previous.pop(config.name, None)
+            if job is None or job.config != config:
+                if job is not None:
+                    job.stop()
+                job = RecurringJob(config, self._hub, self._put, now_s - (config.missed_s if late else 0.0))
+            self._running[config.name] = job
+
+        for removed in previous.values():
             removed.stop()
         self._check_all()
 

@@ -50,7 +50,7 @@ class Settlement(msgspec.Struct, frozen=True):
     reason: str = ""
 
 
-_NONE: Final[dict[str, SessionConsumer]] = {}
+_NO_CONSUMERS: Final[dict[str, SessionConsumer]] = {}
 
 
 class QueueSessions:
@@ -74,7 +74,7 @@ class QueueSessions:
 
     def cut(self, session: Session) -> None:
         """Shorten the leases of a session whose connection closed without a goodbye frame."""
-        for consumer in self.sessions.get(session, _NONE).values():
+        for consumer in self.sessions.get(session, _NO_CONSUMERS).values():
             consumer.queue.cut(consumer)
 
     def ended(self, session: Session) -> None:
@@ -88,7 +88,7 @@ class QueueSessions:
 
     def left(self, session: Session, name: str, reason: str) -> None:
         """Remove a session's consumer of one queue, and requeue its messages."""
-        consumer = self.sessions.get(session, _NONE).get(name)
+        consumer = self.sessions.get(session, _NO_CONSUMERS).get(name)
         if consumer is not None:
             self._drop(session, consumer)
             consumer.queue.leave(consumer, reason)
@@ -109,14 +109,14 @@ class QueueSessions:
         return name
 
     def _consumer(self, session: Session, name: str) -> SessionConsumer:
-        consumer = self.sessions.get(session, _NONE).get(name)
+        consumer = self.sessions.get(session, _NO_CONSUMERS).get(name)
         if consumer is None:
             raise errors.NotFound(f"this session does not consume queue {name}")
         return consumer
 
     def consume(self, session: Session, message: Message) -> None:
         """Start consuming a queue, or update the credits and lease of an existing consumer."""
-        _start_consuming(self._hub, self._enter(session, message), message.seq)
+        _start_consuming(self._hub, self._add_or_update_consumer(session, message), message.seq)
 
     def register_consumer(
         self, session: Session, message: Message, held: Sequence[int], refuse: Callable[[errors.RelayError], object]
@@ -129,19 +129,26 @@ class QueueSessions:
         Messages that are leased to the consumer but missing from ``held`` are requeued. They cannot still be in transit
         to the client, because the client's node forwards no deliveries while it waits for this reply.
         """
-        consumer = self._enter(session, message)
+        consumer = self._add_or_update_consumer(session, message)
         queue = consumer.queue
-        credits, consumer.credits = consumer.credits, 0
-        consumer.claimed, consumer.request = None, message
+        credits = consumer.credits
+        consumer.credits = 0
+        consumer.claimed = None
+        consumer.request = message
         queue.join(consumer)
         for number in held:
             claim(queue, consumer, number)
 
         def leased() -> None:
-            if self.sessions.get(session, _NONE).get(consumer.name) is not consumer or consumer.request is not message:
+            if (
+                self.sessions.get(session, _NO_CONSUMERS).get(consumer.name) is not consumer
+                or consumer.request is not message
+            ):
                 refuse(errors.Unavailable("the consumer has gone on elsewhere"))
                 return
-            consumer.credits, consumer.request = credits, None
+
+            consumer.credits = credits
+            consumer.request = None
             for number in sorted(consumer.held.keys() - set(held), reverse=True):
                 if consumer.held[number] is None:
                     consumer.drop(number)
@@ -151,7 +158,7 @@ class QueueSessions:
 
         read_claimed(queue, leased)
 
-    def _enter(self, session: Session, message: Message) -> SessionConsumer:
+    def _add_or_update_consumer(self, session: Session, message: Message) -> SessionConsumer:
         name = message.name
         queue = self._registry.get(session.realm.name, self.stored_name(session, name, "consume"))
         limits = self._hub.config.queue_limits
@@ -159,10 +166,12 @@ class QueueSessions:
         credits = min(message.get(kinds.CREDITS, CREDITS_DEFAULT), limits.credits_max)
         lease_ms = message.get(kinds.LEASE_MS)
         lease_s = rule.lease_s if not lease_ms else min(lease_ms / 1000, rule.lease_s_max)
+
         consumers = self.sessions.setdefault(session, {})
         consumer = consumers.get(name)
         if consumer is not None and consumer.queue is not queue:
             consumer = None  # it had stopped, and its empty queue has since been unregistered
+
         try:
             if name not in consumers and len(consumers) >= limits.consumers_max:
                 raise errors.LimitExceeded(
@@ -177,11 +186,14 @@ class QueueSessions:
                 del self.sessions[session]
             queue.run()
             raise
+
         if consumer is None:
             consumer = consumers[name] = SessionConsumer(queue, session, name, credits, lease_s)
         else:
             consumer.free_expired_credits()
-            consumer.credits, consumer.lease_s, consumer.stopped = credits, lease_s, False
+            consumer.credits = credits
+            consumer.lease_s = lease_s
+            consumer.stopped = False
         return consumer
 
     def unconsume(self, session: Session, message: Message) -> None:
@@ -200,7 +212,9 @@ class QueueSessions:
 
     def forget(self, queue: Queue) -> list[SessionConsumer]:
         """Remove and return the consumers of a queue that another node now leads."""
-        removed = [each for held in self.sessions.values() for each in held.values() if each.queue is queue]
+        removed = [
+            consumer for by_name in self.sessions.values() for consumer in by_name.values() if consumer.queue is queue
+        ]
         for consumer in removed:
             self._drop(consumer.session, consumer)
         return removed
@@ -232,51 +246,59 @@ class QueueSessions:
         else:
             self._settle_all(session, message, consumer)
         queue.run()
-        if consumer.stopped and not consumer.held and self.sessions.get(session, _NONE).get(message.name) is consumer:
+        if (
+            consumer.stopped
+            and not consumer.held
+            and self.sessions.get(session, _NO_CONSUMERS).get(message.name) is consumer
+        ):
             self._drop(session, consumer)
 
     def renew(self, session: Session, message: Message) -> None:
         """Extend the leases on messages that the session is still processing."""
         offsets = _offsets(self._hub, message, read(message, Settlement))
-        consumer = self.sessions.get(session, _NONE).get(message.name)
-        missing = [each for each in offsets if consumer is None or not self._registry.outcomes.extend(consumer, each)]
+        consumer = self.sessions.get(session, _NO_CONSUMERS).get(message.name)
+        missing = [
+            offset for offset in offsets if consumer is None or not self._registry.outcomes.extend(consumer, offset)
+        ]
         if message.seq:
-            _answer(self._hub, session, message.seq, missing)
+            _reply_with_missing(self._hub, session, message.seq, missing)
 
     def _settle_all(self, session: Session, message: Message, consumer: SessionConsumer) -> None:
         settlement = read(message, Settlement)
-        queue, outcomes = consumer.queue, self._registry.outcomes
+        queue = consumer.queue
+        outcomes = self._registry.outcomes
         offsets = _offsets(self._hub, message, settlement)
         delay_s = None if settlement.delay_ms is None else settlement.delay_ms / 1000
         if delay_s is not None and not 0 <= delay_s <= queue.rule.delay_s_max:
             raise errors.BadBody(f"delay_ms must be 0 to {int(queue.rule.delay_s_max * 1000)}")
-        answer = _SettlementReply(self._hub, session, message, len(offsets))
+
+        reply = _SettlementReply(self._hub, session, message, len(offsets))
         for number in offsets:
             try:
                 if message.kind == kinds.ACK:
-                    outcomes.ack(consumer, number, answer.settled)
+                    outcomes.ack(consumer, number, reply.settled)
                 elif settlement.released:
-                    outcomes.release(consumer, number, delay_s or 0.0, answer.settled)
+                    outcomes.release(consumer, number, delay_s or 0.0, reply.settled)
                 else:
                     outcomes.nack(
-                        consumer, number, delay_s, settlement.dead, settlement.reason or "refused", answer.settled
+                        consumer, number, delay_s, settlement.dead, settlement.reason or "refused", reply.settled
                     )
             except errors.NotFound as error:
-                answer.missing.append(number)
-                answer.settled(error)
+                reply.missing.append(number)
+                reply.settled(error)
 
 
 class _SettlementReply:
     """Replies to an ack or nack once the result has been stored for every message that it lists."""
 
-    __slots__ = ("_error", "_hub", "_left", "_message", "_session", "_size", "missing")
+    __slots__ = ("_error", "_hub", "_message", "_remaining", "_session", "_size", "missing")
 
     def __init__(self, hub: Hub, session: Session, message: Message, size: int) -> None:
         self._hub = hub
         self._session = session
         self._message = message
         self._size = size
-        self._left = size
+        self._remaining = size
         self._error: errors.RelayError | None = None
         self.missing: list[int] = []
 
@@ -284,17 +306,18 @@ class _SettlementReply:
         """Record the result for one message. Send the reply if it was the last message."""
         if error is not None and (self._error is None or isinstance(self._error, errors.NotFound)):
             self._error = error
-        self._left -= 1
-        if self._left:
+        self._remaining -= 1
+        if self._remaining:
             return
+
         only_missing = isinstance(self._error, errors.NotFound)
         if self._error is not None and not (only_missing and self._size > 1):
             self._hub.refuse(self._session, self._message, self._error)
         elif self._message.seq:
-            _answer(self._hub, self._session, self._message.seq, self.missing)
+            _reply_with_missing(self._hub, self._session, self._message.seq, self.missing)
 
 
-def _answer(hub: Hub, session: Session, seq: int, missing: list[int]) -> None:
+def _reply_with_missing(hub: Hub, session: Session, seq: int, missing: list[int]) -> None:
     """Reply to an ack, nack or renew. ``missing`` lists the messages that the session no longer holds."""
     if missing:
         session.send(write(kinds.REPLY, {"missing": missing}, seq))

@@ -50,7 +50,7 @@ class SettlementHandler:
         """
         if consumer.claimed and number in consumer.claimed and self._settled_before(consumer, number, done):
             return
-        entry = self._held(consumer, number)
+        entry = self._take_held_entry(consumer, number)
         self._registry.metrics.queue_acked += 1
         entry.queue.counts.acked += 1
         self.settle(entry, ACKED, done)
@@ -63,7 +63,7 @@ class SettlementHandler:
         If ``dead`` is true, dead-letter the message instead. Raises ``NotFound`` if the consumer does not hold the
         message. Call ``Queue.run`` afterwards to deliver more messages.
         """
-        entry = self._held(consumer, number)
+        entry = self._take_held_entry(consumer, number)
         if dead:
             self.dead_letter(entry, reason, done)
         elif entry.state == LEASED:
@@ -76,7 +76,7 @@ class SettlementHandler:
 
         Raises ``NotFound`` if the consumer does not hold the message.
         """
-        entry = self._held(consumer, number)
+        entry = self._take_held_entry(consumer, number)
         if entry.state == LEASED:
             entry.deliveries -= 1
             self.retry(entry, delay_s, "released", done)
@@ -111,6 +111,7 @@ class SettlementHandler:
         if window is not None and number in window.entries:
             reassign(window.entries[number], consumer)
             return False
+
         self._drop(consumer, number)
         if done is not None and window is not None and number in window.settling:
             self._extra_callbacks.setdefault(window.settling[number], []).append(done)
@@ -126,7 +127,7 @@ class SettlementHandler:
             consumer.queue.join(consumer)
         return held
 
-    def _held(self, consumer: Consumer, number: int) -> WindowEntry:
+    def _take_held_entry(self, consumer: Consumer, number: int) -> WindowEntry:
         window = consumer.queue.window
         held = self._drop(consumer, number)
         entry = window.entries.get(number) if window is not None else None
@@ -138,10 +139,12 @@ class SettlementHandler:
 
     def on_timer(self, entry: WindowEntry) -> None:
         """Handle a message's timer: its lease has expired, or its delay has ended."""
-        queue, registry = entry.queue, self._registry
+        queue = entry.queue
+        registry = self._registry
         window = queue.window
         if window is None:
             return
+
         if entry.state == LEASED:
             consumer = entry.consumer
             assert consumer is not None
@@ -170,11 +173,13 @@ class SettlementHandler:
         if entry.deliveries >= rule.deliveries_max:
             self.dead_letter(entry, f"{reason}, delivery {entry.deliveries}", done)
             return
+
         if delay_s is None:
             delay_s = backoff_s(rule.backoff_s_min, rule.backoff_s_max, entry.deliveries - 1)
         registry = self._registry
         registry.metrics.queue_returned += 1
         queue.counts.returned += 1
+
         now_ms = registry.now_ms()
         entry.cancel()
         entry.due_ms = now_ms + int(delay_s * 1000) if delay_s > 0 else 0
@@ -184,7 +189,8 @@ class SettlementHandler:
             registry.reading.set_timer(entry, now_ms)
         else:
             queue.window.make_ready(entry, first=True)
-        self._send(
+
+        self._submit(
             QueueSettlement(queue.realm, queue.name, entry.number, RETRY, entry.deliveries, entry.due_ms), entry, done
         )
 
@@ -199,28 +205,31 @@ class SettlementHandler:
         queue = entry.queue
         assert queue.window is not None
         queue.window.settle(entry)
-        self._send(
+        self._submit(
             QueueSettlement(queue.realm, queue.name, entry.number, action, entry.deliveries, 0, reason), entry, done
         )
 
-    def _send(self, settle: QueueSettlement, entry: WindowEntry, done: Done | None) -> None:
+    def _submit(self, settlement: QueueSettlement, entry: WindowEntry, done: Done | None) -> None:
         entry.queue.settling += 1
-        settle.context = (entry, done)
-        self._registry.settle(settle)
+        settlement.context = (entry, done)
+        self._registry.settle(settlement)
 
-    def settled(self, settle: QueueSettlement, entry: WindowEntry) -> None:
+    def settled(self, settlement: QueueSettlement, entry: WindowEntry) -> None:
         """Update the queue after the store has completed or failed a settlement."""
-        queue, registry, error = entry.queue, self._registry, settle.error
+        queue = entry.queue
+        registry = self._registry
+        error = settlement.error
         queue.settling -= 1
+
         window = queue.window  # None if another node now leads the queue
-        if settle.action != RETRY and entry.state == SETTLING and window is not None:
+        if settlement.action != RETRY and entry.state == SETTLING and window is not None:
             if error is None or isinstance(error, errors.NotFound):
                 window.settled(entry, queue.reading)
                 if queue.waiting:
                     queue.waiting -= 1
-                if settle.action == DEAD and error is None:
+                if settlement.action == DEAD and error is None:
                     queue.dead += 1
-                    registry.letters.report(queue, entry, settle.reason)
+                    registry.letters.report(queue, entry, settlement.reason)
                 else:
                     queue.bytes = max(0, queue.bytes - entry.size)
             else:
@@ -229,6 +238,7 @@ class SettlementHandler:
                 now_ms = registry.now_ms()
                 entry.due_ms = now_ms + int(queue.rule.backoff_s_min * 1000) + 1
                 registry.reading.offer(window, entry, now_ms)
-        if self._extra_callbacks and settle.action != RETRY:
+
+        if self._extra_callbacks and settlement.action != RETRY:
             for done in self._extra_callbacks.pop(entry, ()):
                 done(None if isinstance(error, errors.NotFound) else error)

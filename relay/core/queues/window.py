@@ -12,10 +12,10 @@ their numbers, starting after ``cursor``. Two kinds of message cannot be deliver
 - A *blocked* message is waiting for an earlier message with the same ordering key. The window keeps the first blocked
   messages that it finds.
 
-Other delayed and blocked messages are *skipped* (``passed`` in attribute names). They stay in the store, and the window
-remembers only the number from which to read again. Such a read is called a *rescan*. A rescan for delayed messages
-starts when the earliest skipped message is due (``skipped_due_ms``). A rescan for an ordering key starts when no
-message with that key is left in memory.
+Other delayed and blocked messages are *skipped*. They stay in the store, and the window remembers only the number from
+which to read again. Such a read is called a *rescan*. A rescan for delayed messages starts when the earliest skipped
+message is due (``skipped_due_ms``). A rescan for an ordering key starts when no message with that key is left in
+memory.
 
 Memory use is therefore bounded however large the queue is. If a queue has far more delayed messages than fit in memory,
 it is rescanned repeatedly, because each rescan can keep only half as many delayed messages as the window's ``size``. A
@@ -232,8 +232,10 @@ class QueueWindow:
 
     def has_capacity(self, urgent: bool) -> bool:
         """Return whether a newly stored message fits. If ``urgent`` is true, the limits are doubled."""
-        more = 1 + urgent
-        return self.counts[READY] < self.size * more and (self.bytes < self.bytes_max * more or not self.counts[READY])
+        factor = 2 if urgent else 1
+        return self.counts[READY] < self.size * factor and (
+            self.bytes < self.bytes_max * factor or not self.counts[READY]
+        )
 
     def offer(self, entry: WindowEntry, now_ms: int) -> bool:
         """Add a stored message to the window. Return False if it was skipped."""
@@ -274,10 +276,11 @@ class QueueWindow:
     def _add_to_key_queue(self, entry: WindowEntry) -> bool:
         """Add a message to the queue for its ordering key. Return False if it was skipped."""
         key = entry.key
-        passed = self.skipped_keys.get(key)
+        first_skipped = self.skipped_keys.get(key)
         key_queue = self.key_queues.get(key)
-        if passed is not None and passed < entry.number:
+        if first_skipped is not None and first_skipped < entry.number:
             return False
+
         if key_queue is None:
             self.key_queues[key] = OrderingKeyQueue(entry)
         elif self.counts[BLOCKED] * 2 >= self.size:
@@ -285,7 +288,7 @@ class QueueWindow:
             return False
         else:
             heapq.heappush(key_queue.others, entry)
-        if passed == entry.number:
+        if first_skipped == entry.number:
             del self.skipped_keys[key]  # the rescan that found it will continue with the later messages
         return True
 
@@ -297,12 +300,14 @@ class QueueWindow:
         old = entry.state
         counts[old] -= 1
         counts[state] += 1
+
         if old == OUT:
             self.total += entry.size
             self.memory.bytes += entry.size
         elif state == OUT:
             self.total -= entry.size
             self.memory.bytes -= entry.size
+
         if old == READY:
             self.bytes -= entry.size
         elif old == DELAYED:
@@ -411,11 +416,13 @@ class QueueWindow:
                 key_queue.others.remove(entry)
                 heapq.heapify(key_queue.others)
             return None
+
         if key_queue.others:
             key_queue.first = first = heapq.heappop(key_queue.others)
             if first.state == BLOCKED:
                 self.make_ready(first)
             return first
+
         del self.key_queues[key]
         number = self.skipped_keys.pop(key, 0)
         if number:

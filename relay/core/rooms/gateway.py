@@ -21,6 +21,7 @@ from relay.core.rooms import messages
 from relay.core.rooms.matchmaking import survey
 from relay.core.rooms.room_types import RoomTypes
 from relay.core.rooms.transport import RoomTransport
+from relay.util.node_ids import NodeMask
 from relay.wire import kinds, rooms
 from relay.wire.internode import ROOM, Target
 from relay.wire.message import Message
@@ -44,7 +45,7 @@ AROUND_BYTES: Final = 240
 AROUND_PIECE_BYTES: Final = 48
 PIECE_BYTES_MIN: Final = 100
 
-_input: Final = msgspec.json.Decoder(Input).decode
+_decode_input: Final = msgspec.json.Decoder(Input).decode
 
 
 @attrs.define
@@ -56,7 +57,7 @@ class RoomLocation:
         silent: The number of seconds since that message.
     """
 
-    node: int
+    node: NodeMask
     silent: int = 0
 
 
@@ -99,26 +100,30 @@ class RoomGateway:
         if location is not None:
             self._nodes.to_room(location.node, session, room, Message(kinds.PUSH, messages.AWAY))
             body = msgspec.json.encode(RoomEvent(room, "", "denied"))
-            self._out(session, room, Message(kinds.PUSH, rooms.LEFT, body, kinds.JSON))
+            self._leave_room(session, room, Message(kinds.PUSH, rooms.LEFT, body, kinds.JSON))
 
-    def receive(self, node: int, realm: str, target: Target, message: Message) -> None:
+    def receive(self, node: NodeMask, realm: str, target: Target, message: Message) -> None:
         """Handle a message that a room on ``node`` sent to a local session."""
-        room, action = target.name, message.name
+        room = target.name
+        action = message.name
         session = self._hub.sessions.get(target.text)
         if session is None or session.realm.name != realm or room in self._barred.get(session, ()):
             if action == messages.HEARTBEAT:
                 reply_target = Target(ROOM, room, text=target.text, node=node)
                 self._nodes.send(node, realm, reply_target, Message(kinds.PUSH, messages.AWAY))
             return
+
         if action == messages.REPEAT:
             if session.peer is not None and session.peer.apart & kinds.UNRELIABLE:
                 self._deliver(session, msgspec.structs.replace(message, name=rooms.STATE))
             return
         if action == rooms.LEFT:
-            self._out(session, room, message)
+            self._leave_room(session, room, message)
             return
-        location = self.locations.get(session, {}).get(room) or self._in(session, room)
-        location.node, location.silent = node, 0
+
+        location = self.locations.get(session, {}).get(room) or self._enter_room(session, room)
+        location.node = node
+        location.silent = 0
         if action in (rooms.STATE, rooms.EVENT):
             self._deliver(session, message)
         elif (session.peer is None) != (action == messages.HEARTBEAT_AWAY):
@@ -131,11 +136,11 @@ class RoomGateway:
 
         Input for a room that the session is not in is ignored, since the session may have just left.
         """
-        most = self._hub.config.rooms.input_bytes_max
-        if len(message.body) > most:
-            raise errors.LimitExceeded(f"an input may have at most {most} bytes (rooms.input_bytes_max)")
+        bytes_max = self._hub.config.rooms.input_bytes_max
+        if len(message.body) > bytes_max:
+            raise errors.LimitExceeded(f"an input may have at most {bytes_max} bytes (rooms.input_bytes_max)")
         try:
-            room = _input(message.body).room
+            room = _decode_input(message.body).room
         except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
             raise errors.BadBody(f"{rooms.INPUT} takes JSON with room, tick, seq and value: {error}") from None
         location = self.locations.get(session, {}).get(room)
@@ -153,7 +158,7 @@ class RoomGateway:
                 location.silent += 1
                 if location.silent > self._hub.config.rooms.lost_s:
                     body = msgspec.json.encode(RoomEvent(room, "", "lost"))
-                    self._out(session, room, Message(kinds.PUSH, rooms.LEFT, body, kinds.JSON))
+                    self._leave_room(session, room, Message(kinds.PUSH, rooms.LEFT, body, kinds.JSON))
 
     def session_lost(self, session: Session, reason: str) -> None:
         """Notify the session's rooms that it is disconnected."""
@@ -173,42 +178,44 @@ class RoomGateway:
         self.locations.pop(session, None)
 
     def _deliver(self, session: Session, message: Message) -> None:
-        hub, fits = self._hub, getattr(session.peer, "fits", 0)  # not every IPeer has it
-        if not fits or len(message.body) <= fits - AROUND_BYTES:
+        hub = self._hub
+        frame_bytes_max = getattr(session.peer, "fits", 0)  # not every IPeer has it
+        if not frame_bytes_max or len(message.body) <= frame_bytes_max - AROUND_BYTES:
             hub.deliver(message, (session,))
             return
+
         flags = message.flags & kinds.UNRELIABLE
-        for piece in rooms.pieces(
-            message.body, message.name == rooms.STATE, max(fits - AROUND_PIECE_BYTES, PIECE_BYTES_MIN)
-        ):
+        piece_bytes = max(frame_bytes_max - AROUND_PIECE_BYTES, PIECE_BYTES_MIN)
+        for piece in rooms.pieces(message.body, message.name == rooms.STATE, piece_bytes):
             hub.deliver(Message(kinds.PUSH, rooms.PIECE, piece, kinds.RAW, flags), (session,))
 
     def _notify_rooms(self, session: Session, action: str) -> None:
         for room, location in list(self.locations.get(session, {}).items()):
             self._nodes.to_room(location.node, session, room, Message(kinds.PUSH, action))
 
-    def _in(self, session: Session, room: str) -> RoomLocation:
+    def _enter_room(self, session: Session, room: str) -> RoomLocation:
         location = self.locations.setdefault(session, {})[room] = RoomLocation(0)
-        self._permit(session)
+        self._update_permissions(session)
         return location
 
-    def _out(self, session: Session, room: str, left: Message) -> None:
+    def _leave_room(self, session: Session, room: str, left: Message) -> None:
         """Remove a session from a room, and revoke the subscriptions that depended on being in that room."""
         locations = self.locations.get(session, {})
         locations.pop(room, None)
         if not locations:
             self.locations.pop(session, None)
-        self._permit(session)
-        now = session.identity.permissions
-        before = now.in_rooms((room,))
+        self._update_permissions(session)
+
+        current = session.identity.permissions
+        in_room = current.in_rooms((room,))
         groups = self._channels.groups
-        for name in (*session.subscriptions, *groups.of(session)) if before is not now else ():
+        for name in (*session.subscriptions, *groups.of(session)) if in_room is not current else ():
             request = subscription_request(name)
-            if is_allowed(before, *request) and not (is_allowed(now, *request) or name in (session.grants or ())):
+            if is_allowed(in_room, *request) and not (is_allowed(current, *request) or name in (session.grants or ())):
                 self._channels.revoke(session, name, errors.Denied(f"the session is no longer in {room}"))
         self._hub.deliver(left, (session,))
 
-    def _permit(self, session: Session) -> None:
+    def _update_permissions(self, session: Session) -> None:
         permissions = session.identity.permissions.in_rooms(tuple(self.locations.get(session, ())))
         session.identity = attrs.evolve(session.identity, permissions=permissions)
 
@@ -227,7 +234,8 @@ class RoomProcedures:
     @app.pull
     async def join(self, ctx: app.Context, wish: JoinCriteria) -> Seat:
         """Join or create a room, and return the seat."""
-        session, most = ctx.session, self._hub.config.rooms.rooms_per_session_max
+        session = ctx.session
+        rooms_max = self._hub.config.rooms.rooms_per_session_max
         pattern = await self._check(ctx, wish.room)
         if wish.key and (wish.create or wish.room == pattern):
             raise errors.BadBody("a seat key requires a specific room name, and cannot be combined with create")
@@ -235,13 +243,16 @@ class RoomProcedures:
             raise errors.BadBody("private only applies when creating a room; others join it by name and code")
         if wish.spectator and wish.create:
             raise errors.BadBody("a spectator cannot create a room")
-        if len(self._gateway.locations.get(session, ())) + self._joining[session] >= most:
-            raise errors.LimitExceeded(f"a session may be in at most {most} rooms (rooms.rooms_per_session_max)")
-        realm, match = session.realm.name, messages.MatchRequest(wish, session.id, session.user)
+        if len(self._gateway.locations.get(session, ())) + self._joining[session] >= rooms_max:
+            raise errors.LimitExceeded(f"a session may be in at most {rooms_max} rooms (rooms.rooms_per_session_max)")
+
+        realm = session.realm.name
+        match = messages.MatchRequest(wish, session.id, session.user)
         try:
             msgspec.msgpack.encode(wish)
         except OverflowError:
             raise errors.BadBody("integers in properties and info must fit in 64 bits") from None
+
         # If the caller cancels, the other nodes still complete the join. It must therefore count against the limit
         # until it has finished.
         seat: Deferred[Seat] = Deferred()
@@ -257,9 +268,8 @@ class RoomProcedures:
                 log.failure("a cancelled room join failed", result)
 
         self._joining[session] += 1
-        matching = self._nodes.request(
-            self._nodes.ranked(f"{realm} {pattern}")[0], realm, match, Seat, MATCH_TIMEOUT_FACTOR
-        )
+        matchmaker = self._nodes.ranked(f"{realm} {pattern}")[0]
+        matching = self._nodes.request(matchmaker, realm, match, Seat, MATCH_TIMEOUT_FACTOR)
         Deferred.fromCoroutine(matching).addBoth(finished)
         return await seat
 
@@ -270,9 +280,11 @@ class RoomProcedures:
         if await self._check(ctx, room) != room:
             raise errors.BadName(f"listing rooms requires a pattern, such as {self._room_types.of(room).pattern}")
         find = messages.FindRequest(JoinCriteria(room, properties=properties or {}))
-        found = await survey(self._nodes, ctx.session.realm.name, find, require_all=False)
-        listed = {each.room: each for answer in found.values() for each in answer.rooms}
-        return sorted(listed.values(), key=lambda each: (-each.players, each.room))[: self._hub.config.rooms.listed_max]
+        responses = await survey(self._nodes, ctx.session.realm.name, find, require_all=False)
+        by_name = {listing.room: listing for response in responses.values() for listing in response.rooms}
+        return sorted(by_name.values(), key=lambda listing: (-listing.players, listing.room))[
+            : self._hub.config.rooms.listed_max
+        ]
 
     @app.pull
     async def ask(self, ctx: app.Context, room: Name, name: Name, value: Any = None) -> app.Reply:
@@ -301,6 +313,8 @@ class RoomProcedures:
         return self._room_types.of(room).pattern
 
     def _check_size(self, ctx: app.Context) -> None:
-        most = self._hub.config.rooms.request_bytes_max
-        if len(ctx.message.body) > most:
-            raise errors.LimitExceeded(f"a request to a room may have at most {most} bytes (rooms.request_bytes_max)")
+        bytes_max = self._hub.config.rooms.request_bytes_max
+        if len(ctx.message.body) > bytes_max:
+            raise errors.LimitExceeded(
+                f"a request to a room may have at most {bytes_max} bytes (rooms.request_bytes_max)"
+            )

@@ -32,6 +32,7 @@ from relay.core.rooms.messages import (
 from relay.core.rooms.room_types import RoomTypes
 from relay.core.rooms.runner import RoomEnvironment, RoomRunner
 from relay.core.rooms.transport import LOCAL
+from relay.util.node_ids import NodeMask
 from relay.wire import rooms
 from relay.wire.message import Message
 from relay.wire.rooms import Input, JoinCriteria, RoomListing, Seat
@@ -46,9 +47,9 @@ MIGRATED_TTL_FACTOR: Final = 4
 
 It is also how long a node waits for ``CommitMigration``.
 """
-ANSWERS: Final[dict[type, Any]] = {JoinRequest: Seat, MemberCall: bytes, LeaveRequest: None}
+RESPONSE_TYPES: Final[dict[type, Any]] = {JoinRequest: Seat, MemberCall: bytes, LeaveRequest: None}
 
-_input: Final = msgspec.json.Decoder(Input).decode
+_decode_input: Final = msgspec.json.Decoder(Input).decode
 
 
 class RoomHost:
@@ -81,27 +82,31 @@ class RoomHost:
         occupant = None if runner is None else runner.occupants.get(session)
         if runner is None or occupant is None or (self._leaving and (realm, room) in self._leaving):
             return
+
         if message.name == rooms.INPUT:
-            received = _input(message.body)
+            received = _decode_input(message.body)
             occupant.confirmed(received.tick)
             if received.seq > occupant.seq and not occupant.member.spectator:
-                occupant.seq, occupant.value = received.seq, received.value
+                occupant.seq = received.seq
+                occupant.value = received.value
         else:
             runner.set_connected(occupant, message.name == messages.BACK)
 
     def find(self, realm: str, find: FindRequest) -> FindResponse:
         """Return this node's rooms that match the request, and the node's load."""
-        criteria, limits = find.wish, self._environment.hub.config.rooms
+        criteria = find.wish
+        limits = self._environment.hub.config.rooms
         if criteria.room.rpartition(".")[0] + ".*" not in self._room_types.by_pattern:
             return FindResponse([], None)
+
         if criteria.room in self._room_types.by_pattern:
-            runners = [each for each in self.runners.values() if each.realm == realm and _fits(each, find)]
-            found = sorted(map(_listed, runners), key=lambda each: -each.players)[: limits.listed_max]
+            runners = [runner for runner in self.runners.values() if runner.realm == realm and _matches(runner, find)]
+            listings = sorted(map(_listing_of, runners), key=lambda listing: -listing.players)[: limits.listed_max]
         elif (realm, criteria.room) in self.runners:
-            found = [_listed(self.runners[realm, criteria.room])]
+            listings = [_listing_of(self.runners[realm, criteria.room])]
         else:
-            found = [self._migrated[realm, criteria.room][1]] if (realm, criteria.room) in self._migrated else []
-        return FindResponse(found, len(self.runners) if self._has_capacity() else None)
+            listings = [self._migrated[realm, criteria.room][1]] if (realm, criteria.room) in self._migrated else []
+        return FindResponse(listings, len(self.runners) if self._has_capacity() else None)
 
     async def answer(self, realm: str, request: JoinRequest | MemberCall | LeaveRequest) -> object:
         """Handle a join, call or leave request, forwarding it if the room has migrated. Raises ``RelayError``."""
@@ -109,17 +114,21 @@ class RoomHost:
         while key in self._leaving:
             self._leaving[key].append(Deferred())
             await self._leaving[key][-1]
+
         runner = self.runners.get(key)
         if runner is not None and runner.closing and isinstance(request, JoinRequest):
             runner.step()  # run its final step now, to free the name
         if isinstance(request, JoinRequest) and request.new:
             return self._create(realm, request)
         if runner is None and key in self._migrated:
-            return await self._environment.nodes.request(self._migrated[key][0], realm, request, ANSWERS[type(request)])
+            return await self._environment.nodes.request(
+                self._migrated[key][0], realm, request, RESPONSE_TYPES[type(request)]
+            )
         if runner is None or runner.closing:
             raise errors.NotFound(f"there is no room {request.room}")
         if isinstance(request, JoinRequest):
             return runner.enter(request.match)
+
         occupant = runner.occupants.get(request.session)
         if isinstance(request, LeaveRequest):
             if occupant is not None and occupant.member.id == request.member:
@@ -129,7 +138,8 @@ class RoomHost:
             raise errors.NotFound(f"this session is not in {request.room}")
         if not runner.kind.answers:
             raise errors.NoProvider(f"{request.room} does not handle requests", temporary=False)
-        value, room = msgspec.json.decode(request.value), runner.room
+        value = msgspec.json.decode(request.value)
+        room = runner.room
         return runner.call(
             "asked", function=lambda: msgspec.json.encode(room.asked(occupant.member, request.name, value))
         )
@@ -170,20 +180,24 @@ class RoomHost:
         for key, runner in list(self.runners.items()):
             if not self._draining():
                 return
-            others = loads.get(runner.kind.pattern)
-            if others is None:
+            node_loads = loads.get(runner.kind.pattern)
+            if node_loads is None:
                 find = FindRequest(JoinCriteria(key[1]))
-                found = await survey(self._environment.nodes, key[0], find, require_all=False)
-                others = {node: each.load for node, each in found.items() if node != LOCAL and each.load is not None}
-                loads[runner.kind.pattern] = others
-            if others and self.runners.get(key) is runner and not runner.closing:
-                await self._move(key, runner, others)
+                responses = await survey(self._environment.nodes, key[0], find, require_all=False)
+                node_loads = {
+                    node: response.load
+                    for node, response in responses.items()
+                    if node != LOCAL and response.load is not None
+                }
+                loads[runner.kind.pattern] = node_loads
+            if node_loads and self.runners.get(key) is runner and not runner.closing:
+                await self._move(key, runner, node_loads)
 
-    def prepare_migration(self, realm: str, arrive: PrepareMigration) -> None:
+    def prepare_migration(self, realm: str, transfer: PrepareMigration) -> None:
         """Restore a migrating room without starting it. Raises ``RelayError``."""
-        key = realm, arrive.room
+        key = realm, transfer.room
         runner = self._new_runner(*key)
-        migration.unpack(runner, arrive)
+        migration.unpack(runner, transfer)
         self._arrived[key] = runner
         self._expire_later(self._arrived, key)
 
@@ -220,13 +234,15 @@ class RoomHost:
         ``others`` maps nodes to their numbers of rooms. This method increments the entry of the node that accepts, and
         removes the entries of unavailable nodes.
         """
-        arrive, most = migration.packed(runner), self._environment.hub.config.rooms.move_bytes_max
-        if len(runner.call("save", function=lambda: msgspec.msgpack.encode(arrive))) > most:
-            raise errors.LimitExceeded(f"its state exceeds {most} bytes (rooms.move_bytes_max)")
+        transfer = migration.packed(runner)
+        bytes_max = self._environment.hub.config.rooms.move_bytes_max
+        if len(runner.call("save", function=lambda: msgspec.msgpack.encode(transfer))) > bytes_max:
+            raise errors.LimitExceeded(f"its state exceeds {bytes_max} bytes (rooms.move_bytes_max)")
+
         emptiest = sorted(others, key=others.__getitem__)
         for node in emptiest:
             try:
-                await self._environment.nodes.request(node, runner.realm, arrive, type(None))
+                await self._environment.nodes.request(node, runner.realm, transfer, type(None))
             except errors.RelayError as error:
                 if isinstance(error, errors.DeadlineExceeded | errors.NoReceiver | errors.Unavailable):
                     del others[node]
@@ -237,10 +253,10 @@ class RoomHost:
                 break
         return node
 
-    async def _hand_over(self, key: Key, runner: RoomRunner, node: int) -> None:
+    async def _hand_over(self, key: Key, runner: RoomRunner, node: NodeMask) -> None:
         if self.runners.pop(key, None) is None:
             return  # this node was stopped in the meantime
-        self._migrated[key] = node, _listed(runner)
+        self._migrated[key] = node, _listing_of(runner)
         self._expire_later(self._migrated, key)
         await self._environment.nodes.request(node, key[0], CommitMigration(key[1]), type(None))
         self.moved += 1
@@ -248,8 +264,8 @@ class RoomHost:
     # --- helpers ----------------------------------------------------------------------------------------------------
 
     def _has_capacity(self) -> bool:
-        most = self._environment.hub.config.rooms.rooms_max
-        return not self._draining() and len(self.runners) + len(self._arrived) < most
+        rooms_max = self._environment.hub.config.rooms.rooms_max
+        return not self._draining() and len(self.runners) + len(self._arrived) < rooms_max
 
     def _new_runner(self, realm: str, name: str) -> RoomRunner:
         if (realm, name) in self.runners:
@@ -265,40 +281,50 @@ class RoomHost:
         self.runners[runner.realm, runner.name] = runner
         runner.start()
 
-    def _create(self, realm: str, enter: JoinRequest) -> Seat:
-        creator = enter.match.user or enter.match.session
-        most = self._environment.hub.config.rooms.rooms_per_creator_max
-        if sum(each.creator == creator and each.realm == realm for each in self.runners.values()) >= most:
-            raise errors.LimitExceeded(f"a user may create at most {most} rooms per node (rooms.rooms_per_creator_max)")
-        runner, criteria = self._new_runner(realm, enter.room), enter.match.wish
+    def _create(self, realm: str, request: JoinRequest) -> Seat:
+        creator = request.match.user or request.match.session
+        rooms_max = self._environment.hub.config.rooms.rooms_per_creator_max
+        if sum(other.creator == creator and other.realm == realm for other in self.runners.values()) >= rooms_max:
+            raise errors.LimitExceeded(
+                f"a user may create at most {rooms_max} rooms per node (rooms.rooms_per_creator_max)"
+            )
+
+        runner = self._new_runner(realm, request.room)
+        criteria = request.match.wish
         runner.creator = creator
         runner.room.properties = dict(criteria.properties)
         runner.code = self._environment.random_id(9) if criteria.private else ""
         runner.call("created")
         self._run(runner)
+
         try:
             with_code = msgspec.structs.replace(criteria, code=runner.code)
-            return runner.enter(msgspec.structs.replace(enter.match, wish=with_code))
+            return runner.enter(msgspec.structs.replace(request.match, wish=with_code))
         except errors.RelayError:
             runner.end()
             raise
 
     def _expire_later(self, table: dict[Key, Any], key: Key) -> None:
-        hub, value = self._environment.hub, table[key]
-        hub.wheel.after(
-            MIGRATED_TTL_FACTOR * hub.config.rooms.nodes_timeout_s, lambda: table.get(key) is value and table.pop(key)
-        )
+        hub = self._environment.hub
+        value = table[key]
+
+        def expire() -> None:
+            if table.get(key) is value:
+                del table[key]
+
+        hub.wheel.after(MIGRATED_TTL_FACTOR * hub.config.rooms.nodes_timeout_s, expire)
 
 
-def _listed(runner: RoomRunner) -> RoomListing:
+def _listing_of(runner: RoomRunner) -> RoomListing:
     room = runner.room
     return RoomListing(
         runner.name, len(room.players), room.seats, len(room.watchers), room.locked, dict(room.properties)
     )
 
 
-def _fits(runner: RoomRunner, find: FindRequest) -> bool:
-    room, criteria = runner.room, find.wish
+def _matches(runner: RoomRunner, find: FindRequest) -> bool:
+    room = runner.room
+    criteria = find.wish
     if runner.kind.pattern != criteria.room or runner.code or runner.closing or find.session in runner.occupants:
         return False
     if any(

@@ -20,6 +20,7 @@ from relay.core.rooms.runner import RoomEnvironment
 from relay.core.rooms.transport import RoomTransport
 from relay.interfaces import INode, IRooms
 from relay.util.call_timing import CallTimer
+from relay.util.node_ids import NodeMask
 from relay.wire import rooms
 from relay.wire.internode import Target
 from relay.wire.message import Message
@@ -73,6 +74,7 @@ class RoomManager:
         self.host = RoomHost(RoomEnvironment(hub, node, nodes, operations, random_id), classes, draining)
         self.gateway = RoomGateway(hub, channels, nodes)
         self.procedures = RoomProcedures(hub, self.gateway, nodes, classes)
+
         hub.guards[rooms.PREFIX] = _check_access
         hub.push_handlers[rooms.INPUT] = self.gateway.input
         hub.hooks.add(self.gateway)
@@ -80,9 +82,9 @@ class RoomManager:
     def start(self, count: int = 0) -> None:
         """Send heartbeats and check whether the node is draining. Reschedules itself until ``stop``."""
         self._next = self._hub.clock.callLater(1 / HEARTBEATS_PER_S, self.start, count + 1)
-        whole = not count % HEARTBEATS_PER_S
-        self.host.send_heartbeats(whole)
-        if whole:
+        is_full_second = not count % HEARTBEATS_PER_S
+        self.host.send_heartbeats(is_full_second)
+        if is_full_second:
             self.gateway.check_heartbeats()
             if self.host.runners and not self._moving.locked and self._draining():
                 self.move().addErrback(lambda failure: log.failure("moving rooms", failure))
@@ -114,7 +116,7 @@ class RoomManager:
 
     # --- IRooms -----------------------------------------------------------------------------------------------------
 
-    def told(self, node: int, realm: str, target: Target, message: Message) -> None:
+    def told(self, node: NodeMask, realm: str, target: Target, message: Message) -> None:
         """Dispatch a one-way message to the host (for a room) or the gateway (for a session)."""
         if message.name in FOR_ROOMS:
             self.host.receive(realm, target.name, target.text, message)

@@ -34,21 +34,22 @@ async def survey(nodes: RoomTransport, realm: str, find: FindRequest, require_al
     an error instead, because it may be running the requested room.
     """
     requests = {node: Deferred.fromCoroutine(nodes.request(node, realm, find, FindResponse)) for node in nodes.all()}
-    found = {}
+    responses = {}
     for node, (_, answer) in zip(requests, await DeferredList(requests.values(), consumeErrors=True), strict=True):
         if not isinstance(answer, Failure):
-            found[node] = answer
+            responses[node] = answer
         elif not isinstance(answer.value, errors.RelayError) or (
             require_all and answer.type is errors.DeadlineExceeded
         ):
             answer.raiseException()
-    return found
+    return responses
 
 
-def least_loaded(found: dict[int, FindResponse]) -> list[int]:
+def least_loaded(responses: dict[int, FindResponse]) -> list[int]:
     """Return the nodes that accept new rooms, least loaded first."""
     return sorted(
-        (node for node, each in found.items() if each.load is not None), key=lambda node: found[node].load or 0
+        (node for node, response in responses.items() if response.load is not None),
+        key=lambda node: responses[node].load or 0,
     )
 
 
@@ -69,6 +70,7 @@ class Matchmaker:
         """
         if self._waiting >= self._hub.config.rooms.joins_waiting_max:
             raise errors.LimitExceeded("too many joins are waiting (rooms.joins_waiting_max)", temporary=True)
+
         key = realm, match.wish.room.rpartition(".")[0]
         lock = self._locks.setdefault(key, DeferredLock())
         self._waiting += 1
@@ -85,28 +87,29 @@ class Matchmaker:
 
     async def _match(self, realm: str, match: MatchRequest) -> Seat:
         criteria = match.wish
-        named = not criteria.room.endswith("*")
-        found = await survey(self._nodes, realm, FindRequest(criteria, match.session), require_all=named)
-        candidates = sorted(
-            ((each, node) for node in found for each in found[node].rooms), key=lambda each: -each[0].players
-        )
-        if named and candidates and not criteria.join:
+        is_named = not criteria.room.endswith("*")
+        responses = await survey(self._nodes, realm, FindRequest(criteria, match.session), require_all=is_named)
+        candidates = [(listing, node) for node, response in responses.items() for listing in response.rooms]
+        candidates.sort(key=lambda candidate: -candidate[0].players)
+        if is_named and candidates and not criteria.join:
             raise errors.Conflict(f"the room {criteria.room} exists already")
-        for listed, node in candidates[:TRIED_MAX] if criteria.join else ():
+
+        for listing, node in candidates[:TRIED_MAX] if criteria.join else ():
             try:
-                return await self._nodes.request(node, realm, JoinRequest(listed.room, match), Seat)
+                return await self._nodes.request(node, realm, JoinRequest(listing.room, match), Seat)
             except errors.NotFound:
                 continue
             except errors.Full:
-                if named:
+                if is_named:
                     raise
+
         if not criteria.create:
             raise errors.NotFound(
-                f"there is no room {criteria.room}" + ("" if named else " that fits and has a free seat")
+                f"there is no room {criteria.room}" + ("" if is_named else " that fits and has a free seat")
             )
         refusal = errors.Unavailable("no node can host another room: all are draining or have reached rooms.rooms_max")
-        for node in least_loaded(found):
-            name = criteria.room if named else criteria.room[:-1] + self._random_id(6)
+        for node in least_loaded(responses):
+            name = criteria.room if is_named else criteria.room[:-1] + self._random_id(6)
             try:
                 return await self._nodes.request(node, realm, JoinRequest(name, match, new=True), Seat)
             except errors.Unavailable as error:

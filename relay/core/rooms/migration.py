@@ -11,39 +11,46 @@ from relay.rooms import Member
 
 def packed(runner: RoomRunner) -> PrepareMigration:
     """Serialize a stopped room. Raises ``RelayError`` if the application's code fails."""
-    room, now = runner.room, runner.environment.hub.clock.seconds()
+    room = runner.room
+    now = runner.environment.hub.clock.seconds()
     saved = runner.call("save", function=lambda: msgspec.json.encode((room.state, room.save())))
     members = [
         MigratingMember(
-            each.member.id,
-            each.member.user,
-            each.member.spectator,
-            each.member.info,
-            each.session,
-            each.key,
-            now - each.since if each.member.away else None,
-            each.applied_seq,
+            occupant.member.id,
+            occupant.member.user,
+            occupant.member.spectator,
+            occupant.member.info,
+            occupant.session,
+            occupant.key,
+            now - occupant.since if occupant.member.away else None,
+            occupant.applied_seq,
         )
-        for each in runner.occupants.values()
+        for occupant in runner.occupants.values()
     ]
     return PrepareMigration(
         runner.name, runner.code, room.properties, room.locked, runner.tick, now - runner.started_at, members, saved
     )
 
 
-def unpack(runner: RoomRunner, arrive: PrepareMigration) -> None:
+def unpack(runner: RoomRunner, transfer: PrepareMigration) -> None:
     """Restore a serialized room into a new runner. Raises ``RelayError`` if the application's code fails."""
-    room, now = runner.room, runner.environment.hub.clock.seconds()
-    runner.code, runner.tick, runner.started_at = arrive.code, arrive.tick, now - arrive.now
-    room.properties, room.locked = arrive.properties, arrive.locked
-    for record in arrive.members:
+    now = runner.environment.hub.clock.seconds()
+    runner.code = transfer.code
+    runner.tick = transfer.tick
+    runner.started_at = now - transfer.now
+
+    room = runner.room
+    room.properties = transfer.properties
+    room.locked = transfer.locked
+
+    for record in transfer.members:
         member = Member(record.id, record.user, record.spectator, record.info, record.away_s is not None)
         occupant = runner.seat(member, record.session, record.key)
         occupant.since = now - (record.away_s or 0.0)
         occupant.seq = occupant.applied_seq = record.taken
 
     def restore() -> None:
-        state, saved = msgspec.json.decode(arrive.saved)
+        state, saved = msgspec.json.decode(transfer.saved)
         room.state = msgspec.convert(state, runner.kind.state, str_keys=True)
         room.restore(saved)
 

@@ -14,7 +14,7 @@ from relay.rooms import Room
 
 RATE_MIN: Final = 0.1
 RATE_MAX: Final = 200.0
-CALLED: Final = (
+CALLBACK_NAMES: Final = (
     "created",
     "admit",
     "joined",
@@ -33,7 +33,7 @@ CALLED: Final = (
 # Room names replace ``{room}`` in permission patterns, so they must not contain special characters.
 _SEGMENT: Final = r"[A-Za-z0-9_-]{1,64}"
 _PATTERN: Final = re.compile(rf"(?:{_SEGMENT}\.){{1,2}}\*")
-_LAST: Final = re.compile(_SEGMENT)
+_LAST_SEGMENT: Final = re.compile(_SEGMENT)
 
 
 class RoomType:
@@ -51,18 +51,22 @@ class RoomType:
         self.pattern = room_class.pattern
         self.views = room_class.view is not Room.view
         self.answers = room_class.asked is not Room.asked
-        problem = _problem(room_class)
+        problem = _find_problem(room_class)
         if problem:
             raise errors.ConfigError(f"the room {room_class.__name__}: {problem}")
+
         try:
             parameter = list(inspect.signature(room_class.input).parameters)[2]
             self.input = get_type_hints(room_class.input, include_extras=True).get(parameter, Any)
-            own = next(each for each in room_class.__mro__ if "state" in inspect.get_annotations(each))
-            written = inspect.get_annotations(own)["state"]
-            holder = type("Holder", (), {"__annotations__": {"state": written}, "__module__": own.__module__})
+
+            declaring_class = next(base for base in room_class.__mro__ if "state" in inspect.get_annotations(base))
+            annotation = inspect.get_annotations(declaring_class)["state"]
+            holder = type(
+                "Holder", (), {"__annotations__": {"state": annotation}, "__module__": declaring_class.__module__}
+            )
             self.state = get_type_hints(holder)["state"]
-            for each in (self.input, self.state):
-                msgspec.inspect.type_info(each)
+            for type_ in (self.input, self.state):
+                msgspec.inspect.type_info(type_)
         except (NameError, TypeError, IndexError) as error:
             raise errors.ConfigError(
                 f"the room {room_class.__name__}: the types of `input` and `state`: {error}"
@@ -74,22 +78,22 @@ class RoomTypes:
 
     def __init__(self, classes: Iterable[object]) -> None:
         self.by_pattern: dict[str, RoomType] = {}
-        for kind in map(RoomType, classes):
-            if self.by_pattern.setdefault(kind.pattern, kind) is not kind:
-                raise errors.ConfigError(f"rooms.classes: two classes have the pattern {kind.pattern}")
+        for room_type in map(RoomType, classes):
+            if self.by_pattern.setdefault(room_type.pattern, room_type) is not room_type:
+                raise errors.ConfigError(f"rooms.classes: two classes have the pattern {room_type.pattern}")
 
     def of(self, room: str) -> RoomType:
         """Return the class for a room name or pattern. Raises ``NotFound`` or ``BadName``."""
         prefix, _, last = room.rpartition(".")
-        kind = self.by_pattern.get(prefix + ".*")
-        if kind is None:
+        room_type = self.by_pattern.get(prefix + ".*")
+        if room_type is None:
             raise errors.NotFound(f"no room class matches {room!r}; the patterns are {', '.join(self.by_pattern)}")
-        if last != "*" and not _LAST.fullmatch(last):
+        if last != "*" and not _LAST_SEGMENT.fullmatch(last):
             raise errors.BadName("the last segment of a room's name must have 1 to 64 letters, digits, _ and -")
-        return kind
+        return room_type
 
 
-def _problem(room_class: type[Room]) -> str:
+def _find_problem(room_class: type[Room]) -> str:
     if not _PATTERN.fullmatch(room_class.pattern):
         return f"pattern must be one or two segments and a final *, such as arena.*, not {room_class.pattern!r}"
     for name in ("rate", "spectator_rate"):
@@ -97,7 +101,7 @@ def _problem(room_class: type[Room]) -> str:
             return f"{name} must be from {RATE_MIN:g} to {RATE_MAX:g} a second, not {getattr(room_class, name)!r}"
     if room_class.seats < 1 or min(room_class.spectators, room_class.hold_s, room_class.empty_s) < 0:
         return "seats must be at least 1; spectators, hold_s and empty_s must not be negative"
-    for name in CALLED:
+    for name in CALLBACK_NAMES:
         if inspect.iscoroutinefunction(getattr(room_class, name)):
             return f"{name} must not wait: write def, not async def"
     return ""

@@ -86,10 +86,16 @@ class RoomRunner:
         self._next: IDelayedCall | None = None
         self._next_tick = 0
         self._last_occupied = self.started_at
+
         room: Room = self.call("__init__", function=kind.room_class)
         self.room = room
-        room.name, room.realm, room.node, room.runner = name, realm, environment.node, self
-        room.properties, room.players, room.watchers = {}, {}, {}
+        room.name = name
+        room.realm = realm
+        room.node = environment.node
+        room.runner = self
+        room.properties = {}
+        room.players = {}
+        room.watchers = {}
         room.state = vars(room).get("state", {})
 
     def call(self, method: str, *argument: object, function: Callable[..., Any] | None = None) -> Any:
@@ -101,7 +107,8 @@ class RoomRunner:
         If the room's ``created``, ``admit`` or ``asked`` method raises a ``RelayError``, the error propagates. Any
         other exception is logged and raised as ``InternalError``.
         """
-        operations, label = self.environment.operations, f"{self.kind.room_class.__name__}.{method}"
+        operations = self.environment.operations
+        label = f"{self.kind.room_class.__name__}.{method}"
         started = operations.now()
         try:
             return (function or getattr(self.room, method))(*argument)
@@ -128,23 +135,28 @@ class RoomRunner:
         If the request contains the key of a reserved seat, the session takes over that seat. Otherwise it becomes a new
         member.
         """
-        criteria, room, room_class = match.wish, self.room, self.kind.room_class
+        criteria = match.wish
+        room = self.room
+        room_class = self.kind.room_class
         if match.session in self.occupants:
             raise errors.Conflict(f"this session is in {self.name} already")
+
         if criteria.key:
             occupant = self._reclaim_seat(match)
         else:
-            if self.code and not _same(self.code, criteria.code):
+            if self.code and not _secrets_match(self.code, criteria.code):
                 raise errors.Denied(f"{self.name} is private, and the code is missing or wrong")
             if criteria.spectator and len(room.watchers) >= room_class.spectators:
                 raise errors.Full(f"{self.name} has reached its limit of {room_class.spectators} spectators")
             if not criteria.spectator and (room.locked or len(room.players) >= room_class.seats):
                 raise errors.Full(f"{self.name} is {'locked' if room.locked else 'full'}")
+
             member = Member(self.environment.random_id(6), match.user, criteria.spectator, criteria.info)
             self.call("admit", member)
             occupant = self.seat(member, match.session, self.environment.random_id(16))
             if not member.spectator:
                 self.notify("joined", member)
+
         member = occupant.member
         self.send_heartbeat(occupant)  # so that the gateway counts the seat now, not at the first snapshot
         rate = min(room_class.rate, room_class.spectator_rate) if member.spectator else room_class.rate
@@ -152,7 +164,8 @@ class RoomRunner:
 
     def seat(self, member: Member, session: str, key: str) -> MemberState:
         """Add ``member`` to the room's and the runner's tables."""
-        (self.room.watchers if member.spectator else self.room.players)[member.id] = member
+        members = self.room.watchers if member.spectator else self.room.players
+        members[member.id] = member
         occupant = self.occupants[session] = MemberState(member, session, key)
         return occupant
 
@@ -160,7 +173,8 @@ class RoomRunner:
         """Record whether a member is connected. If a player's status changed, call the room's ``away`` or ``back``."""
         member = occupant.member
         if member.away == connected:
-            member.away, occupant.since = not connected, self.environment.hub.clock.seconds()
+            member.away = not connected
+            occupant.since = self.environment.hub.clock.seconds()
             if not member.spectator:
                 self.notify("back" if connected else "away", member)
 
@@ -178,21 +192,22 @@ class RoomRunner:
         """Free a member's seat, and notify its client and the room."""
         member = occupant.member
         del self.occupants[occupant.session]
-        (self.room.watchers if member.spectator else self.room.players).pop(member.id, None)
+        members = self.room.watchers if member.spectator else self.room.players
+        members.pop(member.id, None)
         self._send_event(occupant, rooms.LEFT, reason)
         if not member.spectator and reason != "closed":
             self.notify("left", member, reason)
 
     def send(self, name: str, value: object, to: Member | None) -> None:
         """Send an event to one member, or to all if ``to`` is None."""
-        written = msgspec.Raw(msgspec.json.encode(value))
+        encoded = msgspec.Raw(msgspec.json.encode(value))
         for occupant in list(self.occupants.values()):
             if to is None or occupant.member is to:
-                self._send_event(occupant, rooms.EVENT, name, written)
+                self._send_event(occupant, rooms.EVENT, name, encoded)
 
     def kick(self, member: Member) -> None:
         """Remove a member with the reason "kicked"."""
-        for occupant in [each for each in self.occupants.values() if each.member is member]:
+        for occupant in [candidate for candidate in self.occupants.values() if candidate.member is member]:
             self.remove(occupant, "kicked")
 
     def close(self) -> None:
@@ -203,7 +218,8 @@ class RoomRunner:
 
     def start(self) -> None:
         """Schedule the next step, keeping a fixed rate from the room's creation."""
-        clock, rate = self.environment.hub.clock, self.kind.room_class.rate
+        clock = self.environment.hub.clock
+        rate = self.kind.room_class.rate
         now = clock.seconds() - self.started_at
         self._next_tick = max(self._next_tick + 1, math.floor(now * rate) + 1)
         self._next = clock.callLater(self._next_tick / rate - now, self.step)
@@ -227,18 +243,22 @@ class RoomRunner:
         """Run one step and schedule the next. It may be called early to finish a room that is closing."""
         self.stop()
         self.start()
-        room_class, now = self.kind.room_class, self.environment.hub.clock.seconds()
+
+        room_class = self.kind.room_class
+        now = self.environment.hub.clock.seconds()
         for occupant in list(self.occupants.values()):
             if occupant.session not in self.occupants:
                 continue  # kicked by an earlier callback in this loop
             if occupant.member.away and now - occupant.since >= room_class.hold_s:
                 self.remove(occupant, "expired")
             elif occupant.seq > occupant.applied_seq:
-                self.notify("input", occupant, function=self._input)
+                self.notify("input", occupant, function=self._apply_input)
+
         if self.room.players:
             self._last_occupied = now
         elif now - self._last_occupied >= room_class.empty_s:
             self.closing = True
+
         self.tick += 1
         if not self.closing:
             self.notify("step", self.tick, now - self.started_at)
@@ -246,7 +266,7 @@ class RoomRunner:
         if self.closing:
             self.end()
 
-    def _input(self, occupant: MemberState) -> None:
+    def _apply_input(self, occupant: MemberState) -> None:
         """Validate a player's latest input and pass it to the room. The application's exceptions propagate."""
         occupant.applied_seq = occupant.seq
         try:
@@ -262,19 +282,22 @@ class RoomRunner:
         If the room's ``view`` method raises an exception for one member, the other members still get their snapshots.
         The exception is then raised again.
         """
-        room, room_class, hub = self.room, self.kind.room_class, self.environment.hub
-        watching = self.closing or not self.tick % math.ceil(room_class.rate / room_class.spectator_rate)
+        room = self.room
+        room_class = self.kind.room_class
+        hub = self.environment.hub
+        includes_spectators = self.closing or not self.tick % math.ceil(room_class.rate / room_class.spectator_rate)
         snapshots = SnapshotEncoder(self.name, self.tick, now, not room_class.changes)
-        common = None if self.kind.views else plain(room.state)
+        shared_view = None if self.kind.views else plain(room.state)
         self.grids.clear()
+
         repeats: list[tuple[str, Message]] = []
         failure: Exception | None = None
         for occupant in list(self.occupants.values()):
             member = occupant.member
-            if member.away or (member.spectator and not watching) or occupant.session not in self.occupants:
+            if member.away or (member.spectator and not includes_spectators) or occupant.session not in self.occupants:
                 continue
             try:
-                message = snapshots.of(occupant, plain(room.view(member)) if common is None else common)
+                message = snapshots.of(occupant, plain(room.view(member)) if shared_view is None else shared_view)
                 if message is not None and occupant.session in self.occupants:
                     if self.closing:
                         message.flags = 0  # the final snapshot must be sent reliably
@@ -283,6 +306,7 @@ class RoomRunner:
                         repeats.append((occupant.session, message))
             except Exception as error:  # noqa: BLE001 - raised below
                 failure = error
+
         self.grids.clear()
         if repeats and not self.closing:
             hub.clock.callLater(min(REPEAT_S, 0.5 / room_class.rate), repeat, self, repeats)
@@ -293,7 +317,7 @@ class RoomRunner:
 
     def _reclaim_seat(self, match: messages.MatchRequest) -> MemberState:
         for old in self.occupants.values():
-            if _same(old.key, match.wish.key) and old.member.user == match.user:
+            if _secrets_match(old.key, match.wish.key) and old.member.user == match.user:
                 del self.occupants[old.session]
                 self._send_event(old, rooms.LEFT, "replaced")
                 occupant = self.seat(old.member, match.session, old.key)
@@ -326,5 +350,5 @@ def _may_lose(session: Session | None) -> bool:
     return session is None or (session.peer is not None and bool(session.peer.apart & kinds.UNRELIABLE))
 
 
-def _same(secret: str, received: str) -> bool:
+def _secrets_match(secret: str, received: str) -> bool:
     return hmac.compare_digest(secret.encode(), received.encode())

@@ -65,15 +65,15 @@ class MemberState:
         """Record that the client has received the snapshot for ``tick``."""
         if tick > self.base and tick in self.sent:
             self.base = tick
-            self.sent = {each: state for each, state in self.sent.items() if each >= tick}
+            self.sent = {sent_tick: state for sent_tick, state in self.sent.items() if sent_tick >= tick}
 
 
 def plain(state: object) -> State:
     """Return a copy of ``state`` made of JSON types. Raises ``TypeError`` if that is not possible."""
-    found = msgspec.to_builtins(state, str_keys=True)
-    if type(found) is not dict:
+    converted = msgspec.to_builtins(state, str_keys=True)
+    if type(converted) is not dict:
         raise TypeError(f"the state of a room must be a dictionary or a struct, not {type(state).__name__}")
-    return found
+    return converted
 
 
 class SnapshotEncoder:
@@ -94,19 +94,24 @@ class SnapshotEncoder:
         sent = occupant.sent
         old = sent.get(occupant.base)
         if occupant.last_sent != (occupant.applied_seq, view):
-            occupant.last_sent, occupant.changed_tick = (occupant.applied_seq, view), self._tick
+            occupant.last_sent = (occupant.applied_seq, view)
+            occupant.changed_tick = self._tick
         elif occupant.base >= occupant.changed_tick:
             return None
+
         if len(sent) > UNCONFIRMED_MAX:
             sent.clear()
             old = None
         if self._whole:
             old = None
+
         encoded = self._cache.get((id(old), id(view)))
         if encoded is None:
             removed: list[tuple[str, ...]] = []
             state = msgspec.Raw(_encode(view if old is None else changes(old, view, removed)))
             encoded = self._cache[id(old), id(view)] = state, removed, (old, view)  # references prevent id() reuse
+
+        delta, removed_paths, _ = encoded
         sent[self._tick] = view
         base = 0 if old is None else occupant.base
         snapshot = StateUpdate(
@@ -114,9 +119,9 @@ class SnapshotEncoder:
             occupant.member.id,
             self._tick,
             self._now,
-            encoded[0],
+            delta,
             base,
-            encoded[1] or (),
+            removed_paths or (),
             occupant.applied_seq,
         )
         return Message(kinds.PUSH, STATE, _encode(snapshot), kinds.JSON, FLAGS, 0, {kinds.CONFLATION_KEY: self._room})

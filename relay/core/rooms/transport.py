@@ -19,6 +19,7 @@ from relay import errors
 from relay.core.hub import error_message
 from relay.core.rooms.messages import NodeRequest
 from relay.core.rpc.pending_calls import error_of
+from relay.util.node_ids import NodeMask
 from relay.wire import internode, kinds
 from relay.wire.internode import Target
 from relay.wire.message import Message
@@ -38,7 +39,7 @@ _decode_request: Final = msgspec.msgpack.Decoder(NodeRequest).decode
 class RoomComponents(Protocol):
     """The local receiver of room messages."""
 
-    def told(self, node: int, realm: str, target: Target, message: Message) -> None:
+    def told(self, node: NodeMask, realm: str, target: Target, message: Message) -> None:
         """Handle a one-way message from ``node`` for a local room or session."""
 
     def answer(self, realm: str, request: NodeRequest) -> Coroutine[Any, Any, object]:
@@ -50,22 +51,22 @@ class RoomTransport:
 
     def __init__(self, hub: Hub, parts: RoomComponents) -> None:
         self._hub = hub
-        self._parts = parts
+        self._components = parts
 
     def all(self) -> dict[int, int]:
         """Return a mapping from node bit to node number, for this node and each reachable node that supports rooms."""
         remote_nodes = self._hub.remote_nodes
         if remote_nodes is None:
             return {LOCAL: 0}
-        others = {each.bit: each.node for each in remote_nodes.others() if each.bit and internode.ROOMS in each.knows}
+        others = {peer.bit: peer.node for peer in remote_nodes.others() if peer.bit and internode.ROOMS in peer.knows}
         return {LOCAL: remote_nodes.node, **others}
 
     def ranked(self, key: str) -> list[int]:
         """Order the nodes by rendezvous hashing of ``key``. Nodes that see the same cluster get the same order."""
-        found = self.all()
-        return sorted(found, key=lambda node: blake2b(f"{found[node]} {key}".encode(), digest_size=8).digest())
+        node_ids = self.all()
+        return sorted(node_ids, key=lambda node: blake2b(f"{node_ids[node]} {key}".encode(), digest_size=8).digest())
 
-    def to_room(self, node: int, session: Session, room: str, message: Message) -> None:
+    def to_room(self, node: NodeMask, session: Session, room: str, message: Message) -> None:
         """Send a message from ``session`` to a room on ``node``."""
         self.send(node, session.realm.name, Target(internode.ROOM, room, text=session.id, node=node), message, session)
 
@@ -74,24 +75,26 @@ class RoomTransport:
 
         Return False if no node has the session.
         """
-        hub, node = self._hub, LOCAL
+        hub = self._hub
+        node = LOCAL
         if session not in hub.sessions:
-            node = (
-                LOCAL if hub.remote_nodes is None else hub.remote_nodes.find(realm, Target(internode.SESSION, session))
-            )
+            if hub.remote_nodes is not None:
+                node = hub.remote_nodes.find(realm, Target(internode.SESSION, session))
             if node == LOCAL:
                 return False
         self.send(node, realm, Target(internode.ROOM, room, text=session, node=node), message)
         return True
 
-    def send(self, node: int, realm: str, target: Target, message: Message, sender: Session | None = None) -> None:
+    def send(self, node: NodeMask, realm: str, target: Target, message: Message, sender: Session | None = None) -> None:
         """Send a one-way message to ``node``. It is lost if the link fails."""
         if node == LOCAL:
-            self._parts.told(LOCAL, realm, target, message)
+            self._components.told(LOCAL, realm, target, message)
         elif self._hub.remote_nodes is not None:
             self._hub.remote_nodes.tell(realm, target, message, sender, None)
 
-    async def request(self, node: int, realm: str, request: NodeRequest, answer: type[T], timeout_factor: int = 1) -> T:
+    async def request(
+        self, node: NodeMask, realm: str, request: NodeRequest, answer: type[T], timeout_factor: int = 1
+    ) -> T:
         """Send a request to ``node``, and return its response as type ``answer``.
 
         Raises:
@@ -100,8 +103,9 @@ class RoomTransport:
             RelayError: The node responded with this error.
         """
         if node == LOCAL:
-            found: T = await self._parts.answer(realm, request)  # type: ignore[assignment]  # depends on the request
-            return found
+            result: T = await self._components.answer(realm, request)  # type: ignore[assignment]  # depends on the request
+            return result
+
         remote_nodes = self._hub.remote_nodes
         if remote_nodes is None or node not in self.all():
             raise errors.NoReceiver("the node of the room cannot be reached", temporary=True)
@@ -113,14 +117,17 @@ class RoomTransport:
             if not reply.called:
                 reply.callback(result)
 
-        silent = errors.DeadlineExceeded(f"a node has not answered within {timeout_s:g} s (rooms.nodes_timeout_s)")
-        late = self._hub.wheel.after(timeout_s, lambda: on_reply(Failure(silent)))
-        forget = remote_nodes.pull(node, realm, Target(internode.ROOM, node=node), message, None, on_reply)
+        timeout_error = errors.DeadlineExceeded(
+            f"a node has not answered within {timeout_s:g} s (rooms.nodes_timeout_s)"
+        )
+        timer = self._hub.wheel.after(timeout_s, lambda: on_reply(Failure(timeout_error)))
+        cancel_call = remote_nodes.pull(node, realm, Target(internode.ROOM, node=node), message, None, on_reply)
         try:
             received = await reply
         finally:
-            late.cancel()
-            forget()
+            timer.cancel()
+            cancel_call()
+
         if received is None:
             raise errors.NoReceiver("the link to the node of the room was lost", temporary=True, outcome="unknown")
         if received.kind == kinds.ERROR:
@@ -132,11 +139,11 @@ class RoomTransport:
 
         async def work() -> None:
             try:
-                found = await self._parts.answer(realm, _decode_request(message.body))
+                response = await self._components.answer(realm, _decode_request(message.body))
             except errors.RelayError as error:
                 reply(error_message(error, 0))
             else:
-                reply(Message(kinds.REPLY, "", msgspec.msgpack.encode(found), kinds.MSGPACK))
+                reply(Message(kinds.REPLY, "", msgspec.msgpack.encode(response), kinds.MSGPACK))
 
         def failed(failure: Failure) -> None:
             log.failure("handling a room request from another node failed", failure)

@@ -1,8 +1,13 @@
 """Mutants of session migration, as ``(name, module, old, new)``."""
 
 PLANTS = (
-    ("received-forgotten", "core.sessions.migration.incoming", "leaving.handed, leaving.received", "leaving.handed, 0"),
-    ("not-awaited-here", "core.sessions.migration.incoming", "        session.awaited = entering.awaited\n", ""),
+    (
+        "received-forgotten",
+        "core.sessions.migration.incoming",
+        "session.received = final_state.received",
+        "session.received = 0",
+    ),
+    ("not-awaited-here", "core.sessions.migration.incoming", "        session.awaited = initial_state.awaited\n", ""),
     (
         "arrival-never-over",
         "core.sessions.migration.incoming",
@@ -51,8 +56,8 @@ PLANTS = (
     (
         "all-moves-over-at-once",
         "core.sessions.migration.manager",
-        "        known.pop(leaving.name, None)\n",
-        "        known.clear()\n",
+        "        by_name.pop(leaving.name, None)\n",
+        "        by_name.clear()\n",
     ),
     ("earlier-hello-wins-here", "core.sessions.migration.lookup", " or resumes.overtaken(session, waited_s):", ":"),
     (
@@ -61,12 +66,12 @@ PLANTS = (
         "resumes.note(session, waited_s)",
         "resumes.note(session)",
     ),
-    ("stops-before-arrival", "core.sessions.migration.handover", "each.busy or not each.arrived for", "each.busy for"),
+    ("stops-before-arrival", "core.sessions.migration.handover", "move.busy or not move.arrived for", "move.busy for"),
     (
         "stops-under-calls",
         "core.sessions.migration.handover",
-        "each.busy or not each.arrived for",
-        "not each.arrived for",
+        "move.busy or not move.arrived for",
+        "not move.arrived for",
     ),
     (
         "stops-without-a-last-word",

@@ -34,7 +34,7 @@ PLANTS = (
     (
         "joins-twice",
         "core.queues.cluster.proxy",
-        "if not each.joining and self._nodes.leader(",
+        "if not consumer.joining and self._nodes.leader(",
         "if self._nodes.leader(",
     ),
     (
@@ -46,14 +46,13 @@ PLANTS = (
     (
         "stand-ins-of-the-dead-stay",
         "core.queues.cluster.leader",
-        "                each.ending = self._hub.wheel.after(PROXY_GRACE_S, partial(self._update_state, each, "
-        "internode.ENDED))\n",
+        "                proxy.ending = self._hub.wheel.after(PROXY_GRACE_S, end)\n",
         "",
     ),
     (
         "stand-ins-outlive-queues",
         "core.queues.cluster.leader",
-        "            self._release(_session(each))\n",
+        "            self._release(_as_session(proxy))\n",
         "            pass\n",
     ),
     (

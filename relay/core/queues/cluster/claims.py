@@ -41,8 +41,9 @@ def claim(queue: Queue, consumer: Consumer, number: int) -> None:
     """
     if number in consumer.held:
         return
-    _counts(consumer, number)
+    _record_claim(consumer, number)
     consumer.held[number] = None
+
     window = queue.window
     assert window is not None
     if number in window.entries:
@@ -66,11 +67,13 @@ def read_claimed(queue: Queue, then: Callable[[], object]) -> None:
     ``then`` is called once every claimed message that still exists has been leased. If this node is not delivering
     from the queue (``queue.window`` is None), the claims are dropped and ``then`` is called at once.
     """
-    window, claims = queue.window, queue.claims
+    window = queue.window
+    claims = queue.claims
     if window is None or not claims:
         queue.claims = None
         then()
         return
+
     numbers = list(claims)
     limit = queue.chunk(queue.rule.window_bytes, queue.rule.window)
 
@@ -80,7 +83,8 @@ def read_claimed(queue: Queue, then: Callable[[], object]) -> None:
             queue.registry.wheel.after(READ_RETRY_S, partial(read_claimed, queue, then))
             return
         if queue.window is window:
-            now_ms, last = queue.registry.now_ms(), None if is_end(items, limit) else items[-1].number
+            now_ms = queue.registry.now_ms()
+            last = None if is_end(items, limit) else items[-1].number
             for item in items:
                 if item.number in claims and not window.knows(item.number):
                     queue.registry.reading.offer(window, WindowEntry.of(queue, item), now_ms)
@@ -100,12 +104,12 @@ def reassign(entry: WindowEntry, consumer: Consumer) -> None:
     other = entry.consumer
     if other is not None and other is not consumer and entry.number in other.held:
         other.lose(entry)
-        _counts(other, entry.number)
+        _record_claim(other, entry.number)
     entry.consumer = consumer
     consumer.held.setdefault(entry.number, None)
 
 
-def _counts(consumer: Consumer, number: int) -> None:
+def _record_claim(consumer: Consumer, number: int) -> None:
     if consumer.claimed is None:
         consumer.claimed = set()
     consumer.claimed.add(number)

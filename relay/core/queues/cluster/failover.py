@@ -42,25 +42,25 @@ class QueueFailover:
         taken = self._queues.registry.take_over(states)
         for queue in taken:
             queue.waits = True
-        self._wait(taken, CLAIMS_S)
+        self._wait_for_claims(taken, CLAIMS_S)
 
-    def _wait(self, queues: Sequence[Queue], left_s: float) -> None:
+    def _wait_for_claims(self, queues: Sequence[Queue], remaining_s: float) -> None:
         wheel = self._queues.registry.wheel
         began_s = wheel.clock.seconds()
 
         def waited() -> None:
-            self._wait(queues, left_s - min(wheel.clock.seconds() - began_s, 2 * STEP_S))
+            self._wait_for_claims(queues, remaining_s - min(wheel.clock.seconds() - began_s, 2 * STEP_S))
 
-        if left_s > 0:
-            wheel.after(min(left_s, STEP_S), waited)
+        if remaining_s > 0:
+            wheel.after(min(remaining_s, STEP_S), waited)
         else:
-            _proceed(queues)
+            _start_delivering(queues)
 
     def hand_over(self, theirs: Callable[[str, str], bool]) -> None:
         """Stop leading the queues for which ``theirs(realm, name)`` is true, and notify their consumers."""
-        known = self._queues.registry.queues
-        for queue in [queue for key, queue in known.items() if theirs(*key)]:
-            del known[queue.realm, queue.name]
+        registered = self._queues.registry.queues
+        for queue in [queue for key, queue in registered.items() if theirs(*key)]:
+            del registered[queue.realm, queue.name]
             _give_up(queue)
             for consumer in self._queues.hosted.forget(queue):
                 consumer.session.send(Message(kinds.UNCONSUME, consumer.name))
@@ -72,9 +72,9 @@ class QueueFailover:
 
     def paused(self, realm: str, queue: str, paused: bool) -> None:
         """Pause or resume a queue because of a command that the previous leader submitted to the Raft log."""
-        found = self._queues.registry.get(realm, queue)
-        found.paused = paused
-        found.run()
+        target = self._queues.registry.get(realm, queue)
+        target.paused = paused
+        target.run()
 
     def gone(self, settle: QueueSettlement) -> None:
         """Apply a settlement, such as an acknowledgement, that the previous leader submitted to the Raft log.
@@ -85,7 +85,9 @@ class QueueFailover:
         if queue is None or settle.action not in (ACKED, DEAD):
             return
         queue.waiting = max(0, queue.waiting - 1)
-        queue.dead += settle.action == DEAD
+        if settle.action == DEAD:
+            queue.dead += 1
+
         window = queue.window
         entry = None if window is None else window.entries.get(settle.number)
         if queue.claims:
@@ -94,6 +96,7 @@ class QueueFailover:
             window.stale.add(settle.number)
         if window is None or entry is None:
             return
+
         if entry.consumer is not None:
             entry.consumer.lose(entry)
         window.settle(entry)
@@ -101,7 +104,7 @@ class QueueFailover:
         queue.run()
 
 
-def _proceed(queues: Sequence[Queue]) -> None:
+def _start_delivering(queues: Sequence[Queue]) -> None:
     """Start delivering, now that consumers have had time to send their claims."""
     for queue in queues:
         queue.waits = False
@@ -110,7 +113,8 @@ def _proceed(queues: Sequence[Queue]) -> None:
 
 def _give_up(queue: Queue) -> None:
     """Drop a queue's in-memory messages and timers, so that this node no longer delivers or expires them."""
-    window, queue.window = queue.window, None
+    window = queue.window
+    queue.window = None
     queue.drop_alarm()
     if window is not None:
         for entry in (*window.entries.values(), *window.settling.values()):

@@ -23,6 +23,7 @@ from relay.core.hub import error_message
 from relay.core.permissions import Permissions
 from relay.core.queues.cluster.put_order import BrokenPipelines
 from relay.interfaces.records import QueuePut
+from relay.util.node_ids import NodeId
 from relay.wire import internode, kinds
 from relay.wire.internode import QueueRequest
 from relay.wire.message import Message, Sender
@@ -37,7 +38,7 @@ PROXY_GRACE_S: Final = 30.0
 """How many seconds to keep the session proxies of a node that has become unreachable."""
 
 
-class _All:
+class _AllFilters:
     """A stand-in for a set that contains every transfer filter, such as compression.
 
     The leader can send any message unchanged. The session's own node undoes the filters that the client does not
@@ -87,7 +88,7 @@ class RemoteSessionProxy:
         "user",
     )
 
-    def __init__(self, hub: Hub, nodes: IQueueRouting, node: int, realm: str, sender: Sender | None) -> None:
+    def __init__(self, hub: Hub, nodes: IQueueRouting, node: NodeId, realm: str, sender: Sender | None) -> None:
         self.hub = hub
         self.nodes = nodes
         self.node = node
@@ -97,7 +98,7 @@ class RemoteSessionProxy:
         self.sender = sender
         self.realm = _Realm(realm)
         self.identity = _Identity()
-        self.filters = _All()
+        self.filters = _AllFilters()
         self.peer: _Peer | None = CONNECTED
         self.ended = False
         self.ending: TimerEntry | None = None
@@ -118,27 +119,21 @@ class QueueLeader:
         """Proxies by session ID."""
         self._broken = BrokenPipelines(hub.wheel)
 
-    def asked(self, node: int, realm: str, request: QueueRequest, message: Message) -> None:
+    def asked(self, node: NodeId, realm: str, request: QueueRequest, message: Message) -> None:
         """Handle a queue request or session state change that ``node`` has forwarded."""
         sender = message.sender
         session = "" if sender is None else sender.session
         if request.what != internode.FRAME:
-            known = self._proxies.get(session)
-            if known is not None and known.node != node:
-                return  # the session has migrated away from that node
-            if known is not None and request.what == internode.LEFT:
-                self._queues.hosted.left(_session(known), message.name, "its consumer has left")
-                self._release(known)
-            elif known is not None:
-                self._update_state(known, request.what)
+            self._handle_state_change(node, session, request.what, message.name)
             return
         if message.kind == kinds.PUSH:
             self._put(node, session, realm, request, message)
             return
+
         try:
             self._check_leadership(realm, request.queue)
             if message.kind == kinds.QUEUE_KIND:
-                temporary = _session(RemoteSessionProxy(self._hub, self._nodes, node, realm, sender))
+                temporary = _as_session(RemoteSessionProxy(self._hub, self._nodes, node, realm, sender))
                 self._queues.admin.execute(temporary, message, request.queue)
             else:
                 proxy = self._proxy_for(node, realm, sender)
@@ -152,11 +147,22 @@ class QueueLeader:
         except errors.RelayError as error:
             self._refuse(node, session, message.seq, error)
 
+    def _handle_state_change(self, node: NodeId, session_id: str, change: int, queue: str) -> None:
+        proxy = self._proxies.get(session_id)
+        if proxy is None or proxy.node != node:
+            return  # the session consumes nothing here, or has migrated away from that node
+
+        if change == internode.LEFT:
+            self._queues.hosted.left(_as_session(proxy), queue, "its consumer has left")
+            self._release(proxy)
+        else:
+            self._update_state(proxy, change)
+
     def _check_leadership(self, realm: str, queue: str) -> None:
         if not self._nodes.leads(realm, queue):
             raise errors.Unavailable("this node does not lead the queue")
 
-    def _consume(self, session: Any, node: int, request: QueueRequest, message: Message) -> None:
+    def _consume(self, session: Any, node: NodeId, request: QueueRequest, message: Message) -> None:
         session.peer = None if request.away else CONNECTED
         if session.node != node:
             # The session seems to have migrated, but this may be a delayed request from its old node. In that case,
@@ -172,8 +178,8 @@ class QueueLeader:
 
     def handed_over(self) -> None:
         """Drop the session proxies that have no consumers left. Call this after handing queues to another leader."""
-        for each in list(self._proxies.values()):
-            self._release(_session(each))
+        for proxy in list(self._proxies.values()):
+            self._release(_as_session(proxy))
 
     def _release(self, session: Any) -> None:
         if not self._queues.hosted.consumes(session):
@@ -181,24 +187,28 @@ class QueueLeader:
                 session.ending.cancel()
             self._proxies.pop(session.id, None)
 
-    def lost(self, node: int) -> None:
+    def lost(self, node: NodeId) -> None:
         """Handle the loss of a node or its link. Its session proxies end unless used within ``PROXY_GRACE_S``."""
-        for each in list(self._proxies.values()):
-            if each.node == node and each.ending is None:
-                each.peer = None
-                self._update_state(each, internode.CUT)
-                each.ending = self._hub.wheel.after(PROXY_GRACE_S, partial(self._update_state, each, internode.ENDED))
+        for proxy in list(self._proxies.values()):
+            if proxy.node == node and proxy.ending is None:
+                proxy.peer = None
+                self._update_state(proxy, internode.CUT)
+                end = partial(self._update_state, proxy, internode.ENDED)
+                proxy.ending = self._hub.wheel.after(PROXY_GRACE_S, end)
 
-    def _proxy_for(self, node: int, realm: str, sender: Any) -> Any:
-        found = self._proxies.get(sender.session)
-        if found is None:
-            found = self._proxies[sender.session] = RemoteSessionProxy(self._hub, self._nodes, node, realm, sender)
-        elif found.ending is not None:
-            found.ending.cancel()
-            found.ending = None
-            self._update_state(found, internode.BACK)
-        found.user, found.sender = sender.user, sender  # the session may have been bound to another user
-        return found
+    def _proxy_for(self, node: NodeId, realm: str, sender: Any) -> Any:
+        proxy = self._proxies.get(sender.session)
+        if proxy is None:
+            proxy = self._proxies[sender.session] = RemoteSessionProxy(self._hub, self._nodes, node, realm, sender)
+        elif proxy.ending is not None:
+            proxy.ending.cancel()
+            proxy.ending = None
+            self._update_state(proxy, internode.BACK)
+
+        # The session may have been bound to another user.
+        proxy.user = sender.user
+        proxy.sender = sender
+        return proxy
 
     def _update_state(self, session: Any, change: int) -> None:
         queues = self._queues.hosted
@@ -214,8 +224,9 @@ class QueueLeader:
             queues.ended(session)
             self._release(session)
 
-    def _put(self, node: int, session: str, realm: str, request: QueueRequest, message: Message) -> None:
-        number, pipeline = message.seq, (node, realm, request.queue)
+    def _put(self, node: NodeId, session: str, realm: str, request: QueueRequest, message: Message) -> None:
+        number = message.seq
+        pipeline = (node, realm, request.queue)
 
         def failed(error: errors.RelayError) -> None:
             if isinstance(error, errors.Unavailable):  # the sender will retry it
@@ -226,7 +237,9 @@ class QueueLeader:
             if put.error is not None:
                 failed(put.error)
                 return
-            fields = {kinds.OFFSET: put.number, **({kinds.REPEATED: True} if put.repeated else {})}
+            fields = {kinds.OFFSET: put.number}
+            if put.repeated:
+                fields[kinds.REPEATED] = True
             self._nodes.tell(node, session, Message(kinds.REPLY, seq=number, fields=fields))
 
         try:
@@ -237,9 +250,9 @@ class QueueLeader:
         except errors.RelayError as error:
             failed(error)
 
-    def _refuse(self, node: int, session: str, number: int, error: errors.RelayError) -> None:
+    def _refuse(self, node: NodeId, session: str, number: int, error: errors.RelayError) -> None:
         self._nodes.tell(node, session, error_message(error, number))
 
 
-def _session(proxy: RemoteSessionProxy) -> Any:
+def _as_session(proxy: RemoteSessionProxy) -> Any:
     return proxy

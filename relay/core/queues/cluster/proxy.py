@@ -24,6 +24,7 @@ from relay.core.queues.registry import INBOX
 from relay.core.queues.sessions import QueueSessions, Settlement
 from relay.core.rpc.pending_calls import error_of
 from relay.interfaces.records import QueuePut
+from relay.util.node_ids import NodeId
 from relay.wire import internode, kinds
 from relay.wire.handshake import read
 from relay.wire.internode import QueueRequest
@@ -75,8 +76,8 @@ class QueueProxy:
     def ended(self, session: Session) -> None:
         """Requeue the messages that an ended session held."""
         self._report_state(session, internode.ENDED)
-        for consuming in list(self.sessions.get(session, {}).values()):
-            self._forget(consuming)
+        for consumer in list(self.sessions.get(session, {}).values()):
+            self._forget(consumer)
 
     def rebound(self, session: Session) -> None:
         """Stop consuming the previous user's inbox after a session is bound to another user."""
@@ -87,14 +88,14 @@ class QueueProxy:
 
         ``reason`` is ignored, because the leader supplies the reason itself.
         """
-        consuming = self.sessions.get(session, {}).get(name)
-        if consuming is not None:
-            self._forget(consuming)
-            _left(self._nodes, consuming, consuming.node)
+        consumer = self.sessions.get(session, {}).get(name)
+        if consumer is not None:
+            self._forget(consumer)
+            _report_consumer_left(self._nodes, consumer, consumer.node)
 
     def _report_state(self, session: Session, change: int) -> None:
         """Report a change in the session's state to the leaders of the queues that it consumes."""
-        for node in {each.node for each in self.sessions.get(session, {}).values() if each.node}:
+        for node in {consumer.node for consumer in self.sessions.get(session, {}).values() if consumer.node}:
             self._nodes.ask(node, session.realm.name, QueueRequest(change), Message(0, sender=session.sender))
 
     def leads(self, realm: str, queue: str) -> bool:
@@ -105,66 +106,74 @@ class QueueProxy:
 
     def handle(self, session: Session, message: Message) -> None:
         """Forward any queue frame other than a push to the queue's leader."""
-        kind, name = message.kind, message.name
+        kind = message.kind
+        name = message.name
         answered: Answered = partial(self._answer, session, message)
-        found = self.sessions.get(session, {}).get(name)
+        consumer = self.sessions.get(session, {}).get(name)
+
         if kind == kinds.CONSUME:
-            stored = self._names.stored_name(session, name, "consume")
-            if found is None:
-                found = self.sessions.setdefault(session, {})[name] = RemoteConsumer(session, stored, message)
-            found.consume, found.stopped = message, False
-            if not found.node and not found.joining:
-                self.join(found, answered)
+            stored_name = self._names.stored_name(session, name, "consume")
+            if consumer is None:
+                consumer = self.sessions.setdefault(session, {})[name] = RemoteConsumer(session, stored_name, message)
+            consumer.consume = message
+            consumer.stopped = False
+            if not consumer.node and not consumer.joining:
+                self.join(consumer, answered)
                 return
         elif kind == kinds.QUEUE_KIND:
-            stored, found = self._names.stored_name(session, name, "manage"), None
-        elif found is None and kind == kinds.RENEW:
+            stored_name = self._names.stored_name(session, name, "manage")
+            consumer = None
+        elif consumer is None and kind == kinds.RENEW:
             self._names.renew(session, message)  # replies that the session holds none of the messages
             return
-        elif found is None or (kind == kinds.UNCONSUME and found.stopped):
+        elif consumer is None or (kind == kinds.UNCONSUME and consumer.stopped):
             raise errors.NotFound(f"this session does not consume queue {name}")
         else:
-            stored = found.queue
-        if found is not None and kind in (kinds.ACK, kinds.NACK):
+            stored_name = consumer.queue
+
+        if consumer is not None and kind in (kinds.ACK, kinds.NACK):
             offset = message.get(kinds.OFFSET)
             others = read(message, Settlement).offsets if message.body else ()
             # A nacked message may be redelivered before the reply to the nack arrives.
-            until = found.deliveries if kind == kinds.NACK else None
-            answered = partial(self._settled, found, others if offset is None else (offset, *others), until, answered)
-        elif found is not None and kind == kinds.CREDIT:
-            answered = partial(_credited, found, found.consume, answered)
+            until = consumer.deliveries if kind == kinds.NACK else None
+            answered = partial(
+                self._settled, consumer, others if offset is None else (offset, *others), until, answered
+            )
+        elif consumer is not None and kind == kinds.CREDIT:
+            answered = partial(_remember_credits, consumer, consumer.consume, answered)
+
         copy = msgspec.structs.replace(message, sender=session.sender)
-        request = QueueRequest(queue=stored, away=kind == kinds.CONSUME and session.peer is None)
-        self.requests.submit(session.realm.name, copy, request, found, answered)
-        if found is not None and kind == kinds.UNCONSUME:
-            found.stopped = True
-            if not found.held:
-                self._forget(found)
+        request = QueueRequest(queue=stored_name, away=kind == kinds.CONSUME and session.peer is None)
+        self.requests.submit(session.realm.name, copy, request, consumer, answered)
+        if consumer is not None and kind == kinds.UNCONSUME:
+            consumer.stopped = True
+            if not consumer.held:
+                self._forget(consumer)
 
     def _settled(
-        self, consuming: RemoteConsumer, offsets: Sequence[int], until: int | None, answered: Answered, answer: Message
+        self, consumer: RemoteConsumer, offsets: Sequence[int], until: int | None, answered: Answered, answer: Message
     ) -> None:
         """Stop tracking messages as held, now that the leader has answered their ack or nack.
 
         After a nack, the message may be redelivered before the leader's answer arrives. For a nack, ``until`` is
-        therefore the value that ``consuming.deliveries`` had when the request was sent. Messages that were delivered
+        therefore the value that ``consumer.deliveries`` had when the request was sent. Messages that were delivered
         after that point remain held.
         """
-        for each in offsets:
-            if until is None or consuming.held.get(each, 0) <= until:
-                consuming.held.pop(each, None)
-        if consuming.stopped and not consuming.held and not consuming.ended:
-            self._forget(consuming)
-            _left(self._nodes, consuming, consuming.node)
+        for offset in offsets:
+            if until is None or consumer.held.get(offset, 0) <= until:
+                consumer.held.pop(offset, None)
+        if consumer.stopped and not consumer.held and not consumer.ended:
+            self._forget(consumer)
+            _report_consumer_left(self._nodes, consumer, consumer.node)
         answered(answer)
 
-    def _forget(self, consuming: RemoteConsumer) -> None:
-        consuming.ended = True
-        consumers = self.sessions.get(consuming.session, {})
-        consumers.pop(consuming.consume.name, None)
+    def _forget(self, consumer: RemoteConsumer) -> None:
+        consumer.ended = True
+        consumers = self.sessions.get(consumer.session, {})
+        consumers.pop(consumer.consume.name, None)
         if not consumers:
-            self.sessions.pop(consuming.session, None)
-        self.requests.send_waiting(consuming)
+            self.sessions.pop(consumer.session, None)
+        self.requests.send_waiting(consumer)
 
     def push(self, session: Session, message: Message, queue: str) -> None:
         """Send a push to the leader of ``queue``, and reply to the session once the leader has stored it."""
@@ -210,66 +219,72 @@ class QueueProxy:
 
     # --- consumers ------------------------------------------------------------------------------------------------
 
-    def join(self, consuming: RemoteConsumer, answered: Answered = discard_response) -> None:
+    def join(self, consumer: RemoteConsumer, answered: Answered = discard_response) -> None:
         """Register a consumer with the queue's leader, claiming the messages that it already holds."""
-        session = consuming.session
-        request = QueueRequest(queue=consuming.queue, held=tuple(consuming.held), away=session.peer is None, anew=True)
-        consuming.joining, consuming.away = True, request.away
-        copy = msgspec.structs.replace(consuming.consume, sender=session.sender)
-        if consuming.stopped:  # it registers only to settle the messages that it holds
+        session = consumer.session
+        request = QueueRequest(queue=consumer.queue, held=tuple(consumer.held), away=session.peer is None, anew=True)
+        consumer.joining = True
+        consumer.away = request.away
+        copy = msgspec.structs.replace(consumer.consume, sender=session.sender)
+        if consumer.stopped:  # it registers only to settle the messages that it holds
             copy.fields = {**(copy.fields or {}), kinds.CREDITS: 0}
-        self.requests.submit(session.realm.name, copy, request, consuming, answered)
+        self.requests.submit(session.realm.name, copy, request, consumer, answered)
 
-    def _joined(self, consuming: RemoteConsumer, node: int, answer: Message) -> None:
-        consuming.joining = False
-        session, name = consuming.session, consuming.consume.name
+    def _joined(self, consumer: RemoteConsumer, node: NodeId, answer: Message) -> None:
+        consumer.joining = False
+        session = consumer.session
+        name = consumer.consume.name
         present = self.sessions.get(session, {}).get(name)
-        if present is not consuming:
+        if present is not consumer:
             if present is None and answer.kind != kinds.ERROR:  # the consumer ended in the meantime
-                _left(self._nodes, consuming, node)
+                _report_consumer_left(self._nodes, consumer, node)
             return
+
         if answer.kind != kinds.ERROR:
-            consuming.node, consuming.known = node, True
-            if consuming.away and session.peer is not None:  # the client reconnected while the request was in flight
+            consumer.node = node
+            consumer.known = True
+            if consumer.away and session.peer is not None:  # the client reconnected while the request was in flight
                 self._nodes.ask(
                     node, session.realm.name, QueueRequest(internode.BACK), Message(0, sender=session.sender)
                 )
-        elif consuming.known:
+        elif consumer.known:
             self._hub.wheel.after(LEADER_POLL_S, self.schedule_check)  # retry until the queue has a leader
             return
         else:
-            self._forget(consuming)
-        self.requests.send_waiting(consuming)
+            self._forget(consumer)
+        self.requests.send_waiting(consumer)
 
-    def told(self, node: int, session_id: str, message: Message) -> None:
+    def told(self, node: NodeId, session_id: str, message: Message) -> None:
         """Handle a response or a delivery from the leader ``node``."""
         if message.kind not in (kinds.PUSH, kinds.UNCONSUME):
             self.requests.handle_response(message)
             return
+
         session = self._hub.sessions.get(session_id)
         name = message.get(kinds.QUEUE, message.name)
-        consuming = None if session is None else self.sessions.get(session, {}).get(name)
-        if session is None or consuming is None:
+        consumer = None if session is None else self.sessions.get(session, {}).get(name)
+        if session is None or consumer is None:
             return  # the leader is about to learn that the consumer has ended
-        if node != consuming.node:
+        if node != consumer.node:
             return  # only the confirmed leader may deliver; see the module docstring
+
         if message.kind == kinds.UNCONSUME:  # the node lost leadership, and may have regained it
-            consuming.node = 0
-            self.requests.moved(consuming)
+            consumer.node = 0
+            self.requests.moved(consumer)
             self.schedule_check()
         else:
-            consuming.deliveries += 1
-            consuming.held[message.get(kinds.OFFSET, 0)] = consuming.deliveries
+            consumer.deliveries += 1
+            consumer.held[message.get(kinds.OFFSET, 0)] = consumer.deliveries
             session.send(self._hub.fit(message, session), ahead=True)  # bounded by the queue's held_bytes_max
 
     # --- cluster changes ----------------------------------------------------------------------------------------------
 
-    def lost(self, node: int) -> None:
+    def lost(self, node: NodeId) -> None:
         """Handle the loss of ``node``. The consumers of the queues that it led register with the new leaders."""
         for consumers in self.sessions.values():
-            for each in consumers.values():
-                if each.node == node:
-                    each.node = 0
+            for consumer in consumers.values():
+                if consumer.node == node:
+                    consumer.node = 0
         self.requests.lost(node)
         self.schedule_check()
 
@@ -283,31 +298,32 @@ class QueueProxy:
         """Register consumers again wherever the leader has changed."""
         self._check_scheduled = False
         moving = [
-            each
+            consumer
             for session, consumers in self.sessions.items()
-            for each in consumers.values()
-            if not each.joining and self._nodes.leader(session.realm.name, each.queue) != each.node
+            for consumer in consumers.values()
+            if not consumer.joining and self._nodes.leader(session.realm.name, consumer.queue) != consumer.node
         ]
-        for each in moving:
-            each.node = 0
+        for consumer in moving:
+            consumer.node = 0
         self.requests.check_leaders()
-        for each in moving:
-            if not each.ended and not each.node:
-                self.join(each)
+        for consumer in moving:
+            if not consumer.ended and not consumer.node:
+                self.join(consumer)
 
 
-def _credited(consuming: RemoteConsumer, consume: Message, answered: Answered, answer: Message) -> None:
+def _remember_credits(consumer: RemoteConsumer, consume: Message, answered: Answered, answer: Message) -> None:
     """Save a consumer's new credits (its prefetch limit), so that it can request them again from a new leader.
 
     This does nothing if a newer consume request has replaced ``consume``.
     """
-    if answer.kind != kinds.ERROR and consuming.consume is consume:
+    if answer.kind != kinds.ERROR and consumer.consume is consume:
         consume.fields = {**(consume.fields or {}), kinds.CREDITS: answer.get(kinds.CREDITS, 0)}
     answered(answer)
 
 
-def _left(nodes: IQueueRouting, consuming: RemoteConsumer, node: int) -> None:
+def _report_consumer_left(nodes: IQueueRouting, consumer: RemoteConsumer, node: NodeId) -> None:
     """Tell ``node`` to drop the consumer, unless its session has migrated to another node."""
-    session, left = consuming.session, QueueRequest(internode.LEFT, consuming.queue)
-    if node and not consuming.moved:
-        nodes.ask(node, session.realm.name, left, Message(0, consuming.consume.name, sender=session.sender))
+    session = consumer.session
+    request = QueueRequest(internode.LEFT, consumer.queue)
+    if node and not consumer.moved:
+        nodes.ask(node, session.realm.name, request, Message(0, consumer.consume.name, sender=session.sender))

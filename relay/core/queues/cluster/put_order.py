@@ -70,7 +70,11 @@ class PutOrder:
             return  # re-entered because this node is the leader and responded synchronously
         self._sending = True
         try:
-            while self.waiting and not self.paused and (not self.in_flight or 0 != leader == self.pipelined_to):
+            while self.waiting and not self.paused:
+                can_pipeline = leader != 0 and leader == self.pipelined_to
+                if self.in_flight and not can_pipeline:
+                    break
+
                 put = self.pop()
                 put.request = msgspec.structs.replace(put.request, pipelined=self.in_flight > 0)
                 self.in_flight += 1

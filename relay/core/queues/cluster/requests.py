@@ -22,6 +22,7 @@ from relay import errors
 from relay.core.hub import error_message
 from relay.core.queues.cluster.put_order import PutOrder
 from relay.core.rpc.pending_calls import error_of
+from relay.util.node_ids import NodeId
 from relay.util.request_table import RequestTable, TrackedRequest
 from relay.util.timer_wheel import TimerCall
 from relay.wire import kinds
@@ -169,7 +170,7 @@ class LeaderRequests:
         self._pending: RequestTable[PendingRequest] = RequestTable(crc32(incarnation.encode()))
         self._orders: dict[tuple[str, str], PutOrder] = {}
         self._serial = 0
-        self._settled_s = 0.0
+        self._pipelining_from_s = 0.0
         """The end of the period after a leader change during which puts are not pipelined straight away.
 
         During that period, the first put to a queue must be answered before further puts are sent. A leader that runs
@@ -183,7 +184,7 @@ class LeaderRequests:
         """Retry a consumer's pending requests, because a former leader may have dropped them."""
         for number, pending in list(self._pending.items()):
             if pending.consuming is consuming and not pending.request.anew:
-                self._deposed(number)
+                self._retry_after_leader_change(number)
 
     def has_pending(self, session: Session) -> bool:
         """Return whether any of the session's consumers has an unanswered request."""
@@ -207,33 +208,40 @@ class LeaderRequests:
         Raises ``Full`` if too many requests are pending. This limit does not apply to the registration of a consumer,
         since each consumer has at most one registration pending.
         """
-        limits, size = self._hub.config.queue_limits, len(message.body)
+        limits = self._hub.config.queue_limits
+        size = len(message.body)
         if not request.anew and self._open >= limits.pending_max:
             raise errors.Full("too many queue requests are pending (queue_limits.pending_max); try again later")
         if consuming is None and self._bytes + size > limits.pending_bytes_max:
             raise errors.Full("too much queue data is pending (queue_limits.pending_bytes_max); try again later")
+
         self._open += 1
         self._bytes += size
         if consuming is not None and answered is not discard_response:
             self._pending_by_session[consuming.session] += 1
         if self._open == 1:
             self._hub.wheel.add(self._sweeps, SWEEP_S)
+
         pending = PendingRequest(realm, message, request, consuming, answered, self._hub.clock.seconds())
         if message.kind != kinds.PUSH:
             self.send(pending)
             return
-        leader, order = self._nodes.leader(realm, request.queue), self._orders.get((realm, request.queue))
+
+        leader = self._nodes.leader(realm, request.queue)
+        order = self._orders.get((realm, request.queue))
         if order is None:
-            pipelined_to = leader if pending.since_s >= self._settled_s else 0
+            pipelined_to = leader if pending.since_s >= self._pipelining_from_s else 0
             order = self._orders[realm, request.queue] = PutOrder(self._send_put, pipelined_to)
-        self._serial = pending.serial = self._serial + 1
+        self._serial += 1
+        pending.serial = self._serial
         order.wait(pending)
         order.proceed(leader)
 
     def _send_put(self, pending: PendingRequest) -> None:
         """Send a put, or fail it if it was rejected as ``Full`` and a later put has been stored ahead of it."""
         order = self._orders[pending.realm, pending.request.queue]
-        full, pending.full = pending.full, None
+        full = pending.full
+        pending.full = None
         if full is None or pending.serial > order.stored_serial:
             self.send(pending)
             return
@@ -243,34 +251,39 @@ class LeaderRequests:
 
     def send(self, pending: PendingRequest) -> None:
         """Send a request to the right node, or buffer it if its consumer is not registered yet."""
-        consuming, joins = pending.consuming, pending.request.anew
-        if consuming is not None and (consuming.moved or (not joins and consuming.ended)):
-            not_found = errors.NotFound(f"this session does not consume queue {consuming.consume.name}")
+        consumer = pending.consuming
+        is_registration = pending.request.anew
+        if consumer is not None and (consumer.moved or (not is_registration and consumer.ended)):
+            not_found = errors.NotFound(f"this session does not consume queue {consumer.consume.name}")
             self.end(
                 pending,
                 Message(kinds.REPLY) if pending.message.kind == kinds.UNCONSUME else error_message(not_found, 0),
             )
             return
-        if consuming is not None and not joins and not consuming.node:
-            consuming.waiting.append(pending)
-            self._parked[consuming] = None
+        if consumer is not None and not is_registration and not consumer.node:
+            consumer.waiting.append(pending)
+            self._parked[consumer] = None
             return
-        # A consumer's requests go to the node that delivered its messages.
-        node = (
-            self._nodes.leader(pending.realm, pending.request.queue) if consuming is None or joins else consuming.node
-        )
+
+        if consumer is None or is_registration:
+            node = self._nodes.leader(pending.realm, pending.request.queue)
+        else:
+            node = consumer.node  # the node that delivered its messages
+
         number = self._pending.next_number()
-        pending.node, pending.message.seq = node, number
+        pending.node = node
+        pending.message.seq = number
         self._pending[number] = pending
         if not node or not self._nodes.ask(node, pending.realm, pending.request, pending.message):
             self._failed(number, errors.Unavailable(NO_LEADER))
 
     def send_waiting(self, consuming: RemoteConsumer) -> None:
         """Send or fail a consumer's buffered requests, after it has registered again or ended."""
-        waiting, consuming.waiting = consuming.waiting, []
+        waiting = consuming.waiting
+        consuming.waiting = []
         self._parked.pop(consuming, None)
-        for each in waiting:
-            self.send(each)
+        for pending in waiting:
+            self.send(pending)
 
     def handle_response(self, answer: Message) -> None:
         """Handle a response from a leader."""
@@ -278,6 +291,7 @@ class LeaderRequests:
         pending = self._pending.get(number)
         if pending is None:
             return
+
         if answer.kind == kinds.ERROR:
             error = error_of(answer)
             # If a retry finds the queue full, the earlier attempt may still have been stored.
@@ -290,6 +304,7 @@ class LeaderRequests:
                 and isinstance(error, errors.NotFound)
             ):
                 answer = Message(kinds.REPLY)
+
         del self._pending[number]
         if pending.serial:
             order = self._orders[pending.realm, pending.request.queue]
@@ -298,6 +313,7 @@ class LeaderRequests:
                 order.stored_serial = max(order.stored_serial, pending.serial)
             if not order.in_flight and not order.paused:
                 order.pipelined_to = pending.node
+
         self.end(pending, answer)
         if pending.serial:
             self._proceed(pending.realm, pending.request.queue)
@@ -320,13 +336,14 @@ class LeaderRequests:
             self._pending_by_session[session] -= 1
             if not self._pending_by_session[session]:
                 del self._pending_by_session[session]
+
         if answer.fields is not None and pending.request.key.startswith(OWN_KEY):
             answer.fields.pop(kinds.REPEATED, None)  # the duplicate was our retry, not the client's
         if pending.consuming is not None and pending.request.anew:
             self._joined(pending.consuming, pending.node, answer)
         pending.answered(answer)
 
-    def lost(self, node: int) -> None:
+    def lost(self, node: NodeId) -> None:
         """Retry the requests sent to a lost node. They may already have taken effect."""
         for pending in self._pending.pop_lost(node):
             self._retry(pending, errors.Unavailable(f"node {node} of the cluster is gone", outcome="unknown"))
@@ -337,27 +354,28 @@ class LeaderRequests:
         A request is retried if the node that received it is no longer the leader, or if its consumer is no longer
         registered with that node.
         """
-        self._settled_s = self._hub.clock.seconds() + ACCEPT_TIMEOUT_S
+        self._pipelining_from_s = self._hub.clock.seconds() + ACCEPT_TIMEOUT_S
         for number, pending in list(self._pending.items()):
             consuming = pending.consuming
             deposed = self._nodes.leader(pending.realm, pending.request.queue) not in (0, pending.node)
             if consuming is None and deposed:
-                self._hub.wheel.after(DEPOSED_S, partial(self._deposed, number))
+                self._hub.wheel.after(DEPOSED_S, partial(self._retry_after_leader_change, number))
             elif consuming is not None and (deposed or (not pending.request.anew and consuming.node != pending.node)):
-                self._deposed(number)
+                self._retry_after_leader_change(number)
 
     def _sweep(self) -> None:
         """Fail the requests that have timed out."""
         self._hub.wheel.add(self._sweeps, SWEEP_S)
         for pending in self._pending.pop_expired(self._hub.clock.seconds()):
             self._retry(pending, errors.Unavailable("the node that leads the queue does not answer", outcome="unknown"))
+
         for consuming in list(self._parked):
             overdue = dict.fromkeys(filter(self._is_overdue, consuming.waiting))
-            consuming.waiting = [each for each in consuming.waiting if each not in overdue]
-            for each in overdue:
-                self._give_up(each, errors.Unavailable(NO_LEADER))
+            consuming.waiting = [request for request in consuming.waiting if request not in overdue]
+            for request in overdue:
+                self._give_up(request, errors.Unavailable(NO_LEADER))
 
-    def _deposed(self, number: int) -> None:
+    def _retry_after_leader_change(self, number: int) -> None:
         self._failed(number, errors.Unavailable("another node leads the queue now", outcome="unknown"))
 
     def _failed(self, number: int, error: errors.RelayError) -> None:

@@ -46,9 +46,13 @@ class MigrationBarrier:
     def end(self, ticket: int) -> None:
         """Mark a migration as finished or failed. Repeated calls are harmless."""
         self._open.pop(ticket, None)
-        waiting = self._waiting
-        while waiting and waiting[0][0] < next(iter(self._open), waiting[0][0] + 1):
-            waiting.popleft()[1].callback(1)
+        while self._waiting:
+            waiter_ticket, deferred = self._waiting[0]
+            oldest_open = next(iter(self._open), None)
+            if oldest_open is not None and oldest_open < waiter_ticket:
+                break
+            self._waiting.popleft()
+            deferred.callback(1)
 
     def when_finished(self) -> Deferred[int]:
         """Return a Deferred that fires with 1 once all migrations started so far have ended."""

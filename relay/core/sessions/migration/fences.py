@@ -26,6 +26,7 @@ from collections.abc import Iterable
 from functools import partial
 from typing import TYPE_CHECKING, Final, NamedTuple
 
+from relay.util.node_ids import NodeMask
 from relay.wire.internode import FENCES, OFFER, DeliveryTally, Target
 from relay.wire.message import Message
 
@@ -52,7 +53,7 @@ class Owner(NamedTuple):
         number: The number of the announcement.
     """
 
-    node: int
+    node: NodeMask
     number: int
     expiry: TimerEntry
 
@@ -78,10 +79,10 @@ class MigrationFences:
 
     def allowed(self, sessions: Iterable[Session]) -> Iterable[Session]:
         """Return those of ``sessions`` that may receive the message that has just arrived from another node."""
-        source = self._migrations.source.node
-        if not (source and self.receivers):
+        source_mask = self._migrations.source.node
+        if not (source_mask and self.receivers):
             return sessions
-        return [each for each in sessions if self.receivers.get(each, source) & source]
+        return [session for session in sessions if self.receivers.get(session, source_mask) & source_mask]
 
     def is_late(self, message: Message) -> bool:
         """Return whether ``message`` has just arrived from a node that the sending session has migrated away from."""
@@ -97,27 +98,29 @@ class MigrationFences:
         """Tell all nodes that a session has migrated to this node. ``number`` must increase with each migration."""
         # Start announcing only if all nodes support it. If the session later moved to an older node, that node would
         # not announce it, and the other nodes would drop its messages.
-        if number > 1 or all(FENCES in each.knows for each in self._migrations.remote_nodes.others()):
+        if number > 1 or all(FENCES in peer.knows for peer in self._migrations.remote_nodes.others()):
             self.numbers[session] = number
             self.announced(session.id, LOCAL, number)
             self._send(session, self._migrations.others())
 
-    def _send(self, session: Session, nodes: int) -> None:
+    def _send(self, session: Session, nodes_mask: NodeMask) -> None:
         remote_nodes = self._migrations.remote_nodes
-        nodes &= sum(each.bit for each in remote_nodes.others() if FENCES in each.knows)
-        if nodes:
-            remote_nodes.tell("-", Target.for_owner(session.id, self.numbers[session], nodes), Message(0), None, None)
+        nodes_mask &= sum(peer.bit for peer in remote_nodes.others() if FENCES in peer.knows)
+        if nodes_mask:
+            remote_nodes.tell(
+                "-", Target.for_owner(session.id, self.numbers[session], nodes_mask), Message(0), None, None
+            )
 
-    def announced(self, session: str, node: int, number: int) -> None:
+    def announced(self, session: str, node: NodeMask, number: int) -> None:
         """Record that ``node`` has a session, unless a later announcement has already arrived."""
-        known = self.owners.get(session)
-        if known is not None:
-            if known.number >= number:
+        previous = self.owners.get(session)
+        if previous is not None:
+            if previous.number >= number:
                 return
-            known.expiry.cancel()
+            previous.expiry.cancel()
         self.owners[session] = Owner(node, number, self._wheel.after(FENCE_S, partial(self.owners.pop, session)))
 
-    def linked(self, node: int) -> None:
+    def linked(self, node: NodeMask) -> None:
         """Handle a link to ``node`` that has just become usable.
 
         The recent announcements are sent to ``node`` again. If any session is fenced off from ``node``, a request is
@@ -130,7 +133,7 @@ class MigrationFences:
 
     # --- messages to a session --------------------------------------------------------------------------------------
 
-    def shield(self, session: Session, marked: int) -> None:
+    def shield(self, session: Session, marked: NodeMask) -> None:
         """Stop a newly arrived session from receiving messages from the nodes that did not send a marker.
 
         ``marked`` is the bitmask of the nodes that did send one.
@@ -146,25 +149,29 @@ class MigrationFences:
         self.receivers.pop(session, None)
         self.numbers.pop(session, None)
 
-    def _covers_all(self, nodes: int) -> bool:
-        """Return whether all other nodes are reachable and included in the bitmask ``nodes``."""
-        return all(each.bit & nodes for each in self._migrations.remote_nodes.others())
+    def _covers_all(self, nodes_mask: NodeMask) -> bool:
+        """Return whether all other nodes are reachable and included in ``nodes_mask``."""
+        return all(peer.bit & nodes_mask for peer in self._migrations.remote_nodes.others())
 
     def _poll(self) -> None:
-        complete = {nodes for nodes in set(self.receivers.values()) if self._covers_all(nodes)}
-        self.receivers = {session: nodes for session, nodes in self.receivers.items() if nodes not in complete}
+        complete = {nodes_mask for nodes_mask in set(self.receivers.values()) if self._covers_all(nodes_mask)}
+        self.receivers = {
+            session: nodes_mask for session, nodes_mask in self.receivers.items() if nodes_mask not in complete
+        }
         self._poll_scheduled = bool(self.receivers)
         if self.receivers:
             self._wheel.after(POLL_S, self._poll)
-            for each in self._migrations.remote_nodes.others():
-                self._probe(each.bit)
+            for peer in self._migrations.remote_nodes.others():
+                self._probe(peer.bit)
 
-    def _probe(self, node: int) -> None:
+    def _probe(self, node: NodeMask) -> None:
         """Ask ``node`` whether it is running, and let fenced sessions receive the messages that follow its reply."""
-        waiting = [session for session, nodes in self.receivers.items() if not nodes & node] if node else []
+        waiting = [session for session, nodes_mask in self.receivers.items() if not nodes_mask & node] if node else []
 
         def answered(tally: DeliveryTally) -> None:
-            for session in () if tally.unsure or not tally.addressed else waiting:
+            if tally.unsure or not tally.addressed:
+                return
+            for session in waiting:
                 if session in self.receivers:
                     self.receivers[session] |= node
 

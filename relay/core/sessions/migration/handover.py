@@ -55,25 +55,31 @@ class ShutdownHandover:
         self._clock = migrations.hub.clock
         self._timeout_s = timeout_s
         self._until_s = self._clock.seconds() + within_s
-        self._quiet_s = self._clock.seconds()
-        self._left = len(migrations.hub.sessions)
+        self._progressed_at_s = self._clock.seconds()
+        self._remaining_count = len(migrations.hub.sessions)
         self._next_nodes: deque[int] = deque()
         self._is_last_node = False
         """Whether all other nodes are stopping too."""
-        self._idle = 0
+        self._idle_rounds = 0
         """The number of round trips to the other nodes that have completed since the last session left."""
         self._poll()
 
     def _poll(self) -> None:
-        migrations, now_s = self._migrations, self._clock.seconds()
-        waiting = [each for each in migrations.hub.sessions.values() if migrations.movable(each)]
-        if len(waiting) < self._left:
-            self._left, self._quiet_s = len(waiting), now_s
-        departed = (each for known in migrations.departed.values() for each in known.values())
-        busy = waiting or migrations.arriving or any(each.busy or not each.arrived for each in departed)
-        self._idle = 0 if busy else self._idle
-        late = now_s >= min(self._quiet_s + self._timeout_s, self._until_s)
-        if self._is_last_node or self._idle >= IDLE_ROUNDS or late or not self._query_nodes(not busy):
+        migrations = self._migrations
+        now_s = self._clock.seconds()
+        waiting = [session for session in migrations.hub.sessions.values() if migrations.movable(session)]
+        if len(waiting) < self._remaining_count:
+            self._remaining_count = len(waiting)
+            self._progressed_at_s = now_s
+
+        departed = (move for by_name in migrations.departed.values() for move in by_name.values())
+        is_busy = waiting or migrations.arriving or any(move.busy or not move.arrived for move in departed)
+        if is_busy:
+            self._idle_rounds = 0
+
+        has_timed_out = now_s >= min(self._progressed_at_s + self._timeout_s, self._until_s)
+        is_over = self._is_last_node or self._idle_rounds >= IDLE_ROUNDS or has_timed_out
+        if is_over or not self._query_nodes(idle=not is_busy):
             if waiting:
                 log.warn(
                     "{count} sessions could not be handed over (timing.handover_s, handover_max_s): their clients "
@@ -82,7 +88,8 @@ class ShutdownHandover:
                 )
             self.done.callback(len(waiting))
             return
-        if now_s - self._quiet_s >= QUIET_S or self.offered:
+
+        if now_s - self._progressed_at_s >= QUIET_S or self.offered:
             self._offer(waiting, now_s)
         self._migrations.hub.wheel.after(POLL_S, self._poll)
 
@@ -91,33 +98,28 @@ class ShutdownHandover:
 
         def on_tally(tally: DeliveryTally) -> None:
             self._is_last_node = not (tally.reached or tally.unsure)
-            self._idle += idle
+            if idle:
+                self._idle_rounds += 1
 
-        return (
-            self._migrations.remote_nodes.tell(
-                "-", Target(OFFER, node=self._migrations.others()), Message(0), None, on_tally
-            )
-            > 0
-        )
+        target = Target(OFFER, node=self._migrations.others())
+        return self._migrations.remote_nodes.tell("-", target, Message(0), None, on_tally) > 0
 
     def _offer(self, waiting: list[Session], now_s: float) -> None:
         """Offer the next waiting sessions to the other nodes in turn."""
-        waiting_ids = {each.id for each in waiting}
+        waiting_ids = {session.id for session in waiting}
         self.offered = {name: at_s for name, at_s in self.offered.items() if name in waiting_ids}
         for session in waiting:
             if len(self.offered) >= OFFERED_MAX:
                 return
-            if (
-                isinstance(session.moving, OutgoingMigration)
-                or now_s - self.offered.get(session.id, -RETRY_S) < RETRY_S
-            ):
+            was_just_offered = now_s - self.offered.get(session.id, -RETRY_S) < RETRY_S
+            if was_just_offered or isinstance(session.moving, OutgoingMigration):
                 continue
-            self.offered[session.id] = now_s
-            self._migrations.remote_nodes.tell(
-                "-", Target(OFFER, session.id, node=self._next(session)), Message(0), None, None
-            )
 
-    def _next(self, session: Session) -> int:
+            self.offered[session.id] = now_s
+            offer = Target(OFFER, session.id, node=self._choose_successor(session))
+            self._migrations.remote_nodes.tell("-", offer, Message(0), None, None)
+
+    def _choose_successor(self, session: Session) -> int:
         """Return the next node to offer ``session`` to, as a bitmask of nodes with only that node's bit set.
 
         The other worker processes of this node are not chosen, because they are stopping too.
@@ -125,17 +127,18 @@ class ShutdownHandover:
         Some clients, such as MQTT clients, find their session by device rather than by session ID. Only worker 0 of
         each node serves those clients, so their sessions are offered to worker 0 of another node.
         """
-        remote_nodes, persistent = self._migrations.remote_nodes, session in self._migrations.dialects
-        others = (
-            sum(
-                each.bit
-                for each in remote_nodes.others()
-                if node_of(each.node) != node_of(remote_nodes.node) and not (persistent and worker_of(each.node))
-            )
-            or self._migrations.others()
-        )
-        while self._next_nodes and not self._next_nodes[0] & others:
+        remote_nodes = self._migrations.remote_nodes
+        is_persistent = session in self._migrations.dialects
+        eligible_mask = 0
+        for peer in remote_nodes.others():
+            is_sibling = node_of(peer.node) == node_of(remote_nodes.node)
+            if not is_sibling and not (is_persistent and worker_of(peer.node)):
+                eligible_mask |= peer.bit
+        if not eligible_mask:
+            eligible_mask = self._migrations.others()
+
+        while self._next_nodes and not self._next_nodes[0] & eligible_mask:
             self._next_nodes.popleft()
         if not self._next_nodes:
-            self._next_nodes.extend(1 << at for at in range(others.bit_length()) if others >> at & 1)
+            self._next_nodes.extend(1 << bit for bit in range(eligible_mask.bit_length()) if eligible_mask >> bit & 1)
         return self._next_nodes.popleft()

@@ -41,6 +41,7 @@ from relay.core.sessions.migration.tables import (
 from relay.core.sessions.positions import covered_by
 from relay.core.sessions.session import Session, buffered_bytes
 from relay.dialects.registry import ROWS
+from relay.util.node_ids import NodeMask
 from relay.wire import kinds
 from relay.wire.handshake import RegisterOptions
 from relay.wire.internode import TAKE, Target
@@ -82,12 +83,15 @@ class IncomingMigration:
         done: Called once, with the session or an error.
     """
 
-    def __init__(self, migrations: MigrationManager, node: int, request: messages.TakeoverRequest, done: Done) -> None:
+    def __init__(
+        self, migrations: MigrationManager, node: NodeMask, request: messages.TakeoverRequest, done: Done
+    ) -> None:
         self.name = request.move
         self._migrations = migrations
         self._ticket = migrations.arrivals.begin()
-        self._mark: Target | None = None
-        self._requested, self._requested_s = 0, 0.0
+        self._marker_request: Target | None = None
+        self._requested_mask = 0
+        self._requested_s = 0.0
         """The nodes most recently asked for markers, and when."""
         self._hub = migrations.hub
         self._node = node
@@ -95,7 +99,7 @@ class IncomingMigration:
         self._session: Session | None = None
         self._marked = 0
         self._transferred: list[Message] = []
-        self._leaving: messages.FinalState | None = None
+        self._final_state: messages.FinalState | None = None
         self._whole = self._cleared = False
         self._confirmed = False
         """Whether every node has confirmed receiving the messages that the session sent from its old node."""
@@ -103,6 +107,7 @@ class IncomingMigration:
         self._until_s = self._hub.clock.seconds() + ARRIVE_S
         self._soft_deadline_s = self._until_s - ARRIVE_S / 2
         self._exact = request.exact
+
         remote_nodes = self._remote_nodes = migrations.remote_nodes
         message = Message(kinds.PULL, body=msgspec.json.encode(request))
         stop = remote_nodes.pull(node, "-", Target(TAKE, node=node), message, None, self._on_reply)
@@ -133,7 +138,7 @@ class IncomingMigration:
         """Handle a migration step, final reply or error from the old node. None means that the node was lost."""
         if reply is None or reply.kind == kinds.ERROR:
             self._origin.lost = True
-            if self._leaving is None or len(self._transferred) < self._leaving.kept:
+            if self._final_state is None or len(self._transferred) < self._final_state.kept:
                 node_lost = errors.Unavailable("the node of the session is gone", temporary=False)
                 self.fail(node_lost if reply is None else error_of(reply))
             self._origin.forget()
@@ -145,7 +150,7 @@ class IncomingMigration:
                 messages.BUFFER: self._on_chunk,
                 messages.LEFT: self._on_final_state,
                 messages.LATE: self._origin.late,
-                messages.CLEAR: self._clear,
+                messages.CLEAR: self._on_cleared,
                 messages.CLOSE: partial(_close, self._migrations, self._session),
             }
             if reply.seq in (messages.ENTER, messages.LEFT, messages.BUFFER):
@@ -165,34 +170,38 @@ class IncomingMigration:
         it creates the session, because the old node is responsible for delivering those earlier publications to the
         session.
         """
-        entering = messages.read(reply, messages.InitialState)
-        self._migrations.catch_up((each.name for each in entering.subscriptions), partial(self._enter, entering))
+        initial_state = messages.read(reply, messages.InitialState)
+        self._migrations.catch_up(
+            (each.name for each in initial_state.subscriptions), partial(self._enter, initial_state)
+        )
 
-    def _enter(self, entering: messages.InitialState, caught_up: bool) -> None:
+    def _enter(self, initial_state: messages.InitialState, caught_up: bool) -> None:
         if self._exact and not caught_up:
             self.fail(errors.Unavailable("this node lags behind the histories"))
         if self._done is None:
             return
+
         try:
-            session = self._session = self._origin.session = self._create_session(entering)
-            _join(self._migrations.router, session, entering)
+            session = self._session = self._origin.session = self._create_session(initial_state)
+            _restore_interests(self._migrations.router, session, initial_state)
         except errors.RelayError as error:
-            log.warn("session {id} cannot move here: {error}", id=entering.id, error=str(error))
+            log.warn("session {id} cannot move here: {error}", id=initial_state.id, error=str(error))
             error.temporary = False
             self.fail(error)
             return
-        if not entering.asleep:
+
+        if not initial_state.asleep:
             show_in_presence(self._migrations, session)
-        if entering.node != self._migrations.prefix and not self._migrations.own(session.id):
+        if initial_state.node != self._migrations.prefix and not self._migrations.own(session.id):
             self._remote_nodes.moved(session.id, True)
         # Everything that this node has sent so far is buffered by the old node.
         self._send_marker(session, presence.NOT_YET if self.name else presence.linked(self._migrations))
 
         def prepared() -> None:
-            self._mark = Target.for_mark(session.id, f"{entering.node}-", self.name)
-            self._remote_nodes.when_told(known)
+            self._marker_request = Target.for_mark(session.id, f"{initial_state.node}-", self.name)
+            self._remote_nodes.when_told(on_announced)
 
-        def known() -> None:
+        def on_announced() -> None:
             # The other nodes must know about the session before this marker is sent. Otherwise, on a congested link,
             # the old node could release the session without knowing where it is.
             if self._done is not None and self.name:
@@ -207,30 +216,43 @@ class IncomingMigration:
         self._remote_nodes.tell("-", marked, EMPTY_MESSAGE, None, None)
 
     def _request_markers(self) -> None:
-        others = self._migrations.others() & ~self._node & ~self._marked
+        unmarked_mask = self._migrations.others() & ~self._node & ~self._marked
         now_s = self._hub.clock.seconds()
-        due = others & ~self._requested or now_s >= self._requested_s + MARKER_RETRY_S
-        if others and due and self._mark is not None and self._done is not None:
-            self._requested, self._requested_s = others, now_s
-            self._remote_nodes.tell("-", msgspec.structs.replace(self._mark, node=others), EMPTY_MESSAGE, None, None)
+        is_due = unmarked_mask & ~self._requested_mask or now_s >= self._requested_s + MARKER_RETRY_S
+        if unmarked_mask and is_due and self._marker_request is not None and self._done is not None:
+            self._requested_mask = unmarked_mask
+            self._requested_s = now_s
+            self._remote_nodes.tell(
+                "-", msgspec.structs.replace(self._marker_request, node=unmarked_mask), EMPTY_MESSAGE, None, None
+            )
 
-    def _create_session(self, entering: messages.InitialState) -> Session:
-        hub, identity = self._hub, entering.proved.identity()
-        if entering.id in hub.sessions:
+    def _create_session(self, initial_state: messages.InitialState) -> Session:
+        hub = self._hub
+        identity = initial_state.proved.identity()
+        if initial_state.id in hub.sessions:
             raise errors.Conflict("the session is already on this node")
         realm = realm_of(hub, identity.realm)
-        if entering.device and (identity.user, entering.device) in realm.devices:
+        if initial_state.device and (identity.user, initial_state.device) in realm.devices:
             raise errors.Conflict("its device has another session here")
+
         session = Session(
-            hub, entering.id, identity, realm, entering.device, entering.started_at, self._migrations.sessions.close
+            hub,
+            initial_state.id,
+            identity,
+            realm,
+            initial_state.device,
+            initial_state.started_at,
+            self._migrations.sessions.close,
         )
-        session.placed, session.asleep = entering.placed, True
-        session.awaited = entering.awaited
-        session.secret_hash = entering.secret
+        session.placed = initial_state.placed
+        session.asleep = True
+        session.awaited = initial_state.awaited
+        session.secret_hash = initial_state.secret
         session.unacked = deque()
-        self._dialect = entering.dialect
-        session.next_seq = (entering.next_seq + SEQ_GAP) % (1 << 32)
+        self._dialect = initial_state.dialect
+        session.next_seq = (initial_state.next_seq + SEQ_GAP) % (1 << 32)
         session.moving = self
+
         hub.sessions[session.id] = session
         realm.enter(session)
         self._migrations.sessions.tokens.watch(session)
@@ -241,17 +263,18 @@ class IncomingMigration:
         self._try_complete()
 
     def _on_final_state(self, reply: Message) -> None:
-        self._leaving = messages.read(reply, messages.FinalState)
+        self._final_state = messages.read(reply, messages.FinalState)
         self._marked |= self._node
         self._try_complete()
 
-    def _clear(self, reply: Message) -> None:
-        self._cleared, self._confirmed = True, reply.body != messages.UNCONFIRMED
+    def _on_cleared(self, reply: Message) -> None:
+        self._cleared = True
+        self._confirmed = reply.body != messages.UNCONFIRMED
         self._try_complete()
 
     # --- completion -------------------------------------------------------------------------------------------------
 
-    def marked(self, node: int, text: str) -> None:
+    def marked(self, node: NodeMask, text: str) -> None:
         """Record the marker from ``node``. This node buffers the messages that ``node`` sends from now on."""
         self._marked |= node
         self._try_complete()
@@ -263,83 +286,113 @@ class IncomingMigration:
         if self._hub.clock.seconds() >= self._until_s:
             self.fail(errors.Unavailable("the migration timed out"))
             return
-        if self._mark is not None:
+        if self._marker_request is not None:
             self._remote_nodes.when_told(self._request_markers)
         self._try_complete()
         self._hub.wheel.after(POLL_S, self._poll)
 
     def _try_complete(self) -> None:
         """Complete the migration once all state and markers have arrived."""
-        leaving = self._leaving
-        if self._whole or self._done is None or leaving is None or len(self._transferred) < leaving.kept:
+        final_state = self._final_state
+        if self._whole or self._done is None or final_state is None or len(self._transferred) < final_state.kept:
             return
-        uncleared = leaving.clears and not (self._cleared or self._origin.lost)
+
+        uncleared = final_state.clears and not (self._cleared or self._origin.lost)
         now_s = self._hub.clock.seconds()
         if (uncleared or self._migrations.others() & ~self._marked) and now_s < self._soft_deadline_s:
             return
         if self._session is not None:
             self._whole = True
-            self._migrations.catch_up(self._session.subscriptions, partial(self._arrive, leaving))
+            self._migrations.catch_up(self._session.subscriptions, partial(self._arrive, final_state))
 
-    def _arrive(self, leaving: messages.FinalState, caught_up: bool) -> None:
-        session, done = self._session, self._done
-        lags = self._exact and not caught_up and self._hub.clock.seconds() < self._soft_deadline_s
-        if session is None or done is None or lags:
+    def _arrive(self, final_state: messages.FinalState, caught_up: bool) -> None:
+        session = self._session
+        done = self._done
+        is_lagging = self._exact and not caught_up and self._hub.clock.seconds() < self._soft_deadline_s
+        if session is None or done is None or is_lagging:
             self._whole = False  # retry at the next poll, or events from the old node would be duplicated
             return
-        own = session.unacked
-        if own is None or session.sent != len(own):
+        buffered = session.unacked
+        if buffered is None or session.sent != len(buffered):
             self.fail(errors.LimitExceeded("the resume buffer overflowed during the migration", temporary=False))
             return
-        known = set(filter(None, map(_deduplication_key, self._transferred)))
-        continued = positions.Continuation(leaving.positions, own)
-        covered = covered_by(leaving.memory or {})
-        included = [_deduplication_key(m) not in known and continued.includes(m) and not covered(m) for m in own]
-        included_counts = list(accumulate(included))
-        own = deque(compress(own, included))
-        for pending in session.pending.values():
-            assert isinstance(pending, RoutedCall)
-            pending.index = leaving.sent + included_counts[pending.index - 1]
-        session.sent, session.handed, session.received = leaving.sent + len(own), leaving.handed, leaving.received
-        session.unacked = deque([*self._transferred, *own])
-        session.unacked_bytes = sum(map(buffered_bytes, session.unacked))
-        self._origin.restore_calls(leaving.calls, leaving.pending)
-        will = None if leaving.will is None else leaving.will.left()
-        self._migrations.sessions.wills.import_wills(session, will, [each.left() for each in leaving.wills])
+
+        continuation = positions.Continuation(final_state.positions, buffered)
+        buffered = self._merge_buffers(session, final_state, buffered, continuation)
+        self._origin.restore_calls(final_state.calls, final_state.pending)
+        will = None if final_state.will is None else final_state.will.left()
+        self._migrations.sessions.wills.import_wills(session, will, [record.left() for record in final_state.wills])
         self._transferred = []
         session.moving = self._done = None
-        continued.apply(self._migrations, session, leaving.lagging or not caught_up)
+
+        continuation.apply(self._migrations, session, final_state.lagging or not caught_up)
         self._migrations.fences.shield(session, self._marked)
-        if leaving.announced or not self._confirmed:
-            self._migrations.fences.announce(session, leaving.announced + 1)
+        if final_state.announced or not self._confirmed:
+            self._migrations.fences.announce(session, final_state.announced + 1)
         self._migrations.note_copy(session, self._node)
-        start_resume_window(self._migrations, session, leaving.window_s)
-        if leaving.memory is not None:
+        start_resume_window(self._migrations, session, final_state.window_s)
+
+        if final_state.memory is not None:
             restored = ROWS[self._dialect].restored
             assert restored is not None
-            session.memory = restored(leaving.memory)
+            session.memory = restored(final_state.memory)
             self._migrations.announce_persistent(session, self._dialect)
-            self._migrations.sessions.stored.take_over(session, self._dialect, leaving.window_s, leaving.memory)
+            self._migrations.sessions.stored.take_over(session, self._dialect, final_state.window_s, final_state.memory)
         clients = self._migrations.router.queues.clients
         if clients is not None:
-            import_consumers(clients, session, leaving.consumed)
+            import_consumers(clients, session, final_state.consumed)
+
         self._send_marker(session, "")
         if session.device:
             # The device may have started another session meanwhile, on a node that could not be notified.
             older = Target.for_older_session(session.user, session.device, age_of(session), connected=True)
             self._remote_nodes.tell(session.realm.name, older, EMPTY_MESSAGE, None, None)
-        presence.compare(self._migrations, session, presence.known(leaving.seen, own))
+        presence.compare(self._migrations, session, presence.known(final_state.seen, buffered))
+
         self._hub.wheel.after(LINGER_S, self._origin.release_if_idle)
         self._migrations.arrivals.end(self._ticket)
         done(session, None)
         if not session.ended:
             self._migrations.sessions.rights.review(session)
 
+    def _merge_buffers(
+        self,
+        session: Session,
+        final_state: messages.FinalState,
+        buffered: deque[Message],
+        continuation: positions.Continuation,
+    ) -> deque[Message]:
+        """Append the messages ``buffered`` on this node to the old node's, and return those that were not dropped."""
+        transferred_keys = set(filter(None, map(_deduplication_key, self._transferred)))
+        was_received = covered_by(final_state.memory or {})
+        is_kept = [
+            _deduplication_key(message) not in transferred_keys
+            and continuation.includes(message)
+            and not was_received(message)
+            for message in buffered
+        ]
+        kept = deque(compress(buffered, is_kept))
+
+        # Renumber the calls among them, which now follow the old node's frames.
+        kept_counts = list(accumulate(is_kept))
+        for pending in session.pending.values():
+            assert isinstance(pending, RoutedCall)
+            pending.index = final_state.sent + kept_counts[pending.index - 1]
+
+        session.sent = final_state.sent + len(kept)
+        session.handed = final_state.handed
+        session.received = final_state.received
+        session.unacked = deque([*self._transferred, *kept])
+        session.unacked_bytes = sum(map(buffered_bytes, session.unacked))
+        return kept
+
     def fail(self, error: errors.RelayError) -> None:
         """Abort the migration and remove the partly created session."""
-        done, self._done = self._done, None
+        done = self._done
+        self._done = None
         if done is None:
             return
+
         session = self._session
         if session is not None and not session.ended:
             session.moving = None
@@ -352,15 +405,16 @@ class IncomingMigration:
         done(None, error)
 
 
-def _join(router: Router, session: Session, entering: messages.InitialState) -> None:
+def _restore_interests(router: Router, session: Session, initial_state: messages.InitialState) -> None:
     """Recreate the session's subscriptions, shared subscriptions and registrations."""
-    for record in entering.subscriptions:
+    for record in initial_state.subscriptions:
         options = record.options
         if options.info is not None:
             options = msgspec.structs.replace(options, info=msgspec.Raw(msgspec.json.encode(options.info)))
         router.channels.join(session, record.name, options)
         subscription = session.subscriptions[record.name]
-        subscription.since, subscription.id = record.since, record.id
+        subscription.since = record.since
+        subscription.id = record.id
         if record.token is not None:
             router.channels.permits.set(
                 session, record.name, SubscriptionGrant.of(record.token.identity(), record.name)
@@ -372,13 +426,15 @@ def _join(router: Router, session: Session, entering: messages.InitialState) -> 
                 session.user, session.realm.name, Permissions(permit), "migrated", expires_at=record.ends_at
             )
             router.channels.permits.set(session, record.name, SubscriptionGrant.of(token, record.name))
-    for name in entering.groups:
+
+    for name in initial_state.groups:
         router.channels.groups.join(session, name)
-    for found in entering.registrations:
-        offer = RegisterOptions(found.policy, found.weight, found.concurrency, found.labels)
-        router.procedures.provide(session, found.name, found.prefix, offer, found.since_ms)
-        for key, since_ms in found.keys.items():
-            router.procedures.routes.bind(session.registrations[key_of(found.name, found.prefix)], key, since_ms)
+
+    for provided in initial_state.registrations:
+        offer = RegisterOptions(provided.policy, provided.weight, provided.concurrency, provided.labels)
+        router.procedures.provide(session, provided.name, provided.prefix, offer, provided.since_ms)
+        for key, since_ms in provided.keys.items():
+            router.procedures.routes.bind(session.registrations[key_of(provided.name, provided.prefix)], key, since_ms)
 
 
 def _close(migrations: MigrationManager, session: Session | None, reply: Message) -> None:

@@ -19,7 +19,7 @@ repeated request proves that this node's client was still waiting after the sess
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 import msgspec
 from twisted.logger import Logger
@@ -29,6 +29,7 @@ from relay.core.sessions.connection import CHECKING, Connection
 from relay.core.sessions.migration import messages
 from relay.core.sessions.migration.incoming import IncomingMigration
 from relay.core.sessions.migration.outgoing import POLL_S
+from relay.util.node_ids import NodeMask
 from relay.wire import kinds
 from relay.wire.internode import ORDER, SESSION, TAKE, Target
 from relay.wire.message import Message
@@ -72,12 +73,18 @@ def is_confirmed(request: messages.TakeoverRequest, connection: Connection) -> b
     return request.challenged_s is not None and request.challenged_s >= connection.opened_s
 
 
+class _Resume(NamedTuple):
+    requested_s: float
+    resumed_s: float
+    expiry: TimerEntry
+
+
 class RecentResumes:
     """Records when recently resumed sessions were requested and resumed, to detect stale resume attempts."""
 
     def __init__(self, wheel: TimerWheel) -> None:
         self._wheel = wheel
-        self._known: dict[Session, tuple[float, float, TimerEntry]] = {}
+        self._resumes: dict[Session, _Resume] = {}
         self.held: dict[Connection | None, float] = {}
         """The arrival time of each connection that was kept waiting during start-up.
 
@@ -94,10 +101,13 @@ class RecentResumes:
 
     def note(self, session: Session, waited_s: float = 0.0) -> None:
         """Record that ``session`` was just resumed by a hello that is ``waited_s`` seconds old."""
-        before, now_s = self._known.get(session), self._wheel.clock.seconds()
-        if before is not None:
-            before[2].cancel()
-        self._known[session] = now_s - waited_s, now_s, self._wheel.after(FETCH_S, lambda: self._known.pop(session))
+        previous = self._resumes.get(session)
+        if previous is not None:
+            previous.expiry.cancel()
+
+        now_s = self._wheel.clock.seconds()
+        expiry = self._wheel.after(FETCH_S, lambda: self._resumes.pop(session))
+        self._resumes[session] = _Resume(requested_s=now_s - waited_s, resumed_s=now_s, expiry=expiry)
 
     def overtaken(self, session: Session, waited_s: float) -> bool:
         """Return whether a newer hello has already resumed ``session``.
@@ -105,13 +115,17 @@ class RecentResumes:
         ``waited_s`` is the age of the hello being checked. The result is False if the session has since been
         disconnected again.
         """
-        known = self._known.get(session)
-        return known is not None and session.peer is not None and self._wheel.clock.seconds() - waited_s < known[0]
+        resume = self._resumes.get(session)
+        if resume is None or session.peer is None:
+            return False
+        return self._wheel.clock.seconds() - waited_s < resume.requested_s
 
     def unsettled(self, session: Session) -> bool:
         """Return whether ``session`` is connected and was resumed less than ``SETTLE_S`` ago."""
-        known = self._known.get(session)
-        return known is not None and session.peer is not None and self._wheel.clock.seconds() < known[1] + SETTLE_S
+        resume = self._resumes.get(session)
+        if resume is None or session.peer is None:
+            return False
+        return self._wheel.clock.seconds() < resume.resumed_s + SETTLE_S
 
 
 class Postponements:
@@ -124,7 +138,8 @@ class Postponements:
 
     def allow(self, name: str) -> bool:
         """Record that the search for a session has timed out, and return whether its client may try again."""
-        hub, now_s = self._hub, self._hub.clock.seconds()
+        hub = self._hub
+        now_s = hub.clock.seconds()
         if name not in self._windows:
             keep_s = RETRY_WINDOW_S + hub.config.timing.resume_window_s
             self._windows[name] = now_s + RETRY_WINDOW_S, hub.wheel.after(keep_s, lambda: self.forget(name))
@@ -156,7 +171,7 @@ class SessionLookup:
         self._connection = connection
         self._started_s = migrations.hub.clock.seconds()
         self._hello_s = migrations.resumes.held.get(connection, self._started_s)
-        self._node = self._passed = 0
+        self._node = self._excluded_mask = 0
         self._obstacle = "another migration is in progress"
         """The reason why the session has not arrived yet."""
         self._challenges: dict[int, float] = {}
@@ -172,25 +187,27 @@ class SessionLookup:
         local = self._migrations.find_local(self._request)
         if local is not None:
             return -1 if local.moving is not None else 0
-        return self._migrations.remote_nodes.find("-", Target(SESSION, self._request.name), self._passed)
+        return self._migrations.remote_nodes.find("-", Target(SESSION, self._request.name), self._excluded_mask)
 
     def proceed(self) -> None:
         """Request the session, or wait until it can be requested."""
-        migrations, name = self._migrations, self._request.name
+        migrations = self._migrations
+        name = self._request.name
         needs_welcome = self._request.device is None or self._challenges
         if needs_welcome and self._connection is not None and self._connection.peer.hung_up():
-            self._overtaken()  # reading is paused, so the connection has not noticed
+            self._reject_stale_hello()  # reading is paused, so the connection has not noticed
         if self._connection is not None and self._connection.state != CHECKING:
             return
+
         local = migrations.find_local(self._request)
-        node = self._node = self.locate()
-        if local is not None and not node:
-            self._found(local)
-        elif not node:
+        node_mask = self._node = self.locate()
+        if local is not None and not node_mask:
+            self._on_found(local)
+        elif not node_mask:
             self._not_found("no node has it")
         elif self._waited_s() >= FETCH_S:
-            self._timed_out(node)
-        elif node < 0 or name in migrations.arriving:
+            self._timed_out(node_mask)
+        elif node_mask < 0 or name in migrations.arriving:
             migrations.hub.wheel.after(POLL_S, self.proceed)
         elif migrations.at_capacity:
             # Queue instead of polling: thousands of pollers would slow down the migrations that they wait for.
@@ -201,25 +218,25 @@ class SessionLookup:
                 move=migrations.new_migration_name(),
                 waited_s=self._age_s(),
                 confirms=True,
-                challenged_s=self._challenges.get(node),
+                challenged_s=self._challenges.get(node_mask),
             )
-            migrations.arriving[name] = IncomingMigration(migrations, node, request, self._on_migrated)
+            migrations.arriving[name] = IncomingMigration(migrations, node_mask, request, self._on_migrated)
 
     def _leave_queue(self) -> None:
         """Stop waiting, because another migration may now start or the wait has timed out."""
         self._migrations.queued_lookups.pop(self).cancel()
         self.proceed()
 
-    def _timed_out(self, node: int) -> None:
+    def _timed_out(self, node_mask: NodeMask) -> None:
         """Ask the client to reconnect, or give up on its session."""
         if self._connection is None:
             self._done(None)
         elif self._migrations.postponements.allow(self._request.name):
             self._connection.refuse(errors.Unavailable(POSTPONED))
         else:
-            self._give_up(node)
+            self._give_up(node_mask)
 
-    def _give_up(self, node: int) -> None:
+    def _give_up(self, node_mask: NodeMask) -> None:
         """Stop searching, and ask the old node to close the session.
 
         The client will start a new session, whose registrations could conflict with those of the old one.
@@ -229,11 +246,12 @@ class SessionLookup:
             id=self._request.name,
             reason=self._obstacle,
         )
+
         remote_nodes = self._migrations.remote_nodes
-        if node > 0 and remote_nodes.knows(ORDER):
+        if node_mask > 0 and remote_nodes.knows(ORDER):
             request = msgspec.structs.replace(self._request, waited_s=self._age_s(), given_up=True)
             message = Message(kinds.PULL, body=msgspec.json.encode(request))
-            remote_nodes.pull(node, "-", Target(TAKE, node=node), message, None, lambda reply: None)
+            remote_nodes.pull(node_mask, "-", Target(TAKE, node=node_mask), message, None, lambda reply: None)
         self._done(None)
 
     def _not_found(self, reason: str) -> None:
@@ -253,6 +271,7 @@ class SessionLookup:
         self._obstacle = str(error)
         while migrations.queued_lookups and not migrations.at_capacity:
             next(iter(migrations.queued_lookups))._leave_queue()
+
         if session is not None:
             migrations.migrated_in += 1
             log.info(
@@ -261,33 +280,36 @@ class SessionLookup:
                 user=session.user,
                 ms=self._waited_s() * 1000,
             )
-            self._found(session)
+            self._on_found(session)
         elif isinstance(error, errors.Conflict) and str(error) == OVERTAKEN:
-            self._overtaken()
+            self._reject_stale_hello()
         elif str(error).startswith(CHALLENGE):
             self._challenges[self._node] = float(str(error).removeprefix(CHALLENGE))
             self.proceed()
         elif (error is not None and error.temporary) or self.locate() not in (0, self._node):
-            self._passed = 0
+            self._excluded_mask = 0
             migrations.hub.wheel.after(POLL_S, self.proceed)
-        elif str(error) == NOT_HERE and not self._passed:
-            self._passed = self._node  # that node may have restarted while taking the session
+        elif str(error) == NOT_HERE and not self._excluded_mask:
+            self._excluded_mask = self._node  # that node may have restarted while taking the session
             self.proceed()
         else:
             self._not_found(str(error))
 
-    def _found(self, session: Session) -> None:
+    def _on_found(self, session: Session) -> None:
         self._migrations.postponements.forget(self._request.name)
-        resumes, connection, waited_s = self._migrations.resumes, self._connection, self._age_s()
+        resumes = self._migrations.resumes
+        connection = self._connection
+        waited_s = self._age_s()
         hung_up = connection is not None and self._request.device is None and connection.peer.hung_up()
         if hung_up or resumes.overtaken(session, waited_s):
-            self._overtaken()
+            self._reject_stale_hello()
             return
+
         self._done(session)
         if connection is not None and connection.session is session:
             resumes.note(session, waited_s)
 
-    def _overtaken(self) -> None:
+    def _reject_stale_hello(self) -> None:
         """Reject a stale hello. If the client is in fact still waiting on this connection, it reconnects."""
         if self._connection is None:
             self._done(None)

@@ -30,6 +30,7 @@ from relay.core.sessions.migration.lookup import (
 )
 from relay.core.sessions.migration.outgoing import OutgoingMigration, Reply
 from relay.dialects.registry import ROWS
+from relay.util.node_ids import NodeMask
 from relay.wire import internode, kinds
 from relay.wire.internode import Target
 from relay.wire.message import Message
@@ -69,7 +70,8 @@ class MigrationManager:
         self.listing: dict[tuple[str, str], list[Callable[[], object]]] = {}
         """Callbacks waiting for a channel's member list, by realm and channel (see ``presence``)."""
         self.migrated_in = self.migrated_out = 0
-        self.departures, self.arrivals = MigrationBarrier(), MigrationBarrier()
+        self.departures = MigrationBarrier()
+        self.arrivals = MigrationBarrier()
         self.resumes = RecentResumes(hub.wheel)
         self.postponements = Postponements(hub)
         self._copies: dict[Session, tuple[int, float]] = {}
@@ -109,10 +111,10 @@ class MigrationManager:
 
         If no other node has the session, return False and do not call ``done``.
         """
-        fetch = SessionLookup(self, request, done, connection)
-        if not fetch.locate() or not self.remote_nodes.knows("moves"):
+        lookup = SessionLookup(self, request, done, connection)
+        if not lookup.locate() or not self.remote_nodes.knows("moves"):
             return False
-        fetch.proceed()
+        lookup.proceed()
         return True
 
     def find_local(self, request: messages.TakeoverRequest) -> Session | None:
@@ -132,7 +134,7 @@ class MigrationManager:
 
     # --- requests from other nodes ----------------------------------------------------------------------------------
 
-    def handle_request(self, node: int, message: Message, reply: Reply) -> Callable[[], None]:
+    def handle_request(self, node: NodeMask, message: Message, reply: Reply) -> Callable[[], None]:
         """Start migrating a session to ``node``, sending each step to ``reply``.
 
         Returns:
@@ -146,17 +148,13 @@ class MigrationManager:
         if session is None:
             moved = request.session in self.departed
             raise errors.NoReceiver(NOT_HERE, temporary=moved)
-        offered = self._handing_over is not None and session.id in self._handing_over.offered
-        trusted = request.device is not None or (offered and not request.secret)
-        if not trusted and not hmac.compare_digest(session.secret_hash, request.secret):
+
+        was_offered = self._handing_over is not None and session.id in self._handing_over.offered
+        is_trusted = request.device is not None or (was_offered and not request.secret)
+        if not is_trusted and not hmac.compare_digest(session.secret_hash, request.secret):
             raise errors.Denied("the secret is wrong")
-        if self.resumes.overtaken(session, request.waited_s) or session.is_past(request.received):
-            raise errors.Conflict(OVERTAKEN)
-        connection = self.sessions.connections.get(session)
-        if connection is not None and request.given_up:
-            raise errors.Conflict(OVERTAKEN)  # the request may have been delayed, and is never repeated
-        if connection is not None and request.confirms and not is_confirmed(request, connection):
-            raise errors.Unavailable(challenge(self.hub.clock.seconds()))
+        self._check_not_stale(session, request)
+
         if request.given_up:
             self.sessions.close(session, kinds.REPLACED, "it could not move; a new session replaces it")
             raise errors.NoReceiver("the session has ended", temporary=False)
@@ -170,35 +168,51 @@ class MigrationManager:
             if request.received <= session.sent:
                 self.sessions.close(session, kinds.REPLACED, "it cannot be resumed; a new session replaces it")
             raise errors.NoReceiver("the session no longer has the frames that its client missed", temporary=False)
-        leaving = OutgoingMigration(self, session, node, request, reply)
-        return leaving.stop
+
+        migration = OutgoingMigration(self, session, node, request, reply)
+        return migration.stop
+
+    def _check_not_stale(self, session: Session, request: messages.TakeoverRequest) -> None:
+        """Raise ``RelayError`` if the client may have reconnected since it caused ``request``."""
+        if self.resumes.overtaken(session, request.waited_s) or session.is_past(request.received):
+            raise errors.Conflict(OVERTAKEN)
+
+        connection = self.sessions.connections.get(session)
+        if connection is None:
+            return
+        if request.given_up:
+            raise errors.Conflict(OVERTAKEN)  # the request may have been delayed, and is never repeated
+        if request.confirms and not is_confirmed(request, connection):
+            raise errors.Unavailable(challenge(self.hub.clock.seconds()))
 
     def movable(self, session: Session) -> bool:
         """Return whether a session can migrate. It cannot if it consumes a queue that exists only on this node."""
         queues = self.router.queues
         has_local_consumers = queues.clients is None and queues.hosted.consumes(session)
-        known = session.secret_hash if session.memory is None else session in self.dialects
-        return bool(known) and session.unacked is not None and not has_local_consumers
+        is_claimable = session.secret_hash if session.memory is None else session in self.dialects
+        return bool(is_claimable) and session.unacked is not None and not has_local_consumers
 
     def handle_message(self, target: Target, message: Message) -> int:
         """Handle a migration message from another node. Return 0 to decline an offer, and otherwise 1."""
-        node, kind = self.source.node, target.what
+        origin_mask = self.source.node
+        kind = target.what
         self.source.node = 0  # any resulting messages originate from this node
         departed = self.departed.get(target.name, {}).get(target.move)
+
         if kind == internode.MARK:
-            old = self.remote_nodes.find("-", Target(internode.SESSION, target.origin_prefix))
-            if old:  # otherwise both nodes would keep the same messages once the link to the old one recovers
-                both = Target(internode.MARKED, target.name, node=node | old, move=target.move)
+            old_node_mask = self.remote_nodes.find("-", Target(internode.SESSION, target.origin_prefix))
+            if old_node_mask:  # otherwise both nodes would keep the same messages once the link to the old one recovers
+                both = Target(internode.MARKED, target.name, node=origin_mask | old_node_mask, move=target.move)
                 self.remote_nodes.tell("-", both, message, None, None)
         elif kind == internode.MARKED:
             session = self.hub.sessions.get(target.name)
-            moving = (
-                departed if session is None or session.moving is None or (departed and target.move) else session.moving
-            )
+            moving = None if session is None else session.moving
+            if moving is None or (departed and target.move):
+                moving = departed
             if isinstance(moving, OutgoingMigration | IncomingMigration) and moving.name == target.move:
-                moving.marked(node, target.linked_nodes)
+                moving.marked(origin_mask, target.linked_nodes)
         elif kind == internode.OWNER:
-            self.fences.announced(target.name, node, target.announcement)
+            self.fences.announced(target.name, origin_mask, target.announcement)
         elif kind == internode.OFFER:
             if self._handing_over is not None:
                 return 0
@@ -238,8 +252,8 @@ class MigrationManager:
 
     def has_successors(self) -> bool:
         """Return whether any other node can take over this node's sessions. This node's other workers do not count."""
-        own = internode.node_of(self.remote_nodes.node)
-        return any(each.bit and internode.node_of(each.node) != own for each in self.remote_nodes.others())
+        this_node = internode.node_of(self.remote_nodes.node)
+        return any(peer.bit and internode.node_of(peer.node) != this_node for peer in self.remote_nodes.others())
 
     def congestion_check(self) -> Callable[[], bool]:
         """Return a function that reports whether outgoing migrations are backed up.
@@ -258,7 +272,7 @@ class MigrationManager:
         limit = disconnected() + self.hub.config.limits.moving_sessions_max
         return lambda: bool(self.departures) and disconnected() >= limit
 
-    def note_copy(self, session: Session, node: int) -> None:
+    def note_copy(self, session: Session, node: NodeMask) -> None:
         """Record that a migration has just ended, and that ``node`` may not have withdrawn its copy of the session."""
         self._copies[session] = node, self.hub.clock.seconds()
 
@@ -270,7 +284,7 @@ class MigrationManager:
         _, ended_s = self._copies.get(session, (0, -math.inf))
         return session.moving is not None or self.hub.clock.seconds() < ended_s + ARRIVE_S
 
-    def linked(self, node: int) -> None:
+    def linked(self, node: NodeMask) -> None:
         """Handle a new link to ``node``, which brings that node's announcements up to date."""
         self._copies = {session: copy for session, copy in self._copies.items() if copy[0] != node}
         self.fences.linked(node)
@@ -281,9 +295,9 @@ class MigrationManager:
 
     def left(self, leaving: OutgoingMigration) -> None:
         """Forget an outgoing migration that has nothing left to forward."""
-        known = self.departed.get(leaving.session.id, {})
-        known.pop(leaving.name, None)
-        if not known:
+        by_name = self.departed.get(leaving.session.id, {})
+        by_name.pop(leaving.name, None)
+        if not by_name:
             self.departed.pop(leaving.session.id, None)
         self.migrated_out += 1
 
@@ -305,6 +319,7 @@ class MigrationManager:
             self.remote_nodes.moved(session.id, False)
         if self.dialects.pop(session, None) is not None:
             self.remote_nodes.moved(messages.name_of(session.realm.name, session.user, session.device), False)
+
         moving = session.moving
         if isinstance(moving, IncomingMigration):
             moving.fail(errors.NoReceiver("the session has ended", temporary=False))

@@ -38,7 +38,7 @@ CLEAR: Final = 6
 """The migration steps, sent as the ``seq`` of the replies to a takeover request.
 
     ENTER   the initial state
-    KEPT    a chunk of the resume buffer
+    BUFFER  a chunk of the resume buffer
     LEFT    the final state
     LATE    a message that arrived after the session left
     CLOSE   a request to close the session
@@ -150,9 +150,10 @@ class WillRecord(msgspec.Struct, frozen=True):
     frame: bytes
 
     @classmethod
-    def of(cls, left: tuple[float, Message]) -> WillRecord:
+    def of(cls, will: tuple[float, Message]) -> WillRecord:
         """Serialize a (time, message) pair from ``Wills``."""
-        return cls(None if left[0] == math.inf else left[0], encode_frame(left[1]))
+        at_s, message = will
+        return cls(None if at_s == math.inf else at_s, encode_frame(message))
 
     def left(self) -> tuple[float, Message]:
         """Rebuild the (time, message) pair for ``Wills``."""
@@ -222,28 +223,28 @@ def pack(messages: Iterable[Message], now_s: float) -> Iterator[bytes]:
 
     ``now_s`` is the current time on the clock used for message expiry (``WORTH_UNTIL``).
     """
-    part = bytearray()
+    chunk = bytearray()
     for message in messages:
         until_s = message.get(kinds.WORTH_UNTIL)
         if until_s is not None:
             fields = {**(message.fields or {}), kinds.TTL_MS: max(1, int((until_s - now_s) * 1000))}
             message = msgspec.structs.replace(message, fields=fields)
         frame = b"" if message is PLACEHOLDER else encode_frame(message)
-        part += len(frame).to_bytes(LENGTH_BYTES) + frame
-        if len(part) >= CHUNK_BYTES:
-            yield bytes(part)
-            part.clear()
-    if part:
-        yield bytes(part)
+        chunk += len(frame).to_bytes(LENGTH_BYTES) + frame
+        if len(chunk) >= CHUNK_BYTES:
+            yield bytes(chunk)
+            chunk.clear()
+    if chunk:
+        yield bytes(chunk)
 
 
-def unpack(part: bytes, now_s: float) -> Iterator[Message]:
+def unpack(chunk: bytes, now_s: float) -> Iterator[Message]:
     """Decode a chunk produced by ``pack``, converting TTLs back to local expiry times."""
-    at = 0
-    while at < len(part):
-        start = at + LENGTH_BYTES
-        at = start + int.from_bytes(part[at:start])
-        message = decode_frame(part, start, at) if at > start else PLACEHOLDER
+    end = 0
+    while end < len(chunk):
+        start = end + LENGTH_BYTES
+        end = start + int.from_bytes(chunk[end:start])
+        message = decode_frame(chunk, start, end) if end > start else PLACEHOLDER
         if message.fields is not None and kinds.TTL_MS in message.fields and message.kind != kinds.PULL:
             message.fields[kinds.WORTH_UNTIL] = now_s + message.fields[kinds.TTL_MS] / 1000
         yield message

@@ -24,6 +24,7 @@ from relay.core.sessions.migration.pending_calls import LINGER_S
 from relay.core.sessions.migration.tables import is_remote_member, remove_departing, start_resume_window
 from relay.core.sessions.session import Session, buffered_bytes
 from relay.dialects.base import PersistentSessionState
+from relay.util.node_ids import NodeMask
 from relay.wire import kinds
 from relay.wire.internode import BEHIND, ORDER, DeliveryTally, Target
 from relay.wire.message import Message
@@ -71,7 +72,12 @@ class OutgoingMigration:
     """
 
     def __init__(
-        self, migrations: MigrationManager, session: Session, node: int, request: messages.TakeoverRequest, reply: Reply
+        self,
+        migrations: MigrationManager,
+        session: Session,
+        node: NodeMask,
+        request: messages.TakeoverRequest,
+        reply: Reply,
     ) -> None:
         self.session = session
         self.name = request.move
@@ -97,6 +103,7 @@ class OutgoingMigration:
         self._members: list[tuple[Subscription, Member]] = []
         """The session's entries in presence member lists, which are kept until it has arrived at the new node."""
         self._until_s = migrations.hub.clock.seconds() + MARKER_TIMEOUT_S
+
         session.moving = self
         self._window_s = migrations.sessions.stored.left_s(session)
         if session.peer is not None:
@@ -111,9 +118,8 @@ class OutgoingMigration:
     def sends(self, message: Message) -> bool:
         """Forward a message to the new node if the session has already left."""
         if self.departed:
-            self._reply(
-                messages.step(messages.LATE, next(messages.pack((message,), self._migrations.hub.clock.seconds())))
-            )
+            chunk = next(messages.pack((message,), self._migrations.hub.clock.seconds()))
+            self._reply(messages.step(messages.LATE, chunk))
         return self.departed
 
     def misses(self, message: Message) -> bool | None:
@@ -135,7 +141,7 @@ class OutgoingMigration:
 
     # --- progress ---------------------------------------------------------------------------------------------------
 
-    def marked(self, node: int, text: str) -> None:
+    def marked(self, node: NodeMask, text: str) -> None:
         """Record the marker from ``node``. From now on, the new node buffers the messages that ``node`` sends.
 
         ``text`` matters only in a marker from the new node:
@@ -148,7 +154,7 @@ class OutgoingMigration:
         elif self.departed and node & self._node and not self.arrived:
             self.arrived = True
             self._members = []
-            self._migrations.hub.wheel.after(CALLS_POLL_S, self._unstore)
+            self._migrations.hub.wheel.after(CALLS_POLL_S, self._delete_stored_copy)
         self._marked |= node
         self._try_leave()
 
@@ -157,7 +163,10 @@ class OutgoingMigration:
         if self._done:
             return
         self._done = True
-        session, sessions, procedures = self.session, self._migrations.sessions, self._migrations.router.procedures
+
+        session = self.session
+        sessions = self._migrations.sessions
+        procedures = self._migrations.router.procedures
         if self.departed:
             self._migrations.left(self)
             for subscription, member in self._members:  # it never arrived
@@ -171,7 +180,7 @@ class OutgoingMigration:
             procedures.forget(session)
             session.moving = _FINISHED
             if not self.arrived:
-                self._unstore()
+                self._delete_stored_copy()
         elif not session.ended:
             session.moving = None
             self._migrations.note_copy(session, self._node)
@@ -194,86 +203,99 @@ class OutgoingMigration:
         """Wait for the client's requests and recoveries to finish, then send the initial state."""
         if self._done or self._started:
             return
-        router, session = self._migrations.router, self.session
-        backlog = router.behind.backlogs.get(session)
-        clients = router.queues.clients
-        if (
-            session in router.held
-            or session in router.channels.pending_replies
-            or session in router.procedures.running_handlers
-            or (backlog is not None and backlog.waiting)
-            or any(each.recovery is not None and not each.recovery.filling for each in session.subscriptions.values())
-            or (clients is not None and session in clients.sessions and clients.requests.has_pending(session))
-        ):
+        if self._has_unfinished_requests():
             if self._migrations.hub.clock.seconds() < self._until_s:
                 self._migrations.hub.wheel.after(POLL_S, self._start_when_idle)
             else:
                 self._refuse("its client's requests are taking too long")
             return
+
         self._started = True
         self._ticket = self._migrations.departures.begin()
         self._reply(messages.step(messages.ENTER, self._initial_state()))
         self._until_s = self._migrations.hub.clock.seconds() + MARKER_TIMEOUT_S
-        self._wait()
+        self._poll_markers()
+
+    def _has_unfinished_requests(self) -> bool:
+        router = self._migrations.router
+        session = self.session
+        backlog = router.behind.backlogs.get(session)
+        clients = router.queues.clients
+        recoveries = (subscription.recovery for subscription in session.subscriptions.values())
+        return (
+            session in router.held
+            or session in router.channels.pending_replies
+            or session in router.procedures.running_handlers
+            or (backlog is not None and bool(backlog.waiting))
+            or any(recovery is not None and not recovery.filling for recovery in recoveries)
+            or (clients is not None and session in clients.sessions and clients.requests.has_pending(session))
+        )
 
     def _refuse(self, reason: str) -> None:
         self._reply(error_message(errors.Unavailable(f"the session cannot move: {reason}"), 0))
         self.stop()
 
-    def _wait(self) -> None:
+    def _poll_markers(self) -> None:
         """Poll for progress, since a failed node never sends its marker."""
         self._try_leave()
         if not (self.departed or self._done):
-            self._migrations.hub.wheel.after(POLL_S, self._wait)
+            self._migrations.hub.wheel.after(POLL_S, self._poll_markers)
 
     def _try_leave(self) -> None:
         """Release the session once every node has sent its marker, or on timeout."""
         if self.departed or self._done or not self._started:
             return
-        late = self._migrations.hub.clock.seconds() >= self._until_s
+        has_timed_out = self._migrations.hub.clock.seconds() >= self._until_s
         if not self._marked & self._node:
-            if late:
+            if has_timed_out:
                 self._refuse("the other node did not accept it")
-        elif late or not (self._migrations.others() & ~self._marked or self._linked == presence.NOT_YET):
+        elif has_timed_out or not (self._migrations.others() & ~self._marked or self._linked == presence.NOT_YET):
             self._started = False  # so that this runs only once
             self._migrations.catch_up(self.session.subscriptions, self._leave)
 
     def _leave(self, caught_up: bool) -> None:
         """Send the final state and remove the session from this node."""
-        session, migrations = self.session, self._migrations
+        session = self.session
+        migrations = self._migrations
         if self._done or session.ended:
             return
         if self._exact and not caught_up:
             self._refuse("its node lags behind the histories")
             return
+
         for subscription in session.subscriptions.values():
             if subscription.selector is not None:
                 subscription.selector.flush()
         session.settle()
         buffered = list(session.unacked or ())
         clients = migrations.router.queues.clients
+
         # Leave the stored copy unchanged until the session has arrived.
-        stored, session.stored = session.stored, None
+        stored = session.stored
+        session.stored = None
         will, waiting = migrations.sessions.wills.export_wills(session)
         parts = {} if stored is None else stored.dump_positions()
-        leaving = messages.FinalState(
-            session.sent,
-            session.handed,
-            session.received,
-            len(buffered),
-            tuple(session.calls),
-            tuple((seq, getattr(subscription, "index", 0)) for seq, subscription in session.pending.items()),
-            () if clients is None else export_consumers(clients, session),
-            None if will is None else messages.WillRecord.of(will),
-            tuple(map(messages.WillRecord.of, waiting)),
-            self._window_s,
-            {**session.memory.hand_over(), **parts} if isinstance(session.memory, PersistentSessionState) else None,
-            presence.seen(migrations, session, self._missed),
-            migrations.remote_nodes.knows(ORDER),
-            positions.of(session),
-            not caught_up,
-            migrations.fences.numbers.get(session, 0),
+        state = session.memory
+
+        final_state = messages.FinalState(
+            sent=session.sent,
+            handed=session.handed,
+            received=session.received,
+            kept=len(buffered),
+            calls=tuple(session.calls),
+            pending=tuple((seq, getattr(call, "index", 0)) for seq, call in session.pending.items()),
+            consumed=() if clients is None else export_consumers(clients, session),
+            will=None if will is None else messages.WillRecord.of(will),
+            wills=tuple(map(messages.WillRecord.of, waiting)),
+            window_s=self._window_s,
+            memory={**state.hand_over(), **parts} if isinstance(state, PersistentSessionState) else None,
+            seen=presence.seen(migrations, session, self._missed),
+            clears=migrations.remote_nodes.knows(ORDER),
+            positions=positions.of(session),
+            lagging=not caught_up,
+            announced=migrations.fences.numbers.get(session, 0),
         )
+
         self._members = migrations.router.presence.member_entries(session)
         self.departed = True
         session.handed = session.sent  # its pending calls may now be executed on the new node
@@ -282,14 +304,15 @@ class OutgoingMigration:
         remove_departing(migrations, session)
         session.stored = stored
         migrations.departed.setdefault(session.id, {})[self.name] = self
-        self._reply(messages.step(messages.LEFT, leaving))
-        self._send(messages.pack(buffered, migrations.hub.clock.seconds()))
+
+        self._reply(messages.step(messages.LEFT, final_state))
+        self._send_buffer(messages.pack(buffered, migrations.hub.clock.seconds()))
         migrations.departures.end(self._ticket)
-        if leaving.clears:
-            self._clear()
+        if final_state.clears:
+            self._send_clear()
         self._finish_when_idle()
 
-    def _clear(self) -> None:
+    def _send_clear(self) -> None:
         """Send the ``CLEAR`` step to the new node once every node has received the session's earlier messages.
 
         See ``barrier`` for how that is confirmed.
@@ -298,19 +321,19 @@ class OutgoingMigration:
         if self._done or self.arrived:
             return
         if self.session in migrations.router.behind.backlogs:
-            migrations.hub.wheel.after(POLL_S, self._clear)
+            migrations.hub.wheel.after(POLL_S, self._send_clear)
             return
 
-        linked = all(each.bit for each in migrations.remote_nodes.others())
+        are_all_linked = all(peer.bit for peer in migrations.remote_nodes.others())
 
         def answered(tally: DeliveryTally) -> None:
-            step = messages.step(messages.CLEAR, b"" if linked and not tally.unsure else messages.UNCONFIRMED)
+            step = messages.step(messages.CLEAR, b"" if are_all_linked and not tally.unsure else messages.UNCONFIRMED)
             migrations.departures.when_finished().addCallback(lambda _: self._done or self._reply(step))
 
         if not migrations.remote_nodes.tell("-", Target(BEHIND), Message(0), None, answered):
             answered(DeliveryTally())
 
-    def _unstore(self) -> None:
+    def _delete_stored_copy(self) -> None:
         """Delete this node's stored copy of the session.
 
         This is called when the session has arrived at the new node, or when it is clear that it never will. If the copy
@@ -321,20 +344,21 @@ class OutgoingMigration:
         self.session.unacked = None
         self._migrations.sessions.stored.ended(self.session)
 
-    def _send(self, parts: Iterator[bytes]) -> None:
+    def _send_buffer(self, parts: Iterator[bytes]) -> None:
         """Send the resume buffer in chunks, pausing while the link is congested."""
         self._sending = True
         for part in parts:
             self._reply(messages.step(messages.BUFFER, part))
             if self._migrations.remote_nodes.crowded(self._node):
-                self._migrations.hub.wheel.after(POLL_S, partial(self._send, parts))
+                self._migrations.hub.wheel.after(POLL_S, partial(self._send_buffer, parts))
                 return
         self._sending = False
 
     @property
     def busy(self) -> bool:
         """Whether this node still has a request from the session, or a call to it, in flight."""
-        router, session = self._migrations.router, self.session
+        router = self._migrations.router
+        session = self.session
         return bool(session.calls or session.pending) or session in router.behind.backlogs or session in router.held
 
     def _finish_when_idle(self) -> None:
@@ -345,16 +369,18 @@ class OutgoingMigration:
         if self.busy or self._sending or self._migrations.hub.clock.seconds() < self._until_s:
             self._migrations.hub.wheel.after(CALLS_POLL_S, self._finish_when_idle)
             return
+
         self._done = True
         self._migrations.left(self)
         session.ended = True
         session.moving = _FINISHED
         if not self.arrived:
-            self._unstore()
+            self._delete_stored_copy()
         self._reply(Message(kinds.REPLY))
 
     def _initial_state(self) -> messages.InitialState:
-        session, router = self.session, self._migrations.router
+        session = self.session
+        router = self._migrations.router
         return messages.InitialState(
             session.id,
             self._migrations.prefix,
@@ -370,26 +396,27 @@ class OutgoingMigration:
             router.channels.groups.of(session),
             tuple(
                 messages.RegistrationRecord(
-                    each.procedure.name,
-                    each.procedure.prefix,
-                    each.procedure.policy,
-                    each.weight,
-                    each.since_ms,
-                    each.pending_max,
-                    each.labels,
-                    each.keys,
+                    registration.procedure.name,
+                    registration.procedure.prefix,
+                    registration.procedure.policy,
+                    registration.weight,
+                    registration.since_ms,
+                    registration.pending_max,
+                    registration.labels,
+                    registration.keys,
                 )
-                for each in session.registrations.values()
+                for registration in session.registrations.values()
             ),
             self._migrations.dialects.get(session, ""),
         )
 
 
 def _subscription_record(session: Session, name: str) -> messages.SubscriptionRecord:
-    each, grant = session.subscriptions[name], (session.grants or {}).get(name)
+    subscription = session.subscriptions[name]
+    grant = (session.grants or {}).get(name)
     if grant is None:
-        return messages.SubscriptionRecord(name, each.options, each.since, each.id, None)
+        return messages.SubscriptionRecord(name, subscription.options, subscription.since, subscription.id, None)
     token = grant.token
     return messages.SubscriptionRecord(
-        name, each.options, each.since, each.id, token.expires_at, IdentityRecord.of(token)
+        name, subscription.options, subscription.since, subscription.id, token.expires_at, IdentityRecord.of(token)
     )

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Final
 from relay import errors
 from relay.core.rpc.pending_calls import PendingCall, RoutedCall
 from relay.core.sessions.migration.messages import unpack
+from relay.util.node_ids import NodeMask
 from relay.wire import kinds
 from relay.wire.internode import FRAME_OF, Target
 from relay.wire.message import Message
@@ -75,7 +76,7 @@ class PreviousNode:
     """
 
     def __init__(
-        self, router: Router, remote_nodes: IRemoteNodes, node: int, move: str, stop: Callable[[], None]
+        self, router: Router, remote_nodes: IRemoteNodes, node: NodeMask, move: str, stop: Callable[[], None]
     ) -> None:
         self.session: Session | None = None
         self.lost = False
@@ -126,14 +127,14 @@ class PreviousNode:
             target = Target(FRAME_OF, self.session.id, node=self._node, move=self._move)
             self._remote_nodes.tell("-", target, message, None, None)
 
-    def _left(self) -> list[MigratedOutboundCall | MigratedInboundCall]:
+    def _forwarded_calls(self) -> list[MigratedOutboundCall | MigratedInboundCall]:
         session = self.session
-        found = () if session is None else (*session.calls.values(), *session.pending.values())
-        return [each for each in found if isinstance(each, MigratedOutboundCall | MigratedInboundCall)]
+        calls = () if session is None else (*session.calls.values(), *session.pending.values())
+        return [call for call in calls if isinstance(call, MigratedOutboundCall | MigratedInboundCall)]
 
     def forget(self) -> None:
         """Fail or discard the forwarded calls, because the old node is gone."""
-        for call in self._left():
+        for call in self._forwarded_calls():
             if isinstance(call, MigratedOutboundCall):
                 call.refuse(errors.ProviderLost())
             else:
@@ -145,7 +146,7 @@ class PreviousNode:
         The old node normally ends the migration by itself, with a final reply. This method is the fallback for when
         that reply is lost.
         """
-        if self.session is not None and not self.lost and self._left():
+        if self.session is not None and not self.lost and self._forwarded_calls():
             self.session.hub.wheel.after(LINGER_S, self.release_if_idle)
         else:
             self.release()

@@ -23,8 +23,8 @@ if TYPE_CHECKING:
 
 def of(session: Session) -> dict[str, Position]:
     """Return the known positions of a departing session's subscriptions, by channel."""
-    found = ((name, position_of(each)) for name, each in session.subscriptions.items())
-    return {name: position for name, position in found if position is not None}
+    positions = ((name, position_of(subscription)) for name, subscription in session.subscriptions.items())
+    return {name: position for name, position in positions if position is not None}
 
 
 class Continuation:
@@ -55,15 +55,16 @@ class Continuation:
             subscription = session.subscriptions.get(name)
             if subscription is None:
                 continue
-            recovery, subscription.recovery = subscription.recovery, None
+
+            recovery = subscription.recovery
+            subscription.recovery = None
             if recovery is not None:
                 recovery.cancel()
-            local_position = subscription.channel.position
-            if (
-                lagging
-                or recovery is not None
-                or (local_position is not None and (local_position[0] != end[0] or local_position[1] > end[1]))
-            ):
+
+            end_epoch, end_offset = end
+            local_epoch, local_offset = subscription.channel.position or end
+            is_node_ahead = local_epoch != end_epoch or local_offset > end_offset
+            if lagging or recovery is not None or is_node_ahead:
                 migrations.router.histories.continuity.gap(session, subscription, end)
             else:
                 continue_from(session, subscription, end)

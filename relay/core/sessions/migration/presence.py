@@ -31,7 +31,7 @@ if TYPE_CHECKING:
     from relay.core.sessions.session import Session
     from relay.wire.message import Message
 
-Known = dict[str, Member]
+MembersByKey = dict[str, Member]
 """A channel's members, by the key used in member lists and presence events."""
 NOT_YET: Final = "not yet"
 """The text that the new node sends in its marker while it is still loading the member lists.
@@ -48,33 +48,35 @@ def linked(migrations: MigrationManager) -> str:
     Two nodes return the same string if they know the members of the same nodes.
     """
     remote_nodes = migrations.remote_nodes
-    known = (each.node for each in remote_nodes.others() if each.bit and not each.unlisted)
-    return " ".join(map(str, sorted((remote_nodes.node, *known))))
+    node_ids = (peer.node for peer in remote_nodes.others() if peer.bit and not peer.unlisted)
+    return " ".join(map(str, sorted((remote_nodes.node, *node_ids))))
 
 
 def prepare(migrations: MigrationManager, session: Session, then: Callable[[], object]) -> None:
     """Call ``then`` once this node knows the members of the channels that an arriving session watches."""
-    realm, listing = session.realm, migrations.listing
+    realm = session.realm
+    listing = migrations.listing
     missing: set[str] = set()
 
-    def known(name: str) -> None:
+    def on_loaded(name: str) -> None:
         missing.remove(name)
         if not missing:
             then()
 
     def on_members(name: str, others: Others, unanswered: int) -> None:
-        for each in listing.pop((realm.name, name)):
-            each()
+        for callback in listing.pop((realm.name, name)):
+            callback()
 
     queries = []
-    for name in _watched(session):
+    for name in _watched_channels(session):
         if (realm.name, name) not in listing:
             if len(session.subscriptions[name].channel.watchers or ()) > 1:
                 continue
             listing[realm.name, name] = []
             queries.append(name)
         missing.add(name)
-        listing[realm.name, name].append(partial(known, name))
+        listing[realm.name, name].append(partial(on_loaded, name))
+
     if not missing:
         then()
     for name in queries:
@@ -91,62 +93,65 @@ def seen(migrations: MigrationManager, session: Session, withheld: Sequence[Mess
     deliver them. The presence events among them have already changed this node's member lists. Those changes are undone
     in the result, because the session has not seen the events and the new node may never receive them.
     """
-    remote_nodes, presence = migrations.remote_nodes, migrations.router.presence
-    found: dict[str, Members] = {}
+    remote_nodes = migrations.remote_nodes
+    presence = migrations.router.presence
+    by_channel: dict[str, Members] = {}
     bytes_left = SEEN_BYTES_MAX
-    for name in _watched(session):
+    for name in _watched_channels(session):
         members = presence.members(session.realm, name, True, remote_nodes.members(session.realm.name, name))
         bytes_left -= len(msgspec.json.encode(members))
         if bytes_left < 0:
             break
-        found[name] = members
+        by_channel[name] = members
+
     for message in reversed(withheld):
-        if message.kind in (kinds.JOINED, kinds.LEFT) and message.name in found:
-            found[message.name] = _undone(found[message.name], message)
-    return found
+        if message.kind in (kinds.JOINED, kinds.LEFT) and message.name in by_channel:
+            by_channel[message.name] = _undo_event(by_channel[message.name], message)
+    return by_channel
 
 
-def _undone(after: Members, event: Message) -> Members:
+def _undo_event(after: Members, event: Message) -> Members:
     """Return a member list as it was before a ``joined`` or ``left`` event."""
     member = read(event, Member)
-    before = [each for each in after.members if each.key != member.key]
+    before = [other for other in after.members if other.key != member.key]
     if event.kind == kinds.LEFT:
         before.append(member)
     return Members(after.count - len(after.members) + len(before), tuple(before))
 
 
-def known(seen: dict[str, Members], own: Iterable[Message]) -> dict[str, Known]:
+def known(seen: dict[str, Members], own: Iterable[Message]) -> dict[str, MembersByKey]:
     """Index the member lists in ``seen`` by member key, and bring them up to date.
 
     ``own`` holds the messages that the new node has buffered for the session. The presence events among them are
     applied to the lists. Truncated lists are omitted, because they cannot show that a member is absent.
     """
-    found = {name: _by_key(each) for name, each in seen.items() if each.count == len(each.members)}
+    by_channel = {name: _by_key(listing) for name, listing in seen.items() if listing.count == len(listing.members)}
     for message in own:
-        if message.kind in (kinds.JOINED, kinds.LEFT) and message.name in found:
+        if message.kind in (kinds.JOINED, kinds.LEFT) and message.name in by_channel:
             member = read(message, Member)
-            found[message.name].pop(member.key, None)
+            by_channel[message.name].pop(member.key, None)
             if message.kind == kinds.JOINED:
-                found[message.name][member.key] = member
-    return found
+                by_channel[message.name][member.key] = member
+    return by_channel
 
 
-def compare(migrations: MigrationManager, session: Session, before: dict[str, Known]) -> None:
+def compare(migrations: MigrationManager, session: Session, before: dict[str, MembersByKey]) -> None:
     """Send an arrived session the differences between the lists in ``before`` and the current ones."""
     for name, members in before.items():
         _send_differences(migrations, session, name, members)
 
 
-def _send_differences(migrations: MigrationManager, session: Session, name: str, before: Known) -> None:
+def _send_differences(migrations: MigrationManager, session: Session, name: str, before: MembersByKey) -> None:
     subscription = session.subscriptions.get(name)
     if subscription is None or not subscription.options.presence:
         return
     # Every later change to the cached lists reaches the session as an event, so they need not be complete yet.
     others = migrations.remote_nodes.members(session.realm.name, name)
-    now = migrations.router.presence.members(session.realm, name, True, others)
-    if now.count != len(now.members):
+    listing = migrations.router.presence.members(session.realm, name, True, others)
+    if listing.count != len(listing.members):
         return
-    current = _by_key(now)
+
+    current = _by_key(listing)
     for kind, members, excluded in ((kinds.LEFT, before, current), (kinds.JOINED, current, before)):
         for key, member in members.items():
             if key not in excluded and key != subscription.id:
@@ -155,10 +160,14 @@ def _send_differences(migrations: MigrationManager, session: Session, name: str,
                 migrations.hub.deliver(event, (session,))
 
 
-def _by_key(found: Members) -> Known:
-    return {each.key: each for each in found.members}
+def _by_key(listing: Members) -> MembersByKey:
+    return {member.key: member for member in listing.members}
 
 
-def _watched(session: Session) -> list[str]:
+def _watched_channels(session: Session) -> list[str]:
     """Return the channels, excluding patterns, whose presence the session watches."""
-    return [name for name, each in session.subscriptions.items() if each.options.presence and not each.channel.pattern]
+    return [
+        name
+        for name, subscription in session.subscriptions.items()
+        if subscription.options.presence and not subscription.channel.pattern
+    ]

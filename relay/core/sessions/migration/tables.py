@@ -24,7 +24,8 @@ MOVED: Final = Target(WATCHERS, text="moved")
 def show_in_presence(migrations: MigrationManager, session: Session) -> None:
     """Make an arriving session visible in presence on this node."""
     session.asleep = False
-    presence, realm = migrations.router.presence, session.realm
+    presence = migrations.router.presence
+    realm = session.realm
     for subscription in session.subscriptions.values():
         if subscription.channel.pattern:
             continue
@@ -32,14 +33,18 @@ def show_in_presence(migrations: MigrationManager, session: Session) -> None:
         if len(subscription.channel.members) - subscription.channel.asleep == 1:
             presence.occupied(realm.name, subscription.channel.name)
         _announce_move(migrations, session, subscription, kinds.JOINED)
+
     if session.user and realm.count_online(session.user) == 1:
         presence.users.user_connected(realm, session.user)
 
 
 def remove_departing(migrations: MigrationManager, session: Session) -> None:
     """Remove a departing session from this node's tables. Its in-flight calls remain, so that they can finish."""
-    router, realm = migrations.router, session.realm
-    was_visible, session.asleep = not session.asleep, True
+    router = migrations.router
+    realm = session.realm
+    was_visible = not session.asleep
+    session.asleep = True
+
     for name, subscription in list(session.subscriptions.items()):
         channel = subscription.channel
         channel.asleep += was_visible and not channel.pattern
@@ -48,12 +53,14 @@ def remove_departing(migrations: MigrationManager, session: Session) -> None:
             _announce_move(migrations, session, subscription, kinds.LEFT)
             if len(channel.members) == channel.asleep and not router.presence.absences.count(realm.name, name):
                 router.presence.vacated(realm.name, name)
+
     groups = router.channels.groups
     for name in groups.of(session):
         groups.part(session, name)
     groups.ended(session)
     for key in list(session.registrations):
         router.procedures.withdraw(session, key)
+
     realm.leave(session)
     if was_visible and session.user and not realm.count_online(session.user):
         router.presence.users.went(realm, session.user)
@@ -63,7 +70,7 @@ def remove_departing(migrations: MigrationManager, session: Session) -> None:
 def is_remote_member(migrations: MigrationManager, session: Session, name: str, member: Member) -> bool:
     """Return whether ``member`` is also listed on another node. If so, that node will report when the member leaves."""
     lists = migrations.remote_nodes.members(session.realm.name, name)
-    return any(subscription.key == member.key for found in lists for subscription in found.members)
+    return any(other.key == member.key for listing in lists for other in listing.members)
 
 
 def announce_failed_arrival(migrations: MigrationManager, session: Session) -> None:
@@ -72,8 +79,11 @@ def announce_failed_arrival(migrations: MigrationManager, session: Session) -> N
     During the migration, the session appeared to be on this node. Any ``left`` events for it from other nodes were
     therefore suppressed, and the watchers still believe that it is present.
     """
+    if session.asleep:
+        return
+
     presence = migrations.router.presence
-    for subscription, member in () if session.asleep else presence.member_entries(session):
+    for subscription, member in presence.member_entries(session):
         name = subscription.channel.name
         if (
             subscription.channel.watchers
@@ -87,7 +97,8 @@ def announce_failed_arrival(migrations: MigrationManager, session: Session) -> N
 
 def start_resume_window(migrations: MigrationManager, session: Session, window_s: float) -> None:
     """Start the session's resume window, and the grace period for its pending calls."""
-    sessions, wheel = migrations.sessions, migrations.hub.wheel
+    sessions = migrations.sessions
+    wheel = migrations.hub.wheel
     sessions.detached += 1
     window = wheel.after(window_s, lambda: sessions.end(session, "it moved; not resumed", window_s))
     session.window = window
@@ -101,7 +112,8 @@ def _announce_move(migrations: MigrationManager, session: Session, subscription:
 
     Those nodes keep track of which node each member is on.
     """
-    name, hub = subscription.channel.name, migrations.hub
+    name = subscription.channel.name
+    hub = migrations.hub
     if name.startswith("$") or hub.remote_nodes is None:
         return
     rule = hub.rule(name)
