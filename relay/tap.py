@@ -35,7 +35,7 @@ class Options(usage.Options):
 
     synopsis = "[--config=relay.yaml]"
     optParameters = [["config", "c", "", "configuration file (YAML, JSON, TOML or XML); default: none"]]
-    optFlags = [["banner", "b", "print the node's URLs once it is running"]]
+    optFlags = [["banner", "b", "print the node's URLs once it is running; the default on a terminal"], ["no-banner", None, "do not print them"]]
 
     def __init__(self) -> None:
         super().__init__()  # type: ignore[no-untyped-call]  # twisted's is untyped
@@ -103,10 +103,12 @@ def makeService(options: Options) -> Node:
         choose_reactor(config.reactor)
     daemon = parent is not None and not parent.get("nodaemon")
     logfile = (parent.get("logfile") if parent is not None else None) or (TWISTD_LOG if daemon else "-")
+    is_on_terminal = sys.stdout is not None and sys.stdout.isatty()
+    shows_banner = bool(options["banner"]) or (is_on_terminal and not options["no-banner"])
     node = Node(
         config,
         options["config"] or None,
-        bool(options["banner"]),
+        shows_banner,
         daemon,
         "" if logfile == "-" else logfile,
         options.ports,

@@ -47,7 +47,7 @@ def run(context: click.Context, config: str | None, ports: tuple[str, ...], bann
     if config is None:
         # lexists: a broken link must be reported, not replaced by the defaults, which require no authentication.
         config = DEFAULT_CONFIG if os.path.lexists(DEFAULT_CONFIG) else ""
-    arguments = ["--config", config, *(f"--port={port}" for port in ports), *(["--banner"] if banner else [])]
+    arguments = ["--config", config, *(f"--port={port}" for port in ports), "--banner" if banner else "--no-banner"]
     options = ServerOptions()
     options.parseOptions(["--nodaemon", "--pidfile=", "relay", *arguments, *context.args])
     runApp(options)

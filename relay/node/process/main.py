@@ -189,23 +189,25 @@ class Node(RelayService):
             log.info(WITHOUT_EXTENSION)
         for file in unreadable_certificates(self.config):
             log.warn("{file}", file=file)
-        if self._terminal is not None:
-            self._terminal.release()
         if self._banner:
             self._print_banner(self.parts)
+        if self._terminal is not None:
+            self._terminal.release()
         if self._reload_pending:
             self._reload()
         CollectionScheduler(self.reactor).start()
 
     def _print_banner(self, parts: NodeServices) -> None:
-        output = sys.__stdout__  # twistd has redirected sys.stdout to the log
+        output = self._terminal or sys.__stdout__  # twistd has redirected sys.stdout to the log
         ticket = ""
         if output is not None and output.isatty():
             # Never write the ticket to a file, where anyone who read it later could sign in.
             keys = parts[AdminService].api.keys
             ticket = "#" + keys.issue(Caller(name="the start-up link"), CONSOLE_LINK_S, once=True)
         text = banner(self.config, ticket, self.path or "")
-        if not ticket and self.config.log.format == "json" and not self._written:
+        if isinstance(output, DaemonStartupTerminal):
+            output.write_line(text)
+        elif not ticket and self.config.log.format == "json" and not self._written:
             log.info("{banner}", banner=text)  # A log collector expects every line of the output to be JSON.
         else:
             print(text, file=output, flush=True)

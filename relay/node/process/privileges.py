@@ -33,6 +33,10 @@ class DaemonStartupTerminal:
             self._file = os.dup(terminal.fileno())
             setattr(sys, "__stderr__", _Terse(terminal))  # noqa: B010 - its type is final
 
+    def isatty(self) -> bool:
+        """Return whether a person sees the lines, rather than a file or a pipe."""
+        return self._file is not None and os.isatty(self._file)
+
     def write_line(self, line: str) -> None:
         """Write a line to the terminal."""
         if self._file is not None:
