@@ -67,7 +67,7 @@ LIVE: Final = """\
 SIGHUP makes the node read its configuration again and apply changes of limits, permissions and authentication,
 certificates, log levels, timing, rules for slow receivers and channels. Listeners are identified by name. A new one
 starts, a removed one stops accepting (its connections stay open), and one with a new address is replaced. The log
-reports changes that need a restart: {restart}.
+reports changes that need a restart: {restart}. `files` needs one only when the section is added or removed.
 """
 
 _UNITS: Final = {"s": "seconds", "ms": "milliseconds", "bytes": "bytes"}
@@ -207,6 +207,8 @@ def describe_default(field: inspect.Field) -> str:
     if field.required:
         return "*required*"
     value = shapes.default(field)
+    if value is msgspec.UNSET:
+        return "not set"
     if value == EVERYTHING:
         return "everything but `bind`"
     if isinstance(value, msgspec.Struct):

@@ -112,7 +112,11 @@ def field(shape: inspect.StructType, name: str) -> inspect.Field | None:
 
 def default(setting: inspect.Field) -> object:
     """Return the default value of an optional setting."""
-    return setting.default if setting.default is not msgspec.NODEFAULT else setting.default_factory()
+    if setting.default is not msgspec.NODEFAULT:
+        return setting.default
+    if setting.default_factory is not msgspec.NODEFAULT:
+        return setting.default_factory()
+    return msgspec.UNSET
 
 
 def child(shape: inspect.Type, step: str | int) -> inspect.Type | None:

@@ -129,7 +129,7 @@ REPLIES: Final[dict[str, dict[str, Any]]] = {
     "call": {"body": {"price": 3}},
     "batch": {"replies": [{"publish": {"reached": 1}}]},
     "broadcast": {"reached": 2, "missed": []},
-    "node.show": {"version": "0.1.0"},
+    "node.show": {"version": "0.4.0"},
     "listener.stop": {"state": "stopped"},
     "drain.cancel": {"state": "open"},
     "proxy.get": {"table": {"routes": [], "pools": []}},
