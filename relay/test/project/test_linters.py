@@ -1,0 +1,47 @@
+"""Runs the linters that are not Python packages, and so are not among the checks of ``bin/test``."""
+
+import os
+import re
+import subprocess
+import tomllib
+
+import yaml
+from twisted.trial.unittest import SynchronousTestCase
+
+from relay.test.support.paths import ROOT
+from relay.test.support.servers import npm
+from relay.test.support.servers.conda import conda_prefix
+
+ESLINT = {"eslint": "10.17.0", "@eslint/js": "10.0.1", "globals": "17.15.1"}
+ACTIONLINT = "actionlint=1.7.12"
+WORKFLOW = ROOT / ".github" / "workflows" / "ci.yml"
+
+
+def run(*command, **options):
+    return subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=300, **options)
+
+
+class EslintTests(SynchronousTestCase):
+    def eslint(self, *arguments, source=""):
+        modules = npm.packages(ESLINT)
+        return run(modules / ".bin" / "eslint", *arguments, input=source, env=os.environ | {"NODE_PATH": str(modules)})
+
+    def test_repository_has_no_findings(self):
+        result = self.eslint("--max-warnings=0", ".")
+        self.assertEqual(result.returncode, 0, result.stdout + result.stderr)
+
+    def test_new_file_beside_exempt_ones_is_checked(self):
+        result = self.eslint("--stdin", "--stdin-filename=relay/client/browser/new.js", source="misspelled();")
+        self.assertIn("no-undef", result.stdout)
+
+
+class WorkflowTests(SynchronousTestCase):
+    def test_actionlint_accepts_the_workflow(self):
+        result = run(conda_prefix(ACTIONLINT) / "bin" / "actionlint", WORKFLOW)
+        self.assertEqual(result.returncode, 0, result.stdout + result.stderr)
+
+    def test_oldest_and_newest_python_are_tested(self):
+        classifiers = tomllib.loads((ROOT / "pyproject.toml").read_text("utf-8"))["project"]["classifiers"]
+        supported = re.findall(r"Python :: (3\.\d+)", " ".join(classifiers))
+        matrix = yaml.safe_load(WORKFLOW.read_text("utf-8"))["jobs"]["test"]["strategy"]["matrix"]
+        self.assertEqual(matrix["python"], [supported[0], supported[-1]])
