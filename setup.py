@@ -22,6 +22,5 @@ setup(
         compiled("relay.core.fastpath._lane", "relay/core/fastpath"),
         compiled("relay.reactor._sending", "relay/reactor"),
     ],
-    # The tests are in the source distribution only; see MANIFEST.in.
-    packages=[*find_packages(include=["relay", "relay.*"], exclude=["relay.test", "relay.test.*"]), "twisted.plugins"],
+    packages=[*find_packages(include=["relay", "relay.*"]), "twisted.plugins"],
 )

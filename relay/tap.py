@@ -35,7 +35,10 @@ class Options(usage.Options):
 
     synopsis = "[--config=relay.yaml]"
     optParameters = [["config", "c", "", "configuration file (YAML, JSON, TOML or XML); default: none"]]
-    optFlags = [["banner", "b", "print the node's URLs once it is running; the default on a terminal"], ["no-banner", None, "do not print them"]]
+    optFlags = [
+        ["banner", "b", "print the node's URLs once it is running; the default on a terminal"],
+        ["no-banner", None, "do not print them"],
+    ]
 
     def __init__(self) -> None:
         super().__init__()  # type: ignore[no-untyped-call]  # twisted's is untyped

@@ -1,6 +1,11 @@
 """Tests, run by trial."""
 
 import signal
+import sys
+
+from relay.test.skipping import SkippingFinder
+
+sys.meta_path.insert(0, SkippingFinder())
 
 # A shell's background job ignores SIGINT. Child processes would inherit that, and some tests stop them with SIGINT.
 if signal.getsignal(signal.SIGINT) == signal.SIG_IGN:

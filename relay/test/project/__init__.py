@@ -1,1 +1,3 @@
 """Checks on the project itself: layering, public API, stored data, documentation and packaging."""
+
+REQUIRES = ("checkout",)

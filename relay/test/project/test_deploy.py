@@ -40,7 +40,7 @@ class DeployCase(SynchronousTestCase):
     """Creates secrets as the manual says."""
 
     def setUp(self):
-        require("docs")
+        require("checkout")
         self.folder = Path(tempfile.mkdtemp(prefix="relay-deploy-"))
         self.addCleanup(shutil.rmtree, self.folder)
         self.secrets_file = self.folder / "secrets.env"

@@ -68,7 +68,7 @@ class SampleCase(SynchronousTestCase):
     """Loads the samples, and skips in an installed package, which has no documentation."""
 
     def setUp(self) -> None:
-        require("docs")
+        require("checkout")
         self.all = [sample for page in (ROOT / "README.md", *pages()) for sample in samples(page)]
 
     def samples_in(self, language: str, page: str = "") -> list[Sample]:

@@ -21,7 +21,7 @@ from relay.test.support.requirements import require
 
 class CopyCase(SynchronousTestCase):
     def setUp(self) -> None:
-        require("docs")
+        require("checkout")
         self.folder = Path(tempfile.mkdtemp(prefix="relay-operating-"))
         self.addCleanup(shutil.rmtree, self.folder, True)
 

@@ -23,23 +23,27 @@ from packaging.requirements import Requirement
 from twisted.trial.unittest import SynchronousTestCase
 
 from relay.admin.site import STATIC
-from relay.test.project.test_architecture import imports, modules
 from relay.test.support.paths import ROOT
 from relay.test.support.requirements import find
 from relay.test.support.servers.node_process import NodeProcess
+from relay.test.support.source_tree import imports, modules
 from relay.testing import RelayServer
 from relay.util import extras
 
-DIRECTORIES = (".ci", "bench", "bin", "clients", "deploy", "docs", "relay", "twisted")
+DIRECTORIES = (".ci", ".github", "bench", "bin", "clients", "deploy", "docs", "relay", "twisted")
 FILES = (
     ".dockerignore",
+    ".pre-commit-config.yaml",
+    "CHANGELOG.md",
     "CONTRIBUTING.md",
     "LICENSE",
     "MANIFEST.in",
     "README.md",
     "SECURITY.md",
+    "eslint.config.cjs",
     "mkdocs.yml",
     "pyproject.toml",
+    "relay.yaml",
     "setup.py",
 )
 GENERATED = shutil.ignore_patterns(
@@ -134,21 +138,25 @@ class WheelTests(SynchronousTestCase):
         run("-m", "pip", "install", "--no-deps", "--no-compile", f"--target={target}", str(wheel))
         return target
 
-    def test_wheel_omits_tests_and_c_sources(self) -> None:
-        """It has all of the package except the tests and the C sources."""
+    def test_wheel_has_everything_but_the_c_sources(self) -> None:
         with zipfile.ZipFile(build_wheel(CC="false")) as archive:
-            found = {name for name in archive.namelist() if ".dist-info/" not in name}
+            shipped = {name for name in archive.namelist() if ".dist-info/" not in name}
         package = {name for name in build_sdist()[1] if name.startswith(("relay/", "twisted/"))}
-        expected = {name for name in package if not name.startswith("relay/test/") and not name.endswith((".c", ".h"))}
-        self.assertEqual(found ^ expected, set())
+        expected = {name for name in package if name.startswith("relay/test/") or not name.endswith((".c", ".h"))}
+        self.assertEqual(shipped ^ expected, set())
 
-    def test_old_test_commands_fail_with_one_line(self) -> None:
-        """Without the tests, an alias such as ``python -m relay.test.soak`` fails with one line and no traceback."""
-        command = [sys.executable, "-m", "relay.test.soak"]
-        done = subprocess.run(command, cwd=self.install(CC="false"), capture_output=True, text=True, timeout=60)
-        self.assertEqual(done.returncode, 1)
-        (line,) = done.stderr.splitlines()
-        self.assertIn("No module named 'relay.test'", line)
+    def test_installed_tests_run_or_skip_with_the_reason(self) -> None:
+        installed = self.install(CC="false")
+        without_hypothesis = (
+            "import sys; sys.modules['hypothesis'] = None; from twisted.scripts.trial import run; run()"
+        )
+        command = [sys.executable, "-c", without_hypothesis, "relay.test.unit.util", "relay.test.project"]
+
+        result = subprocess.run(command, cwd=installed, capture_output=True, text=True, timeout=300)
+
+        self.assertRegex(result.stdout, r"PASSED \(skips=\d+, successes=\d+\)")
+        self.assertIn("needs relay's repository", result.stdout)
+        self.assertIn("needs the Python package hypothesis", result.stdout)
 
     def compiled(self, installed: Path) -> tuple[int, str]:
         """Return the exit status and output of the check for C extensions."""
@@ -296,6 +304,14 @@ class ClientDistributionTests(SynchronousTestCase):
             self.assertEqual(client[field], server[field])
         self.assertLessEqual(set(client["dependencies"]), set(server["dependencies"]))
         self.assertLessEqual(client["optional-dependencies"].items(), server["optional-dependencies"].items())
+
+
+class VersionTests(SynchronousTestCase):
+    def test_packages_and_changelog_have_the_same_version(self) -> None:
+        version = project(ROOT)["version"]
+        self.assertIn(f'"version": "{version}"', (ROOT / "relay/client/browser/package.json").read_text("utf-8"))
+        self.assertIn(f'appVersion: "{version}"', (ROOT / "deploy/helm/relay/Chart.yaml").read_text("utf-8"))
+        self.assertIn(f"\n## {version}\n", (ROOT / "CHANGELOG.md").read_text("utf-8"))
 
 
 class InstallHintTests(SynchronousTestCase):

@@ -21,7 +21,7 @@ print(json.dumps({name: generate(name) for name in PAGES}))
 class ReferenceTests(SynchronousTestCase):
     def test_pages_are_current(self):
         """Every generated page matches the code."""
-        require("docs")
+        require("checkout")
         # In a new process, because click caches each command's help option as an earlier test happened to invoke it.
         output = subprocess.check_output([sys.executable, "-c", GENERATE_ALL], timeout=300)
         pages = json.loads(output)
@@ -30,7 +30,7 @@ class ReferenceTests(SynchronousTestCase):
 
     def test_manual_names_only_existing_metrics(self):
         """The monitoring guide mentions no metric that the collectors lack."""
-        require("docs")
+        require("checkout")
         page = (DOCS / "deployment/monitoring.md").read_text("utf-8")
         families = metrics.families()
         named = {re.sub(r"_(bucket|count|sum)$", "", metric) for metric in re.findall(r"\brelay_\w+", page)}

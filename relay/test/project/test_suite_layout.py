@@ -7,9 +7,6 @@ from twisted.trial.unittest import SynchronousTestCase
 
 from relay.test.support.paths import TESTS
 
-ALLOWED = {("project/test_packaging.py", "test_architecture")}
-"""The packaging tests reuse the import scanner of the architecture tests."""
-
 
 @functools.cache
 def suite_imports():
@@ -39,7 +36,7 @@ class ImportTests(SynchronousTestCase):
         violations = set()
         for importer, parts in suite_imports():
             violations.update((importer, module) for module in test_modules.intersection(parts))
-        self.assertEqual(sorted(violations - ALLOWED), [], "move the shared code to relay/test/support")
+        self.assertEqual(sorted(violations), [], "move the shared code to relay/test/support")
 
     def test_support_does_not_import_the_test_packages(self):
         violations = [

@@ -122,10 +122,10 @@ def _has_extensions():
     return extension.prepare is not None and speedups.take is not None
 
 
-def _has_docs():
-    from relay.test.support.paths import DOCS
+def _is_checkout():
+    from relay.test.support.paths import ROOT
 
-    return DOCS.is_dir()
+    return (ROOT / "docs").is_dir() and (ROOT / "setup.py").is_file()
 
 
 REQUIREMENTS = {
@@ -183,7 +183,7 @@ REQUIREMENTS = {
     "ipv6": Requirement("IPv6", _has_ipv6, hint="add ::1 to the loopback interface"),
     "procfs": _file("/proc", "/proc/self/stat", hint="run on Linux"),
     "dev-full": _file("/dev/full", "/dev/full", hint="run on Linux"),
-    "docs": Requirement("the docs directory", _has_docs, hint="run from a checkout or a source distribution"),
+    "checkout": Requirement("relay's repository", _is_checkout, hint="in a clone, use bin/test or pip install -e ."),
 }
 
 

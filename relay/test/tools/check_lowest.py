@@ -1,7 +1,6 @@
 """Checks an installation of relay that has the oldest declared versions of its dependencies.
 
-``bin/lowest`` creates the installation and runs this file as a script. It cannot import from ``relay.test``, because
-the tests are not installed.
+``bin/lowest`` creates the installation and runs this file as a script. The ``test`` extra is not installed there.
 """
 
 import asyncio
@@ -40,8 +39,9 @@ def wrong_bounds(pyproject):
 
 
 def import_all_modules():
-    """Import every installed module of relay, and return how many there are."""
-    names = [each.name for each in pkgutil.walk_packages(relay.__path__, "relay.")]
+    """Import every installed module of relay except the tests, and return how many there are."""
+    names = [module.name for module in pkgutil.walk_packages(relay.__path__, "relay.")]
+    names = [name for name in names if not name.startswith("relay.test.")]
     for name in names:
         if not name.endswith(".__main__"):
             importlib.import_module(name)

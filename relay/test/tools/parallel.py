@@ -19,11 +19,13 @@ from pathlib import Path
 
 from relay.test.tools import schedule
 from relay.test.tools.descendants import adopt_orphans, stop_descendants
-from relay.test.tools.discovery import PACKAGE_NAME, UnknownTestError, resolve, short_name, split_name
+from relay.test.tools.discovery import UnknownTestError, resolve, short_name, split_name
 from relay.test.tools.report import Results
+from relay.test.tools.suites import suite_modules
 
 DESCRIPTION = """\
-Runs ruff, mypy and all the tests. With names, runs only those tests.
+Runs ruff, mypy and the self-contained tests. bin/test-extended runs the others.
+With names, either command runs only those tests.
 
   bin/test unit                             a directory of relay/test
   bin/test unit/core relay/test/interop     several directories
@@ -157,11 +159,14 @@ def plan(options, scratch):
     names, jobs = options.names, []
     if not names and os.environ.get("RELAY_SANITIZE"):
         names = EXTENSION_TESTS
+    elif not names and options.extended:
+        names = suite_modules("extended")
     elif not names:
-        names = [PACKAGE_NAME]
+        names = suite_modules("quick")
         jobs = [Job(name, [sys.executable, "-m", *args], scratch / name, True) for name, args in CHECKS.items()]
     selected = select(names, options.cwd)
-    if all(len(resolve(name, options.cwd)) == 1 for name in names):
+    is_suite = not options.names and not os.environ.get("RELAY_SANITIZE")
+    if not is_suite and all(len(resolve(name, options.cwd)) == 1 for name in names):
         return [batch_job(selected, scratch / "1", options.trial, live=True)]
     durations = schedule.load_durations()
     batches = schedule.make_batches({name: schedule.estimate(name, durations) for name in selected}, options.jobs)
@@ -202,6 +207,7 @@ def parse_arguments(argv):
     parser.add_argument("names", nargs="*", metavar="name")
     parser.add_argument("-j", "--jobs", type=job_count, default=jobs, help="processes at a time (default: %(default)s)")
     parser.add_argument("--record", action="store_true", help="save each module's time in tools/durations.tsv")
+    parser.add_argument("--extended", action="store_true", help=argparse.SUPPRESS)
     parser.add_argument("--cwd", default=".", help=argparse.SUPPRESS)
     options, options.trial = parser.parse_known_intermixed_args(argv)
     try:
@@ -251,7 +257,10 @@ def main():
         print(f"\nThe logs are in {scratch}")
     else:
         shutil.rmtree(scratch, ignore_errors=True)
-    print("\n".join(summary(results, skips_fail)))
+    *details, totals = summary(results, skips_fail)
+    if not options.names and not options.extended:
+        details += ["To test with other servers, browsers and real clusters too, run bin/test-extended.", ""]
+    print(*details, totals, sep="\n")
     return 128 + stopped_by if stopped_by else int(bool(results.failed or (skips_fail and results.skipped)))
 
 

@@ -21,7 +21,7 @@ from relay.test.support.servers.node_process import WAIT_S, NodeProcess
 
 class InstalledIntegrationTests(SynchronousTestCase):
     def setUp(self):
-        require("docs")
+        require("checkout")
         self.site_packages = Path(self.mktemp()).resolve()
         metadata = self.site_packages / "relay_line-1.0.dist-info"
         metadata.mkdir(parents=True)

@@ -25,7 +25,7 @@ from relay.testing._process import responds_ok
 
 class ExampleCase(SynchronousTestCase):
     def setUp(self):
-        require("docs")
+        require("checkout")
         self.directory = Path(tempfile.mkdtemp(prefix="relay-example-"))
         self.addCleanup(shutil.rmtree, self.directory)
 

@@ -364,7 +364,7 @@ class DocsTests(SynchronousTestCase):
 
     def test_samples_publish_and_subscribe(self):
         page = PROTO.parent / "integrations" / "grpc.md"
-        require("docs")
+        require("checkout")
         node = shared_node("uv").node
         samples = [sample for sample in samples_of(page) if sample.language == "python"]
         publish, listen = (

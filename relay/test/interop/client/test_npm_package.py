@@ -34,12 +34,12 @@ class PackageTests(SynchronousTestCase):
         return result.stdout
 
     def test_version_is_that_of_the_server(self):
-        require("docs")
+        require("checkout")
         project = tomllib.loads((ROOT / "pyproject.toml").read_text("utf-8"))["project"]
         self.assertEqual(json.loads((npm.CLIENT / "package.json").read_text())["version"], project["version"])
 
     def test_types_and_the_react_guide_compile_strictly(self):
-        require("docs")
+        require("checkout")
         self.project()
         shutil.copy(JS / "package_types.ts", self.folder)
         [guide] = [sample for sample in samples(DOCS / "guides" / "react.md") if sample.language == "tsx"]

@@ -45,7 +45,7 @@ def contents(directory):
 
 class TutorialCase(SynchronousTestCase):
     def setUp(self):
-        require("docs")
+        require("checkout")
         self.scratch = Path(tempfile.mkdtemp(prefix="relay-tutorial-"))
         self.addCleanup(shutil.rmtree, self.scratch)
         self.project = self.scratch / "example"

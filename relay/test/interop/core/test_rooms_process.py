@@ -35,7 +35,7 @@ class Patient(Arena):
 class ArenaCase(SynchronousTestCase):
     def create_node(self, **settings: Any) -> NodeProcess:
         """Return an unstarted node with the arena, and with timeouts that a busy host cannot reach."""
-        require("docs")
+        require("checkout")
         rooms = {"classes": ["patient:Patient"], "nodes_timeout_s": WAIT_S, "lost_s": 600}
         node = NodeProcess({"rooms": rooms, **settings})
         self.addCleanup(node.close)

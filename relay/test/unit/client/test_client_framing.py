@@ -240,7 +240,7 @@ class PageTests(unittest.TestCase):
     def test_every_option_is_there_with_its_default(self) -> None:
         """The table of options names each one, and says the default that it has."""
         page = DOCS / "guides/clients.md"
-        require("docs")
+        require("checkout")
         told: dict[str, str] = {}
         for line in page.read_text().splitlines():
             cells = [cell.strip() for cell in line.split("|")]
@@ -258,7 +258,7 @@ class PageTests(unittest.TestCase):
     def test_documented_examples_compile(self) -> None:
         """The examples compile, and use what there is."""
         page = DOCS / "guides/clients.md"
-        require("docs")
+        require("checkout")
         programs = re.findall(r"```python\n(.*?)```", page.read_text(), re.DOTALL)
         self.assertEqual(len(programs), 2)
         for program in programs:

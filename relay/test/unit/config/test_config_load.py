@@ -349,7 +349,7 @@ class ExampleTests(ConfigCase):
     def test_example_is_valid_and_mostly_non_default(self):
         """It is valid, and most of it is not at its default."""
         path = EXAMPLES / "relay.yaml"
-        require("docs")
+        require("checkout")
         loaded = config_load.load(str(path), {"RELAY_EXAMPLE_TOKEN_KEY": os.urandom(32).hex()})
         check(loaded)
         given = yaml.safe_load(path.read_text("utf-8"))

@@ -60,7 +60,7 @@ class XmlTests(SynchronousTestCase):
         )
 
     def test_example_of_the_manual_can_be_written_in_xml(self):
-        require("docs")
+        require("checkout")
         text = (EXAMPLES / "relay.yaml").read_text()
         self.assert_same(as_xml("relay", yaml.safe_load(text)), text)
 
