@@ -40,19 +40,20 @@ class Traveller:
 
     def connect(self) -> None:
         """Open a new connection and send the handshake request."""
-        said: dict[str, object] = {"user": self.user, "device": "phone", "features": ["resume"]}
+        hello: dict[str, object] = {"user": self.user, "device": "phone", "features": ["resume"]}
         if self.welcome is not None:
-            said["resume"] = Resume(self.welcome.session, self.welcome.secret, self._received)
+            hello["resume"] = Resume(self.welcome.session, self.welcome.secret, self._received)
         self.cores.append(self._core())
         self.guest = Guest(self.cores[-1])
-        self.guest.send(kinds.HELLO, "", said, seq=0)
+        self.guest.send(kinds.HELLO, "", hello, seq=0)
 
     def drop(self) -> Guest:
         """Break the connection without notifying the node, and return it. The frames in flight are lost."""
         guest = self.guest
         assert guest is not None
         guest.peer.broken = True
-        self.guest, self.here = None, False
+        self.guest = None
+        self.here = False
         return guest
 
     def send(self, kind: int, name: str = "", body: object = None, **more: Any) -> None:
@@ -72,18 +73,23 @@ class Traveller:
         guest = self.guest
         while guest is not None and guest is self.guest and guest.got and not self.lost:
             message = guest.got.pop(0)
-            self._received += message.kind >= kinds.SESSION_KIND_MIN or message.get(kinds.SKIPPED, 0)
+            if message.kind >= kinds.SESSION_KIND_MIN:
+                self._received += 1
+            else:
+                self._received += message.get(kinds.SKIPPED, 0)
+
             if message.kind == kinds.WELCOME:
-                self._welcomed(guest, read(message, Welcome))
+                self._handle_welcome(guest, read(message, Welcome))
             elif message.kind == kinds.PING:
                 guest.send(kinds.PONG, seq=message.seq, received=self._received)
             else:
                 yield message
 
-    def _welcomed(self, guest: Guest, welcome: Welcome) -> None:
+    def _handle_welcome(self, guest: Guest, welcome: Welcome) -> None:
         if self.welcome is not None and not welcome.resumed:
             self.lost = True
             return
+
         self.resumed += welcome.resumed
         self.welcome = self.welcome or welcome
         self.here = True

@@ -93,9 +93,9 @@ class WireTransport(StringTransport):
     def feed(self, data: bytes, step: int = 0) -> None:
         """Deliver ``data`` to the protocol, optionally in chunks of ``step`` bytes, until the connection closes."""
         step = step or len(data) or 1
-        for at in range(0, len(data), step):
+        for start in range(0, len(data), step):
             if not self.gone and self.ended not in ("lost", "aborted"):
-                self.protocol.dataReceived(data[at : at + step])
+                self.protocol.dataReceived(data[start : start + step])
 
     def take(self) -> bytes:
         """Return and clear the written data."""
@@ -128,7 +128,8 @@ class WireTransport(StringTransport):
     def loseConnection(self) -> None:
         """Start closing. As in Twisted, nothing more is read."""
         super().loseConnection()
-        self.ended = self.ended if self.ended == "aborted" else "lost"
+        if self.ended != "aborted":
+            self.ended = "lost"
 
     def loseWriteConnection(self) -> None:
         self.ended = self.ended or "half"

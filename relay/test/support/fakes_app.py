@@ -194,16 +194,16 @@ class ThreadlessReactor(Clock):
     def callFromThread(self, function: Any, *args: Any) -> None:
         function(*args)
 
-    def callInThreadWithCallback(self, then: Any, function: Any, *args: Any, **kwargs: Any) -> None:  # noqa: N802
+    def callInThreadWithCallback(self, on_result: Any, function: Any, *args: Any, **kwargs: Any) -> None:  # noqa: N802
         """Queue a thread pool job."""
-        self.jobs.append((then, function, args, kwargs))
+        self.jobs.append((on_result, function, args, kwargs))
 
     def run_threads(self) -> int:
         """Run the queued jobs, and any that they queue. Return the number that ran."""
         count = 0
         while self.jobs:
-            then, function, args, kwargs = self.jobs.pop(0)
-            then(True, function(*args, **kwargs))
+            on_result, function, args, kwargs = self.jobs.pop(0)
+            on_result(True, function(*args, **kwargs))
             count += 1
         return count
 

@@ -55,7 +55,8 @@ class FakeHistory:
         """Complete the pending operations in order, or only the first ``count``."""
         while self.waiting and count != 0:
             self.waiting.pop(0)()
-            count = None if count is None else count - 1
+            if count is not None:
+                count -= 1
 
     def lose(self, realm: str, channel: str) -> None:
         """Delete the channel's log."""
@@ -74,13 +75,15 @@ class FakeHistory:
         """Append the batch in order."""
         singles = [run.split() for run in batch]
         self.batches.append(sum(map(len, singles)))
-        self.appended.extend(each for run in singles for each in run)
+        self.appended.extend(append for run in singles for append in run)
 
         def write() -> None:
             for run, parts in zip(batch, singles, strict=True):
-                for each in parts:
-                    self._append(each)
-                run.offset, run.epoch, run.error = parts[0].offset, parts[0].epoch, parts[0].error
+                for append in parts:
+                    self._append(append)
+                run.offset = parts[0].offset
+                run.epoch = parts[0].epoch
+                run.error = parts[0].error
 
         def work() -> None:
             if not early:
@@ -90,7 +93,7 @@ class FakeHistory:
         early = self.early
         if early:
             write()
-        self._begin(work)
+        self._schedule(work)
 
     def takes_run(self, realm: str, channel: str, count: int, size: int) -> bool:
         """Return ``runs``."""
@@ -99,7 +102,7 @@ class FakeHistory:
     def read(self, wanted: HistoryQuery, done: Callable[[HistoryResult], None]) -> None:
         """Read the publications that are stored at the time the read completes."""
         self.pages.append(wanted)
-        self._begin(lambda: done(self._page(wanted)))
+        self._schedule(lambda: done(self._read_page(wanted)))
 
     def purge(self, realm: str, channel: str, done: Callable[[RelayError | None], None]) -> None:
         """Delete the channel's history."""
@@ -108,66 +111,76 @@ class FakeHistory:
             self.lose(realm, channel)
             done(None)
 
-        self._begin(work)
+        self._schedule(work)
 
     # --- internals ------------------------------------------------------------------------------------------------
 
-    def _begin(self, work: Callable[[], None]) -> None:
+    def _schedule(self, work: Callable[[], None]) -> None:
         if self.slow:
             self.waiting.append(work)
         else:
             work()
 
-    def _append(self, each: HistoryAppend) -> None:
+    def _append(self, append: HistoryAppend) -> None:
         if self.failing is not None:
-            each.error = self.failing
+            append.error = self.failing
             return
-        place = (each.realm, each.channel)
-        log = self.logs.get(place)
+
+        log_key = (append.realm, append.channel)
+        log = self.logs.get(log_key)
         if log is None:
             self.epochs += 1
-            log = self.logs[place] = Log(f"e{self.epochs}")
-        each.epoch = log.epoch
-        known = log.keys.get(each.key) if each.key else None
-        if known is not None and known[1] > self.now_ms():
-            each.offset = is_known(each, (known[0], known[2]))
-            return
-        log.last += 1
-        each.offset = log.last
-        if each.key:
-            log.keys[each.key] = (each.offset, each.key_until_ms, each.digest)
-        found = Publication(each.offset, each.at_ms, each.expires_ms, each.frame)
-        log.kept.append(found)
-        if each.retained:
-            log.retained = found
-        if each.retention.messages_max:
-            self.trim(*place, min(len(log.kept), each.retention.messages_max))
+            log = self.logs[log_key] = Log(f"e{self.epochs}")
+        append.epoch = log.epoch
 
-    def _page(self, wanted: HistoryQuery) -> HistoryResult:
-        log = self.logs.get((wanted.realm, wanted.channel))
+        earlier = log.keys.get(append.key) if append.key else None
+        if earlier is not None:
+            offset, key_until_ms, digest = earlier
+            if key_until_ms > self.now_ms():
+                append.offset = is_known(append, (offset, digest))
+                return
+
+        log.last += 1
+        append.offset = log.last
+        if append.key:
+            log.keys[append.key] = (append.offset, append.key_until_ms, append.digest)
+        publication = Publication(append.offset, append.at_ms, append.expires_ms, append.frame)
+        log.kept.append(publication)
+        if append.retained:
+            log.retained = publication
+        if append.retention.messages_max:
+            self.trim(*log_key, min(len(log.kept), append.retention.messages_max))
+
+    def _read_page(self, query: HistoryQuery) -> HistoryResult:
+        log = self.logs.get((query.realm, query.channel))
         if log is None:
-            return HistoryResult("", 1, 0, forgotten=self.lost.get((wanted.realm, wanted.channel), 0))
+            return HistoryResult("", 1, 0, forgotten=self.lost.get((query.realm, query.channel), 0))
+
         now = self.now_ms()
-        kept = [each for each in log.kept if not each.expires_ms or each.expires_ms > now]
-        first = kept[0].offset if kept else log.last + 1
-        found = [
-            each
-            for each in kept
-            if each.offset > wanted.after
-            and (not wanted.before or each.offset < wanted.before)
-            and each.at_ms >= wanted.since_ms
+        unexpired = [
+            publication for publication in log.kept if not publication.expires_ms or publication.expires_ms > now
         ]
-        if wanted.backwards:
-            found.reverse()
+        first = unexpired[0].offset if unexpired else log.last + 1
+        matching = [
+            publication
+            for publication in unexpired
+            if publication.offset > query.after
+            and (not query.before or publication.offset < query.before)
+            and publication.at_ms >= query.since_ms
+        ]
+        if query.backwards:
+            matching.reverse()
+
         page: list[Publication] = []
         size = 0
-        for each in found[: wanted.limit]:
-            size += len(each.frame)
-            if page and wanted.bytes_max and size > wanted.bytes_max:
+        for publication in matching[: query.limit]:
+            size += len(publication.frame)
+            if page and query.bytes_max and size > query.bytes_max:
                 break
-            page.append(each)
+            page.append(publication)
+
         retained = log.retained
         if retained is not None and retained.expires_ms and retained.expires_ms <= now:
             retained = None
-        forgotten = self.lost.get((wanted.realm, wanted.channel), 0)
+        forgotten = self.lost.get((query.realm, query.channel), 0)
         return HistoryResult(log.epoch, first, log.last, tuple(page), retained, None, forgotten)

@@ -135,7 +135,7 @@ class FakeGroup:
         return {}
 
     def transfer(self, node: int, done: Callable[[None, RelayError | None], object]) -> None:
-        self._cluster.lead(node or next(each for each in self._cluster.members if each != self._cluster.leader))
+        self._cluster.lead(node or next(member for member in self._cluster.members if member != self._cluster.leader))
         done(None, None)
 
     def add_learner(self, node: int, done: Callable[[Any, RelayError | None], object]) -> None:

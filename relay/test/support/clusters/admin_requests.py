@@ -33,18 +33,21 @@ OPERATOR = Caller(name="test", realm="default")
 def administer(cluster: MessageCluster, node: int, config: Api) -> AdminDispatcher:
     """Build a node's admin dispatcher, which also handles requests from other nodes."""
     core = cluster.cores[node]
-    hub, dispatcher = core.hub, AdminDispatcher(cluster.clock)
-    everywhere = FanoutCoordinator(hub, config, lambda: cluster.cores)
-    dispatcher.join(everywhere)
+    hub = core.hub
+    dispatcher = AdminDispatcher(cluster.clock)
+    fanout = FanoutCoordinator(hub, config, lambda: cluster.cores)
+    dispatcher.join(fanout)
     core.add_collaborators(remote_admin=RemoteRequestHandler(dispatcher))
-    asking, memberships = RouterRequester(hub), core.sessions.memberships
+
+    requester = RouterRequester(hub)
+    memberships = core.sessions.memberships
     revocations = Revocations(Path(tempfile.mkdtemp(prefix="relay")), hub.wall, maybeDeferred)
     SessionOperations(dispatcher, hub, core.sessions, revocations)
     UserOperations(dispatcher, hub, core.router, memberships)
-    ChannelOperations(dispatcher, hub, core.router, memberships, asking)
+    ChannelOperations(dispatcher, hub, core.router, memberships, requester)
     ProcedureOperations(dispatcher, hub)
-    MessageOperations(dispatcher, hub, core.router, asking)
-    TraceOperations(dispatcher, hub, config, everywhere, cluster.clock.seconds)
+    MessageOperations(dispatcher, hub, core.router, requester)
+    TraceOperations(dispatcher, hub, config, fanout, cluster.clock.seconds)
     return dispatcher
 
 
@@ -63,12 +66,12 @@ class Desks:
 
     def ask(self, at: int, operation: str, /, caller: Caller = OPERATOR, wait_s: float = 0.0, **fields: Any) -> Any:
         """Run an operation on node ``at``, and return its reply."""
-        found: list[Any] = []
-        self.begin(at, operation, caller, **fields).addBoth(found.append)
-        self.until(lambda: found, wait_s)
-        if isinstance(found[0], Failure):
-            found[0].raiseException()
-        return found[0]
+        results: list[Any] = []
+        self.begin(at, operation, caller, **fields).addBoth(results.append)
+        self.until(lambda: results, wait_s)
+        if isinstance(results[0], Failure):
+            results[0].raiseException()
+        return results[0]
 
     def until(self, wanted: Callable[[], object], wait_s: float = 0.0) -> None:
         """Advance the clock by ``wait_s``, then run reactor iterations until ``wanted()`` is true."""
@@ -81,14 +84,14 @@ class Desks:
 
     def follow(self, at: int, /, **fields: str) -> tuple[list[TraceShown], Deferred[None]]:
         """Follow traces on node ``at``. Return a list that grows as they arrive, and a Deferred to cancel to stop."""
-        seen: list[TraceShown] = []
+        received: list[TraceShown] = []
         operation = OPERATIONS["trace"]
 
         async def read() -> None:
             async with aclosing(self.by_node[at].follow(operation, operation.request(**fields), OPERATOR)) as traces:
-                async for each in traces:
-                    seen.append(each)  # noqa: PERF401 - the caller reads the list while it grows
+                async for trace in traces:
+                    received.append(trace)  # noqa: PERF401 - the caller reads the list while it grows
 
         following = Deferred.fromCoroutine(read())
         self.cluster.settle()
-        return seen, following.addErrback(lambda failure: failure.trap(CancelledError))
+        return received, following.addErrback(lambda failure: failure.trap(CancelledError))

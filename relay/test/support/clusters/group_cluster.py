@@ -55,18 +55,18 @@ class ListMachine:
         return results
 
     def snapshot(self) -> Iterator[bytes]:
-        return iter([b"".join(len(each).to_bytes(4, "big") + each for each in self.commands) or b"\0\0\0\0"])
+        return iter([b"".join(len(command).to_bytes(4, "big") + command for command in self.commands) or b"\0\0\0\0"])
 
     def restore(self, chunks: Iterable[bytes]) -> None:
         data = b"".join(chunks)
         self.commands = []
         self.restored += 1
-        at = 0
-        while at < len(data):
-            length = int.from_bytes(data[at : at + 4], "big")
+        position = 0
+        while position < len(data):
+            length = int.from_bytes(data[position : position + 4], "big")
             if length:
-                self.commands.append(data[at + 4 : at + 4 + length])
-            at += 4 + length
+                self.commands.append(data[position + 4 : position + 4 + length])
+            position += 4 + length
 
     def leader_changed(self, leader: int, term: int, leading: bool) -> None:
         self.leaders.append((leader, term, leading))
@@ -139,6 +139,7 @@ class Member:
                 log.submit([write])
         while log.run_once():
             pass
+
         groups = self.groups = MultiRaft(
             self.node,
             stores=stores,
@@ -161,7 +162,7 @@ class Member:
         return self.groups.groups[number]
 
 
-class _LifeClock:
+class _IncarnationClock:
     """The cluster's clock as one incarnation of a node sees it. A dead node's timers do nothing."""
 
     def __init__(self, member: Member) -> None:
@@ -172,9 +173,11 @@ class _LifeClock:
         return self._member.cluster.clock.seconds()
 
     def callLater(self, delay: float, function: Callable[..., object], *arguments: object) -> Any:
-        return self._member.cluster.clock.callLater(
-            delay, lambda: self._member.life == self._life and function(*arguments)
-        )
+        def call_if_alive() -> None:
+            if self._member.life == self._life:
+                function(*arguments)
+
+        return self._member.cluster.clock.callLater(delay, call_if_alive)
 
 
 class GroupCluster:
@@ -212,7 +215,7 @@ class GroupCluster:
         return self.members[node]
 
     def clock_of(self, member: Member) -> Any:
-        return _LifeClock(member)
+        return _IncarnationClock(member)
 
     # --- network --------------------------------------------------------------------------------------------------
 
@@ -225,14 +228,15 @@ class GroupCluster:
     def carry(self, source: MemoryTransport, node: int, lane: int, frame: bytes) -> bool:
         if node not in self.members or not self.joined(source.node, node):
             return False
+
         self.frames.append((source.node, node, lane, frame))
         target = self.members[node]
-        lives = (self.members[source.node].life, target.life)
+        incarnations = (self.members[source.node].life, target.life)
 
         def arrive() -> None:
             if target.groups is None or not self.joined(source.node, node) or (source.node, node) in self.mute:
                 return
-            if lives == (self.members[source.node].life, target.life):
+            if incarnations == (self.members[source.node].life, target.life):
                 target.groups.received(source.node, frame)
 
         self.clock.callLater(self.delay_s(lane, frame), arrive)
@@ -244,9 +248,9 @@ class GroupCluster:
             if other != node and self.joined(node, other):
                 assert member.groups is not None
                 member.groups.linked(node)
-                mine = self.members[node].groups
-                assert mine is not None
-                mine.linked(other)
+                own_groups = self.members[node].groups
+                assert own_groups is not None
+                own_groups.linked(other)
 
     def cut(self, a: int, b: int) -> None:
         """Break the link between two nodes until it is mended, and notify both."""
@@ -266,10 +270,10 @@ class GroupCluster:
         member.life += 1
         member.groups = None
         member.disk.crash(self.dice)
-        for other, each in self.members.items():
-            if other != node and each.groups is not None and frozenset((node, other)) not in self.cuts:
-                each.groups.unlinked(node)
-                each.groups.unreachable(node)
+        for other, peer in self.members.items():
+            if other != node and peer.groups is not None and frozenset((node, other)) not in self.cuts:
+                peer.groups.unlinked(node)
+                peer.groups.unreachable(node)
 
     def restart(self, node: int) -> Member:
         member = self.members[node].start(self.numbers, self.founders if node in self.founders else ())
@@ -285,9 +289,9 @@ class GroupCluster:
     def until(self, wanted: Callable[[], object], seconds: float = 20.0) -> Any:
         """Advance the clock until ``wanted()`` is true, and return its value."""
         for _ in range(round(seconds / STEP_S)):
-            found = wanted()
-            if found:
-                return found
+            result = wanted()
+            if result:
+                return result
             self.clock.advance(STEP_S)
         raise AssertionError(f"not within {seconds} s of the cluster's time")
 
@@ -295,16 +299,16 @@ class GroupCluster:
 
     def leader(self, number: int = 1) -> Member | None:
         """Return the running leader with the highest term, or None."""
-        leading = [each for each in self.running() if each.group(number).leading]
-        return max(leading, key=lambda each: each.group(number).term) if leading else None
+        leading = [member for member in self.running() if member.group(number).leading]
+        return max(leading, key=lambda member: member.group(number).term) if leading else None
 
     def running(self) -> list[Member]:
-        return [each for each in self.members.values() if each.groups is not None]
+        return [member for member in self.members.values() if member.groups is not None]
 
     def elect(self, number: int = 1) -> Member:
-        found = self.until(lambda: self.leader(number))
-        assert isinstance(found, Member)
-        return found
+        leader = self.until(lambda: self.leader(number))
+        assert isinstance(leader, Member)
+        return leader
 
     def propose(self, member: Member, data: bytes, number: int = 1) -> list[Any]:
         outcome: list[Any] = []
@@ -316,9 +320,10 @@ class GroupCluster:
         outcome: list[Any] = []
         method(*arguments, lambda result, error: outcome.extend((result, error)))
         self.until(lambda: outcome)
-        if outcome[1] is not None:
-            raise outcome[1]
-        return outcome[0]
+        result, error = outcome[:2]
+        if error is not None:
+            raise error
+        return result
 
     def commands(self, node: int, number: int = 1) -> list[bytes]:
         return self.members[node].machines[number].commands
@@ -326,4 +331,4 @@ class GroupCluster:
 
 def others(cluster: GroupCluster, member: Member) -> list[Member]:
     """Return the running members other than ``member``."""
-    return [each for each in cluster.running() if each is not member]
+    return [other for other in cluster.running() if other is not member]

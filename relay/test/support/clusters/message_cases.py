@@ -16,14 +16,14 @@ from relay.wire.message import Message
 
 
 class MessageTestCase(SynchronousTestCase):
-    """Three nodes."""
+    """Provides helpers for a ``MessageCluster``, which has three nodes by default."""
 
     def cluster(self, *args: Any, **more: Any) -> MessageCluster:
         self.all = MessageCluster(*args, **more)
         return self.all
 
     def ask(self, guest: Guest, kind: int, name: str, body: object = None, **more: Any) -> Message:
-        """A request and its answer."""
+        """Send a request, and return its reply or error."""
         seq = guest.send(kind, name, body, **more)
         self.all.settle()
         for core in self.all.cores.values():
@@ -31,7 +31,7 @@ class MessageTestCase(SynchronousTestCase):
         return guest.answer(seq)
 
     def bodies(self, guest: Guest, *wanted: int) -> list[bytes]:
-        """Of what came."""
+        """Return the bodies of the received messages of these kinds, and clear all messages."""
         return [message.body for message in guest.take(*wanted)]
 
 
@@ -44,7 +44,7 @@ KEPT = Config(
 
 
 class PullTestCase(MessageTestCase):
-    """Three nodes; ``ann`` asks, from the first."""
+    """Three nodes, with the caller ``ann`` on node 1."""
 
     def setUp(self):
         self.cluster()
@@ -52,7 +52,7 @@ class PullTestCase(MessageTestCase):
         self.session = self.ann.connection.session
 
     def provider(self, node: int, name: str = "add", user: str = "", **options: Any) -> Guest:
-        """A session that provides ``name``."""
+        """Connect a client that provides the procedure ``name``."""
         guest = self.all.guest(node, user or f"p{node}")
         answer = self.ask(guest, kinds.REGISTER, name, options)
         self.assertEqual(answer.kind, kinds.REPLY, answer.body)
@@ -60,23 +60,23 @@ class PullTestCase(MessageTestCase):
         return guest
 
     def pull(self, name: str = "add", body: bytes = b"?", **more: Any) -> int:
-        """Ask, and let the question arrive."""
+        """Send a call as Ann, deliver it, and return its sequence number."""
         seq = self.ann.send(kinds.PULL, name, body, **more)
         self.all.settle()
         return seq
 
     def code(self, answer: Message) -> int | None:
-        """The number of an error, or None."""
-        found: int | None = answer.get(kinds.ERROR_CODE)
-        return found
+        """Return an error's code, or None for a reply."""
+        code: int | None = answer.get(kinds.ERROR_CODE)
+        return code
 
-    def reply(self, provider: Guest, asked: Message, body: bytes = b"!", **more: Any) -> None:
-        """Answer, and let it arrive."""
-        provider.send(kinds.REPLY, "", body, seq=asked.seq, **more)
+    def reply(self, provider: Guest, call: Message, body: bytes = b"!", **more: Any) -> None:
+        """Reply to a call, and deliver the reply."""
+        provider.send(kinds.REPLY, "", body, seq=call.seq, **more)
         self.all.settle()
 
     def nothing_is_left(self) -> None:
-        """No node waits for anything."""
+        """Assert that no node has a pending call."""
         for node, messages in self.all.messages.items():
             self.assertEqual(len(messages.delivery.calls), 0, node)
             self.assertEqual(messages.delivery.providers.in_flight, Counter())

@@ -1,4 +1,4 @@
-"""An in-process cluster of cores that exchange messages on one fake clock, over links that tests can cut and inspect."""
+"""An in-process cluster of cores on one fake clock, with links that tests can cut and inspect."""
 
 from __future__ import annotations
 
@@ -96,6 +96,7 @@ class MessageCluster:
         self.transports: dict[int, MemoryTransport] = {}
         self.config = config
         self.boots = 0
+
         for node in range(1, nodes + 1):
             self.begin(node)
         for node in self.cores:
@@ -107,13 +108,14 @@ class MessageCluster:
         self.boots += 1
         core = self.made.pop(0) if self.made else Core(self.config, clock=self.clock, prefix=f"s{self.boots}")
         core.rng.seed(self.seed * 1000 + self.boots)
+
         transport = self.transport(node)
-        here = LocalNode(core.hub, core.router, core.sessions, f"s{self.boots}")
+        local_node = LocalNode(core.hub, core.router, core.sessions, f"s{self.boots}")
         messages = MessageExchange(
             node,
             self.boots,
             f"s{self.boots}",
-            here,
+            local_node,
             transport,
             core.clock,
             core.hub.wheel,
@@ -124,9 +126,12 @@ class MessageCluster:
         )
         transport.receiver = messages.peers
         core.add_collaborators(
-            directory=messages.announcements, remote_nodes=messages.delivery, migrations=here.migrations
+            directory=messages.announcements, remote_nodes=messages.delivery, migrations=local_node.migrations
         )
-        self.cores[node], self.messages[node], self.transports[node] = core, messages, transport
+
+        self.cores[node] = core
+        self.messages[node] = messages
+        self.transports[node] = transport
         messages.start()
 
     def transport(self, node: int) -> MemoryTransport:

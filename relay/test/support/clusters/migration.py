@@ -17,13 +17,13 @@ from relay.wire.message import Message
 
 
 def moves(core: Core) -> MigrationManager:
-    """Those of a node."""
+    """Return the core's migration manager."""
     assert core.hub.migrations is not None
     return core.hub.migrations
 
 
 class Traveller:
-    """A client that resumes its session at whichever node it is sent to. ``arrived``: session frames, in order."""
+    """A client that can resume its session on any node. ``arrived`` has the session frames, in order."""
 
     def __init__(self, cluster: MessageCluster, node: int, user: str, **more: Any) -> None:
         self.cluster = cluster
@@ -34,40 +34,40 @@ class Traveller:
 
     def _hello(self, **more: Any) -> Welcome:
         self.guest.send(kinds.HELLO, "", {"features": ["resume"], **more}, seq=0)
-        for _ in range(30):  # a node that says nothing is waited for
+        for _ in range(30):  # the handshake may have to wait for a silent node
             self.cluster.settle(0.1)
-            found = [each for each in self.guest.got if each.kind == kinds.WELCOME]
-            if found:
+            welcomes = [message for message in self.guest.got if message.kind == kinds.WELCOME]
+            if welcomes:
                 break
-        return read(found[0], Welcome)
+        return read(welcomes[0], Welcome)
 
     def read(self) -> list[Message]:
-        """What came since the last look."""
-        got, self.guest.peer.got = self.guest.peer.got, []
-        new = [each for each in got if each.kind >= kinds.SESSION_KIND_MIN]
-        self.received += len(new) + sum(each.get(kinds.SKIPPED, 0) for each in got)
-        self.arrived += new
-        return new
+        """Return the session frames received since the last call."""
+        frames, self.guest.peer.got = self.guest.peer.got, []
+        session_frames = [message for message in frames if message.kind >= kinds.SESSION_KIND_MIN]
+        self.received += len(session_frames) + sum(message.get(kinds.SKIPPED, 0) for message in frames)
+        self.arrived += session_frames
+        return session_frames
 
     def bodies(self) -> list[bytes]:
-        """Of all events and pushes."""
+        """Return the bodies of all events and pushes so far."""
         self.read()
-        return [each.body for each in self.arrived if each.kind in (kinds.EVENT, kinds.PUSH)]
+        return [message.body for message in self.arrived if message.kind in (kinds.EVENT, kinds.PUSH)]
 
     def go(self, node: int, noticed: bool = True) -> Welcome:
-        """Lose the connection, and come back at ``node``; the answer."""
+        """Break the connection, resume on ``node``, and return the welcome."""
         self.leave(noticed)
         return self.come(node)
 
     def leave(self, noticed: bool = True) -> None:
-        """The connection breaks."""
+        """Break the connection. The server only learns of it if ``noticed`` is set."""
         self.read()
         self.old = self.guest
         if noticed:
             self.guest.vanish()
 
     def come(self, node: int) -> Welcome:
-        """Resume."""
+        """Resume the session on ``node``, and return the welcome."""
         seq = self.guest.seq
         self.guest = Guest(self.cluster.cores[node])
         self.guest.seq = seq
@@ -79,19 +79,21 @@ KEPT = ChannelRule(pattern="kept", history=ChannelHistory(kind="durable"))
 
 
 class RaceTestCase(MessageTestCase):
-    """Three nodes; ann moves, bob and eve stay."""
+    """Three nodes. Ann starts on node 1 and migrates; Bob stays on node 2, and Eve on node 3."""
 
     config = Config(channels=(KEPT,), timing=Timing(resume_bytes_max=100_000))
 
     def setUp(self):
         self.cluster(config=self.config)
         self.ann = Traveller(self.all, 1, "ann")
-        self.bob, self.eve = self.all.guest(2, "bob"), self.all.guest(3, "eve")
+        self.bob = self.all.guest(2, "bob")
+        self.eve = self.all.guest(3, "eve")
 
     def knock(self, node: int) -> Guest:
-        """Ann says hello at ``node``, and time stands still."""
+        """Send Ann's resume request to ``node`` without advancing the clock, and return her new connection."""
         ann = self.ann
-        seq, ann.guest = ann.guest.seq, Guest(self.all.cores[node])
+        seq = ann.guest.seq
+        ann.guest = Guest(self.all.cores[node])
         ann.guest.seq = seq
         resume = Resume(ann.welcome.session, ann.welcome.secret, ann.received)
         ann.guest.send(kinds.HELLO, "", {"features": ["resume"], "resume": resume}, seq=0)
@@ -99,7 +101,7 @@ class RaceTestCase(MessageTestCase):
         return ann.guest
 
     def hold(self, source: int, target: int) -> Callable[[], None]:
-        """A link carries nothing until the result is called."""
+        """Stall a link, and return a function that releases it."""
         transport = self.all.transports[source]
         transport.held.add(target)
 
@@ -111,5 +113,5 @@ class RaceTestCase(MessageTestCase):
         return release
 
     def resumed(self, guest: Guest) -> list[bool]:
-        """What the welcomes on a connection have said."""
-        return [read(each, Welcome).resumed for each in guest.got if each.kind == kinds.WELCOME]
+        """Return the ``resumed`` flag of each welcome on a connection."""
+        return [read(message, Welcome).resumed for message in guest.got if message.kind == kinds.WELCOME]

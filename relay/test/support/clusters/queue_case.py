@@ -14,39 +14,39 @@ from relay.wire.message import Message
 
 
 class ThreeNodes(SynchronousTestCase):
-    """What the tests of a cluster do."""
+    """Provides a cluster of three nodes, and helpers for the queue ``jobs``."""
 
     def setUp(self) -> None:
         self.cluster = Cluster(3, QueueRule(pattern="**", backoff_s_min=0.0, absence_s=2.0))
 
     def guest(self, node: int, user: str = "", **more: Any) -> Guest:
-        """A client of a node."""
+        """Connect a client to ``node``."""
         return self.cluster.nodes[node].core.guest(user, **more)
 
     def consume(self, guest: Guest, credits: int = 10) -> None:
-        """Take from ``jobs``."""
+        """Start consuming ``jobs``."""
         seq = guest.send(kinds.CONSUME, "jobs", credits=credits)
         self.cluster.run()
         self.assertEqual(guest.answer(seq).kind, kinds.REPLY)
 
     def put(self, guest: Guest, *bodies: bytes, **more: Any) -> list[Message]:
-        """The answers."""
-        seqs = [guest.send(kinds.PUSH, "job", each, queue="jobs", **more) for each in bodies]
+        """Enqueue messages, and return the replies."""
+        seqs = [guest.send(kinds.PUSH, "job", body, queue="jobs", **more) for body in bodies]
         self.cluster.run(0.2)
         return [guest.answer(seq) for seq in seqs]
 
     def got(self, guest: Guest) -> list[tuple[int, bytes, int]]:
-        """Number, body and how many deliveries of what came."""
-        return [(m.get(kinds.OFFSET), m.body, m.get(kinds.DELIVERIES)) for m in guest.take(kinds.PUSH)]
+        """Return the offset, body and delivery count of each new delivery."""
+        return [(push.get(kinds.OFFSET), push.body, push.get(kinds.DELIVERIES)) for push in guest.take(kinds.PUSH)]
 
     def ack(self, guest: Guest, offset: int) -> Message:
-        """Done; the answer."""
+        """Acknowledge a message, and return the reply."""
         seq = guest.send(kinds.ACK, "jobs", offset=offset)
         self.cluster.run(0.2)
         return guest.answer(seq)
 
     def waiting(self, node: int) -> int:
-        """How many messages the queue has, as its leader knows."""
+        """Return the number of waiting messages according to ``node``, which must be the leader."""
         queue = self.cluster.nodes[node].core.queues.registry.find("default", "jobs")
         assert queue is not None
         return queue.waiting

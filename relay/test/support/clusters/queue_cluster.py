@@ -41,14 +41,15 @@ class Nodes:
     def ask(self, node: int, realm: str, ask: QueueRequest, message: Message) -> bool:
         """Send a request to a queue's leader: immediately if it is local, otherwise in the next reactor iteration."""
 
-        def take(there: Node, copy: Message) -> None:
-            there.host.asked(self.own, realm, ask, copy)
+        def take(destination: Node, copy: Message) -> None:
+            destination.host.asked(self.own, realm, ask, copy)
 
         return self.cluster.carry(self.own, node, take, message)
 
     def tell(self, node: int, session: str, message: Message) -> None:
         """Send a message to a session on ``node``, unless this node is mute or slow."""
-        own, cluster = self.own, self.cluster
+        own = self.own
+        cluster = self.cluster
         send = partial(cluster.carry, own, node, lambda there, copy: there.clients.told(own, session, copy), message)
         if own in cluster.slow and node != own:
             cluster.slow[own].append(send)
@@ -61,7 +62,8 @@ class Node:
 
     def __init__(self, cluster: Cluster, number: int, core: QueueCore) -> None:
         self.core = core
-        nodes, life = Nodes(cluster, number), f"n{number}.{cluster.lives}"
+        nodes = Nodes(cluster, number)
+        life = f"n{number}.{cluster.lives}"
         self.clients = QueueProxy(core.hub, nodes, core.queues.hosted, core.router.behind, life)
         self.host = QueueLeader(core.hub, nodes, core.queues)
         self.leadership = QueueFailover(core.queues, self.clients, self.host)
@@ -96,9 +98,9 @@ class Cluster:
         core = QueueCore(*self.rules, store=self.store, clock=self.clock, prefix=f"s{self.lives}")
         self.nodes[number] = Node(self, number, core)
         self.dead.discard(number)
-        for other, each in self.nodes.items():
+        for other, member in self.nodes.items():
             if other != number and other not in self.dead:
-                each.clients.schedule_check()
+                member.clients.schedule_check()
 
     def carry(self, source: int, node: int, take: Callable[[Node, Message], object], message: Message) -> bool:
         """Deliver a message. If it is for another node, encode it and deliver it in the next reactor iteration."""
@@ -107,10 +109,16 @@ class Cluster:
             return True
         if self.dead & {node, source}:
             return False
-        frame = encode_frame(Message(*[getattr(message, each) for each in message.__struct_fields__[:7]]))
+
+        frame = encode_frame(Message(*[getattr(message, field) for field in message.__struct_fields__[:7]]))
         copy = decode_frame(frame)
         copy.sender = message.sender
-        self.clock.callLater(0, lambda: self.dead & {node, source} or take(self.nodes[node], copy))
+
+        def deliver() -> None:
+            if not self.dead & {node, source}:
+                take(self.nodes[node], copy)
+
+        self.clock.callLater(0, deliver)
         return True
 
     def arrive(self, node: int) -> None:
@@ -123,8 +131,8 @@ class Cluster:
         load = self.store.load
 
         def later(realm: str, queue: str, after: int, limit: int, dead: bool, done: Callable[[Any], None]) -> None:
-            def loaded(found: object) -> None:
-                self.clock.callLater(delay_s(), done, found)
+            def loaded(messages: object) -> None:
+                self.clock.callLater(delay_s(), done, messages)
 
             load(realm, queue, after, limit, dead, loaded)
 
@@ -132,14 +140,15 @@ class Cluster:
 
     def lead(self, node: int) -> None:
         """Make ``node`` the leader."""
-        before, self.leader = self.leader, node
-        for number, each in self.nodes.items():
+        before = self.leader
+        self.leader = node
+        for number, member in self.nodes.items():
             if number not in self.dead:
                 if number == before:
-                    each.leadership.hand_over(lambda realm, name: True)
+                    member.leadership.hand_over(lambda realm, name: True)
                 if number == node:
-                    self.store.states(partial(take_over, each))
-                each.leadership.look()
+                    self.store.states(partial(take_over, member))
+                member.leadership.look()
 
     def kill(self, node: int) -> None:
         """Crash ``node``. If it was the leader, there is now none."""
@@ -150,10 +159,10 @@ class Cluster:
         gone.core.hub.sessions.clear()
         if self.leader == node:
             self.leader = 0
-        for number, each in self.nodes.items():
+        for number, member in self.nodes.items():
             if number not in self.dead:
-                each.clients.lost(node)
-                each.host.lost(node)
+                member.clients.lost(node)
+                member.host.lost(node)
 
     def run(self, seconds: float = 0.0) -> None:
         """Deliver all messages, and advance the clock by ``seconds``."""

@@ -55,7 +55,7 @@ def parse_command(line: str) -> tuple[str, list[Argument]]:
         if value is None:
             arguments.append(Argument(key))
         elif value.startswith("("):
-            arguments.append(Argument(key, [one for one in re.split(r"[,\s]+", value[1:-1]) if one]))
+            arguments.append(Argument(key, [item for item in re.split(r"[,\s]+", value[1:-1]) if item]))
         else:
             arguments.append(Argument(key, [value]))
     return parts[0][0], arguments
@@ -74,18 +74,20 @@ def parse_scenario(text: str) -> Iterator[Directive]:
         while line.endswith("\\") and position < len(lines):
             line = line[:-1] + " " + lines[position].strip()
             position += 1
-        given = []
+
+        input_lines = []
         while position < len(lines) and lines[position] != SEPARATOR:
-            given.append(lines[position])
+            input_lines.append(lines[position])
             position += 1
         if position >= len(lines):
             raise ScenarioError(f"line {start + 1}: no {SEPARATOR} after the command")
-        expected, position = _expected(lines, position + 1, start)
+
+        expected, position = _read_expected_output(lines, position + 1, start)
         command, arguments = parse_command(line)
-        yield Directive(start + 1, command, arguments, "\n".join(given), expected)
+        yield Directive(start + 1, command, arguments, "\n".join(input_lines), expected)
 
 
-def _expected(lines: list[str], position: int, start: int) -> tuple[str, int]:
+def _read_expected_output(lines: list[str], position: int, start: int) -> tuple[str, int]:
     """Return the expected output that starts at ``position``, and the position after it."""
     output: list[str] = []
     if position < len(lines) and lines[position] == SEPARATOR:

@@ -107,10 +107,12 @@ class BenchNode:
         """Apply committed entries, as the apply thread would."""
         for entry in entries:
             last = self.storage.history[-1]
-            state, update = last.conf_state, entry.data
+            state = last.conf_state
+            update = entry.data
             if entry.type != ENTRY_NORMAL:
                 change = decode_conf_change(entry)
-                state, update = self.raw.apply_conf_change(change), change.context
+                state = self.raw.apply_conf_change(change)
+                update = change.context
             self.storage.history.append(Snapshot(last.data + update, entry.index, entry.term, state))
 
 
@@ -135,9 +137,9 @@ class Bench:
             if len(nodes) == 1:
                 work(node)
             else:
-                self._under(header, node, work)
+                self._run_under_header(header, node, work)
 
-    def _under(self, header: str, node: BenchNode, work: Callable[[BenchNode], None]) -> None:
+    def _run_under_header(self, header: str, node: BenchNode, work: Callable[[BenchNode], None]) -> None:
         self.output.print(f"> {node.options.id} {header}\n")
         with self.output.indented():
             work(node)
@@ -164,27 +166,39 @@ class Bench:
         if not node.append_work:
             self.output.print("no append work to perform")
             return
-        m = node.append_work.pop(0)
-        self._work(m, lambda: node.write(HardState(m.term, m.vote, m.commit), m.entries, m.snapshot))
+        message = node.append_work.pop(0)
+        self._process_storage_message(
+            message,
+            lambda: node.write(
+                HardState(message.term, message.vote, message.commit), message.entries, message.snapshot
+            ),
+        )
 
     def process_apply_thread(self, node: BenchNode) -> None:
         """Run one batch of the apply thread."""
         if not node.apply_work:
             self.output.print("no apply work to perform")
             return
-        m = node.apply_work.pop(0)
-        self._work(m, lambda: node.apply(m.entries))
+        message = node.apply_work.pop(0)
+        self._process_storage_message(message, lambda: node.apply(message.entries))
 
-    def _work(self, m: Message, work: Callable[[], None]) -> None:
+    def _process_storage_message(self, message: Message, work: Callable[[], None]) -> None:
         bare = Message(
-            m.type, m.to, m.from_, m.term, entries=m.entries, commit=m.commit, vote=m.vote, snapshot=m.snapshot
+            message.type,
+            message.to,
+            message.from_,
+            message.term,
+            entries=message.entries,
+            commit=message.commit,
+            vote=message.vote,
+            snapshot=message.snapshot,
         )
         self.output.print(f"Processing:\n{describe_message(bare)}\n")
         work()
         self.output.print("Responses:\n")
-        for response in m.responses:
+        for response in message.responses:
             self.output.print(describe_message(response) + "\n")
-        self.pile.extend(m.responses)
+        self.pile.extend(message.responses)
 
     def deliver(self, node: int, kind: int | None = None, *, drop: bool = False) -> int:
         """Deliver or drop the pending messages for ``node``, and return their number."""
@@ -192,8 +206,12 @@ class Bench:
         rest: list[Message] = []
         for message in self.pile:
             wanted = message.to == node and (kind is None or message.type == kind)
-            (chosen if wanted and not (drop and _is_local(message)) else rest).append(message)
+            if wanted and not (drop and _is_local(message)):
+                chosen.append(message)
+            else:
+                rest.append(message)
         self.pile = rest
+
         for message in chosen:
             self.output.print(("dropped: " if drop else "") + describe_message(message) + "\n")
             if drop:
@@ -212,28 +230,28 @@ class Bench:
             for node in nodes:
                 if node.raw.has_ready():
                     busy = True
-                    self._under("handling Ready", node, self.process_ready)
+                    self._run_under_header("handling Ready", node, self.process_ready)
             for node in nodes:
                 if any(message.to == node.options.id for message in self.pile):
                     busy = True
-                    self._under("receiving messages", node, self._receive)
+                    self._run_under_header("receiving messages", node, self._receive)
             for node in nodes:
                 if node.append_work:
                     busy = True
-                    self._under("processing append thread", node, self._all_appends)
+                    self._run_under_header("processing append thread", node, self._drain_appends)
             for node in nodes:
                 if node.apply_work:
                     busy = True
-                    self._under("processing apply thread", node, self._all_applies)
+                    self._run_under_header("processing apply thread", node, self._drain_applies)
 
     def _receive(self, node: BenchNode) -> None:
         self.deliver(node.options.id)
 
-    def _all_appends(self, node: BenchNode) -> None:
+    def _drain_appends(self, node: BenchNode) -> None:
         while node.append_work:
             self.process_append_thread(node)
 
-    def _all_applies(self, node: BenchNode) -> None:
+    def _drain_applies(self, node: BenchNode) -> None:
         while node.apply_work:
             self.process_apply_thread(node)
 

@@ -58,6 +58,7 @@ def run(bench: Bench, directive: Directive) -> str:
         raise
     except RelayError as error:
         failure = str(error)
+
     if failure is not None:
         # Errors are reported even at level NONE.
         if bench.output.level == SILENT:
@@ -88,20 +89,22 @@ def _run_one(bench: Bench, command: str, arguments: list[Argument]) -> None:
 
 
 def _propose_conf_change(bench: Bench, arguments: list[Argument], text: str) -> None:
-    first_format, transition = False, TRANSITION_AUTO
+    is_v1 = False
+    transition = TRANSITION_AUTO
     for argument in arguments[1:]:
         for value in argument.values:
             if argument.key == "v1":
-                first_format = _bool(value)
+                is_v1 = _parse_bool(value)
             elif argument.key != "transition":
                 raise RaftError(f"unknown command {argument.key}")
             elif value not in TRANSITIONS:
                 raise RaftError(f"unknown transition {value}")
             else:
                 transition = TRANSITIONS[value]
+
     changes = parse_conf_changes(text)
     node = _node(bench, arguments).raw
-    if not first_format:
+    if not is_v1:
         node.propose_conf_change(ConfChangeV2(transition, changes))
     elif len(changes) != 1 or transition != TRANSITION_AUTO:
         raise RaftError("v1 conf change can only have one operation and no transition")
@@ -116,7 +119,8 @@ def _node(bench: Bench, arguments: list[Argument]) -> BenchNode:
 def _add_nodes(bench: Bench, arguments: list[Argument]) -> None:
     ids: dict[str, list[int]] = {"voters": [], "learners": []}
     options: dict[str, object] = {}
-    index, content = 0, b""
+    index = 0
+    content = b""
     for argument in arguments[1:]:
         for value in argument.values:
             if argument.key in ids:
@@ -132,14 +136,16 @@ def _add_nodes(bench: Bench, arguments: list[Argument]) -> None:
             elif argument.key in _NUMBERS:
                 options[_NUMBERS[argument.key]] = int(value)
             elif argument.key in _SWITCHES:
-                options[_SWITCHES[argument.key]] = _bool(value)
+                options[_SWITCHES[argument.key]] = _parse_bool(value)
             else:
                 raise ScenarioError(f"unknown option {argument.key}")
+
     state = ConfState(tuple(ids["voters"]), tuple(ids["learners"]))
     bootstrap = bool(index or content or state != ConfState())
     if bootstrap and index <= 1:
         raise RaftError("index must be specified as > 1 due to bootstrap")
     snapshot = Snapshot(content, index, 1 if bootstrap else 0, state)
+
     for _ in range(int(arguments[0].key)):
         storage = BenchStorage(snapshot)
         if bootstrap:
@@ -180,11 +186,11 @@ def _tick(bench: Bench, arguments: list[Argument], count: int) -> None:
 
 
 def _set_timeout(bench: Bench, arguments: list[Argument]) -> None:
-    _node(bench, arguments).raw.raft.randomized_election_timeout = int(_value(arguments, "timeout"))
+    _node(bench, arguments).raw.raft.randomized_election_timeout = int(_argument_value(arguments, "timeout"))
 
 
 def _transfer(bench: Bench, arguments: list[Argument]) -> None:
-    bench.by_id(int(_value(arguments, "from"))).raw.transfer_leadership(int(_value(arguments, "to")))
+    bench.by_id(int(_argument_value(arguments, "from"))).raw.transfer_leadership(int(_argument_value(arguments, "to")))
 
 
 def _propose(bench: Bench, arguments: list[Argument]) -> None:
@@ -206,6 +212,7 @@ def _deliver(bench: Bench, arguments: list[Argument]) -> None:
                 if value not in MESSAGE_NAMES:
                     raise ScenarioError(f"unknown message type {value}")
                 kind = MESSAGE_NAMES.index(value)
+
     if not sum(bench.deliver(node, kind, drop=drop) for node, drop in receivers):
         bench.output.print("no messages\n")
 
@@ -224,7 +231,8 @@ def _stabilize(bench: Bench, arguments: list[Argument]) -> None:
 
 def _show_log(bench: Bench, arguments: list[Argument]) -> None:
     storage = _node(bench, arguments).storage
-    first, last = storage.first_index(), storage.last_index()
+    first = storage.first_index()
+    last = storage.last_index()
     if last < first:
         bench.output.print(f"log is empty: first index={first}, last index={last}")
     else:
@@ -292,14 +300,14 @@ COMMANDS: dict[str, Callable[[Bench, list[Argument]], None]] = {
 }
 
 
-def _value(arguments: list[Argument], key: str) -> str:
+def _argument_value(arguments: list[Argument], key: str) -> str:
     for argument in arguments:
         if argument.key == key and argument.values:
             return argument.values[0]
     raise ScenarioError(f"no {key}=")
 
 
-def _bool(value: str) -> bool:
+def _parse_bool(value: str) -> bool:
     if value in TRUE:
         return True
     if value in FALSE:

@@ -1,4 +1,4 @@
-"""An in-process cluster with durable histories, using real SQLite files, in-memory disks and links, and a fake clock."""
+"""An in-process cluster with durable histories: real SQLite files, in-memory disks and links, and a fake clock."""
 
 from __future__ import annotations
 
@@ -81,7 +81,7 @@ class SlotNode:
 
         compare_clocks()
 
-        def open_view(number: int) -> TimedView:
+        def open_replica(number: int) -> TimedView:
             path = os.path.join(cluster.directory, str(node), f"{number}.db")
             view = TimedView(path, cluster.options, self.now_ms, on_fatal=member.fatal.append)
             view.later = clock.callLater
@@ -91,16 +91,16 @@ class SlotNode:
 
         def told(realm: str, channel: str, epoch: str, publication: Publication) -> None:
             self.told[channel].append((publication.offset, publication.frame))
-            for each in self.on_told:
-                each(realm, channel, epoch, publication)
+            for observer in self.on_told:
+                observer(realm, channel, epoch, publication)
 
-        dice = cluster.groups.dice
+        rng = cluster.groups.dice
         self.slots = SlotManager(
             clock,
-            open_view,
-            _never,
+            open_replica,
+            _forbid_threads,
             told,
-            lambda: dice.getrandbits(63),
+            lambda: rng.getrandbits(63),
             cluster.slot_options,
             self.refused.append,
             lambda: None,
@@ -124,8 +124,8 @@ class SlotNode:
 
     def close(self) -> None:
         """Simulate a crash, which loses the pending writes."""
-        for each in self.views:
-            each.stop()
+        for replica in self.views:
+            replica.stop()
 
 
 class SlotCluster:
@@ -157,8 +157,8 @@ class SlotCluster:
 
     def close(self) -> None:
         """Close all files."""
-        for each in self.nodes.values():
-            each.close()
+        for node in self.nodes.values():
+            node.close()
 
     def now_ms(self) -> int:
         """Return the nodes' wall-clock time."""
@@ -175,7 +175,7 @@ class SlotCluster:
     def ready(self, node: int) -> bool:
         """Return whether ``node`` knows a leader for every Raft group."""
         slots = list(self.nodes[node].slots)
-        return bool(slots) and all(each.group.leader for each in slots)
+        return bool(slots) and all(slot.group.leader for slot in slots)
 
     def slot(self, node: int, channel: str) -> SlotGroup:
         """Return the slot group that stores ``channel`` on ``node``."""
@@ -183,8 +183,8 @@ class SlotCluster:
 
     def leader(self, channel: str) -> int:
         """Wait for the channel's group to have a leader, and return that node."""
-        found = self.until(lambda: [node for node in self.nodes if self.slot(node, channel).group.leading])
-        return int(found[0])
+        leaders = self.until(lambda: [node for node in self.nodes if self.slot(node, channel).group.leading])
+        return int(leaders[0])
 
     def kill(self, node: int) -> None:
         """Crash ``node``."""
@@ -206,26 +206,26 @@ class SlotCluster:
     def begin(self, node: int, channel: str, *frames: bytes, **fields: Any) -> list[HistoryAppend]:
         """Start publishing ``frames`` as one batch. Each returned item gets an offset or an error when it completes."""
         batch = [HistoryAppend("r", channel, frame, NOW_MS, self.retention, context=[], **fields) for frame in frames]
-        self.nodes[node].history.append(batch, _answered)
+        self.nodes[node].history.append(batch, _mark_answered)
         return batch
 
     def publish(self, node: int, channel: str, *frames: bytes, **fields: Any) -> list[HistoryAppend]:
         """Publish ``frames`` and wait for the results."""
         batch = self.begin(node, channel, *frames, **fields)
-        self.until(lambda: all(each.context for each in batch))
+        self.until(lambda: all(append.context for append in batch))
         return batch
 
     def read(self, node: int, channel: str, after: int = 0, limit: int = 1000) -> HistoryResult:
         """Read a channel's history from ``node``."""
-        found: list[HistoryResult] = []
-        self.nodes[node].history.read(HistoryQuery("r", channel, after, limit=limit), found.append)
-        return self.until(lambda: found)[0]  # type: ignore[no-any-return]
+        results: list[HistoryResult] = []
+        self.nodes[node].history.read(HistoryQuery("r", channel, after, limit=limit), results.append)
+        return self.until(lambda: results)[0]  # type: ignore[no-any-return]
 
 
-def _never(*arguments: object) -> None:
+def _forbid_threads(*arguments: object) -> None:
     raise AssertionError("there are no threads")
 
 
-def _answered(batch: Sequence[HistoryAppend]) -> None:
-    for each in batch:
-        each.context.append(1)
+def _mark_answered(batch: Sequence[HistoryAppend]) -> None:
+    for append in batch:
+        append.context.append(1)

@@ -7,7 +7,7 @@ from typing import Any
 from twisted.trial.unittest import SynchronousTestCase
 
 from relay.test.support.clusters.whole_cluster import WholeCluster
-from relay.test.support.fixtures.mqtt import CONFIG, MqttClient, MqttNode, ack, subscribe
+from relay.test.support.fixtures.mqtt import CONFIG, PUBACK, MqttClient, MqttNode, ack, subscribe
 
 
 class Case(SynchronousTestCase):
@@ -19,34 +19,37 @@ class Case(SynchronousTestCase):
         self.bob = self.connected(2, "bob")
 
     def connected(self, node: int, name: str, **more: Any) -> MqttClient:
-        """A client, with all that came with its welcome in ``got``."""
+        """Connect a client. The packets that followed its CONNACK are in its ``got``."""
         client = MqttNode(core=self.all.cores[node]).client(name, **more)
         client.welcome, *client.got = self.all.until(client.heard)
         client.got += self.said(client)
         return client
 
     def said(self, client: MqttClient, *data: bytes) -> list[Any]:
-        """What came after sending this."""
+        """Send ``data``, and return the packets that come back."""
         client.raw(*data)
         self.all.run(0.15)
         return client.heard()
 
     def holders(self, device: str) -> list[int]:
-        """The nodes that have a session of it."""
+        """Return the nodes that have a session for ``device``."""
         cores = self.all.cores
-        return [node for node in cores if any(each.device == device for each in cores[node].hub.sessions.values())]
+        return [
+            node for node in cores if any(session.device == device for session in cores[node].hub.sessions.values())
+        ]
 
     def away(self, name: str = "ann", node: int = 1) -> None:
-        """A client has subscribed to ``t`` and left."""
+        """Create a persistent session that is subscribed to ``t``, and disconnect its client."""
         client = self.connected(node, name, clean=False)
         self.said(client, subscribe(1, "t", options=1))
         client.lose()
         self.all.run(0.1)
 
     def payloads(self, client: MqttClient) -> list[bytes]:
-        """What it got with its welcome, and gets for acknowledging that."""
-        found, got = [], client.got
-        while got:
-            found += [each.payload for each in got]
-            got = self.said(client, *[ack(0x40, each.id) for each in got])
-        return found
+        """Acknowledge publications until no more arrive, and return their payloads."""
+        payloads = []
+        packets = client.got
+        while packets:
+            payloads += [packet.payload for packet in packets]
+            packets = self.said(client, *[ack(PUBACK, packet.id) for packet in packets])
+        return payloads

@@ -33,24 +33,27 @@ class WholeCluster:
         self.memories: dict[int, MemoryNode] = {}
         self._own = own or {}
         for node in self.slots.nodes:
-            self._begin(node)
+            self._start_core(node)
         self.run(0.1)
 
-    def _begin(self, node: int) -> None:
-        groups, slots = self.slots.groups, self.slots.nodes[node].slots
+    def _start_core(self, node: int) -> None:
+        groups = self.slots.groups
+        slots = self.slots.nodes[node].slots
         prefix = f"s{self.messages.boots + 1}"
         clock = groups.clock_of(groups[node])
         clock.advance = groups.clock.advance
         core = Core(self.config, clock=clock, prefix=prefix, led=lambda: memory.history)
         self.messages.made.append(core)
         self.messages.begin(node)
+
         exchange = self.messages.messages[node]
         memory: MemoryNode = MemoryNode(SlotLeaders(slots), exchange, core.histories, core.hub.wheel, clock)
         self.memories[node] = memory
         stores = self.stores[node] = StoreFactory(self.config.store, "", clock, core.hub.wall, groups.dice.randbytes)
         self.leaders[node] = memory.lead(slots, lambda: stores.transferable_history(core.hub.wall))
-        for each in slots:
-            slots.on_leader[-1](each.number)  # these groups were already running
+        for slot in slots:
+            slots.on_leader[-1](slot.number)  # these groups were already running
+
         first = groups.dice.getrandbits(62)
         store = SlotSessions(slots, exchange, core.clock, prefix, first, COMMAND_BYTES_MAX, self._own.get(node))
         replicated = ReplicatedSessions(core.hub, core.sessions, store)
@@ -73,13 +76,14 @@ class WholeCluster:
 
             def done(error: object) -> None:
                 results.append(error)
-                if late.active() and (error is not None or len(results) == len(groups)):
-                    late.cancel()
+                if timeout.active() and (error is not None or len(results) == len(groups)):
+                    timeout.cancel()
                     then(error is None)
 
-            groups, late = list(member.slots), core.clock.callLater(CATCH_UP_S, then, False)
-            for each in groups:
-                each.catch_up(done)
+            groups = list(member.slots)
+            timeout = core.clock.callLater(CATCH_UP_S, then, False)
+            for group in groups:
+                group.catch_up(done)
 
         core.hub.migrations.share(lambda then: self.memories[node].settle(lambda: catch_up(then)))
 
@@ -105,7 +109,7 @@ class WholeCluster:
     def start(self, node: int) -> None:
         """Start a killed node."""
         self.slots.start(node)
-        self._begin(node)
+        self._start_core(node)
 
     def restart(self, node: int) -> None:
         """Start a killed node, and wait until it is ready."""
