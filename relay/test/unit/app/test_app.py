@@ -25,12 +25,10 @@ from relay.wire import kinds
 from relay.wire.message import Message
 
 EXITS = (SystemExit, KeyboardInterrupt, asyncio.CancelledError, CancelledError)
-"""What leaves a program, or a coroutine, elsewhere."""
+"""Exceptions that would normally end a program or a coroutine."""
 
 
 class Fails:
-    """Errors of several kinds."""
-
     def __init__(self) -> None:
         self.gate: Deferred[None] = Deferred()
 
@@ -75,8 +73,6 @@ class Fails:
 
 
 class ErrorTests(AppTestCase):
-    """Errors of handlers."""
-
     def setUp(self):
         super().setUp()
         self.handlers = Fails()
@@ -89,7 +85,6 @@ class ErrorTests(AppTestCase):
         return answer.error
 
     def test_relay_errors_reach_caller_unchanged(self):
-        """A ``RelayError`` reaches the caller as it is, with code and data, and is no failure."""
         self.assertIsInstance(self.error("denied"), Denied)
         error = self.error("own")
         self.assertEqual((error.app_code, error.data, str(error)), (1404, {"room": 1}, "no such room"))
@@ -99,7 +94,6 @@ class ErrorTests(AppTestCase):
         self.assertEqual(sum(self.app.errors.values()), 0)
 
     def test_other_errors_are_internal(self):
-        """Anything else is ``internal`` to the caller, counted, and logged once with its traceback."""
         for name in ("broken", "later_broken"):
             error = self.error(name)
             self.assertIsInstance(error, InternalError)
@@ -111,7 +105,6 @@ class ErrorTests(AppTestCase):
             self.assertEqual(self.app.errors[f"fails.{name}"], 1)
 
     def test_handler_exit_fails_only_its_call(self):
-        """A handler that would leave the program fails its own call, and nothing else."""
         for which, kind in enumerate(EXITS):
             for name in ("exits", "exits_async", "exits_later", "exits_streaming"):
                 self.handlers.gate = Deferred()
@@ -124,10 +117,10 @@ class ErrorTests(AppTestCase):
             self.assertEqual(len(self.flushLoggedErrors(kind)), 5)
 
     def test_handler_error_log_is_rate_limited(self):
-        """A handler that always fails does not fill the log: a line a second says how many more there were."""
         for _ in range(100):
             self.error("broken")
         self.assertEqual(len(self.flushLoggedErrors(KeyError)), 1)
+
         self.clock.advance(1)
         self.error("broken")
         self.assertEqual(len(self.flushLoggedErrors(KeyError)), 1)
@@ -135,20 +128,18 @@ class ErrorTests(AppTestCase):
         self.assertEqual(len(self.texts("99 more suppressed")), 1)
 
     def test_endless_recursion_fails_the_call(self):
-        """A handler that calls itself for ever fails like any other."""
         self.assertIsInstance(self.error("deep"), InternalError)
         self.assertEqual(len(self.flushLoggedErrors(RecursionError)), 1)
 
     def test_internal_cancellation_is_handler_error(self):
-        """A cancellation that is not the caller's is an error of the handler."""
         self.assertIsInstance(self.error("cancelled_inside"), InternalError)
         self.assertEqual(len(self.flushLoggedErrors(CancelledError)), 1)
 
     def test_only_immediate_error_refuses_push(self):
-        """A push is refused by what its handler raises at once; what it raises later is only logged and counted."""
         self.assertRaises(Denied, self.told, "fails.denied")
         self.assertRaises(InternalError, self.told, "fails.broken")
         self.assertEqual(len(self.flushLoggedErrors(KeyError)), 1)
+
         self.told("fails.later_broken")
         self.told("fails.later_own")
         self.handlers.gate.callback(None)
@@ -158,8 +149,6 @@ class ErrorTests(AppTestCase):
 
 
 class Waits:
-    """Handlers that take their time."""
-
     def __init__(self) -> None:
         self.gate: Deferred[str] = Deferred()
         self.seen: list[str] = []
@@ -201,24 +190,19 @@ class Waits:
 
 
 class WaitingTests(AppTestCase):
-    """Coroutines."""
-
     def setUp(self):
         super().setUp()
         self.handlers = Waits()
         self.app.add(self.handlers)
 
     def test_pull_is_call(self):
-        """``Context.pull`` is an alias of ``Context.call``."""
         self.assertIs(Context.pull, Context.call)
 
     def test_coroutine_without_wait_replies_immediately(self):
-        """A coroutine that does not wait has answered when the call returns."""
         self.assertEqual(self.result("waits.at_once"), "at once")
         self.assertEqual(self.app.running, 0)
 
     def test_async_handler_replies_when_done(self):
-        """One that waits, or gives a Deferred, answers when it is done."""
         for name in ("later", "deferred"):
             self.handlers.gate = Deferred()
             answer = self.call(f"waits.{name}")
@@ -228,10 +212,10 @@ class WaitingTests(AppTestCase):
             self.assertEqual(self.app.running, 0)
 
     def test_cancelled_with_its_caller(self):
-        """When the caller cancels, leaves, or time is up, the coroutine is cancelled, and nothing is an error."""
         answer = self.call("waits.later")
         answer.cancel()
         self.assertEqual(self.handlers.seen, ["cancelled"])
+
         self.handlers.gate = Deferred()
         answer = self.call("waits.stubborn")
         answer.cancel()
@@ -240,42 +224,41 @@ class WaitingTests(AppTestCase):
         self.assertEqual(self.flushLoggedErrors(), [])
 
     def test_stop_cancels_handlers_and_refuses_calls(self):
-        """When the node stops, handlers are cancelled, and their callers told so; new calls are refused."""
         answer = self.call("waits.later")
         self.app.stop()
         self.assertIsInstance(answer.error, Unavailable)
         assert answer.error is not None
         self.assertEqual((answer.error.outcome, self.handlers.seen), ("unknown", ["cancelled"]))
+
         refused = self.call("waits.at_once").error
         assert isinstance(refused, Unavailable)
         self.assertEqual((refused.outcome, refused.temporary), ("not_done", True))
         self.assertEqual(self.clock.getDelayedCalls(), [])
 
     def test_running_is_bounded(self):
-        """Over ``running_max`` handlers that wait, calls are refused for now; the others are not disturbed."""
         answers = [self.call("waits.later") for _ in range(10)]
         error = self.call("waits.at_once").error
         assert isinstance(error, Unavailable)
         self.assertEqual((error.temporary, error.outcome), (True, "not_done"))
         self.assertRaises(Unavailable, self.told, "waits.at_once")
+
         answers[0].cancel()
         self.handlers.gate = Deferred()
         self.assertEqual(self.result("waits.at_once"), "at once")
 
     def test_handler_can_call_its_caller(self):
-        """A handler that asks its own caller waits for the answer, and everything else goes on."""
         answer = self.call("waits.asks")
         session, message, deadline_s, waiting = self.node.pulled[0]
         self.assertIs(session, self.session)
         self.assertEqual(
             (message.name, message.body, message.codec, deadline_s), ("where", b'{"map":1}', kinds.JSON, 2)
         )
+
         self.assertEqual(self.result("waits.at_once"), "at once")
         waiting.callback(Message(kinds.REPLY, "", b'{"x":3,"y":4}', kinds.JSON))
         self.assertEqual(answer.replies, [(b"3/4", kinds.TEXT, False)])
 
     def test_handler_sees_callers_bad_reply_or_error(self):
-        """What the caller answers wrongly, or its error, is what the handler sees."""
         for outcome, expected in [
             (Message(kinds.REPLY, "", b"[]", kinds.JSON), BadBody),
             (Message(kinds.REPLY, "", b"x", kinds.RAW, 0, 0, {kinds.FILTERS: (1,)}), FilterError),
@@ -283,37 +266,37 @@ class WaitingTests(AppTestCase):
             answer = self.call("waits.asks")
             self.node.pulled[-1][3].callback(outcome)
             self.assertIsInstance(answer.error, expected)
+
         answer = self.call("waits.asks")
         self.node.pulled[-1][3].errback(Cancelled())
         self.assertIsInstance(answer.error, Cancelled)
 
     def test_cancel_reaches_the_question(self):
-        """A handler that is cancelled while it asks its caller takes the question back."""
+        """Cancelling a handler also cancels the call that it produced to its caller."""
         answer = self.call("waits.asks")
         answer.cancel()
         self.assertEqual(self.node.taken_back, [self.node.pulled[0][3]])
 
     def test_sleeping_handler_blocks_nothing(self):
-        """A handler that sleeps holds nobody up."""
         answer = self.call("waits.sleeps", b"1.5")
         self.assertEqual(self.result("waits.at_once"), "at once")
         self.clock.advance(1.5)
         self.assertEqual(answer.replies, [(b'"awake"', kinds.JSON, False)])
 
     def test_blocking_handler_is_reported(self):
-        """One that does not give way for ``slow_operation_ms`` is reported with route and time; waiting is free."""
         self.call("waits.blocks")
         self.assertEqual(len(self.texts("slow: waits.blocks took 250 ms, and blocked the node for 250 ms")), 1)
+
         self.call("waits.sleeps", b"3")
         self.clock.advance(3)
         self.assertEqual(self.texts("waits.sleeps"), [])
+
         self.call("waits.blocks_then_waits")
         self.clock.advance(1)
         warning = "slow: waits.blocks_then_waits took 250 ms, and blocked the node for 250 ms"
         self.assertEqual(len(self.texts(warning)), 1)
 
     def test_calls_and_time_are_counted_by_route(self):
-        """Calls and time are counted by route."""
         for _ in range(3):
             self.call("waits.blocks")
         self.assertEqual(self.metrics.handler_calls["waits.blocks"], 3)
@@ -321,11 +304,9 @@ class WaitingTests(AppTestCase):
 
 
 class Streams:
-    """Several replies."""
-
     def __init__(self) -> None:
         self.closed: list[str] = []
-        self.made = 0
+        self.produced = 0
 
     async def count(self, upto: int) -> Any:
         for number in range(upto):
@@ -334,8 +315,8 @@ class Streams:
     async def paced(self, ctx: Context) -> Any:
         try:
             while True:
-                yield self.made
-                self.made += 1
+                yield self.produced
+                self.produced += 1
                 await ctx.sleep(1)
         finally:
             self.closed.append("paced")
@@ -343,8 +324,8 @@ class Streams:
     async def endless(self) -> Any:
         try:
             while True:
-                self.made += 1
-                yield self.made
+                self.produced += 1
+                yield self.produced
         finally:
             self.closed.append("endless")
 
@@ -354,54 +335,51 @@ class Streams:
 
 
 class StreamTests(AppTestCase):
-    """Asynchronous generators."""
-
     def setUp(self):
         super().setUp()
         self.handlers = Streams()
         self.app.add(self.handlers)
 
     def test_yielded_values_are_streamed_as_replies(self):
-        """What is yielded are replies that others follow; the end is a final, empty one."""
         answer = self.call("streams.count", b"2")
         self.assertEqual(answer.replies, [(b"0", kinds.JSON, True), (b"1", kinds.JSON, True), (b"", kinds.RAW, False)])
         answer = self.call("streams.count", b"0")
         self.assertEqual(answer.replies, [(b"", kinds.RAW, False)])
 
     def test_only_calls_can_stream_replies(self):
-        """Nobody would get the replies to a push."""
         self.assertRaises(NoProvider, self.told, "streams.count", b"2")
 
     def test_cancel_closes_the_generator(self):
-        """Replies go out as they are made; cancelling closes the generator."""
         answer = self.call("streams.paced")
         self.clock.pump([1, 1])
         self.assertEqual([body for body, _, _ in answer.replies], [b"0", b"1", b"2"])
+
         answer.cancel()
         self.assertEqual((self.handlers.closed, self.app.running), (["paced"], 0))
         self.assertEqual(self.texts("slow: streams.paced took"), [], "a stream may last")
 
     def test_endless_generator_yields_to_reactor(self):
-        """A generator that never waits gives way after some replies, and is closed when its caller leaves."""
         answer = self.call("streams.endless")
         self.assertEqual(len(answer.replies), REPLIES_PER_TURN_MAX)
         self.clock.advance(GIVE_WAY_S)
         self.assertEqual(len(answer.replies), 2 * REPLIES_PER_TURN_MAX)
+
         answer.cancel()
         self.assertEqual(self.handlers.closed, ["endless"])
         self.clock.advance(1)
         self.assertEqual((len(answer.replies), self.clock.getDelayedCalls()), (2 * REPLIES_PER_TURN_MAX, []))
 
     def test_slow_caller_pauses_generator(self):
-        """While the caller does not take what was sent to it, or is away, nothing more is made."""
         peer = self.session.peer
         peer.queued = QUEUED_BYTES_MAX + 1
         answer = self.call("streams.endless")
         self.clock.pump([0.1] * 10)
         self.assertEqual(len(answer.replies), 1)
+
         self.session.peer = None
         self.clock.pump([0.1] * 10)
         self.assertEqual(len(answer.replies), 1)
+
         peer.queued = 0
         self.session.peer = peer
         self.clock.advance(0.1)
@@ -409,7 +387,6 @@ class StreamTests(AppTestCase):
         answer.cancel()
 
     def test_error_ends_reply_stream(self):
-        """An error after some replies ends them."""
         answer = self.call("streams.breaks")
         self.assertEqual(answer.replies, [(b"1", kinds.JSON, True)])
         self.assertIsInstance(answer.error, InternalError)
@@ -417,8 +394,6 @@ class StreamTests(AppTestCase):
 
 
 class Speaks:
-    """Uses the context."""
-
     async def everything(self, ctx: Context) -> list[Any]:
         await ctx.push("told", {"a": 1}, metadata={"m": "1"})
         reached = await ctx.publish("room.1", "text")
@@ -429,40 +404,38 @@ class Speaks:
 
 
 class ContextTests(AppTestCase):
-    """What a handler may do."""
-
     def setUp(self):
         super().setUp()
         self.app.add(Speaks())
 
     def test_context_methods_reach_the_node(self):
-        """push, publish, push_user and bind go to the node, in the caller's codec, from nobody unless told so."""
         answer = self.call("speaks.everything", b"{}", fields={kinds.METADATA: {"k": "v"}})
         self.assertEqual(json.loads(answer.replies[0][0]), [3, 3, 2, 1, "carl", {"k": "v"}])
+
         session, pushed = self.node.pushed[0]
         self.assertIs(session, self.session)
         self.assertEqual(
             (pushed.kind, pushed.name, pushed.body, pushed.codec, pushed.fields),
             (kinds.PUSH, "told", b'{"a":1}', kinds.JSON, {kinds.METADATA: {"m": "1"}}),
         )
+
         (realm, first), (_, second) = self.node.published
         self.assertEqual(
             (realm, first.name, first.body, first.codec, first.sender),
             ("default", "room.1", b'"text"', kinds.JSON, None),
         )
         self.assertEqual((second.body, second.codec, second.sender), (b"raw", kinds.RAW, self.session.sender))
+
         realm, user, device, message = self.node.told[0]
         self.assertEqual(
             (realm, user, device, message.name, message.body), ("default", "bob", "phone", "told", b"null")
         )
 
     def test_publish_waits_for_storage(self):
-        """A publication that is stored first is waited for."""
         self.node.later = True
         answer = self.call("speaks.everything")
         self.assertEqual(json.loads(answer.replies[0][0])[:2], [3, 3])
 
     def test_handler_sends_in_callers_codec(self):
-        """What a handler sends is in its caller's codec."""
         self.call("speaks.everything", b"\x80", kinds.MSGPACK)
         self.assertEqual(self.node.pushed[0][1].codec, kinds.MSGPACK)

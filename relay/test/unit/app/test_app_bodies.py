@@ -19,8 +19,6 @@ from relay.wire.message import Message
 
 @route("")
 class Bodies:
-    """Arguments and results."""
-
     def nothing(self) -> str:
         return "nothing"
 
@@ -68,14 +66,11 @@ class Bodies:
 
 
 class BodyTests(AppTestCase):
-    """From bodies to arguments, from results to bodies."""
-
     def setUp(self):
         super().setUp()
         self.app.add(Bodies())
 
     def test_single_parameter_gets_whole_body(self):
-        """One parameter is the whole body."""
         self.assertEqual(self.result("point", {"x": 1, "y": 2}), {"x": 2, "y": 1})
         self.assertEqual(self.result("numbers", [1, 2, 3]), 6)
         self.assertEqual(self.result("anything", {"a": 1}), "dict")
@@ -85,14 +80,12 @@ class BodyTests(AppTestCase):
         self.assertEqual(self.result("nothing", {"not": "looked at"}), "nothing")
 
     def test_parameters_are_read_from_object_keys(self):
-        """Several parameters are the keys of an object; unknown keys are ignored."""
         self.assertEqual(self.result("several", {"x": 1}), [1, 2, []])
         self.assertEqual(self.result("several", {"x": 1, "y": 3, "tags": ["a"], "z": 0}), [1, 3, ["a"]])
         self.assertEqual(self.result("context", 5), ["ann", "context", {}, 5])
         self.assertEqual(self.result("untyped", 5), ["ann", 5])
 
     def test_msgpack_caller_gets_msgpack(self):
-        """A caller that speaks MessagePack gets MessagePack."""
         body = msgspec.msgpack.encode({"x": 1, "y": 2})
         for name, expected in [("point", {"x": 2, "y": 1}), ("several", [1, 2, []])]:
             reply, codec, _ = self.call(name, body, kinds.MSGPACK).replies[0]
@@ -104,7 +97,6 @@ class BodyTests(AppTestCase):
         st.integers(0, 5),
     )
     def test_positional_call_matches_reference(self, name: str, body: bytes, codec: int) -> None:
-        """A call by position gives what the call with the dictionary of arguments gives, errors too."""
         function = getattr(Bodies(), name)
         arguments = ArgumentDecoder(function, Context, name)
         context: Any = Context(self.app, self.session, Message(kinds.PULL), name)
@@ -120,7 +112,6 @@ class BodyTests(AppTestCase):
         self.assertEqual(repr(fast), repr(plain))
 
     def test_bytes_and_str_parameters_are_converted(self):
-        """bytes are the body as it is; a string is text, or what JSON and MessagePack hold."""
         self.assertEqual(self.call("raw", b"\x00\xff", kinds.RAW).replies, [(b"\xff\x00", kinds.RAW, False)])
         self.assertEqual(self.call("raw", b"[1]", kinds.JSON).replies, [(b"]1[", kinds.RAW, False)])
         self.assertEqual(self.call("text", b"ab", kinds.TEXT).replies, [(b"AB", kinds.TEXT, False)])
@@ -131,7 +122,6 @@ class BodyTests(AppTestCase):
         self.assertEqual(self.call("anything", b"x", kinds.RAW).replies[0][0], b"bytes")
 
     def test_mismatched_body_is_bad_body(self):
-        """A body that does not fit is ``bad_body``, and the method is not called."""
         for name, body, codec in [
             ("point", b"{", kinds.JSON),
             ("point", b"", kinds.JSON),
@@ -154,36 +144,30 @@ class BodyTests(AppTestCase):
         self.assertEqual(sum(self.app.errors.values()), 0)
 
     def test_reply_sets_codec_and_metadata(self):
-        """A ``Reply`` says codec and metadata itself."""
         answer = self.call("reply")
         self.assertEqual(answer.replies, [(b"\x01", kinds.CBOR, False)])
         self.assertEqual(answer.fields, [{kinds.METADATA: {"k": "v"}}])
 
     def test_unencodable_result_is_internal_error(self):
-        """A result that cannot be written is the handler's mistake: ``internal``."""
         self.assertIsInstance(self.call("unwritable").error, InternalError)
         self.assertEqual(len(self.flushLoggedErrors(TypeError)), 1)
 
     def test_filtered_body_is_not_read_as_plain(self):
-        """A body under a transfer filter is not taken for the body itself."""
         answer = self.call("raw", b"x", fields={kinds.FILTERS: (1,)})
         self.assertIsInstance(answer.error, FilterError)
 
 
 class OfWamp(AppTestCase):
-    """What WAMP clients say in several values."""
-
     def test_args_and_kwargs_map_to_parameters(self):
-        """By position and name; one parameter gets what there is of both."""
         bodies = Bodies()
-        for function, body, wanted in (
+        for function, body, expected in (
             (bodies.several, b'{"args":[1,5],"kwargs":{"tags":["a"]}}', [1, 5, ["a"]]),
             (bodies.several, b'{"args":[],"kwargs":{"x":1}}', [1, 2, []]),
             (bodies.numbers, b'{"args":[1,2,3],"kwargs":{}}', 6),
             (bodies.point, b'{"args":[],"kwargs":{"x":1,"y":2}}', Point(2, 1)),
         ):
             arguments = ArgumentDecoder(function, Context, "test")
-            self.assertEqual(arguments.call(function, body, kinds.WAMP, None), wanted)
+            self.assertEqual(arguments.call(function, body, kinds.WAMP, None), expected)
             for wrong in (b'{"args":[1,2,3,4],"kwargs":{"z":{}}}', b"[]"):
                 with self.assertRaises(BadBody):
                     arguments.call(function, wrong, kinds.WAMP, None)

@@ -30,5 +30,5 @@ class FailureTests(AppTestCase):
         self.app.add(Handlers())
         answers = [self.call(f"handlers.{name}") for name in ("plain", "at_once", "later", "codec")]
         gate.callback(None)
-        self.assertEqual([type(each.error) for each in answers], [InternalError] * 4)
+        self.assertEqual([type(answer.error) for answer in answers], [InternalError] * 4)
         self.flushLoggedErrors()

@@ -16,8 +16,6 @@ from relay.wire.message import Message
 
 
 class Home:
-    """Routes of several kinds."""
-
     _seen: list[str]
 
     def __init__(self) -> None:
@@ -69,23 +67,17 @@ class Home:
 
 @route("")
 class Bare:
-    """Its methods follow the prefix."""
-
     def here(self) -> None:
         return None
 
 
 @route("page")
 class Renamed(Bare):
-    """It has its base's method too."""
-
     def there(self) -> None:
         return None
 
 
 class HTTPPage:
-    """Its name is written http_page."""
-
     prefix = "group"
 
     def here(self) -> None:
@@ -93,15 +85,12 @@ class HTTPPage:
 
 
 class RouteTests(AppTestCase):
-    """Names."""
-
     def setUp(self):
         super().setUp()
         self.home = Home()
         self.app.add(self.home, "group")
 
     def test_route_names_derive_from_class_and_method(self):
-        """A method answers prefix, class and method in snake_case; decorators name it otherwise."""
         self.assertEqual(
             set(self.app.providers()),
             {
@@ -130,11 +119,11 @@ class RouteTests(AppTestCase):
         verifyObject(IResponder, FakeAnswer())
 
     def test_calls_and_pushes_have_separate_routes(self):
-        """A name may have one method for pulls and another for pushes; one that is missing is no provider."""
         self.assertEqual(self.result("group.home.both"), "pulled")
         self.told("group.home.both")
         self.told("group.home.only_push")
         self.assertEqual(self.home._seen, ["pushed", "only push"])
+
         error = self.call("group.home.only_push").error
         self.assertIsInstance(error, NoProvider)
         assert error is not None
@@ -142,14 +131,11 @@ class RouteTests(AppTestCase):
         self.assertRaises(NoProvider, self.told, "group.home.only_pull")
 
     def test_class_prefix_can_be_changed_or_omitted(self):
-        """The class's part may be another or left out; methods of bases are routes too."""
         self.app.add(Renamed(), "a")
         self.app.add(Bare(), "b")
         self.assertLessEqual({"a.page.here", "a.page.there", "b.here"}, set(self.app.providers()))
 
     def test_plugin_routes_use_their_prefix(self):
-        """``routes()`` of plugins gives the objects; their attribute ``prefix`` begins the names."""
-
         class Plugin:
             name = "p"
 
@@ -160,8 +146,6 @@ class RouteTests(AppTestCase):
         self.assertIn("group.http_page.here", self.app.providers())
 
     def test_invalid_route_aborts_startup(self):
-        """What cannot work stops the start, with the method's name."""
-
         class Generator:
             def numbers(self) -> Any:
                 yield 1
@@ -189,13 +173,12 @@ class RouteTests(AppTestCase):
             self.assertIn("Home" if wrong is Home else "numbers", str(error))
         for prefix in ("a.*", "x" * 255, "a\n"):
             self.assertRaises(ConfigError, self.app.add, Home(), prefix)
+
         error = self.assertRaises(ConfigError, self.app.add, Home(), "group")
         self.assertIn("group.home", str(error))
 
 
 class Unknowns:
-    """Takes what nobody else does, below its own name."""
-
     def __init__(self) -> None:
         self.seen: list[str] = []
 
@@ -219,8 +202,6 @@ class Unknowns:
 
 @route("")
 class Everything:
-    """Takes all of it."""
-
     @unknown
     @pull
     def rest(self, ctx: Context) -> str:
@@ -228,14 +209,10 @@ class Everything:
 
 
 class UnknownTests(AppTestCase):
-    """Names without a route."""
-
     def test_no_fallback_without_unknown_handlers(self):
-        """Without such handlers there is nothing to ask."""
         self.assertIsNone(self.app.unknown())
 
     def test_fallback_handles_names_below_its_class(self):
-        """An unknown-route method takes what is below its class's name, pulls and pushes apart."""
         handlers = Unknowns()
         self.app.add(handlers, "p")
         self.assertEqual(self.result("p.unknowns.known"), "known")
@@ -243,12 +220,12 @@ class UnknownTests(AppTestCase):
         self.assertEqual(self.result("p.unknowns.only_push"), "unknown p.unknowns.only_push")
         self.told("p.unknowns.z")
         self.assertEqual(handlers.seen, ["p.unknowns.z"])
+
         for name in ("p.unknowns", "p.unknownsx", "q", "p.other.x"):
             self.assertIsInstance(self.call(name).error, NoProvider)
             self.assertRaises(NoProvider, self.told, name)
 
     def test_longest_fallback_prefix_wins(self):
-        """The nearest one takes it; one without a name takes all the rest."""
         self.app.add(Everything())
         self.app.add(Unknowns())
         self.assertEqual(self.result("unknowns.x"), "unknown unknowns.x")
@@ -258,7 +235,6 @@ class UnknownTests(AppTestCase):
         verifyObject(ILocalProvider, provider)
 
     def test_requested_procedure_name_counts(self):
-        """The procedure that was asked for counts, not the name that it sees."""
         self.app.add(Unknowns())
         answer = FakeAnswer()
         provider = self.app.unknown()

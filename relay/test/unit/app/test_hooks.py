@@ -20,8 +20,6 @@ from relay.wire.message import Message
 
 
 class Plugin:
-    """A plugin with the hooks it is given."""
-
     def __init__(self, name: str = "p", **hooks: Any) -> None:
         self.name = name
         self.__dict__.update(hooks)
@@ -32,18 +30,18 @@ def message(text: str = "") -> Message:
 
 
 def adding(text: str):
-    """A hook that appends to the body."""
+    """Return a hook that appends ``text`` to the body."""
 
-    def hook(session: Any, given: Message) -> Message:
-        return Message(given.kind, given.name, given.body + text.encode())
+    def hook(session: Any, original: Message) -> Message:
+        return Message(original.kind, original.name, original.body + text.encode())
 
     return hook
 
 
 def adding_later(text: str, gate: Deferred[None]):
-    async def hook(session: Any, given: Message) -> Message:
+    async def hook(session: Any, original: Message) -> Message:
         await gate
-        return Message(given.kind, given.name, given.body + text.encode())
+        return Message(original.kind, original.name, original.body + text.encode())
 
     return hook
 
@@ -56,12 +54,11 @@ class HooksTestCase(SynchronousTestCase):
     def hooks(self, *plugins: Plugin) -> Any:
         return Hooks(self.clock, 100, plugins)
 
-    def texts(self, contains: str) -> list[str]:
-        """The log lines with ``contains`` in them."""
-        return [text for event in self.events if contains in (text := formatEvent(event))]
+    def log_lines(self, contains: str) -> list[str]:
+        lines = [formatEvent(event) for event in self.events]
+        return [line for line in lines if contains in line]
 
-    def observe(self):
-        """Keep log events from now on."""
+    def capture_log(self):
         self.events: list[Any] = []
         observer: Any = self.events.append
         globalLogPublisher.addObserver(observer)
@@ -69,10 +66,7 @@ class HooksTestCase(SynchronousTestCase):
 
 
 class CompositionTests(HooksTestCase):
-    """What the core finds."""
-
     def test_unimplemented_hook_is_none(self):
-        """A hook that no plugin has is None."""
         hooks = self.hooks(Plugin(before_message=adding("a")))
         for name in HOOKS:
             if name != "before_message":
@@ -80,22 +74,18 @@ class CompositionTests(HooksTestCase):
         self.assertIsNotNone(hooks.before_message)
 
     def test_rewrites_are_chained_in_order(self):
-        """Each plugin gets what the one before it made; the result is there at once."""
         hooks = self.hooks(Plugin("a", before_publish=adding("a")), Plugin(), Plugin("b", before_publish=adding("b")))
         result = hooks.before_publish(self.session, message(">"))
         self.assertIsInstance(result, Message)
         self.assertEqual(result.body, b">ab")
 
     def test_returning_none_leaves_message_unchanged(self):
-        """A hook that returns None leaves the message as it was."""
         hooks = self.hooks(Plugin(before_message=lambda s, m: None))
-        given = message("x")
-        self.assertIs(hooks.before_message(self.session, given), given)
+        original = message("x")
+        self.assertIs(hooks.before_message(self.session, original), original)
 
     def test_coroutine_without_wait_returns_immediately(self):
-        """An asynchronous hook that does not suspend gives its result at once."""
-
-        async def hook(session: Any, given: Message) -> Message:
+        async def hook(session: Any, original: Message) -> Message:
             return message("new")
 
         hooks = self.hooks(Plugin(before_message=hook), Plugin("b", before_message=adding("b")))
@@ -104,7 +94,6 @@ class CompositionTests(HooksTestCase):
         self.assertEqual(result.body, b"newb")
 
     def test_suspended_coroutine_returns_deferred(self):
-        """One that suspends gives a Deferred; the plugins after it are asked when it is done."""
         gate: Deferred[None] = Deferred()
         hooks = self.hooks(
             Plugin("a", before_message=adding("a")),
@@ -118,36 +107,33 @@ class CompositionTests(HooksTestCase):
         self.assertEqual(self.successResultOf(result).body, b"abcd")
 
     def test_check_hooks_run_in_sequence(self):
-        """``accept`` and ``before_subscribe`` are asked one after the other, plain or not."""
-        asked: list[Any] = []
+        calls: list[Any] = []
         gate: Deferred[None] = Deferred()
 
         async def waits(*args: Any) -> None:
-            asked.append("waits")
+            calls.append("waits")
             await gate
 
         hooks = self.hooks(
-            Plugin("a", accept=lambda peer: asked.append(peer.address)),
-            Plugin("b", accept=waits, before_subscribe=lambda *args: asked.append(args[1:])),
-            Plugin("c", accept=lambda peer: asked.append("c")),
+            Plugin("a", accept=lambda peer: calls.append(peer.address)),
+            Plugin("b", accept=waits, before_subscribe=lambda *args: calls.append(args[1:])),
+            Plugin("c", accept=lambda peer: calls.append("c")),
         )
+
         self.assertIsNone(hooks.before_subscribe(self.session, "room.*", None))
-        self.assertEqual(asked, [("room.*", None)])
+        self.assertEqual(calls, [("room.*", None)])
         result = hooks.accept(FakePeer())
         self.assertNoResult(result)
-        self.assertEqual(asked[1:], ["127.0.0.1", "waits"])
+        self.assertEqual(calls[1:], ["127.0.0.1", "waits"])
+
         gate.callback(None)
         self.assertIsNone(self.successResultOf(result))
-        self.assertEqual(asked[3:], ["c"])
+        self.assertEqual(calls[3:], ["c"])
 
 
 class RefusalTests(HooksTestCase):
-    """A hook that raises."""
-
     def test_relay_error_rejects_with_its_code(self):
-        """A ``RelayError`` refuses with its own code, is counted and not logged."""
-
-        def hook(session: Any, given: Message) -> Message:
+        def hook(session: Any, original: Message) -> Message:
             raise Denied("not you")
 
         hooks = self.hooks(Plugin("mod", before_publish=hook), Plugin(before_publish=adding("never")))
@@ -157,9 +143,7 @@ class RefusalTests(HooksTestCase):
         self.assertEqual(self.flushLoggedErrors(), [])
 
     def test_other_exception_rejects_message(self):
-        """Any other exception refuses that one message with ``Refused``; tracebacks are logged now and then."""
-
-        def hook(session: Any, given: Message) -> Message:
+        def hook(session: Any, original: Message) -> Message:
             raise KeyError("secret detail")
 
         hooks = self.hooks(Plugin("mod", before_message=hook))
@@ -168,16 +152,16 @@ class RefusalTests(HooksTestCase):
             self.assertNotIn("secret", str(error))
         self.assertEqual(hooks.errors["mod.before_message"], 5)
         self.assertEqual(len(self.flushLoggedErrors(KeyError)), 1)
+
         self.clock.advance(2)
         self.assertRaises(Refused, hooks.before_message, self.session, message())
         self.assertEqual(len(self.flushLoggedErrors(KeyError)), 1)
 
     def test_exit_in_hook_rejects_message(self):
-        """So does one that would leave the program, at once or after it waited."""
         for kind in (SystemExit, KeyboardInterrupt, asyncio.CancelledError):
             gate: Deferred[None] = Deferred()
 
-            async def hook(session: Any, given: Message, gate: Any = gate, kind: Any = kind) -> Message:
+            async def hook(session: Any, original: Message, gate: Any = gate, kind: Any = kind) -> Message:
                 await gate
                 raise kind
 
@@ -189,10 +173,9 @@ class RefusalTests(HooksTestCase):
             self.assertEqual(len(self.flushLoggedErrors(kind)), 2)
 
     def test_exception_after_wait_rejects_message(self):
-        """The same for a hook that raises after it waited."""
         gate: Deferred[None] = Deferred()
 
-        async def hook(session: Any, given: Message) -> Message:
+        async def hook(session: Any, original: Message) -> Message:
             await gate
             raise KeyError("x")
 
@@ -204,14 +187,12 @@ class RefusalTests(HooksTestCase):
         self.assertEqual(hooks.errors["mod.before_message"], 1)
 
     def test_invalid_result_rejects_message(self):
-        """A hook that returns something else than a message refuses: nobody knows what it meant."""
         hooks = self.hooks(Plugin("mod", before_message=lambda s, m: False, accept=lambda peer: False))
         self.failureResultOf(hooks.before_message(self.session, message()), Refused)
         self.failureResultOf(hooks.accept(FakePeer()), Refused)
         self.assertEqual(len(self.flushLoggedErrors(TypeError)), 2)
 
     def test_lifecycle_errors_refuse_nothing(self):
-        """Hooks about the life of a session are all called, whatever one of them does."""
         called: list[str] = []
 
         def bad(*args: Any) -> None:
@@ -231,6 +212,7 @@ class RefusalTests(HooksTestCase):
                 tick=lambda now: called.append(str(now)),
             ),
         )
+
         hooks.session_started(self.session)
         hooks.session_resumed(self.session)
         hooks.after_message(self.session, message())
@@ -242,10 +224,7 @@ class RefusalTests(HooksTestCase):
 
 
 class BackgroundTests(HooksTestCase):
-    """Hooks that nobody waits for."""
-
     def test_stop_cancels_hooks_and_stops_plugins(self):
-        """Stopping the node cancels what hooks still do, and stops the plugins, the last first."""
         seen: list[str] = []
         never: Deferred[None] = Deferred()
 
@@ -265,7 +244,6 @@ class BackgroundTests(HooksTestCase):
         self.assertEqual(seen, ["cancelled", "b", "a stopped"])
 
     def test_background_is_bounded(self):
-        """Over the limit a hook is not called, and counted as an error."""
         self.patch(hooks_module, "BACKGROUND_MAX", 3)
         waiting: list[Deferred[None]] = []
 
@@ -277,12 +255,13 @@ class BackgroundTests(HooksTestCase):
         for _ in range(5):
             hooks.session_started(self.session)
         self.assertEqual((len(waiting), hooks.errors["a.session_started"]), (3, 2))
+
         waiting[0].callback(None)
         hooks.session_started(self.session)
         self.assertEqual(len(waiting), 4)
 
     def test_ticks_at_a_pace_of_their_own(self):
-        """A plugin with ``tick_s`` is called that often from the start on until the stop, the others once a second."""
+        """A plugin with ``tick_s`` has its own timer, and the others share the node's tick."""
         fast: list[float] = []
         slow: list[float] = []
         hooks = self.hooks(Plugin("fast", tick=fast.append, tick_s=0.05), Plugin("slow", tick=slow.append))
@@ -294,8 +273,7 @@ class BackgroundTests(HooksTestCase):
         self.assertEqual(self.clock.getDelayedCalls(), [])
 
     def test_background_hook_is_slow_only_if_it_blocks(self):
-        """Nobody waits for them: a hook that only waits is not slow, one that holds up the node is, also later."""
-        self.observe()
+        self.capture_log()
         gate: Deferred[None] = Deferred()
 
         async def hook(session: Any) -> None:
@@ -305,12 +283,11 @@ class BackgroundTests(HooksTestCase):
         hooks = self.hooks(Plugin("a", session_started=hook))
         hooks.session_started(self.session)
         self.clock.advance(10)
-        self.assertEqual(self.texts("slow"), [])
+        self.assertEqual(self.log_lines("slow"), [])
         gate.callback(None)
-        self.assertEqual(len(self.texts("slow: a.session_started took 300 ms")), 1)
+        self.assertEqual(len(self.log_lines("slow: a.session_started took 300 ms")), 1)
 
     def test_ticks_do_not_pile_up(self):
-        """A plugin whose last tick is under way is not asked again before it is over."""
         waiting: list[Deferred[None]] = []
 
         async def tick(now_s: float) -> None:
@@ -321,12 +298,12 @@ class BackgroundTests(HooksTestCase):
         hooks.tick(1.0)
         hooks.tick(2.0)
         self.assertEqual(len(waiting), 1)
+
         waiting[0].callback(None)
         hooks.tick(3.0)
         self.assertEqual(len(waiting), 2)
 
     def test_failed_plugin_start_stops_earlier_plugins(self):
-        """Plugins are started in order, with the node; one that cannot start names itself and stops those before it."""
         seen: list[Any] = []
         node = FakeNode()
 
@@ -336,6 +313,7 @@ class BackgroundTests(HooksTestCase):
         good = Plugin("good", start=seen.append, stop=lambda: seen.append("stopped"))
         self.successResultOf(Deferred.fromCoroutine(self.hooks(good, Plugin()).start(node)))
         self.assertEqual(seen, [node])
+
         bad = self.hooks(good, Plugin("bad", start=fails))
         error = self.failureResultOf(Deferred.fromCoroutine(bad.start(node)), ConfigError)
         self.assertIn("bad", str(error.value))
@@ -344,47 +322,47 @@ class BackgroundTests(HooksTestCase):
 
 
 class SlowTests(HooksTestCase):
-    """Hooks that take too long are reported with their name and time."""
-
     def setUp(self):
         super().setUp()
-        self.observe()
+        self.capture_log()
 
     def test_blocking_hook_is_reported(self):
-        """A plain hook that blocks is reported, now and then."""
-
-        def hook(session: Any, given: Message) -> None:
+        def hook(session: Any, original: Message) -> None:
             self.clock.advance(0.25)
 
         hooks = self.hooks(Plugin("mod", before_message=hook))
         for _ in range(3):
             hooks.before_message(self.session, message())
-        self.assertEqual(len(self.texts("slow: mod.before_message took 250 ms, and blocked the node for 250 ms")), 1)
+        self.assertEqual(
+            len(self.log_lines("slow: mod.before_message took 250 ms, and blocked the node for 250 ms")), 1
+        )
         self.assertEqual(hooks.seconds["mod.before_message"], 0.75)
 
     def test_fast_hook_is_not_reported(self):
-        """A hook within the limit is not reported."""
         hooks = self.hooks(Plugin("mod", before_message=lambda s, m: self.clock.advance(0.05)))
         hooks.before_message(self.session, message())
-        self.assertEqual(self.texts("slow"), [])
+        self.assertEqual(self.log_lines("slow"), [])
 
     def test_slow_async_hook_is_reported_twice(self):
-        """One that waits is reported while it waits, and again when it is over."""
+        """It is reported once while it is waiting, and again when it finishes."""
         gate: Deferred[None] = Deferred()
         hooks = self.hooks(Plugin("mod", before_message=adding_later("x", gate)))
         result = hooks.before_message(self.session, message())
         self.clock.advance(0.05)
-        self.assertEqual(self.texts("slow"), [])
+        self.assertEqual(self.log_lines("slow"), [])
+
         self.clock.advance(0.05)
-        self.assertEqual(len(self.texts("slow: mod.before_message is still running after 100 ms")), 1)
+        self.assertEqual(len(self.log_lines("slow: mod.before_message is still running after 100 ms")), 1)
         self.clock.advance(10)
-        self.assertEqual(len(self.texts("slow")), 1)
+        self.assertEqual(len(self.log_lines("slow")), 1)
+
         gate.callback(None)
         self.successResultOf(result)
-        self.assertEqual(len(self.texts("slow: mod.before_message took 10100 ms, and blocked the node for 0 ms")), 1)
+        self.assertEqual(
+            len(self.log_lines("slow: mod.before_message took 10100 ms, and blocked the node for 0 ms")), 1
+        )
 
     def test_short_wait_is_not_reported(self):
-        """One that is over in time is not reported, and leaves no timer behind for long."""
         gate: Deferred[None] = Deferred()
         hooks = self.hooks(Plugin("mod", before_message=adding_later("x", gate)))
         self.clock.advance(1)
@@ -392,7 +370,7 @@ class SlowTests(HooksTestCase):
         self.clock.advance(0.05)
         gate.callback(None)
         self.clock.pump([0.05] * 10)
-        self.assertEqual(self.texts("slow"), [])
+        self.assertEqual(self.log_lines("slow"), [])
         self.assertEqual(self.clock.getDelayedCalls(), [])
 
 
@@ -400,8 +378,6 @@ class RunTests(SynchronousTestCase):
     """``coroutines.run`` is ``Deferred.fromCoroutine`` without the Deferred, where none is needed."""
 
     def test_result_and_error_at_once(self):
-        """A coroutine that does not wait is a plain call."""
-
         async def result() -> int:
             return 5
 
@@ -412,8 +388,6 @@ class RunTests(SynchronousTestCase):
         self.assertRaises(KeyError, coroutines.run, error())
 
     def test_agrees_with_twisted(self):
-        """Values, failures and cancellation reach the coroutine as they do through ``Deferred.fromCoroutine``."""
-
         async def body(first: Deferred[int], second: Deferred[int], seen: list[Any]) -> Any:
             seen.append(await first)
             try:

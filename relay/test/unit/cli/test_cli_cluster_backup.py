@@ -25,13 +25,14 @@ RECORDS = [KeyRecord("a", b"1"), HistoryRecord("r", "c", "e", (0, 0, 0), 1, [Pub
 class BackupCommandTests(SynchronousTestCase):
     def setUp(self):
         self.frames = list(encode_backup(Origin(1, 10, 0, "prod", 0), RECORDS))
-        self.backup, self.data = Path(self.mktemp()), self.mktemp()
+        self.backup = Path(self.mktemp())
+        self.data = self.mktemp()
         self.backup.write_bytes(b"".join(self.frames))
 
     def relay(self, *arguments):
         output = io.StringIO()
         with contextlib.redirect_stdout(output), contextlib.redirect_stderr(output):
-            return run([str(each) for each in arguments]), output.getvalue()
+            return run([str(argument) for argument in arguments]), output.getvalue()
 
     def test_verify_shows_the_contents(self):
         status, output = self.relay("cluster", "verify", self.backup)
@@ -39,7 +40,8 @@ class BackupCommandTests(SynchronousTestCase):
         self.assertIn("sound: cluster prod at 1970-01-01 00:00:00 UTC; 1 publications in 1 channels", output)
 
     def test_any_damage_is_detected(self):
-        whole, frames = b"".join(self.frames), self.frames
+        whole = b"".join(self.frames)
+        frames = self.frames
         flipped = [whole[:at] + bytes([whole[at] ^ 1]) + whole[at + 1 :] for at in range(len(whole))]
         truncated = [whole[:at] for at in range(len(whole))]
         for content in (*flipped, *truncated, whole + b"x", b"".join(frames[:2] + frames[3:])):

@@ -27,17 +27,13 @@ def listed(*group):
 
 
 class HelpTests(SynchronousTestCase):
-    """The help lists each command once, under its preferred name."""
-
     def test_commands_are_listed_by_section(self):
-        """Commands are listed under their section's title."""
         output = relay("--help").output
         self.assertEqual(re.findall(r"^(\w[\w ]+):$", output, re.MULTILINE), ["Options", *SECTIONS])
         self.assertRegex(output, r"Send and receive messages:\n  publish +Publish .*\n  subscribe ")
         self.assertEqual(listed(), [*COMMANDS, "completion"])
 
     def test_aliases_are_not_listed(self):
-        """Only the preferred name of a command appears."""
         for group, shown, hidden in (
             ((), {"run", "publish", "subscribe"}, {"start", "pub", "sub"}),
             (("queue",), {"enqueue", "dead-letters"}, {"put", "dead"}),
@@ -48,7 +44,6 @@ class HelpTests(SynchronousTestCase):
             self.assertEqual(set(listed(*group)) & (shown | hidden), shown)
 
     def test_unknown_command_suggests_similar_ones(self):
-        """An unknown command is a usage error that names similar commands, if there are any."""
         for typed, ending in (
             ("subscibe", "Did you mean 'subscribe'?"),
             ("subb", "Did you mean 'subscribe'?"),
@@ -61,10 +56,7 @@ class HelpTests(SynchronousTestCase):
 
 
 class AliasTests(SynchronousTestCase):
-    """An alias does the same as the command's preferred name."""
-
     def test_aliases_run_the_same_command(self):
-        """Both names run the same implementation with the same options."""
         runs = []
         for module in (client_run, queue_run):
             self.patch(module, "run", lambda name, options: runs.append((name, options)) or 0)
@@ -80,7 +72,6 @@ class AliasTests(SynchronousTestCase):
         self.assertEqual((runs[0][1]["once"], runs[4][1]["idempotency_key"]), ("k", "k"))
 
     def test_cluster_init_matches_raft_init(self):
-        """``cluster init`` and ``raft init`` write the same files."""
         directory = Path(self.mktemp())
         written = []
         for group in ("cluster", "raft"):
@@ -93,8 +84,6 @@ class AliasTests(SynchronousTestCase):
 
 
 class TokenTests(SynchronousTestCase):
-    """``relay token create`` and its older forms."""
-
     def setUp(self):
         self.file = self.mktemp() + ".json"
         entry = {"name": "shop", "algorithms": ["HS256"], "secret": SECRET}
@@ -108,11 +97,9 @@ class TokenTests(SynchronousTestCase):
         return claims.pop("exp") - claims.pop("iat"), claims
 
     def test_token_lasts_a_day_by_default(self):
-        """A token lasts a day and has no permissions of its own."""
         self.assertEqual(self.claims("create ann"), (86_400, {"sub": "ann"}))
 
     def test_options_set_lifetime_realm_and_permissions(self):
-        """The options set the lifetime, realm and permissions."""
         self.assertEqual(
             self.claims("create ann --for 60 --issuer shop --realm r --publish a.* --publish b --call **"),
             (60, {"sub": "ann", "realm": "r", "permissions": {"publish": ["a.*", "b"], "call": ["**"]}}),
@@ -125,6 +112,5 @@ class TokenTests(SynchronousTestCase):
         self.assertEqual(self.claims("make ann --may publish=a.*"), (3600, claims))
 
     def test_invalid_pattern_error_names_option(self):
-        """The error names the option."""
         result = relay("token", "create", "ann", "--call", "**.a", "--config", self.file)
         self.assertIn("--call **.a: ", str(result.exception))

@@ -21,8 +21,6 @@ from relay.test.support.models.wal_model import SMALL, entries
 
 
 class WalCommandTests(unittest.TestCase):
-    """On a small log that was closed, or is still open."""
-
     def setUp(self):
         self.directory = self.mktemp()
         self.log = WriteAheadLog(OsFileSystem(), self.directory, SMALL)
@@ -35,28 +33,25 @@ class WalCommandTests(unittest.TestCase):
         self.log.close()
 
     def run_command(self, *arguments: str) -> Result:
-        """Run ``relay wal``; nothing in the directory is another one afterwards."""
+        """Run ``relay wal``, and assert that it does not modify the log."""
         before = self.content()
         result = CliRunner().invoke(cli, ["wal", *arguments], standalone_mode=False)
         self.assertEqual(self.content(), before)
         return result
 
     def content(self) -> dict[str, bytes]:
-        """All files."""
-        found = {}
+        files = {}
         for name in os.listdir(self.directory):
             with open(os.path.join(self.directory, name), "rb") as file:
-                found[name] = file.read()
-        return found
+                files[name] = file.read()
+        return files
 
     def damage(self, offset: int, data: bytes) -> None:
-        """Overwrite a part of the first segment."""
         with open(self.path, "r+b") as file:
             file.seek(offset)
             file.write(data)
 
     def test_check_reports_size_and_groups(self):
-        """A sound log: how much of it there is, and each group."""
         result = self.run_command("check", self.directory)
         self.assertEqual(result.return_value, 0)
         self.assertEqual(
@@ -69,22 +64,19 @@ class WalCommandTests(unittest.TestCase):
         )
 
     def test_check_prints_json(self):
-        """The same for programs."""
         result = self.run_command("check", "--json", self.directory)
-        found = json.loads(result.output)
-        self.assertEqual((result.return_value, found["sound"], found["torn_bytes"]), (0, True, 0))
-        self.assertEqual(found["kinds"], {"mark": 1, "first": 1, "entry": 3, "hard_state": 1})
-        self.assertEqual(found["groups"][0]["last_index"], 3)
+        report = json.loads(result.output)
+        self.assertEqual((result.return_value, report["sound"], report["torn_bytes"]), (0, True, 0))
+        self.assertEqual(report["kinds"], {"mark": 1, "first": 1, "entry": 3, "hard_state": 1})
+        self.assertEqual(report["groups"][0]["last_index"], 3)
 
     def test_torn_tail_is_reported_and_left_alone(self):
-        """A torn tail is said, is no fault, and is left where it is."""
         self.damage(5000, b"torn")
         result = self.run_command("check", self.directory)
         self.assertEqual(result.return_value, 0)
         self.assertIn("a torn tail of", result.output)
 
     def test_damage_is_reported_with_file_and_offset(self):
-        """Exit status 1, and file, offset and reason in one line or one object."""
         self.damage(4300, b"!")
         offset = self.log.group(7).positions()[2] & 0xFFFFFFFF
         result = self.run_command("check", self.directory)
@@ -96,7 +88,6 @@ class WalCommandTests(unittest.TestCase):
         self.assertEqual(json.loads(result.output)["damage"]["offset"], offset)
 
     def test_dump_prints_each_record_in_order(self):
-        """A line for each record in order."""
         result = self.run_command("dump", self.directory)
         self.assertEqual(result.return_value, 0)
         lines = result.output.splitlines()
@@ -106,14 +97,13 @@ class WalCommandTests(unittest.TestCase):
         self.assertEqual(len(lines), 6)
 
     def test_dump_prints_json(self):
-        """One object for each record of a group, with the whole payload."""
         result = self.run_command("dump", "--json", "--group", "7", self.directory)
         records = [json.loads(line) for line in result.output.splitlines()]
         self.assertEqual([record["kind"] for record in records], ["entry"] * 3 + ["hard_state"])
         self.assertEqual(base64.b64decode(records[0]["payload"]), bytes([1]) * 40)
 
     def test_dump_of_a_damaged_log(self):
-        """What is before the damage, then the line that says where it is."""
+        """The records before the damage are printed, followed by its location."""
         self.damage(4300, b"!")
         result = self.run_command("dump", self.directory)
         self.assertEqual(result.return_value, 1)
@@ -121,7 +111,6 @@ class WalCommandTests(unittest.TestCase):
         self.assertIn("a record fails its checksum", result.stderr)
 
     def test_missing_log_is_usage_error(self):
-        """A directory that is missing, is a file, or holds no log: the command line is wrong, status 2."""
         empty = self.mktemp()
         os.mkdir(empty)
         for command in ("check", "dump"):
@@ -130,7 +119,7 @@ class WalCommandTests(unittest.TestCase):
                 self.assertIsInstance(result.exception, ConfigError)
 
     def test_scan_is_retried_while_segments_change(self):
-        """While a node is at work a scan that does not fit is made again; only a log at rest is called damaged."""
+        """A running node can change the log during a scan, so only an unchanged log is reported as damaged."""
         scans = []
 
         def scan(directory: str) -> None:

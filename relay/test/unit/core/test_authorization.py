@@ -40,7 +40,9 @@ def guest(core, user, permit):
 
 def denial(client, seq):
     """Return the text of the error for ``seq`` if it was denied, and otherwise None."""
-    replies = [each for each in client.got if each.seq == seq and each.get(kinds.ERROR_CODE) == errors.Denied.code]
+    replies = [
+        message for message in client.got if message.seq == seq and message.get(kinds.ERROR_CODE) == errors.Denied.code
+    ]
     return replies[0].body.decode() if replies else None
 
 
@@ -70,7 +72,7 @@ class ProcedureNameTests(SynchronousTestCase):
                     self.assertIn(f"`{action}` for procedure {name}", denial(eve, eve.send(kind, name, **address)))
                 for name in ("shop.price", "hello"):
                     eve.send(kind, name, **address)
-                self.assertEqual([each.name for each in self.shop.take()], ["shop.price", "hello"])
+                self.assertEqual([message.name for message in self.shop.take()], ["shop.price", "hello"])
 
     def test_the_receiving_node_checks_a_remote_sender(self):
         realm = self.shop.connection.session.realm
@@ -118,7 +120,8 @@ class ExternalAuthorizerTests(SynchronousTestCase):
 
     def test_targets_in_the_body_of_a_builtin_call(self):
         """The handlers have no services behind them, because a refused request must not get that far."""
-        core, hub = self.core, self.core.hub
+        core = self.core
+        hub = self.core.hub
         application = Application(core.node, hub.config.handlers, core.clock, hub.metrics)
         self.addCleanup(application.stop)
         signaling = SignalingService(hub, core.node, hub.config.direct, None, None)
@@ -131,6 +134,7 @@ class ExternalAuthorizerTests(SynchronousTestCase):
         ):
             application.add(procedures, own=True)
         hub.provide(application.providers())
+
         tunnel = {"number": 1, "wanted": {"kind": "tcp", "name": "db"}}
         offer = {"to": "boss", "name": "a.txt", "size": 1, "root": "0" * 64}
         for name, body, expected in (
@@ -147,7 +151,8 @@ class ExternalAuthorizerTests(SynchronousTestCase):
             self.assertIn("the authorizer does not allow", denial(self.eve, seq))
 
     def test_host_of_a_tunnel(self):
-        hub, session = self.core.hub, self.eve.connection.session
+        hub = self.core.hub
+        session = self.eve.connection.session
         tunnels = TunnelRegistry(Tunnels(domain="example.org"), None, hub.wheel, None, None, None, bool)
         wanted = TunnelRequest(kind="http", name="demo", host="shop.example.org")
         opening = Deferred.fromCoroutine(TunnelProcedures(tunnels).open(SimpleNamespace(session=session), 1, wanted))
@@ -170,7 +175,7 @@ class ExternalAuthorizerTests(SynchronousTestCase):
             client.vanish()
             self.assertTrue(session.ended)
             self.assertEqual(self.authorizer.answer(allow), [("door", "publish", {})])
-            self.assertEqual([each.body for each in self.boss.take(kinds.EVENT)], [b"gone"] * allow)
+            self.assertEqual([message.body for message in self.boss.take(kinds.EVENT)], [b"gone"] * allow)
 
     def test_cached_results_end_with_the_identity(self):
         for expected in (1, 0):
@@ -184,16 +189,18 @@ class ExternalAuthorizerTests(SynchronousTestCase):
 
 class WillHookTests(SynchronousTestCase):
     def test_will_passes_through_hooks_that_suspend(self):
-        core, waiting = Core(), Deferred()
+        core = Core()
+        waiting = Deferred()
         boss, eve = core.guest("boss"), core.guest("eve")
         boss.send(kinds.SUBSCRIBE, "door")
         eve.send(kinds.WILL, "door", b"gone")
         core.hooks.before_message = lambda session, message: Message(message.kind, message.name, b"seen")
         core.hooks.before_publish = lambda session, message: waiting.addCallback(lambda _: message)
+
         eve.vanish()
         self.assertEqual(boss.take(kinds.EVENT), [])
         waiting.callback(None)
-        self.assertEqual([each.body for each in boss.take(kinds.EVENT)], [b"seen"])
+        self.assertEqual([message.body for message in boss.take(kinds.EVENT)], [b"seen"])
 
 
 class ChosenReceiverTests(SynchronousTestCase):
@@ -215,13 +222,14 @@ class ChosenReceiverTests(SynchronousTestCase):
             ann.send(kinds.PUBLISH, "news", b"public")
             self.publish_to_bob(ann)
             core.store()
-            self.assertEqual([each.body for each in bob.take(kinds.EVENT)], [b"public", b"private"])
+            self.assertEqual([message.body for message in bob.take(kinds.EVENT)], [b"public", b"private"])
+
             eve.send(kinds.HISTORY, "news")
             eve.send(kinds.LAST_VALUES, "news")
             eve.send(kinds.SUBSCRIBE, "news", {"last": 10})
             core.store()
             core.pass_time(0.2)
-            seen = b"".join(each.body for each in eve.take())
+            seen = b"".join(message.body for message in eve.take())
             self.assertIn(b"public", seen)
             self.assertNotIn(b"private", seen)
 
@@ -232,7 +240,7 @@ class ChosenReceiverTests(SynchronousTestCase):
         self.publish_to_bob(ann)
         self.assertEqual(bob.take(kinds.EVENT), [])
         core.store()
-        self.assertEqual([each.body for each in bob.take(kinds.EVENT)], [b"private"])
+        self.assertEqual([message.body for message in bob.take(kinds.EVENT)], [b"private"])
 
 
 class ResponseTopicTests(SynchronousTestCase):
@@ -260,8 +268,8 @@ class ResponseTopicTests(SynchronousTestCase):
             eve.send(kinds.SUBSCRIBE, pattern, {"retained": True})
         self.node.core.pass_time(0.2)
         got = eve.take()
-        self.assertEqual({each.kind for each in got}, {kinds.REPLY})
-        self.assertNotIn("secret", json.dumps([each.body.decode("latin-1") for each in got]))
+        self.assertEqual({message.kind for message in got}, {kinds.REPLY})
+        self.assertNotIn("secret", json.dumps([message.body.decode("latin-1") for message in got]))
 
     def test_shared_mqtt_subscriptions(self):
         eve = self.node.connected("eve", V5)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from twisted.trial.unittest import SynchronousTestCase
 
+from relay import errors
 from relay.config_auth import Permit
 from relay.test.support.fixtures.core import Core
 from relay.test.support.fixtures.procedures import asked, code
@@ -11,11 +12,8 @@ from relay.wire import kinds
 
 
 class Asking(SynchronousTestCase):
-    """A pull from a user or a session."""
-
     def test_calling_needs_call_permission(self):
-        """``call`` allows it, ``push`` does not."""
-        for permit, expected in ((Permit(call=("bob",)), None), (Permit(push=("bob",)), 21)):
+        for permit, expected in ((Permit(call=("bob",)), None), (Permit(push=("bob",)), errors.Denied.code)):
             core = Core(permit=permit)
             ann, bob = core.guest("ann"), core.guest("bob")
             for target in ({"user": "bob"}, {"session": "s-2"}):

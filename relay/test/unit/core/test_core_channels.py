@@ -7,6 +7,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from twisted.trial.unittest import SynchronousTestCase
 
+from relay import errors
 from relay.config import ChannelRule, Config, Limits
 from relay.config.auth import Permit
 from relay.config.history import ChannelHistory
@@ -19,33 +20,30 @@ from relay.wire.handshake import Members, UserPresence, read
 from relay.wire.message import Fields, Message
 
 
-def error_of(guest: Guest, seq: int) -> int:
-    """The number of the error that answered ``seq``."""
+def reply_error_code(guest: Guest, seq: int) -> int:
     message = guest.answer(seq)
     assert message.kind == kinds.ERROR, message.describe()
     return int(message.get(kinds.ERROR_CODE))
 
 
 class Publishing(SynchronousTestCase):
-    """Publications reach all members, and nobody else."""
-
     hub = Core().hub
 
-    @given(st.dictionaries(st.sampled_from([each for each in kinds.FIELDS if each != kinds.METADATA]), st.just("x")))
+    @given(st.dictionaries(st.sampled_from([field for field in kinds.FIELDS if field != kinds.METADATA]), st.just("x")))
     def test_only_allowed_fields_are_forwarded(self, fields: Fields):
-        """Of a client's fields exactly those go on that the protocol lets through; None when none do."""
         for which in (FORWARDED, FORWARDED_IN_REPLIES):
             plain = {number: value for number, value in fields.items() if number in which}
             self.assertEqual(self.hub.forwarded(fields, which), plain or None)
 
     def test_reaches_members_and_patterns_once(self):
-        """A session that is a member by name and by two patterns gets a publication once; the publisher is told."""
         core = Core()
         ann, bob, eve = core.guest("ann"), core.guest("bob"), core.guest("eve")
         for pattern in ("room.1", "room.*", "**"):
             bob.send(kinds.SUBSCRIBE, pattern)
         eve.send(kinds.SUBSCRIBE, "room.2")
-        bob.take(), eve.take()
+        bob.take()
+        eve.take()
+
         seq = ann.send(kinds.PUBLISH, "room.1", b"hi", codec=kinds.TEXT)
         self.assertEqual(ann.answer(seq).fields, {kinds.REACHED: 1})
         (event,) = bob.take()
@@ -54,7 +52,7 @@ class Publishing(SynchronousTestCase):
         self.assertEqual(eve.take(), [])
 
     def test_from_is_stamped(self):
-        """What a client claims about who it is, is dropped; so are the server's other fields."""
+        """The server sets the sender, and drops any server-only fields that the client sent."""
         core = Core()
         ann, bob = core.guest("ann"), core.guest("bob")
         bob.send(kinds.SUBSCRIBE, "c")
@@ -65,21 +63,19 @@ class Publishing(SynchronousTestCase):
         self.assertEqual(set(event.fields or ()), {kinds.FROM_USER, kinds.FROM_SESSION, kinds.PRIORITY})
 
     def test_audience_selects_subscribers(self):
-        """A dialect may choose among the subscribers; the choice leaves the node in no form."""
         core = Core(Config(channels=(ChannelRule(pattern="kept", history=ChannelHistory()),)))
         ann, *others = (core.guest(user) for user in ("ann", "bob", "eve"))
         for name in ("c", "kept"):
-            for each in others:
-                each.send(kinds.SUBSCRIBE, name)
+            for subscriber in others:
+                subscriber.send(kinds.SUBSCRIBE, name)
             fields: Fields = {kinds.AUDIENCE: lambda session: session.user == "eve", kinds.PRIORITY: 2}
             ann.connection.receive(Message(kinds.PUBLISH, name, seq=7, fields=fields))
             self.assertEqual(ann.answer(7).get(kinds.REACHED), 1)
-            found = [[each.get(kinds.PRIORITY) for each in guest.take(kinds.EVENT)] for guest in others]
-            self.assertEqual(found, [[], [2]])
+            priorities = [[event.get(kinds.PRIORITY) for event in guest.take(kinds.EVENT)] for guest in others]
+            self.assertEqual(priorities, [[], [2]])
             ann.take()
 
     def test_no_echo_skips_publisher(self):
-        """With the flag, or by the channel's rule, a publisher does not get its own publication."""
         core = Core(Config(channels=(ChannelRule(pattern="quiet.*", echo=False),)))
         ann = core.guest("ann")
         ann.send(kinds.SUBSCRIBE, "**")
@@ -91,64 +87,78 @@ class Publishing(SynchronousTestCase):
         self.assertEqual(len(ann.take(kinds.EVENT)), 1)
 
     def test_channels_are_separate_per_realm(self):
-        """The same name in another realm is another channel; users and presence do not cross either."""
         core = Core()
         ann, bob = core.guest("ann", realm="one"), core.guest("bob", realm="two")
         bob.send(kinds.SUBSCRIBE, "**")
         bob.take()
         ann.send(kinds.PUBLISH, "c", b"")
         seq = ann.send(kinds.PUSH, "c", b"", user="bob")
-        self.assertEqual(error_of(ann, seq), 30)
+        self.assertEqual(reply_error_code(ann, seq), errors.NoReceiver.code)
         self.assertEqual(bob.take(), [])
         bob.send(kinds.GOODBYE, "", {"reason": kinds.NORMAL})
         self.assertEqual(sorted(core.hub.realms), ["one"])
 
     def test_rejection_always_sends_error(self):
-        """Denied is an error, never silence, also without a seq; a bad name says so."""
         core = Core(permit=Permit(publish=("mine.{user}.**",), subscribe=("open.*",)))
         ann = core.guest("ann")
         self.assertEqual(ann.answer(ann.send(kinds.PUBLISH, "mine.ann.x", b"")).kind, kinds.REPLY)
-        self.assertEqual(error_of(ann, ann.send(kinds.PUBLISH, "mine.bob.x", b"")), 21)
-        self.assertEqual(error_of(ann, ann.send(kinds.SUBSCRIBE, "open.**")), 21)
-        self.assertEqual(error_of(ann, ann.send(kinds.SUBSCRIBE, "")), 13)
+        self.assertEqual(reply_error_code(ann, ann.send(kinds.PUBLISH, "mine.bob.x", b"")), errors.Denied.code)
+        self.assertEqual(reply_error_code(ann, ann.send(kinds.SUBSCRIBE, "open.**")), errors.Denied.code)
+        self.assertEqual(reply_error_code(ann, ann.send(kinds.SUBSCRIBE, "")), errors.BadName.code)
+
         ann.take()
         ann.send(kinds.PUBLISH, "theirs", b"", seq=0)
         (error,) = ann.take()
         self.assertEqual((error.kind, error.seq, error.name), (kinds.ERROR, 0, "theirs"))
+
         core = Core()
         ann = core.guest("ann")
         for bad in ("", "a\x00b", "x" * 256, "$sys.a"):
-            self.assertIn(error_of(ann, ann.send(kinds.PUBLISH, bad, b"")), (13, 21), bad)
+            self.assertIn(
+                reply_error_code(ann, ann.send(kinds.PUBLISH, bad, b"")), (errors.BadName.code, errors.Denied.code), bad
+            )
 
     def test_metadata_is_forwarded_and_validated(self):
-        """Metadata goes along; the server's own keys and too much of it are refused."""
         core = Core(Config(limits=Limits(metadata_bytes_max=30)))
         ann, bob = core.guest("ann"), core.guest("bob")
         bob.send(kinds.SUBSCRIBE, "c")
         bob.take()
         ann.send(kinds.PUBLISH, "c", b"", metadata={"k": "v"})
         self.assertEqual(bob.take()[0].get(kinds.METADATA), {"k": "v"})
-        self.assertEqual(error_of(ann, ann.send(kinds.PUBLISH, "c", b"", metadata={"relay.x": ""})), 14)
-        self.assertEqual(error_of(ann, ann.send(kinds.PUBLISH, "c", b"", metadata={"k": "v" * 30})), 41)
-        self.assertEqual(error_of(ann, ann.send(kinds.PUBLISH, "c", b"", conflation_key="k" * 65_000)), 41)
+        self.assertEqual(
+            reply_error_code(ann, ann.send(kinds.PUBLISH, "c", b"", metadata={"relay.x": ""})), errors.BadBody.code
+        )
+        self.assertEqual(
+            reply_error_code(ann, ann.send(kinds.PUBLISH, "c", b"", metadata={"k": "v" * 30})),
+            errors.LimitExceeded.code,
+        )
+        self.assertEqual(
+            reply_error_code(ann, ann.send(kinds.PUBLISH, "c", b"", conflation_key="k" * 65_000)),
+            errors.LimitExceeded.code,
+        )
         self.assertEqual(bob.take(), [])
 
     def test_filters_are_undone_for_who_cannot(self):
-        """A filtered body reaches who negotiated the filter as it is, the others unwrapped; a broken one is refused."""
         core = Core()
         ann, bob, eve = core.guest("ann"), core.guest("bob", filters=["gzip"]), core.guest("eve")
         for guest in (bob, eve):
             guest.send(kinds.SUBSCRIBE, "c")
             guest.take()
+
         wrapped = wrap(b"hello" * 100, [kinds.GZIP])
         ann.send(kinds.PUBLISH, "c", wrapped, filters=(kinds.GZIP,))
         (event,) = bob.take()
         self.assertEqual((event.body, event.get(kinds.FILTERS)), (wrapped, (kinds.GZIP,)))
         (event,) = eve.take()
         self.assertEqual((event.body, event.get(kinds.FILTERS)), (b"hello" * 100, None))
-        self.assertEqual(error_of(ann, ann.send(kinds.PUBLISH, "c", b"junk", filters=(kinds.GZIP,))), 15)
+
+        self.assertEqual(
+            reply_error_code(ann, ann.send(kinds.PUBLISH, "c", b"junk", filters=(kinds.GZIP,))), errors.FilterError.code
+        )
         bomb = wrap(b"\0" * 1_000_000, [kinds.GZIP])
-        self.assertEqual(error_of(ann, ann.send(kinds.PUBLISH, "c", bomb, filters=(kinds.GZIP,))), 15)
+        self.assertEqual(
+            reply_error_code(ann, ann.send(kinds.PUBLISH, "c", bomb, filters=(kinds.GZIP,))), errors.FilterError.code
+        )
         self.assertEqual(bob.take() + eve.take(), [])
 
     @given(
@@ -157,88 +167,91 @@ class Publishing(SynchronousTestCase):
     )
     @settings(max_examples=80, deadline=None)
     def test_receivers_match_reference(self, subscriptions, name):
-        """The members found by table and trie are those that a walk over all subscriptions finds."""
         core = Core()
         guests = [core.guest(f"u{number}") for number in range(3)]
         for number, pattern in enumerate(subscriptions):
             guests[number % 3].send(kinds.SUBSCRIBE, pattern)
+
         realm = core.hub.realms["default"]
-        plain = {s for s in realm.sessions if any(names.matches(each, name) for each in s.subscriptions)}
-        found = list(receivers(realm, name))
-        self.assertEqual(len(found), len(set(found)))
-        self.assertEqual(set(found), plain)
+        expected = {
+            session
+            for session in realm.sessions
+            if any(names.matches(subscription, name) for subscription in session.subscriptions)
+        }
+        actual = list(receivers(realm, name))
+        self.assertEqual(len(actual), len(set(actual)))
+        self.assertEqual(set(actual), expected)
 
 
 class Limiting(SynchronousTestCase):
-    """Every table has a bound that can be reached."""
-
     def test_subscriptions_channels_and_members_are_limited(self):
-        """At each limit the next one is refused, and what there was goes on."""
         core = Core(Config(limits=Limits(subscriptions_max=2, channels_max=3, channel_members_max=1)))
         ann, bob = core.guest("ann"), core.guest("bob")
         for name in ("a", "b"):
             self.assertEqual(ann.answer(ann.send(kinds.SUBSCRIBE, name)).kind, kinds.REPLY)
-        self.assertEqual(error_of(ann, ann.send(kinds.SUBSCRIBE, "c")), 41)
-        self.assertEqual(error_of(bob, bob.send(kinds.SUBSCRIBE, "a")), 41)
+        self.assertEqual(reply_error_code(ann, ann.send(kinds.SUBSCRIBE, "c")), errors.LimitExceeded.code)
+        self.assertEqual(reply_error_code(bob, bob.send(kinds.SUBSCRIBE, "a")), errors.LimitExceeded.code)
         self.assertEqual(bob.answer(bob.send(kinds.SUBSCRIBE, "c")).kind, kinds.REPLY)
-        self.assertEqual(error_of(bob, bob.send(kinds.SUBSCRIBE, "d")), 41)
+        self.assertEqual(reply_error_code(bob, bob.send(kinds.SUBSCRIBE, "d")), errors.LimitExceeded.code)
+
         ann.send(kinds.UNSUBSCRIBE, "b")
         self.assertEqual(bob.answer(bob.send(kinds.SUBSCRIBE, "d")).kind, kinds.REPLY)
 
     def test_subscription_options_are_limited_per_session(self):
-        """What subscriptions say of themselves is bounded for a session, not only one by one."""
         core = Core(Config(limits=Limits(subscription_bytes_max=4000)))
         ann = core.guest("ann")
         session = ann.connection.session
         since = {"since": {"epoch": "e" * 255}}
         options = ({"info": "i" * 998}, {"role": "r" * 200}, {"tags": {"t": "v" * 839}}, since)
         sizes = []
-        for number, each in enumerate(options):
-            self.assertEqual(ann.answer(ann.send(kinds.SUBSCRIBE, str(number), each)).kind, kinds.REPLY)
+        for number, option in enumerate(options):
+            self.assertEqual(ann.answer(ann.send(kinds.SUBSCRIBE, str(number), option)).kind, kinds.REPLY)
             sizes.append(session.subscribed_bytes)
         self.assertEqual(sizes, [1000, 1200, 2200, 2455])
+
         ann.send(kinds.SUBSCRIBE, "4", {"info": "i" * 998})
-        self.assertEqual(error_of(ann, ann.send(kinds.SUBSCRIBE, "5", {"info": "i" * 998})), 41)
-        self.assertEqual(error_of(ann, ann.send(kinds.SUBSCRIBE, "6", {"since": {"epoch": "e" * 256}})), 14)
+        self.assertEqual(
+            reply_error_code(ann, ann.send(kinds.SUBSCRIBE, "5", {"info": "i" * 998})), errors.LimitExceeded.code
+        )
+        self.assertEqual(
+            reply_error_code(ann, ann.send(kinds.SUBSCRIBE, "6", {"since": {"epoch": "e" * 256}})), errors.BadBody.code
+        )
         self.assertEqual(ann.answer(ann.send(kinds.SUBSCRIBE, "4", {"role": "r"})).kind, kinds.REPLY)
         self.assertEqual(ann.answer(ann.send(kinds.SUBSCRIBE, "5", {"info": "i" * 998})).kind, kinds.REPLY)
+
         for name in list(session.subscriptions):
             ann.send(kinds.UNSUBSCRIBE, name)
         self.assertEqual(session.subscribed_bytes, 0)
 
     def test_new_pattern_is_refused_at_limit(self):
-        """At ``patterns_max`` a new pattern is refused, not a plain name or a known pattern; one less is room."""
         core = Core(Config(limits=Limits(patterns_max=2)))
         ann, bob = core.guest("ann"), core.guest("bob")
         for name in ("a.*", "b.**", "plain", "a.*"):
             self.assertEqual(ann.answer(ann.send(kinds.SUBSCRIBE, name)).kind, kinds.REPLY, name)
-        self.assertEqual(error_of(ann, ann.send(kinds.SUBSCRIBE, "c.*")), 41)
+        self.assertEqual(reply_error_code(ann, ann.send(kinds.SUBSCRIBE, "c.*")), errors.LimitExceeded.code)
         self.assertNotIn("c.*", core.hub.realms["default"].channels)
         self.assertEqual(bob.answer(bob.send(kinds.SUBSCRIBE, "c.*")).kind, kinds.REPLY)
+
         ann.send(kinds.UNSUBSCRIBE, "plain")
-        self.assertEqual(error_of(ann, ann.send(kinds.SUBSCRIBE, "c.*")), 41)
+        self.assertEqual(reply_error_code(ann, ann.send(kinds.SUBSCRIBE, "c.*")), errors.LimitExceeded.code)
         ann.send(kinds.UNSUBSCRIBE, "a.*")
         self.assertEqual(ann.answer(ann.send(kinds.SUBSCRIBE, "c.*")).kind, kinds.REPLY)
-        self.assertEqual(error_of(ann, ann.send(kinds.SUBSCRIBE, "a.*")), 41)
+        self.assertEqual(reply_error_code(ann, ann.send(kinds.SUBSCRIBE, "a.*")), errors.LimitExceeded.code)
 
     def test_empty_channel_is_deleted(self):
-        """When the last member is gone, so is the channel, also one of a pattern."""
         core = Core()
         ann = core.guest("ann")
         for name in ("a", "a.*", "**"):
             ann.send(kinds.SUBSCRIBE, name)
         realm = core.hub.realms["default"]
         ann.send(kinds.UNSUBSCRIBE, "a")
-        self.assertEqual(error_of(ann, ann.send(kinds.UNSUBSCRIBE, "a")), 35)
+        self.assertEqual(reply_error_code(ann, ann.send(kinds.UNSUBSCRIBE, "a")), errors.NotFound.code)
         ann.vanish()
         self.assertEqual((realm.channels, len(realm.patterns), core.hub.realms), ({}, 0, {}))
 
 
 class Presence(SynchronousTestCase):
-    """Who is in a channel."""
-
     def test_watcher_sees_members_joins_and_leaves(self):
-        """A watcher sees who is there, who joins, and who leaves; with role and info."""
         core = Core()
         ann, bob = core.guest("ann", device="phone"), core.guest("bob")
         ann.send(kinds.SUBSCRIBE, "room", {"role": "host", "info": {"mood": "ok"}})
@@ -247,6 +260,7 @@ class Presence(SynchronousTestCase):
         self.assertEqual(listed["count"], 2)
         self.assertEqual(listed["presence"][0]["user"], "ann")
         self.assertEqual(listed["presence"][0]["info"], {"mood": "ok"})
+
         eve = core.guest("eve")
         bob.take()
         eve.send(kinds.SUBSCRIBE, "room")
@@ -255,27 +269,28 @@ class Presence(SynchronousTestCase):
         self.assertEqual((joined.kind, joined.name, joined.get(kinds.FROM_USER)), (kinds.JOINED, "room", "eve"))
         self.assertEqual((left.kind, left.get(kinds.FROM_USER)), (kinds.LEFT, "eve"))
         answer = read(bob.answer(bob.send(kinds.PRESENCE, "room")), Members)
-        self.assertEqual([each.user for each in answer.members], ["ann", "bob"])
+        self.assertEqual([member.user for member in answer.members], ["ann", "bob"])
 
     def test_presence_works_through_pattern(self):
-        """A watcher of a pattern is told of the channels that match it; of the first member, that there is one now."""
         core = Core()
         ann, bob = core.guest("ann"), core.guest("bob")
         bob.send(kinds.SUBSCRIBE, "room.*", {"presence": True})
         bob.take()
         ann.send(kinds.SUBSCRIBE, "room.7")
-        self.assertEqual([(m.kind, m.name) for m in bob.take()], [(kinds.OCCUPIED, "room.7"), (kinds.JOINED, "room.7")])
+        self.assertEqual(
+            [(message.kind, message.name) for message in bob.take()],
+            [(kinds.OCCUPIED, "room.7"), (kinds.JOINED, "room.7")],
+        )
 
     def test_user_presence_reports_session_count(self):
-        """Whether a user is here, and with how many sessions."""
         core = Core()
         ann = core.guest("ann")
-        core.guest("bob"), core.guest("bob")
+        core.guest("bob")
+        core.guest("bob")
         for user, expected in (("bob", UserPresence(True, 2)), ("eve", UserPresence(False, 0))):
             self.assertEqual(read(ann.answer(ann.send(kinds.PRESENCE, user=user)), UserPresence), expected)
 
     def test_presence_checks_permission_and_size(self):
-        """Presence needs the permission; a large info and presence where it is off are refused; long lists are cut."""
         core = Core(
             Config(
                 limits=Limits(info_bytes_max=10, presence_list_max=2),
@@ -285,14 +300,22 @@ class Presence(SynchronousTestCase):
         )
         guests = [core.guest(f"u{number}") for number in range(3)]
         ann = guests[0]
-        self.assertEqual(error_of(ann, ann.send(kinds.PRESENCE, "closed")), 21)
-        self.assertEqual(error_of(ann, ann.send(kinds.SUBSCRIBE, "closed", {"presence": True})), 21)
-        self.assertEqual(error_of(ann, ann.send(kinds.PRESENCE, "dark")), 12)
-        self.assertEqual(error_of(ann, ann.send(kinds.SUBSCRIBE, "open", {"info": "x" * 20})), 41)
-        self.assertEqual(error_of(ann, ann.send(kinds.SUBSCRIBE, "open", {"presence": 1})), 14)
+
+        self.assertEqual(reply_error_code(ann, ann.send(kinds.PRESENCE, "closed")), errors.Denied.code)
+        self.assertEqual(
+            reply_error_code(ann, ann.send(kinds.SUBSCRIBE, "closed", {"presence": True})), errors.Denied.code
+        )
+        self.assertEqual(reply_error_code(ann, ann.send(kinds.PRESENCE, "dark")), errors.Unsupported.code)
+        self.assertEqual(
+            reply_error_code(ann, ann.send(kinds.SUBSCRIBE, "open", {"info": "x" * 20})), errors.LimitExceeded.code
+        )
+        self.assertEqual(reply_error_code(ann, ann.send(kinds.SUBSCRIBE, "open", {"presence": 1})), errors.BadBody.code)
         for info in (msgspec.msgpack.Ext(5, b"x"), {(1, 2): 3}):
             body = msgspec.msgpack.encode({"info": info})
-            self.assertEqual(error_of(ann, ann.send(kinds.SUBSCRIBE, "open", body, codec=kinds.MSGPACK)), 14)
+            self.assertEqual(
+                reply_error_code(ann, ann.send(kinds.SUBSCRIBE, "open", body, codec=kinds.MSGPACK)), errors.BadBody.code
+            )
+
         for guest in guests:
             guest.send(kinds.SUBSCRIBE, "open")
         answer = read(ann.answer(ann.send(kinds.PRESENCE, "open")), Members)

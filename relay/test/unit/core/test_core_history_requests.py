@@ -6,6 +6,7 @@ from typing import Any
 
 from twisted.trial.unittest import SynchronousTestCase
 
+from relay import errors
 from relay.config.auth import Permit
 from relay.test.support.fixtures.core import Core, Guest
 from relay.test.support.fixtures.history import core_of, offsets, outcome, publish, settle, subscribe
@@ -15,34 +16,34 @@ from relay.wire.message import Message
 
 
 class Choosing(SynchronousTestCase):
-    """Subscriptions that do not take every event."""
-
     def test_tags_filter_live_and_recovered_events(self):
-        """Only events with all of the tags, live and recovered; through a pattern too."""
         core = core_of()
         ann, bob = core.guest("ann"), core.guest("bob")
         for body, tags in ((b"1", {"a": "x", "b": "y"}), (b"2", {"a": "x"}), (b"3", None)):
             bob.send(kinds.PUBLISH, "mem.1", body, seq=0, **({"tags": tags} if tags else {}))
         _, events = subscribe(core, ann, "mem.1", last=9, tags={"a": "x", "b": "y"})
-        self.assertEqual([each.body for each in events], [b"1"])
+        self.assertEqual([message.body for message in events], [b"1"])
+
         subscribe(core, ann, "plain.*", tags={"a": "x"})
         for name in ("mem.1", "plain.1"):
             for body, tags in ((b"4", {"a": "x", "b": "y"}), (b"5", {"a": "x"}), (b"6", {"a": "z"})):
                 bob.send(kinds.PUBLISH, name, body, seq=0, tags=tags)
-        self.assertEqual([each.body for each in ann.take()], [b"4", b"4", b"5"])
+        self.assertEqual([message.body for message in ann.take()], [b"4", b"4", b"5"])
+
         subscribe(core, ann, "**")
         bob.send(kinds.PUBLISH, "mem.1", b"7", seq=0)
-        self.assertEqual([each.body for each in ann.take()], [b"7"])
+        self.assertEqual([message.body for message in ann.take()], [b"7"])
+
         many = {str(number): "" for number in range(17)}
         for kind in (kinds.SUBSCRIBE, kinds.HISTORY):
-            self.assertEqual(outcome(ann.answer(ann.send(kind, "mem.1", {"tags": many})))[0], 41)
+            self.assertEqual(outcome(ann.answer(ann.send(kind, "mem.1", {"tags": many})))[0], errors.LimitExceeded.code)
+
         realm = core.hub.realms["default"]
         ann.vanish()
         self.assertEqual(realm.selective, 0)
 
     def test_max_rate_is_fully_used(self):
-        """Of twenty events a second ten arrive when ten are wished, newest or not, and of ten each; also when they
-        come a little early and late."""
+        """A subscriber limited to ten events per second gets about that many, even with jitter."""
         for rate in (10.0, 20.0):
             for latest in (False, True):
                 core = Core()
@@ -50,13 +51,12 @@ class Choosing(SynchronousTestCase):
                 subscribe(core, ann, "plain", max_rate=10.0, latest=latest)
                 for number in range(int(rate) * 10):
                     bob.send(kinds.PUBLISH, "plain", b"%d" % number, seq=0)
-                    late = 0.004 if number % 3 else -0.008
-                    core.clock.pump([0.01] * round(100 / rate - 1) + [0.01 + late])
-                came = len(ann.take(kinds.EVENT))
-                self.assertTrue(95 <= came <= 102, (rate, latest, came))
+                    jitter_s = 0.004 if number % 3 else -0.008
+                    core.clock.pump([0.01] * round(100 / rate - 1) + [0.01 + jitter_s])
+                received = len(ann.take(kinds.EVENT))
+                self.assertTrue(95 <= received <= 102, (rate, latest, received))
 
     def test_max_rate_drops_excess_events(self):
-        """At most so many a second; the others are left out."""
         core = core_of()
         ann, bob = core.guest("ann"), core.guest("bob")
         subscribe(core, ann, "plain", max_rate=2.0)
@@ -66,7 +66,6 @@ class Choosing(SynchronousTestCase):
         self.assertEqual(len(ann.take()), 6)
 
     def test_tiny_rate_lets_one_event_through(self):
-        """The smallest rate that there is lets one event through, and others who publish notice nothing of it."""
         core = core_of()
         ann, bob = core.guest("ann"), core.guest("bob")
         for latest in (False, True):
@@ -77,33 +76,35 @@ class Choosing(SynchronousTestCase):
             self.assertEqual(len(ann.take()), 1)
 
     def test_latest_conflates_events_by_key(self):
-        """With ``latest`` the newest of each conflation key waits for its turn; the last one always comes."""
         core = core_of(conflation_keys_max=2)
         ann, bob = core.guest("ann"), core.guest("bob")
         subscribe(core, ann, "plain", max_rate=1.0, latest=True)
         for number in range(9):
             bob.send(kinds.PUBLISH, "plain", b"%d" % number, seq=0, conflation_key="xy"[number % 2])
-        self.assertEqual([each.body for each in ann.take()], [b"0"])
+        self.assertEqual([message.body for message in ann.take()], [b"0"])
         core.pass_time(5)
-        self.assertEqual([each.body for each in ann.take()], [b"7", b"8"])
+        self.assertEqual([message.body for message in ann.take()], [b"7", b"8"])
+
         for number in range(9):
             bob.send(kinds.PUBLISH, "plain", b"%d" % number, seq=0, conflation_key=str(number))
         core.pass_time(9)
-        self.assertEqual([each.body for each in ann.take()], [b"0", b"7", b"8"])
-        self.assertEqual(outcome(ann.answer(ann.send(kinds.SUBSCRIBE, "plain", {"latest": True})))[0], 14)
+        self.assertEqual([message.body for message in ann.take()], [b"0", b"7", b"8"])
+        self.assertEqual(
+            outcome(ann.answer(ann.send(kinds.SUBSCRIBE, "plain", {"latest": True})))[0], errors.BadBody.code
+        )
 
     def test_latest_is_bounded(self):
-        """What waits for its turn is bounded in bytes: what waits longest goes."""
+        """The oldest buffered events are dropped at the byte limit."""
         core = core_of(live_bytes_max=2500)
         ann, bob = core.guest("ann"), core.guest("bob")
         subscribe(core, ann, "plain", max_rate=1.0, latest=True)
         for number in range(6):
             bob.send(kinds.PUBLISH, "plain", bytes([number]) * 1000, seq=0, conflation_key=str(number))
         core.pass_time(9)
-        self.assertEqual([each.body[0] for each in ann.take()], [0, 4, 5])
+        self.assertEqual([message.body[0] for message in ann.take()], [0, 4, 5])
 
     def test_latest_is_bounded_for_a_session(self):
-        """What the session's subscriptions keep together is bounded: what finds no room is sent before its turn."""
+        """An event that does not fit in the session's buffer is sent early."""
         core = core_of(session_live_bytes_max=3500)
         ann, bob = core.guest("ann"), core.guest("bob")
         session = ann.connection.session
@@ -111,22 +112,23 @@ class Choosing(SynchronousTestCase):
             ann.send(kinds.SUBSCRIBE, name, {"max_rate": 0.5, "latest": True})
             bob.send(kinds.PUBLISH, name, b"first", seq=0)
         ann.take()
+
         for number in range(3):
             for name in "abcd":
                 bob.send(kinds.PUBLISH, name, bytes([number]) * 1000, seq=0)
             self.assertLessEqual(session.waiting_bytes, 3500)
-        self.assertEqual([(each.name, each.body[0]) for each in ann.take()], [("d", 0), ("d", 1), ("d", 2)])
+        self.assertEqual([(message.name, message.body[0]) for message in ann.take()], [("d", 0), ("d", 1), ("d", 2)])
         core.pass_time(9)
-        self.assertEqual([(each.name, each.body[0]) for each in ann.take()], [("a", 2), ("b", 2), ("c", 2)])
+        self.assertEqual([(message.name, message.body[0]) for message in ann.take()], [("a", 2), ("b", 2), ("c", 2)])
         self.assertEqual(session.waiting_bytes, 0)
 
     def test_resubscribing_replaces_options(self):
-        """Subscribing again with other options takes them; what waited under the old ones does not come."""
         core = core_of()
         ann, bob = core.guest("ann"), core.guest("bob")
         subscribe(core, ann, "plain", max_rate=1.0, latest=True)
         for number in range(3):
             bob.send(kinds.PUBLISH, "plain", b"%d" % number, seq=0)
+
         ann.send(kinds.SUBSCRIBE, "plain")
         bob.send(kinds.PUBLISH, "plain", b"3", seq=0)
         core.pass_time(5)
@@ -136,19 +138,15 @@ class Choosing(SynchronousTestCase):
 
 
 class Reading(SynchronousTestCase):
-    """``history``."""
-
-    def ask(self, core: Core, guest: Guest, name: str, **options: Any) -> tuple[list[Message], HistoryEnd]:
-        """One page."""
+    def read_page(self, core: Core, guest: Guest, name: str, **options: Any) -> tuple[list[Message], HistoryEnd]:
         seq = guest.send(kinds.HISTORY, name, options)
         settle(core)
         got = guest.take()
-        self.assertEqual({each.seq for each in got}, {seq})
-        self.assertTrue(all(each.flags & kinds.MORE for each in got[:-1]))
+        self.assertEqual({message.seq for message in got}, {seq})
+        self.assertTrue(all(message.flags & kinds.MORE for message in got[:-1]))
         return got[:-1], read(got[-1], HistoryEnd)
 
     def test_pages_in_both_directions(self):
-        """All of it, page by page, forwards and backwards; each publication with body, codec, fields and place."""
         for name in ("mem.1", "disk.1"):
             core = core_of(page_messages_max=3)
             publish(core, name, 8, metadata={"k": "v"})
@@ -157,7 +155,7 @@ class Reading(SynchronousTestCase):
                 seen, cursor = [], 0
                 for _ in range(3):
                     where = {"before": cursor} if backwards else {"after": cursor}
-                    page, end = self.ask(core, ann, name, backwards=backwards, **where)
+                    page, end = self.read_page(core, ann, name, backwards=backwards, **where)
                     self.assertEqual((end.epoch, end.first, end.last), ("e1", 1, 8))
                     seen += page
                     cursor = end.next
@@ -167,14 +165,13 @@ class Reading(SynchronousTestCase):
             self.assertEqual((seen[0].body, seen[0].get(kinds.FROM_USER)), (b"7", "publisher"))
 
     def test_history_is_filtered_by_range_time_and_tags(self):
-        """Bounds, time, tags, limits, and the ends alone."""
         core = core_of()
         publish(core, "mem.1", 5)
         core.clock.advance(10)
         publish(core, "mem.1", 3, 5, tags={"t": "1"})
         ann = core.guest("ann")
         now = int(core.hub.wall() * 1000)
-        wanted: tuple[tuple[dict[str, Any], list[int], int], ...] = (
+        cases: tuple[tuple[dict[str, Any], list[int], int], ...] = (
             ({"after": 2, "before": 6}, [3, 4, 5], 0),
             ({"after": 2, "before": 7, "limit": 2}, [3, 4], 4),
             ({"before": 5, "backwards": True, "limit": 2}, [4, 3], 3),
@@ -185,32 +182,36 @@ class Reading(SynchronousTestCase):
             ({"epoch": "other"}, [], 0),
             ({"after": 8}, [], 0),
         )
-        for options, expected, following in wanted:
-            page, end = self.ask(core, ann, "mem.1", **options)
-            self.assertEqual((offsets(page), end.next, end.last), (expected, following, 8), options)
-        page, end = self.ask(core, ann, "mem.2")
+        for options, expected, next_cursor in cases:
+            page, end = self.read_page(core, ann, "mem.1", **options)
+            self.assertEqual((offsets(page), end.next, end.last), (expected, next_cursor, 8), options)
+        page, end = self.read_page(core, ann, "mem.2")
         self.assertEqual((page, end), ([], HistoryEnd("-i1", 1, 0)))
 
     def test_history_needs_subscribe_permission(self):
-        """Whoever may subscribe; not where there is none, not the server's own names, not without a seq."""
         core = Core(core_of().config, Permit(subscribe=("mem.1",)))
         ann = core.guest("ann")
-        for name, number in (("mem.2", 21), ("plain", 21), ("$x", 21), ("mem.*", 13)):
+        for name, number in (
+            ("mem.2", errors.Denied.code),
+            ("plain", errors.Denied.code),
+            ("$x", errors.Denied.code),
+            ("mem.*", errors.BadName.code),
+        ):
             self.assertEqual(outcome(ann.answer(ann.send(kinds.HISTORY, name)))[0], number)
-        self.assertEqual(outcome(ann.answer(ann.send(kinds.HISTORY, "mem.1", {"limit": -1})))[0], 14)
+        self.assertEqual(outcome(ann.answer(ann.send(kinds.HISTORY, "mem.1", {"limit": -1})))[0], errors.BadBody.code)
         ann.send(kinds.HISTORY, "mem.1", seq=0)
-        self.assertEqual(ann.take(kinds.ERROR)[-1].get(kinds.ERROR_CODE), 14)
+        self.assertEqual(ann.take(kinds.ERROR)[-1].get(kinds.ERROR_CODE), errors.BadBody.code)
         anybody = core_of().guest()
-        self.assertEqual(outcome(anybody.answer(anybody.send(kinds.HISTORY, "plain")))[0], 12)
+        self.assertEqual(outcome(anybody.answer(anybody.send(kinds.HISTORY, "plain")))[0], errors.Unsupported.code)
 
     def test_concurrent_reads_are_limited_per_session(self):
-        """A session has at most ``reads_per_session_max`` under way."""
         core = core_of(reads_per_session_max=2)
         ann = core.guest("ann")
         seqs = [ann.send(kinds.HISTORY, "disk.1") for _ in range(3)]
-        self.assertEqual(outcome(ann.answer(seqs[2])), (40, True, "not_done"))
+        self.assertEqual(outcome(ann.answer(seqs[2])), (errors.RateExceeded.code, True, "not_done"))
         settle(core)
         self.assertEqual(ann.answer(seqs[1]).kind, kinds.REPLY)
+
         for _ in range(2):
             ann.send(kinds.HISTORY, "disk.1")
         core.sessions.close(ann.connection.session, kinds.KICKED)
@@ -218,9 +219,8 @@ class Reading(SynchronousTestCase):
         self.assertEqual(core.durable.waiting, [])
 
     def test_read_sees_own_publications(self):
-        """Who publishes and reads reads what it published."""
         core = core_of()
         ann = core.guest("ann")
         ann.send(kinds.PUBLISH, "disk.1", b"x", seq=0)
-        page, _ = self.ask(core, ann, "disk.1")
+        page, _ = self.read_page(core, ann, "disk.1")
         self.assertEqual(offsets(page), [1])

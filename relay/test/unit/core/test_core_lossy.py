@@ -20,44 +20,38 @@ from relay.wire.filters import wrap
 from relay.wire.message import Message
 
 
-class LossyGuest(Guest):
-    """A guest whose transport may lose frames; what it did not is in ``loose``, with its key."""
+class LossyClient(Guest):
+    """A client on a lossy transport. ``loose`` has the out-of-band frames with their keys."""
 
     def __init__(self, core: Core, address: str = "", apart: int = kinds.UNRELIABLE) -> None:
         self.core = core
         self.peer = FakePeer(address)
         self.peer.apart = apart
         self.loose: list[tuple[Message, str | None]] = []
-        self.peer.loose = self._loosely
+        self.peer.loose = self._receive_out_of_band
         self.connection: Any = core.gate.connected(self.peer)
         self.seq = 0
 
-    def _loosely(self, frame: bytes, key: str | None) -> None:
+    def _receive_out_of_band(self, frame: bytes, key: str | None) -> None:
         self.loose.append((decode_frame(frame), key))
 
 
-class ApartGuest(LossyGuest):
-    """A guest whose transport carries independent frames apart, too: in no order with the others."""
+class OutOfBandClient(LossyClient):
+    """A client whose transport also carries independent frames out of band."""
 
     def __init__(self, core: Core, address: str = "") -> None:
         super().__init__(core, address, kinds.UNRELIABLE | kinds.INDEPENDENT)
 
 
 class LossyDevice(Device):
-    """A device over such a transport."""
-
-    guest_of = LossyGuest
+    guest_of = LossyClient
 
 
-class ApartDevice(Device):
-    """A device over the other."""
-
-    guest_of = ApartGuest
+class OutOfBandDevice(Device):
+    guest_of = OutOfBandClient
 
 
 class Counting(SynchronousTestCase):
-    """Both sides of the core."""
-
     @given(
         st.lists(
             st.tuples(
@@ -68,11 +62,10 @@ class Counting(SynchronousTestCase):
             ),
             max_size=30,
         ),
-        st.sampled_from((LossyDevice, ApartDevice)),
+        st.sampled_from((LossyDevice, OutOfBandDevice)),
     )
     @settings(max_examples=150, deadline=None)
     def test_nothing_counted_is_lost_or_done_twice(self, steps: Any, device_of: Any):
-        """Whatever is lost of what may be, counted frames pass once and in order through breaks and resumes."""
         core = Core()
         other = core.guest("other")
         device = device_of(core, "device")
@@ -80,24 +73,25 @@ class Counting(SynchronousTestCase):
         device.send([Message(kinds.SUBSCRIBE, "down", seq=9999)], None)
         other.send(kinds.SUBSCRIBE, "up")
         other.take()
+
         up: list[bytes] = []
         down: list[bytes] = []
-        for number, (what, flags, reach, noticed) in enumerate(steps):
+        for number, (step, flags, reach, noticed) in enumerate(steps):
             body = b"%d" % number
             loose = flags & apart
-            if what == "away":
-                # Nothing is carried apart to who is not there: it is kept, counts, and comes with the resume.
+            if step == "away":
+                # A frame for a disconnected session is buffered and counted, and arrives on resume.
                 device.read(None)
                 down.append(body)
-                say = partial(other.send, kinds.PUBLISH, "down", body, seq=0, flags=flags)
-                self.assertTrue(device.break_and_resume(True, say).resumed)
-            elif what == "break":
+                publish = partial(other.send, kinds.PUBLISH, "down", body, seq=0, flags=flags)
+                self.assertTrue(device.break_and_resume(True, publish).resumed)
+            elif step == "break":
                 device.read(reach)
                 self.assertTrue(device.break_and_resume(noticed).resumed)
-            elif what == "up" and loose:
+            elif step == "up" and loose:
                 if reach:  # it was not lost
                     device.guest.connection.receive(Message(kinds.PUBLISH, "up", b"loose", flags=flags))
-            elif what == "up":
+            elif step == "up":
                 up.append(body)
                 message = device.publish("up", body)
                 message.flags |= flags
@@ -106,20 +100,22 @@ class Counting(SynchronousTestCase):
                     device.read(None)
                     self.assertTrue(device.break_and_resume(noticed).resumed)
             else:
-                down += [] if loose else [body]
+                if not loose:
+                    down.append(body)
                 other.send(kinds.PUBLISH, "down", body, seq=0, flags=flags)
+
         device.read(None)
-        self.assertEqual([m.body for m in other.take(kinds.EVENT) if m.body != b"loose"], up)
-        self.assertEqual([m.body for m in device.arrived if m.kind == kinds.EVENT], down)
+        self.assertEqual([frame.body for frame in other.take(kinds.EVENT) if frame.body != b"loose"], up)
+        self.assertEqual([frame.body for frame in device.arrived if frame.kind == kinds.EVENT], down)
 
     def test_only_unreliable_unacknowledged_frames_go_out_of_band(self):
-        """Only what is unreliable and wants no answer goes loosely; latest has a key of name and conflation key."""
         core = Core()
-        guest = LossyGuest(core)
+        guest = LossyClient(core)
         guest.hello(user="ann", features=["resume"])
         guest.send(kinds.SUBSCRIBE, "c")
         plain = core.guest("bob")
         plain.send(kinds.SUBSCRIBE, "c")
+
         for flags, fields in (
             (0, {}),
             (kinds.UNRELIABLE, {}),
@@ -127,16 +123,17 @@ class Counting(SynchronousTestCase):
         ):
             seq = plain.send(kinds.PUBLISH, "c", b"x", flags=flags, **fields)
             self.assertEqual(plain.answer(seq).get(kinds.REACHED), 2)
+
         self.assertEqual([key for _, key in guest.loose], [None, f"{kinds.EVENT} c\nk"])
-        self.assertEqual(len([m for m in guest.got if m.kind == kinds.EVENT]), 1)
-        self.assertEqual(len([m for m in plain.got if m.kind == kinds.EVENT]), 3)
+        self.assertEqual(len([frame for frame in guest.got if frame.kind == kinds.EVENT]), 1)
+        self.assertEqual(len([frame for frame in plain.got if frame.kind == kinds.EVENT]), 3)
         session = guest.connection.session
         self.assertEqual((session.sent, len(session.unacked)), (2, 2))
 
     def test_oversized_unreliable_frame_is_counted(self):
-        """It counts like any other, so that its place can be told as a gap."""
+        """It takes a sequence number, so that its loss can be reported as a gap."""
         core = Core()
-        guest = LossyGuest(core)
+        guest = LossyClient(core)
         guest.hello(user="ann", features=["resume"])
         guest.send(kinds.SUBSCRIBE, "c")
         guest.peer.loose = lambda frame, key: len(frame) < 100
@@ -144,13 +141,12 @@ class Counting(SynchronousTestCase):
         for body in (b"small", b"x" * 100):
             seq = bob.send(kinds.PUBLISH, "c", body, flags=kinds.UNRELIABLE)
             self.assertEqual(bob.answer(seq).get(kinds.REACHED), 1)
-        self.assertEqual([m.body for m in guest.got if m.kind == kinds.EVENT], [b"x" * 100])
+        self.assertEqual([frame.body for frame in guest.got if frame.kind == kinds.EVENT], [b"x" * 100])
         self.assertEqual(guest.connection.session.sent, 2)
 
     def test_filters_are_decoded_for_receiver(self):
-        """What a receiver cannot unwrap is unwrapped for it; a broken body reaches nobody."""
         core = Core()
-        able, unable = LossyGuest(core), LossyGuest(core)
+        able, unable = LossyClient(core), LossyClient(core)
         able.hello(user="ann", filters=["gzip"])
         unable.hello(user="bob")
         for guest in (able, unable):
@@ -160,20 +156,18 @@ class Counting(SynchronousTestCase):
         for body, reached in ((wrapped, 2), (b"junk", None)):
             seq = bob.send(kinds.PUBLISH, "c", body, flags=kinds.UNRELIABLE, filters=(kinds.GZIP,))
             self.assertEqual(bob.answer(seq).get(kinds.REACHED), reached)
-        self.assertEqual([m.body for m, _ in able.loose + unable.loose], [wrapped, b"x" * 100])
+        self.assertEqual([frame.body for frame, _ in able.loose + unable.loose], [wrapped, b"x" * 100])
 
     def test_unreliable_frames_before_welcome_are_dropped(self):
-        """What may be lost is lost before there is a session."""
         core = Core()
-        guest = LossyGuest(core)
+        guest = LossyClient(core)
         guest.connection.receive(Message(kinds.PUBLISH, "c", flags=kinds.UNRELIABLE))
         welcome = guest.hello(user="ann", features=["resume"])
         self.assertEqual((welcome.received, guest.connection.session.received), (0, 0))
 
     def test_unreliable_frames_count_against_rate_limits(self):
-        """They are no way around the limits."""
         core = Core(Config(limits=Limits(frames_per_s_max=10)))
-        guest = LossyGuest(core)
+        guest = LossyClient(core)
         guest.hello(user="ann")
         for _ in range(200):
             if guest.peer.closed is None:
@@ -182,10 +176,7 @@ class Counting(SynchronousTestCase):
 
 
 class Clients(SynchronousTestCase):
-    """The client's books."""
-
     def test_out_of_band_frames_skip_resume_buffer(self):
-        """Over such a transport what it carries apart is neither kept nor counted; over another it is."""
         for url, flags, kept in (
             ("udp://h:1", kinds.UNRELIABLE, 0),
             ("udp://h:1", kinds.INDEPENDENT, 1),
@@ -202,7 +193,6 @@ class Clients(SynchronousTestCase):
             self.assertEqual((ledger.sent, ledger.received), (kept, kept), url)
 
     def test_counted_frame_stays_counted_when_resent(self):
-        """What was counted on another transport counts when it is sent again: no flag says otherwise."""
         bench = Bench("tcp://h:1").start()
         outbound = bench.core.outbound
         bench.core.requests.tell(Message(kinds.PUBLISH, "c", b"x", flags=kinds.UNRELIABLE | kinds.NO_ECHO), bench.now)

@@ -1,5 +1,4 @@
-"""Tests that a resumed session delivers every frame once and in order, both ways (``docs/reference/protocol.md``
-section 6)."""
+"""Tests that a resumed session delivers every frame once and in order, in both directions."""
 
 from __future__ import annotations
 
@@ -15,7 +14,7 @@ from relay.wire.message import Message
 
 STEPS = st.lists(
     st.tuples(
-        st.sampled_from(["here", "there", "break"]),
+        st.sampled_from(["upstream", "downstream", "break"]),
         st.integers(1, 6),  # frames
         st.integers(0, 6),  # how many get through before the next break
         st.booleans(),
@@ -25,29 +24,27 @@ STEPS = st.lists(
 
 
 class Resuming(SynchronousTestCase):
-    """A session goes on where it was."""
-
     @given(STEPS)
     @settings(max_examples=120, deadline=None)
     def test_frames_arrive_once_in_order(self, steps):
-        """However frames are lost and connections break: each side gets what the other sent, once, in order."""
         core = Core()
         other = core.guest("other")
         device = Device(core, "device")
         device.send([Message(kinds.SUBSCRIBE, "down", seq=9999)], None)
         other.send(kinds.SUBSCRIBE, "up")
         other.take()
+
         sent_up: list[bytes] = []
         sent_down: list[bytes] = []
-        for number, (what, count, reach, noticed) in enumerate(steps):
-            if what == "here":
+        for number, (step, count, reach, noticed) in enumerate(steps):
+            if step == "upstream":
                 bodies = [b"%d.%d" % (number, n) for n in range(count)]
                 sent_up += bodies
                 device.send([device.publish("up", body) for body in bodies], reach if reach < count else None)
                 if reach < count:
                     device.read(reach)
                     self.assertTrue(device.break_and_resume(noticed).resumed)
-            elif what == "there":
+            elif step == "downstream":
                 bodies = [b"%d.%d" % (number, n) for n in range(count)]
                 sent_down += bodies
                 for body in bodies:
@@ -58,14 +55,14 @@ class Resuming(SynchronousTestCase):
             else:
                 device.read(reach)
                 self.assertTrue(device.break_and_resume(noticed).resumed)
+
         device.read(None)
-        self.assertEqual([m.body for m in other.take(kinds.EVENT)], sent_up)
-        self.assertEqual([m.body for m in device.arrived if m.kind == kinds.EVENT], sent_down)
-        replies = [m.seq for m in device.arrived if m.kind == kinds.REPLY]
+        self.assertEqual([message.body for message in other.take(kinds.EVENT)], sent_up)
+        self.assertEqual([message.body for message in device.arrived if message.kind == kinds.EVENT], sent_down)
+        replies = [message.seq for message in device.arrived if message.kind == kinds.REPLY]
         self.assertEqual(replies, [9999, *range(1, len(sent_up) + 1)])
 
     def test_session_state_survives_resume(self):
-        """Id, subscriptions, registrations and pulls under way survive; presence shows no leaving."""
         core = Core(Config(limits=Limits(provider_grace_s=5)))
         device = Device(core, "device")
         ann = core.guest("ann")
@@ -74,36 +71,37 @@ class Resuming(SynchronousTestCase):
         ann.take()
         in_flight = ann.send(kinds.PULL, "job", b"?")
         device.read(None)
+
         welcome = device.break_and_resume(True)
         self.assertEqual((welcome.session, welcome.resumed), (device.welcome.session, True))
-        pull = next(m for m in device.arrived if m.kind == kinds.PULL)
+        pull = next(message for message in device.arrived if message.kind == kinds.PULL)
         device.send([Message(kinds.REPLY, "", b"!", seq=pull.seq)], None)
         self.assertEqual(ann.answer(in_flight).body, b"!")
-        self.assertEqual([m.kind for m in ann.take()], [kinds.REPLY])
+        self.assertEqual([message.kind for message in ann.take()], [kinds.REPLY])
 
     def test_session_ends_after_resume_window(self):
-        """When the window is over the session ends: presence says so, and it cannot be resumed."""
         core = Core()
         device = Device(core, "device")
         ann = core.guest("ann")
         device.send([Message(kinds.SUBSCRIBE, "c", seq=1)], None)
         ann.send(kinds.SUBSCRIBE, "c", {"presence": True})
         ann.take()
+
         device.guest.vanish()
         core.pass_time(29)
         self.assertEqual((len(core.hub.sessions), core.sessions.detached), (2, 1))
         core.pass_time(2)
         self.assertEqual((len(core.hub.sessions), core.sessions.detached), (1, 0))
-        self.assertEqual([m.kind for m in ann.take(kinds.LEFT)], [kinds.LEFT])
+        self.assertEqual([message.kind for message in ann.take(kinds.LEFT)], [kinds.LEFT])
         self.assertFalse(device.break_and_resume(False).resumed)
 
     def test_invalid_resume_starts_new_session(self):
-        """A wrong secret, an unknown session, a count that cannot be, a session without the feature: a new session."""
         core = Core()
         device = Device(core, "device")
         plain = core.guest("plain")
-        plain_id = next(s.id for s in core.hub.sessions.values() if s.user == "plain")
+        plain_id = next(session.id for session in core.hub.sessions.values() if session.user == "plain")
         good = device.welcome
+
         for session, secret, received in (
             (good.session, "guess", 0),
             ("s-99", good.secret, 0),
@@ -118,21 +116,19 @@ class Resuming(SynchronousTestCase):
         self.assertIsNone(plain.peer.closed)
 
     def test_resume_buffer_overflow_prevents_resume(self):
-        """Beyond ``resume_bytes_max`` the oldest frames are let go, memory stays bounded, and resuming fails."""
         core = Core(Config(timing=Timing(resume_bytes_max=10_000)))
         device = Device(core, "device")
         device.send([Message(kinds.SUBSCRIBE, "c", seq=1)], None)
         device.read(None)
         ann = core.guest("ann")
         device.guest.vanish()
-        (session,) = [s for s in core.hub.sessions.values() if s.user == "device"]
+        (session,) = [session for session in core.hub.sessions.values() if session.user == "device"]
         for _ in range(100):
             ann.send(kinds.PUBLISH, "c", b"x" * 1000, seq=0)
             self.assertLessEqual(session.unacked_bytes, 10_000)
         self.assertFalse(device.break_and_resume(False).resumed)
 
     def test_acknowledged_frames_are_released(self):
-        """What the client has reported is kept no longer; the server reports after ``resume_ack_bytes``."""
         core = Core(Config(timing=Timing(resume_ack_bytes=2000)))
         device = Device(core, "device")
         device.send([Message(kinds.SUBSCRIBE, "c", seq=1)], None)
@@ -140,25 +136,25 @@ class Resuming(SynchronousTestCase):
         for _ in range(10):
             ann.send(kinds.PUBLISH, "c", b"x" * 100, seq=0)
         device.read(None)
-        (session,) = [s for s in core.hub.sessions.values() if s.user == "device"]
+        (session,) = [session for session in core.hub.sessions.values() if session.user == "device"]
         self.assertEqual(len(session.unacked or ()), 11)
+
         device.guest.send(kinds.PONG, seq=0, received=device.received)
         self.assertEqual((len(session.unacked or ()), session.unacked_bytes), (0, 0))
+
         device.send([device.publish("x", b"y" * 500) for _ in range(5)], None)
         core.clock.advance(0)
         device.read(None)
         self.assertEqual(len(device.kept), 0)
 
     def test_detached_sessions_are_limited(self):
-        """Only so many sessions wait to be resumed; the next one ends at once."""
         core = Core(Config(limits=Limits(detached_sessions_max=1)))
         first, second = Device(core, "a"), Device(core, "b")
         first.guest.vanish()
         second.guest.vanish()
-        self.assertEqual([s.user for s in core.hub.sessions.values()], ["a"])
+        self.assertEqual([session.user for session in core.hub.sessions.values()], ["a"])
 
     def test_goodbye_ends_session_unless_reconnecting(self):
-        """A goodbye ends the session; one with ``reconnect`` leaves it to be resumed."""
         core = Core()
         device = Device(core, "device")
         device.guest.send(kinds.GOODBYE, "", {"reason": kinds.NORMAL, "reconnect": True}, seq=0)
@@ -168,17 +164,19 @@ class Resuming(SynchronousTestCase):
         self.assertEqual((len(core.hub.sessions), core.hub.realms), (0, {}))
 
     def test_not_done_is_never_done(self):
-        """A pull that was failed as not done is not carried out when its provider resumes."""
+        """A call that failed as "not_done" is not delivered when its provider resumes."""
         core = Core()
         device = Device(core, "device")
         ann = core.guest("ann")
         device.send([Message(kinds.REGISTER, "job", seq=1)], None)
         device.read(None)
+
         seq = ann.send(kinds.PULL, "job")
         device.guest.peer.held = 1
         device.guest.peer.got.clear()
         device.guest.vanish()
         self.assertEqual(ann.answer(seq).get(kinds.OUTCOME), "not_done")
+
         self.assertTrue(device.break_and_resume(False).resumed)
         device.read(None)
-        self.assertEqual([m.kind for m in device.arrived], [kinds.REPLY, kinds.CANCEL])
+        self.assertEqual([message.kind for message in device.arrived], [kinds.REPLY, kinds.CANCEL])

@@ -20,40 +20,37 @@ from relay.wire import kinds
 from relay.wire.message import Message
 
 
-def error_of(message: Message) -> int | None:
-    """The error's number; None for a reply."""
+def error_code(message: Message) -> int | None:
     number: int | None = message.get(kinds.ERROR_CODE)
     return number
 
 
 class Resuming(SynchronousTestCase):
-    """Sessions that are resumed, or cannot be."""
-
-    def device(self, core: Core, **more: Any) -> tuple[Guest, dict[str, Any]]:
-        """A client that may resume, and the ``resume`` that it would say."""
+    def connect_resumable(self, core: Core, **more: Any) -> tuple[Guest, dict[str, Any]]:
+        """Return a resumable client, and the ``resume`` field for its next hello."""
         guest = Guest(core)
         welcome = guest.hello(user="p", features=["resume"], **more)
         return guest, {"session": welcome.session, "secret": welcome.secret, "received": 0}
 
     def test_what_cannot_be_resumed_ends(self):
-        """A session whose owner comes back too late for it holds no registration against the one in its place."""
+        """Otherwise, the old session's registrations would block its replacement."""
         core = Core()
-        guest, resume = self.device(core)
+        guest, resume = self.connect_resumable(core)
         guest.send(kinds.REGISTER, "work")
         guest.vanish()
         other = core.guest("x")
         for _ in range(12):
             other.send(kinds.PUSH, "r", b"z" * 100_000, user="p")
+
         again = Guest(core)
         welcome = again.hello(user="p", features=["resume"], resume=resume)
         self.assertFalse(welcome.resumed)
-        self.assertIsNone(error_of(again.answer(again.send(kinds.REGISTER, "work"))))
+        self.assertIsNone(error_code(again.answer(again.send(kinds.REGISTER, "work"))))
         self.assertEqual(core.sessions.detached, 0)
 
     def test_a_wrong_secret_ends_nothing(self):
-        """Only its owner can give a session up."""
         core = Core()
-        guest, resume = self.device(core)
+        guest, resume = self.connect_resumable(core)
         Guest(core).hello(user="p", resume={**resume, "secret": "guess", "received": 99})
         self.assertIsNone(guest.peer.closed)
         self.assertIn(resume["session"], core.hub.sessions)
@@ -61,7 +58,7 @@ class Resuming(SynchronousTestCase):
     def test_metadata_counts_as_kept(self):
         """Thousands of metadata entries in small frames cannot take many times ``resume_bytes_max``."""
         core = Core()
-        guest, _ = self.device(core)
+        guest, _ = self.connect_resumable(core)
         session = guest.connection.session
         metadata = {f"{number:x}": "v" for number in range(1000)}
         other = core.guest("x")
@@ -72,44 +69,46 @@ class Resuming(SynchronousTestCase):
         self.assertEqual((len(session.unacked), session.unacked_bytes), (0, 0))
 
     def test_grace_begins_with_each_loss(self):
-        """A provider that came back and left again has its whole time once more."""
         core = Core(Config(limits=Limits(provider_grace_s=10)))
-        guest, resume = self.device(core)
+        guest, resume = self.connect_resumable(core)
         guest.send(kinds.REGISTER, "work")
         caller = core.guest("x")
         seq = caller.send(kinds.PULL, "work")
+
         guest.vanish()
         core.pass_time(8)
         again = Guest(core)
         self.assertTrue(again.hello(resume=resume).resumed)
+
         again.vanish()
         core.pass_time(8)
         self.assertEqual(caller.take(kinds.ERROR), [])
         core.pass_time(3)
-        self.assertEqual(error_of(caller.answer(seq)), errors.ProviderLost.code)
+        self.assertEqual(error_code(caller.answer(seq)), errors.ProviderLost.code)
 
     def test_closing_writes_a_pull_that_was_not_refused(self):
-        """A slow provider that is closed gets what waited for it: its caller is not told that nothing was done."""
+        """Closing flushes the queued call to the provider, so its outcome must not be "not_done"."""
         core = Core()
-        guest, _ = self.device(core)
+        guest, _ = self.connect_resumable(core)
         written: list[bytes] = []
-        box = Outbox(core.flusher, written.append, core.config.slow, lambda: None)
+        outbox = Outbox(core.flusher, written.append, core.config.slow, lambda: None)
         peer = guest.peer
-        peer.send = box.send  # type: ignore[method-assign]  # the real queue before the transport
-        peer.unsent = box.unsent  # type: ignore[method-assign]
-        peer.close = lambda reason, text="": box.close()  # type: ignore[method-assign]
+        peer.send = outbox.send  # type: ignore[method-assign]  # the real queue before the transport
+        peer.unsent = outbox.unsent  # type: ignore[method-assign]
+        peer.close = lambda reason, text="": outbox.close()  # type: ignore[method-assign]
+
         guest.send(kinds.REGISTER, "work")
-        box.flush()
-        box.pauseProducing()
+        outbox.flush()
+        outbox.pauseProducing()
         caller = core.guest("x")
         seq = caller.send(kinds.PULL, "work", b"do it once")
+
         guest.connection.close(kinds.SLOW_CONSUMER)
         self.assertIn(b"do it once", b"".join(written))
         core.pass_time(1)
-        self.assertEqual(error_of(caller.answer(seq)), errors.ProviderLost.code)
+        self.assertEqual(error_code(caller.answer(seq)), errors.ProviderLost.code)
 
     def test_too_many_server_subscriptions_leave_nothing(self):
-        """A session that cannot have its server-side subscriptions is refused and gone."""
         core = Core(Config(limits=Limits(subscriptions_max=1)))
         core.identify = lambda hello, peer: Identity(
             "p", "default", permissions_for(Permit(), "p"), "test", subscriptions=("a", "b")
@@ -121,10 +120,7 @@ class Resuming(SynchronousTestCase):
 
 
 class Conversations(SynchronousTestCase):
-    """Connections and hooks at their edges."""
-
     def test_frame_that_exceeds_rate_leaves_no_state(self):
-        """The frame for which a session is closed leaves nothing behind: no provider that can never answer."""
         core = Core(Config(limits=Limits(frames_per_s_max=1, rate_delay_s_max=1.0)))
         core.guest("keeps the realm")
         guest = core.guest("ann")
@@ -143,7 +139,6 @@ class Conversations(SynchronousTestCase):
         self.assertEqual(guest.peer.closed, kinds.PROTOCOL)
 
     def test_a_hello_waits_for_the_accept_hook(self):
-        """What came with a connection's first bytes is looked at when the hook let the peer in, and not before."""
         for admit in (True, False):
             answer: Deferred[None] = Deferred()
             core = Core(accept=lambda peer, answer=answer: answer)
@@ -153,14 +148,14 @@ class Conversations(SynchronousTestCase):
             self.assertEqual((core.hub.sessions, guest.got), ({}, []))
             if admit:
                 answer.callback(None)
-                self.assertEqual([m.kind for m in guest.got], [kinds.WELCOME, kinds.REPLY])
+                self.assertEqual([message.kind for message in guest.got], [kinds.WELCOME, kinds.REPLY])
                 self.assertEqual(core.hub.metrics.frames_in[kinds.HELLO], 1)
             else:
                 answer.errback(errors.Denied("not you"))
                 self.assertEqual((len(core.hub.sessions), guest.peer.closed), (0, kinds.UNAUTHORIZED))
 
     def test_a_mistake_behind_a_hook_costs_one_frame(self):
-        """When routing fails after a hook that suspended, the frames that waited are carried out all the same."""
+        """If routing fails after a suspended hook, the frames that waited are still handled."""
         answer: Deferred[Message] = Deferred()
         core = Core(before_publish=lambda session, message: answer)
         guest = core.guest("ann")
@@ -169,12 +164,11 @@ class Conversations(SynchronousTestCase):
         second = guest.send(kinds.SUBSCRIBE, "room")
         answer.callback(Message(kinds.PUBLISH, "room", seq=first))
         self.assertEqual(len(self.flushLoggedErrors(ZeroDivisionError)), 1)
-        self.assertEqual(error_of(guest.answer(first)), errors.InternalError.code)
-        self.assertIsNone(error_of(guest.answer(second)))
+        self.assertEqual(error_code(guest.answer(first)), errors.InternalError.code)
+        self.assertIsNone(error_code(guest.answer(second)))
         self.assertEqual(guest.peer.pauses, set())
 
     def test_message_is_dropped_if_hook_closes_session(self):
-        """A hook that closes the session of the message it looks at: the message is not carried out for the dead."""
         core = Core()
         core.guest("keeps the realm")
         guest = core.guest("ann")
@@ -189,7 +183,6 @@ class Conversations(SynchronousTestCase):
         self.assertEqual((session.ended, session.realm.procedures), (True, {}))
 
     def test_handshake_during_drain_gets_goodbye(self):
-        """A connection that was still being greeted when the drain began is told."""
         core = Core()
         core.gate.drain()
         guest = Guest(core)
@@ -197,12 +190,12 @@ class Conversations(SynchronousTestCase):
         self.assertEqual(guest.goodbye().reason, kinds.DRAIN)
 
     def test_resumed_session_waits_for_running_hook(self):
-        """A session that is resumed while a hook of its is under way is not read from until that is over."""
         answer: Deferred[Message] = Deferred()
         core = Core(before_message=lambda session, message: answer if message.name == "slow" else message)
         guest = Guest(core)
         welcome = guest.hello(user="ann", features=["resume"])
         guest.send(kinds.SUBSCRIBE, "slow")
+
         guest.vanish()
         again = Guest(core)
         again.hello(resume={"session": welcome.session, "secret": welcome.secret, "received": 0})
@@ -211,25 +204,26 @@ class Conversations(SynchronousTestCase):
         self.assertEqual(again.peer.pauses, set())
 
     def test_closed_with_frames_left_out(self):
-        """A slow consumer is told of what was left out also when it is closed, and is closed."""
+        """A slow consumer that is closed is still told about the dropped frames."""
         core = Core()
         guest = core.guest("slow")
         written: list[bytes] = []
-        box = Outbox(core.flusher, written.append, Slow(policy="drop_oldest", queue_bytes_max=1000), lambda: None)
+        outbox = Outbox(core.flusher, written.append, Slow(policy="drop_oldest", queue_bytes_max=1000), lambda: None)
         peer = guest.peer
         connection = guest.connection
-        box.on_overflow = connection.overflowed
+        outbox.on_overflow = connection.overflowed
         assert peer.skip_frame is not None
-        box.skip_frame = peer.skip_frame
+        outbox.skip_frame = peer.skip_frame
         closed: list[int] = []
-        peer.send = box.send  # type: ignore[method-assign]  # the real queue before the transport
+        peer.send = outbox.send  # type: ignore[method-assign]  # the real queue before the transport
 
         def close(reason: int, text: str = "") -> None:
-            box.close()
+            outbox.close()
             closed.append(reason)
 
         peer.close = close  # type: ignore[method-assign]
-        box.pauseProducing()
+
+        outbox.pauseProducing()
         other = core.guest("x")
         for _ in range(20):
             other.send(kinds.PUSH, "r", b"z" * 100, user="slow")
@@ -240,38 +234,33 @@ class Conversations(SynchronousTestCase):
 
 
 class Permissions(SynchronousTestCase):
-    """What a client may not see or be."""
-
     def test_presence_that_is_off(self):
-        """Subscribing does not show the members of a channel whose presence is off."""
         core = Core(Config(channels=(ChannelRule(pattern="secret.*", presence=False),)))
         core.guest("ann").send(kinds.SUBSCRIBE, "secret.1")
         bob = core.guest("bob")
         answer = bob.answer(bob.send(kinds.SUBSCRIBE, "secret.1", {"presence": True}))
-        self.assertEqual(error_of(answer), errors.Unsupported.code)
+        self.assertEqual(error_code(answer), errors.Unsupported.code)
         self.assertNotIn(b"ann", answer.body)
 
     def test_roles_are_short(self):
-        """A role is 1-255 bytes without control characters: it is kept and shown to others."""
         core = Core()
         guest = core.guest("ann")
         for role in ("r" * 256, "a\nb"):
             answer = guest.answer(guest.send(kinds.SUBSCRIBE, "room", {"role": role}))
-            self.assertEqual(error_of(answer), errors.BadName.code)
+            self.assertEqual(error_code(answer), errors.BadName.code)
 
     def test_bind_to_what_is_no_user(self):
-        """``bind`` takes only names that a user can have."""
         core = Core(permit=Permit(bind=("**",)))
         guest = core.guest("ann")
         for user in ("u" * 256, "a\nb"):
-            self.assertEqual(error_of(guest.answer(guest.send(kinds.BIND, "", {"user": user}))), errors.BadName.code)
+            self.assertEqual(error_code(guest.answer(guest.send(kinds.BIND, "", {"user": user}))), errors.BadName.code)
         self.assertEqual(guest.connection.session.user, "ann")
 
     def test_own_name_is_not_its_escape(self):
-        """``{user}`` of ann.x does not reach the other user who is called ann%2Ex."""
+        """For the user ``ann.x``, ``{user}`` must not match the user ``ann%2Ex``."""
         core = Core(permit=Permit(push=("{user}",)))
         other = core.guest("ann%2Ex")
         guest = core.guest("ann.x")
-        self.assertEqual(error_of(guest.answer(guest.send(kinds.PUSH, "r", user="ann%2Ex"))), errors.Denied.code)
-        self.assertIsNone(error_of(guest.answer(guest.send(kinds.PUSH, "r", user="ann.x"))))
+        self.assertEqual(error_code(guest.answer(guest.send(kinds.PUSH, "r", user="ann%2Ex"))), errors.Denied.code)
+        self.assertIsNone(error_code(guest.answer(guest.send(kinds.PUSH, "r", user="ann.x"))))
         self.assertEqual(other.take(), [])

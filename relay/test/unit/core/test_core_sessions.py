@@ -17,31 +17,23 @@ from relay.core.permissions import permissions_for
 from relay.core.sessions.admission import GOODBYES_S_MAX
 from relay.interfaces import IAdmission, IConnection
 from relay.test.support.fixtures.core import Core, Guest
+from relay.test.support.fixtures.procedures import code
 from relay.wire import kinds
 from relay.wire.handshake import Hello
 from relay.wire.message import Message
 
 
-def code(message: Message) -> int | None:
-    """The number of an error, None of a reply."""
-    return message.get(kinds.ERROR_CODE) if message.kind == kinds.ERROR else None
-
-
-def _same(answer: Deferred[Identity], hello: Hello, peer: Any) -> Deferred[Identity]:
+def identify_with(answer: Deferred[Identity], hello: Hello, peer: Any) -> Deferred[Identity]:
     return answer
 
 
 class Handshake(SynchronousTestCase):
-    """From hello to welcome, or to goodbye."""
-
     def test_gate_and_connection_provide_their_interfaces(self):
-        """The gate and its connections are what transports call."""
         core = Core()
         self.assertTrue(verifyObject(IAdmission, core.gate))
         self.assertTrue(verifyObject(IConnection, core.guest().connection))
 
     def test_welcome_reports_identity_limits_and_timing(self):
-        """The welcome says who one is, what is accepted, and how long things last."""
         core = Core(Config(limits=Limits(frame_bytes_max=5000), addresses=("tcp://a:1",)))
         welcome = Guest(core).hello(user="ann", device="phone", features=["resume", "unheard"], heartbeat_ms=5000)
         self.assertEqual((welcome.user, welcome.device, welcome.realm), ("ann", "phone", "default"))
@@ -49,21 +41,21 @@ class Handshake(SynchronousTestCase):
         self.assertEqual((welcome.heartbeat_ms, welcome.resume_window_ms), (5000, 30000))
         self.assertEqual((welcome.limits.frame_bytes_max, welcome.addresses), (5000, ("tcp://a:1",)))
         self.assertGreaterEqual(len(welcome.secret), 20)
+
         plain = Guest(core).hello()
         self.assertEqual((plain.secret, plain.resume_window_ms, plain.features), ("", 0, ()))
         self.assertNotEqual(plain.session, welcome.session)
 
     def test_welcome_reports_websocket_frame_limit(self):
-        """There a message has a limit of its own, and the welcome says the lower."""
         web = Listener(name="web", address="tcp:0", websocket=WebSocket(message_bytes_max=2000))
         core = Core(Config(limits=Limits(frame_bytes_max=5000), listeners=(web,)))
-        for transport, most in (("tcp", 5000), ("ws", 2000)):
+        for transport, expected in (("tcp", 5000), ("ws", 2000)):
             guest = Guest(core)
-            guest.peer.transport, guest.peer.listener = transport, "web"
-            self.assertEqual(guest.hello().limits.frame_bytes_max, most)
+            guest.peer.transport = transport
+            guest.peer.listener = "web"
+            self.assertEqual(guest.hello().limits.frame_bytes_max, expected)
 
     def test_hello_comes_first(self):
-        """Anything else, a bad body, or another major version ends it with the reason."""
         for kind, body, reason in (
             (kinds.PUBLISH, None, kinds.PROTOCOL),
             (kinds.WELCOME, None, kinds.PROTOCOL),
@@ -77,19 +69,18 @@ class Handshake(SynchronousTestCase):
         self.assertEqual(Guest(Core()).hello(version="1.9", user="x").version, "1.0")
 
     def test_silent_connections_close_at_handshake_timeout(self):
-        """10 000 connections that say nothing are closed when the handshake time is over, and nothing is left."""
         core = Core(Config(timing=Timing(handshake_timeout_s=5)))
         guests = [Guest(core) for _ in range(10_000)]
         core.pass_time(4.9)
         self.assertTrue(all(guest.peer.closed is None for guest in guests))
         core.pass_time(0.3)
         self.assertTrue(all(guest.peer.closed == kinds.HANDSHAKE_TIMEOUT for guest in guests))
+
         for guest in guests:
             guest.vanish()
         self.assertEqual((len(core.gate.connections), len(core.hub.wheel), len(core.hub.sessions)), (0, 0, 0))
 
     def test_frames_before_the_welcome_wait(self):
-        """What is sent while the authenticator thinks is carried out afterwards, in order; reading is paused."""
         core = Core()
         answer: Deferred[Identity] = Deferred()
         core.identify = lambda hello, peer: answer
@@ -98,13 +89,15 @@ class Handshake(SynchronousTestCase):
         guest.send(kinds.SUBSCRIBE, "c")
         guest.send(kinds.PUBLISH, "c", b"x")
         self.assertEqual((guest.got, guest.peer.pauses), ([], {"auth"}))
+
         answer.callback(Identity("ann", "default", permissions_for(core.permit, "ann"), "test"))
-        self.assertEqual([m.kind for m in guest.got], [kinds.WELCOME, kinds.REPLY, kinds.EVENT, kinds.REPLY])
+        self.assertEqual(
+            [message.kind for message in guest.got], [kinds.WELCOME, kinds.REPLY, kinds.EVENT, kinds.REPLY]
+        )
         self.assertEqual(guest.peer.pauses, set())
         self.assertEqual(core.hub.metrics.frames_in[kinds.PUBLISH], 1)
 
     def test_each_refusal_has_its_reason(self):
-        """Each way of being refused has its reason; our own mistake is logged and said as such."""
         for error, reason in (
             (errors.Unauthenticated("no"), kinds.UNAUTHORIZED),
             (errors.Expired(), kinds.EXPIRED),
@@ -126,6 +119,7 @@ class Handshake(SynchronousTestCase):
                 guest.send(kinds.HELLO, seq=0)
                 self.assertEqual(guest.goodbye().reason, reason)
                 self.assertEqual(len(core.hub.sessions), 0)
+
         core = Core()
         broken: Deferred[Identity] = Deferred()
         core.identify = lambda hello, peer: broken
@@ -136,8 +130,6 @@ class Handshake(SynchronousTestCase):
         self.assertEqual(len(self.flushLoggedErrors(ZeroDivisionError)), 1)
 
     def test_leaving_peer_cancels_authentication(self):
-        """What an authenticator has under way for a peer that is gone, or out of time, is cancelled."""
-
         def out_of_time(guest: Guest) -> None:
             guest.core.pass_time(11)
 
@@ -145,20 +137,19 @@ class Handshake(SynchronousTestCase):
             core = Core()
             cancelled: list[Any] = []
             waiting: Deferred[Identity] = Deferred(cancelled.append)
-            core.identify = partial(_same, waiting)
+            core.identify = partial(identify_with, waiting)
             guest = Guest(core)
             guest.send(kinds.HELLO, seq=0)
             leave(guest)
             self.assertEqual((cancelled, len(core.hub.sessions)), ([waiting], 0))
 
     def test_accept_hook_can_reject_peer(self):
-        """A plugin may refuse a peer before its hello, also after thinking about it."""
-
         def refuse(peer: Any) -> None:
             raise errors.Refused("not you")
 
         guest = Guest(Core(accept=refuse))
         self.assertEqual(guest.goodbye().text, "not you")
+
         later: Deferred[None] = Deferred()
         guest = Guest(Core(accept=lambda peer: later))
         self.assertEqual(guest.peer.pauses, {"accept"})
@@ -168,17 +159,15 @@ class Handshake(SynchronousTestCase):
 
 
 class Alive(SynchronousTestCase):
-    """Heartbeats, broken frames, rates."""
-
     def test_silence_causes_ping_then_close(self):
-        """After a heartbeat of silence a ping, after two and a half the end; any frame counts as life."""
         core = Core()
         guest = core.guest("ann", heartbeat_ms=10_000)
         core.pass_time(16)
-        self.assertEqual([m.kind for m in guest.take()], [kinds.PING])
+        self.assertEqual([message.kind for message in guest.take()], [kinds.PING])
+
         guest.send(kinds.PONG, seq=0, received=0)
         core.pass_time(16)
-        self.assertEqual([m.kind for m in guest.take()], [kinds.PING])
+        self.assertEqual([message.kind for message in guest.take()], [kinds.PING])
         core.pass_time(10)
         self.assertIsNone(guest.peer.closed)
         core.pass_time(10)
@@ -186,7 +175,6 @@ class Alive(SynchronousTestCase):
         self.assertTrue(guest.goodbye().reconnect)
 
     def test_ping_is_answered_immediately(self):
-        """A ping is answered at once, with its seq and the count."""
         guest = Core().guest("ann")
         guest.send(kinds.PUBLISH, "c", b"", seq=0)
         guest.send(kinds.PING, seq=9)
@@ -194,13 +182,12 @@ class Alive(SynchronousTestCase):
         self.assertEqual((pong.kind, pong.seq, pong.fields), (kinds.PONG, 9, {kinds.RECEIVED: 1}))
 
     def test_a_count_that_cannot_be(self):
-        """Who reports more frames than were sent broke the protocol."""
+        """Acknowledging more frames than were sent is a protocol error."""
         guest = Core().guest("ann")
         guest.send(kinds.PONG, seq=0, received=1)
         self.assertEqual(guest.goodbye().reason, kinds.PROTOCOL)
 
     def test_second_hello_is_refused_and_unknown_kinds_ignored(self):
-        """A second hello is refused; unknown kinds below 16 are ignored."""
         guest = Core().guest("ann")
         guest.send(9, seq=0)
         self.assertEqual(guest.take(), [])
@@ -208,7 +195,6 @@ class Alive(SynchronousTestCase):
         self.assertEqual(guest.goodbye().reason, kinds.PROTOCOL)
 
     def test_unparsable_input_closes_connection(self):
-        """What the dialect could not read closes the connection with the reason."""
         broken = errors.RemoteProtocolError("x")
         for error, reason in ((broken, kinds.PROTOCOL), (errors.FrameTooLarge(), kinds.TOO_LARGE)):
             guest = Core().guest("ann")
@@ -216,7 +202,6 @@ class Alive(SynchronousTestCase):
             self.assertEqual((guest.goodbye().reason, guest.peer.closed), (reason, reason))
 
     def test_rate_limit_pauses_then_closes(self):
-        """Over the rate reading is delayed until the debt is paid; far over it ends the session."""
         core = Core(Config(limits=Limits(frames_per_s_max=10, rate_burst_s=1, rate_delay_s_max=2)))
         guest = core.guest("ann")
         for _ in range(15):
@@ -226,16 +211,17 @@ class Alive(SynchronousTestCase):
         self.assertEqual(guest.peer.pauses, {"rate"})
         core.pass_time(0.4)
         self.assertEqual(guest.peer.pauses, set())
+
         for _ in range(40):
             guest.send(kinds.PUBLISH, "c", b"", seq=0)
         self.assertEqual(guest.goodbye().reason, kinds.RATE)
+
         core = Core(Config(limits=Limits(bytes_per_s_max=1000, rate_burst_s=1)))
         guest = core.guest("ann")
         guest.send(kinds.PUBLISH, "c", b"x" * 2000, seq=0)
         self.assertEqual(guest.peer.pauses, {"rate"})
 
     def test_overflow_goodbye_follows_delivery(self):
-        """When the outbox overflows in the middle of a delivery, the goodbye comes after it."""
         core = Core()
         guest = core.guest("ann")
         assert guest.peer.overflowed is not None
@@ -246,10 +232,7 @@ class Alive(SynchronousTestCase):
 
 
 class Admission(SynchronousTestCase):
-    """Who may connect at all."""
-
     def test_connections_are_limited_in_total_and_per_address(self):
-        """In all and per address; loopback is not counted; who leaves makes room."""
         core = Core(Config(limits=Limits(connections_max=4, connections_per_address_max=2)))
         first = Guest(core, "192.0.2.1")
         Guest(core, "192.0.2.1")
@@ -262,7 +245,6 @@ class Admission(SynchronousTestCase):
         self.assertEqual(core.gate.admit("127.0.0.1", "test"), kinds.LIMIT)
 
     def test_network_lists_apply_per_listener(self):
-        """A listener's lists count for that listener."""
         core = Core()
         core.gate.listeners((Listener(name="a", address="tcp:1", deny=("192.0.2.0/24",)),))
         self.assertEqual(core.gate.admit("192.0.2.9", "a"), kinds.UNAUTHORIZED)
@@ -271,15 +253,16 @@ class Admission(SynchronousTestCase):
         self.assertEqual(core.gate.admit("192.0.2.9", "tcp:1"), kinds.UNAUTHORIZED)
 
     def test_sessions_per_user_are_limited(self):
-        """At the limit the next session of the user is refused."""
         core = Core(Config(limits=Limits(sessions_per_user_max=2)))
-        core.guest("ann"), core.guest("ann"), core.guest("bob")
+        core.guest("ann")
+        core.guest("ann")
+        core.guest("bob")
         guest = Guest(core)
         guest.send(kinds.HELLO, "", {"user": "ann"}, seq=0)
         self.assertEqual(guest.goodbye().reason, kinds.LIMIT)
 
     def test_alone_with_the_same_device(self):
-        """The only client of a realm comes again with its device: others find it there."""
+        """Replacing the only session of a realm must leave the new one reachable."""
         core = Core()
         for _ in range(2):
             ann = core.guest("ann", device="phone")
@@ -288,43 +271,45 @@ class Admission(SynchronousTestCase):
         self.assertEqual((answer.get(kinds.REACHED), len(ann.take(kinds.PUSH))), (1, 1))
 
     def test_same_device_replaces_session_or_is_refused(self):
-        """The old one is replaced and told why, or the new one is refused."""
         core = Core()
         old = core.guest("ann", device="phone")
-        core.guest("ann", device="phone"), core.guest("ann", device="laptop"), core.guest("bob", device="phone")
+        core.guest("ann", device="phone")
+        core.guest("ann", device="laptop")
+        core.guest("bob", device="phone")
         self.assertEqual((old.goodbye().reason, old.goodbye().reconnect), (kinds.REPLACED, False))
         self.assertEqual(len(core.hub.sessions), 3)
+
         core = Core(Config(auth=Auth(duplicate_device="refuse")))
-        old, new = core.guest("ann", device="phone"), Guest(core)
+        old = core.guest("ann", device="phone")
+        new = Guest(core)
         new.send(kinds.HELLO, "", {"user": "ann", "device": "phone"}, seq=0)
         self.assertEqual(new.goodbye().reason, kinds.UNAUTHORIZED)
         self.assertIsNone(old.peer.closed)
 
     def test_drain_is_paced_by_default(self):
-        """By itself a stop says goodbye to so many a second, and to all within a bound."""
-        for guests, within_s in ((10, 0.1), (2000, GOODBYES_S_MAX + 0.1)):
+        for count, within_s in ((10, 0.1), (2000, GOODBYES_S_MAX + 0.1)):
             core = Core()
-            there = [core.guest(f"u{number}") for number in range(guests)]
+            guests = [core.guest(f"u{number}") for number in range(count)]
             core.gate.drain()
             core.pass_time(within_s)
-            self.assertTrue(all(guest.peer.closed is not None for guest in there))
+            self.assertTrue(all(guest.peer.closed is not None for guest in guests))
 
     def test_zero_drain_time_closes_all_at_once(self) -> None:
-        """``drain_s: 0`` spreads nothing."""
         core = Core(Config(timing=Timing(drain_s=0)))
-        there = [core.guest(f"u{number}") for number in range(200)]
+        guests = [core.guest(f"u{number}") for number in range(200)]
         core.gate.drain()
         core.pass_time(0.05)
-        self.assertTrue(all(guest.peer.closed is not None for guest in there))
+        self.assertTrue(all(guest.peer.closed is not None for guest in guests))
 
     def test_drain_spreads_goodbyes_and_admits_nobody(self):
-        """A stop says goodbye to all, spread over ``drain_s``, with when to come back; nobody else gets in."""
         core = Core(Config(timing=Timing(drain_s=4)))
         self.assertTrue(core.gate.drain().called)  # nobody there: no wait
+
         core = Core(Config(timing=Timing(drain_s=4)))
         guests = [core.guest(f"u{number}") for number in range(4)]
         done = core.gate.drain()
         self.assertEqual(core.gate.admit("", "test"), kinds.UNAVAILABLE)
+
         closed = []
         for _ in range(4):
             core.pass_time(1.05)
@@ -333,6 +318,7 @@ class Admission(SynchronousTestCase):
         waits = [guest.goodbye().reconnect_after_ms for guest in guests]
         self.assertEqual(waits, sorted(waits, reverse=True))
         self.assertTrue(all(guest.goodbye().reason == kinds.DRAIN and guest.goodbye().reconnect for guest in guests))
+
         self.assertNoResult(done)
         for guest in guests:
             guest.vanish()
@@ -341,19 +327,15 @@ class Admission(SynchronousTestCase):
 
 
 class Identities(SynchronousTestCase):
-    """Binding, refreshing, expiring, revoking, subscriptions made by the server."""
-
     def identity(self, user: str, **more: Any) -> Identity:
-        """What an authenticator would give."""
         permit = more.pop("permit", Permit(bind=("b*.**", "bob"), publish=("{user}",)))
         return Identity(user, more.pop("realm", "default"), permissions_for(permit, user), "test", **more)
 
     def test_bind_by_name_needs_permission(self):
-        """With the permission a session takes another name, and its permissions follow; without it, not."""
         core = Core()
         core.identify = lambda hello, peer: self.identity(hello.user)
         guest = core.guest("")
-        self.assertEqual(code(guest.answer(guest.send(kinds.BIND, "", {"user": "eve"}))), 21)
+        self.assertEqual(code(guest.answer(guest.send(kinds.BIND, "", {"user": "eve"}))), errors.Denied.code)
         self.assertIsNone(code(guest.answer(guest.send(kinds.BIND, "", {"user": "bob"}))))
         self.assertIsNone(code(guest.answer(guest.send(kinds.PUBLISH, "bob", b""))))
         self.assertEqual(list(core.hub.realms["default"].users), ["bob"])
@@ -361,12 +343,12 @@ class Identities(SynchronousTestCase):
         self.assertEqual(list(core.hub.realms["default"].users), [])
 
     def test_bind_and_refresh_by_token(self):
-        """A token binds to its user; refresh keeps the user; frames behind wait for the answer."""
         core = Core()
         core.identify = lambda hello, peer: self.identity(hello.token, token_id=f"id-{hello.token}")
         guest = core.guest("", token="ann")
-        self.assertEqual(code(guest.answer(guest.send(kinds.REFRESH, "", {"token": "eve"}))), 21)
-        self.assertEqual(code(guest.answer(guest.send(kinds.REFRESH, "", {"token": ""}))), 14)
+        self.assertEqual(code(guest.answer(guest.send(kinds.REFRESH, "", {"token": "eve"}))), errors.Denied.code)
+        self.assertEqual(code(guest.answer(guest.send(kinds.REFRESH, "", {"token": ""}))), errors.BadBody.code)
+
         answer: Deferred[Identity] = Deferred()
         core.identify = lambda hello, peer: answer
         guest.take()
@@ -374,31 +356,32 @@ class Identities(SynchronousTestCase):
         publish = guest.send(kinds.PUBLISH, "bob", b"")
         self.assertEqual(guest.take(), [])
         answer.callback(self.identity("bob", token_id="t2"))
-        self.assertEqual([m.seq for m in guest.take()], [seq, publish])
+        self.assertEqual([message.seq for message in guest.take()], [seq, publish])
+
         self.assertEqual(core.sessions.revoke("default", "id-ann"), 0)
         self.assertEqual(core.sessions.revoke("default", "t2"), 1)
         self.assertEqual(guest.goodbye().reason, kinds.REVOKED)
 
     def test_token_cannot_change_realm(self):
-        """A token of another realm does not move a session there."""
         core = Core()
         core.identify = lambda hello, peer: self.identity("x", realm=hello.token or "default")
         guest = core.guest("")
-        self.assertEqual(code(guest.answer(guest.send(kinds.BIND, "", {"token": "other"}))), 21)
+        self.assertEqual(code(guest.answer(guest.send(kinds.BIND, "", {"token": "other"}))), errors.Denied.code)
 
     def test_session_expires_without_refresh(self):
-        """A refresh is asked for before the end; with it the session goes on, without it ends as expired."""
         core = Core()
         core.identify = lambda hello, peer: self.identity("ann", expires_at=core.hub.wall() + 100)
         guest = core.guest("", heartbeat_ms=10_000_000)
-        welcome_s = 100
-        core.pass_time(welcome_s - 30 + 1)
-        (wanted,) = guest.take(kinds.REFRESH)
-        self.assertEqual(wanted.kind, kinds.REFRESH)
+        lifetime_s = 100
+        core.pass_time(lifetime_s - 30 + 1)
+        (request,) = guest.take(kinds.REFRESH)
+        self.assertEqual(request.kind, kinds.REFRESH)
+
         self.assertIsNone(code(guest.answer(guest.send(kinds.REFRESH, "", {"token": "new"}))))
         guest.send(kinds.PING, seq=0)
         core.pass_time(50)
         self.assertIsNone(guest.peer.closed)
+
         guest.send(kinds.PING, seq=0)
         core.pass_time(51)
         self.assertEqual(guest.goodbye().reason, kinds.EXPIRED)
@@ -416,7 +399,6 @@ class Identities(SynchronousTestCase):
             guest.send(kinds.REFRESH, "", {"token": "new"})
 
     def test_server_side_subscriptions_are_listed_in_welcome(self):
-        """Channels of the token and of the rules are joined by the server, and named in the welcome."""
         core = Core(Config(channels=(ChannelRule(pattern="staff", subscribe_for=("ann",)),)))
         core.identify = lambda hello, peer: self.identity("ann", subscriptions=("news.*",))
         guest = Guest(core)
@@ -425,7 +407,6 @@ class Identities(SynchronousTestCase):
         self.assertEqual(core.node.publish("default", Message(kinds.PUBLISH, "news.1")), 1)
 
     def test_kick_closes_session_permanently(self):
-        """A session is closed for good with a reason."""
         core = Core()
         guest = core.guest("ann", features=["resume"])
         (session,) = core.hub.sessions.values()
@@ -434,11 +415,7 @@ class Identities(SynchronousTestCase):
 
 
 class Hooks(SynchronousTestCase):
-    """What hooks may do to messages, and to nobody else's."""
-
     def test_hook_can_rewrite_or_reject_message(self):
-        """A hook may rewrite a message or refuse it; the others notice nothing."""
-
         def before(session: Any, message: Message) -> Message:
             if message.body == b"bad":
                 raise errors.Refused("no")
@@ -448,12 +425,11 @@ class Hooks(SynchronousTestCase):
         ann, bob = core.guest("ann"), core.guest("bob")
         bob.send(kinds.SUBSCRIBE, "c")
         bob.take()
-        self.assertEqual(code(ann.answer(ann.send(kinds.PUBLISH, "c", b"bad"))), 24)
+        self.assertEqual(code(ann.answer(ann.send(kinds.PUBLISH, "c", b"bad"))), errors.Refused.code)
         ann.send(kinds.PUBLISH, "c", b"good")
-        self.assertEqual([m.body for m in bob.take()], [b"GOOD"])
+        self.assertEqual([message.body for message in bob.take()], [b"GOOD"])
 
     def test_frames_wait_in_order_for_slow_hook(self):
-        """While a hook thinks, later frames of that session wait in order (to a limit); the others go on."""
         waiting: list[Deferred[Any]] = []
 
         def before(session: Any, message: Message) -> Any:
@@ -469,22 +445,24 @@ class Hooks(SynchronousTestCase):
             ann, bob = core.guest("ann"), core.guest("bob")
             bob.send(kinds.SUBSCRIBE, "c")
             bob.take()
+
             ann.send(kinds.PUBLISH, "c", b"slow")
             for body in (b"1", b"slow", b"2"):
                 ann.send(kinds.PUBLISH, "c", body)
-            self.assertEqual(code(ann.answer(ann.send(kinds.PUBLISH, "c", b"3"))), 40)
+            self.assertEqual(code(ann.answer(ann.send(kinds.PUBLISH, "c", b"3"))), errors.RateExceeded.code)
             self.assertEqual(ann.peer.pauses, {"hook"})
             bob.send(kinds.PUBLISH, "c", b"b", seq=0)
-            self.assertEqual([m.body for m in bob.take()], [b"b"])
+            self.assertEqual([message.body for message in bob.take()], [b"b"])
+
             waiting[0].callback(Message(kinds.PUBLISH, "c", b"slow!"))
-            self.assertEqual([m.body for m in bob.take()], [b"slow!", b"1"])
+            self.assertEqual([message.body for message in bob.take()], [b"slow!", b"1"])
             self.assertEqual(ann.peer.pauses, {"hook"})
+
             waiting[1].errback(errors.Refused("no"))
-            self.assertEqual([m.body for m in bob.take()], [b"2"])
+            self.assertEqual([message.body for message in bob.take()], [b"2"])
             self.assertEqual((ann.peer.pauses, core.router.held), (set(), {}))
 
     def test_after_message_runs_once_per_message(self):
-        """It is called once for each message that was routed, also behind a hook that took its time."""
         after: list[bytes] = []
         waiting: list[Deferred[Any]] = []
 
@@ -506,7 +484,6 @@ class Hooks(SynchronousTestCase):
             after.clear()
 
     def test_hook_result_is_ignored_after_session_ends(self):
-        """Its frames are forgotten; the hook's late answer does nothing."""
         later: Deferred[Any] = Deferred()
         core = Core(before_message=lambda session, message: later)
         ann = core.guest("ann")
@@ -517,10 +494,9 @@ class Hooks(SynchronousTestCase):
         self.assertEqual(core.router.held, {})
 
     def test_routing_bug_fails_only_its_message(self):
-        """An exception in the routing costs that one message: an error to its sender, a traceback in the log."""
         core = Core()
         ann = core.guest("ann")
         core.router.table[kinds.PUBLISH] = lambda session, message: 1 / 0
-        self.assertEqual(code(ann.answer(ann.send(kinds.PUBLISH, "c", b""))), 1)
+        self.assertEqual(code(ann.answer(ann.send(kinds.PUBLISH, "c", b""))), errors.InternalError.code)
         self.assertEqual(len(self.flushLoggedErrors(ZeroDivisionError)), 1)
         self.assertIsNone(code(ann.answer(ann.send(kinds.SUBSCRIBE, "c"))))

@@ -1,4 +1,4 @@
-"""Compares batched durable publications on the fast path (``relay.core.channels.publish_batch``) with the slow path."""
+"""Compares batched durable publications on the fast path with the Python path."""
 
 from __future__ import annotations
 
@@ -19,38 +19,39 @@ from relay.wire.message import Message
 
 
 class SeriesTests(LaneCase):
-    """Ann publishes to ``safe``. Both nodes have to agree after each step."""
+    """Ann publishes to the durable channel ``safe``. Both implementations must agree after each step."""
 
     def test_durable_batch_is_delivered_after_storing(self) -> None:
-        """Publications in a row are stored as they would be alone, and delivered and answered only then."""
         for members in ((), (self.bob,)):
-            for each in members:
-                each.send(asking(kinds.SUBSCRIBE, "safe"))
+            for member in members:
+                member.send(asking(kinds.SUBSCRIBE, "safe"))
             self.stored()
             self.assertEqual(self.ann.send(*SAFE) + self.ann.send(*SAFE), 0 if members else 3)
             self.assertEqual(self.ann.take() + self.bob.take(), [])
             answers = self.stored()
-            self.assertEqual([(each.seq, each.get(kinds.REACHED)) for each in answers], [(7, len(members))] * 4)
-        self.assertEqual([each.get(kinds.OFFSET) for each in answers], [7, 9, 10, 12])
+            self.assertEqual(
+                [(message.seq, message.get(kinds.REACHED)) for message in answers], [(7, len(members))] * 4
+            )
+        self.assertEqual([message.get(kinds.OFFSET) for message in answers], [7, 9, 10, 12])
 
     def test_store_without_runs_gets_single_records(self) -> None:
-        """A store that does not accept runs gets a record for each publication."""
         self.twins.both(lambda side: setattr(side.core.durable, "runs", False))
-        self.assertEqual(self.answered() + self.answered(), [1, 3, 4, 6])
+        self.assertEqual(self.publish_batch() + self.publish_batch(), [1, 3, 4, 6])
 
     def test_history_shared_by_a_cluster(self) -> None:
         """Subscribers are counted but left to the store to notify. A shared subscription is served from here."""
         remote_nodes = mock.Mock(grouped=False)
         self.twins.both(lambda side: alsoProvides(side.core.durable, ISharedHistory))
         self.twins.both(lambda side: side.core.add_collaborators(remote_nodes=remote_nodes))
-        self.answered()
+        self.publish_batch()
+
         for reached, name in ((0, "other"), (1, "safe"), (2, "$group.workers.safe")):
             self.bob.send(asking(kinds.SUBSCRIBE, name))
             self.stored()
             self.assertEqual(self.ann.send(*SAFE), 0)
             self.twins.both(lambda side: side.core.store())
             self.twins.agree()
-            self.assertEqual([each.get(kinds.REACHED) for each in self.ann.take()], [reached] * 2)
+            self.assertEqual([message.get(kinds.REACHED) for message in self.ann.take()], [reached] * 2)
             self.assertEqual(len(self.bob.take()), 3 if reached == 2 else 0)
         self.assertNotIn(kinds.PUBLISH, [call.args[2].kind for call in remote_nodes.tell.call_args_list])
 
@@ -58,47 +59,45 @@ class SeriesTests(LaneCase):
         """If the store is not shared, the other nodes get each publication once it is stored."""
         remote_nodes = mock.Mock(grouped=False)
         self.twins.both(lambda side: side.core.add_collaborators(remote_nodes=remote_nodes))
-        self.answered()
-        self.answered()
+        self.publish_batch()
+        self.publish_batch()
         forwarded = [call.args[2].body for call in remote_nodes.tell.call_args_list]
-        self.assertEqual(forwarded, [each.body for each in SAFE] * 4)
+        self.assertEqual(forwarded, [message.body for message in SAFE] * 4)
 
     def test_store_error_reaches_each_publication(self) -> None:
-        """Each gets the store's error, or that of the limit of what waits for it."""
         self.meet(config=Config(history=HistoryLimits(waiting_bytes_max=70)))
         self.ann.send(SAFE[0])
         self.stored()
+
         self.ann.send(*SAFE[:2])
         self.ann.send(*SAFE[:2])
-        self.assertEqual([each.get(kinds.ERROR_NAME) for each in self.ann.take()], ["full"] * 2)
+        self.assertEqual([message.get(kinds.ERROR_NAME) for message in self.ann.take()], ["full"] * 2)
+
         self.twins.both(lambda side: setattr(side.core.durable, "failing", errors.Unavailable()))
-        self.assertEqual([each.get(kinds.ERROR_NAME) for each in self.stored()], ["unavailable"] * 2)
+        self.assertEqual([message.get(kinds.ERROR_NAME) for message in self.stored()], ["unavailable"] * 2)
 
     def test_batched_replies_match_single_ones(self) -> None:
-        """In each form the answers are sent, counted, kept and let go as they would be one by one."""
         for form, resume in (("tcp", True), ("joined", True), ("ws", True), ("tcp", False)):
             self.meet(form, resume=resume)
-            self.assertEqual(self.answered(), [1, 3])
-            self.assertEqual(self.answered(), [4, 6])
+            self.assertEqual(self.publish_batch(), [1, 3])
+            self.assertEqual(self.publish_batch(), [4, 6])
+
             self.ann.send(Message(kinds.PONG, fields={kinds.RECEIVED: self.ann.received}))
             self.assertEqual(session_of(self.twins.sides[0], "ann").unacked_bytes, 0)
             self.twins.both(lambda side: side.core.pass_time(self.twins.config.timing.heartbeat_s * 0.6))
-            self.assertEqual((self.answered(), len(NO_RESUME_BUFFER)), ([7, 9], 0))
+            self.assertEqual((self.publish_batch(), len(NO_RESUME_BUFFER)), ([7, 9], 0))
 
     def test_batch_without_acks_gets_no_replies(self) -> None:
-        """A series of which none asks for an answer gets none."""
-        self.answered()
+        self.publish_batch()
         self.assertEqual((self.ann.send(SAFE[1], SAFE[1]), self.stored()), (0, []))
 
     def test_older_replies_are_evicted_from_resume_buffer(self) -> None:
-        """Older answers make room for newer ones."""
         self.meet(config=Config(timing=Timing(resume_bytes_max=1000, resume_ack_bytes=500)))
         for _ in range(6):
-            self.assertEqual(len(self.answered()), 2)
+            self.assertEqual(len(self.publish_batch()), 2)
         self.assertLessEqual(session_of(self.twins.sides[0], "ann").unacked_bytes, 1000)
 
     def test_publisher_may_change_state_during_write(self) -> None:
-        """While the store writes it has become slow, is away, or has ended."""
         changes: tuple[Callable[[Side], object], ...] = (
             lambda side: side.transports[self.ann.number].producer.pauseProducing(),
             lambda side: side.transports[self.ann.number].lose(),
@@ -106,28 +105,28 @@ class SeriesTests(LaneCase):
         )
         for change in changes:
             self.meet()
-            self.answered()
+            self.publish_batch()
             self.assertEqual(self.ann.send(*SAFE), 0)
             self.twins.both(change)
-            self.assertNotIn(kinds.REPLY, [each.kind for each in self.stored()])
+            self.assertNotIn(kinds.REPLY, [message.kind for message in self.stored()])
 
     def test_replies_follow_encoding_of_resumed_connection(self) -> None:
-        """The answers are sent again, and those of what the store has yet to write follow in that form."""
-        self.answered()
-        self.answered()
+        self.publish_batch()
+        self.publish_batch()
         self.ann.send(*SAFE)
+
         self.ann.received -= 2
         self.ann = self.twins.client("json", "ann", was=self.ann)
-        offsets = [each.get(kinds.OFFSET) for each in self.stored() if each.kind == kinds.REPLY]
+        offsets = [message.get(kinds.OFFSET) for message in self.stored() if message.kind == kinds.REPLY]
         self.assertEqual(offsets, [4, 6, 7, 9])
 
-    def answered(self) -> list[int]:
-        """Ann publishes three; the offsets that she is told."""
+    def publish_batch(self) -> list[int]:
+        """Publish and store three messages, and return the offsets in Ann's replies."""
         self.ann.send(*SAFE)
-        return [each.get(kinds.OFFSET) for each in self.stored() if each.kind == kinds.REPLY]
+        return [message.get(kinds.OFFSET) for message in self.stored() if message.kind == kinds.REPLY]
 
     def stored(self) -> list[Message]:
-        """The store does all; what Ann is told."""
+        """Complete the pending writes, and return the frames that Ann has received."""
         self.twins.both(lambda side: side.core.store())
         self.twins.agree()
         self.bob.take()

@@ -62,9 +62,9 @@ class ScopedHookTests(LaneCase):
         self.bob.take()
         plugins = self.add("room", "own.*")
         self.assertEqual(self.long_ways(), {"publish", "handler"})
-        self.assertEqual([each.body for each in self.bob.got], [b"1", b"hi", b"***"])
+        self.assertEqual([message.body for message in self.bob.got], [b"1", b"hi", b"***"])
         self.assertEqual(self.bob.send(*self.answers(self.bob)), 0)
-        self.assertEqual([each.seen for each in plugins], [["own.echo", "room"]] * 2)
+        self.assertEqual([plugin.seen for plugin in plugins], [["own.echo", "room"]] * 2)
 
     def test_plugin_without_patterns_still_sees_everything(self):
         self.add("other")
@@ -76,7 +76,7 @@ class ScopedHookTests(LaneCase):
         self.add("add", "own.*")
         push = msgspec.structs.replace(PUSH, fields={kinds.PROCEDURE: "add"})
         self.ann.send(self.pull("other", procedure="add"), push, self.pull("other", procedure="own.echo"))
-        self.assertEqual([each.body for each in self.bob.take() + self.ann.take()], [b"***"] * 3)
+        self.assertEqual([message.body for message in self.bob.take() + self.ann.take()], [b"***"] * 3)
 
     def test_hooks_see_every_part_of_a_streamed_call(self):
         self.meet(alone=True)
@@ -87,7 +87,7 @@ class ScopedHookTests(LaneCase):
             self.assertEqual((len(self.bob.take()), auditor.seen), (3, ["add"] * 3))
             self.add("add")
             self.ann.send(*stream(self.pull()))
-        self.assertEqual([each.body for each in self.bob.take()], [b"***"] * 3)
+        self.assertEqual([message.body for message in self.bob.take()], [b"***"] * 3)
 
     def test_durable_publications_that_do_not_match_stay_on_the_fast_path(self):
         self.ann.send(*SAFE)  # opens the store
@@ -124,11 +124,13 @@ class LiveTraceTests(LaneCase):
         self.follow(tracer, channel="other")
         self.assertEqual(self.long_ways(), set())
         self.bob.take()
-        room, add = self.follow(tracer, channel="room"), self.follow(tracer, procedure="add")
+        room = self.follow(tracer, channel="room")
+        add = self.follow(tracer, procedure="add")
         self.assertEqual(self.long_ways(), {"publish", "pull"})
         self.assertEqual(self.bob.send(*self.answers(self.bob)), 1)
         self.assertEqual(
-            [[trace.steps[-1].step for trace in each.traces] for each in (room, add)], [["delivered"], ["answered"]]
+            [[trace.steps[-1].step for trace in subscriber.traces] for subscriber in (room, add)],
+            [["delivered"], ["answered"]],
         )
         tracer.remove_subscriber(room)
         self.assertEqual(self.long_ways(), {"pull"})
@@ -139,7 +141,7 @@ class SamplingTests(LaneCase):
         samplers = [Sampler(side.core.hub) for side in self.twins.sides]
         messages = [msgspec.structs.replace((PUBLISH, PUSH)[n // 7 % 2], body=b"%d" % n) for n in range(1, 23)]
         self.assertEqual(self.ann.send(*messages), 4)
-        self.assertEqual([each.sampled for each in samplers], [[b"5", b"10", b"15", b"20"]] * 2)
+        self.assertEqual([sampler.sampled for sampler in samplers], [[b"5", b"10", b"15", b"20"]] * 2)
 
     def test_reply_to_a_sampled_call_is_observed(self):
         self.meet(alone=True)

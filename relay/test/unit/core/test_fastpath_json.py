@@ -79,20 +79,20 @@ class JsonTests(BrowserCase):
             message["deadline_ms"] = message.pop("deadline_ms")  # after the metadata and the body
             message.pop("text", None)
         self.assertTrue(self.send_text(json.dumps(message, **style).encode()))
-        (got,) = self.bob.take()
-        self.assertEqual(got.get(kinds.METADATA, {}), metadata)
+        (received,) = self.bob.take()
+        self.assertEqual(received.get(kinds.METADATA, {}), metadata)
         if "body" in message:
-            self.assertEqual(json.loads(got.body), message["body"])
+            self.assertEqual(json.loads(received.body), message["body"])
         else:
-            self.assertEqual(got.body.decode(), message.get("text", ""))
+            self.assertEqual(received.body.decode(), message.get("text", ""))
 
     @settings(max_examples=60, deadline=None)
     @given(st.binary(max_size=20) | VALUES.map(msgspec.json.encode) | TEXT.map(str.encode), st.integers(0, 3))
     def test_any_binary_body_reaches_a_browser(self, body, codec):
         self.meet(ann="tcp")
         self.assertEqual(self.ann.send(Message(kinds.PUBLISH, "room", body, codec)), 0)
-        (got,) = self.bob.take()
-        self.assertEqual((got.body.strip(), got.codec), (body.strip(), codec))
+        (received,) = self.bob.take()
+        self.assertEqual((received.body.strip(), received.codec), (body.strip(), codec))
 
     def test_websocket_length_boundaries(self):
         for size in (*range(20, 110), *range(65_420, 65_520, 3)):
@@ -135,31 +135,37 @@ class MetadataTests(BrowserCase):
     def test_calls_and_replies(self):
         self.meet("tcp")
         self.assertEqual(self.ann.send(self.pull(metadata={"a": "é"}, deadline_ms=100)), 0)
-        (asked,) = self.bob.take()
-        self.assertEqual(self.bob.send(Message(kinds.REPLY, seq=asked.seq, fields={kinds.METADATA: {"b": "c"}})), 0)
-        self.assertEqual([each.get(kinds.METADATA) for each in (asked, *self.ann.take())], [{"a": "é"}, {"b": "c"}])
+        (call,) = self.bob.take()
+        self.assertEqual(self.bob.send(Message(kinds.REPLY, seq=call.seq, fields={kinds.METADATA: {"b": "c"}})), 0)
+        self.assertEqual(
+            [message.get(kinds.METADATA) for message in (call, *self.ann.take())], [{"a": "é"}, {"b": "c"}]
+        )
 
     def test_python_checks_reserved_keys_and_the_limit(self):
         self.meet("tcp", config=Config(limits=Limits(metadata_bytes_max=100)))
         cases = ({"a": "b" * 93}, {"a": "b" * 94}, {"relay.x": ""}, {"wamp.disclose": "admin"})
-        slow = [self.ann.send(msgspec.structs.replace(PUBLISH, fields={kinds.METADATA: each})) for each in cases]
+        slow = [
+            self.ann.send(msgspec.structs.replace(PUBLISH, fields={kinds.METADATA: metadata})) for metadata in cases
+        ]
         self.assertEqual(slow, [0, 1, 1, 1])
-        self.assertEqual([each.kind for each in self.ann.take()], [kinds.ERROR] * 2)
+        self.assertEqual([message.kind for message in self.ann.take()], [kinds.ERROR] * 2)
         self.assertNotEqual(self.bob.take()[1].get(kinds.METADATA), cases[3])
 
 
 class AcknowledgementTests(BrowserCase):
     def test_replies_keep_their_order(self):
         self.meet("tcp")
-        messages = [msgspec.structs.replace(each, seq=seq) for each in (PUBLISH, PUSH) for seq in (3, 0, 1, 2) * 20]
+        messages = [
+            msgspec.structs.replace(message, seq=seq) for message in (PUBLISH, PUSH) for seq in (3, 0, 1, 2) * 20
+        ]
         self.assertEqual(self.ann.send(*messages), 0)
-        self.assertEqual([each.seq for each in self.ann.take()], [3, 1, 2] * 40)
+        self.assertEqual([message.seq for message in self.ann.take()], [3, 1, 2] * 40)
 
     def test_reply_follows_the_senders_own_event(self):
         self.ann.send(asking(kinds.SUBSCRIBE, "room"))
         self.ann.take()
         self.assertEqual(self.ann.send(*(Message(kinds.PUBLISH, "room", seq=seq) for seq in (1, 2))), 0)
-        self.assertEqual([each.kind for each in self.ann.take()], [kinds.EVENT, kinds.REPLY] * 2)
+        self.assertEqual([message.kind for message in self.ann.take()], [kinds.EVENT, kinds.REPLY] * 2)
 
 
 class MemoryHistoryTests(BrowserCase):
@@ -171,16 +177,20 @@ class MemoryHistoryTests(BrowserCase):
         for form in ("tcp", "browser"):
             self.meet(form, form)
             slow = self.twins.client("json")
-            for each in (self.bob, slow):
-                each.send(asking(kinds.SUBSCRIBE, "kept"))
+            for subscriber in (self.bob, slow):
+                subscriber.send(asking(kinds.SUBSCRIBE, "kept"))
             self.ann.send(*self.events(1))  # creates the history
             self.assertEqual(self.ann.send(*self.events(300)), 0)
-            for each in (self.bob, slow):
-                offsets = [event.get(kinds.OFFSET) for event in each.take() if event.kind == kinds.EVENT]
+            for subscriber in (self.bob, slow):
+                offsets = [event.get(kinds.OFFSET) for event in subscriber.take() if event.kind == kinds.EVENT]
                 self.assertEqual(offsets, list(range(1, 302)))
-            self.assertEqual([each.get(kinds.OFFSET) for each in self.ann.take()], [n + 2 for n in range(300) if n % 3])
+            self.assertEqual(
+                [message.get(kinds.OFFSET) for message in self.ann.take()], [n + 2 for n in range(300) if n % 3]
+            )
             self.bob.send(asking(kinds.SUBSCRIBE, "kept", last=2))
-            self.assertEqual([each.body for each in self.bob.take() if each.kind == kinds.EVENT], [b"298", b"299"])
+            self.assertEqual(
+                [message.body for message in self.bob.take() if message.kind == kinds.EVENT], [b"298", b"299"]
+            )
 
     def test_metadata_is_stored_by_python(self):
         self.ann.send(*self.events(1))

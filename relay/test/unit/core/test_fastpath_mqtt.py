@@ -19,7 +19,8 @@ from relay.wire.message import Message
 class MqttTests(LaneCase):
     def pair(self, qos: int, level: int = V3, **options: Any) -> tuple[Device, Device]:
         """Return a publisher and a subscriber, after Python has validated the topic ``room``."""
-        sender, receiver = Device(self.twins, level), Device(self.twins, level, **options)
+        sender = Device(self.twins, level)
+        receiver = Device(self.twins, level, **options)
         sender.write(publish("room", level=level))
         receiver.subscribe("room", qos)
         return sender, receiver
@@ -48,7 +49,7 @@ class MqttTests(LaneCase):
         self.bob.take()
         self.assertEqual(sender.write(publish("room", b"{}"), publish("room", b"a", 1, 1), publish("room", b"\0")), 0)
         self.assertEqual(
-            [(each.codec, each.flags) for each in self.bob.take()],
+            [(message.codec, message.flags) for message in self.bob.take()],
             [(kinds.JSON, kinds.UNRELIABLE), (kinds.TEXT, 0), (kinds.RAW, kinds.UNRELIABLE)],
         )
         receiver.read()
@@ -70,7 +71,7 @@ class MqttTests(LaneCase):
         self.twins.both(lambda side: setattr(side.core, "permit", Permit(publish=("other",))))
         narrow = Device(self.twins, V5)
         narrow.write(publish("room", b"x", level=V5), publish("room", b"x", 1, 2, level=V5))
-        self.assertEqual(([each[:3] for each in narrow.read()], receiver.read()), ([(PUBACK, 2, 0x87)], []))
+        self.assertEqual(([message[:3] for message in narrow.read()], receiver.read()), ([(PUBACK, 2, 0x87)], []))
 
     def test_durable_channel_is_acknowledged_after_storing(self) -> None:
         sender = Device(self.twins)
@@ -85,9 +86,9 @@ class MqttTests(LaneCase):
         sender, receiver = self.pair(1, V5, properties={codec.RECEIVE_MAX: 2})
         for number in range(1, 4):
             sender.write(publish("room", b"x", 1, number, level=V5))
-        self.assertEqual([each.id for each in receiver.read()], [1, 2])
+        self.assertEqual([message.id for message in receiver.read()], [1, 2])
         receiver.write(ack(PUBACK, 1))
-        self.assertEqual([each.id for each in receiver.read()], [3])
+        self.assertEqual([message.id for message in receiver.read()], [3])
 
     def test_packet_ids_wrap_and_skip_those_in_use(self) -> None:
         sender, receiver = self.pair(1)
@@ -96,7 +97,7 @@ class MqttTests(LaneCase):
             *_, last = side.core.gate.connections
             vars(last.peer.machine)["_session_state"].window._last = 0xFFFE
         sender.write(publish("room", b"x", 1, 2), publish("room", b"x", 1, 3))
-        self.assertEqual([each.id for each in receiver.read()], [1, 0xFFFF, 2])
+        self.assertEqual([message.id for message in receiver.read()], [1, 0xFFFF, 2])
 
     def test_fast_path_continues_after_a_split_packet(self) -> None:
         sender, receiver = self.pair(0)

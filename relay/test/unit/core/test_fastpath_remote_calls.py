@@ -28,12 +28,12 @@ class OutboundTests(CallsCase):
         for form in ("tcp", "ws", "browser"):
             self.meet(form)
             options = ({}, {"deadline_ms": 500}, {"deadline_ms": 500}, {"deadline_ms": 10**9}, {"metadata": METADATA})
-            calls = [self.pull("far", b"%d" % number, **each) for number, each in enumerate(options)]
-            calls = [msgspec.structs.replace(each, codec=kinds.JSON) for each in calls]
+            calls = [self.pull("far", b"%d" % number, **fields) for number, fields in enumerate(options)]
+            calls = [msgspec.structs.replace(message, codec=kinds.JSON) for message in calls]
             self.assertEqual(self.sends(*calls), 0)
             self.assertEqual(self.eve_replies(metadata=METADATA), 0)
-            got = [(each.seq, each.body, each.get(kinds.METADATA)) for each in self.ann.take()]
-            self.assertEqual(got, [(each.seq, each.body, METADATA) for each in calls])
+            got = [(message.seq, message.body, message.get(kinds.METADATA)) for message in self.ann.take()]
+            self.assertEqual(got, [(message.seq, message.body, METADATA) for message in calls])
             self.assert_nothing_is_pending()
 
     def test_local_provider_takes_the_fast_path(self):
@@ -60,14 +60,15 @@ class OutboundTests(CallsCase):
         self.eve_sends(kinds.REGISTER, "any.*", {})
         self.eve_takes()
         self.assertEqual((self.sends(self.pull("any.thing")), self.eve_replies()), (0, 0))
-        self.assertEqual([each.kind for each in self.ann.take()], [kinds.REPLY])
+        self.assertEqual([message.kind for message in self.ann.take()], [kinds.REPLY])
 
     def test_deadline_and_cancellation_reach_the_provider(self):
-        late, cancelled = self.pull("far", deadline_ms=100), self.pull("far")
+        late = self.pull("far", deadline_ms=100)
+        cancelled = self.pull("far")
         self.sends(late, cancelled, Message(kinds.CANCEL, seq=cancelled.seq))
         self.wait(0.2)
         self.assertEqual(self.error_names(), ["cancelled", "deadline"])
-        self.assertEqual([each.kind for each in self.eve_takes()], [kinds.PULL] * 2 + [kinds.CANCEL] * 2)
+        self.assertEqual([message.kind for message in self.eve_takes()], [kinds.PULL] * 2 + [kinds.CANCEL] * 2)
         self.assert_nothing_is_pending()
 
     def test_lost_link_fails_the_call(self):
@@ -83,7 +84,7 @@ class OutboundTests(CallsCase):
         self.assertEqual(self.eve_sends(kinds.ERROR, seq=first.seq), 1)
         self.assertEqual(self.eve_sends(kinds.REPLY, seq=second.seq, flags=kinds.MORE), 1)
         self.assertEqual(self.eve_sends(kinds.REPLY, seq=second.seq), 0)
-        self.assertEqual([each.kind for each in self.ann.take()], [kinds.ERROR, kinds.REPLY, kinds.REPLY])
+        self.assertEqual([message.kind for message in self.ann.take()], [kinds.ERROR, kinds.REPLY, kinds.REPLY])
         self.assert_nothing_is_pending()
 
     def test_call_is_retried_if_the_provider_has_left(self):
@@ -91,17 +92,21 @@ class OutboundTests(CallsCase):
         self.assertEqual(self.sends(self.pull("far", b"again", metadata=METADATA)), 0)
         self.eve_sends(kinds.UNREGISTER, "far")
         self.bob_sends(asking(kinds.REGISTER, "far"))
+
         for linked in self.nodes.values():
             linked.cluster.transports[1].held.clear()
         self.twins.both(lambda side: self.nodes[side].cluster.transports[1].carry(2))
         self.agree()
-        asked = [(each.body, each.get(kinds.METADATA)) for each in self.bob.take() if each.kind == kinds.PULL]
-        self.assertEqual(asked, [(b"again", METADATA)])
+        calls = [
+            (message.body, message.get(kinds.METADATA)) for message in self.bob.take() if message.kind == kinds.PULL
+        ]
+        self.assertEqual(calls, [(b"again", METADATA)])
 
     def test_permissions_and_limits_apply(self):
         self.meet(config=Config(limits=Limits(pending_pulls_max=3)))
         self.assertEqual(self.sends(*(self.pull("far") for _ in range(4))), 1)
         self.assertEqual((self.error_names(), len(self.eve_takes())), (["limit"], 3))
+
         self.twins.both(lambda side: setattr(side.core, "permit", NARROW))
         narrow = self.twins.client("tcp", "max")
         narrow.send(self.pull("far"))
@@ -130,15 +135,15 @@ class InboundTests(CallsCase):
         for form in ("tcp", "ws", "browser"):
             self.meet(bob=form)
             self.assertEqual(self.eve_sends(kinds.PULL, "add", b"1", deadline_ms=500, metadata=METADATA), 0)
-            self.assertEqual([each.get(kinds.FROM_USER) for each in self.bob.got], ["eve"])
-            self.assertEqual(self.bob_sends(*(Message(kinds.REPLY, seq=each.seq) for each in self.bob.take())), 0)
-            self.assertEqual([each.kind for each in self.eve_takes()], [kinds.REPLY])
+            self.assertEqual([message.get(kinds.FROM_USER) for message in self.bob.got], ["eve"])
+            self.assertEqual(self.bob_sends(*(Message(kinds.REPLY, seq=message.seq) for message in self.bob.take())), 0)
+            self.assertEqual([message.kind for message in self.eve_takes()], [kinds.REPLY])
             self.assert_nothing_is_pending()
 
     def test_several_providers_take_turns(self):
         self.sends(asking(kinds.REGISTER, "add", policy="round_robin"))
         self.assertEqual(self.arrive(*map(call_record, range(1, 7))), 0)
-        self.assertEqual([len(self.answers(each)) for each in (self.ann, self.bob)], [3, 3])
+        self.assertEqual([len(self.answers(provider)) for provider in (self.ann, self.bob)], [3, 3])
 
     def test_other_calls_take_the_python_path_in_order(self):
         records = (
@@ -150,7 +155,7 @@ class InboundTests(CallsCase):
             call_record(6),
         )
         self.assertEqual(self.arrive(*records), 4)
-        self.assertEqual([each.flags for each in self.bob.take()], [0, kinds.UNORDERED, 0])
+        self.assertEqual([message.flags for message in self.bob.take()], [0, kinds.UNORDERED, 0])
 
     def test_cancellation_lost_link_and_deadline_reach_the_provider(self):
         self.eve_sends(kinds.PULL, "add", seq=70)
@@ -160,14 +165,14 @@ class InboundTests(CallsCase):
         self.eve_sends(kinds.PULL, "add")
         self.twins.both(lambda side: self.nodes[side].cluster.part(2))
         self.agree()
-        self.assertEqual([each.kind for each in self.bob.take()], [kinds.PULL, kinds.CANCEL] * 3)
+        self.assertEqual([message.kind for message in self.bob.take()], [kinds.PULL, kinds.CANCEL] * 3)
         self.assert_nothing_is_pending()
 
     def test_lost_provider_fails_the_call(self):
         self.eve_sends(kinds.PULL, "add")
         self.twins.both(lambda side: session_of(side, "bob").close(kinds.NORMAL))
         self.agree()
-        self.assertEqual([each.get(kinds.ERROR_CODE) for each in self.eve_takes()], [errors.ProviderLost.code])
+        self.assertEqual([message.get(kinds.ERROR_CODE) for message in self.eve_takes()], [errors.ProviderLost.code])
         self.assert_nothing_is_pending()
 
     def test_limit_of_pending_calls_applies(self):
@@ -182,6 +187,7 @@ class SafetyTests(CallsCase):
         for at in range(len(call)):
             self.arrive(corrupt(call, at, rng))
             self.bob_sends(*self.answers(self.bob))
+
         for number in range(1, 30):
             self.sends(self.pull("far"))
             reply = message_record(codec.NO_REALM, Message(kinds.REPLY, "", b"2"), b"", number, codec.REPLY)
@@ -195,7 +201,7 @@ class SafetyTests(CallsCase):
         link = self.node.exchange.delivery.calls.link_to(self.node.exchange.peers.by_node[2])
         held = (ann, bob, ann.sender, ann.hub, link, link.replies, link.outgoing)
 
-        def measured():
+        def measure():
             for _ in range(4):
                 self.sends(*(self.pull("far", deadline_ms=900, metadata=METADATA) for _ in range(20)))
                 self.eve_replies()
@@ -204,13 +210,13 @@ class SafetyTests(CallsCase):
                 self.ann.take()
                 self.node.eve.peer.sent.clear()
             gc.collect()
-            return tracemalloc.get_traced_memory()[0], [sys.getrefcount(each) for each in held]
+            return tracemalloc.get_traced_memory()[0], [sys.getrefcount(tracked) for tracked in held]
 
         tracemalloc.start()
         self.addCleanup(tracemalloc.stop)
         for _ in range(5):
-            before, counts = measured()
-        after, later = measured()
+            before, counts = measure()
+        after, later = measure()
         self.assertLess(after - before, 2000)  # a small object for each of 80 calls would be 2560
         self.assertEqual(later, counts)
 

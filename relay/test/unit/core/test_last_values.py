@@ -26,19 +26,15 @@ from relay.wire.name_table import NameTable
 from relay.wire.names import matches
 
 
-def shown(messages: list[Message]) -> dict[str, bytes]:
-    """Name and body of last values."""
-    found = {each.name: each.body for each in messages if each.flags & kinds.RETAINED}
-    assert len(found) == len(messages), messages
-    return found
+def retained_bodies(messages: list[Message]) -> dict[str, bytes]:
+    """Assert that all messages are last values, and return their bodies by channel."""
+    bodies = {message.name: message.body for message in messages if message.flags & kinds.RETAINED}
+    assert len(bodies) == len(messages), messages
+    return bodies
 
 
 class Subscribing(SynchronousTestCase):
-    """Who subscribes later."""
-
     def test_last_value_precedes_live_events(self) -> None:
-        """By name and by pattern, with and without history, the last value comes behind the reply, flagged, with its
-        time; what is live follows."""
         core = core_of()
         ann, bob = core.guest("ann"), core.guest("bob")
         for name in ("plain", "mem.1", "disk.1"):
@@ -47,20 +43,22 @@ class Subscribing(SynchronousTestCase):
             keep(ann, name, b"new", metadata={"a": "b"})
             ann.send(kinds.PUBLISH, name, b"another")
             core.store()
+
             _, (event,) = subscribe(core, bob, name, retained=True)
             self.assertEqual((event.name, event.body, event.flags), (name, b"new", kinds.RETAINED))
             self.assertEqual((event.get(kinds.FROM_USER), event.get(kinds.METADATA)), ("ann", {"a": "b"}))
             self.assertEqual(event.get(kinds.ACCEPTED_AT), at_ms)
             _, events = subscribe(core, core.guest("eve"), name)
             self.assertEqual(events, [])
+
         _, events = subscribe(core, core.guest("eve"), "**", retained=True)
-        self.assertEqual(shown(events), {"plain": b"new", "mem.1": b"new", "disk.1": b"new"})
+        self.assertEqual(retained_bodies(events), {"plain": b"new", "mem.1": b"new", "disk.1": b"new"})
+
         bob.take()
         ann.send(kinds.PUBLISH, "plain", b"live")
-        self.assertEqual([(each.body, each.flags) for each in bob.take()], [(b"live", 0)])
+        self.assertEqual([(message.body, message.flags) for message in bob.take()], [(b"live", 0)])
 
     def test_retained_rule_needs_no_flag(self) -> None:
-        """With ``retained`` in the rule no flag is needed."""
         core = core_of()
         ann = core.guest("ann")
         for number in range(3):
@@ -68,10 +66,9 @@ class Subscribing(SynchronousTestCase):
             ann.send(kinds.PUBLISH, f"other.{number}", b"here")
         ann.take()
         _, events = subscribe(core, ann, "**", retained=True)
-        self.assertEqual(shown(events), {f"pos.{number}": b"here" for number in range(3)})
+        self.assertEqual(retained_bodies(events), {f"pos.{number}": b"here" for number in range(3)})
 
     def test_empty_value_clears_last_value(self) -> None:
-        """An empty one takes the value away, and is delivered like others."""
         core = core_of()
         ann, bob = core.guest("ann"), core.guest("bob")
         for name in ("plain", "mem.1", "disk.1"):
@@ -80,44 +77,43 @@ class Subscribing(SynchronousTestCase):
             subscribe(core, bob, name)
             keep(ann, name, b"")
             core.store()
-            self.assertEqual([(each.body, each.flags) for each in bob.take()], [(b"", 0)])
+            self.assertEqual([(message.body, message.flags) for message in bob.take()], [(b"", 0)])
             for pattern in (name, "**"):
                 self.assertEqual(subscribe(core, core.guest(), pattern, retained=True)[1], [], pattern)
         self.assertEqual((core.router.last_values.count, core.router.last_values.bytes), (0, 0))
 
     def test_changes_during_slow_read_arrive_once(self) -> None:
-        """While a slow reader takes them, nothing is missing and nothing comes twice."""
         core = core_of(history=HistoryLimits(page_bytes_max=500))
         ann, bob = core.guest("ann"), core.guest("bob")
         for number in range(20):
             keep(ann, f"a.{number}", b"old")
         bob.send(kinds.SUBSCRIBE, "a.*", {"retained": True})
-        first = shown(bob.take()[1:])
+        first = retained_bodies(bob.take()[1:])
         self.assertGreater(20, len(first))
+
         late = next(name for name in (f"a.{number}" for number in range(20)) if name not in first)
         keep(ann, late, b"new")
         keep(ann, "a.20", b"new")
         settle(core)
         events = bob.take()
-        self.assertEqual([(each.name, each.flags) for each in events[:2]], [(late, 0), ("a.20", 0)])
-        self.assertEqual({*first, *shown(events[2:])}, {f"a.{number}" for number in range(20)} - {late})
+        self.assertEqual([(message.name, message.flags) for message in events[:2]], [(late, 0), ("a.20", 0)])
+        self.assertEqual({*first, *retained_bodies(events[2:])}, {f"a.{number}" for number in range(20)} - {late})
         self.assertEqual(len(first) + len(events), 21)
 
     def test_tags_filter_last_values(self) -> None:
-        """Tags choose among last values, too; a subscription that has ended gets no more of them."""
         core = core_of(history=HistoryLimits(page_bytes_max=1))
         ann, bob = core.guest("ann"), core.guest("bob")
         for number in range(4):
             keep(ann, f"a.{number}", b"x", tags={"even": str(number % 2 == 0)})
         _, events = subscribe(core, bob, "a.*", retained=True, tags={"even": "True"})
-        self.assertEqual(set(shown(events)), {"a.0", "a.2"})
+        self.assertEqual(set(retained_bodies(events)), {"a.0", "a.2"})
+
         bob.send(kinds.SUBSCRIBE, "a.*", {"retained": True})
         bob.send(kinds.UNSUBSCRIBE, "a.*")
         settle(core)
-        self.assertEqual([each.kind for each in bob.take()], [kinds.REPLY, kinds.EVENT, kinds.REPLY])
+        self.assertEqual([message.kind for message in bob.take()], [kinds.REPLY, kinds.EVENT, kinds.REPLY])
 
     def test_expired_value_is_dropped_and_frees_space(self) -> None:
-        """One with a lifetime says what is left of it, is not sent later, and gives its room back."""
         core = core_of(values_max=1)
         ann = core.guest("ann")
         keep(ann, "a", b"x", ttl_ms=2000)
@@ -125,12 +121,12 @@ class Subscribing(SynchronousTestCase):
         ann.take()
         _, (event,) = subscribe(core, ann, "a", retained=True)
         self.assertTrue(0 < event.get(kinds.TTL_MS) <= 1500)
+
         core.pass_time(2)
         self.assertEqual(subscribe(core, core.guest(), "a", retained=True)[1], [])
         self.assertEqual(ann.answer(keep(ann, "b", b"x")).kind, kinds.REPLY)
 
     def test_replaced_expiry_times_do_not_accumulate(self) -> None:
-        """What was kept of earlier ends of a value does not add up."""
         core = core_of()
         ann = core.guest("ann")
         for _ in range(3 * last_values.STALE_EXPIRIES_MAX):
@@ -142,25 +138,23 @@ class Subscribing(SynchronousTestCase):
 
 
 class Limits(SynchronousTestCase):
-    """What is refused."""
-
     def test_value_over_channel_limit_is_refused(self) -> None:
-        """A value of one channel too many is refused as ``full``, and nobody gets it; others still change."""
         core = core_of(values_max=2)
         ann, bob = core.guest("ann"), core.guest("bob")
         subscribe(core, bob, "**")
         for name in ("a", "b"):
             keep(ann, name, b"x")
         bob.take()
+
         refused = ann.answer(keep(ann, "c", b"x"))
         self.assertEqual((outcome(refused)[0], refused.body.count(b"last_values.values_max")), (errors.Full.code, 1))
         self.assertEqual(bob.take(), [])
+
         self.assertEqual(ann.answer(keep(ann, "b", b"y")).kind, kinds.REPLY)
         keep(ann, "a", b"")
         self.assertEqual(ann.answer(keep(ann, "c", b"x")).kind, kinds.REPLY)
 
     def test_value_over_byte_limit_is_refused(self) -> None:
-        """So is one that makes all of them too large; the value before stays."""
         core = core_of(bytes_max=5000)
         ann = core.guest("ann")
         keep(ann, "a", b"x")
@@ -169,7 +163,7 @@ class Limits(SynchronousTestCase):
         self.assertEqual(asked(core, ann, "a"), ({"a": b"x"}, ""))
 
     def test_publication_stored_in_history_is_not_refused(self) -> None:
-        """A publication that its history has taken is not refused; then a pattern does not find what is outdated."""
+        """The outdated last value is removed instead, so that a pattern does not find it."""
         core = core_of(bytes_max=5000)
         ann = core.guest("ann")
         keep(ann, "mem.1", b"x")
@@ -179,7 +173,6 @@ class Limits(SynchronousTestCase):
         self.assertEqual(core.router.last_values.bytes, 0)
 
     def test_reading_needs_subscribe_permission(self) -> None:
-        """Who may not subscribe may not read; the server's own names have none."""
         core = core_of()
         core.permit = Permit(publish=("**",), subscribe=("a.*",))
         ann = core.guest("ann")
@@ -191,48 +184,47 @@ class Limits(SynchronousTestCase):
 
 
 class Asking(SynchronousTestCase):
-    """``last_values``."""
-
     def test_last_values_are_paged_by_name(self) -> None:
-        """In the order of the names, page by page, everything once."""
         core = core_of(history=HistoryLimits(page_messages_max=4))
         ann = core.guest("ann")
         names = sorted(f"a.{number}" for number in range(11))
         for name in names:
             keep(ann, name, name.encode())
-        found: list[str] = []
-        after, pages = "", 0
+
+        listed: list[str] = []
+        after = ""
+        pages = 0
         while pages == 0 or after:
             page, after = asked(core, ann, "a.*", after=after)
-            found += page
+            listed += page
             pages += 1
-        self.assertEqual((found, pages), (names, 3))
+        self.assertEqual((listed, pages), (names, 3))
         self.assertEqual(asked(core, ann, "a.*", limit=2), ({"a.0": b"a.0", "a.1": b"a.1"}, "a.1"))
         self.assertEqual(asked(core, ann, "a.3"), ({"a.3": b"a.3"}, ""))
 
     def test_pages_share_one_name_listing(self) -> None:
-        """The pages of one reader share a listing of the names; the values are those of now."""
         self.patch(last_value_requests, "LISTED_S", 600.0)
         core = core_of()
         ann = core.guest("ann")
         for number in range(10, 40):
             keep(ann, f"a.{number}", b"old")
         table = core.router.last_values
-        found: list[str] = []
+        lookups: list[str] = []
         find = table.find
 
-        def look(realm: str, pattern: str) -> list[last_values.LastValueEntry]:
-            found.append(pattern)
+        def recording_find(realm: str, pattern: str) -> list[last_values.LastValueEntry]:
+            lookups.append(pattern)
             return find(realm, pattern)
 
-        self.patch(table, "find", look)
+        self.patch(table, "find", recording_find)
         values, after = asked(core, ann, "a.*", limit=10)
         keep(ann, "a.20", b"new")
         keep(ann, "a.21", b"")
         while after:
             more, after = asked(core, ann, "a.*", limit=10, after=after)
             values |= more
-        self.assertEqual((len(values), values["a.20"], "a.21" in values, found), (29, b"new", False, ["a.*"]))
+        self.assertEqual((len(values), values["a.20"], "a.21" in values, lookups), (29, b"new", False, ["a.*"]))
+
         after = asked(core, ann, "a.*", limit=10)[1]
         keep(ann, "a.99", b"late")
         core.pass_time(600)
@@ -240,10 +232,7 @@ class Asking(SynchronousTestCase):
 
 
 class OnDisk(SynchronousTestCase):
-    """The copy on the disk."""
-
     def test_publisher_is_acknowledged_after_storing(self) -> None:
-        """Members have it at once, its publisher an answer when it is stored; the next frame's answer comes behind."""
         disk = Disk()
         verifyObject(ILastValues, disk)
         core = core_of(disk)
@@ -251,14 +240,16 @@ class OnDisk(SynchronousTestCase):
         subscribe(core, bob, "a")
         first = keep(ann, "a", b"1")
         second = ann.send(kinds.PUBLISH, "b", b"2")
-        self.assertEqual([each.body for each in bob.take()], [b"1"])
+        self.assertEqual([message.body for message in bob.take()], [b"1"])
         core.clock.advance(0)
         self.assertEqual(ann.take(), [])
+
         self.assertEqual(disk.work(), 1)
-        self.assertEqual([(each.seq, each.get(kinds.REACHED)) for each in ann.take()], [(first, 1), (second, 0)])
+        self.assertEqual(
+            [(message.seq, message.get(kinds.REACHED)) for message in ann.take()], [(first, 1), (second, 0)]
+        )
 
     def test_full_disk_is_reported_to_publisher(self) -> None:
-        """Where the disk is full the publisher hears that it may be lost."""
         disk = Disk()
         core = core_of(disk)
         ann = core.guest("ann")
@@ -269,7 +260,6 @@ class OnDisk(SynchronousTestCase):
         self.assertEqual(outcome(answer), (errors.Full.code, True, "unknown"))
 
     def test_unacknowledged_values_are_written_within_a_second(self) -> None:
-        """What nobody waits for is written within a second, the newest of each channel; the node's stop writes all."""
         disk = Disk()
         core = core_of(disk)
         ann = core.guest("ann")
@@ -277,13 +267,13 @@ class OnDisk(SynchronousTestCase):
             keep(ann, f"a.{number % 2}", b"%d" % number, seq=0)
         core.pass_time(last_values.WRITE_S + 0.1)
         self.assertEqual(disk.work(), 2)
+
         keep(ann, "a.0", b"", seq=0)
         core.router.last_values.submit()
         disk.work()
-        self.assertEqual([each.channel for each in disk.values.values()], ["a.1"])
+        self.assertEqual([value.channel for value in disk.values.values()], ["a.1"])
 
     def test_unexpired_values_survive_restart(self) -> None:
-        """Everything is there again, but for what has expired meanwhile or was for chosen receivers."""
         disk = Disk()
         core = core_of(disk)
         ann = core.guest("ann")
@@ -293,62 +283,62 @@ class OnDisk(SynchronousTestCase):
         ann.connection.receive(chosen)
         core.router.last_values.submit()
         disk.work()
-        again = core_of()
-        again.clock.advance(1)
-        again.router.last_values.load(disk)
-        _, (event,) = subscribe(again, again.guest("bob"), "**", retained=True)
+
+        restarted = core_of()
+        restarted.clock.advance(1)
+        restarted.router.last_values.load(disk)
+        _, (event,) = subscribe(restarted, restarted.guest("bob"), "**", retained=True)
         self.assertEqual((event.name, event.body, event.get(kinds.FROM_USER)), ("a", b"1", "ann"))
         self.assertEqual((event.get(kinds.METADATA), event.get(kinds.ACCEPTED_AT)), ({"k": "v"}, 10**12))
-        again.router.last_values.submit()
+
+        restarted.router.last_values.submit()
         disk.work()
         self.assertEqual(len(disk.values), 1)
 
 
 class OnSqlite(FileCase):
-    """The SQLite store."""
-
-    async def kept(self, store: SqliteStore, *values: LastValue) -> None:
-        """Have them stored."""
+    async def store_values(self, store: SqliteStore, *values: LastValue) -> None:
         self.assertIsNone(await self.ask(store, store.last_values.keep, values))
 
     async def test_last_values_survive_restart(self) -> None:
-        """The newest of each channel, over a restart, with those of histories."""
         store = self.store()
         verifyObject(ILastValues, store.last_values)
         values = [LastValue("r", f"c{number}", b"%d" % number, 1, 2) for number in range(100)]
-        await self.kept(store, *values)
+        await self.store_values(store, *values)
         changes = (("r", "c1", b"new"), ("r", "c2", b""), ("s", "x", b""))
-        await self.kept(store, *(LastValue(*each, 3) for each in changes))
+        await self.store_values(store, *(LastValue(*change, 3) for change in changes))
         await self.append(store, self.publication(b"of a history", "h", retained=True))
+
         store = self.restarted(store)
-        found = {each.channel: each for each in store.last_values.take()}
-        self.assertEqual(len(found), 100)
-        self.assertEqual((found["c1"], found["c99"]), (LastValue("r", "c1", b"new", 3), values[99]))
-        self.assertEqual((found["h"].frame, found["h"].offset, len(found["h"].epoch) > 0), (b"of a history", 1, True))
+        loaded = {value.channel: value for value in store.last_values.take()}
+        self.assertEqual(len(loaded), 100)
+        self.assertEqual((loaded["c1"], loaded["c99"]), (LastValue("r", "c1", b"new", 3), values[99]))
+        self.assertEqual(
+            (loaded["h"].frame, loaded["h"].offset, len(loaded["h"].epoch) > 0), (b"of a history", 1, True)
+        )
         self.assertEqual(store.last_values.take(), ())
 
     async def test_version_3_file_is_upgraded(self) -> None:
-        """A file of the version before is brought to this one."""
         store = self.store()
         await self.append(store, self.publication(b"x", "h", retained=True))
         store.stop()
         connection = sqlite3.connect(self.path)
         connection.executescript(f"{DOWNGRADES[4]} DROP TABLE last_values; PRAGMA user_version = 3;")
         connection.close()
+
         store = self.opened()
-        await self.kept(store, LastValue("r", "c", b"1", 1))
+        await self.store_values(store, LastValue("r", "c", b"1", 1))
         store = self.restarted(store)
-        self.assertEqual({each.channel for each in store.last_values.take()}, {"h", "c"})
+        self.assertEqual({value.channel for value in store.last_values.take()}, {"h", "c"})
 
     async def test_full_store_refuses_publication(self) -> None:
-        """Without room the publisher hears of it, and what is removed makes room."""
         store = self.store(file_bytes_max=1_048_576)
         large = LastValue("default", "a", bytes(700_000), 1)
-        await self.kept(store, large)
+        await self.store_values(store, large)
         error = await self.ask(store, store.last_values.keep, [LastValue("default", "b", bytes(700_000), 1)])
         self.assertIsInstance(error, errors.Full)
-        await self.kept(store, LastValue("default", "a", b"", 1))
-        await self.kept(store, LastValue("default", "b", bytes(700_000), 1))
+        await self.store_values(store, LastValue("default", "a", b"", 1))
+        await self.store_values(store, LastValue("default", "b", bytes(700_000), 1))
 
 
 names = st.lists(st.sampled_from(["a", "b", "", "*a"]), min_size=1, max_size=7).map(".".join).filter(bool)
@@ -358,12 +348,9 @@ patterns = st.tuples(
 
 
 class Table(SynchronousTestCase):
-    """``NameTable``."""
-
     @given(st.lists(st.tuples(names, st.booleans()), max_size=25), patterns)
     @settings(max_examples=300, deadline=None)
     def test_lookup_matches_brute_force(self, changes: list[tuple[str, bool]], pattern: str) -> None:
-        """It finds what looking at every name finds, and keeps nothing of what was removed."""
         table: NameTable[str] = NameTable()
         held: set[str] = set()
         for name, added in changes:
@@ -373,8 +360,11 @@ class Table(SynchronousTestCase):
             else:
                 self.assertEqual(table.remove(name) is not None, name in held)
                 held.discard(name)
+
         for asked_for in (pattern, "**") if pattern else ("**",):
-            self.assertEqual(sorted(table.find(asked_for)), sorted(each for each in held if matches(asked_for, each)))
+            self.assertEqual(
+                sorted(table.find(asked_for)), sorted(candidate for candidate in held if matches(asked_for, candidate))
+            )
         for name in held:
             table.remove(name)
         self.assertEqual((len(table), table._root.children, table._root.values), (0, {}, {}))

@@ -11,44 +11,44 @@ from relay.wire.handshake import Member, write
 class LateMessageTests(RaceTestCase):
     """Ann starts on node 1, Bob is on node 2 and Eve on node 3."""
 
-    def ann_says(self, *bodies):
+    def ann_sends(self, *bodies):
         for body in bodies:
             self.ann.guest.send(kinds.PUBLISH, "room", body, seq=0)
             self.ann.guest.send(kinds.PUSH, "note", body, seq=0, user="bob")
         self.all.settle()
 
-    def bob_says(self, body):
+    def bob_publishes(self, body):
         self.bob.send(kinds.PUBLISH, "room", body, seq=0)
         self.all.settle()
 
     def test_late_messages_of_a_migrated_sender_are_dropped(self):
         """Events and pushes that were stuck on the old node's link do not follow those from the new node."""
         self.ask(self.bob, kinds.SUBSCRIBE, "room")
-        self.ann_says(b"0")
+        self.ann_sends(b"0")
         release = self.hold(1, 2)
-        self.ann_says(b"1", b"2")
+        self.ann_sends(b"1", b"2")
         self.ann.leave()
         guest = self.knock(3)
         self.all.settle(3.5)
         self.assertEqual(self.resumed(guest), [True])
-        self.ann_says(b"3")
+        self.ann_sends(b"3")
         release()
         self.assertTrue(self.ann.go(1).resumed)
-        self.ann_says(b"4")
-        self.assertEqual([each.body for each in self.bob.take(kinds.EVENT, kinds.PUSH)], b"0 0 3 3 4 4".split())
+        self.ann_sends(b"4")
+        self.assertEqual([message.body for message in self.bob.take(kinds.EVENT, kinds.PUSH)], b"0 0 3 3 4 4".split())
 
     def test_backlog_is_not_delivered_again_to_a_migrated_subscriber(self):
         """An event that the old node delivered is not repeated when a stalled link brings it to the new node."""
         self.ask(self.ann.guest, kinds.SUBSCRIBE, "room")
         self.ask(self.eve, kinds.SUBSCRIBE, "room")
         release = self.hold(2, 3)
-        self.bob_says(b"1")
+        self.bob_publishes(b"1")
         self.ann.leave()
         guest = self.knock(3)
         self.all.settle(3.0)
         self.assertEqual(self.resumed(guest), [True])
         release()
-        self.bob_says(b"2")
+        self.bob_publishes(b"2")
         self.assertEqual(self.ann.bodies(), [b"1", b"2"])
         self.assertEqual(self.bodies(self.eve, kinds.EVENT), [b"1", b"2"])
 
@@ -58,7 +58,7 @@ class LateMessageTests(RaceTestCase):
         hub = self.all.cores[1].hub
         left = write(kinds.LEFT, Member("s2-1", "bob"), 0, "room")
         seen = presence.seen(hub.migrations, hub.sessions[self.ann.welcome.session], [left])
-        self.assertEqual(([each.user for each in seen["room"].members], seen["room"].count), (["ann", "bob"], 2))
+        self.assertEqual(([member.user for member in seen["room"].members], seen["room"].count), (["ann", "bob"], 2))
 
 
 class RivalProviderTests(RaceTestCase):
@@ -75,15 +75,15 @@ class RivalProviderTests(RaceTestCase):
         self.all.settle(1.5)
 
     def providers(self):
-        sessions = [each for core in self.all.cores.values() for each in core.hub.sessions.values()]
-        return [each.user for each in sessions if each.registrations]
+        sessions = [session for core in self.all.cores.values() for session in core.hub.sessions.values()]
+        return [session.user for session in sessions if session.registrations]
 
     def test_higher_node_wins(self):
         """The provider on the lower node is removed and notified."""
         self.ask(self.bob, kinds.REGISTER, "only", {"policy": "single"})
         self.heal()
         self.assertEqual(self.providers(), ["bob"])
-        self.assertEqual([each.name for each in self.ann.guest.take(kinds.UNREGISTER)], ["only"])
+        self.assertEqual([message.name for message in self.ann.guest.take(kinds.UNREGISTER)], ["only"])
 
     def test_connected_provider_wins(self):
         """A provider whose client is disconnected gives way, whatever its node."""

@@ -26,25 +26,23 @@ from relay.core.sessions.outbox import (
 )
 
 
-class PlainOutbox:
-    """The plain twin: each frame is one write, in order, and nothing is ever left out."""
+class ReferenceOutbox:
+    """The reference implementation, which writes every frame at once and drops nothing."""
 
     def __init__(self) -> None:
         self.written: list[bytes] = []
 
     def send(self, frame: bytes) -> None:
-        """Write it."""
         self.written.append(frame)
 
 
 class Turn:
-    """A reactor's turn: what is to be run at its end."""
+    """A fake reactor iteration, with the functions to call at its end."""
 
     def __init__(self) -> None:
         self.waiting: list[Callable[[], None]] = []
 
     def end(self) -> None:
-        """Run it."""
         waiting, self.waiting = self.waiting, []
         for function in waiting:
             function()
@@ -53,7 +51,7 @@ class Turn:
 def outbox(
     policy: str = "disconnect", queue_bytes_max: int = 1000, kind: type[Outbox] = Outbox
 ) -> tuple[Outbox, Turn, list[bytes], list[str]]:
-    """An outbox, the turn it flushes at, what it wrote, and a list that grows when it overflows."""
+    """Return an outbox, its reactor iteration, a list of its writes and a list of its overflows."""
     turn = Turn()
     written: list[bytes] = []
     overflows: list[str] = []
@@ -64,25 +62,21 @@ def outbox(
 
 
 class Joining(SynchronousTestCase):
-    """Frames of one turn leave in one write."""
-
     def test_outbox_provides_its_interface(self):
-        """The transport can drive it."""
         self.assertTrue(verifyObject(IPushProducer, outbox()[0]))
 
     def test_one_write_per_turn(self):
-        """What is sent in one turn is joined, and written at its end."""
         box, turn, written, _ = outbox()
         box.send(b"a")
         box.send(b"b")
         self.assertEqual(written, [])
+
         turn.end()
         self.assertEqual(written, [b"ab"])
         turn.end()
         self.assertEqual(written, [b"ab"])
 
     def test_written_at_once_when_large(self):
-        """More than JOIN_BYTES_MAX does not wait for the end of the turn."""
         box, turn, written, _ = outbox()
         box.send(b"x")
         box.send(b"y" * JOIN_BYTES_MAX)
@@ -98,9 +92,8 @@ class Joining(SynchronousTestCase):
     )
     @settings(max_examples=150, deadline=None)
     def test_bytes_match_reference(self, steps):
-        """Whatever the transport pauses and whenever turns end: the same bytes in the same order."""
         box, turn, written, _ = outbox(queue_bytes_max=1 << 20)
-        plain = PlainOutbox()
+        plain = ReferenceOutbox()
         for step in steps:
             if step == "turn":
                 turn.end()
@@ -111,6 +104,7 @@ class Joining(SynchronousTestCase):
             else:
                 box.send(step)
                 plain.send(step)
+
         box.resumeProducing()
         turn.end()
         self.assertEqual(b"".join(written), b"".join(plain.written))
@@ -118,17 +112,13 @@ class Joining(SynchronousTestCase):
 
 
 class Straight(SynchronousTestCase):
-    """The outbox over a transport that joins writes itself."""
-
     def test_frames_are_written_immediately(self):
-        """The transport has every frame as soon as it is sent, and nothing waits for the end of the turn."""
         box, turn, written, _ = outbox(kind=WriteThroughOutbox)
         box.send(b"a")
         box.send(b"b")
         self.assertEqual((written, turn.waiting, box.queued_bytes), ([b"a", b"b"], [], 0))
 
     def test_frames_after_close_are_dropped(self):
-        """After ``close``, or the end of the transport, frames go nowhere."""
         for end in (WriteThroughOutbox.close, WriteThroughOutbox.stopProducing):
             box, _, written, _ = outbox(kind=WriteThroughOutbox)
             box.send(b"a")
@@ -152,12 +142,11 @@ class Straight(SynchronousTestCase):
     )
     @settings(max_examples=200, deadline=None)
     def test_behaviour_matches_coalescing_outbox(self, policy, steps):
-        """Whatever is sent and however slow the peer is: the bytes, the overflows and the counts of ``Outbox``."""
         twins = [outbox(policy, 200, kind) for kind in (Outbox, WriteThroughOutbox)]
         for step in steps:
             for box, turn, _, _ in twins:
                 if step in ("pause", "lost"):
-                    turn.end()  # what is still collected here is with the transport there
+                    turn.end()  # the write-through outbox has already written these frames
                 if isinstance(step, tuple):
                     box.send(*step)
                 else:
@@ -168,20 +157,18 @@ class Straight(SynchronousTestCase):
                         "close": box.close,
                         "lost": box.stopProducing,
                     }[step]()
-        seen = []
+
+        outcomes = []
         for box, turn, written, overflows in twins:
             turn.end()
             held = box.queued_bytes
             box.stopProducing()
-            seen.append((b"".join(written), overflows, held, box.skipped, box.unsent()))
-        self.assertEqual(seen[0], seen[1])
+            outcomes.append((b"".join(written), overflows, held, box.skipped, box.unsent()))
+        self.assertEqual(outcomes[0], outcomes[1])
 
 
 class SlowPeers(SynchronousTestCase):
-    """The policies of a peer that does not take what is sent."""
-
     def test_overflow_is_reported_once(self):
-        """Over ``queue_bytes_max`` it overflows, once."""
         box, _, written, overflows = outbox()
         box.pauseProducing()
         for _ in range(30):
@@ -190,13 +177,13 @@ class SlowPeers(SynchronousTestCase):
         self.assertEqual(written, [])
 
     def test_drop_oldest_replaces_frames_with_skip(self):
-        """The oldest droppable frames go, a skip stands in their place, the rest keeps its order."""
         box, turn, written, overflows = outbox("drop_oldest", 1000)
         box.pauseProducing()
         box.send(b"[reply]")
         for number in range(20):
             box.send(b"%03d" % number + b"." * 97, None, DROPPABLE)
         self.assertLessEqual(box.queued_bytes, 1000)
+
         box.resumeProducing()
         turn.end()
         out = b"".join(written)
@@ -208,7 +195,6 @@ class SlowPeers(SynchronousTestCase):
         self.assertEqual(box.skipped, 20 - len(kept))
 
     def test_what_must_not_be_dropped_overflows(self):
-        """Replies and control frames are never left out: when only those are left, the peer must go."""
         box, _, _, overflows = outbox("drop_oldest", 500)
         box.pauseProducing()
         for _ in range(10):
@@ -217,19 +203,19 @@ class SlowPeers(SynchronousTestCase):
         self.assertEqual(box.skipped, 0)
 
     def test_latest_keeps_the_newest_of_each_key(self):
-        """Of each conflation key only the newest frame waits; each older one is counted."""
         box, turn, written, _ = outbox("latest", 10_000)
         box.pauseProducing()
         for number in range(1000):
             box.send(b"<%s %03d>" % (b"ab"[number % 2 : number % 2 + 1], number), "ab"[number % 2], DROPPABLE)
         self.assertEqual(box.queued_bytes, len(b"<a 998><b 999>"))
         self.assertLess(len(box._held or ()), 200)  # memory: what was left out is merged
+
         box.resumeProducing()
         turn.end()
         self.assertEqual(b"".join(written), b"<skip 998><a 998><b 999>")
 
     def test_policy_of_the_frame_counts_first(self):
-        """A channel's own policy stands above the listener's."""
+        """A channel's policy overrides the listener's."""
         box, turn, written, overflows = outbox("disconnect", 10_000)
         box.pauseProducing()
         for number in range(10):
@@ -239,7 +225,7 @@ class SlowPeers(SynchronousTestCase):
         self.assertEqual((b"".join(written), overflows), (b"<skip 9>9", []))
 
     def test_newest_of_a_key_whatever_the_policy(self):
-        """What a newer frame replaces is left out, unless a history has promised each."""
+        """A frame is replaced by a newer one with the same key, unless its channel has history."""
         for flags, out in ((DROPPABLE, b"<skip 2>2x"), (DROPPABLE | HAS_HISTORY, b"012x"), (0, b"012x")):
             box, turn, written, _ = outbox("disconnect")
             box.pauseProducing()
@@ -251,20 +237,19 @@ class SlowPeers(SynchronousTestCase):
             self.assertEqual(b"".join(written), out)
 
     def test_expired_frames_are_dropped_and_counted(self):
-        """Frames that waited for longer than they are worth anything are left out, and counted."""
         clock = [5.0]
         box, turn, written, _ = outbox("disconnect")
         box._flusher.seconds = lambda: clock[0]
         box.pauseProducing()
         for until_ms in (5500, 6000, 0, 7000):
             box.send(b"%d " % until_ms, None, DROPPABLE | until_ms << UNTIL_SHIFT)
+
         clock[0] = 6.0
         box.resumeProducing()
         turn.end()
         self.assertEqual((b"".join(written), box.skipped, box.queued_bytes), (b"<skip 2>0 7000 ", 2, 0))
 
     def test_frame_larger_than_queue_is_kept(self):
-        """The newest is not lost, and nobody is sent away for it; of several the last is there."""
         for policy in ("disconnect", "drop_oldest", "latest"):
             box, turn, written, overflows = outbox(policy, 1000)
             box.pauseProducing()
@@ -281,7 +266,6 @@ class SlowPeers(SynchronousTestCase):
             self.assertEqual((overflows, b"".join(written)), ([], b"<skip 3>" + b"B" * 5000))
 
     def test_no_progress_overflows(self):
-        """A peer that takes nothing for ``stalled_s_max`` must go, however little waits."""
         box, _, _, overflows = outbox()
         flusher = box._flusher
         box.pauseProducing()
@@ -289,11 +273,12 @@ class SlowPeers(SynchronousTestCase):
         for now in (0.0, 5.0, 9.9):
             flusher.sweep(now)
         self.assertEqual(overflows, [])
+
         flusher.sweep(10.1)
         self.assertEqual(overflows, ["overflow"])
 
     def test_little_may_wait_for_long(self):
-        """A peer that is paused early, to be sent the newest only, is no slow one while little waits for it."""
+        """A paused peer does not count as stalled while fewer than ``stall_bytes`` are queued."""
         box, _, _, overflows = outbox()
         box.stall_bytes = 100
         box.pauseProducing()
@@ -301,33 +286,35 @@ class SlowPeers(SynchronousTestCase):
         for now in (0.0, 50.0):
             box._flusher.sweep(now)
         self.assertEqual(overflows, [])
+
         box.send(b"x")
         box._flusher.sweep(60.0)
         self.assertEqual(overflows, ["overflow"])
 
     def test_a_slow_line_is_progress(self):
-        """A large frame takes longer than ``stalled_s_max``, but something of it leaves all the time."""
+        """A frame that takes longer than ``stalled_s_max`` is no stall, as long as some of it keeps leaving."""
 
-        class Line:
+        class SlowTransport:
             unsent = 1000
 
             def write(self, data):
-                """Take it."""
+                pass
 
-        line = Line()
+        transport = SlowTransport()
         box, _, _, overflows = outbox()
-        box._write = line.write
+        box._write = transport.write
         box.pauseProducing()
         for now in range(0, 50, 5):
-            line.unsent -= 10
+            transport.unsent -= 10
             box._flusher.sweep(float(now))
         self.assertEqual(overflows, [])
+
         for now in range(50, 65, 5):
             box._flusher.sweep(float(now))
         self.assertEqual(overflows, ["overflow"])
 
     def test_parts_of_a_history_do_not_count(self):
-        """They are sent as they are taken: however large they are, what is live has its room beside them."""
+        """Replayed frames are paced separately, so they do not use up the space for live ones."""
         box, turn, written, overflows = outbox(queue_bytes_max=100)
         box.pauseProducing()
         box.send(b"h" * 5000, None, AHEAD)
@@ -335,16 +322,17 @@ class SlowPeers(SynchronousTestCase):
         box.send(b"h" * 5000, None, AHEAD)
         box.send(b"2" * 30)
         self.assertEqual((overflows, box.queued_bytes), ([], 10_090))
+
         box.resumeProducing()
         turn.end()
         self.assertEqual(len(b"".join(written)), 10_090)
+
         box.pauseProducing()
         box.send(b"h" * 5000, None, AHEAD)
         box.send(b"3" * 101)
         self.assertEqual(overflows, ["overflow"])
 
     def test_what_close_writes_was_sent(self):
-        """Frames that wait are written by ``close``: none of them counts as unsent, before or after."""
         box, _, written, _ = outbox()
         box.pauseProducing()
         box.send(b"pull")
@@ -353,7 +341,7 @@ class SlowPeers(SynchronousTestCase):
         self.assertEqual((before, box.unsent(), written), (0, 0, [b"pull"]))
 
     def test_an_overflow_is_not_looked_at_again(self):
-        """After the overflow further frames of the same turn cost no walk over the queue each."""
+        """After an overflow, later frames must not each scan the queue."""
         box, _, _, overflows = outbox()
         box.pauseProducing()
         while not overflows:
@@ -363,7 +351,7 @@ class SlowPeers(SynchronousTestCase):
         self.assertEqual(overflows, ["overflow"])
 
     def test_too_little_droppable_space_overflows(self):
-        """Where droppable frames have less than an eighth of the queue, each would cost a walk: the peer must go."""
+        """If less than an eighth of the queue is droppable, every frame would need a scan."""
         box, _, _, overflows = outbox("drop_oldest", 1000)
         box.pauseProducing()
         box.send(b"r" * 950)
@@ -372,7 +360,6 @@ class SlowPeers(SynchronousTestCase):
         self.assertEqual(overflows, ["overflow"])
 
     def test_unsent_counts_session_frames(self):
-        """What was certainly not handed over when the transport is gone: session frames, not control frames."""
         box, _, _, _ = outbox()
         box.send(b"maybe a control frame")
         box.pauseProducing()
@@ -380,6 +367,7 @@ class SlowPeers(SynchronousTestCase):
         box.send(b"ping", None, CONTROL)
         box.send(b"b")
         self.assertEqual(box.unsent(), 0)  # they may still be written
+
         box.stopProducing()
         self.assertEqual(box.unsent(), 2)
         box.send(b"c")

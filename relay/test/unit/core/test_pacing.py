@@ -9,13 +9,13 @@ from twisted.trial.unittest import SynchronousTestCase
 from relay.config import Config, Limits, QueueRule, Slow
 from relay.test.support.fixtures.core import Core
 from relay.test.support.fixtures.listener import Door
-from relay.test.support.fixtures.mqtt import MqttNode, Published, ack, subscribe
+from relay.test.support.fixtures.mqtt import PUBACK, MqttNode, Published, ack, subscribe
 from relay.test.support.fixtures.queue import QueueCore
 from relay.test.support.fixtures.session_store import Disk
 from relay.wire import kinds
 
 
-def narrow(transport):
+def throttle(transport):
     """Make a transport behave like a slow link: it pauses its producer after each write."""
     write = transport.io.write
 
@@ -28,7 +28,7 @@ def narrow(transport):
 
 
 def drain(transport):
-    """Let a transport that ``narrow`` has paused accept one more write."""
+    """Let a transport that ``throttle`` has paused accept one more write."""
     if transport.producer is not None:
         transport.producer.resumeProducing()
 
@@ -44,9 +44,9 @@ class MqttPacingTests(SynchronousTestCase):
         for _ in range(1000):
             drain(client.transport)
             self.node.core.clock.advance(0.13)
-            got = [each for each in client.heard() if isinstance(each, Published)]
-            topics += [each.topic for each in got]
-            client.raw(*[ack(0x40, each.id) for each in got])
+            packets = [packet for packet in client.heard() if isinstance(packet, Published)]
+            topics += [packet.topic for packet in packets]
+            client.raw(*[ack(PUBACK, packet.id) for packet in packets])
             if len(topics) >= count or client.ended:
                 break
         self.assertFalse(client.ended)
@@ -63,13 +63,13 @@ class MqttPacingTests(SynchronousTestCase):
         client.lose()
         topics = self.publish(104, 100_000)
         client = self.node.client(clean=False)
-        narrow(client.transport)
+        throttle(client.transport)
         self.assertEqual(self.read(client, 104), topics)
 
     def test_messages_that_waited_for_the_store(self):
         client = self.node.connected(clean=False)
         client.subscribe("cam/#", options=1)
-        narrow(client.transport)
+        throttle(client.transport)
         topics = self.publish(30, 100_000)
         self.assertEqual(self.read(client, 30), topics)
 
@@ -83,7 +83,7 @@ class MqttPacingTests(SynchronousTestCase):
         """They exceed both the slow-consumer limit and what a persistent session can hold."""
         topics = self.publish(80, 200_000, kinds.RETAINED)
         client = self.node.connected(clean=False)
-        narrow(client.transport)
+        throttle(client.transport)
         client.raw(subscribe(1, *topics, options=1))
         self.assertEqual(sorted(self.read(client, 80)), sorted(topics))
 
@@ -100,17 +100,18 @@ class NativePacingTests(SynchronousTestCase):
     """A client of relay's own protocol, on a slow link with a small send queue."""
 
     def connect(self, core):
-        self.core, self.door = core, Door("relay", slow=Slow(queue_bytes_max=10_000))
+        self.core = core
+        self.door = Door("relay", slow=Slow(queue_bytes_max=10_000))
         self.door.listener_context.gate = core.gate
         self.client = self.door.connect()
         self.send({"kind": "hello", "body": {"user": "ann"}})
         self.door.turn()
         self.client.take()
-        narrow(self.client)
+        throttle(self.client)
         self.outbox = self.client.producer
 
     def send(self, *frames):
-        self.client.feed("".join(json.dumps(each) + "\n" for each in frames).encode())
+        self.client.feed("".join(json.dumps(frame) + "\n" for frame in frames).encode())
 
     def read(self):
         """Return all frames, and check that the backlog stays near one page."""
@@ -133,26 +134,26 @@ class NativePacingTests(SynchronousTestCase):
                 core.turn()
             self.connect(core)
             self.send({"kind": "consume", "name": queue, "seq": 1, "credits": 100})
-            self.assertEqual([each["offset"] for each in self.read() if each["kind"] == "push"], list(range(1, 41)))
+            self.assertEqual([frame["offset"] for frame in self.read() if frame["kind"] == "push"], list(range(1, 41)))
 
-    def crowd(self, config=None):
+    def fill_channel(self, config=None):
         core = Core(config)
         for number in range(50):
             core.guest(f"user{number}").send(kinds.SUBSCRIBE, "hall", {"info": "x" * 900})
         self.connect(core)
 
     def test_presence_lists(self):
-        self.crowd()
+        self.fill_channel()
         self.send(*[{"kind": "presence", "name": "hall", "seq": seq} for seq in range(1, 31)])
-        self.assertEqual([each["seq"] for each in self.read()], list(range(1, 31)))
+        self.assertEqual([frame["seq"] for frame in self.read()], list(range(1, 31)))
 
     def test_presence_lists_in_replies_to_subscribe(self):
-        self.crowd()
+        self.fill_channel()
         body = {"presence": True}
         self.send(*[{"kind": "subscribe", "name": "hall", "seq": seq, "body": body} for seq in range(1, 31)])
-        self.assertEqual([each["seq"] for each in self.read() if each["kind"] == "reply"], list(range(1, 31)))
+        self.assertEqual([frame["seq"] for frame in self.read() if frame["kind"] == "reply"], list(range(1, 31)))
 
     def test_waiting_requests_are_bounded(self):
-        self.crowd(Config(limits=Limits(subscriptions_max=5, pending_pulls_max=5)))
+        self.fill_channel(Config(limits=Limits(subscriptions_max=5, pending_pulls_max=5)))
         self.send(*[{"kind": "presence", "name": "hall", "seq": seq} for seq in range(1, 31)])
         self.assertEqual(self.client.ended, "half")

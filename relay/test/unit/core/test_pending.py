@@ -20,8 +20,8 @@ from relay.wire import kinds
 from relay.wire.message import Fields, Message
 
 
-class PlainPull(HandlerCall):
-    """The plain twin: in its caller's table and on the wheel from the beginning, out of both with the answer."""
+class ReferenceCall(HandlerCall):
+    """The reference implementation, which tracks every call from its start to its answer."""
 
     def __init__(self, hub: Any, caller: Any, seq: int) -> None:
         super().__init__(hub, caller, seq)
@@ -33,14 +33,16 @@ class PlainPull(HandlerCall):
         """Do nothing, because the call is tracked from the start."""
 
     def reply(self, body: bytes, codec: int, more: bool = False, fields: Fields | None = None) -> None:
-        """As ``PendingCall`` has it."""
         flags = kinds.MORE if more else 0
         self.answer(Message(kinds.REPLY, "", body, codec, flags, 0, fields))
 
 
 @implementer(ILocalProvider)
-class Script:
-    """A handler that does what the body says, letter by letter; ``then`` goes on where it waits."""
+class ScriptedHandler:
+    """A handler that runs the call's body as a script.
+
+    The letters are "m" (partial reply), "r" (reply), "f" (fail), "e" (end the session) and "w" (wait for ``then``).
+    """
 
     def __init__(self, core: Core) -> None:
         self.core = core
@@ -48,17 +50,16 @@ class Script:
         self.cancelled = 0
 
     def pull(self, session: Any, message: Message, answer: Any) -> None:
-        """Begin."""
-        self._do(session, answer, message.body.decode())
+        self._run_script(session, answer, message.body.decode())
 
     def push(self, session: Any, message: Message) -> None:
-        """Nothing."""
+        pass
 
     def _cancel(self) -> None:
         self.cancelled += 1
 
-    def _do(self, session: Any, answer: Any, script: str) -> None:
-        for place, letter in enumerate(script):
+    def _run_script(self, session: Any, answer: Any, script: str) -> None:
+        for position, letter in enumerate(script):
             if letter == "m":
                 answer.reply(b"more", kinds.RAW, more=True)
             elif letter == "r":
@@ -68,28 +69,29 @@ class Script:
             elif letter == "e":
                 self.core.sessions.close(session, kinds.NORMAL, "")
             else:
-                self.waiting.append((session, answer, script[place + 1 :]))
+                self.waiting.append((session, answer, script[position + 1 :]))
                 answer.on_cancel = self._cancel
                 if answer.done:
                     self._cancel()
                 return
 
     def then(self) -> None:
-        """All that wait go on."""
+        """Continue the scripts that are waiting."""
         waiting, self.waiting = self.waiting, []
-        for each in waiting:
-            self._do(*each)
+        for continuation in waiting:
+            self._run_script(*continuation)
 
 
 def transcript(script: str, later: list[str], pull: type[HandlerCall], case: SynchronousTestCase) -> list[object]:
-    """What a caller sees, and what is left of the pull in the end."""
+    """Run a script, and return what the caller received and what state remains."""
     core = Core(Config(limits=Limits(deadline_s_default=0.2)))
-    handler = Script(core)
+    handler = ScriptedHandler(core)
     core.hub.local["do"] = handler
     ann: Guest = core.guest("ann")
     session = ann.connection.session
     before = len(core.hub.wheel)
     case.patch(procedures, "HandlerCall", pull)
+
     seq = ann.send(kinds.PULL, "do", script.encode())
     for step in later:
         if step == "then":
@@ -99,10 +101,11 @@ def transcript(script: str, later: list[str], pull: type[HandlerCall], case: Syn
                 ann.send(kinds.CANCEL, seq=seq)
         else:
             core.pass_time(core.config.limits.deadline_s_default + 0.1)
+
     left: list[PendingCall] = list(session.calls.values())
     return [
-        [(m.kind, m.body, m.flags, m.seq, m.fields) for m in ann.got],
-        [type(each).__name__ for each in left] and "waits",
+        [(message.kind, message.body, message.flags, message.seq, message.fields) for message in ann.got],
+        [type(call).__name__ for call in left] and "waits",
         handler.cancelled,
         session.ended,
         len(core.hub.wheel) - before if not session.ended and left else "-",
@@ -110,13 +113,10 @@ def transcript(script: str, later: list[str], pull: type[HandlerCall], case: Syn
 
 
 class Waiting(SynchronousTestCase):
-    """A pull is in its caller's table while its handler waits, and never before or after."""
-
     @given(st.text("mrfew", max_size=5), st.lists(st.sampled_from(["then", "cancel", "late"]), max_size=4))
     def test_results_match_reference(self, script: str, later: list[str]) -> None:
-        """Whatever a handler does at once and later, its caller sees what a table kept from the beginning gives."""
         fast = transcript(script, later, HandlerCall, self)
-        self.assertEqual(fast, transcript(script, later, PlainPull, self))
+        self.assertEqual(fast, transcript(script, later, ReferenceCall, self))
 
     @given(
         st.lists(
@@ -129,22 +129,23 @@ class Waiting(SynchronousTestCase):
         )
     )
     def test_pulls_of_handlers_as_any_other(self, pulls: list[tuple[str, int, str]]) -> None:
-        """The short way to a handler gives what the long one gives, which a pull with fields takes, if only none."""
-        seen = []
-        ways: tuple[Fields | None, ...] = (None, {})
-        for fields in ways:
+        """The shortcut for calls without fields behaves like the general path."""
+        outcomes = []
+        variants: tuple[Fields | None, ...] = (None, {})
+        for fields in variants:
             core = Core(Config(limits=Limits(pending_pulls_max=2)), Permit(call=("do", "nobody", "$do")))
-            core.hub.local.update(dict.fromkeys(["do", "do.not"], Script(core)))
+            core.hub.local.update(dict.fromkeys(["do", "do.not"], ScriptedHandler(core)))
             ann = core.guest("ann")
             for name, seq, script in pulls:
                 ann.connection.receive(Message(kinds.PULL, name, script.encode(), kinds.RAW, 0, seq, fields))
-            seen.append([(m.kind, m.seq, m.body, m.flags, m.fields) for m in ann.got])
-        self.assertEqual(seen[0], seen[1])
+            outcomes.append(
+                [(message.kind, message.seq, message.body, message.flags, message.fields) for message in ann.got]
+            )
+        self.assertEqual(outcomes[0], outcomes[1])
 
     def test_nothing_is_kept_of_an_answer_at_once(self) -> None:
-        """While a handler runs the table is empty, and so it is after its answer."""
         core = Core()
-        handler = Script(core)
+        handler = ScriptedHandler(core)
         core.hub.local["do"] = handler
         ann = core.guest("ann")
         before = len(core.hub.wheel)
@@ -152,9 +153,8 @@ class Waiting(SynchronousTestCase):
         self.assertEqual((ann.connection.session.calls, len(core.hub.wheel)), ({}, before))
 
     def test_a_handler_that_ends_its_caller_is_cancelled(self) -> None:
-        """One that closes the session and then waits hears that nobody does, as nobody would tell it later."""
         core = Core()
-        handler = Script(core)
+        handler = ScriptedHandler(core)
         core.hub.local["do"] = handler
         ann = core.guest("ann")
         session = ann.connection.session
@@ -162,17 +162,20 @@ class Waiting(SynchronousTestCase):
         self.assertEqual((handler.cancelled, session.calls, session.ended), (1, {}, True))
 
     def test_what_handlers_hold_is_bounded(self):
-        """A session's pulls that handlers are working on have a bound in bytes; an answer makes room."""
         core = Core(Config(limits=Limits(pending_bytes_max=10)))
-        handler = Script(core)
+        handler = ScriptedHandler(core)
         core.hub.local["do"] = handler
         ann = core.guest("ann")
         for _ in range(3):
             ann.send(kinds.PULL, "do", b"wr", codec=kinds.TEXT)
         ann.send(kinds.PULL, "do", b"wwwr", codec=kinds.TEXT)
         self.assertEqual(ann.take(), [])
+
         refused = ann.answer(ann.send(kinds.PULL, "do", b"r"))
-        self.assertEqual((refused.get(kinds.ERROR_CODE), refused.get(kinds.TEMPORARY)), (41, True))
+        self.assertEqual(
+            (refused.get(kinds.ERROR_CODE), refused.get(kinds.TEMPORARY)), (errors.LimitExceeded.code, True)
+        )
+
         handler.then()
         self.assertEqual(ann.answer(ann.send(kinds.PULL, "do", b"r")).body, b"reply")
         core.pass_time(core.config.limits.deadline_s_default + 1)

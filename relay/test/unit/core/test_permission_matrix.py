@@ -92,7 +92,9 @@ def only(*requests):
     """Return the permissions for exactly these requests."""
     return Permit(
         **{
-            action: tuple("bob" if each.kind == "session" else each.name for each in requests if each.action == action)
+            action: tuple(
+                "bob" if request.kind == "session" else request.name for request in requests if request.action == action
+            )
             for action in ACTIONS
         }
     )
@@ -100,7 +102,7 @@ def only(*requests):
 
 def all_but(missing, requests=()):
     """Return permissions for every other action, and for other names of the same action, but not for ``missing``."""
-    others = getattr(only(*(each for each in requests if each != missing)), missing.action)
+    others = getattr(only(*(request for request in requests if request != missing)), missing.action)
     return Permit(**dict.fromkeys(ACTIONS, ("**",)) | {missing.action: ("other", *others)})
 
 
@@ -122,8 +124,13 @@ class World:
         self.bob.send(kinds.CONSUME, "jobs")
         for name in ("sum", "product", "fabrica.1.0", "janus.3.1"):
             self.bob.send(kinds.REGISTER, name)
+
         self.authorizer = None if verdict is None else Authorizer(core)
-        self.case, self.permit, self.verdict, self.doors, self.errors = case, permit, verdict, [], []
+        self.case = case
+        self.permit = permit
+        self.verdict = verdict
+        self.doors = []
+        self.errors = []
         core.hub.on_refused = lambda session, message, error: self.errors.append(error)
         core.identify = lambda hello, peer: Identity("eve", "default", permissions_for(permit, "eve"), "test")
         self.settle()
@@ -134,7 +141,8 @@ class World:
 
     def listen(self, *protocols, **options):
         door = Door(*protocols, **options)
-        door.listener_context.gate, door.listener_context.wall = self.core.gate, self.core.hub.wall
+        door.listener_context.gate = self.core.gate
+        door.listener_context.wall = self.core.hub.wall
         self.doors.append(door)
         return door
 
@@ -250,7 +258,8 @@ def tunnel(**wanted):
     """Open a tunnel, with a stand-in for its public socket."""
 
     def perform(world):
-        core, hub = world.core, world.core.hub
+        core = world.core
+        hub = world.core.hub
         ingress = SimpleNamespace(port=1, url="", changed=tuple, close=tuple, secret_for=lambda tunnel: b"")
         tunnels = TunnelRegistry(
             Tunnels(domain="example.org"),
@@ -261,11 +270,13 @@ def tunnel(**wanted):
             os.urandom,
             bool,
         )
+
         application = Application(core.node, hub.config.handlers, core.clock, hub.metrics)
         application.add(TunnelProcedures(tunnels), own=True)
         hub.provide(application.providers())
         hub.guards["$tunnel"] = lambda session, name: None
         world.case.addCleanup(application.stop)
+
         eve = core.guest("eve")
         for name, body in (("$tunnel.carrier", b""), ("$tunnel.open", {"number": 1, "wanted": wanted})):
             eve.send(kinds.PULL, name, body)
@@ -308,7 +319,7 @@ def websocket(protocol, path, subprotocol, *messages, expect=None, hang_up=False
 
     def perform(world):
         transport = world.connect(protocol, "websocket", "http")
-        frames = [client_frame(TEXT, json.dumps(each).encode(), MASK) for each in messages]
+        frames = [client_frame(TEXT, json.dumps(message).encode(), MASK) for message in messages]
         answer = world.feed(transport, request_head(path, subprotocol), *frames)
         if hang_up:
             transport.lose()
@@ -352,7 +363,8 @@ def janus(world):
 
 def majula_link(type_, data, **more):
     def perform(world):
-        core, door = world.core, world.listen("majula")
+        core = world.core
+        door = world.listen("majula")
         options = Majula(node="relay", token=majula.TOKEN, permissions=world.permit)
         CoreAdapter(options, core.hub, door.listener_context, lambda name: None, maybeDeferred)
         majula.Neighbour(SimpleNamespace(core=core, door=door, options=options), "n1").send(type_, data, **more)
@@ -363,7 +375,9 @@ def majula_link(type_, data, **more):
 
 def majula_http(world, protocol):
     """Connect to Majula's HTTP routes from this machine."""
-    core, hub, dispatcher = world.core, world.core.hub, AdminDispatcher(world.core.clock)
+    core = world.core
+    hub = world.core.hub
+    dispatcher = AdminDispatcher(world.core.clock)
     MessageOperations(dispatcher, hub, core.router, RouterRequester(hub))
     signaling = SignalingService(hub, core.node, hub.config.direct, lambda: ((), False), lambda: "call")
     core.add_collaborators(signaling=signaling)
@@ -379,7 +393,7 @@ def majula_http(world, protocol):
 
 def majula_socket(protocol, path, *messages):
     def perform(world):
-        frames = [client_frame(TEXT, json.dumps(each).encode(), MASK) for each in messages]
+        frames = [client_frame(TEXT, json.dumps(message).encode(), MASK) for message in messages]
         world.feed(majula_http(world, protocol), request_head(path, "", {"Host": "localhost"}), *frames)
 
     return perform
@@ -492,7 +506,9 @@ class ProtocolTests(SynchronousTestCase):
         self.assertFalse(self.succeeds(row, Permit(), True), "the authorizer's approval replaced the permissions")
 
 
-generate(ProtocolTests, {f"{each}_{name}": (row,) for each, rows in PROTOCOLS.items() for name, row in rows.items()})
+generate(
+    ProtocolTests, {f"{protocol}_{name}": (row,) for protocol, rows in PROTOCOLS.items() for name, row in rows.items()}
+)
 
 
 class FrameTargetTests(SynchronousTestCase):
@@ -524,7 +540,7 @@ class FastPathTests(SynchronousTestCase):
             bob.take()
             client.take()
             routed_in_python = client.send(message, msgspec.structs.replace(message, seq=2))
-            denials = [each for each in client.take() if each.get(kinds.ERROR_CODE) == errors.Denied.code]
+            denials = [message for message in client.take() if message.get(kinds.ERROR_CODE) == errors.Denied.code]
             self.assertEqual((routed_in_python, len(bob.take()), len(denials)), (0, 2, 0) if allowed else (2, 0, 2))
 
 
@@ -581,7 +597,7 @@ NAMED = {
     "channel.unsubscribe": ({"channel": "news", "user": "bob"}, SUBSCRIBE),
     "channel.remove": ({"channel": "news", "user": "bob"}, SUBSCRIBE),
     "procedure.show": ({"procedure": "sum"}, CALL),
-    **{f"queue.{each}": ({"queue": "jobs"}, MANAGE) for each in ("peek", "requeue", "purge", "pause", "resume")},
+    **{f"queue.{command}": ({"queue": "jobs"}, MANAGE) for command in ("peek", "requeue", "purge", "pause", "resume")},
     "queue.remove": ({"queue": "jobs", "offsets": [1]}, MANAGE),
 }
 """The operations that name a target, each with a request and the permission that an API key needs for it."""
@@ -593,7 +609,9 @@ class RoleTests(SynchronousTestCase):
     """An operation's handler is reached only with a role that includes the operation's."""
 
     def check(self, name, least):
-        operation, dispatcher, ran = OPERATIONS[name], AdminDispatcher(Clock()), set()
+        operation = OPERATIONS[name]
+        dispatcher = AdminDispatcher(Clock())
+        ran = set()
         register = dispatcher.register_stream if operation.follows else dispatcher.register
         register(operation, lambda request, caller: succeed(ran.add(caller.name)))
         for role, permissions in PERMISSIONS.items():
@@ -611,20 +629,26 @@ class ApiKeyNameTests(SynchronousTestCase):
     """An API key that is restricted to some names cannot act on others."""
 
     def succeeds(self, name, fields, permit):
-        world, operation = World(self, Permit()), OPERATIONS[name]
-        core, hub = world.core, world.core.hub
-        dispatcher, requester = AdminDispatcher(core.clock), RouterRequester(hub)
+        world = World(self, Permit())
+        operation = OPERATIONS[name]
+        core = world.core
+        hub = world.core.hub
+        dispatcher = AdminDispatcher(core.clock)
+        requester = RouterRequester(hub)
         MessageOperations(dispatcher, hub, core.router, requester)
         ChannelOperations(dispatcher, hub, core.router, core.sessions.memberships, requester)
         QueueOperations(dispatcher, hub, core.queues, requester)
         ProcedureOperations(dispatcher, hub)
+
         caller = Caller(name="key", realm="default", name_permissions=permissions_for(permit, ""))
-        results, request = [], msgspec.convert(fields, operation.request)
+        results = []
+        request = msgspec.convert(fields, operation.request)
         Deferred.fromCoroutine(dispatcher.execute(operation, request, caller)).addBoth(results.append)
         for call in world.bob.take(kinds.PULL):
             world.bob.send(kinds.REPLY, seq=call.seq)
         core.turn()
         core.pass_time(0.3)
+
         (result,) = results
         if isinstance(result, Failure):
             result.trap(errors.Denied)
@@ -652,7 +676,7 @@ class CoverageTests(SynchronousTestCase):
         self.assertEqual(covered | NEEDS_NO_PERMISSION, set(World(self, Permit()).core.router.table))
 
     def test_every_action(self):
-        covered = {each.action for rows in PROTOCOLS.values() for row in rows.values() for each in row.needs}
+        covered = {request.action for rows in PROTOCOLS.values() for row in rows.values() for request in row.needs}
         self.assertEqual(covered, set(ACTIONS))
 
     def test_every_frame_kind_of_the_fast_path(self):
@@ -663,5 +687,5 @@ class CoverageTests(SynchronousTestCase):
 
     def test_every_operation_that_names_a_target(self):
         fields = {"channel", "channels", "queue", "procedure"}
-        named = {name for name, each in OPERATIONS.items() if fields & set(each.request.__struct_fields__)}
+        named = {name for name, operation in OPERATIONS.items() if fields & set(operation.request.__struct_fields__)}
         self.assertEqual(named - set(NAMED), FILTERS_ITS_OUTPUT)

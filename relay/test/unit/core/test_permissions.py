@@ -15,7 +15,7 @@ from relay.wire import names
 
 SEGMENTS = ("a", "b")
 # Two segments more than the longest pattern: enough to tell ``**`` from every fixed length.
-NAMES = [".".join(each) for length in range(1, 6) for each in itertools.product(SEGMENTS, repeat=length)]
+NAMES = [".".join(segments) for length in range(1, 6) for segments in itertools.product(SEGMENTS, repeat=length)]
 
 
 @st.composite
@@ -27,17 +27,13 @@ def patterns(draw: st.DrawFn) -> str:
 
 
 class CoversTests(SynchronousTestCase):
-    """``covers`` against its meaning, on a small alphabet."""
-
     @settings(max_examples=600, deadline=None)
     @given(patterns(), patterns())
     def test_covers_means_every_name(self, permission: str, wanted: str):
-        """A permission covers a pattern exactly when it allows each of the names that the pattern stands for."""
         every = all(names.matches(permission, name) for name in NAMES if names.matches(wanted, name))
         self.assertEqual(covers(permission, wanted), every)
 
     def test_documented_examples_hold(self):
-        """The examples of the documentation."""
         for permission, wanted, expected in [
             ("room.*", "room.1", True),
             ("room.*", "room.*", True),
@@ -58,17 +54,17 @@ class CoversTests(SynchronousTestCase):
 class SharingTests(SynchronousTestCase):
     def test_only_rules_without_placeholders_are_shared(self) -> None:
         permit = Permit(publish=("room.**",), subscribe=("room.**", "user.{user}"), push=("game.{room}",))
-        ann, bob = permissions_for(permit, "ann"), permissions_for(permit, "bob").in_rooms(("r1",))
-        self.assertEqual([each for each in ACTIONS if ann.rule(each) is not bob.rule(each)], ["subscribe", "push"])
-        self.assertEqual([each.allows("subscribe", "user.ann") for each in (ann, bob)], [True, False])
-        self.assertEqual([each.allows("push", "game.r1") for each in (bob, ann)], [True, False])
+        ann = permissions_for(permit, "ann")
+        bob = permissions_for(permit, "bob").in_rooms(("r1",))
+        self.assertEqual(
+            [action for action in ACTIONS if ann.rule(action) is not bob.rule(action)], ["subscribe", "push"]
+        )
+        self.assertEqual([compiled.allows("subscribe", "user.ann") for compiled in (ann, bob)], [True, False])
+        self.assertEqual([compiled.allows("push", "game.r1") for compiled in (bob, ann)], [True, False])
 
 
 class PermissionsTests(SynchronousTestCase):
-    """A permit and a user."""
-
     def test_empty_permissions_allow_nothing(self):
-        """An empty permit allows nothing."""
         empty = Permissions(Permit(), "ann")
         for action in ACTIONS:
             self.assertFalse(empty.allows(action, "room.1"))
@@ -76,110 +72,101 @@ class PermissionsTests(SynchronousTestCase):
             self.assertTrue(empty.rule(action).none)
 
     def test_double_star_allows_everything(self):
-        """``**`` allows every name and every pattern."""
-        all_of_it = Permissions(EVERYTHING, "ann")
+        unrestricted = Permissions(EVERYTHING, "ann")
         for action in ACTIONS:
             if action != "bind":
-                self.assertTrue(all_of_it.allows(action, "a.b.c"))
-                self.assertTrue(all_of_it.allows(action, "**"))
-        self.assertFalse(all_of_it.allows_user("bind", "bob"))
+                self.assertTrue(unrestricted.allows(action, "a.b.c"))
+                self.assertTrue(unrestricted.allows(action, "**"))
+        self.assertFalse(unrestricted.allows_user("bind", "bob"))
 
     def test_a_refusal_names_what_is_allowed(self):
-        """Who is refused a name hears which ones would do; at most ten."""
-        for patterns, told in (
+        for patterns, listed in (
             (("room.*", "users.{user}.**"), "room.*, users.ann.**"),
             ((), "nothing"),
             (tuple(f"a{number}" for number in range(11)), "a0, a1, a2, a3, a4, a5, a6, a7, a8, a9, …"),
         ):
             error = Permissions(Permit(subscribe=patterns), "ann").denied("subscribe", "subscribe to lobby")
-            self.assertEqual(str(error), f"subscribe to lobby; allowed: {told}")
+            self.assertEqual(str(error), f"subscribe to lobby; allowed: {listed}")
 
     def test_actions_are_independent(self):
-        """A permission for one action says nothing about another."""
-        may = Permissions(Permit(publish=("room.*",)), "ann")
-        self.assertTrue(may.allows("publish", "room.1"))
-        self.assertFalse(may.allows("subscribe", "room.1"))
+        granted = Permissions(Permit(publish=("room.*",)), "ann")
+        self.assertTrue(granted.allows("publish", "room.1"))
+        self.assertFalse(granted.allows("subscribe", "room.1"))
 
     def test_user_placeholder_matches_own_name(self):
-        """``{user}`` is the session's own name, in a segment or in a part of one."""
-        may = Permissions(Permit(subscribe=("user.{user}.**", "inbox-{user}")), "ann")
-        self.assertTrue(may.allows("subscribe", "user.ann.mail"))
-        self.assertTrue(may.allows("subscribe", "inbox-ann"))
-        self.assertFalse(may.allows("subscribe", "user.bob.mail"))
-        self.assertFalse(may.allows("subscribe", "user.*.mail"))
+        granted = Permissions(Permit(subscribe=("user.{user}.**", "inbox-{user}")), "ann")
+        self.assertTrue(granted.allows("subscribe", "user.ann.mail"))
+        self.assertTrue(granted.allows("subscribe", "inbox-ann"))
+        self.assertFalse(granted.allows("subscribe", "user.bob.mail"))
+        self.assertFalse(granted.allows("subscribe", "user.*.mail"))
 
     def test_user_patterns_allow_nothing_without_a_user(self):
-        """Without a user, patterns with ``{user}`` allow nothing, the others stay."""
-        may = Permissions(Permit(subscribe=("user.{user}.**", "{user}", "news")), "")
-        self.assertTrue(may.allows("subscribe", "news"))
-        self.assertFalse(may.allows("subscribe", "user..mail"))
-        self.assertFalse(may.allows_user("subscribe", ""))
+        granted = Permissions(Permit(subscribe=("user.{user}.**", "{user}", "news")), "")
+        self.assertTrue(granted.allows("subscribe", "news"))
+        self.assertFalse(granted.allows("subscribe", "user..mail"))
+        self.assertFalse(granted.allows_user("subscribe", ""))
 
     def test_own_user_is_literal(self):
-        """The pattern ``{user}`` alone is the own user, whatever characters the name has."""
-        may = Permissions(Permit(bind=("{user}",)), "ann@example.com")
-        self.assertTrue(may.allows_user("bind", "ann@example.com"))
-        self.assertFalse(may.allows_user("bind", "bob@example.com"))
-        self.assertFalse(may.allows("bind", "ann@example.com"))
+        granted = Permissions(Permit(bind=("{user}",)), "ann@example.com")
+        self.assertTrue(granted.allows_user("bind", "ann@example.com"))
+        self.assertFalse(granted.allows_user("bind", "bob@example.com"))
+        self.assertFalse(granted.allows("bind", "ann@example.com"))
 
     def test_users_are_matched_by_segments(self):
-        """Users are matched over the segments of their names; nothing in a user's name is a wildcard."""
-        may = Permissions(Permit(push=("team.*",)), "ann")
-        self.assertTrue(may.allows_user("push", "team.bob"))
-        self.assertTrue(may.allows_user("push", "team.**"))
-        self.assertFalse(may.allows_user("push", "team.bob.phone"))
-        self.assertFalse(may.allows_user("push", "**"))
+        granted = Permissions(Permit(push=("team.*",)), "ann")
+        self.assertTrue(granted.allows_user("push", "team.bob"))
+        self.assertTrue(granted.allows_user("push", "team.**"))
+        self.assertFalse(granted.allows_user("push", "team.bob.phone"))
+        self.assertFalse(granted.allows_user("push", "**"))
 
     def test_star_matches_users_of_one_segment(self):
-        may = Permissions(Permit(push=("*", "team.*")), "ann")
-        allowed = [user for user in ("bob", "**", "team.bob", "other.bob", "bob.") if may.allows_user("push", user)]
+        granted = Permissions(Permit(push=("*", "team.*")), "ann")
+        allowed = [user for user in ("bob", "**", "team.bob", "other.bob", "bob.") if granted.allows_user("push", user)]
         self.assertEqual(allowed, ["bob", "**", "team.bob"])
 
     @settings(max_examples=300, deadline=None)
     @given(st.text("ab.*%$4{}user", min_size=1, max_size=6), st.sampled_from(NAMES))
     def test_user_name_cannot_widen_permissions(self, user: str, name: str):
-        """What ``x.{user}.y`` allows a user is one name, which no other user is allowed."""
-        may = Permissions(Permit(publish=("{user}", "{user}.b", "a.{user}.**")), user)
-        own, inner = own_pattern("{user}", user), user_segment(user)
-        self.assertTrue(may.allows("publish", f"{own}.b"))
+        """No character in a user's name acts as a wildcard or a separator."""
+        granted = Permissions(Permit(publish=("{user}", "{user}.b", "a.{user}.**")), user)
+        own = own_pattern("{user}", user)
+        inner = user_segment(user)
+        self.assertTrue(granted.allows("publish", f"{own}.b"))
         expected = name in (own, f"{own}.b") or (name.startswith(f"a.{inner}.") and name != f"a.{inner}.")
-        self.assertEqual(may.allows("publish", name), expected)
-        self.assertFalse(may.allows("publish", "*.b"))
-        self.assertFalse(may.allows("publish", "a.*.b"))
+        self.assertEqual(granted.allows("publish", name), expected)
+        self.assertFalse(granted.allows("publish", "*.b"))
+        self.assertFalse(granted.allows("publish", "a.*.b"))
         self.assertNotIn(".", own)
         self.assertNotIn("*", own)
 
     @settings(max_examples=200, deadline=None)
     @given(st.text("a.*%$2E54", max_size=6), st.text("a.*%$2E54", max_size=6))
     def test_user_segments_differ(self, one: str, other: str):
-        """Two users never share a segment."""
         for pattern in ("{user}", "a.{user}"):
             self.assertEqual(own_pattern(pattern, one) == own_pattern(pattern, other), one == other)
 
     def test_no_user_is_the_servers(self):
-        """``{user}`` at the beginning of a pattern is never one of the server's own names, whatever the user's is."""
-        may = Permissions(Permit(call=("{user}.**",)), "$raft")
-        self.assertFalse(may.allows("call", "$raft.range"))
-        self.assertTrue(may.allows("call", "%24raft.range"))
+        """A user called ``$raft`` must not gain access to the reserved ``$raft`` names."""
+        granted = Permissions(Permit(call=("{user}.**",)), "$raft")
+        self.assertFalse(granted.allows("call", "$raft.range"))
+        self.assertTrue(granted.allows("call", "%24raft.range"))
 
     def test_verdicts_are_bounded(self):
-        """Asking for many names keeps a bounded number of verdicts, and the same answers."""
-        may = Permissions(Permit(publish=("room.*",)), "ann")
-        rule = may.rule("publish")
+        granted = Permissions(Permit(publish=("room.*",)), "ann")
+        rule = granted.rule("publish")
         for number in range(3 * permissions.VERDICTS_MAX):
-            self.assertEqual(may.allows("publish", f"room.{number}"), True)
-            self.assertEqual(may.allows("publish", f"hall.{number}"), False)
+            self.assertEqual(granted.allows("publish", f"room.{number}"), True)
+            self.assertEqual(granted.allows("publish", f"hall.{number}"), False)
             self.assertLessEqual(len(rule._verdicts), permissions.VERDICTS_MAX)
 
     def test_kept_verdict_is_the_first(self):
-        """The second question for a name has the answer of the first."""
-        may = Permissions(Permit(call=("a.*",)), "ann")
+        granted = Permissions(Permit(call=("a.*",)), "ann")
         for name, expected in [("a.b", True), ("a.b.c", False), ("a.*", True), ("a.**", False)]:
-            self.assertEqual([may.allows("call", name), may.allows("call", name)], [expected, expected])
+            self.assertEqual([granted.allows("call", name), granted.allows("call", name)], [expected, expected])
 
     def test_permissions_without_placeholder_are_shared(self):
-        """A permit that does not mention the user is compiled once for all users; the others per user."""
-        plain, own = Permit(publish=("room.*",)), Permit(publish=("{user}",))
+        plain = Permit(publish=("room.*",))
+        own = Permit(publish=("{user}",))
         self.assertIs(permissions_for(plain, "ann"), permissions_for(plain, "bob"))
         self.assertIsNot(permissions_for(own, "ann"), permissions_for(own, "bob"))
         self.assertTrue(permissions_for(own, "ann").bound_to("bob").allows("publish", "bob"))

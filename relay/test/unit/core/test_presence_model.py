@@ -19,50 +19,46 @@ from relay.wire.message import Message
 
 
 class Subscribed(msgspec.Struct):
-    """The answer to subscribe, with presence."""
-
     presence: list[Member]
 
 
 @attrs.define
-class Watching:
-    """A watcher and the list that it keeps by what it is told. ``own``: its own id is not told to it."""
+class Watcher:
+    """A watcher that maintains its own member lists from the events that it receives."""
 
     guest: Guest
-    known: dict[str, dict[str, Member]]
-    here: set[str] = attrs.field(factory=set)
+    member_lists: dict[str, dict[str, Member]]
+    occupied: set[str] = attrs.field(factory=set)
 
     @classmethod
-    def by_name(cls, guest: Guest, name: str) -> Watching:
-        """A member that watches; it begins with the list of the answer."""
+    def by_name(cls, guest: Guest, name: str) -> Watcher:
+        """Subscribe to one channel, starting from the member list in the reply."""
         seq = guest.send(kinds.SUBSCRIBE, name, WATCHED)
-        found = msgspec.json.decode(guest.answer(seq).body, type=Subscribed)
+        reply = msgspec.json.decode(guest.answer(seq).body, type=Subscribed)
         guest.take()
-        return cls(guest, {name: {each.key: each for each in found.presence}})
+        return cls(guest, {name: {member.key: member for member in reply.presence}})
 
-    def learn(self) -> None:
-        """Take in what came."""
+    def apply_events(self) -> None:
         for message in self.guest.take(kinds.JOINED, kinds.LEFT, kinds.OCCUPIED, kinds.VACATED):
-            self._learn(message)
+            self._apply_event(message)
 
-    def agrees(self, name: str) -> bool:
-        """Whether the list kept is the list that there is."""
-        members = {id_: (each.user, each.device) for id_, each in listed(self.guest, name).items()}
+    def matches_server(self, name: str) -> bool:
+        members = {id_: (member.user, member.device) for id_, member in listed(self.guest, name).items()}
         self.guest.take()
-        return members == {id_: (each.user, each.device) for id_, each in self.known[name].items()}
+        return members == {id_: (member.user, member.device) for id_, member in self.member_lists[name].items()}
 
-    def _learn(self, message: Message) -> None:
+    def _apply_event(self, message: Message) -> None:
         name = message.name
         if message.kind == kinds.OCCUPIED:
-            assert name not in self.here
-            self.here.add(name)
+            assert name not in self.occupied
+            self.occupied.add(name)
             return
         if message.kind == kinds.VACATED:
-            assert not self.known[name], "everybody has left before"
-            self.here.remove(name)
+            assert not self.member_lists[name], "everybody has left before"
+            self.occupied.remove(name)
             return
         member = read(message, Member)
-        members = self.known[name]
+        members = self.member_lists[name]
         if message.kind == kinds.JOINED:
             assert member.key not in members, "nobody joins twice"
             members[member.key] = member
@@ -71,9 +67,9 @@ class Watching:
 
 
 CHANNELS = ("room.1", "room.2")
-WHO = (("ann", ""), ("ann", ""), ("ann", "d"))
-"""Whose session each guest is; two of them may take each other's place."""
-GUEST = st.integers(0, len(WHO) - 1)
+IDENTITIES = (("ann", ""), ("ann", ""), ("ann", "d"))
+"""The user and device of each client. The first two can replace each other."""
+GUEST = st.integers(0, len(IDENTITIES) - 1)
 CHANNEL = st.sampled_from(("room.1", "room.1", "room.1", "room.2"))
 STEP = st.one_of(
     st.tuples(st.sampled_from(["join", "part", "join", "part", "join"]), GUEST, CHANNEL),
@@ -86,57 +82,57 @@ STEPS = st.lists(STEP, min_size=30, max_size=60)
 
 
 class ModelTests(SynchronousTestCase):
-    """Joined and left, added up, are the list of members, whatever happens."""
-
     @given(STEPS, st.sampled_from([2.0, 2.0, 0.0]))
     @settings(max_examples=150, deadline=None)
     def test_events_reproduce_member_list(self, steps, grace_s):
-        """At every moment, for watchers of a pattern and of a channel that they are members of; occupied and vacated go
-        with the first and the last."""
         core = Core(config(grace_s), EVERYTHING)
-        watching = Watching(core.guest("watcher"), {name: {} for name in CHANNELS})
+        watching = Watcher(core.guest("watcher"), {name: {} for name in CHANNELS})
         watching.guest.send(kinds.SUBSCRIBE, "room.*", WATCHED)
         watching.guest.take()
         guests: dict[int, Guest] = {}
-        named: dict[str, Watching] = {}
-        for what, number, value in steps:
-            if what == "watch":
+        named: dict[str, Watcher] = {}
+
+        for action, number, value in steps:
+            if action == "watch":
                 # Also as a user who was a member a moment ago, and may be in the list still.
                 if value not in named:
-                    named[value] = Watching.by_name(core.guest("ann"), value)
+                    named[value] = Watcher.by_name(core.guest("ann"), value)
             else:
-                self.step(core, guests, what, number, value)
-            watching.learn()
+                self.step(core, guests, action, number, value)
+
+            watching.apply_events()
             for name in CHANNELS:
-                self.assertTrue(watching.agrees(name))
-                self.assertEqual(name in watching.here, bool(watching.known[name]))
-            for name, each in named.items():
-                each.learn()
-                self.assertTrue(each.agrees(name))
+                self.assertTrue(watching.matches_server(name))
+                self.assertEqual(name in watching.occupied, bool(watching.member_lists[name]))
+            for name, watcher in named.items():
+                watcher.apply_events()
+                self.assertTrue(watcher.matches_server(name))
+
         core.pass_time(3)
-        watching.learn()
+        watching.apply_events()
         for name in CHANNELS:
-            here = {each.id for each in core.hub.sessions.values() if name in each.subscriptions}
-            self.assertEqual({each.session for each in listed(watching.guest, name).values()}, here)
+            subscribed = {session.id for session in core.hub.sessions.values() if name in session.subscriptions}
+            self.assertEqual({member.session for member in listed(watching.guest, name).values()}, subscribed)
         self.assertEqual(len(core.router.presence.absences), 0)
 
-    def step(self, core: Core, guests: dict[int, Guest], what: str, number: int, value: Any) -> None:
-        """One thing that happens."""
-        if what == "wait":
+    def step(self, core: Core, guests: dict[int, Guest], action: str, number: int, value: Any) -> None:
+        if action == "wait":
             core.pass_time(0.5 if value == "room.1" else 2.5)
             return
+
         guest = guests.get(number)
         if guest is None:
-            user, device = WHO[number]
+            user, device = IDENTITIES[number]
             guest = guests[number] = core.guest(user, device=device)
-        if what in ("join", "part"):
-            guest.send(kinds.SUBSCRIBE if what == "join" else kinds.UNSUBSCRIBE, value)
-        elif what == "bind":
+
+        if action in ("join", "part"):
+            guest.send(kinds.SUBSCRIBE if action == "join" else kinds.UNSUBSCRIBE, value)
+        elif action == "bind":
             if not guest.connection.session.device:
                 core.sessions.bind(guest.connection.session, value)
         else:
             del guests[number]
-            if what == "vanish":
+            if action == "vanish":
                 guest.vanish()
             else:
                 guest.send(kinds.GOODBYE, "", {"reason": kinds.NORMAL})

@@ -1,7 +1,7 @@
 """Tests that a reconnecting client receives every publication once and in order, or is notified of the gap.
 
 The real client runs against the real core (``relay.test.support.fixtures.in_memory_client``) with random losses of
-connections, sessions and frames. Its events are compared with what was published.
+connections, sessions and frames. Its events are compared with action was published.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ Step = tuple[str, str, int]
 
 
 class World:
-    """The server, the client, and what was published by whom."""
+    """A server and a client, with a record of what was published and lost."""
 
     def __init__(self, subscriptions: tuple[str, ...], page: int) -> None:
         self.core = core_of(page_messages_max=page, live_bytes_max=600, recovery_messages_max=1000)
@@ -46,89 +46,96 @@ class World:
             self.joined.subscribe(name)
         self.core.store()
         self.joined.pump()
-        self.harmed: dict[str, int] = dict.fromkeys(NAMES, 0)
+        self.losses: dict[str, int] = dict.fromkeys(NAMES, 0)
         self.own: set[bytes] = set()
         self.number = 0
         self.steps: list[Step] = []
 
-    def step(self, what: str, name: str, count: int) -> None:
-        """One thing that happens."""
-        core, joined = self.core, self.joined
-        self.steps.append((what, name, count))
-        if what == "publish":
+    def step(self, action: str, name: str, count: int) -> None:
+        core = self.core
+        joined = self.joined
+        self.steps.append((action, name, count))
+        if action == "publish":
             guest = core.guest("publisher")
             for _ in range(count):
                 self.number += 1
                 guest.send(kinds.PUBLISH, name, b"%d" % self.number, seq=0)
             core.histories.submit()
             guest.vanish()
-        elif what == "own":
+        elif action == "own":
             self.number += 1
             body = b"%d" % self.number
             if count:
                 self.own.add(body)
             joined.publish(name, body, kinds.NO_ECHO if count else 0, ack=count == 2)
             core.histories.submit()
-        elif what == "store":
+        elif action == "store":
             core.store(count)
-        elif what == "cut":
+        elif action == "cut":
             joined.cut(bool(count))
-        elif what == "wait":
+        elif action == "wait":
             joined.pass_time(count)
-        elif what in ("left out", "swallowed"):
-            joined.lose_events, joined.told = count, what == "left out"
+        elif action in ("left out", "swallowed"):
+            joined.lose_events, joined.told = count, action == "left out"
         else:
             store = core.durable if name.startswith("disk") else core.memory
-            if what == "trim":
-                self.harmed[name] += 1
+            if action == "trim":
+                self.losses[name] += 1
                 store.trim("default", name, count)
             else:
-                self._lose(store)
+                self._lose_store(store)
         joined.pump()
 
-    def _lose(self, store: FakeHistory) -> None:
-        """All of a store is lost, as by a restart of the node: no session outlives it, and all begins anew."""
+    def _lose_store(self, store: FakeHistory) -> None:
+        """Lose a store's content and all sessions, as a restart of the node would."""
         self.joined.cut(True)
         for session in list(self.core.hub.sessions.values()):
             self.core.sessions.end(session, "restart")
         for name in NAMES:
             if name.startswith("disk") == (store is self.core.durable):
-                self.harmed[name] += 1
+                self.losses[name] += 1
                 store.lose("default", name)
-        number = sum(self.harmed.values())
+        number = sum(self.losses.values())
         self.core.histories._empty_epochs = {"memory": f"-memory {number}", "durable": f"-disk {number}"}
         for name in NAMES:
-            self.harmed[name] += 1
+            self.losses[name] += 1
 
     def settle(self) -> None:
-        """Everything that is under way ends, and the position checks have had their time."""
+        """Run until nothing is in flight and the position checks have completed."""
         self.joined.lose_events = 0
         for seconds in (*[1.0] * 6, *[0.05] * 30, CHECK_S * 2, *[0.05] * 60, *[1.0] * 6, *[0.05] * 30):
             self.core.store()
             self.joined.pass_time(seconds)
 
     def check(self, test: SynchronousTestCase) -> None:
-        """Each channel: every publication once and in order, but for holes that were told; no hole without a cause."""
+        """Assert that every publication arrived once and in order, except for gaps that were reported."""
         for name in NAMES:
             seen = self.joined.seen.get(name, [])
             history = "\n".join([f"{name}: {seen}", *map(str, self.steps)])
             published = self._published(name)
             literal = name in self.subscriptions
-            position, told = (0, published[0][1] if published else "") if literal else None, False
-            for each in seen:
-                if isinstance(each, bool):
-                    test.assertTrue(each or self.harmed[name], f"recovered: false without a cause\n{history}")
-                    told = told or not each
+            position = None
+            if literal:
+                first_epoch = published[0][1] if published else ""
+                position = (0, first_epoch)
+
+            is_gap_reported = False
+            for entry in seen:
+                if isinstance(entry, bool):
+                    test.assertTrue(entry or self.losses[name], f"recovered: false without a cause\n{history}")
+                    is_gap_reported = is_gap_reported or not entry
                     continue
-                offset, epoch, body = each
+                offset, epoch, body = entry
                 test.assertIn((offset, epoch, body), published, history)
                 test.assertNotIn(body, self.own, history)
                 if position is not None and epoch == position[1]:
                     test.assertGreater(offset, position[0], f"twice, or out of order\n{history}")
-                if position is not None and not told:
+                if position is not None and not is_gap_reported:
                     test.assertEqual(self._between(published, position, (offset, epoch)), [], f"missing\n{history}")
-                position, told = (offset, epoch), False
-            if position is not None and not told:
+                position = (offset, epoch)
+                is_gap_reported = False
+
+            if position is not None and not is_gap_reported:
                 test.assertEqual(
                     self._between(published, position, (1 << 60, "")), [], f"missing at the end\n{history}"
                 )
@@ -136,22 +143,22 @@ class World:
     def _published(self, name: str) -> list[tuple[int, str, bytes]]:
         store = self.core.durable if name.startswith("disk") else self.core.memory
         return [
-            (each.offset, each.epoch, decode_frame(each.frame).body) for each in store.appended if each.channel == name
+            (append.offset, append.epoch, decode_frame(append.frame).body)
+            for append in store.appended
+            if append.channel == name
         ]
 
     def _between(
         self, published: list[tuple[int, str, bytes]], after: tuple[int, str], before: tuple[int, str]
     ) -> list[tuple[int, str, bytes]]:
-        """What should have been delivered between two places."""
+        """Return the publications that should have been delivered between two positions."""
         places = [(offset, epoch) for offset, epoch, _ in published]
         first = places.index(after) + 1 if after in places else 0
         last = places.index(before) if before in places else len(places)
-        return [each for each in published[first:last] if each[2] not in self.own]
+        return [event for event in published[first:last] if event[2] not in self.own]
 
 
 class Recovering(SynchronousTestCase):
-    """At random, and one by one."""
-
     @settings(max_examples=100, deadline=None)
     @given(
         st.sampled_from([NAMES, ("**",), ("mem.*", "disk.1"), ("mem.1", "**")]),
@@ -159,7 +166,6 @@ class Recovering(SynchronousTestCase):
         st.lists(STEPS, max_size=30),
     )
     def test_exactly_what_was_missed(self, subscriptions: tuple[str, ...], page: int, steps: list[Step]) -> None:
-        """Whatever breaks, in whatever order."""
         world = World(subscriptions, page)
         for step in steps:
             world.step(*step)
@@ -167,16 +173,16 @@ class Recovering(SynchronousTestCase):
         world.check(self)
 
     def test_own_publication_is_not_a_gap(self) -> None:
-        """The answer to a publication that does not come back says where it is: history need not be asked."""
+        """The reply to a no-echo publication carries its offset, so no history request is needed."""
         world = World(("mem.1",), 10)
-        for what, count in (("publish", 1), ("own", 2), ("publish", 1)):
-            world.step(what, "mem.1", count)
+        for action, count in (("publish", 1), ("own", 2), ("publish", 1)):
+            world.step(action, "mem.1", count)
             world.joined.pass_time(0.1)
-        self.assertEqual([each[0] for each in world.joined.seen["mem.1"] if isinstance(each, tuple)], [1, 3])
+        self.assertEqual([event[0] for event in world.joined.seen["mem.1"] if isinstance(event, tuple)], [1, 3])
         self.assertEqual(world.core.hub.metrics.frames_in[kinds.HISTORY], 0)
 
     def test_the_check_can_fail(self) -> None:
-        """A client that does not look at offsets is found out."""
+        """The model detects a client that ignores offsets."""
         world = World(("mem.1",), 10)
         world.joined.client._frame_handlers[kinds.EVENT] = lambda message, now: world.joined.client.positions._deliver(
             message

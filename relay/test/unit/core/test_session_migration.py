@@ -23,7 +23,17 @@ from relay.test.support.clusters.message_cases import MessageTestCase
 from relay.test.support.clusters.migration import Traveller, moves
 from relay.test.support.clusters.queue_cluster import Cluster
 from relay.test.support.fixtures.core import Guest
-from relay.test.support.fixtures.mqtt import CONFIG, MqttClient, MqttNode, Published, ack, publish, subscribe
+from relay.test.support.fixtures.mqtt import (
+    CONFIG,
+    PUBREC,
+    PUBREL,
+    MqttClient,
+    MqttNode,
+    Published,
+    ack,
+    publish,
+    subscribe,
+)
 from relay.test.support.fixtures.session_store import Disk
 from relay.wire import kinds
 from relay.wire.handshake import Member, Members, Resume, Welcome, read, write
@@ -31,25 +41,26 @@ from relay.wire.message import Message
 
 
 class MoveTests(MessageTestCase):
-    """Three nodes; ann moves, bob and eve go on."""
+    """Three nodes. Ann starts on node 1 and migrates; Bob stays on node 2, and Eve on node 3."""
 
     def setUp(self):
         self.cluster()
         self.ann = Traveller(self.all, 1, "ann")
-        self.bob, self.eve = self.all.guest(2, "bob"), self.all.guest(3, "eve")
+        self.bob = self.all.guest(2, "bob")
+        self.eve = self.all.guest(3, "eve")
 
     def sessions(self) -> list[int]:
-        """How many there are on each node."""
+        """Return the number of sessions on each node."""
         return [len(core.hub.sessions) for core in self.all.cores.values()]
 
     def test_migration_leaves_no_cycles_or_cached_targets(self):
-        """Moves and calls between nodes leave no cycles, for which a node's collector comes too seldom, and no targets
-        in a cache."""
+        """A node runs its garbage collector too rarely to rely on it."""
         gc.collect()
         gc.freeze()
         self.addCleanup(gc.unfreeze)
         self.addCleanup(gc.enable)
         gc.disable()
+
         self.ask(self.eve, kinds.REGISTER, "p")
         targets = []
         for node in (2, 1, 2, 1, 2, 1):
@@ -59,20 +70,20 @@ class MoveTests(MessageTestCase):
             self.eve.send(kinds.REPLY, seq=self.eve.take(kinds.PULL)[0].seq)
             self.all.settle()
             self.assertEqual(self.ann.guest.answer(seq).kind, kinds.REPLY)
-            targets.append(sum(len(each.arrivals._targets) for each in self.all.messages.values()))
+            targets.append(sum(len(node.arrivals._targets) for node in self.all.messages.values()))
+
         self.all.settle(3 * LINGER_S)
         self.assertEqual(
             [
-                each
-                for each in gc.get_objects()
-                if isinstance(each, OutboundRemoteCall | IncomingMigration | OutgoingMigration)
+                instance
+                for instance in gc.get_objects()
+                if isinstance(instance, OutboundRemoteCall | IncomingMigration | OutgoingMigration)
             ],
             [],
         )
         self.assertEqual(targets[-1], targets[2])
 
     def test_migrated_session_keeps_subscriptions_and_messages(self):
-        """It is the same session, with its subscriptions, and what came meanwhile."""
         self.ask(self.ann.guest, kinds.SUBSCRIBE, "room")
         self.ann.leave()
         self.ask(self.bob, kinds.PUBLISH, "room", b"1")
@@ -80,34 +91,33 @@ class MoveTests(MessageTestCase):
         self.assertTrue(welcome.resumed)
         self.assertEqual((welcome.session, welcome.user), (self.ann.welcome.session, "ann"))
         self.assertEqual(self.sessions(), [0, 2, 1])
+
         for number, guest in enumerate((self.bob, self.eve), 2):
             answer = self.ask(guest, kinds.PUBLISH, "room", b"%d" % number)
             self.assertEqual(answer.get(kinds.REACHED), 1)
         self.assertEqual(self.ann.bodies(), [b"1", b"2", b"3"])
 
     def test_migration_waits_for_pending_subscriptions(self):
-        """It leaves when the slower one is answered, too, and has sent the last value."""
-        here = self.all.cores[1]
+        core = self.all.cores[1]
         self.ask(self.all.guest(1, "zoe"), kinds.PUBLISH, "room", b"old", flags=kinds.RETAINED)
-        others: list[Any] = []
-        self.patch(here.router.presence, "query_other_nodes", lambda *args, **more: others.append(args[3]))
+        callbacks: list[Any] = []
+        self.patch(core.router.presence, "query_other_nodes", lambda *args, **more: callbacks.append(args[3]))
         self.ann.guest.send(kinds.SUBSCRIBE, "room", {"presence": True, "retained": True})
         self.ann.guest.send(kinds.SUBSCRIBE, "other")
         self.all.settle(0.1)
-        self.assertEqual(len(others), 1)
+        self.assertEqual(len(callbacks), 1)
+
         self.ann.leave()
-        self.all.clock.callLater(0.5, lambda: others[0](tuple, 0))
+        self.all.clock.callLater(0.5, lambda: callbacks[0](tuple, 0))
         self.assertTrue(self.ann.come(2).resumed)
         self.assertEqual(self.ann.bodies(), [b"old"])
 
     def test_session_migrates_from_unnoticed_disconnect(self):
-        """So it is when its node has not noticed that the connection is gone."""
         self.assertTrue(self.ann.go(3, noticed=False).resumed)
         self.assertEqual(self.ann.old.goodbye().reason, kinds.REPLACED)
         self.assertEqual(self.sessions(), [0, 1, 2])
 
     def test_repeated_migrations_lose_nothing(self):
-        """From node to node and back, also while others publish all the time: each event once, in order."""
         self.ask(self.ann.guest, kinds.SUBSCRIBE, "room")
         self.ask(self.ann.guest, kinds.SUBSCRIBE, "other.*")
         home = self.all.guest(1, "zoe")
@@ -127,6 +137,7 @@ class MoveTests(MessageTestCase):
         for node in (2, 3, 1, 2, 1, 3):
             self.assertTrue(self.ann.go(node).resumed)
         self.all.settle(20.0)
+
         self.assertEqual(sent[b"bob"], 1000)
         got: dict[bytes, list[int]] = {name: [] for name in sent}
         for body in self.ann.bodies():
@@ -136,40 +147,43 @@ class MoveTests(MessageTestCase):
             self.assertEqual(numbers, list(range(1, 1001)), name)
 
     def test_outgoing_calls_complete_after_migration(self):
-        """What it had asked is answered, also step by step, or taken back."""
         self.ask(self.bob, kinds.REGISTER, "work")
         calls = [self.ann.guest.send(kinds.PULL, "work", b"%d" % number) for number in range(3)]
         self.all.settle()
-        asked = self.bob.take(kinds.PULL)
+        received_calls = self.bob.take(kinds.PULL)
+
         self.ann.leave()
-        self.bob.send(kinds.REPLY, "", b"half", seq=asked[0].seq, flags=kinds.MORE)
+        self.bob.send(kinds.REPLY, "", b"half", seq=received_calls[0].seq, flags=kinds.MORE)
         self.assertTrue(self.ann.come(3).resumed)
-        self.bob.send(kinds.REPLY, "", b"whole", seq=asked[0].seq)
-        self.bob.send(kinds.ERROR, "", b"no", seq=asked[1].seq)
+        self.bob.send(kinds.REPLY, "", b"whole", seq=received_calls[0].seq)
+        self.bob.send(kinds.ERROR, "", b"no", seq=received_calls[1].seq)
         self.all.settle()
         self.assertEqual(
-            [(each.kind, each.seq, each.body) for each in self.ann.read()],
+            [(message.kind, message.seq, message.body) for message in self.ann.read()],
             [(kinds.REPLY, calls[0], b"half"), (kinds.REPLY, calls[0], b"whole"), (kinds.ERROR, calls[1], b"no")],
         )
+
         self.ann.guest.send(kinds.CANCEL, seq=calls[2])
         self.all.settle()
-        self.assertEqual([each.seq for each in self.bob.take(kinds.CANCEL)], [asked[2].seq])
-        self.assertEqual([(each.kind, each.seq) for each in self.ann.read()], [(kinds.ERROR, calls[2])])
+        self.assertEqual([message.seq for message in self.bob.take(kinds.CANCEL)], [received_calls[2].seq])
+        self.assertEqual([(message.kind, message.seq) for message in self.ann.read()], [(kinds.ERROR, calls[2])])
+
         self.all.settle(6.0)
         self.assertEqual([len(moves(core).departed) for core in self.all.cores.values()], [0, 0, 0])
-        self.assertEqual([len(each.delivery.calls) for each in self.all.messages.values()], [0, 0, 0])
+        self.assertEqual([len(node.delivery.calls) for node in self.all.messages.values()], [0, 0, 0])
 
     def test_incoming_calls_follow_session(self):
-        """What it was asked it answers from where it is; what it is asked from now on comes there."""
         self.ask(self.ann.guest, kinds.REGISTER, "work")
         calls = [guest.send(kinds.PULL, "work", b"?") for guest in (self.bob, self.eve)]
         self.all.settle()
-        asked = [each for each in self.ann.read() if each.kind == kinds.PULL]
+        received_calls = [message for message in self.ann.read() if message.kind == kinds.PULL]
+
         self.assertTrue(self.ann.go(2, noticed=False).resumed)
-        for each in asked:
-            self.ann.guest.send(kinds.REPLY, "", b"!", seq=each.seq)
+        for call in received_calls:
+            self.ann.guest.send(kinds.REPLY, "", b"!", seq=call.seq)
         self.all.settle()
         self.assertEqual([self.bob.answer(calls[0]).body, self.eve.answer(calls[1]).body], [b"!", b"!"])
+
         seq = self.eve.send(kinds.PULL, "work", b"again")
         self.all.settle()
         (again,) = self.ann.read()
@@ -178,7 +192,6 @@ class MoveTests(MessageTestCase):
         self.assertEqual(self.eve.answer(seq).body, b"yes")
 
     def test_session_survives_later_death_of_old_node(self):
-        """Where calls were still under way: their callers hear so, and the session goes on."""
         self.ask(self.eve, kinds.REGISTER, "work")
         seq = self.ann.guest.send(kinds.PULL, "work", b"?")
         self.all.settle()
@@ -190,14 +203,12 @@ class MoveTests(MessageTestCase):
         self.assertTrue(self.ann.go(3).resumed)  # by its id alone nobody would find it
 
     def test_dead_old_node_means_new_session(self):
-        """The client is told, and has a new session."""
         self.ann.leave()
         self.all.kill(1)
         welcome = self.ann.come(2)
         self.assertEqual((welcome.resumed, welcome.session == self.ann.welcome.session), (False, False))
 
     def test_old_node_death_leaves_no_partial_state(self):
-        """Likewise, and nothing is left of what had come."""
         self.ask(self.ann.guest, kinds.SUBSCRIBE, "room")
         self.ann.leave()
         self.all.transports[3].held.add(1)  # so it waits for a mark
@@ -208,7 +219,6 @@ class MoveTests(MessageTestCase):
         self.assertEqual(self.ask(self.bob, kinds.PUBLISH, "room", b"1").get(kinds.REACHED), 0)
 
     def test_client_returns_to_old_node_if_new_one_dies(self):
-        """The client comes back to the first one, which has the session yet, or says that it is lost."""
         self.ann.leave()
         self.all.transports[3].held.add(1)
         self.all.clock.callLater(0.02, self.all.kill, 2)
@@ -220,40 +230,39 @@ class MoveTests(MessageTestCase):
         self.assertTrue(self.ann.come(1).resumed)
 
     def test_wrong_secret_does_not_migrate_session(self):
-        """Nobody gets another's session."""
         self.ann.leave()
         self.ann.welcome = Welcome(session=self.ann.welcome.session, secret="guessed", version="1", node="n")
         self.assertFalse(self.ann.come(2).resumed)
         self.assertEqual(self.sessions(), [1, 2, 1])
 
     def test_watchers_see_no_leave_or_join(self):
-        """Who watches a channel sees neither leave nor join, and the member at its new place, also when the old node is
-        gone."""
         info = {"colour": "red"}
         self.ask(self.ann.guest, kinds.SUBSCRIBE, "room", {"info": info})
         before = self.ask(self.eve, kinds.SUBSCRIBE, "room", {"presence": True}).body
         self.ask(self.bob, kinds.SUBSCRIBE, "room", {"presence": True})
         for guest in (self.eve, self.bob):
             guest.got.clear()
+
         self.assertTrue(self.ann.go(2).resumed)
         self.all.kill(1)
         self.all.settle(15.0)
         for guest in (self.eve, self.bob):
             self.assertEqual(guest.take(kinds.JOINED, kinds.LEFT, kinds.VACATED, kinds.OCCUPIED), [])
         after = self.ask(self.eve, kinds.PRESENCE, "room").body
-        member = next(each for each in read(Message(0, "", before, kinds.JSON), dict)["presence"] if "info" in each)
+        member = next(entry for entry in read(Message(0, "", before, kinds.JSON), dict)["presence"] if "info" in entry)
         self.assertIn(member, read(Message(0, "", after, kinds.JSON), dict)["members"])
+
         self.ann.guest.send(kinds.GOODBYE, "", {"reason": kinds.NORMAL}, seq=0)
         self.all.settle(30.0)
         self.assertEqual([len(guest.take(kinds.LEFT)) for guest in (self.eve, self.bob)], [1, 1])
 
     def test_migrating_watcher_sees_member_leave(self):
-        """A watcher that moves hears who leaves the new node, also when its device is on another now."""
         phone = self.all.guest(2, "bob", device="phone")
         self.ask(phone, kinds.SUBSCRIBE, "room")
         self.ask(self.ann.guest, kinds.SUBSCRIBE, "room", {"presence": True})
         self.ann.leave()
-        link, clock = self.all.transports[2], self.all.clock
+        link = self.all.transports[2]
+        clock = self.all.clock
         link.held.add(3)  # so that node 3 does not mark the moment yet
 
         def mark() -> None:
@@ -266,50 +275,50 @@ class MoveTests(MessageTestCase):
         self.assertTrue(self.ann.come(2).resumed)
         self.assertEqual(phone.goodbye().reason, kinds.REPLACED)
         self.ann.read()
-        left = [each for each in self.ann.arrived if each.kind == kinds.LEFT]
-        self.assertEqual([each.name for each in left], ["room"])
+        left = [message for message in self.ann.arrived if message.kind == kinds.LEFT]
+        self.assertEqual([message.name for message in left], ["room"])
 
     def changes(self) -> set[tuple[int, str]]:
-        """Who came and went, as ann was told."""
+        """Return the joins and leaves that Ann has seen."""
         self.ann.read()
-        told = [each for each in self.ann.arrived if each.kind in (kinds.JOINED, kinds.LEFT)]
-        return {(each.kind, read(each, Member).user) for each in told}
+        events = [message for message in self.ann.arrived if message.kind in (kinds.JOINED, kinds.LEFT)]
+        return {(message.kind, read(message, Member).user) for message in events}
 
     def test_watcher_catches_up_after_leaving_unlinked_node(self):
-        """A watcher learns at its new node what the old one could not know."""
         zoe = self.all.guest(3, "zoe")
         self.ask(zoe, kinds.SUBSCRIBE, "room")
         self.ask(self.bob, kinds.SUBSCRIBE, "room")
         self.ask(self.ann.guest, kinds.SUBSCRIBE, "room", {"presence": True})
+
         self.all.transports[1].cut(3)
         self.all.transports[3].cut(1)
         self.ask(self.eve, kinds.SUBSCRIBE, "room")
         self.ask(zoe, kinds.UNSUBSCRIBE, "room")
         self.assertEqual(self.changes(), set())
+
         self.assertTrue(self.ann.go(2).resumed)
         self.all.settle(0.1)
         self.assertEqual(self.changes(), {(kinds.JOINED, "eve"), (kinds.LEFT, "zoe")})
 
     def test_watchers_list_includes_changes_during_migration(self):
-        """What a watcher knows is the list where it was, and what its new node has told it since."""
         ann, bob, eve = map(Member, ("ann", "bob", "eve"))
         own = [write(kinds.JOINED, eve, 0, "room"), write(kinds.LEFT, ann, 0, "room"), write(kinds.JOINED, bob, 0, "x")]
         seen = {"room": Members(2, (ann, bob)), "large": Members(2, (ann,))}
         self.assertEqual(presence.known(seen, own), {"room": {"bob": bob, "eve": eve}})
 
     def test_a_member_dies_later(self):
-        """A watcher hears at its new node that a member is gone with its node, though nobody watched there before."""
+        """The watcher learns that a member's node has died, although its new node had no watchers before."""
         self.ask(self.eve, kinds.SUBSCRIBE, "room")
         self.ask(self.ann.guest, kinds.SUBSCRIBE, "room", {"presence": True})
         self.assertTrue(self.ann.go(2).resumed)
         self.all.settle(0.1)
         self.assertEqual(self.changes(), set())
+
         self.all.kill(3)
         self.all.settle(15.0)
         self.assertEqual(self.changes(), {(kinds.LEFT, "eve")})
 
     def test_shared_subscription_delivers_once_during_migration(self):
-        """Of a group each message goes to one member, before, meanwhile and after."""
         self.ask(self.ann.guest, kinds.SUBSCRIBE, "$group.all.jobs")
         for number in range(300):
             self.all.clock.callLater(number / 1000, self.bob.send, kinds.PUBLISH, "jobs", b"%d" % number, seq=0)
@@ -319,13 +328,14 @@ class MoveTests(MessageTestCase):
         self.assertEqual(sorted(map(int, self.ann.bodies())), list(range(300)))
 
     def test_pending_publications_are_acknowledged_on_new_node(self):
-        """What it published before it left is answered where it is, when it is stored."""
         self.cluster(config=Config(channels=(ChannelRule(pattern="kept.*", history=ChannelHistory(kind="durable")),)))
-        ann, bob = Traveller(self.all, 1, "ann"), self.all.guest(2, "bob")
+        ann = Traveller(self.all, 1, "ann")
+        bob = self.all.guest(2, "bob")
         self.ask(bob, kinds.SUBSCRIBE, "kept.1")
         seq = ann.guest.send(kinds.PUBLISH, "kept.1", b"x")
         self.assertTrue(ann.go(3).resumed)
         self.assertEqual(ann.read(), [])
+
         for _ in range(3):
             for core in self.all.cores.values():
                 core.store()
@@ -335,7 +345,6 @@ class MoveTests(MessageTestCase):
         self.assertEqual(self.bodies(bob, kinds.EVENT), [b"x"])
 
     def test_new_device_session_ends_migrated_one(self):
-        """A device that begins a new session ends the one that it had, wherever that has gone."""
         phone = Traveller(self.all, 1, "zoe", device="phone")
         self.assertTrue(phone.go(2).resumed)
         Traveller(self.all, 3, "zoe", device="phone")
@@ -343,7 +352,6 @@ class MoveTests(MessageTestCase):
         self.assertFalse(phone.come(1).resumed)
 
     def test_all_session_state_is_migrated(self):
-        """All that is known of a session is known at its new node, too."""
         core = self.all.cores[1]
         permit = Permit(publish=("a.*",), subscribe=("**",), register=("**",))
         identity = Identity(
@@ -365,6 +373,7 @@ class MoveTests(MessageTestCase):
         zoe = Traveller(self.all, 1, "zoe")
         self.ask(zoe.guest, kinds.REGISTER, "work", {"policy": "weighted", "weight": 3, "concurrency": 2})
         before = core.hub.sessions[zoe.welcome.session]
+
         self.assertTrue(zoe.go(2).resumed)
         after = self.all.cores[2].hub.sessions[zoe.welcome.session]
         for field in attrs.fields(Identity):
@@ -374,36 +383,36 @@ class MoveTests(MessageTestCase):
         self.assertEqual((after.device, after.started_at), (before.device, before.started_at))
         offer = after.registrations["work"]
         self.assertEqual((offer.procedure.policy, offer.weight, offer.pending_max), ("weighted", 3, 2))
+
         self.all.settle(35.0)
         self.assertEqual(zoe.guest.goodbye().reason, kinds.EXPIRED)
 
     def test_migrations_over_limit_wait_their_turn(self):
-        """Sessions that come when too many are on their way wait for their turn."""
-        more = [Traveller(self.all, 1, f"user{number}") for number in range(5)]
+        clients = [Traveller(self.all, 1, f"user{number}") for number in range(5)]
         for node in self.all.cores.values():
             limits = node.config.limits.__class__(moving_sessions_max=2)
             node.hub.reconfigure(node.config.__class__(limits=limits))
         arriving = moves(self.all.cores[2]).arriving
-        most: list[int] = []
+        concurrent: list[int] = []
         for number in range(100):
-            self.all.clock.callLater(number / 1000, lambda: most.append(len(arriving)))
-        for each in more:
-            each.leave()
-            each.guest = Guest(self.all.cores[2])
-            resume = Resume(each.welcome.session, each.welcome.secret, each.received)
-            each.guest.send(kinds.HELLO, "", {"features": ["resume"], "resume": resume}, seq=0)
+            self.all.clock.callLater(number / 1000, lambda: concurrent.append(len(arriving)))
+
+        for client in clients:
+            client.leave()
+            client.guest = Guest(self.all.cores[2])
+            resume = Resume(client.welcome.session, client.welcome.secret, client.received)
+            client.guest.send(kinds.HELLO, "", {"features": ["resume"], "resume": resume}, seq=0)
         self.all.settle(1.0)
-        self.assertEqual(max(most), 2)
-        for each in more:
-            self.assertTrue(read(each.guest.got[0], Welcome).resumed)
+        self.assertEqual(max(concurrent), 2)
+        for client in clients:
+            self.assertTrue(read(client.guest.got[0], Welcome).resumed)
 
     def test_stopping_node_hands_over_its_sessions(self):
-        """A node that stops: who comes back elsewhere has its session; the others' wait on another node, and are found
-        there."""
         others = [Traveller(self.all, 1, f"user{number}") for number in range(4)]
-        for each in (self.ann, *others):
-            self.ask(each.guest, kinds.SUBSCRIBE, "room")
-            each.leave()
+        for client in (self.ann, *others):
+            self.ask(client.guest, kinds.SUBSCRIBE, "room")
+            client.leave()
+
         left = moves(self.all.cores[1]).hand_over(4.0)
         self.assertTrue(self.ann.come(2).resumed)
         self.all.settle(0.4)
@@ -411,46 +420,47 @@ class MoveTests(MessageTestCase):
         self.all.settle(0.9)
         self.assertEqual(self.successResultOf(left), 0)
         self.assertEqual(self.sessions(), [0, 4, 3])
+
         self.all.kill(1)
         self.all.settle()
         self.ask(self.bob, kinds.PUBLISH, "room", b"x")
-        for each in others:
-            self.assertTrue(each.come(2).resumed)
-            self.assertEqual(each.bodies(), [b"x"])
+        for client in others:
+            self.assertTrue(client.come(2).resumed)
+            self.assertEqual(client.bodies(), [b"x"])
 
     def test_calls_wait_for_drained_session(self):
-        """Whom its node sends away is waited for: what it was asked to answer, and what it is asked now."""
         self.ask(self.ann.guest, kinds.REGISTER, "work")
         calls = [self.bob.send(kinds.PULL, "work", b"1")]
         self.all.settle()
-        asked = self.ann.read()[-1]
+        first_call = self.ann.read()[-1]
+
         self.ann.guest.connection.close(kinds.DRAIN, "the node is stopping")
         calls += [guest.send(kinds.PULL, "work", b"2") for guest in (self.bob, self.eve)]
         self.all.settle()
         self.assertTrue(self.ann.come(2).resumed)
-        for each in (asked, *self.ann.read()):
-            self.ann.guest.send(kinds.REPLY, "", b"!", seq=each.seq)
+        for call in (first_call, *self.ann.read()):
+            self.ann.guest.send(kinds.REPLY, "", b"!", seq=call.seq)
         self.all.settle(0.3)
         self.assertEqual([self.bob.answer(calls[0]).body, self.bob.answer(calls[1]).body], [b"!", b"!"])
         self.assertEqual(self.eve.answer(calls[2]).body, b"!")
 
     def test_calls_fail_if_client_does_not_return(self):
-        """Its callers hear so soon: what it was not asked yet was not done."""
         self.ask(self.ann.guest, kinds.REGISTER, "work")
         calls = [self.bob.send(kinds.PULL, "work", b"1")]
         self.all.settle()
         self.ann.guest.connection.close(kinds.DRAIN, "the node is stopping")
         calls.append(self.bob.send(kinds.PULL, "work", b"2"))
         self.all.settle(5.0)
-        lost, refused = (self.bob.answer(each) for each in calls)
+        lost, refused = (self.bob.answer(call_seq) for call_seq in calls)
         self.assertEqual((lost.get(kinds.ERROR_CODE), lost.get(kinds.OUTCOME)), (errors.ProviderLost.code, "unknown"))
         self.assertEqual(refused.get(kinds.OUTCOME), "not_done")
+
         seq = self.bob.send(kinds.PULL, "work", b"3")
         self.all.settle()
         self.assertEqual(self.bob.answer(seq).get(kinds.ERROR_CODE), errors.NoProvider.code)
 
     def test_callers_wait_as_long(self):
-        """For a session that another node has taken they wait ``provider_grace_s``, as for any other."""
+        """Callers wait the usual ``provider_grace_s`` for a session that was handed over."""
         for core in self.all.cores.values():
             limits = core.config.limits.__class__(provider_grace_s=10.0)
             core.hub.reconfigure(core.config.__class__(limits=limits))
@@ -459,17 +469,17 @@ class MoveTests(MessageTestCase):
         self.ask(zoe.guest, kinds.REGISTER, "play")
         calls = [self.bob.send(kinds.PULL, name, b"?") for name in ("work", "play")]
         self.all.settle()
+
         self.ann.guest.connection.close(kinds.DRAIN, "the node is stopping")
         zoe.leave()
         moves(self.all.cores[1]).hand_over(4.0)
         self.all.settle(8.0)
         self.assertEqual((self.sessions()[0], self.bob.take(kinds.ERROR)), (0, []))
         self.all.settle(4.0)
-        lost = [self.bob.answer(each).get(kinds.ERROR_CODE) for each in calls]
+        lost = [self.bob.answer(call_seq).get(kinds.ERROR_CODE) for call_seq in calls]
         self.assertEqual(lost, [errors.ProviderLost.code] * 2)
 
     def test_node_without_successor_stops_in_time(self):
-        """Where nobody takes them it does not wait for ever, and without other nodes not at all."""
         self.ann.leave()
         self.all.transports[1].held.update((2, 3))
         left = moves(self.all.cores[1]).hand_over(2.0)
@@ -481,45 +491,43 @@ class MoveTests(MessageTestCase):
         self.assertEqual(self.successResultOf(moves(self.all.cores[1]).hand_over(2.0)), 1)
 
     def test_nodes_stopping_together_do_not_wait_forever(self):
-        """Nor when the other nodes stop, too."""
         self.ann.leave()
         left = [moves(core).hand_over(5.0) for core in self.all.cores.values()]
         self.all.settle(0.25)
-        self.assertEqual([self.successResultOf(each) for each in left], [1, 0, 0])
+        self.assertEqual([self.successResultOf(handover) for handover in left], [1, 0, 0])
 
 
 class QueueTests(MessageTestCase):
-    """What a session takes from queues, while it moves."""
-
     def setUp(self):
         rule = QueueRule(pattern="**", lease_s=5.0, backoff_s_min=0.0)
         self.queues = Cluster(3, rule, leader=2)
-        self.cluster(made=[each.core for each in self.queues.nodes.values()])
-        self.ann, self.bob = Traveller(self.all, 1, "ann"), self.all.guest(3, "bob")
+        self.cluster(made=[node.core for node in self.queues.nodes.values()])
+        self.ann = Traveller(self.all, 1, "ann")
+        self.bob = self.all.guest(3, "bob")
 
     def put(self, *bodies: bytes) -> None:
         for body in bodies:
             self.assertEqual(self.ask(self.bob, kinds.PUSH, "job", body, queue="jobs").kind, kinds.REPLY)
 
     def test_consumer_keeps_its_messages(self):
-        """What it holds it keeps, and may acknowledge; what comes goes where it is. Nobody else gets any of it."""
         self.ask(self.ann.guest, kinds.CONSUME, "jobs", credits=10)
         self.put(b"1", b"2")
+
         for node in (3, 2, 1):
             self.assertTrue(self.ann.go(node).resumed)
         self.put(b"3")
         self.all.settle(0.2)
         self.assertEqual(self.ann.bodies(), [b"1", b"2", b"3"])
+
         self.ask(self.bob, kinds.CONSUME, "jobs", credits=10)
-        for message in [each for each in self.ann.arrived if each.kind == kinds.PUSH]:
+        for message in [message for message in self.ann.arrived if message.kind == kinds.PUSH]:
             answer = self.ask(self.ann.guest, kinds.ACK, "jobs", offset=message.get(kinds.OFFSET))
             self.assertEqual(answer.kind, kinds.REPLY, answer.body)
         self.all.settle(20.0)
         self.assertEqual(self.bob.take(kinds.PUSH), [])
-        self.assertEqual([len(each.host._proxies) for each in self.queues.nodes.values()], [0, 2, 0])
+        self.assertEqual([len(node.host._proxies) for node in self.queues.nodes.values()], [0, 2, 0])
 
     def test_messages_return_if_consumer_does_not(self):
-        """What it held goes to others in the end."""
         self.ask(self.ann.guest, kinds.CONSUME, "jobs")
         self.put(b"1")
         self.assertTrue(self.ann.go(3).resumed)
@@ -530,7 +538,7 @@ class QueueTests(MessageTestCase):
 
 
 class MqttTests(MessageTestCase):
-    """Sessions that clients of MQTT find by their client id, at whichever node they connect to."""
+    """MQTT clients find their sessions by client ID, on whichever node they connect to."""
 
     def setUp(self):
         self.cluster(config=CONFIG)
@@ -539,32 +547,31 @@ class MqttTests(MessageTestCase):
         self.bob = self.connected(2, "bob")
 
     def connected(self, node: int, name: str, within_s: float = 0.2, **more: Any) -> MqttClient:
-        """A client, with all that came with its welcome in ``got``."""
+        """Connect a client. The packets that followed its CONNACK are in its ``got``."""
         client = self.nodes[node].client(name, **more)
         client.raw(b"")
         self.all.settle(within_s)
         client.welcome, *client.got = client.heard()
         return client
 
-    def said(self, client: MqttClient, *data: bytes) -> list[Any]:
-        """What came after sending this."""
+    def exchange(self, client: MqttClient, *data: bytes) -> list[Any]:
         client.raw(*data)
         self.all.settle(0.1)
         return client.heard()
 
     def test_session_migrates_with_in_flight_state(self):
-        """With its subscriptions, what waits, and the ids that are under way, in both directions."""
         receiver = self.connected(3, "r")
-        self.said(receiver, subscribe(1, "in"))
+        self.exchange(receiver, subscribe(1, "in"))
         ann = self.connected(1, "ann", clean=False)
-        self.said(ann, subscribe(1, "t", options=2))
+        self.exchange(ann, subscribe(1, "t", options=2))
         for number, qos in enumerate((1, 2, 2), 1):
-            self.said(self.bob, publish("t", b"%d" % number, qos, number))
+            self.exchange(self.bob, publish("t", b"%d" % number, qos, number))
         one, two, three = ann.heard()
-        self.assertEqual(self.said(ann, ack(0x50, two.id)), [(0x62, two.id, 0)])
-        self.assertEqual(self.said(ann, publish("in", b"x", 2, 7)), [(0x50, 7, 0)])
+        self.assertEqual(self.exchange(ann, ack(PUBREC, two.id)), [(PUBREL, two.id, 0)])
+        self.assertEqual(self.exchange(ann, publish("in", b"x", 2, 7)), [(PUBREC, 7, 0)])
+
         ann.lose()
-        self.said(self.bob, publish("t", b"4", 1, 9))
+        self.exchange(self.bob, publish("t", b"4", 1, 9))
         ann = self.connected(3, "ann", clean=False)
         self.assertEqual(ann.welcome[1], 1)
         *again, new = ann.got
@@ -572,61 +579,60 @@ class MqttTests(MessageTestCase):
             again,
             [
                 Published("t", b"1", 1, False, True, one.id),
-                (0x62, two.id, 0),
+                (PUBREL, two.id, 0),
                 Published("t", b"3", 2, False, True, three.id),
             ],
         )
         self.assertEqual((new.payload, new.again), (b"4", False))
-        self.assertEqual(self.said(ann, publish("in", b"x", 2, 7, again=True)), [(0x50, 7, 0)])
-        self.assertEqual([each.payload for each in receiver.heard()], [b"x"])
-        self.said(self.bob, publish("t", b"5", 1, 10))
-        self.assertEqual([each.payload for each in ann.heard()], [b"5"])
+
+        self.assertEqual(self.exchange(ann, publish("in", b"x", 2, 7, again=True)), [(PUBREC, 7, 0)])
+        self.assertEqual([message.payload for message in receiver.heard()], [b"x"])
+        self.exchange(self.bob, publish("t", b"5", 1, 10))
+        self.assertEqual([message.payload for message in ann.heard()], [b"5"])
 
     def test_session_is_stored_only_on_its_current_node(self):
-        """It is on the disk of the node that has it, and on no other."""
         ann = self.connected(1, "ann", clean=False)
-        self.said(ann, subscribe(1, "t", options=1))
+        self.exchange(ann, subscribe(1, "t", options=1))
         ann.lose()
         self.connected(2, "ann", clean=False).lose()
         self.all.settle(1.0)
         self.assertEqual([len(disk.take()) for disk in self.disks.values()], [0, 1, 0])
 
     def test_stored_until_it_has_arrived(self):
-        """When the new node dies in the middle, the disk of the old one still has all of it."""
+        """If the new node never completes the migration, the old node's store still has the whole session."""
         ann = self.connected(1, "ann", clean=False)
-        self.said(ann, subscribe(1, "t", options=1))
+        self.exchange(ann, subscribe(1, "t", options=1))
         ann.lose()
-        self.said(self.bob, publish("t", b"1", 1, 1))
+        self.exchange(self.bob, publish("t", b"1", 1, 1))
         (before,) = self.disks[1].take()
+
         self.patch(IncomingMigration, "_arrive", lambda *arguments: None)
         self.nodes[2].client("ann", clean=False).raw(b"")  # it waits
         self.all.settle(1.0)
-        (found,) = self.disks[1].take()
-        self.assertEqual((found.parts, found.messages), (before.parts, before.messages))
+        (after,) = self.disks[1].take()
+        self.assertEqual((after.parts, after.messages), (before.parts, before.messages))
 
     def test_clean_start_ends_remote_session(self):
-        """With clean start the session that it had ends, wherever that is."""
         ann = self.connected(1, "ann", clean=False)
         self.assertEqual(self.connected(2, "ann", clean=True).welcome[1], 0)
         self.assertTrue(ann.ended)
         self.assertEqual(self.connected(3, "ann", clean=False).welcome[1], 0)
 
     def test_pending_qos2_is_acknowledged_on_new_node(self):
-        """A message of QoS 2 that was under way to a store is acknowledged at the new node, and delivered once."""
         receiver = self.connected(3, "r")
-        self.said(receiver, subscribe(1, "disk/t"))
+        self.exchange(receiver, subscribe(1, "disk/t"))
         self.store()
         ann = self.connected(1, "ann", clean=False)
-        self.assertEqual(self.said(ann, publish("disk/t", b"x", 2, 7)), [])
+        self.assertEqual(self.exchange(ann, publish("disk/t", b"x", 2, 7)), [])
+
         ann.lose()
         ann = self.connected(2, "ann", 3.0, clean=False)  # for so long the store is waited for
-        self.assertEqual((ann.welcome[1], self.said(ann, publish("disk/t", b"x", 2, 7, again=True))), (1, []))
+        self.assertEqual((ann.welcome[1], self.exchange(ann, publish("disk/t", b"x", 2, 7, again=True))), (1, []))
         self.store()
-        self.assertEqual(ann.heard(), [(0x50, 7, 0)])
-        self.assertEqual([each.payload for each in receiver.heard() if isinstance(each, Published)], [b"x"])
+        self.assertEqual(ann.heard(), [(PUBREC, 7, 0)])
+        self.assertEqual([message.payload for message in receiver.heard() if isinstance(message, Published)], [b"x"])
 
     def store(self) -> None:
-        """The histories of all nodes write."""
         for _ in range(3):
             for core in self.all.cores.values():
                 core.store()

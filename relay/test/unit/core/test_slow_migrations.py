@@ -133,8 +133,8 @@ class RegistrationTests(RaceTestCase):
         self.assertEqual(self.ask(self.bob, kinds.REGISTER, "only", {"policy": "single"}).kind, kinds.REPLY)
         self.all.join(3)
         self.all.settle(10.0)
-        sessions = [each for core in self.all.cores.values() for each in core.hub.sessions.values()]
-        self.assertEqual([each.user for each in sessions if each.registrations], ["bob"])
+        sessions = [session for core in self.all.cores.values() for session in core.hub.sessions.values()]
+        self.assertEqual([session.user for session in sessions if session.registrations], ["bob"])
 
     def test_ended_session_is_forgotten(self):
         """The time of a migration is kept only while the session is on the node."""

@@ -34,7 +34,7 @@ class StaleHelloTests(SynchronousTestCase):
 
     def assert_rejected(self, guest):
         self.assertIsNone(self.ann.guest.peer.closed)
-        self.assertEqual([each.kind for each in guest.got], [kinds.GOODBYE])
+        self.assertEqual([message.kind for message in guest.got], [kinds.GOODBYE])
 
     def test_hello_on_closed_connection_is_ignored(self):
         """A hello on a closed connection neither takes nor replaces the session, on any node."""
@@ -52,7 +52,7 @@ class StaleHelloTests(SynchronousTestCase):
         self.all.settle(0.3)
         self.assert_rejected(guest)
 
-    def delayed(self, resumes):
+    def check_delayed_hello(self, resumes):
         """Node 2's request is stuck on its link while the client gives up and resumes on node 1."""
         link = self.all.transports[2]
         link.held.add(1)
@@ -71,11 +71,11 @@ class StaleHelloTests(SynchronousTestCase):
 
     def test_delayed_takeover_request_is_challenged(self):
         """A takeover request from a stalled link is challenged, and is not repeated."""
-        self.delayed(resumes=True)
+        self.check_delayed_hello(resumes=True)
 
     def test_delayed_device_claim_ends_abandoned_session(self):
         """A device claim from a stalled link ends the abandoned new session instead of the connected one."""
-        self.delayed(resumes=False)
+        self.check_delayed_hello(resumes=False)
 
     def test_hello_with_older_count_is_rejected(self):
         """A hello that reports fewer frames than the client has acknowledged is rejected."""
@@ -108,7 +108,7 @@ class StaleHelloTests(SynchronousTestCase):
         """A client that closes without waiting for its welcome is admitted if its device is not connected."""
         self.ann.leave()
         guest = self.hello(2, closed=True, resumes=False)
-        self.assertEqual([each.kind for each in guest.got], [kinds.WELCOME])
+        self.assertEqual([message.kind for message in guest.got], [kinds.WELCOME])
 
 
 class HangUpTests(SynchronousTestCase):

@@ -24,7 +24,7 @@ KEPT = ChannelRule(pattern="kept", history=ChannelHistory())
 
 
 class Down(SynchronousTestCase):
-    """From the server to a client that was away."""
+    """From the server to a client that was disconnected."""
 
     def setUp(self) -> None:
         self.core = Core(Config(channels=(KEPT,)))
@@ -36,24 +36,20 @@ class Down(SynchronousTestCase):
         self.device.arrived.clear()
 
     def publish(self, body: bytes, name: str = "c", **more: Any) -> None:
-        """By somebody else."""
         self.other.send(kinds.PUBLISH, name, body, seq=0, **more)
 
     def bodies(self) -> list[bytes]:
-        """Of the events that came."""
         self.device.read(None)
-        return [each.body for each in self.device.arrived if each.kind == kinds.EVENT]
+        return [message.body for message in self.device.arrived if message.kind == kinds.EVENT]
 
-    def in_step(self) -> None:
-        """Both sides count the same, and the session can be resumed once more."""
-        (session,) = (each for each in self.core.hub.sessions.values() if each.user == "device")
+    def assert_counts_agree(self) -> None:
+        """Assert that both sides have the same frame count, and that the session can be resumed again."""
+        (session,) = (candidate for candidate in self.core.hub.sessions.values() if candidate.user == "device")
         self.assertEqual(self.device.received, session.sent)
         self.assertTrue(self.device.break_and_resume(True).resumed)
 
     def test_only_newest_of_each_key_is_resent(self) -> None:
-        """Of 99 states one arrives; what has no key, and another key, arrives too."""
-
-        def meanwhile() -> None:
+        def while_disconnected() -> None:
             self.publish(b"first")
             for number in range(99):
                 self.publish(b"%d" % number, conflation_key="a")
@@ -61,49 +57,49 @@ class Down(SynchronousTestCase):
                     self.publish(b"between")
             self.publish(b"b", conflation_key="b")
 
-        self.assertTrue(self.device.break_and_resume(True, meanwhile).resumed)
-        skipped = sum(each.get(kinds.SKIPPED, 0) for each in self.device.guest.got)
+        self.assertTrue(self.device.break_and_resume(True, while_disconnected).resumed)
+        skipped = sum(message.get(kinds.SKIPPED, 0) for message in self.device.guest.got)
         self.assertEqual((self.bodies(), skipped), ([b"first", b"between", b"98", b"b"], 98))
-        self.in_step()
+        self.assert_counts_agree()
 
     def test_expired_message_is_dropped(self) -> None:
-        """What is over its ``ttl_ms`` is left out; an older one with more time does not take its place."""
+        """An older message with the same key and a longer TTL does not take its place."""
 
-        def meanwhile() -> None:
+        def while_disconnected() -> None:
             self.publish(b"old", ttl_ms=60_000, conflation_key="a")
             self.publish(b"short", ttl_ms=100, conflation_key="a")
             self.publish(b"gone", ttl_ms=100)
             self.publish(b"long", ttl_ms=60_000)
             self.core.pass_time(1)
 
-        self.assertTrue(self.device.break_and_resume(True, meanwhile).resumed)
+        self.assertTrue(self.device.break_and_resume(True, while_disconnected).resumed)
         self.assertEqual(self.bodies(), [b"long"])
-        self.in_step()
+        self.assert_counts_agree()
 
     def test_a_history_promises_each(self) -> None:
-        """Where publications are kept, and have offsets, those that are replaced arrive, expired ones do not."""
+        """In a channel with history, superseded publications still arrive, but expired ones do not."""
 
-        def meanwhile() -> None:
+        def while_disconnected() -> None:
             for number in range(5):
                 self.publish(b"%d" % number, "kept", conflation_key="a", **({"ttl_ms": 100} if number == 3 else {}))
             self.core.pass_time(1)
 
-        self.device.break_and_resume(True, meanwhile)
+        self.device.break_and_resume(True, while_disconnected)
         self.assertEqual(self.bodies(), [b"0", b"1", b"2", b"4"])
-        self.in_step()
+        self.assert_counts_agree()
 
     def test_worthless_messages_need_no_memory(self) -> None:
-        """States of many times ``resume_bytes_max`` pass while a client is away: it misses nothing else."""
+        """Superseded messages do not count towards ``resume_bytes_max``."""
         self.core.hub.reconfigure(Config(timing=Timing(resume_bytes_max=100_000)))
 
-        def meanwhile() -> None:
+        def while_disconnected() -> None:
             self.publish(b"news")
             for _ in range(1000):
                 self.publish(b"x" * 2000, conflation_key="a")
 
-        self.assertTrue(self.device.break_and_resume(True, meanwhile).resumed)
+        self.assertTrue(self.device.break_and_resume(True, while_disconnected).resumed)
         self.assertEqual(self.bodies(), [b"news", b"x" * 2000])
-        self.in_step()
+        self.assert_counts_agree()
 
     @given(
         st.lists(
@@ -119,13 +115,11 @@ class Down(SynchronousTestCase):
     )
     @settings(max_examples=150, deadline=None)
     def test_counts_agree_after_random_breaks_and_pauses(self, steps: Any) -> None:
-        """However messages of all sorts, breaks and pauses follow each other: what is worth something arrives once and
-        in order, the newest of each key among it, and both sides count the same."""
         self.setUp()
         plain: list[bytes] = []
         newest: dict[str, bytes] = {}
-        for number, (what, key, ttl_ms, reach, noticed) in enumerate(steps):
-            if what == "publish":
+        for number, (action, key, ttl_ms, reach, noticed) in enumerate(steps):
+            if action == "publish":
                 body = b"%d" % number
                 fields = {name: value for name, value in (("conflation_key", key), ("ttl_ms", ttl_ms)) if value}
                 self.publish(body, **fields)
@@ -133,38 +127,38 @@ class Down(SynchronousTestCase):
                     plain.append(body)
                 if key is not None:
                     newest[key] = body if ttl_ms is None else b""
-            elif what == "wait":
+            elif action == "wait":
                 self.core.pass_time(0.2)
             else:
                 self.device.read(reach)
                 self.assertTrue(self.device.break_and_resume(noticed).resumed)
+
         arrived = self.bodies()
-        self.assertEqual([int(each) for each in arrived], sorted({int(each) for each in arrived}))
-        self.assertEqual([each for each in arrived if each in plain], plain)
+        self.assertEqual([int(payload) for payload in arrived], sorted({int(payload) for payload in arrived}))
+        self.assertEqual([payload for payload in arrived if payload in plain], plain)
         for body in filter(None, newest.values()):
             self.assertIn(body, arrived)
-        self.in_step()
+        self.assert_counts_agree()
 
 
 class Up(SynchronousTestCase):
-    """From a client that was away to the server."""
+    """From a client that was disconnected to the server."""
 
     def tell(self, bench: Bench, body: bytes, flags: int = 0, ttl_ms: int = 0) -> None:
-        """A push without an answer."""
         message = Message(kinds.PUSH, "move", body, flags=flags, fields={kinds.TTL_MS: ttl_ms} if ttl_ms else None)
         bench.core.requests.tell(message, bench.now)
 
     def sent(self, bench: Bench) -> list[bytes | int]:
-        """Bodies, and how many are told to have been left out."""
-        messages = [each.message for each in bench.of(Send)]
-        found = [each.get(kinds.SKIPPED) if each.kind == kinds.PONG else each.body for each in messages]
-        return [each for each, message in zip(found, messages, strict=True) if message.kind != kinds.HELLO and each]
+        """Return the sent bodies, with a count in place of each run of skipped frames."""
+        messages = [effect.message for effect in bench.of(Send)]
+        items = [message.get(kinds.SKIPPED) if message.kind == kinds.PONG else message.body for message in messages]
+        return [item for item, message in zip(items, messages, strict=True) if message.kind != kinds.HELLO and item]
 
     def test_stale_unreceived_messages_are_not_resent(self) -> None:
-        """Of what the server had not got: late input and replaced states are left out and counted."""
         bench = Bench().start()
         for body, flags, ttl_ms in ((b"1", kinds.LATEST, 0), (b"2", 0, 50), (b"3", 0, 0), (b"4", kinds.LATEST, 0)):
             self.tell(bench, body, flags, ttl_ms)
+
         bench.lose()
         bench.wait(0.06)
         bench.come_back(resumed=True, session="s1", received=0)
@@ -173,7 +167,6 @@ class Up(SynchronousTestCase):
         self.assertTrue(bench.core.outbound.idle)
 
     def test_stale_queued_messages_are_not_sent(self) -> None:
-        """What was told while there was none goes out once, without what is worth nothing; also in another session."""
         for welcome in ({"resumed": True, "session": "s1"}, {}):
             bench = Bench().start()
             bench.lose()
@@ -186,7 +179,6 @@ class Up(SynchronousTestCase):
             self.assertEqual(self.sent(bench), [b"4", b"plain"])
 
     def test_server_count_matches_client_after_resume(self) -> None:
-        """Its count after such a resume is the client's."""
         core = Core()
         device = Device(core, "device")
         device.send([Message(kinds.PUBLISH, "x", b"%d" % number) for number in range(4)], 1)
@@ -194,10 +186,11 @@ class Up(SynchronousTestCase):
         device.guest.vanish()
         (session,) = core.hub.sessions.values()
         self.assertEqual(session.received, 1)
+
         device.kept.clear()
         device.reported = 1
         device.break_and_resume(False)
         device.guest.connection.receive(Message(kinds.PONG, fields={kinds.SKIPPED: 3}))
         device.guest.connection.receive(Message(kinds.PING, seq=5))
-        pong = next(each for each in device.guest.got if each.kind == kinds.PONG and each.seq == 5)
+        pong = next(message for message in device.guest.got if message.kind == kinds.PONG and message.seq == 5)
         self.assertEqual(pong.get(kinds.RECEIVED), 4)

@@ -14,40 +14,40 @@ WATCHED = {"presence": True}
 
 
 class StalledTests(RaceTestCase):
-    """Bob is on node 2, eve on 3; ann begins on 1."""
+    """Ann starts on node 1, Bob is on node 2 and Eve on node 3."""
 
-    def sees(self, guest: Guest) -> set[str]:
-        """The users in the channel, by the list and what has come behind it."""
+    def visible_users(self, guest: Guest) -> set[str]:
+        """Return the channel's users according to the client's member list and later events."""
         seen: set[str] = set()
         for message in guest.got:
             if message.kind in (kinds.JOINED, kinds.LEFT):
                 change = seen.add if message.kind == kinds.JOINED else seen.discard
                 change(msgspec.json.decode(message.body)["user"])
             elif message.kind == kinds.REPLY and b'"presence"' in message.body:
-                seen = {each["user"] for each in msgspec.json.decode(message.body)["presence"]}
+                seen = {member["user"] for member in msgspec.json.decode(message.body)["presence"]}
         return seen
 
-    def crowd(self, node: int):
-        """More than half of what may wait for its links does."""
+    def congest(self, node: int):
+        """Return a context manager that makes a node's links appear congested."""
         waiting = self.all.options.queue_bytes_max * 2 // 3
         return mock.patch.object(self.all.transports[node], "waiting_bytes", lambda *_: waiting)
 
     def test_late_member_list_is_reported_as_joins(self):
-        """Members whose node has not answered in time are told of when it does."""
         self.ask(self.bob, kinds.SUBSCRIBE, "room")
         self.ask(self.eve, kinds.SUBSCRIBE, "room", WATCHED)
         self.eve.send(kinds.UNSUBSCRIBE, "room")
         self.eve.send(kinds.SUBSCRIBE, "room", WATCHED)
         self.eve.got.clear()
+
         release = self.hold(2, 3)
         self.all.settle(3.0)
-        self.assertEqual(self.sees(self.eve), {"eve"})
+        self.assertEqual(self.visible_users(self.eve), {"eve"})
+
         release()
         self.all.settle(1.0)
-        self.assertEqual(self.sees(self.eve), {"bob", "eve"})
+        self.assertEqual(self.visible_users(self.eve), {"bob", "eve"})
 
     def test_lost_nodes_members_are_not_listed(self):
-        """The members of a lost node are not in a list that is written behind their ``left``."""
         self.ask(self.bob, kinds.SUBSCRIBE, "room")
         self.ask(self.all.guest(3, "tom"), kinds.SUBSCRIBE, "room", WATCHED)
         self.all.kill(2)
@@ -55,29 +55,26 @@ class StalledTests(RaceTestCase):
         self.all.begin(2)
         self.all.join(2)
         self.all.settle(0.2)
-        self.assertEqual(self.sees(self.eve), {"eve", "tom"})
+        self.assertEqual(self.visible_users(self.eve), {"eve", "tom"})
 
     def test_members_of_unexpected_node_are_reported(self):
-        """Likewise those whose node was not known to have any."""
         release = self.hold(2, 3)
         self.bob.send(kinds.SUBSCRIBE, "room")
         self.eve.send(kinds.SUBSCRIBE, "room", WATCHED)
         self.all.settle(3.0)
         release()
         self.all.settle(1.0)
-        self.assertEqual(self.sees(self.eve), {"bob", "eve"})
+        self.assertEqual(self.visible_users(self.eve), {"bob", "eve"})
 
     def test_watcher_is_confirmed_only_with_member_state(self):
-        """Its node says that it has heard of the watcher only when it can say what it has, too."""
-        with self.crowd(2):
+        with self.congest(2):
             self.bob.send(kinds.SUBSCRIBE, "room")
             self.eve.send(kinds.SUBSCRIBE, "room", WATCHED)
             self.all.settle(0.05)
         self.all.settle(1.0)
-        self.assertEqual(self.sees(self.eve), {"bob", "eve"})
+        self.assertEqual(self.visible_users(self.eve), {"bob", "eve"})
 
     def test_session_is_released_only_when_locatable(self):
-        """A node lets a session go only when it knows where to find it."""
         self.all.kill(3)
         self.assertTrue(self.ann.go(2).resumed)
         self.all.begin(1)
@@ -85,7 +82,8 @@ class StalledTests(RaceTestCase):
         self.all.transports[1].link(2)
         self.all.transports[2].link(1)
         self.all.settle()
-        with self.crowd(1):
+
+        with self.congest(1):
             self.ann.leave()
             self.knock(1)
             self.all.settle()
@@ -95,20 +93,19 @@ class StalledTests(RaceTestCase):
         self.assertEqual(self.resumed(guest), [True])
 
     def test_call_follows_session_despite_congested_link(self):
-        """A call follows a session that has gone home, though its last node could not yet say that it has left."""
         self.assertTrue(self.ann.go(2).resumed)
-        with self.crowd(2):
+        with self.congest(2):
             self.assertTrue(self.ann.go(1).resumed)
             self.eve.send(kinds.PULL, "work", b"?", session=self.ann.welcome.session)
             self.all.settle()
-        self.assertEqual([each.kind for each in self.ann.read()], [kinds.PULL])
+        self.assertEqual([message.kind for message in self.ann.read()], [kinds.PULL])
 
     def test_job_is_passed_on_twice(self):
-        """Both nodes that an event of a group was sent to have just lost their members: a third one's gets it."""
+        """Two nodes in a row have just lost their shared subscribers, and each forwards the event."""
         group = "$group.all.jobs"
         self.ask(self.bob, kinds.SUBSCRIBE, group)
         self.ask(self.eve, kinds.SUBSCRIBE, group)
-        with self.crowd(2), self.crowd(3):
+        with self.congest(2), self.congest(3):
             self.bob.send(kinds.UNSUBSCRIBE, group)
             self.eve.send(kinds.UNSUBSCRIBE, group)
             release = self.hold(1, 2)
@@ -121,7 +118,7 @@ class StalledTests(RaceTestCase):
         self.assertEqual(self.bodies(self.bob, kinds.EVENT), [b"x"])
 
     def test_hello_has_waited_for_a_start(self):
-        """It is as old as its connection, and does not take the session from a later one."""
+        """A hello that waited for its node to start does not take the session from a later connection."""
         self.all.messages[2].delivery.meeting.begin(lambda: [9], 1.0)
         self.ann.leave()
         self.knock(2)
@@ -131,14 +128,14 @@ class StalledTests(RaceTestCase):
         self.assertEqual((self.resumed(later), later.peer.closed), ([True], None))
 
     def test_old_node_is_asked_after_new_node_restarts(self):
-        """It has died while it took the session, and could not yet say what it has now: the old node is asked."""
         self.ann.leave()
         release = self.hold(3, 1)
         self.knock(2)
         self.all.kill(2)
         release()
+
         self.all.begin(2)
-        with self.crowd(2):
+        with self.congest(2):
             self.all.join(2)
             self.all.settle()
             guest = self.knock(3)
@@ -146,44 +143,47 @@ class StalledTests(RaceTestCase):
         self.assertEqual(self.resumed(guest), [True])
 
     def test_migration_waits_for_registration_reply(self):
-        """It leaves behind the answer: one that followed it would be lost with the link."""
-        with self.crowd(3):
+        """A reply that had to follow the session could be lost with the link."""
+        with self.congest(3):
             self.eve.send(kinds.SUBSCRIBE, "room")
             self.ann.guest.send(kinds.REGISTER, "work")
             self.ann.leave()
             self.knock(2)
-            self.assertEqual([each.moving for each in self.all.cores[2].hub.sessions.values()], [None])
+            self.assertEqual([session.moving for session in self.all.cores[2].hub.sessions.values()], [None])
         self.all.settle(1.0)
-        self.assertEqual([each.kind for each in self.ann.read()], [kinds.REPLY])
+        self.assertEqual([message.kind for message in self.ann.read()], [kinds.REPLY])
 
     def test_ends_on_its_way(self):
-        """Who watches at its new node sees it leave, and who has called it there hears so at once."""
+        """The session ends during its migration. Watchers on the new node see it leave, and calls fail at once."""
         self.ask(self.ann.guest, kinds.SUBSCRIBE, "room")
         self.bob.send(kinds.SUBSCRIBE, "room", WATCHED)
         self.all.settle()
+
         self.ann.leave()
         self.hold(3, 1)
         self.knock(2)
         self.all.settle()
         seq = self.bob.send(kinds.PULL, "work", b"?", user="ann")
+
         core = self.all.cores[1]
         core.sessions.close(core.hub.sessions[self.ann.welcome.session], kinds.KICKED)
         self.all.settle()
-        self.assertEqual(self.sees(self.bob), {"bob"})
+        self.assertEqual(self.visible_users(self.bob), {"bob"})
         self.assertEqual(self.bob.answer(seq).get(kinds.OUTCOME), "not_done")
 
     def test_watcher_keeps_member_despite_lost_arrival(self):
-        """Who watches at its old node goes on to see it, though that node never hears that it has arrived."""
         tom = self.all.guest(1, "tom")
         self.ask(self.ann.guest, kinds.SUBSCRIBE, "room")
         tom.send(kinds.SUBSCRIBE, "room", WATCHED)
         self.all.settle()
+
         self.ann.leave()
         release = self.hold(3, 2)
         guest = self.knock(2)
         self.all.settle(0.4)
+
         self.all.transports[1].cut(2)
         self.all.transports[1].link(2)
         release()
         self.all.settle(3.0)
-        self.assertEqual((self.resumed(guest), self.sees(tom)), ([True], {"ann", "tom"}))
+        self.assertEqual((self.resumed(guest), self.visible_users(tom)), ([True], {"ann", "tom"}))

@@ -17,77 +17,79 @@ SHARED = {"policy": "round_robin"}
 
 
 class RouteTests(PullTestCase):
-    """``ann`` calls from the first of three nodes."""
-
-    def asked(self, providers: list[Guest], **more: Any) -> list[int]:
-        """How many of twelve calls each gets."""
+    def call_counts(self, providers: list[Guest], **more: Any) -> list[int]:
+        """Make twelve calls, and return how many each provider received."""
         for _ in range(12):
             self.pull(**more)
-        return [len(each.take(kinds.PULL)) for each in providers]
+        return [len(provider.take(kinds.PULL)) for provider in providers]
 
-    def bind(self, guest: Guest, key: str = "42", what: str = "bind") -> Message:
-        return self.ask(guest, kinds.PULL, f"$route.{what}", {"procedure": "add", "key": key})
+    def bind(self, guest: Guest, key: str = "42", action: str = "bind") -> Message:
+        return self.ask(guest, kinds.PULL, f"$route.{action}", {"procedure": "add", "key": key})
 
     def test_labelled_call_reaches_only_matching_providers(self):
-        """A call with a label is shared by those that have it, wherever they are; one without by all."""
         labels: tuple[list[str], ...] = ([], ["new"], ["new", "eu"], [], ["new"], ["eu"])
-        providers = [self.provider(1 + at // 2, labels=each, **SHARED) for at, each in enumerate(labels)]
-        self.assertEqual(self.asked(providers, label="new"), [0, 4, 4, 0, 4, 0])
-        self.assertEqual(self.asked(providers, label="eu"), [0, 0, 6, 0, 0, 6])
-        self.assertEqual(self.asked(providers), [2] * 6)
-        for each in (providers[2], providers[5]):
-            self.ask(each, kinds.UNREGISTER, "add")
+        providers = [
+            self.provider(1 + index // 2, labels=provider_labels, **SHARED)
+            for index, provider_labels in enumerate(labels)
+        ]
+        self.assertEqual(self.call_counts(providers, label="new"), [0, 4, 4, 0, 4, 0])
+        self.assertEqual(self.call_counts(providers, label="eu"), [0, 0, 6, 0, 0, 6])
+        self.assertEqual(self.call_counts(providers), [2] * 6)
+
+        for provider in (providers[2], providers[5]):
+            self.ask(provider, kinds.UNREGISTER, "add")
         refused = self.ann.answer(self.pull(label="eu"))
         self.assertEqual(self.code(refused), errors.NoProvider.code)
         self.assertIn(b"with the label eu", refused.body)
 
     def test_bound_key_routes_to_its_owner(self):
-        """Calls and pushes with the key go to who has bound it, here or there, until it lets go or leaves."""
         providers = [self.provider(node, **SHARED) for node in (1, 1, 2, 2)]
         self.assertEqual([self.code(self.bind(providers[at], key)) for at, key in ((1, "a"), (3, "b"))], [None] * 2)
-        self.assertEqual(self.asked(providers, ordering_key="a"), [0, 12, 0, 0])
-        self.assertEqual(self.asked(providers, ordering_key="b"), [0, 0, 0, 12])
+        self.assertEqual(self.call_counts(providers, ordering_key="a"), [0, 12, 0, 0])
+        self.assertEqual(self.call_counts(providers, ordering_key="b"), [0, 0, 0, 12])
         self.ask(self.ann, kinds.PUSH, "add", b"x", ordering_key="b")
-        self.assertEqual([len(each.take(kinds.PUSH)) for each in providers], [0, 0, 0, 1])
-        self.assertEqual(self.asked(providers, ordering_key="c"), [3] * 4)
+        self.assertEqual([len(provider.take(kinds.PUSH)) for provider in providers], [0, 0, 0, 1])
+        self.assertEqual(self.call_counts(providers, ordering_key="c"), [3] * 4)
         self.assertEqual([self.code(self.bind(providers[at], "b")) for at in (0, 2)], [errors.Conflict.code] * 2)
+
         self.bind(providers[1], "a", "unbind")
-        self.assertEqual(self.asked(providers, ordering_key="a"), [3] * 4)
+        self.assertEqual(self.call_counts(providers, ordering_key="a"), [3] * 4)
+
         providers[3].vanish()
         self.all.settle()
         self.assertIsNone(self.code(self.bind(providers[0], "b")))
 
     def test_binding_survives_disconnect_and_migration(self):
-        """No other provider gets the calls while it is away; key and labels go with its session to another node."""
-        other, room = self.provider(1, **SHARED), Guest(self.all.cores[2])
+        other = self.provider(1, **SHARED)
+        room = Guest(self.all.cores[2])
         room.send(kinds.HELLO, "", {"features": ["resume"]}, seq=0)
         self.all.settle()
         welcome = msgspec.json.decode(room.got.pop().body)
         self.ask(room, kinds.REGISTER, "add", {"labels": ["new"], **SHARED})
         self.bind(room)
+
         room.vanish()
         self.assertEqual(self.code(self.ann.answer(self.pull(ordering_key="42"))), errors.Unavailable.code)
+
         back = Guest(self.all.cores[3])
         resume = {"session": welcome["session"], "secret": welcome["secret"], "received": 2}
         back.send(kinds.HELLO, "", {"features": ["resume"], "resume": resume}, seq=0)
         self.all.settle(0.2)
-        self.assertEqual(self.asked([other, back], ordering_key="42"), [0, 12])
-        self.assertEqual(self.asked([other, back], label="new"), [0, 12])
+        self.assertEqual(self.call_counts([other, back], ordering_key="42"), [0, 12])
+        self.assertEqual(self.call_counts([other, back], label="new"), [0, 12])
 
     def test_one_of_simultaneous_claims_wins(self):
-        """Of those on different nodes that want a key, or to be the single provider, one gets it."""
         providers = [self.provider(node, **SHARED) for node in (1, 2, 3)]
         route = {"procedure": "add", "key": "42"}
         for kind, name, body in ((kinds.PULL, "$route.bind", route), (kinds.REGISTER, "one", {})):
-            seqs = [each.send(kind, name, body) for each in providers]
+            seqs = [provider.send(kind, name, body) for provider in providers]
             self.all.settle()
-            codes = [self.code(each.answer(seq)) for each, seq in zip(providers, seqs, strict=True)]
+            codes = [self.code(provider.answer(seq)) for provider, seq in zip(providers, seqs, strict=True)]
             self.assertEqual(codes, [errors.Conflict.code, errors.Conflict.code, None])
-        self.assertEqual(self.asked(providers, ordering_key="42"), [0, 0, 12])
-        self.assertEqual(self.asked(providers, name="one"), [0, 0, 12])
+        self.assertEqual(self.call_counts(providers, ordering_key="42"), [0, 0, 12])
+        self.assertEqual(self.call_counts(providers, name="one"), [0, 0, 12])
 
     def test_newer_binding_wins_after_partition(self):
-        """Afterwards the younger binding gets the calls."""
         providers = [self.provider(node, **SHARED) for node in (1, 2)]
         self.bind(providers[0])
         self.all.part(1)
@@ -95,10 +97,9 @@ class RouteTests(PullTestCase):
         self.bind(providers[1])
         self.all.join(1)
         self.all.settle(0.1)
-        self.assertEqual(self.asked(providers, ordering_key="42"), [0, 12])
+        self.assertEqual(self.call_counts(providers, ordering_key="42"), [0, 12])
 
     def test_invalid_key_binding_is_refused(self):
-        """Who has not registered, a body that says something else, and more keys than the limit."""
         self.cluster(config=Config(limits=Limits(routes_max=1)))
         room = self.provider(1)
         answers = [
@@ -109,5 +110,12 @@ class RouteTests(PullTestCase):
             self.bind(room, "a"),
             self.bind(room, "b"),
         ]
-        wanted = (errors.NotFound, errors.BadBody, errors.NotFound, None, None, errors.LimitExceeded)
-        self.assertEqual([self.code(each) for each in answers], [each and each.code for each in wanted])
+        expected = [
+            errors.NotFound.code,
+            errors.BadBody.code,
+            errors.NotFound.code,
+            None,
+            None,
+            errors.LimitExceeded.code,
+        ]
+        self.assertEqual([self.code(answer) for answer in answers], expected)

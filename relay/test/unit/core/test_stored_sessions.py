@@ -28,14 +28,14 @@ from relay.wire import kinds
 AWAY_S = 7 * 86_400.0
 
 
-class Patient(Toy):
-    """A client whose session waits for a week; it has words for what it acknowledges."""
+class PersistentToy(Toy):
+    """The toy protocol, with sessions that are stored for a week."""
 
     name = "patient"
     window_s = AWAY_S
 
     def receive(self, data: bytes) -> Any:
-        """As a toy; an acknowledgement changes what is stored."""
+        """Report that the stored state changes with each acknowledgement."""
         if b"ack " in data:
             self.line.changed()
         return super().receive(data)
@@ -45,13 +45,13 @@ ROW = registry.DialectSpec(
     name="patient",
     protocol="patient",
     first=(b"hello ",),
-    stream=Patient,
+    stream=PersistentToy,
     restored=lambda parts: InflightWindow(3, 5).restored(parts),
 )
 
 
 class Node:
-    """One life of a node over ``disk``; ``at``: when it begins, in seconds."""
+    """One incarnation of a node that uses the store ``disk`` and starts ``at`` seconds into the test."""
 
     def __init__(self, disk: Disk, at: float = 0.0, **options: Any) -> None:
         self.core = Core(Config(stored_sessions=StoredSessions(**options)))
@@ -62,28 +62,23 @@ class Node:
         self.door.listener_context.gate = self.core.gate
 
     def client(self, name: str = "phone", user: str = "ann") -> WireTransport:
-        """A connection after its hello."""
         transport = self.door.connect()
         transport.feed(f"hello {name} {user}\n".encode())
         return transport
 
-    def said(self, transport: WireTransport) -> list[str]:
-        """The lines that came."""
+    def receive_lines(self, transport: WireTransport) -> list[str]:
         self.core.clock.advance(0)
         self.door.turn()
         self.core.clock.advance(0)
         self.door.turn()
         return transport.take().decode().splitlines()
 
-    def asked(self, transport: WireTransport, *lines: str) -> list[str]:
-        """What came after these lines."""
+    def exchange(self, transport: WireTransport, *lines: str) -> list[str]:
         transport.feed("".join(f"{line}\n" for line in lines).encode())
-        return self.said(transport)
+        return self.receive_lines(transport)
 
 
 class Restarts(SynchronousTestCase):
-    """A node that comes back."""
-
     def setUp(self) -> None:
         registry.ROWS[ROW.name] = ROW
         self.addCleanup(registry.ROWS.pop, ROW.name)
@@ -91,67 +86,70 @@ class Restarts(SynchronousTestCase):
         verifyObject(ISessionStore, self.disk)
 
     def test_session_state_survives_restart(self) -> None:
-        """Subscriptions, what waits, and the numbers of what is under way; messages go on to come for who is away."""
         node = Node(self.disk)
         ann = node.client()
-        self.assertEqual(node.asked(ann, "subscribe 1 news/+"), ["hello new", "ok 1"])
+        self.assertEqual(node.exchange(ann, "subscribe 1 news/+"), ["hello new", "ok 1"])
         eve = node.core.guest("eve")
         for text in (b"one", b"two", b"three", b"four"):
             eve.send(kinds.PUBLISH, "news.x", text)
-        self.assertEqual(node.said(ann), ["event 1 news/x one", "event 2 news/x two", "event 3 news/x three"])
-        self.assertEqual(node.asked(ann, "ack 2"), ["event 4 news/x four"])
+        self.assertEqual(node.receive_lines(ann), ["event 1 news/x one", "event 2 news/x two", "event 3 news/x three"])
+        self.assertEqual(node.exchange(ann, "ack 2"), ["event 4 news/x four"])
+
         again = Node(self.disk, 3600)  # the node was killed
         again.core.guest("eve").send(kinds.PUBLISH, "news.y", b"five")
         again.core.clock.advance(0)
+
         third = Node(self.disk, 7200)
         ann = third.client()
         events = [f"event {number} news/{text}" for number, text in ((1, "x one"), (3, "x three"), (4, "x four"))]
-        self.assertEqual(third.said(ann), ["hello known", *events])
-        self.assertEqual(third.asked(ann, "ack 1", "ack 3", "ack 4"), ["event 5 news/y five"])
-        self.assertEqual(third.asked(ann, "ack 5"), [])
+        self.assertEqual(third.receive_lines(ann), ["hello known", *events])
+        self.assertEqual(third.exchange(ann, "ack 1", "ack 3", "ack 4"), ["event 5 news/y five"])
+        self.assertEqual(third.exchange(ann, "ack 5"), [])
         (session,) = self.disk.sessions.values()
         self.assertEqual(session.messages, [])
+
         ann.feed(b"bye\n")
         third.core.clock.advance(0)
         self.assertEqual(self.disk.sessions, {})
 
     def test_events_are_not_mistaken_for_unstored_replies(self) -> None:
-        """Answers are not stored; what comes after the restart is not taken for them."""
         node = Node(self.disk)
         ann = node.client()
-        node.asked(ann, "subscribe 1 a")
+        node.exchange(ann, "subscribe 1 a")
         node.core.guest("eve").send(kinds.PUBLISH, "a", b"one")
-        self.assertEqual(node.asked(ann, "subscribe 2 b"), ["event 1 a one", "ok 2"])
+        self.assertEqual(node.exchange(ann, "subscribe 2 b"), ["event 1 a one", "ok 2"])
+
         again = Node(self.disk, 10)
         again.core.guest("eve").send(kinds.PUBLISH, "a", b"two")
-        self.assertEqual(again.said(again.client()), ["hello known", "event 1 a one", "event 2 a two"])
+        self.assertEqual(again.receive_lines(again.client()), ["hello known", "event 1 a one", "event 2 a two"])
 
     def test_session_expires_while_node_is_down(self) -> None:
-        """A session ends when its time is over, also while the node is down."""
         node = Node(self.disk)
         ann = node.client()
-        node.asked(ann, "subscribe 1 a")
+        node.exchange(ann, "subscribe 1 a")
         ann.lose()
         node.core.clock.advance(0)
+
         later = Node(self.disk, AWAY_S - 60)
         self.assertEqual(len(later.core.hub.sessions), 1)
         later.core.pass_time(61)
         later.core.clock.advance(0)
         self.assertEqual((later.core.hub.sessions, self.disk.sessions), ({}, {}))
+
         node = Node(self.disk)
         node.client()
         node.core.clock.advance(0)
-        (found,) = self.disk.sessions.values()
-        self.disk.sessions[found.number] = msgspec.structs.replace(found, ends_ms=1)
+        (stored,) = self.disk.sessions.values()
+        self.disk.sessions[stored.number] = msgspec.structs.replace(stored, ends_ms=1)
         self.assertEqual((Node(self.disk).core.hub.sessions, self.disk.sessions), ({}, {}))
 
     def test_wrong_clock_does_not_extend_session(self) -> None:
-        """A machine that starts without the right time does not keep a session for longer than it asked for."""
         node = Node(self.disk)
         ann = node.client()
-        node.asked(ann, "subscribe 1 a")
+        node.exchange(ann, "subscribe 1 a")
         ann.lose()
         node.core.clock.advance(0)
+
         again = Node(self.disk, -20 * 365 * 86_400.0)
         self.assertEqual(len(again.core.hub.sessions), 1)
         again.core.clock.advance(AWAY_S)
@@ -160,28 +158,28 @@ class Restarts(SynchronousTestCase):
         self.assertEqual((again.core.hub.sessions, self.disk.sessions), ({}, {}))
 
     def test_unstorable_message_is_still_delivered(self) -> None:
-        """A message that cannot be stored comes all the same, and costs neither those behind it nor other sessions."""
         node = Node(self.disk)
         limits = CoreLimits(metadata_bytes_max=100_000)
         node.core.hub.config = msgspec.structs.replace(node.core.hub.config, limits=limits)
         ann, bob = node.client(), node.client("pad", "bob")
-        node.asked(ann, "subscribe 1 a")
-        node.asked(bob, "subscribe 1 a")
+        node.exchange(ann, "subscribe 1 a")
+        node.exchange(bob, "subscribe 1 a")
+
         eve = node.core.guest("eve")
         eve.send(kinds.PUBLISH, "a", b"one", metadata={"much": "x" * 70_000})
         eve.send(kinds.PUBLISH, "a", b"two")
-        self.assertEqual([node.said(ann), node.said(bob)], [["event 1 a one", "event 2 a two"]] * 2)
-        self.assertEqual([len(each.messages) for each in self.disk.sessions.values()], [1, 1])
+        self.assertEqual([node.receive_lines(ann), node.receive_lines(bob)], [["event 1 a one", "event 2 a two"]] * 2)
+        self.assertEqual([len(session.messages) for session in self.disk.sessions.values()], [1, 1])
 
     def test_shared_subscriptions_and_wills_survive_restart(self) -> None:
-        """It is in its groups again, and what it has left is published when its client does not come back in time."""
         node = Node(self.disk)
         ann = node.client()
-        node.asked(ann, "will 40 gone ann", "subscribe 1 a")
+        node.exchange(ann, "will 40 gone ann", "subscribe 1 a")
         (session,) = node.core.hub.sessions.values()
         node.core.router.channels.groups.join(session, "$group.g.b")
         ann.lose()
         node.core.clock.advance(0)
+
         again = Node(self.disk, 20)
         eve = again.core.guest("eve")
         eve.send(kinds.SUBSCRIBE, "gone")
@@ -189,8 +187,9 @@ class Restarts(SynchronousTestCase):
         again.core.pass_time(19)
         self.assertEqual(eve.take(kinds.EVENT), [])
         again.core.pass_time(2)
-        self.assertEqual([each.body for each in eve.take(kinds.EVENT)], [b"ann"])
+        self.assertEqual([message.body for message in eve.take(kinds.EVENT)], [b"ann"])
         again.core.clock.advance(0)
+
         last = Node(self.disk, 100)
         eve = last.core.guest("eve")
         eve.send(kinds.SUBSCRIBE, "gone")
@@ -198,18 +197,18 @@ class Restarts(SynchronousTestCase):
         self.assertEqual(eve.take(kinds.EVENT), [])
 
     def test_stored_session_is_offline_in_presence(self) -> None:
-        """Who does not come back like others has left: not in lists, its user offline; until it is back."""
         node = Node(self.disk)
         eve = node.core.guest("eve")
         eve.send(kinds.SUBSCRIBE, "a", {"presence": True})
         eve.send(kinds.SUBSCRIBE, "$user.ann")
         ann = node.client()
-        node.asked(ann, "subscribe 1 a")
+        node.exchange(ann, "subscribe 1 a")
         ann.lose()
-        self.assertEqual([each.kind for each in eve.take()[2:]], [kinds.OCCUPIED, kinds.JOINED])
+        self.assertEqual([message.kind for message in eve.take()[2:]], [kinds.OCCUPIED, kinds.JOINED])
         node.core.pass_time(31)
-        self.assertEqual([each.kind for each in eve.take()], [kinds.LEFT, kinds.VACATED])
+        self.assertEqual([message.kind for message in eve.take()], [kinds.LEFT, kinds.VACATED])
         counts = [eve.answer(eve.send(kinds.PRESENCE, "a")).body.count(b'"session"')]
+
         again = Node(self.disk)
         eve = again.core.guest("eve")
         eve.send(kinds.SUBSCRIBE, "a", {"presence": True})
@@ -217,37 +216,40 @@ class Restarts(SynchronousTestCase):
         self.assertEqual(counts, [1, 1])
         eve.take()
         again.client()
-        self.assertEqual([each.kind for each in eve.take()], [kinds.JOINED])
+        self.assertEqual([message.kind for message in eve.take()], [kinds.JOINED])
 
     def test_nothing_is_sent_before_it_is_stored(self) -> None:
-        """Neither the subscriber nor the publisher hears of what is not stored yet."""
         node = Node(self.disk)
         ann, bob = node.client(), node.client("pad", "bob")
-        node.asked(ann, "subscribe 1 a")
-        node.said(bob)
+        node.exchange(ann, "subscribe 1 a")
+        node.receive_lines(bob)
+
         self.disk.at_once = False
-        self.assertEqual(node.asked(bob, "publish 7 a one", "publish 8 a two"), [])
-        self.assertEqual(node.said(ann), [])
+        self.assertEqual(node.exchange(bob, "publish 7 a one", "publish 8 a two"), [])
+        self.assertEqual(node.receive_lines(ann), [])
+
         self.disk.work()
-        self.assertEqual((node.said(bob), node.said(ann)), (["ok 7", "ok 8"], ["event 1 a one", "event 2 a two"]))
+        self.assertEqual(
+            (node.receive_lines(bob), node.receive_lines(ann)), (["ok 7", "ok 8"], ["event 1 a one", "event 2 a two"])
+        )
 
     def test_acknowledged_messages_survive_crashes(self) -> None:
-        """Whenever the node is killed: what was answered arrives, in order, and under one number at most once."""
         for seed in range(30):
-            draw = random.Random(seed)
+            rng = random.Random(seed)
             disk = Disk()
             disk.at_once = False
             node = Node(disk)
             ann, bob = node.client(), node.client("pad", "bob")
             disk.work()
-            node.asked(ann, "subscribe 1 a")
+            node.exchange(ann, "subscribe 1 a")
             disk.work()
-            self.assertEqual(node.said(ann)[-1:], ["ok 1"])
+            self.assertEqual(node.receive_lines(ann)[-1:], ["ok 1"])
+
             answered: list[int] = []
-            heard: list[int] = []
+            received: list[int] = []
             sent = 0
             for _ in range(60):
-                action = draw.choice(("publish", "publish", "work", "ack", "lose", "kill"))
+                action = rng.choice(("publish", "publish", "work", "ack", "lose", "kill"))
                 if action == "publish":
                     sent += 1
                     bob.feed(f"publish {sent} a {sent}\n".encode())
@@ -262,48 +264,49 @@ class Restarts(SynchronousTestCase):
                     ann, bob = node.client(), node.client("pad", "bob")
                 if ann.ended:  # too much waited for its acknowledgement
                     ann = node.client()
-                answered += [int(line.split()[1]) for line in node.said(bob) if line.startswith("ok")]
-                for line in node.said(ann):
+                answered += [int(line.split()[1]) for line in node.receive_lines(bob) if line.startswith("ok")]
+                for line in node.receive_lines(ann):
                     if line.startswith("event"):
-                        number, text = line.split()[1], int(line.split()[3])
-                        heard.append(text)
-                        if draw.random() < 0.8:
+                        number = line.split()[1]
+                        text = int(line.split()[3])
+                        received.append(text)
+                        if rng.random() < 0.8:
                             ann.feed(f"ack {number}\n".encode())
+
             for _ in range(40):
                 disk.work()
                 if ann.ended:
                     ann = node.client()
-                for line in node.said(ann):
+                for line in node.receive_lines(ann):
                     if line.startswith("event"):
-                        heard.append(int(line.split()[3]))
+                        received.append(int(line.split()[3]))
                         ann.feed(f"ack {line.split()[1]}\n".encode())
-                answered += [int(line.split()[1]) for line in node.said(bob) if line.startswith("ok")]
-            self.assertEqual(set(answered) - set(heard), set(), seed)
-            first = list(dict.fromkeys(heard))
+                answered += [int(line.split()[1]) for line in node.receive_lines(bob) if line.startswith("ok")]
+
+            self.assertEqual(set(answered) - set(received), set(), seed)
+            first = list(dict.fromkeys(received))
             self.assertEqual(first, sorted(first), seed)
 
 
 class Limits(SynchronousTestCase):
-    """What is too much."""
-
     def setUp(self) -> None:
         registry.ROWS[ROW.name] = ROW
         self.addCleanup(registry.ROWS.pop, ROW.name)
         self.disk = Disk()
 
     def test_oldest_messages_are_dropped_over_byte_limit(self) -> None:
-        """Above ``session_bytes_max`` the oldest messages go, not the session."""
         node = Node(self.disk, session_bytes_max=2000)
         ann = node.client()
-        node.asked(ann, "subscribe 1 a")
+        node.exchange(ann, "subscribe 1 a")
         ann.lose()
         eve = node.core.guest("eve")
         for number in range(50):
             eve.send(kinds.PUBLISH, "a", b"%d" % number)
             node.core.clock.advance(0)
+
         for again in (node, Node(self.disk, session_bytes_max=2000)):
             ann = again.client()
-            hello, *events = again.said(ann)
+            hello, *events = again.receive_lines(ann)
             self.assertEqual((hello, events[0].split()[3] > "3"), ("hello known", True))
             ann.lose()
             again.core.clock.advance(0)
@@ -311,44 +314,40 @@ class Limits(SynchronousTestCase):
         self.assertLess(len(session.messages), 20)
 
     def test_sessions_over_limit_are_not_stored(self) -> None:
-        """Above ``sessions_max`` they end with the node, and so do those that wait for a short time only."""
         node = Node(self.disk, sessions_max=1)
         for name in ("one", "two"):
-            self.assertEqual(node.said(node.client(name)), ["hello new"])
-        self.assertEqual([each.device for each in self.disk.sessions.values()], ["one"])
+            self.assertEqual(node.receive_lines(node.client(name)), ["hello new"])
+        self.assertEqual([session.device for session in self.disk.sessions.values()], ["one"])
+
         disk = Disk()
         node = Node(disk, away_s_min=AWAY_S + 1)
-        self.assertEqual((node.said(node.client()), disk.sessions), (["hello new"], {}))
+        self.assertEqual((node.receive_lines(node.client()), disk.sessions), (["hello new"], {}))
 
     def test_sessions_are_stored_once_disk_has_space(self) -> None:
-        """The clients go on; all of it is stored with the next change when there is room."""
         node = Node(self.disk)
         ann = node.client()
         self.disk.failing = errors.Full("no room")
-        self.assertEqual(node.asked(ann, "subscribe 1 a"), ["hello new", "ok 1"])
+        self.assertEqual(node.exchange(ann, "subscribe 1 a"), ["hello new", "ok 1"])
         eve = node.core.guest("eve")
         eve.send(kinds.PUBLISH, "a", b"one")
-        self.assertEqual(node.said(ann), ["event 1 a one"])
+        self.assertEqual(node.receive_lines(ann), ["event 1 a one"])
+
         self.disk.failing = None
         eve.send(kinds.PUBLISH, "a", b"two")
-        node.said(ann)
+        node.receive_lines(ann)
+
         again = Node(self.disk)
-        self.assertEqual(again.said(again.client()), ["hello known", "event 1 a one", "event 2 a two"])
+        self.assertEqual(again.receive_lines(again.client()), ["hello known", "event 1 a one", "event 2 a two"])
 
 
 class OnSqlite(FileCase):
-    """The SQLite store."""
-
     async def changed(self, store: SqliteStore, *changes: SessionChange) -> None:
-        """Have them stored."""
         self.assertIsNone(await self.ask(store, store.sessions.change, changes))
 
     def owner(self, device: str) -> tuple[str, str, str, str]:
-        """Whose a session is."""
         return "mqtt", "default", "ann", device
 
     async def test_shared_message_is_stored_once_across_restart(self) -> None:
-        """Over a restart; a message that waits for many is there once, until the last has it."""
         store = self.store()
         verifyObject(ISessionStore, store.sessions)
         frame = b"for all"
@@ -359,6 +358,7 @@ class OnSqlite(FileCase):
         )
         execute = store.writer.connection.execute
         self.assertEqual(execute("SELECT count(*), sum(refs) FROM session_frames").fetchone(), (4, 6))
+
         await self.changed(
             store, SessionChange(1, parts={"window": b""}, done=5, ends_ms=99), SessionChange(2, ended=True)
         )
@@ -366,6 +366,7 @@ class OnSqlite(FileCase):
         one, three = store.sessions.take()
         self.assertEqual(one, StoredSession(1, *self.owner("d1"), 99, {"core": b"x"}, [(7, b"1")]))
         self.assertEqual(three.messages, [(5, frame), (7, b"3")])
+
         await self.changed(
             store, SessionChange(3, self.owner("d3"), {"core": b"z"}, [(9, b"new")]), SessionChange(1, ended=True)
         )
@@ -375,7 +376,6 @@ class OnSqlite(FileCase):
         self.assertEqual(rows, (1,))
 
     async def test_full_store_still_removes_messages(self) -> None:
-        """Without room nothing is added, but what is done with goes."""
         store = self.store(file_bytes_max=1_048_576)
         await self.changed(store, SessionChange(1, self.owner("a"), {"core": b"x"}, [(1, bytes(700_000))]))
         large = [SessionChange(2, self.owner("b"), {"core": b"x"}, [(1, bytes(700_000))])]

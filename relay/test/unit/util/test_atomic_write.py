@@ -52,7 +52,8 @@ class AtomicWriteTests(SynchronousTestCase):
         self.assertEqual(synced, [(self.path.stat().st_ino, b"old"), (self.directory.stat().st_ino, b"new")])
 
     def test_private_file_is_private_from_creation(self):
-        real, modes = os.open, []
+        real = os.open
+        modes = []
 
         def record(*args):
             descriptor = real(*args)

@@ -21,23 +21,19 @@ MINUTE_S = 60
 
 
 class QueueTests(SynchronousTestCase):
-    """Messages of a queue with a consumer."""
-
     def setUp(self) -> None:
-        """One node, one sender, one worker."""
         self.core = QueueCore()
         self.ann = self.core.guest("ann")
         self.worker = self.core.worker()
 
     def bodies(self) -> list[bytes]:
-        """What was delivered since the last time."""
         return [body for _, body in self.core.deliveries(self.worker)]
 
     def test_deliver_at_follows_forward_jump(self) -> None:
-        """It is due by the clock as it is now, within half a second."""
-        at = int(self.core.hub.wall() * 1000) + HOUR_S * 1000
-        self.core.put(self.ann, body=b"soon", deliver_at=at)
-        self.core.put(self.ann, body=b"later", deliver_at=at + 10_000)
+        due_ms = int(self.core.hub.wall() * 1000) + HOUR_S * 1000
+        self.core.put(self.ann, body=b"soon", deliver_at=due_ms)
+        self.core.put(self.ann, body=b"later", deliver_at=due_ms + 10_000)
+
         self.core.set_clock(HOUR_S + 1)
         self.core.pass_time(0.5)
         self.assertEqual(self.bodies(), [b"soon"])
@@ -45,7 +41,6 @@ class QueueTests(SynchronousTestCase):
         self.assertEqual(self.bodies(), [b"later"])
 
     def test_deliver_at_follows_backward_jump(self) -> None:
-        """Not before the clock shows it, and then at once."""
         self.core.put(self.ann, body=b"later", deliver_at=int(self.core.hub.wall() * 1000) + 5000)
         self.core.set_clock(-10)
         self.core.pass_time(14.5)
@@ -54,21 +49,21 @@ class QueueTests(SynchronousTestCase):
         self.assertEqual(self.bodies(), [b"later"])
 
     def test_deliver_at_beyond_window_follows_jump(self) -> None:
-        """So it is for those that the window has no place for."""
-        at = int(self.core.hub.wall() * 1000) + HOUR_S * 1000
+        due_ms = int(self.core.hub.wall() * 1000) + HOUR_S * 1000
         for number in range(self.core.queues.registry.rule("jobs").window + 2):
-            self.core.put(self.ann, body=b"%d" % number, deliver_at=at)
+            self.core.put(self.ann, body=b"%d" % number, deliver_at=due_ms)
         self.worker.send(kinds.CONSUME, "jobs", {"credits": 10_000})
         self.core.set_clock(HOUR_S + 1)
         self.core.pass_time(1)
         self.assertGreater(len(self.bodies()), 0)
 
     def check_back_off(self, by_s: float) -> None:
-        """A message that is given back for 3 s comes again after 3 s, whatever happens to the clock meanwhile."""
+        """Assert that a 3 s redelivery delay is unaffected by a clock jump of ``by_s``."""
         self.core.put(self.ann)
         self.assertEqual(self.bodies(), [b"x"])
         self.worker.send(kinds.NACK, "jobs", {"delay_ms": 3000}, offset=1)
         self.core.pass_time(0.5)
+
         self.core.set_clock(by_s)
         self.core.pass_time(2.3)
         self.assertEqual(self.bodies(), [])
@@ -76,19 +71,17 @@ class QueueTests(SynchronousTestCase):
         self.assertEqual(self.bodies(), [b"x"])
 
     def test_backoff_under_forward_jump(self) -> None:
-        """An hour forward."""
         self.check_back_off(HOUR_S)
 
     def test_backoff_under_backward_jump(self) -> None:
-        """An hour back."""
         self.check_back_off(-HOUR_S)
 
 
 class ProofTests(SynchronousTestCase):
-    """Sessions whose proof ends."""
+    """Sessions whose credentials expire."""
 
     def guest(self, core: Core, lasts_s: float, **more: Any) -> Guest:
-        """A session with a proof for ``lasts_s``, which is heard from now and then."""
+        """Connect a client whose credential expires after ``lasts_s``."""
         permissions = permissions_for(EVERYTHING, "ann")
         core.identify = lambda hello, peer: Identity(
             "ann", "default", permissions, "test", expires_at=core.hub.wall() + lasts_s, **more
@@ -96,7 +89,7 @@ class ProofTests(SynchronousTestCase):
         return core.guest()
 
     def wait(self, core: Core, guest: Guest, seconds: float) -> None:
-        """Let time pass."""
+        """Advance the clock while keeping the connection alive."""
         while seconds > 0:
             core.pass_time(min(10, seconds))
             seconds -= 10
@@ -104,20 +97,19 @@ class ProofTests(SynchronousTestCase):
                 guest.send(kinds.PING, seq=0)
 
     def test_forward_jump_requests_token_refresh(self) -> None:
-        """A token whose end has come with the new clock is asked for again first, with the usual time for it."""
         core = Core()
         guest = self.guest(core, HOUR_S / 2)
         core.set_clock(HOUR_S)
         self.wait(core, guest, 0.5)
-        (wanted,) = guest.take(kinds.REFRESH)
-        self.assertEqual(read(wanted, dict), {"expires_in_ms": 30_000})
+        (request,) = guest.take(kinds.REFRESH)
+        self.assertEqual(read(request, dict), {"expires_in_ms": 30_000})
+
         self.wait(core, guest, 29)
         self.assertIsNone(guest.peer.closed)
         self.wait(core, guest, 2)
         self.assertEqual(guest.goodbye().reason, kinds.EXPIRED)
 
     def test_backward_jump_extends_token(self) -> None:
-        """A token lasts until the clock shows its end."""
         core = Core()
         guest = self.guest(core, 100)
         core.set_clock(-5 * MINUTE_S)
@@ -129,7 +121,6 @@ class ProofTests(SynchronousTestCase):
         self.assertEqual(guest.goodbye().reason, kinds.EXPIRED)
 
     def test_duration_ignores_clock_jumps(self) -> None:
-        """A proof for a length of time lasts as long, whatever the clock shows."""
         for by_s in (HOUR_S, -HOUR_S):
             core = Core()
             guest = self.guest(core, 100, expires_in=True)
@@ -144,21 +135,20 @@ class ProofTests(SynchronousTestCase):
 
 
 class WatchTests(SynchronousTestCase):
-    """The watch itself."""
-
     def test_each_observer_is_notified_once(self) -> None:
-        """Each of those that are told hears of a step once, also when one of them fails; small ones are gathered."""
+        """A failing observer does not affect the others, and small jumps are reported together."""
         core = Core(Config(limits=Limits()))
         watch = ClockWatch(core.clock, core.hub.wall)
-        told: list[float] = []
-        watch.listeners += [lambda by_s: 1 / 0, lambda by_s: told.append(round(by_s, 3))]
+        jumps: list[float] = []
+        watch.listeners += [lambda by_s: 1 / 0, lambda by_s: jumps.append(round(by_s, 3))]
         watch.start()
+
         core.pass_time(10)
         core.ahead += 60
         core.pass_time(10)
         for _ in range(3):
             core.ahead -= 0.1
             core.pass_time(1)
-        self.assertEqual(told, [60, -0.3])
+        self.assertEqual(jumps, [60, -0.3])
         watch.stop()
         self.assertEqual(len(self.flushLoggedErrors(ZeroDivisionError)), 2)

@@ -11,12 +11,9 @@ from relay.util.token_bucket import TokenBucket
 
 
 class Buckets(SynchronousTestCase):
-    """A rate is kept in the long run; a burst is allowed."""
-
     @given(st.lists(st.tuples(st.floats(0, 0.5), st.integers(1, 20)), min_size=1, max_size=200))
     @settings(max_examples=60, deadline=None)
     def test_waiting_as_advised_keeps_the_rate(self, steps):
-        """Whoever waits out the debt has never taken more than the depth and the rate allow."""
         bucket = TokenBucket(rate=10, depth=20, now=0.0)
         now = taken = 0.0
         for pause, amount in steps:
@@ -26,7 +23,6 @@ class Buckets(SynchronousTestCase):
             self.assertLessEqual(taken, 20 + 10 * now + 1e-6)
 
     def test_overdraft_returns_wait_time(self):
-        """Taking more than there is tells how long to wait."""
         bucket = TokenBucket(rate=10, depth=5, now=0.0)
         self.assertEqual(bucket.take(5, 0.0), 0.0)
         self.assertAlmostEqual(bucket.take(5, 0.0), 0.5)
@@ -34,28 +30,23 @@ class Buckets(SynchronousTestCase):
 
 
 class Lists(SynchronousTestCase):
-    """Allow and deny lists."""
-
     def test_deny_counts_over_allow(self):
-        """An address in both may not connect; one in neither may not when there is an allow list."""
-        lists = NetworkFilter(["10.0.0.0/8", "2001:db8::/32"], ["10.1.0.0/16"])
-        self.assertTrue(lists.admits("10.2.3.4"))
-        self.assertFalse(lists.admits("10.1.3.4"))
-        self.assertFalse(lists.admits("192.0.2.1"))
-        self.assertTrue(lists.admits("2001:db8::1"))
-        self.assertTrue(lists.admits("::ffff:10.2.3.4"))
-        self.assertFalse(lists.admits("::ffff:10.1.3.4"))
-        self.assertFalse(lists.admits("no address"))
-        self.assertTrue(lists.admits(""))
+        network_filter = NetworkFilter(["10.0.0.0/8", "2001:db8::/32"], ["10.1.0.0/16"])
+        self.assertTrue(network_filter.admits("10.2.3.4"))
+        self.assertFalse(network_filter.admits("10.1.3.4"))
+        self.assertFalse(network_filter.admits("192.0.2.1"))
+        self.assertTrue(network_filter.admits("2001:db8::1"))
+        self.assertTrue(network_filter.admits("::ffff:10.2.3.4"))
+        self.assertFalse(network_filter.admits("::ffff:10.1.3.4"))
+        self.assertFalse(network_filter.admits("no address"))
+        self.assertTrue(network_filter.admits(""))
 
     def test_memory_is_bounded(self):
-        """A scan from many addresses does not grow the memory of results."""
-        lists = NetworkFilter(deny=["10.0.0.0/8"])
+        network_filter = NetworkFilter(deny=["10.0.0.0/8"])
         for number in range(10_000):
-            lists.admits(f"192.0.{number // 256}.{number % 256}")
-        self.assertLessEqual(len(lists._known), 4096)
+            network_filter.admits(f"192.0.{number // 256}.{number % 256}")
+        self.assertLessEqual(len(network_filter._known), 4096)
 
     def test_loopback_and_unix_sockets_are_local(self):
-        """Loopback and Unix sockets are local."""
         for address, local in (("127.0.0.1", True), ("::1", True), ("", True), ("192.0.2.1", False), ("x", False)):
             self.assertEqual(is_loopback(address), local)

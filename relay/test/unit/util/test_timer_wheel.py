@@ -14,8 +14,6 @@ from relay.util.timer_wheel import TICK_S, TimerWheel
 
 
 class Deadlines(SynchronousTestCase):
-    """Never early, at most a tick late, and cancelled means never."""
-
     def setUp(self):
         self.clock = Clock()
         self.wheel = TimerWheel(self.clock)
@@ -24,22 +22,22 @@ class Deadlines(SynchronousTestCase):
 
     @given(st.lists(st.tuples(st.floats(0, 3), st.booleans()), max_size=30))
     @settings(max_examples=60, deadline=None)
-    def test_deadlines_fire_within_one_tick(self, wanted):
-        """Each deadline is kept to a tick; the cancelled ones never come."""
+    def test_deadlines_fire_within_one_tick(self, deadlines):
         clock = Clock()
         wheel = TimerWheel(clock)
         wheel.start()
         fired: dict[int, float] = {}
 
-        def when(number: int) -> None:
+        def record_time(number: int) -> None:
             fired[number] = clock.seconds()
 
-        for number, (delay, cancelled) in enumerate(wanted):
-            call = wheel.after(delay, partial(when, number))
+        for number, (delay, cancelled) in enumerate(deadlines):
+            call = wheel.after(delay, partial(record_time, number))
             if cancelled:
                 call.cancel()
         clock.pump([TICK_S] * 70)
-        for number, (delay, cancelled) in enumerate(wanted):
+
+        for number, (delay, cancelled) in enumerate(deadlines):
             if cancelled:
                 self.assertNotIn(number, fired)
             else:
@@ -48,17 +46,15 @@ class Deadlines(SynchronousTestCase):
         self.assertEqual(len(wheel), 0)
 
     def test_one_that_fails_does_not_stop_the_others(self):
-        """A deadline's mistake is logged and costs only itself; so does code of an application that wants to exit."""
         fired = []
-        for mistake in (lambda: 1 / 0, sys.exit):
-            self.wheel.after(0.1, mistake)
+        for failing_callback in (lambda: 1 / 0, sys.exit):
+            self.wheel.after(0.1, failing_callback)
             self.wheel.after(0.1, lambda: fired.append(1))
             self.clock.pump([TICK_S] * 5)
         self.assertEqual(fired, [1, 1])
         self.assertEqual(len(self.flushLoggedErrors(ZeroDivisionError, SystemExit)), 2)
 
     def test_cancelled_by_another_of_the_same_tick(self):
-        """What an earlier deadline of the same tick cancels does not come."""
         fired = []
         first = self.wheel.after(0.1, lambda: second.cancel())
         second = self.wheel.after(0.1, lambda: fired.append("second"))
@@ -67,7 +63,6 @@ class Deadlines(SynchronousTestCase):
         first.cancel()
 
     def test_wheel_catches_up_after_long_sleep(self):
-        """A machine that slept through a million ticks catches up at once, in order."""
         fired: list[int] = []
         for number in (3, 1, 2):
             self.wheel.after(number, partial(fired.append, number))

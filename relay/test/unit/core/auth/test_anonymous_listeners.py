@@ -25,7 +25,8 @@ def log_in(auth, listeners, on, user="", local=False, plugins=(), alone=True):
     clock = Clock()
     chain = AuthenticatorChain(auth, clock, None, None, plugins, clock.seconds, sole_source=alone, listeners=listeners)
     peer = FakePeer()
-    peer.listener, peer.local = on, local
+    peer.listener = on
+    peer.local = local
     return chain.identify(Hello(user=user), peer)
 
 
@@ -59,17 +60,20 @@ class UserNameTests(SynchronousTestCase):
 
 class ListenerTests(SynchronousTestCase):
     def test_opening_one_listener_leaves_the_others_closed(self):
-        auth, listeners = Auth(jwt=TOKENS), (listener("game", access="public", permissions=ROUTES), listener("web"))
+        auth = Auth(jwt=TOKENS)
+        listeners = (listener("game", access="public", permissions=ROUTES), listener("web"))
         self.assertEqual(log_in(auth, listeners, "game").permissions.permit, ROUTES)
         self.assertRaises(Unauthenticated, log_in, auth, listeners, "web", local=True)
 
     def test_closing_one_listener_leaves_the_others_open(self):
-        auth, listeners = Auth(allow_anonymous=True), (listener("back", access="off"), listener("web"))
+        auth = Auth(allow_anonymous=True)
+        listeners = (listener("back", access="off"), listener("web"))
         self.assertRaises(Unauthenticated, log_in, auth, listeners, "back", local=True)
         self.assertEqual(log_in(auth, listeners, "web").method, "anonymous")
 
     def test_local_access_admits_only_local_clients(self):
-        auth, listeners = Auth(jwt=TOKENS, allow_anonymous=True), (listener("tools", access="local"),)
+        auth = Auth(jwt=TOKENS, allow_anonymous=True)
+        listeners = (listener("tools", access="local"),)
         self.assertEqual(log_in(auth, listeners, "tools", local=True).method, "anonymous")
         self.assertRaises(Unauthenticated, log_in, auth, listeners, "tools")
 

@@ -23,14 +23,14 @@ from relay.test.support import fakes_app
 from relay.test.support.fakes_app import FakeNode, FakePeer, ThreadlessReactor
 from relay.wire.handshake import Hello
 
-CHEAP = hash_password("secret", bytes(16), 16, 1, 1).line()
-OTHER = hash_password("other", bytes(range(16)), 32, 1, 1).line()
-PUBLIC = FakePeer(address="192.0.2.7", local=False)
+SECRET_HASH = hash_password("secret", bytes(16), 16, 1, 1).line()
+OTHER_HASH = hash_password("other", bytes(range(16)), 32, 1, 1).line()
+REMOTE_PEER = FakePeer(address="192.0.2.7", local=False)
 
 
 @implementer(IAuthenticator)
-class Scripted:
-    """Answers with ``result``, or raises it."""
+class ScriptedAuthenticator:
+    """An authenticator that returns or raises ``result``."""
 
     def __init__(self, name: str, result: Any) -> None:
         self.name = name
@@ -44,8 +44,8 @@ class Scripted:
         return self.result
 
 
-class Waiting(Scripted):
-    """Answers when the test fires one of ``gates``."""
+class DeferredAuthenticator(ScriptedAuthenticator):
+    """An authenticator that answers when the test fires one of ``gates``."""
 
     def __init__(self, name: str, result: Any) -> None:
         super().__init__(name, result)
@@ -58,9 +58,8 @@ class Waiting(Scripted):
 
 
 async def later(gate: Deferred[Any]) -> Identity | None:
-    """What ``gate`` fires with, or fails with."""
-    found: Identity | None = await gate
-    return found
+    identity: Identity | None = await gate
+    return identity
 
 
 class AuthTestCase(SynchronousTestCase):
@@ -74,10 +73,7 @@ class AuthTestCase(SynchronousTestCase):
 
 
 class AnonymousTests(AuthTestCase):
-    """Sessions without proof."""
-
     def test_local_peer_is_trusted_by_default(self):
-        """Without configuration a local peer is whoever it says, at once, and may do everything but bind."""
         identity = self.authentication().identify(Hello(user="ann"), self.peer)
         assert isinstance(identity, Identity)
         self.assertEqual((identity.user, identity.realm, identity.method), ("ann", "default", "anonymous"))
@@ -85,13 +81,11 @@ class AnonymousTests(AuthTestCase):
         self.assertFalse(identity.permissions.allows_user("bind", "bob"))
 
     def test_hello_without_name_gives_unbound_session(self):
-        """A hello without a name gives a session that is unbound."""
         identity = self.authentication().identify(Hello(), self.peer)
         assert isinstance(identity, Identity)
         self.assertEqual(identity.user, "")
 
     def test_other_authenticators_disable_anonymous_by_default(self):
-        """Who configures another way to come in has to name ``anonymous``, or to allow it."""
         token = Jwt(name="shop", algorithms=("HS256",), secret="s" * 32)
         for more, expected in (
             ({}, ("shop",)),
@@ -100,53 +94,49 @@ class AnonymousTests(AuthTestCase):
             ({"anonymous": Anonymous(enabled=False), "allow_anonymous": True}, ("shop",)),
         ):
             self.assertEqual(self.authentication(Auth(jwt=(token,), **more)).methods, expected)
-        users = (StaticUser(name="ann", password_scrypt=CHEAP),)
+
+        users = (StaticUser(name="ann", password_scrypt=SECRET_HASH),)
         authentication = self.authentication(Auth(static=users))
         self.assertRaises(Unauthenticated, authentication.identify, Hello(user="bob"), self.peer)
+
         reactor: Any = self.reactor
-        beside = AuthenticatorChain(Auth(), reactor, None, reactor, (), self.reactor.seconds, sole_source=False)
-        self.assertEqual(beside.methods, ())
+        shared_chain = AuthenticatorChain(Auth(), reactor, None, reactor, (), self.reactor.seconds, sole_source=False)
+        self.assertEqual(shared_chain.methods, ())
 
     def test_remote_peer_needs_credentials_by_default(self):
-        """A peer from elsewhere needs a proof, unless ``allow_anonymous`` is set."""
-        error = self.assertRaises(Unauthenticated, self.authentication().identify, Hello(user="ann"), PUBLIC)
+        error = self.assertRaises(Unauthenticated, self.authentication().identify, Hello(user="ann"), REMOTE_PEER)
         self.assertIn("loopback", str(error))
-        identity = self.authentication(Auth(allow_anonymous=True)).identify(Hello(user="ann"), PUBLIC)
+        identity = self.authentication(Auth(allow_anonymous=True)).identify(Hello(user="ann"), REMOTE_PEER)
         self.assertIsInstance(identity, Identity)
 
     def test_unverifiable_credential_is_not_anonymous(self):
-        """A token or password that nobody can check does not make an anonymous session."""
         for hello in (Hello(token="x"), Hello(user="ann", password="x")):
             self.assertRaises(Unauthenticated, self.authentication().identify, hello, self.peer)
 
     def test_hello_without_credentials_is_refused_when_disabled(self):
-        """Without anonymous sessions a hello without proof is refused."""
         config = Auth(anonymous=Anonymous(enabled=False))
         self.assertRaises(Unauthenticated, self.authentication(config).identify, Hello(), self.peer)
 
     def test_claimed_names_can_be_refused(self):
-        """Where names are not believed, only sessions without one come in."""
         authentication = self.authentication(Auth(anonymous=Anonymous(names=False)))
         self.assertRaises(Unauthenticated, authentication.identify, Hello(user="ann"), self.peer)
         self.assertIsInstance(authentication.identify(Hello(), self.peer), Identity)
 
     def test_static_users_are_not_believed(self):
-        """Whoever has a password must give it, also where anonymous is asked first."""
-        users = (StaticUser(name="root", password_scrypt=CHEAP),)
+        """A static user must give its password even if the anonymous authenticator comes first."""
+        users = (StaticUser(name="root", password_scrypt=SECRET_HASH),)
         for order in [("static", "anonymous"), ("anonymous", "static"), ("anonymous",)]:
             authentication = self.authentication(Auth(static=users, order=order, anonymous=Anonymous(names=True)))
             self.assertRaises(Unauthenticated, authentication.identify, Hello(user="root"), self.peer)
             self.assertIsInstance(authentication.identify(Hello(user="ann"), self.peer), Identity)
 
     def test_invalid_user_or_realm_is_refused(self):
-        """A user or realm outside the grammar is refused."""
         for hello in [Hello(user="a\nb"), Hello(user="x" * 256), Hello(user="é" * 128), Hello(realm="a\x00")]:
             self.assertRaises(Unauthenticated, self.authentication().identify, hello, self.peer)
         self.assertRaises(BadName, check_user, "\ud800")
         self.assertRaises(BadName, check_user, "")
 
     def test_realm_comes_from_hello_or_listener(self):
-        """The realm is the one that hello names, else the listener's."""
         for hello, expected in [(Hello(), "tenant"), (Hello(realm="other"), "other")]:
             identity = self.authentication().identify(hello, self.peer, "tenant")
             assert isinstance(identity, Identity)
@@ -154,24 +144,23 @@ class AnonymousTests(AuthTestCase):
 
 
 class StaticTests(AuthTestCase):
-    """Users of the configuration."""
-
     users = (
-        StaticUser(name="ann", password_scrypt=CHEAP, permissions=Permit(publish=("{user}.**",)), subscriptions=("n",)),
-        StaticUser(name="bob", password_scrypt=OTHER, realm="tenant"),
-        StaticUser(name="eve", password_scrypt=CHEAP, realm="one"),
-        StaticUser(name="eve", password_scrypt=OTHER, realm="two"),
+        StaticUser(
+            name="ann", password_scrypt=SECRET_HASH, permissions=Permit(publish=("{user}.**",)), subscriptions=("n",)
+        ),
+        StaticUser(name="bob", password_scrypt=OTHER_HASH, realm="tenant"),
+        StaticUser(name="eve", password_scrypt=SECRET_HASH, realm="one"),
+        StaticUser(name="eve", password_scrypt=OTHER_HASH, realm="two"),
     )
 
     def ask(self, hello: Hello, config: Auth | None = None) -> Deferred[Identity]:
         authentication = self.authentication(config or Auth(static=self.users))
-        found: Any = authentication.identify(hello, self.peer)
-        result = Deferred.fromCoroutine(found)
+        coroutine: Any = authentication.identify(hello, self.peer)
+        result = Deferred.fromCoroutine(coroutine)
         self.reactor.run_threads()
         return result
 
     def test_right_password_authenticates_user(self):
-        """The right password gives the user, with what the configuration says of it."""
         identity = self.successResultOf(self.ask(Hello(user="ann", password="secret")))
         self.assertEqual((identity.user, identity.realm, identity.method), ("ann", "default", "static"))
         self.assertEqual(identity.subscriptions, ("n",))
@@ -179,36 +168,35 @@ class StaticTests(AuthTestCase):
         self.assertFalse(identity.permissions.allows("publish", "bob.x"))
 
     def test_wrong_password_and_unknown_user_look_alike(self):
-        """A wrong password and an unknown user get the same answer, after the same amount of work."""
+        """Both get the same error after the same amount of hashing, so that user names cannot be probed."""
         texts: set[str] = set()
-        works: list[PasswordHash] = []
-        self.patch(PasswordHash, "verify", counting(works, PasswordHash.verify))
+        verified_hashes: list[PasswordHash] = []
+        self.patch(PasswordHash, "verify", recording_verify(verified_hashes, PasswordHash.verify))
         for hello in [Hello(user="ann", password="no"), Hello(user="nobody", password="secret")]:
             texts.add(str(self.failureResultOf(self.ask(hello), Unauthenticated).value))
         self.assertEqual(texts, {"wrong user or password"})
-        self.assertEqual(len(works), 2)
+        self.assertEqual(len(verified_hashes), 2)
 
     def test_decoys_have_all_costs(self):
-        """Unknown users meet hashes of the costs that known users have, the same name always the same one."""
-        works: list[PasswordHash] = []
-        self.patch(PasswordHash, "verify", counting(works, PasswordHash.verify))
+        """An unknown user is checked against a decoy that costs as much as a real hash, and always the same one."""
+        verified_hashes: list[PasswordHash] = []
+        self.patch(PasswordHash, "verify", recording_verify(verified_hashes, PasswordHash.verify))
         for number in range(40):
             for password in ("secret", "other"):
                 self.failureResultOf(self.ask(Hello(user=f"nobody{number}", password=password)), Unauthenticated)
-            self.assertEqual(works[-1], works[-2])
-        self.assertEqual({each.n for each in works}, {16, 32})
+            self.assertEqual(verified_hashes[-1], verified_hashes[-2])
+        self.assertEqual({stored.n for stored in verified_hashes}, {16, 32})
 
     def test_known_user_needs_password_or_token(self):
-        """A known user without password is refused for good; one with a token is left to who knows tokens."""
         authentication = self.authentication(Auth(static=self.users))
         error = self.assertRaises(Unauthenticated, authentication.identify, Hello(user="ann"), self.peer)
         self.assertIn("password", str(error))
-        plugin = Scripted("tokens", fakes_app.identity())
+
+        plugin = ScriptedAuthenticator("tokens", fakes_app.identity())
         authentication = self.authentication(Auth(static=self.users), plugin)
         self.assertIsInstance(authentication.identify(Hello(user="ann", token="t"), self.peer), Identity)
 
     def test_credentials_are_scoped_to_realm(self):
-        """A name that is there in two realms needs its realm; a proof is good in its realm only."""
         two = self.successResultOf(self.ask(Hello(user="eve", realm="two", password="other")))
         self.assertEqual(two.realm, "two")
         self.assertEqual(self.successResultOf(self.ask(Hello(user="bob", password="other"))).realm, "tenant")
@@ -220,48 +208,45 @@ class StaticTests(AuthTestCase):
             self.failureResultOf(self.ask(hello), Unauthenticated)
 
     def test_huge_password_is_refused_without_hashing(self):
-        """A password of megabytes is refused without hashing it."""
         authentication = self.authentication(Auth(static=self.users))
         hello = Hello(user="ann", password="x" * 1_000_000)
         self.assertRaises(Unauthenticated, authentication.identify, hello, self.peer)
         self.assertEqual(self.reactor.jobs, [])
 
     def test_password_with_invalid_utf8_is_wrong(self):
-        """A password that is no UTF-8 is wrong, not an error."""
         self.failureResultOf(self.ask(Hello(user="ann", password="\ud800")), Unauthenticated)
 
     def test_threads_are_bounded(self):
-        """At most ``scrypt_threads_max`` passwords are hashed at once; who leaves the line is not hashed at all."""
         authentication = self.authentication(Auth(static=self.users, scrypt_threads_max=2))
         waiting = []
         for password in ("secret", "b", "c", "d", "e"):
-            found: Any = authentication.identify(Hello(user="ann", password=password), self.peer)
-            waiting.append(Deferred.fromCoroutine(found))
+            coroutine: Any = authentication.identify(Hello(user="ann", password=password), self.peer)
+            waiting.append(Deferred.fromCoroutine(coroutine))
         self.assertEqual((len(self.reactor.jobs), authentication.pending), (2, 5))
+
         waiting[4].cancel()
         self.failureResultOf(waiting[4], CancelledError)
         self.assertEqual(self.reactor.run_threads(), 4)
         self.assertEqual(self.successResultOf(waiting[0]).user, "ann")
-        for each in waiting[1:4]:
-            self.failureResultOf(each, Unauthenticated)
+        for login in waiting[1:4]:
+            self.failureResultOf(login, Unauthenticated)
         self.assertEqual(authentication.pending, 0)
 
     def test_invalid_users_abort_startup(self):
-        """A user twice, a bad hash, pattern or name, or a secret that was not read stops the start."""
         good = self.users[0]
         for users in [
             (good, good),
             (StaticUser(name="ann", password_scrypt="secret"),),
             (StaticUser(name="ann", password_scrypt=SecretRef(file="x")),),
-            (StaticUser(name="", password_scrypt=CHEAP),),
-            (StaticUser(name="ann", password_scrypt=CHEAP, permissions=Permit(call=("a.**.b",))),),
-            (StaticUser(name="ann", password_scrypt=CHEAP, subscriptions=("",)),),
+            (StaticUser(name="", password_scrypt=SECRET_HASH),),
+            (StaticUser(name="ann", password_scrypt=SECRET_HASH, permissions=Permit(call=("a.**.b",))),),
+            (StaticUser(name="ann", password_scrypt=SECRET_HASH, subscriptions=("",)),),
         ]:
             error = self.assertRaises(ConfigError, self.authentication, Auth(static=users))
-            self.assertNotIn(CHEAP, str(error))
+            self.assertNotIn(SECRET_HASH, str(error))
 
 
-def counting(calls: list[PasswordHash], function: Any) -> Any:
+def recording_verify(calls: list[PasswordHash], function: Any) -> Any:
     def verify(self: PasswordHash, password: str) -> Any:
         calls.append(self)
         return function(self, password)
@@ -270,40 +255,41 @@ def counting(calls: list[PasswordHash], function: Any) -> Any:
 
 
 class OrderTests(AuthTestCase):
-    """Who is asked, and what the answers mean."""
-
     def test_plugins_run_before_configured_authenticators(self):
-        """Plugins are asked before the configured ones; the first identity counts."""
-        plugin = Scripted("plugin", fakes_app.identity("from the plugin"))
+        plugin = ScriptedAuthenticator("plugin", fakes_app.identity("from the plugin"))
         identity = self.authentication(None, object(), plugin).identify(Hello(user="ann"), self.peer)
         assert isinstance(identity, Identity)
         self.assertEqual((identity.user, identity.realm), ("from the plugin", "default"))
 
     def test_declining_passes_to_next_authenticator(self):
-        """None and ``Declined`` ask the next one."""
-        plugins = Scripted("a", None), Scripted("b", Declined("b does not know")), Scripted("c", None)
+        plugins = (
+            ScriptedAuthenticator("a", None),
+            ScriptedAuthenticator("b", Declined("b does not know")),
+            ScriptedAuthenticator("c", None),
+        )
         identity = self.authentication(None, *plugins).identify(Hello(), self.peer)
         assert isinstance(identity, Identity)
         self.assertEqual(identity.method, "anonymous")
-        self.assertEqual([len(each.asked) for each in plugins], [1, 1, 1])
+        self.assertEqual([len(plugin.asked) for plugin in plugins], [1, 1, 1])
 
     def test_first_reason_is_reported_when_all_decline(self):
-        """When nobody takes it, the first reason that was given is told."""
-        plugins = Scripted("a", None), Scripted("b", Declined("first")), Scripted("c", Declined("second"))
+        plugins = (
+            ScriptedAuthenticator("a", None),
+            ScriptedAuthenticator("b", Declined("first")),
+            ScriptedAuthenticator("c", Declined("second")),
+        )
         authentication = self.authentication(Auth(anonymous=Anonymous(enabled=False)), *plugins)
         error = self.assertRaises(Unauthenticated, authentication.identify, Hello(), self.peer)
         self.assertEqual(str(error), "first")
 
     def test_final_rejection_skips_other_authenticators(self):
-        """Another error ends it; nobody else is asked."""
         for error in (Unauthenticated("no"), Expired("late"), AuthUnavailable(), Denied("x")):
-            plugins = Scripted("a", error), Scripted("b", fakes_app.identity())
+            plugins = ScriptedAuthenticator("a", error), ScriptedAuthenticator("b", fakes_app.identity())
             self.assertRaises(type(error), self.authentication(None, *plugins).identify, Hello(), self.peer)
             self.assertEqual(plugins[1].asked, [])
 
     def test_plugin_exception_admits_nobody(self):
-        """An exception that is no ``RelayError`` lets nobody in: it cannot be told now; it is logged and counted."""
-        authentication = self.authentication(None, Scripted("a", KeyError("secret")))
+        authentication = self.authentication(None, ScriptedAuthenticator("a", KeyError("secret")))
         for _ in range(3):
             error = self.assertRaises(AuthUnavailable, authentication.identify, Hello(), self.peer)
             self.assertNotIn("secret", str(error))
@@ -311,11 +297,11 @@ class OrderTests(AuthTestCase):
         self.assertEqual(len(self.flushLoggedErrors(KeyError)), 1)
 
     def test_async_authenticators_run_in_sequence(self):
-        """Awaitables mean what their results mean, one after the other."""
         gates: list[Deferred[Any]] = [Deferred() for _ in range(3)]
-        plugins = [Scripted(str(number), later(gate)) for number, gate in enumerate(gates)]
-        found: Any = self.authentication(None, *plugins).identify(Hello(user="ann"), self.peer)
-        waiting = Deferred.fromCoroutine(found)
+        plugins = [ScriptedAuthenticator(str(number), later(gate)) for number, gate in enumerate(gates)]
+        coroutine: Any = self.authentication(None, *plugins).identify(Hello(user="ann"), self.peer)
+        waiting = Deferred.fromCoroutine(coroutine)
+
         gates[0].callback(None)
         gates[1].errback(Declined("no"))
         self.assertNoResult(waiting)
@@ -323,35 +309,34 @@ class OrderTests(AuthTestCase):
         self.assertEqual(self.successResultOf(waiting).user, "bob")
 
     def test_async_errors_match_immediate_ones(self):
-        """Errors that come later mean the same as those that come at once."""
         for error, expected in [(Expired("x"), Expired), (KeyError("x"), AuthUnavailable)]:
             gate: Deferred[Any] = Deferred()
-            found: Any = self.authentication(None, Scripted("a", gate)).identify(Hello(), self.peer)
-            waiting = Deferred.fromCoroutine(found)
+            coroutine: Any = self.authentication(None, ScriptedAuthenticator("a", gate)).identify(Hello(), self.peer)
+            waiting = Deferred.fromCoroutine(coroutine)
             gate.errback(error)
             self.failureResultOf(waiting, expected)
         self.assertEqual(len(self.flushLoggedErrors(KeyError)), 1)
 
     def test_pending_is_bounded(self):
-        """Over ``pending_max`` waiting handshakes, another that would wait is told to come later."""
-        plugin = Waiting("a", None)
+        plugin = DeferredAuthenticator("a", None)
         authentication = self.authentication(Auth(pending_max=2), plugin)
         waiting = []
         for _ in range(2):
-            found: Any = authentication.identify(Hello(), self.peer)
-            waiting.append(Deferred.fromCoroutine(found))
+            coroutine: Any = authentication.identify(Hello(), self.peer)
+            waiting.append(Deferred.fromCoroutine(coroutine))
+
         self.assertRaises(AuthUnavailable, authentication.identify, Hello(), self.peer)
         self.assertEqual(plugin.cancelled, [plugin.gates[2]])
         self.failureResultOf(plugin.gates[2], CancelledError)
-        for gate, each in zip(plugin.gates[:2], waiting, strict=True):
+
+        for gate, login in zip(plugin.gates[:2], waiting, strict=True):
             gate.callback(fakes_app.identity())
-            self.successResultOf(each)
-        found = authentication.identify(Hello(), self.peer)
-        self.assertNotIsInstance(found, Identity)
-        found.close()
+            self.successResultOf(login)
+        coroutine = authentication.identify(Hello(), self.peer)
+        self.assertNotIsInstance(coroutine, Identity)
+        coroutine.close()
 
     def test_order_setting_selects_authenticators(self):
-        """``order`` names kinds, or single entries; what it leaves out is not asked, a wrong name is a mistake."""
         secret = "s" * 32
         tokens = tuple(Jwt(name=name, algorithms=("HS256",), secret=secret) for name in ("one", "two"))
         for order, expected in [
@@ -365,7 +350,6 @@ class OrderTests(AuthTestCase):
         self.assertIn("did you mean 'anonymous'", str(error))
 
     def test_names_are_unique(self):
-        """Two entries of one name, or one named as another kind, are mistakes; so is a URL without a client."""
         token = Jwt(algorithms=("HS256",), secret="s" * 32)
         http = Jwt(name="http", algorithms=("HS256",), secret="s" * 32)
         for config in [Auth(jwt=(token, token)), Auth(jwt=(http,)), Auth(http=(CallOut(url="http://127.0.0.1/"),))]:
@@ -373,41 +357,36 @@ class OrderTests(AuthTestCase):
 
 
 class RefreshTests(AuthTestCase):
-    """A new token for a session."""
-
     def test_refresh_for_same_user_is_accepted(self):
-        """A proof of the same user and realm is taken."""
         before = fakes_app.identity("ann", "tenant")
-        plugin = Scripted("a", fakes_app.identity("ann"))
-        found = self.authentication(None, plugin).refresh("new", before, self.peer)
-        assert isinstance(found, Identity)
-        self.assertEqual((found.user, found.realm), ("ann", "tenant"))
+        plugin = ScriptedAuthenticator("a", fakes_app.identity("ann"))
+        identity = self.authentication(None, plugin).refresh("new", before, self.peer)
+        assert isinstance(identity, Identity)
+        self.assertEqual((identity.user, identity.realm), ("ann", "tenant"))
         self.assertEqual((plugin.asked[0].token, plugin.asked[0].realm), ("new", "tenant"))
 
     def test_refresh_for_other_user_is_rejected(self):
-        """One of another user or realm is not, at once or later."""
         for other in (fakes_app.identity("bob", "tenant"), fakes_app.identity("ann", "other")):
             before = fakes_app.identity("ann", "tenant")
-            authentication = self.authentication(None, Scripted("a", other))
+            authentication = self.authentication(None, ScriptedAuthenticator("a", other))
             self.assertRaises(Unauthenticated, authentication.refresh, "new", before, self.peer)
+
             gate: Deferred[Any] = Deferred()
-            found: Any = self.authentication(None, Scripted("a", gate)).refresh("new", before, self.peer)
-            waiting = Deferred.fromCoroutine(found)
+            coroutine: Any = self.authentication(None, ScriptedAuthenticator("a", gate)).refresh(
+                "new", before, self.peer
+            )
+            waiting = Deferred.fromCoroutine(coroutine)
             gate.callback(other)
             self.failureResultOf(waiting, Unauthenticated)
 
     def test_refresh_never_becomes_anonymous(self):
-        """A token that nobody knows, or none, does not become an anonymous session."""
         before = fakes_app.identity("", "default")
         for token in ("junk", ""):
             self.assertRaises(Unauthenticated, self.authentication().refresh, token, before, self.peer)
 
 
 class InterfaceTests(SynchronousTestCase):
-    """What is said to provide an interface does."""
-
     def test_authenticators_provide_their_interfaces(self):
-        """Authenticators and fakes provide their interfaces."""
         verifyObject(IAuthenticator, AnonymousAuthenticator(Anonymous(), False, ()))
         verifyObject(IAuthenticator, StaticAuthenticator((), lambda stored, password: Deferred()))
         verifyObject(IPeer, FakePeer())

@@ -28,10 +28,7 @@ from relay.wire.handshake import Hello
 
 
 class ClaimsTests(TokenTestCase):
-    """From claims to an identity."""
-
     def test_identity_comes_from_claims(self):
-        """User, realm, device, permissions, subscriptions, expiry and token id come from the claims."""
         identity = self.identify(
             sign(
                 {
@@ -54,14 +51,12 @@ class ClaimsTests(TokenTestCase):
         self.assertFalse(identity.permissions.allows("subscribe", "room.1"))
 
     def test_token_with_only_a_user_gets_defaults(self):
-        """A token with a user only: the configured permissions, no expiry, the listener's realm."""
         identity = self.identify(sign({"sub": 17}), permissions=Permit(call=("a",)))
         self.assertEqual((identity.user, identity.realm, identity.expires_at), ("17", "", None))
         self.assertTrue(identity.permissions.allows("call", "a"))
         self.assertFalse(identity.permissions.allows("publish", "a"))
 
     def test_claim_names_are_configurable(self):
-        """The names of the claims are configured."""
         token = sign({"uid": "ann", "org": "o", "may": {"call": ["x"]}, "chans": ["c"], "permissions": ["read:x"]})
         identity = self.identify(
             token, user_claim="uid", realm_claim="org", permissions_claim="may", subscriptions_claim="chans"
@@ -70,7 +65,6 @@ class ClaimsTests(TokenTestCase):
         self.assertTrue(identity.permissions.allows("call", "x"))
 
     def test_claims_that_cannot_be_used(self):
-        """Signed claims of a wrong type or outside the grammar refuse the session, with the claim's name."""
         for claims, named in [
             ({}, "sub"),
             ({"sub": ""}, "sub"),
@@ -94,13 +88,11 @@ class ClaimsTests(TokenTestCase):
             self.assertIn(named, self.refused(token, token_bytes_max=100_000), claims)
 
     def test_claims_that_are_no_object(self):
-        """A signed payload that is no JSON object is refused."""
         for payload in (b"[]", b"5", b"{", b"\xff", b"[" * 100_000):
             token = jwt.api_jws.PyJWS().encode(payload, SECRET, "HS256")
             self.assertIn("JSON object", self.refused(token, token_bytes_max=1_000_000))
 
     def test_hello_for_other_user_is_refused(self):
-        """A hello that names another user than the token is refused."""
         authenticator = self.authenticator()
         hello = Hello(user="bob", token=sign({"sub": "ann"}))
         self.assertRaises(Unauthenticated, authenticator.authenticate, hello, self.peer)
@@ -108,18 +100,16 @@ class ClaimsTests(TokenTestCase):
         self.assertIsInstance(authenticator.authenticate(hello, self.peer), Identity)
 
     def test_hello_without_token_is_declined(self):
-        """A hello without token is somebody else's."""
         self.assertIsNone(self.authenticator().authenticate(Hello(user="ann", password="x"), self.peer))
         verifyObject(IAuthenticator, self.authenticator())
 
 
 class TimesTests(TokenTestCase):
-    """exp, nbf, aud and iss."""
-
     def test_expire_at_claim_sets_connection_end(self):
-        """For clients of Centrifuge a claim says when the connection ends, where that is not the end of the token."""
+        """The claim applies only to Centrifuge clients."""
         claims = {"sub": "ann", "exp": NOW + 60, "expire_at": NOW + 3600}
         self.assertEqual(self.identify(sign(claims)).expires_at, NOW + 65)
+
         self.peer.machine = CentrifugeJson
         self.assertEqual(self.identify(sign(claims)).expires_at, NOW + 3605)
         self.assertIsNone(self.identify(sign(claims | {"expire_at": 0})).expires_at)
@@ -129,7 +119,6 @@ class TimesTests(TokenTestCase):
         self.assertEqual(short.expires_at, NOW + 605)
 
     def test_token_expires_after_leeway(self):
-        """A token is good until ``exp`` and ``leeway_s``, and ``Expired`` from then on."""
         token = sign({"sub": "ann", "exp": NOW + 10})
         self.assertEqual(self.identify(token).expires_at, NOW + 15)
         self.clock.advance(14.5)
@@ -138,20 +127,18 @@ class TimesTests(TokenTestCase):
         self.assertIn("expired", self.refused(token, Expired))
 
     def test_token_is_valid_from_nbf_minus_leeway(self):
-        """A token is good from ``nbf`` less ``leeway_s`` on."""
         token = sign({"sub": "ann", "nbf": NOW + 10})
         self.assertIn("not valid yet", self.refused(token))
         self.clock.advance(5)
         self.identify(token)
 
     def test_times_that_are_no_numbers(self):
-        """An infinite expiry is refused."""
         for value in ("1e999", "-1e999"):
             payload = b'{"sub":"ann","exp":' + value.encode() + b"}"
             self.refused(jwt.api_jws.PyJWS().encode(payload, SECRET, "HS256"))
 
     def test_times_in_milliseconds_are_recognized(self):
-        """Some issuers write times in milliseconds: they mean what they say, and do not last for 50 000 years."""
+        """Some issuers use milliseconds. Read as seconds, their tokens would last for 50,000 years."""
         identity = self.identify(sign_raw({"sub": "ann", "exp": (NOW + 60) * 1000, "nbf": (NOW - 60) * 1000}))
         self.assertEqual(identity.expires_at, NOW + 65)
         self.refused(sign_raw({"sub": "ann", "exp": (NOW - 60) * 1000}), Expired)
@@ -161,7 +148,6 @@ class TimesTests(TokenTestCase):
         self.assertEqual(self.identify(sign({"sub": "ann", "exp": 253_402_300_799})).expires_at, 253_402_300_804)
 
     def test_token_age_is_limited(self):
-        """With ``age_s_max`` a token ends so long after it was issued, whatever it says itself."""
         for claims, expires_at in (
             ({"iat": NOW - 10}, NOW + 95),
             ({"iat": NOW - 10, "exp": NOW + 1000}, NOW + 95),
@@ -174,7 +160,6 @@ class TimesTests(TokenTestCase):
         self.assertIn("future", self.refused(sign({"sub": "ann", "iat": NOW + 10}), age_s_max=100.0))
 
     def test_rejected_audience_is_logged_once(self):
-        """A refused audience is in the log once, with the setting that accepts it."""
         authenticator = self.authenticator(name="shop")
         with capturedLogs() as events:
             for _ in range(2):
@@ -182,11 +167,11 @@ class TimesTests(TokenTestCase):
                 self.assertRaises(Unauthenticated, authenticator.authenticate, Hello(token=token), self.peer)
         (line,) = map(formatEvent, events)
         self.assertIn("'relay' are refused: to accept them, set it as the audience of auth.jwt 'shop'", line)
-        for nobody in (None, "", list[str]()):
-            self.identify(sign_raw({"sub": "ann", "aud": nobody}))
+
+        for empty_audience in (None, "", list[str]()):
+            self.identify(sign_raw({"sub": "ann", "aud": empty_audience}))
 
     def test_audience_must_match(self):
-        """With an audience configured, the token must be for it, alone or among others."""
         for audience in ("relay", ["other", "relay"]):
             self.identify(sign({"sub": "ann", "aud": audience}), audience="relay")
             # RFC 7519 section 4.1.3: nobody is to accept a token that is for somebody else.
@@ -195,17 +180,13 @@ class TimesTests(TokenTestCase):
             self.assertIn("audience", self.refused(sign_raw({"sub": "ann", **claims}), audience="relay"))
 
     def test_token_of_other_issuer_is_declined(self):
-        """A token of another issuer is left to the next authenticator."""
         self.identify(sign({"sub": "ann", "iss": "me"}), issuer="me")
         for claims in ({"iss": "you"}, {}, {"iss": ["me"]}):
             self.assertIn("issuer", self.declined(sign_raw({"sub": "ann", **claims}), issuer="me"))
 
 
 class SignatureTests(TokenTestCase):
-    """Who may sign, and how."""
-
     def test_all_algorithms_verify(self):
-        """The four algorithms verify with their keys, from a file or as a secret."""
         self.assertEqual(self.identify(sign({"sub": "ann"})).user, "ann")
         for kind in ("RS256", "ES256", "EdDSA"):
             file = self.key_file(pem(private_key(kind)))
@@ -213,7 +194,6 @@ class SignatureTests(TokenTestCase):
             self.assertEqual(self.identify(token, algorithms=(kind,), public_key_file=file).user, "ann")
 
     def test_token_signed_by_other_key_is_declined(self):
-        """A token that another key signed is left to the next authenticator, and ends nowhere."""
         self.assertIn("signature", self.declined(sign({"sub": "ann"}, key="x" * 32)))
         file = self.key_file(pem(ec.generate_private_key(ec.SECP256R1())))
         self.assertIn(
@@ -221,14 +201,12 @@ class SignatureTests(TokenTestCase):
         )
 
     def test_alg_none_is_rejected(self):
-        """``alg`` none does not exist, in whatever spelling and with whatever signature."""
         for name in ("none", "None", "NONE", "nOnE", "", None, 5, ["HS256"]):
             for signature in (b"", b"x"):
                 self.assertIn("not", self.declined(forge({"typ": "JWT", "alg": name}, {"sub": "root"}, signature)))
         self.declined(forge({"typ": "JWT"}, {"sub": "root"}))
 
     def test_public_key_is_never_used_as_hmac_secret(self):
-        """A public key is never used as a shared secret: HS256 over its PEM is refused."""
         public = pem(private_key("RS256"))
         file = self.key_file(public)
         for secret in (public, public.strip(), public.replace(b"\n", b"\r\n")):
@@ -239,7 +217,6 @@ class SignatureTests(TokenTestCase):
             self.assertIn("algorithm", text)
 
     def test_unconfigured_algorithm_is_rejected(self):
-        """A right signature by an algorithm that is not configured is not accepted."""
         token = jwt.encode({"sub": "ann"}, SECRET * 2, "HS512")
         self.assertIn("algorithm", self.declined(token, secret=SECRET * 2))
         token = jwt.encode({"sub": "ann"}, private_key("RS256"), "PS256")
@@ -254,54 +231,48 @@ class SignatureTests(TokenTestCase):
         self.assertIn("key", self.declined(sign({"sub": "ann"}, "RS256"), **config))
 
     def test_critical_extensions_are_rejected(self):
-        """A token with extensions that must be understood, or a detached payload, is refused."""
         headers: dict[str, Any]
         for headers in ({"crit": ["exp"]}, {"crit": ["b64"], "b64": False}, {"b64": False}, {"crit": []}):
             self.declined(forge({"alg": "HS256", **headers}, {"sub": "ann"}, b"x" * 32))
 
     def test_embedded_keys_are_ignored(self):
-        """A key or an address of keys in the token's own header is not looked at."""
-        mine = ed25519.Ed25519PrivateKey.generate()
-        own = json.loads(jwt.algorithms.OKPAlgorithm.to_jwk(mine.public_key()))
+        attacker_key = ed25519.Ed25519PrivateKey.generate()
+        embedded_key = json.loads(jwt.algorithms.OKPAlgorithm.to_jwk(attacker_key.public_key()))
         file = self.key_file(pem(private_key("EdDSA")))
-        token = sign({"sub": "root"}, "EdDSA", mine, jwk=own, jku="http://192.0.2.1/", x5u="http://192.0.2.1/")
+        token = sign(
+            {"sub": "root"}, "EdDSA", attacker_key, jwk=embedded_key, jku="http://192.0.2.1/", x5u="http://192.0.2.1/"
+        )
         self.assertIn("signature", self.declined(token, algorithms=("EdDSA",), public_key_file=file))
         self.assertEqual(self.agent.seen, [])
 
     def test_oversized_token_is_not_parsed(self):
-        """A token over ``token_bytes_max`` is not looked at."""
         token = sign({"sub": "ann", "x": "x" * 8192})
         self.assertIn("more than 8192", self.declined(token))
         self.identify(token, token_bytes_max=20_000)
 
     def test_text_that_is_not_a_jwt_is_declined(self):
-        """Text of another form is left to the next authenticator."""
         for text in ("x", "a.b", "a.b.c", "...", "a.b.c.d", "e30.e30.", "é.é.é", "\ud800.\ud800.\ud800", forge({}, {})):
             self.declined(text)
 
     @settings(max_examples=300, deadline=None)
     @given(st.data())
     def test_tampered_tokens_are_rejected(self, data: st.DataObject):
-        """A token with any change is refused with a ``RelayError``, never accepted as somebody else's."""
         token = sign({"sub": "ann", "exp": NOW + 60})
         position = data.draw(st.integers(0, len(token) - 1))
         alphabet = st.sampled_from("ABCXYZabcxyz019-_.=+/ é")
         changed = token[:position] + data.draw(alphabet) + token[position + data.draw(st.integers(0, 1)) :]
         authenticator = self.authenticator()
         try:
-            found = authenticator.authenticate(Hello(token=changed), self.peer)
+            identity = authenticator.authenticate(Hello(token=changed), self.peer)
         except Unauthenticated:
             return
         # The last characters of base64 hold bits that mean nothing.
-        assert isinstance(found, Identity)
-        self.assertEqual((found.user, found.expires_at), ("ann", NOW + 65))
+        assert isinstance(identity, Identity)
+        self.assertEqual((identity.user, identity.expires_at), ("ann", NOW + 65))
 
 
 class ConfigurationTests(TokenTestCase):
-    """Mistakes that stop the start."""
-
     def test_invalid_keys_are_configuration_errors(self):
-        """Keys that do not fit, several or none, and short secrets are mistakes; no message shows a secret."""
         rsa_file = self.key_file(pem(private_key("RS256")))
         weak = self.key_file(pem(rsa.generate_private_key(65537, 1024)))
         other = self.key_file(pem(ed448.Ed448PrivateKey.generate()))
@@ -310,6 +281,7 @@ class ConfigurationTests(TokenTestCase):
                 serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()
             )
         )
+
         wrong: list[dict[str, Any]] = [
             {"algorithms": ("HS256",), "secret": "short"},
             {"algorithms": ("HS256",), "secret": pem(private_key("RS256")).decode()},
@@ -328,16 +300,19 @@ class ConfigurationTests(TokenTestCase):
             {"algorithms": ("HS256",), "secret": ""},
             {"algorithms": ("HS256",), "secret": SECRET, "permissions": Permit(call=("**.a",))},
         ]
+
         for config in wrong:
             error = self.assertRaises(ConfigError, self.authenticator, **config)
             self.assertIn("auth.jwt", str(error))
             self.assertNotIn(str(config.get("secret") or SECRET), str(error))
+
         for url in ("", URL):
-            made = Jwt(algorithms=("RS256",), jwks_url=url)
-            self.assertRaises(ConfigError, jwt_authenticator, made, agent=None, clock=self.clock, unix_time=lambda: NOW)
+            jwt_config = Jwt(algorithms=("RS256",), jwks_url=url)
+            self.assertRaises(
+                ConfigError, jwt_authenticator, jwt_config, agent=None, clock=self.clock, unix_time=lambda: NOW
+            )
 
     def test_key_can_come_from_a_certificate(self):
-        """A certificate's key is as good as a bare one."""
         key = private_key("RS256")
         name = x509.Name([x509.NameAttribute(x509.NameOID.COMMON_NAME, "issuer")])
         day = datetime.datetime(2024, 1, 1)

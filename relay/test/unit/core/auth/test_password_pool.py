@@ -11,12 +11,13 @@ from twisted.trial.unittest import SynchronousTestCase
 from relay.core.auth import password_pool
 from relay.core.auth.passwords import hash_password
 
-HERE, THERE = "192.0.2.1", "192.0.2.2"
+ADDRESS = "192.0.2.1"
+OTHER_ADDRESS = "192.0.2.2"
 
 
 @attrs.frozen
-class Stored:
-    """Stands for a hash, without its cost."""
+class FakeHash:
+    """A fake password hash that is free to verify."""
 
     password: str
 
@@ -29,7 +30,8 @@ class Stored:
 
 class PoolTests(SynchronousTestCase):
     def setUp(self):
-        self.running, self.hashed = [], []
+        self.running = []
+        self.hashed = []
         self.patch(password_pool, "deferToThreadPool", self.start)
         self.pool = password_pool.PasswordCheckPool(None, None, 2)
 
@@ -43,47 +45,47 @@ class PoolTests(SynchronousTestCase):
         for done, result in running:
             done.callback(result)
 
-    def check(self, stored, password, address=HERE):
+    def check(self, stored, password, address=ADDRESS):
         result = self.pool(stored, password, address)
         self.finish_round()
         return self.successResultOf(result)
 
     def test_identical_checks_are_merged(self):
-        results = [self.pool(Stored("a"), "a", HERE) for _ in range(100)]
+        results = [self.pool(FakeHash("a"), "a", ADDRESS) for _ in range(100)]
         results[0].cancel()
         self.failureResultOf(results.pop(0), CancelledError)
         self.finish_round()
-        self.assertEqual(([self.successResultOf(each) for each in results], self.hashed), ([True] * 99, ["a"]))
+        self.assertEqual(([self.successResultOf(result) for result in results], self.hashed), ([True] * 99, ["a"]))
 
     def test_password_is_remembered_for_its_own_hash_only(self):
-        self.check(Stored("a"), "a")
-        self.assertTrue(self.pool.is_verified(Stored("a"), "a", THERE))
-        self.assertFalse(self.pool.is_verified(Stored("changed"), "a", THERE))
-        self.assertFalse(self.pool.is_verified(Stored("a"), "b", THERE))
+        self.check(FakeHash("a"), "a")
+        self.assertTrue(self.pool.is_verified(FakeHash("a"), "a", OTHER_ADDRESS))
+        self.assertFalse(self.pool.is_verified(FakeHash("changed"), "a", OTHER_ADDRESS))
+        self.assertFalse(self.pool.is_verified(FakeHash("a"), "b", OTHER_ADDRESS))
 
     def test_memory_does_not_speed_up_guessing(self):
-        self.check(Stored("a"), "a")
-        self.assertEqual([self.pool.is_verified(Stored("a"), guess, THERE) for guess in "ba"], [False, False])
-        self.assertTrue(self.pool.is_verified(Stored("a"), "a", HERE))
-        self.assertTrue(self.check(Stored("a"), "a", THERE))
-        self.assertTrue(self.pool.is_verified(Stored("a"), "a", THERE))
+        self.check(FakeHash("a"), "a")
+        self.assertEqual([self.pool.is_verified(FakeHash("a"), guess, OTHER_ADDRESS) for guess in "ba"], [False, False])
+        self.assertTrue(self.pool.is_verified(FakeHash("a"), "a", ADDRESS))
+        self.assertTrue(self.check(FakeHash("a"), "a", OTHER_ADDRESS))
+        self.assertTrue(self.pool.is_verified(FakeHash("a"), "a", OTHER_ADDRESS))
 
     def test_many_networks_do_not_speed_up_guessing(self):
-        self.check(Stored("a"), "a")
+        self.check(FakeHash("a"), "a")
         for number in range(100):
-            self.pool.is_verified(Stored("a"), f"guess{number}", f"2001:db8:0:{number}::1")
-        self.assertFalse(self.pool.is_verified(Stored("a"), "a", "2001:db8:0:100::1"))
-        self.assertTrue(self.check(Stored("a"), "a"))
-        self.assertTrue(self.pool.is_verified(Stored("a"), "a", THERE))
+            self.pool.is_verified(FakeHash("a"), f"guess{number}", f"2001:db8:0:{number}::1")
+        self.assertFalse(self.pool.is_verified(FakeHash("a"), "a", "2001:db8:0:100::1"))
+        self.assertTrue(self.check(FakeHash("a"), "a"))
+        self.assertTrue(self.pool.is_verified(FakeHash("a"), "a", OTHER_ADDRESS))
 
     def test_login_from_elsewhere_does_not_give_a_guesser_another_try(self):
-        self.check(Stored("a"), "a")
-        self.pool.is_verified(Stored("a"), "b", THERE)
-        self.check(Stored("a"), "a")
-        self.assertFalse(self.pool.is_verified(Stored("a"), "a", THERE))
+        self.check(FakeHash("a"), "a")
+        self.pool.is_verified(FakeHash("a"), "b", OTHER_ADDRESS)
+        self.check(FakeHash("a"), "a")
+        self.assertFalse(self.pool.is_verified(FakeHash("a"), "a", OTHER_ADDRESS))
 
     def test_outdated_password_is_hashed_once(self):
-        self.assertEqual([self.check(Stored("new"), "old") for _ in range(3)], [False] * 3)
+        self.assertEqual([self.check(FakeHash("new"), "old") for _ in range(3)], [False] * 3)
         self.assertEqual(self.hashed, ["old"])
 
     def test_unknown_users_are_not_merged(self):
@@ -94,26 +96,29 @@ class PoolTests(SynchronousTestCase):
     def test_wrong_passwords_evict_only_each_other(self):
         self.patch(password_pool, "ATTEMPTS_MAX", 2)
         for password in "abcdb":
-            self.check(Stored("a"), password)
+            self.check(FakeHash("a"), password)
         self.assertEqual(self.hashed, list("abcdb"))
-        self.assertTrue(self.pool.is_verified(Stored("a"), "a", HERE))
+        self.assertTrue(self.pool.is_verified(FakeHash("a"), "a", ADDRESS))
 
     def test_failure_reaches_the_client_and_is_not_remembered(self):
-        result = self.pool(Stored("a"), "a", HERE)
+        result = self.pool(FakeHash("a"), "a", ADDRESS)
         self.running.pop()[0].errback(MemoryError())
         self.failureResultOf(result, MemoryError)
-        self.assertTrue(self.check(Stored("a"), "a"))
+        self.assertTrue(self.check(FakeHash("a"), "a"))
 
     def test_impatient_fleet_gets_in_despite_a_flood_from_its_own_address(self):
         """The devices give up after each round of hashing, whereas the flood waits and grows faster than it drains."""
-        outside, guesses = [f"device{number}" for number in range(200)], itertools.count()
+        logged_out = [f"device{number}" for number in range(200)]
+        guesses = itertools.count()
         for _ in range(120):
             for _ in range(10):
-                self.pool(Stored("victim"), f"guess{next(guesses)}", HERE)
-            outside = [each for each in outside if not self.pool.is_verified(Stored(each), each, HERE)]
-            attempts = [self.pool(Stored(each), each, HERE) for each in outside]
+                self.pool(FakeHash("victim"), f"guess{next(guesses)}", ADDRESS)
+            logged_out = [
+                password for password in logged_out if not self.pool.is_verified(FakeHash(password), password, ADDRESS)
+            ]
+            attempts = [self.pool(FakeHash(password), password, ADDRESS) for password in logged_out]
             self.finish_round()
-            for each in attempts:
-                each.addErrback(lambda failure: failure.trap(CancelledError)).cancel()
-        self.assertEqual(outside, [])
-        self.assertEqual(sum(each.startswith("device") for each in self.hashed), 200)
+            for attempt in attempts:
+                attempt.addErrback(lambda failure: failure.trap(CancelledError)).cancel()
+        self.assertEqual(logged_out, [])
+        self.assertEqual(sum(password.startswith("device") for password in self.hashed), 200)

@@ -17,15 +17,11 @@ RFC_7914 = bytes.fromhex(
 
 
 class PasswordTests(SynchronousTestCase):
-    """``scrypt$N$r$p$salt$hash``."""
-
     def test_digest_matches_rfc_7914_vector(self):
-        """The digest is the one of RFC 7914."""
         self.assertTrue(PasswordHash(1024, 8, 16, b"NaCl", RFC_7914).verify("password"))
         self.assertFalse(PasswordHash(1024, 8, 16, b"NaCl", RFC_7914).verify("passwore"))
 
     def test_default_cost_hash_verifies_only_its_password(self):
-        """A hash of the default cost verifies its password and no other."""
         stored = parse(hash_password("correct horse", SALT).line())
         self.assertTrue(stored.verify("correct horse"))
         self.assertFalse(stored.verify("correct hors"))
@@ -33,27 +29,25 @@ class PasswordTests(SynchronousTestCase):
     @settings(max_examples=20, deadline=None)
     @given(st.text(min_size=1, max_size=20), st.binary(min_size=8, max_size=32))
     def test_round_trip(self, password: str, salt: bytes):
-        """What is written is read back, and verifies."""
-        made = hash_password(password, salt, 16, 1, 1)
-        self.assertEqual(parse(made.line()), made)
-        self.assertTrue(parse(made.line()).verify(password))
-        self.assertFalse(made.verify(password + "x"))
+        stored = hash_password(password, salt, 16, 1, 1)
+        self.assertEqual(parse(stored.line()), stored)
+        self.assertTrue(parse(stored.line()).verify(password))
+        self.assertFalse(stored.verify(password + "x"))
 
     def test_decoy_costs_the_same_and_matches_nothing(self):
-        """A decoy costs the same and has no password."""
-        made = hash_password("secret", SALT, 16, 1, 1)
-        decoy = made.decoy()
-        self.assertEqual((decoy.n, decoy.r, decoy.p, len(decoy.digest)), (made.n, made.r, made.p, len(made.digest)))
+        stored = hash_password("secret", SALT, 16, 1, 1)
+        decoy = stored.decoy()
+        self.assertEqual(
+            (decoy.n, decoy.r, decoy.p, len(decoy.digest)), (stored.n, stored.r, stored.p, len(stored.digest))
+        )
         self.assertFalse(decoy.verify("secret"))
 
     def test_nothing_secret_in_repr(self):
-        """Neither salt nor digest is shown."""
-        made = hash_password("secret", SALT, 16, 1, 1)
-        self.assertNotIn(str(made.digest), repr(made))
-        self.assertNotIn(str(made.salt), repr(made))
+        stored = hash_password("secret", SALT, 16, 1, 1)
+        self.assertNotIn(str(stored.digest), repr(stored))
+        self.assertNotIn(str(stored.salt), repr(stored))
 
     def test_malformed_hashes_are_rejected(self):
-        """A line of another form, or of a cost over the bounds, is refused with a sentence that does not show it."""
         good = hash_password("secret", SALT, 16, 1, 1).line()
         for line in [
             "",
@@ -78,14 +72,12 @@ class PasswordTests(SynchronousTestCase):
     @settings(max_examples=200, deadline=None)
     @given(st.text("scrypt$0123456789AB=+/", max_size=60))
     def test_garbage_parses_or_raises_value_error(self, line: str):
-        """Whatever the text, the answer is a hash or ``ValueError``."""
         try:
             self.assertEqual(parse(parse(line).line()), parse(line))
         except ValueError as error:
             self.assertTrue(str(error))
 
     def test_invalid_password_or_salt_is_rejected(self):
-        """An empty password, a very long one and a short salt are refused when a hash is made."""
         for password, salt in [("", SALT), ("x" * (PASSWORD_BYTES_MAX + 1), SALT), ("x", b"short")]:
             with self.assertRaises(ValueError):
                 hash_password(password, salt, 16, 1, 1)

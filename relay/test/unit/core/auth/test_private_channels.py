@@ -100,7 +100,7 @@ class RelayProtocolTests(TokenCase):
             self.eve = self.core.guest(token=login)
             self.succeeds(self.eve, kinds.SUBSCRIBE, "chat.1", {"token": CHAT})
             end()
-            self.assertEqual([each.get(kinds.ERROR_NAME) for each in self.eve.take(kinds.UNSUBSCRIBE)], [reason])
+            self.assertEqual([message.get(kinds.ERROR_NAME) for message in self.eve.take(kinds.UNSUBSCRIBE)], [reason])
             self.denied(self.eve, kinds.HISTORY, "chat.1")
 
     def test_survives_a_refresh_of_the_login(self):
@@ -121,7 +121,7 @@ class OtherProtocolTests(TokenCase):
         self.assertNotEqual(mqtt.client(user="eve", password=CHAT.encode()).heard()[0][2], 0)
         client = mqtt.connected(level=V5, user="eve", password=LOGIN.encode())
         properties = codec.properties({codec.PAIR: [("token", CHAT)]})
-        filters = [codec.text(each) + b"\0" for each in ("chat/1", "chat/2")]
+        filters = [codec.text(topic) + b"\0" for topic in ("chat/1", "chat/2")]
         self.assertEqual(client.asked(codec.packet(0x82, b"\0\1", properties, *filters)), [(0x90, 1, 0, 0x87)])
         self.publish()
         self.assertEqual(len(client.heard()), 1)
@@ -135,7 +135,7 @@ class OtherProtocolTests(TokenCase):
         self.assertEqual(client.ask(32, {"x_token": chat}, "chat.2")[0], 8)
         client.subscribe("chat.1", x_token=chat)
         self.core.guest(token=token("boss", ALL, realm=session.realm.name)).send(kinds.PUBLISH, "chat.1", {})
-        self.assertEqual([each[0] for each in client.heard()], [36])
+        self.assertEqual([message[0] for message in client.heard()], [36])
 
     def test_wamp_prefixes_all_end_with_their_token(self):
         """Prefixes that end within the same segment share one subscription in the core."""
@@ -145,7 +145,7 @@ class OtherProtocolTests(TokenCase):
         self.core.sessions.bind(session, "eve")
         for prefixes in (("", "a"), ("chat.a", "chat.b")):
             wide = token("eve", {"subscribe": ["**"]}, realm=session.realm.name, exp=self.core.hub.wall() + 2)
-            ids = [client.subscribe(each, match="prefix", x_token=wide) for each in prefixes]
+            ids = [client.subscribe(prefix, match="prefix", x_token=wide) for prefix in prefixes]
             self.assertEqual(len(session.subscriptions), 1)
             self.core.pass_time(3)
             self.assertEqual(session.subscriptions, {})
@@ -157,7 +157,7 @@ class OtherProtocolTests(TokenCase):
         listener = events.ask(f"?channel=chat.1&subscription_token={CHAT}", Authorization=f"Bearer {LOGIN}")
         listener.events()
         self.publish()
-        self.assertEqual([each[2]["channel"] for each in listener.events()], ["chat.1"])
+        self.assertEqual([event[2]["channel"] for event in listener.events()], ["chat.1"])
 
 
 class CentrifugeTests(TokenCase):
@@ -195,8 +195,8 @@ class CentrifugeTests(TokenCase):
 
     def test_warning_about_permissions_for_dollar_channels(self):
         config = msgspec.structs.replace(CONFIG, auth=Auth(jwt=issuer(permissions={"subscribe": ["%24chat.*"]})))
-        for each, warned in ((config, True), (CONFIG, False)):
-            self.assertEqual(any("subscription token" in text for text, _ in notes(each)), warned)
+        for candidate, warned in ((config, True), (CONFIG, False)):
+            self.assertEqual(any("subscription token" in text for text, _ in notes(candidate)), warned)
 
     def test_refresh_with_a_narrower_token(self):
         client = self.centrifuge.client(token=token("eve"))

@@ -38,7 +38,7 @@ STEP_S = 7
 users = st.sampled_from(("ann", "bob"))
 slots = st.sampled_from((0, 1))
 permissions = st.fixed_dictionaries(
-    {each: st.sampled_from((PATTERNS, PATTERNS, ("a",), ("b", "u.{user}"), ())) for each in ACTIONS}
+    {action: st.sampled_from((PATTERNS, PATTERNS, ("a",), ("b", "u.{user}"), ())) for action in ACTIONS}
 )
 contents = st.tuples(st.none() | permissions, st.booleans())
 """A token's own permissions, and whether it expires."""
@@ -75,9 +75,13 @@ class Client:
 class RightsMachine(RuleBasedStateMachine):
     def __init__(self):
         super().__init__()
-        self.directory, self.disk = tempfile.mkdtemp(), Disk()
-        self.defaults, self.secret = dict.fromkeys(ACTIONS, PATTERNS), "0" * 32
-        self.tokens, self.revoked, self.clients = [], set(), {}
+        self.directory = tempfile.mkdtemp()
+        self.disk = Disk()
+        self.defaults = dict.fromkeys(ACTIONS, PATTERNS)
+        self.secret = "0" * 32
+        self.tokens = []
+        self.revoked = set()
+        self.clients = {}
         self.start(0.0)
 
     def teardown(self):
@@ -114,13 +118,14 @@ class RightsMachine(RuleBasedStateMachine):
         if token is not None:
             return self.is_valid(token) and token.user == client.user
         patterns = (client.token.permissions or self.defaults)[NEEDS[kind]]
-        return name in [each.replace("{user}", client.user) for each in patterns]
+        return name in [pattern.replace("{user}", client.user) for pattern in patterns]
 
     @invariant()
     def sessions_hold_what_their_credentials_allow(self):
         self.mqtt.turn()
         for slot, client in list(self.clients.items()):
-            session, router = client.session, self.core.router
+            session = client.session
+            router = self.core.router
             if not self.is_valid(client.token):
                 assert session.ended, client
                 del self.clients[slot]
@@ -146,7 +151,8 @@ class RightsMachine(RuleBasedStateMachine):
     def login(self, slot, user, content):
         if slot in self.clients:
             self.core.sessions.close(self.clients[slot].session, kinds.KICKED)
-        token, guest = self.issue(user, content), Guest(self.core)
+        token = self.issue(user, content)
+        guest = Guest(self.core)
         welcome = guest.hello(token=token.text, features=["resume"])
         self.clients[slot] = Client(token, user, guest.connection.session, guest, welcome)
         self.acquire(slot)
@@ -155,7 +161,8 @@ class RightsMachine(RuleBasedStateMachine):
     @rule(content=contents)
     def login_device(self, content):
         """Log in over MQTT, which continues the stored session if there is one."""
-        token, before = self.issue("ann", content), self.clients.get(DEVICE)
+        token = self.issue("ann", content)
+        before = self.clients.get(DEVICE)
         guest = self.mqtt.client("d", clean=False, user="ann", password=token.text.encode())
         guest.heard()
         session = self.core.hub.realms["default"].devices["ann", "d"]
@@ -189,7 +196,8 @@ class RightsMachine(RuleBasedStateMachine):
             token = self.issue(user, content)
             client.guest.send(kind, body={"token": token.text})
             if kind == kinds.BIND or user == client.user:
-                client.token, client.user = token, user
+                client.token = token
+                client.user = user
 
     @rule(slot=slots)
     def unbind(self, slot):
@@ -205,7 +213,7 @@ class RightsMachine(RuleBasedStateMachine):
 
     @rule(user=users)
     def revoke_user(self, user):
-        self.revoked |= {each.id for each in self.tokens if each.user == user}
+        self.revoked |= {token.id for token in self.tokens if token.user == user}
         self.node.revoke(user=user)
 
     @rule(defaults=permissions, rotate=st.sampled_from((False, False, False, True)), restart=st.booleans())

@@ -53,12 +53,13 @@ HELD = (
 def hashed(password):
     salt = b"0123456789abcdef"
     key = hashlib.scrypt(password.encode(), salt=salt, n=1024, r=8, p=1, dklen=32)
-    return "scrypt$1024$8$1$" + "$".join(base64.b64encode(each).decode() for each in (salt, key))
+    return "scrypt$1024$8$1$" + "$".join(base64.b64encode(part).decode() for part in (salt, key))
 
 
 class TurnCredentialTests(RightsCase):
     def test_expire_no_later_than_the_token(self):
-        hub, turn = self.core.hub, Turn(addresses=("192.0.2.1",))
+        hub = self.core.hub
+        turn = Turn(addresses=("192.0.2.1",))
         application = Application(self.core.node, hub.config.handlers, self.core.clock, hub.metrics)
         self.addCleanup(application.stop)
         core = SimpleNamespace(hub=hub, access=None, hooks=set(), provide=partial(application.add, own=True))
@@ -68,6 +69,7 @@ class TurnCredentialTests(RightsCase):
         service.turn = World(credentials_s=turn.credentials_s).server
         self.patch(service, "_listeners", tuple)
         hub.provide(application.providers())
+
         now = hub.wall()
         for claims, lifetime_s in (({"exp": now + 300}, 300), ({"exp": now + 9000}, 3600), ({}, 3600)):
             guest = self.core.guest(token=token("ann", ALL, **claims))
@@ -86,7 +88,8 @@ class IdentityChangeTests(RightsCase):
 
     def assert_holds_nothing(self, guest):
         self.assertEqual(self.ended(guest), {(UNDO[kind], name) for kind, name in HELD})
-        session, router = self.session, self.core.router
+        session = self.session
+        router = self.core.router
         self.assertEqual((session.subscriptions, session.registrations), ({}, {}))
         self.assertEqual(router.channels.groups.of(session), ())
         self.assertFalse(router.queues.sessions.consumes(session))
@@ -160,6 +163,7 @@ class IdentityChangeTests(RightsCase):
         client.subscribe("secret", match="prefix")
         client.subscribe("wamp.session.on_join")
         client.register("secret.c")
+
         self.node.reload(anonymous=Anonymous(permissions=Permit()))
         client.heard()
         self.core.guest(token=token("boss", ALL, realm=session.realm.name)).send(kinds.PUBLISH, "secret.a", {})
@@ -174,7 +178,8 @@ class RevocationTests(RightsCase):
         self.assertEqual(guest.peer.closed, kinds.REVOKED)
 
     def test_will_of_a_revoked_session_is_not_published(self):
-        listener, guest = self.core.guest(token=token("bob")), self.core.guest(token=token("eve", jti="stolen"))
+        listener = self.core.guest(token=token("bob"))
+        guest = self.core.guest(token=token("eve", jti="stolen"))
         self.succeeds(listener, kinds.SUBSCRIBE, "door")
         self.succeeds(guest, kinds.WILL, "door", b"open")
         self.assertEqual(self.node.revoke(token="stolen"), 1)
@@ -223,7 +228,8 @@ class ReloadTests(RightsCase):
         self.denied(guest, kinds.PUBLISH, "a.1")
 
     def test_replaced_secret_requires_a_new_token(self):
-        honest, thief = self.core.guest(token=token("ann")), self.core.guest(token=token("ann"))
+        honest = self.core.guest(token=token("ann"))
+        thief = self.core.guest(token=token("ann"))
         self.node.reload(jwt=issuer(secret="n" * 32), expiry_warning_s=2)
         self.assertEqual(len(honest.take(kinds.REFRESH)), 1)
         self.succeeds(honest, kinds.REFRESH, body={"token": sign({"sub": "ann"}, key="n" * 32)})
@@ -245,18 +251,18 @@ class ReloadTests(RightsCase):
         self.node.reload(static=tuple(users.values()))
         guests = {name: self.core.guest(name, password="secret") for name in users}
         self.node.reload(static=(users["stays"], StaticUser(name="lost", password_scrypt=hashed("another"))))
-        closed = {name: each.peer.closed for name, each in guests.items()}
+        closed = {name: guest.peer.closed for name, guest in guests.items()}
         self.assertEqual(closed, {"fired": kinds.REVOKED, "lost": kinds.REVOKED, "stays": None})
 
     def test_one_of_a_users_keys_is_removed(self):
         keys = tuple(KeyUser(name="ann", key=letter * 43 + "=") for letter in "AB")
         self.node.reload(keys=keys)
         guests = [Guest(self.core), Guest(self.core)]
-        for guest, each in zip(guests, keys, strict=True):
-            guest.peer.key = each.key
+        for guest, key_user in zip(guests, keys, strict=True):
+            guest.peer.key = key_user.key
             guest.hello()
         self.node.reload(keys=keys[1:])
-        self.assertEqual([each.peer.closed for each in guests], [kinds.REVOKED, None])
+        self.assertEqual([guest.peer.closed for guest in guests], [kinds.REVOKED, None])
 
     def test_user_removed_from_subscribe_for(self):
         for users in (("ann", "bob"), ("bob",)):
@@ -265,7 +271,7 @@ class ReloadTests(RightsCase):
             self.node.reload()
             if "ann" in users:
                 guests = [self.core.guest(token=token(user, {})) for user in users]
-        self.assertEqual([self.ended(each) for each in guests], [{(kinds.UNSUBSCRIBE, "staff")}, set()])
+        self.assertEqual([self.ended(guest) for guest in guests], [{(kinds.UNSUBSCRIBE, "staff")}, set()])
 
     def test_anonymous_sessions(self):
         self.node.reload(order=("jwt", "anonymous"))
@@ -296,7 +302,8 @@ class ReloadTests(RightsCase):
 
 class StoredSessionTests(SynchronousTestCase):
     def setUp(self):
-        self.disk, self.directory = Disk(), self.mktemp()
+        self.disk = Disk()
+        self.directory = self.mktemp()
         self.start()
 
     def start(self, at=0.0, **auth):
@@ -331,9 +338,11 @@ class StoredSessionTests(SynchronousTestCase):
         self.store(token("dev", exp=self.node.core.hub.wall() + 100))
         self.start(at=98)
         self.assertEqual(len(self.node.core.hub.sessions), 1)
+
         saved = dict(self.disk.sessions)
         self.node.core.pass_time(4)
         self.assertEqual(self.node.core.hub.sessions, {})
+
         self.disk.sessions = saved
         self.start(at=101)
         self.assertEqual((self.node.core.hub.sessions, self.disk.sessions), ({}, {}))
@@ -343,6 +352,7 @@ class StoredSessionTests(SynchronousTestCase):
         self.start(jwt=issuer(permissions={}))
         (session,) = self.node.core.hub.sessions.values()
         self.assertEqual(session.subscriptions, {})
+
         self.mqtt.turn()
         self.start(jwt=issuer(secret="n" * 32))
         self.assertEqual(self.node.core.hub.sessions, {})
@@ -370,6 +380,7 @@ class StoredSessionTests(SynchronousTestCase):
         (stored,) = self.disk.sessions.values()
         stored.parts[CORE] = msgspec.msgpack.encode(msgspec.msgpack.decode(stored.parts[CORE], type=Older))
         self.assertEqual(core_state(stored.parts[CORE]).credential, {})
+
         self.start()
         (session,) = self.node.core.hub.sessions.values()
         self.assertEqual(list(session.subscriptions), ["secret.m"])
@@ -409,7 +420,8 @@ class RoomTests(RoomCase):
         player = self.player("ann")
         player.join()
         player.read()
-        core, session = self.nodes[-1].core, player.guest.connection.session
+        core = self.nodes[-1].core
+        session = player.guest.connection.session
         core.sessions.rebind(session, attrs.evolve(session.identity, permissions=Permissions(Permit())))
         self.wait(3)
         (left,) = player.guest.take(kinds.PUSH)
@@ -419,7 +431,8 @@ class RoomTests(RoomCase):
         self.count = 3
         self.start()
         player = self.player("ann")
-        core, session = self.nodes[-1].core, player.guest.connection.session
+        core = self.nodes[-1].core
+        session = player.guest.connection.session
         seq = player.guest.send(kinds.PULL, "$room.join", {"room": "game.*", "create": True})
         self.assertEqual(player.guest.take(kinds.REPLY), [])
         core.sessions.rebind(session, attrs.evolve(session.identity, permissions=Permissions(Permit())))

@@ -21,19 +21,16 @@ from relay.wire import kinds
 
 
 class Commands(SynchronousTestCase):
-    """The kind ``queue``."""
-
     def setUp(self):
         self.core = QueueCore(QueueRule(pattern="jobs", backoff_s_min=0, deliveries_max=1))
         self.ann = self.core.guest("ann")
 
     def test_peek_pages_without_consuming(self):
-        """What waits is shown as it is, and stays; in pages, and by size."""
         self.core.put(self.ann, body=b"one", name="job.one", ordering_key="k", ttl_ms=1000)
         self.core.put(self.ann, body=b"\xff", priority=0)
-        found = self.core.command(self.ann, "peek")
-        self.assertEqual(found["more"], False)
-        first, second = found["messages"]
+        page = self.core.command(self.ann, "peek")
+        self.assertEqual(page["more"], False)
+        first, second = page["messages"]
         self.assertEqual(b64decode(second.pop("data")), b"\xff")
         expected = {
             "offset": 1,
@@ -48,66 +45,75 @@ class Commands(SynchronousTestCase):
             "data": "b25l",
         }
         self.assertEqual(first, expected)
-        self.assertEqual([m["offset"] for m in self.core.command(self.ann, "peek", after=1)["messages"]], [2])
+        self.assertEqual(
+            [message["offset"] for message in self.core.command(self.ann, "peek", after=1)["messages"]], [2]
+        )
+
         self.core = QueueCore(config=Config(queue_limits=QueueLimits(peek_max=3, peek_bytes_max=1000)))
         ann = self.core.guest("ann")
         for _ in range(5):
             self.core.put(ann)
         self.assertEqual(len(self.core.command(ann, "peek", limit=100)["messages"]), 3)
+
         for _ in range(3):
             self.core.put(ann, "large", b"x" * 2000)
-        found = self.core.command(ann, "peek", "large")
-        self.assertEqual((len(found["messages"]), found["more"]), (1, True))
+        page = self.core.command(ann, "peek", "large")
+        self.assertEqual((len(page["messages"]), page["more"]), (1, True))
 
     def test_paused_queue_delivers_nothing(self):
-        """Nothing is delivered until it is resumed; what is held may be settled."""
         worker = self.core.worker()
         self.core.put(self.ann)
-        self.assertEqual([n for n, _ in self.core.deliveries(worker)], [1])
+        self.assertEqual([offset for offset, _ in self.core.deliveries(worker)], [1])
+
         self.assertEqual(self.core.command(self.ann, "pause"), {"paused": True})
         self.core.put(self.ann)
         seq = worker.send(kinds.ACK, "jobs", offset=1)
         self.assertEqual(self.core.deliveries(worker), [])
         self.core.pass_time(1)
         self.assertEqual(self.core.command(self.ann, "info")["waiting"], 1)
+
         self.core.command(self.ann, "resume")
-        self.assertEqual([n for n, _ in self.core.deliveries(worker)], [2])
+        self.assertEqual([offset for offset, _ in self.core.deliveries(worker)], [2])
         self.assertTrue(seq)
 
     def test_purge_removes_all_earlier_messages(self):
-        """All that wait, those that are held, delayed and on their way too; what comes later is not touched."""
+        """That includes leased, delayed and unwritten messages."""
         worker = self.core.worker(credits=1)
         for deliver_at in (0, 0, int(self.core.hub.wall() * 1000) + 1000):
             self.core.put(self.ann, deliver_at=deliver_at)
         self.core.deliveries(worker)
+
         self.ann.send(kinds.PUSH, "job", queue="jobs")
         self.assertEqual(self.core.command(self.ann, "purge"), {"removed": 4})
         self.assertEqual(self.core.command(self.ann, "info")["waiting"], 0)
         late = worker.send(kinds.ACK, "jobs", offset=1)
         self.core.pass_time(2)
         self.assertEqual(worker.answer(late).get(kinds.ERROR_CODE), errors.NotFound.code)
+
         self.core.put(self.ann)
-        self.assertEqual([n for n, _ in self.core.deliveries(worker)], [5])
+        self.assertEqual([offset for offset, _ in self.core.deliveries(worker)], [5])
 
     def test_dead_letters_are_listed_requeued_and_removed(self):
-        """Dead messages are listed with the reason, requeued and removed, some or all."""
         worker = self.core.worker(credits=2000)
         for _ in range(1205):
             self.ann.send(kinds.PUSH, "job", queue="jobs", seq=0)
-        numbers = [n for n, _ in self.core.deliveries(worker)]
+        numbers = [offset for offset, _ in self.core.deliveries(worker)]
         self.assertEqual(len(numbers), 1205)
+
         worker.send(kinds.NACK, "jobs", {"offsets": numbers, "reason": "why"})
         self.core.turn()
         info = self.core.command(self.ann, "info")
         self.assertEqual((info["waiting"], info["dead"]), (0, 1205))
-        found = self.core.command(self.ann, "dead", after=7, limit=1)
-        self.assertEqual((found["messages"][0]["offset"], found["messages"][0]["reason"]), (8, "why, delivery 1"))
+        page = self.core.command(self.ann, "dead", after=7, limit=1)
+        self.assertEqual((page["messages"][0]["offset"], page["messages"][0]["reason"]), (8, "why, delivery 1"))
+
         self.assertEqual(self.core.command(self.ann, "requeue", offsets=[3, 3, 9999]), {"requeued": 1})
         (again,) = worker.take(kinds.PUSH)
         self.assertEqual((again.get(kinds.OFFSET), again.get(kinds.DELIVERIES)), (3, 1))
         self.assertEqual(self.core.command(self.ann, "remove", offsets=[1, 2]), {"removed": 2})
         self.assertEqual(self.core.command(self.ann, "requeue"), {"requeued": 1202})
         self.assertEqual(len(self.core.deliveries(worker)), 1202)
+
         worker.send(kinds.NACK, "jobs", {"offsets": numbers[3:], "dead": True})
         self.core.turn()
         self.assertEqual(self.core.command(self.ann, "remove"), {"removed": 1202})
@@ -115,7 +121,7 @@ class Commands(SynchronousTestCase):
         self.assertEqual((info["waiting"], info["dead"]), (1, 0))
 
     def test_letters_that_cannot_be_published(self):
-        """Refused at once or later, it is a line in the log; the message is dead all the same."""
+        """The failure is logged, and the message is dead all the same."""
 
         def refuse(realm, message):
             raise errors.Denied("no")
@@ -125,6 +131,7 @@ class Commands(SynchronousTestCase):
         lines: Any = []
         globalLogPublisher.addObserver(lines.append)
         self.addCleanup(globalLogPublisher.removeObserver, lines.append)
+
         for number, publish in enumerate((refuse, lambda realm, message: fail(errors.Full("no room"))), 1):
             core.queues.registry.letters.publish = publish
             core.put(ann)
@@ -134,11 +141,11 @@ class Commands(SynchronousTestCase):
         self.assertEqual([line["error"] for line in lines if line.get("queue") == "jobs"], ["no", "no room"])
 
     def test_unknown_command_is_refused(self):
-        """What is no command is refused; a queue that is not there is empty."""
-        numbers = [{"op": "remove", "offsets": [each]} for each in (0, 2**63)]
+        numbers = [{"op": "remove", "offsets": [offset]} for offset in (0, 2**63)]
         for body in ({"op": "drop"}, {}, {"op": "peek", "limit": 0}, {"op": "peek", "after": 2**63}, *numbers):
             seq = self.ann.send(kinds.QUEUE_KIND, "jobs", body)
             self.assertEqual(self.ann.answer(seq).get(kinds.ERROR_CODE), errors.BadBody.code, body)
+
         for op, answer in (
             (
                 "info",
@@ -162,7 +169,6 @@ class Commands(SynchronousTestCase):
         self.assertEqual(self.core.queues.registry.queues, {})
 
     def test_node_without_store_rejects_commands(self):
-        """A node that keeps no queues says so."""
         self.core.queues.registry._store = None
         for kind, more in (
             (kinds.CONSUME, {}),
@@ -174,42 +180,41 @@ class Commands(SynchronousTestCase):
 
 
 class Targets(SynchronousTestCase):
-    """Which queue a push goes to."""
-
     def test_level_decides_whether_push_is_stored(self):
-        """Level 0 is told to who is there, 1 and 2 are stored; a device, a session or all have no inbox."""
+        """Level 0 is delivered directly. Higher levels go to an inbox, which only users have."""
         core = QueueCore()
         ann, bob = core.guest("ann"), core.guest("bob")
-        for level, told in ((0, 1), (1, 0)):
+        for level, delivered in ((0, 1), (1, 0)):
             seq = ann.send(kinds.PUSH, "n", b"x", user="bob", level=level)
             core.turn()
-            self.assertEqual(len(bob.take(kinds.PUSH)), told)
-            self.assertEqual(kinds.OFFSET in (ann.answer(seq).fields or {}), not told)
+            self.assertEqual(len(bob.take(kinds.PUSH)), delivered)
+            self.assertEqual(kinds.OFFSET in (ann.answer(seq).fields or {}), not delivered)
+
         for target in ({"session": "s"}, {"all": True}, {"procedure": "p"}, {"user": "bob", "device": "d"}):
             seq = ann.send(kinds.PUSH, "n", level=1, **target)
             self.assertEqual(ann.answer(seq).get(kinds.ERROR_CODE), errors.Unsupported.code, target)
 
     def test_idempotency_key_is_scoped_to_user_and_window(self):
-        """A key is one user's; a repetition within the window has the first one's number, after it a new one."""
         core = QueueCore(QueueRule(pattern="jobs", idempotency_s=5))
         ann, bob = core.guest("ann"), core.guest("bob")
         worker = core.worker()
         for guest, number in ((ann, 1), (ann, 1), (core.guest("ann"), 1), (bob, 2)):
             answer = core.put(guest, idempotency_key="k", level=2)
             self.assertEqual(answer.get(kinds.OFFSET), number)
-        self.assertEqual([n for n, _ in core.deliveries(worker)], [1, 2])
+        self.assertEqual([offset for offset, _ in core.deliveries(worker)], [1, 2])
+
         worker.send(kinds.ACK, "jobs", offset=1)
         core.turn()
         self.assertEqual(core.put(ann, idempotency_key="k").get(kinds.OFFSET), 1)
         for other in ({"body": b"y"}, {"name": "other"}):
             self.assertEqual(core.put(ann, idempotency_key="k", **other).get(kinds.ERROR_CODE), errors.Conflict.code)
         self.assertEqual(core.put(ann, idempotency_key="k").get(kinds.REPEATED), True)
+
         core.pass_time(6)
         answer = core.put(ann, idempotency_key="k", body=b"y")
         self.assertEqual((answer.get(kinds.OFFSET), answer.get(kinds.REPEATED)), (3, None))
 
     def test_rule_can_route_push_to_inbox(self):
-        """The name's rule may ask for the inbox: always, or when no session is connected; a level counts before it."""
         rules = (PushRule(pattern="mail.**", inbox="always"), PushRule(pattern="call.*", inbox="away"))
         core = QueueCore(config=Config(pushes=rules))
         ann = core.guest("ann")
@@ -220,6 +225,7 @@ class Targets(SynchronousTestCase):
             return kinds.OFFSET in (ann.answer(seq).fields or {})
 
         self.assertEqual([stored(name) for name in ("mail.1", "call.1", "other")], [True, True, False])
+
         bob = core.guest("bob", features=["resume"])
         self.assertEqual([stored(name) for name in ("mail.1", "call.1", "other")], [True, False, False])
         self.assertFalse(stored("mail.1", level=0))
@@ -227,7 +233,6 @@ class Targets(SynchronousTestCase):
         self.assertTrue(stored("call.1"))
 
     def test_each_operation_needs_its_permission(self):
-        """push for putting, consume and manage for the rest; the own inbox is always allowed, others' never."""
         permit = Permit(push=("jobs.*", "{user}"), consume=("jobs.a",), manage=("jobs.{user}",))
         core = QueueCore(permit=permit)
         bob = core.guest("bob")
@@ -254,7 +259,6 @@ class Targets(SynchronousTestCase):
             self.assertEqual(bob.answer(seq).get(kinds.ERROR_CODE), code, (kind, name, more))
 
     def test_queues_are_separate_per_realm(self):
-        """The same name in another realm is another queue."""
         core = QueueCore()
         ann, eve = core.guest("ann"), core.guest("eve", realm="other")
         core.put(ann)
@@ -262,8 +266,8 @@ class Targets(SynchronousTestCase):
         self.assertEqual(core.put(eve).get(kinds.OFFSET), 1)
 
     def test_first_matching_rule_applies(self):
-        """The first that matches; a name that begins with $ only by a pattern that does, an inbox as $inbox."""
-        rules = [QueueRule(pattern=each) for each in ("a.b", "**", "$inbox", "$*")]
+        """A name that starts with ``$`` needs a pattern that does too. Every inbox matches as ``$inbox``."""
+        rules = [QueueRule(pattern=glob) for glob in ("a.b", "**", "$inbox", "$*")]
         for name, pattern in (
             ("a.b", "a.b"),
             ("a.c", "**"),
@@ -274,7 +278,6 @@ class Targets(SynchronousTestCase):
             self.assertEqual(rule_of(rules, name).pattern, pattern, name)
 
     def test_reloaded_rules_apply_to_existing_queues(self):
-        """Rules read again count for queues that are there."""
         core = QueueCore(QueueRule(pattern="jobs", messages_max=1))
         ann = core.guest("ann")
         core.put(ann)
@@ -284,5 +287,4 @@ class Targets(SynchronousTestCase):
         self.assertEqual(core.put(ann).kind, kinds.REPLY)
 
     def test_everything_is_allowed_by_default(self):
-        """Everything is allowed by default, as elsewhere."""
         self.assertTrue(permissions_for(EVERYTHING, "ann").allows("consume", "jobs"))

@@ -14,16 +14,13 @@ from relay.wire import kinds
 
 
 class CountTests(SynchronousTestCase):
-    """Lines by queue."""
-
     def lines(self, core: QueueCore) -> dict[str, float]:
-        """The samples about single queues, by what identifies them."""
+        """Return the per-queue samples by name and labels."""
         text = MetricsEndpoint(core.gate).text()[0].decode()
-        found = re.findall(r"^relay_queue_(\w+)\{(.*)\} (.*)$", text, re.MULTILINE)
-        return {f"{name} {labels}": float(value) for name, labels, value in found}
+        samples = re.findall(r"^relay_queue_(\w+)\{(.*)\} (.*)$", text, re.MULTILINE)
+        return {f"{name} {labels}": float(value) for name, labels, value in samples}
 
     def test_metrics_are_reported_per_queue(self) -> None:
-        """What came, was done, failed and waits; a queue that is empty again keeps its line."""
         core = QueueCore(QueueRule(pattern="jobs", deliveries_max=1))
         ann = core.guest("ann")
         worker = core.worker(credits=2)
@@ -32,19 +29,19 @@ class CountTests(SynchronousTestCase):
         worker.send(kinds.ACK, "jobs", offset=1)
         worker.send(kinds.NACK, "jobs", {"dead": True}, offset=2)
         core.turn()
-        found = self.lines(core)
+
+        samples = self.lines(core)
         labels = 'queue="jobs",realm="default"'
         counted = ("put", "delivered", "acked", "dead")
-        events = {event: found[f'events_total event="{event}",{labels}'] for event in counted}
+        events = {event: samples[f'events_total event="{event}",{labels}'] for event in counted}
         self.assertEqual(events, {"put": 3, "delivered": 3, "acked": 1, "dead": 1})
-        self.assertEqual([found[f"{each} {labels}"] for each in ("size", "dead_size", "consumers")], [1, 1, 1])
+        self.assertEqual([samples[f"{metric} {labels}"] for metric in ("size", "dead_size", "consumers")], [1, 1, 1])
 
     def test_queues_over_metrics_limit_are_aggregated(self) -> None:
-        """Above ``metrics_max`` queues are counted together; all inboxes have one line."""
         core = QueueCore(config=Config(queue_limits=QueueLimits(metrics_max=2)))
         ann = core.guest("ann")
         for name in ("a", "b", "c", "d"):
             core.put(ann, queue=name, body=b"x")
-        found = self.lines(core)
-        sizes = {key.split('"')[1]: value for key, value in found.items() if key.startswith("size")}
+        samples = self.lines(core)
+        sizes = {key.split('"')[1]: value for key, value in samples.items() if key.startswith("size")}
         self.assertEqual(sizes, {"a": 1, "b": 1, "(others)": 2})

@@ -21,43 +21,44 @@ from relay.test.support.clusters.slot_cluster import NOW_MS, SlotCluster
 from relay.test.support.fixtures.core import Guest
 from relay.wire import kinds
 
-OVER_S = CLAIMS_S + 0.3
+PAST_CLAIMS_S = CLAIMS_S + 0.3
 
 
 class Failover(ThreeNodes):
-    """Node 1 leads at first; ann puts at node 2, bob consumes at node 3."""
+    """Node 1 leads at first. Ann enqueues on node 2, and Bob consumes on node 3."""
 
     def setUp(self) -> None:
         self.cluster = Cluster(3, QueueRule(pattern="**", backoff_s_min=0.0, window=4))
-        self.ann, self.bob = self.guest(2, "ann"), self.guest(3, "bob")
+        self.ann = self.guest(2, "ann")
+        self.bob = self.guest(3, "bob")
 
     def hold(self, count: int = 1, credits: int = 10) -> None:
-        """Bob gets so many."""
+        """Deliver ``count`` messages to Bob, who leaves them unacknowledged."""
         self.consume(self.bob, credits)
         self.put(self.ann, *[b"%d" % (number + 1) for number in range(count)])
         self.assertEqual(len(self.got(self.bob)), count)
 
     def stored(self) -> list[int]:
-        """The numbers of the messages in the store."""
-        found: list[Any] = []
-        self.cluster.store.load("default", "jobs", 0, 100, False, found.append)
+        """Return the offsets of the messages in the store."""
+        pages: list[Any] = []
+        self.cluster.store.load("default", "jobs", 0, 100, False, pages.append)
         self.cluster.run(0.5)
-        return [each.number for each in found[0]]
+        return [message.number for message in pages[0]]
 
     def answers(self, guest: Guest, *seqs: int) -> list[int]:
-        """Their kinds, when the new leader delivers."""
-        self.cluster.run(OVER_S)
+        """Wait for the claim period to end, and return the kinds of the replies."""
+        self.cluster.run(PAST_CLAIMS_S)
         return [guest.answer(seq).kind for seq in seqs]
 
-    def keep(self, name: str) -> list[Any]:
-        """The store does nothing of that until the test calls what is in the list."""
-        kept: list[Any] = []
+    def defer_store_calls(self, name: str) -> list[Any]:
+        """Defer calls to a store method. Return a list of functions that perform them."""
+        deferred: list[Any] = []
         original = getattr(self.cluster.store, name)
-        self.patch(self.cluster.store, name, lambda *arguments: kept.append(partial(original, *arguments)))
-        return kept
+        self.patch(self.cluster.store, name, lambda *arguments: deferred.append(partial(original, *arguments)))
+        return deferred
 
     def test_acknowledged_before_it_is_read(self):
-        """The new leader has not read the message yet when the acknowledgement comes."""
+        """The acknowledgement arrives before the new leader has read the message."""
         self.hold()
         self.cluster.delay_reads(lambda: 0.1)
         self.cluster.kill(1)
@@ -67,11 +68,11 @@ class Failover(ThreeNodes):
         self.assertEqual((self.got(self.bob), self.stored()), ([], []))
 
     def test_lease_beyond_read_window_survives(self):
-        """It is far behind what the new leader reads by itself; renewals and refusals count too."""
         eve = self.guest(1, "eve")
         self.consume(eve, 20)
         self.put(self.ann, *[b"x"] * 20)
         self.hold(3, 3)
+
         self.cluster.kill(1)
         self.cluster.lead(2)
         renewed = self.bob.send(kinds.RENEW, "jobs", offset=21)
@@ -80,19 +81,18 @@ class Failover(ThreeNodes):
         self.assertEqual((self.bob.answer(renewed).body, self.stored()[-2:]), (b"", [21, 23]))
 
     def test_ack_waits_until_store_is_readable(self):
-        """The acknowledgement waits until the store can be read."""
         self.hold()
         self.cluster.kill(1)
         failing = self.patch(self.cluster.store, "load", lambda *arguments: arguments[-1](Unavailable("busy")))
         seq = self.bob.send(kinds.ACK, "jobs", offset=1)
         self.cluster.lead(2)
         self.cluster.run(0.2)
+
         failing.restore()
         self.cluster.run(1.0)
         self.assertEqual((self.answers(self.bob, seq), self.stored()), ([kinds.REPLY], []))
 
     def test_lease_survives_two_leader_changes(self):
-        """The second leader hands over while it reads what is held."""
         self.hold()
         self.cluster.delay_reads(lambda: 0.1)
         self.cluster.kill(1)
@@ -103,25 +103,26 @@ class Failover(ThreeNodes):
         self.assertEqual((self.answers(self.bob, seq), self.stored()), ([kinds.REPLY], []))
 
     def test_old_leaders_late_delivery_is_not_duplicated(self):
-        """What comes from the leader before, behind the consume at the next, is delivered by that one, once."""
         self.consume(self.bob)
         self.cluster.slow[1] = []
         self.guest(1, "eve").send(kinds.PUSH, "job", b"1", queue="jobs")
         self.cluster.run()
+
         self.cluster.lead(2)
         self.cluster.run(0.1)
         del self.cluster.slow[1][1:]  # it dies before it can say that it leads no more
         self.cluster.arrive(1)
-        self.cluster.run(OVER_S)
+        self.cluster.run(PAST_CLAIMS_S)
         self.assertEqual(self.got(self.bob), [(1, b"1", 1)])
         self.assertEqual((self.ack(self.bob, 1).kind, self.stored()), (kinds.REPLY, []))
 
     def test_delivery_lost_with_a_link(self):
-        """It comes again when the link is back, not when its lease is over, and costs no credit."""
+        """It is redelivered when the link returns, without waiting for the lease or using a credit."""
         self.consume(self.bob, 1)
         self.cluster.mute.add(1)
         self.guest(1, "eve").send(kinds.PUSH, "job", b"1", queue="jobs")
         self.cluster.run()
+
         self.cluster.mute.clear()
         self.cluster.nodes[1].host.lost(3)
         self.cluster.nodes[3].clients.lost(1)
@@ -129,7 +130,6 @@ class Failover(ThreeNodes):
         self.assertEqual(self.got(self.bob), [(1, b"1", 1)])
 
     def test_requests_do_not_wait_for_silent_leader(self):
-        """Acknowledgements and puts do not wait for a node that has fallen silent, when another one leads."""
         self.hold()
         self.cluster.slow[1] = []
         seq = self.bob.send(kinds.ACK, "jobs", offset=1)
@@ -140,48 +140,49 @@ class Failover(ThreeNodes):
         self.assertEqual((self.ann.answer(put).get(kinds.OFFSET), self.stored()), (2, [2]))
 
     def test_both_acks_count_after_late_claim(self):
-        """Bob's node is too late, and eve has got the message: both acknowledgements count, in any order."""
+        """Bob's node claims its leases too late, so Eve gets the same messages."""
         eve = self.guest(2, "eve")
         self.hold(2)
         self.cluster.believed[3] = 0
         self.cluster.lead(2)
         self.consume(eve)
-        self.cluster.run(OVER_S)
+        self.cluster.run(PAST_CLAIMS_S)
         self.assertEqual(len(self.got(eve)), 2)
+
         self.cluster.believed.clear()
         self.cluster.nodes[3].clients.schedule_check()
         self.cluster.run(0.2)
-        turns = ((self.bob, 1), (eve, 1), (eve, 2), (self.bob, 2))
-        self.assertEqual([self.ack(*each).kind for each in turns], [kinds.REPLY] * 4)
+        acks = ((self.bob, 1), (eve, 1), (eve, 2), (self.bob, 2))
+        self.assertEqual([self.ack(*ack).kind for ack in acks], [kinds.REPLY] * 4)
         self.assertEqual((self.stored(), self.ack(self.bob, 1).kind), ([], kinds.ERROR))
 
     def test_stall_does_not_shorten_claim_period(self):
-        """Time in which the new leader did not run is no time for claims."""
         eve = self.guest(2, "eve")
         self.hold()
         self.cluster.believed[3] = 0
         self.cluster.lead(2)
         self.consume(eve)
         self.cluster.clock.advance(5.0)
+
         self.cluster.believed.clear()
         self.cluster.nodes[3].clients.schedule_check()
-        self.cluster.run(OVER_S)
+        self.cluster.run(PAST_CLAIMS_S)
         self.assertEqual((self.got(eve), self.got(self.bob)), ([], []))
 
     def test_asked_again_while_it_is_stored(self):
-        """An acknowledgement that is sent again is not answered before the store has the first."""
+        """A retransmitted acknowledgement is not answered until the first one is stored."""
         self.hold()
-        settles = self.keep("settle")
+        settles = self.defer_store_calls("settle")
         seq = self.bob.send(kinds.ACK, "jobs", offset=1)
         self.cluster.run()
         self.cluster.nodes[3].clients.lost(1)
         self.cluster.run(0.3)
-        self.assertEqual([each for each in self.bob.got if each.seq == seq], [])
+        self.assertEqual([reply for reply in self.bob.got if reply.seq == seq], [])
+
         settles.pop()()
         self.assertEqual((self.answers(self.bob, seq), settles), ([kinds.REPLY], []))
 
     def test_redelivery_before_nack_reply_is_held(self):
-        """The second delivery came before the answer to the refusal: it is held all the same."""
         self.hold()
         self.bob.send(kinds.NACK, "jobs", offset=1)
         self.cluster.run(0.2)
@@ -191,18 +192,18 @@ class Failover(ThreeNodes):
         self.assertEqual((self.ack(self.bob, 1).kind, self.stored()), (kinds.REPLY, []))
 
     def test_stopped_consumer_settles_at_new_leader(self):
-        """It settles what it holds at the next leader, gets nothing new, and is forgotten then."""
         self.hold()
         self.bob.send(kinds.UNCONSUME, "jobs")
         self.cluster.run()
+
         self.cluster.lead(2)
         self.put(self.ann, b"2")
-        self.cluster.run(OVER_S)
+        self.cluster.run(PAST_CLAIMS_S)
         self.assertEqual((self.ack(self.bob, 1).kind, self.got(self.bob), self.stored()), (kinds.REPLY, [], [2]))
         self.assertEqual(self.cluster.nodes[2].core.queues.hosted.sessions, {})
 
     def test_settled_while_it_is_read(self):
-        """The leader before had an acknowledgement on its way, which a read of the new one has not seen."""
+        """The old leader's acknowledgement is stored while the new leader is reading the message."""
         self.put(self.ann, b"1")
         self.cluster.delay_reads(lambda: 0.1)
         self.cluster.lead(2)
@@ -210,35 +211,35 @@ class Failover(ThreeNodes):
         settle = QueueSettlement("default", "jobs", 1, ACKED, 1)
         self.cluster.store.settle([settle], None)
         self.cluster.nodes[2].leadership.gone(settle)
-        self.cluster.run(OVER_S)
+        self.cluster.run(PAST_CLAIMS_S)
         self.assertEqual(self.got(self.bob), [])
 
     def test_put_of_an_earlier_leadership(self):
-        """It is stored when the node leads again, and its consumers are back."""
+        """The put is stored only after its node has lost and regained the leadership."""
         self.consume(self.bob)
-        puts = self.keep("put")
+        puts = self.defer_store_calls("put")
         self.ann.send(kinds.PUSH, "job", b"1", queue="jobs")
         self.cluster.run()
+
         self.cluster.nodes[1].leadership.hand_over(lambda realm, name: True)
         self.cluster.store.states(partial(take_over, self.cluster.nodes[1]))
-        self.cluster.run(OVER_S)
+        self.cluster.run(PAST_CLAIMS_S)
         puts.pop()()
         self.cluster.run()
         self.assertEqual(self.got(self.bob), [(1, b"1", 1)])
 
     def test_retried_puts_keep_their_order(self):
-        """Those that were lost with the leader are stored before later ones."""
         self.consume(self.bob)
         self.ann.send(kinds.PUSH, "job", b"1", queue="jobs")
         self.ann.send(kinds.PUSH, "job", b"2", queue="jobs")
         self.cluster.kill(1)
         self.cluster.lead(3)
         self.put(self.ann, b"3", b"4")
-        self.cluster.run(OVER_S)
+        self.cluster.run(PAST_CLAIMS_S)
         self.assertEqual([body for _, body, _ in self.got(self.bob)], [b"1", b"2", b"3", b"4"])
 
     def test_order_at_a_leader_that_begins(self):
-        """It refuses the first put, and would take the second."""
+        """A node that is just taking over rejects the first put, but would accept the second."""
         self.consume(self.bob)
         self.cluster.lead(0)
         self.cluster.believed[2] = 3
@@ -246,7 +247,7 @@ class Failover(ThreeNodes):
         self.ann.send(kinds.PUSH, "job", b"1", queue="jobs")
         self.cluster.clock.callLater(0, self.cluster.lead, 3)
         self.put(self.ann, b"2")
-        self.cluster.run(OVER_S)
+        self.cluster.run(PAST_CLAIMS_S)
         self.assertEqual([body for _, body, _ in self.got(self.bob)], [b"1", b"2"])
 
     def overtaking_put(self, recover) -> None:
@@ -263,21 +264,22 @@ class Failover(ThreeNodes):
 
     def test_order_when_the_leader_is_reelected_unnoticed(self):
         """The leader rejects a put while it is out of office, and gets the next one after it is back."""
-        self.cluster.leader, self.cluster.believed[2] = 0, 1
+        self.cluster.leader = 0
+        self.cluster.believed[2] = 1
         self.overtaking_put(partial(setattr, self.cluster, "leader", 1))
 
     def test_order_when_the_store_is_briefly_unavailable(self):
         """The leader's store fails one put, and has recovered when the next one arrives."""
 
         def fail(batch, done):
-            for each in batch:
-                each.error = Unavailable("no majority")
+            for put in batch:
+                put.error = Unavailable("no majority")
             done(batch)
 
         self.overtaking_put(self.patch(self.cluster.store, "put", fail).restore)
 
     def test_put_again_into_a_full_queue(self):
-        """A put that the leader before has stored is not said to be not done, though the next has no room for it."""
+        """The old leader stored the put, so the outcome must not be "not_done" when the retry finds no space."""
         self.cluster = Cluster(3, QueueRule(pattern="**", messages_max=1))
         ann = self.guest(2, "ann")
         self.cluster.mute.add(1)
@@ -291,11 +293,12 @@ class Failover(ThreeNodes):
     def retry_into_small_queue(self, *bodies: bytes) -> list[Any]:
         """Retry puts at a new leader whose queue holds only one large message, drain it, and return the answers."""
         self.cluster = Cluster(3, QueueRule(pattern="**", bytes_max=3000))
-        ann, self.bob = self.guest(2, "ann"), self.guest(3, "bob")
+        ann = self.guest(2, "ann")
+        self.bob = self.guest(3, "bob")
         seqs = [ann.send(kinds.PUSH, "job", body, queue="jobs") for body in bodies]
         self.cluster.kill(1)
         self.cluster.lead(3)
-        self.cluster.run(OVER_S)
+        self.cluster.run(PAST_CLAIMS_S)
         self.consume(self.bob)
         self.assertEqual(self.ack(self.bob, 1).kind, kinds.REPLY)
         self.cluster.run(0.5)
@@ -306,16 +309,16 @@ class Failover(ThreeNodes):
         """The second put does not fit but the third does. The second then fails, although there is space later."""
         answers = self.retry_into_small_queue(b"1" * 2000, b"2" * 2000, b"3")
         self.assertEqual([body[:1] for _, body, _ in self.got(self.bob)], [b"1", b"3"])
-        self.assertEqual([each.kind for each in answers], [kinds.REPLY, kinds.ERROR, kinds.REPLY])
+        self.assertEqual([reply.kind for reply in answers], [kinds.REPLY, kinds.ERROR, kinds.REPLY])
         self.assertIsInstance(error_of(answers[1]), Full)
         self.assertEqual(answers[1].get(kinds.OUTCOME), "unknown")
 
     def test_retried_put_waits_for_space_unless_overtaken(self):
         answers = self.retry_into_small_queue(b"1" * 2000, b"2" * 2000)
-        self.assertEqual([each.get(kinds.OFFSET) for each in answers], [1, 2])
+        self.assertEqual([reply.get(kinds.OFFSET) for reply in answers], [1, 2])
 
     def test_read_before_it_is_reported(self):
-        """A read sees a message before the store says that it has it: it is delivered once."""
+        """A read finds the message before the store has confirmed the put. It is delivered only once."""
         reports: list[Any] = []
         put = self.cluster.store.put
         self.patch(self.cluster.store, "put", lambda batch, done: put(batch, lambda _: reports.append((done, batch))))
@@ -323,57 +326,55 @@ class Failover(ThreeNodes):
         self.cluster.run()
         self.consume(self.bob)
         self.assertEqual((self.got(self.bob), self.ack(self.bob, 1).kind), ([(1, b"1", 1)], kinds.REPLY))
+
         done, batch = reports.pop()
         done(batch)
         self.cluster.run()
         self.assertEqual(self.got(self.bob), [])
 
     def test_added_credits_survive_leader_change(self):
-        """Those that a consumer has added count at the next leader."""
         self.consume(self.bob, 0)
         self.bob.send(kinds.CREDIT, "jobs", credits=2)
         self.cluster.run()
         self.cluster.lead(2)
         self.put(self.ann, b"1", b"2", b"3")
-        self.cluster.run(OVER_S)
+        self.cluster.run(PAST_CLAIMS_S)
         self.assertEqual(len(self.got(self.bob)), 2)
 
     def test_ack_without_leader_times_out(self):
-        """It fails in time, as other requests do; the consumer goes on when somebody leads."""
         self.hold()
         self.cluster.kill(1)
         self.cluster.run(2.0)
         seq = self.bob.send(kinds.ACK, "jobs", offset=1)
         self.cluster.run(ACCEPT_TIMEOUT_S + 1.2)
         self.assertEqual(self.bob.answer(seq).get(kinds.OUTCOME), "not_done")
+
         self.cluster.lead(2)
-        self.cluster.run(OVER_S)
+        self.cluster.run(PAST_CLAIMS_S)
         self.assertEqual([number for number, _, _ in self.got(self.bob)], [1])
 
     def test_unanswered_request_times_out(self):
-        """A leader that stays, and says nothing, keeps no client waiting for ever."""
         self.cluster.mute.add(1)
         seq = self.ann.send(kinds.PUSH, "job", b"1", queue="jobs")
         self.cluster.run(RESPONSE_TIMEOUT_S + 1.5)
         self.assertEqual(self.ann.answer(seq).get(kinds.OUTCOME), "unknown")
 
     def test_forwarded_puts_count_against_pending_bytes(self):
-        """Puts for another node count against ``pending_bytes_max`` until they are answered."""
         hub = self.cluster.nodes[2].core.hub
         limits = structs.replace(hub.config.queue_limits, pending_bytes_max=2500)
         self.patch(hub, "config", structs.replace(hub.config, queue_limits=limits))
         for _ in range(2):
             answers = self.put(self.ann, *[bytes(1000)] * 3)
-            self.assertEqual([each.kind for each in answers], [kinds.REPLY, kinds.REPLY, kinds.ERROR])
+            self.assertEqual([reply.kind for reply in answers], [kinds.REPLY, kinds.REPLY, kinds.ERROR])
 
     def test_reply_to_earlier_incarnation_is_ignored(self):
-        """It does not acknowledge a put of the node's next life."""
         self.cluster.slow[1] = []
         self.ann.send(kinds.PUSH, "job", b"1", queue="jobs")
         self.cluster.run()
+
         self.cluster.kill(2)
         self.cluster.begin(2)
-        self.keep("put")
+        self.defer_store_calls("put")
         ann = self.guest(2, "ann")
         ann.take()
         ann.send(kinds.PUSH, "job", b"2", queue="jobs")
@@ -382,23 +383,25 @@ class Failover(ThreeNodes):
         self.assertEqual(ann.take(), [])
 
     def move(self) -> Guest:
-        """Bob's consumer goes on at node 2, under the id of its session."""
-        there = self.guest(2, "bob")
-        old, new = self.cluster.nodes[3], self.cluster.nodes[2]
+        """Migrate Bob's consumer to node 2, keeping its session ID."""
+        new_bob = self.guest(2, "bob")
+        old = self.cluster.nodes[3]
+        new = self.cluster.nodes[2]
         (session,) = old.core.hub.sessions.values()
-        moved = next(each for each in new.core.hub.sessions.values() if each.user == "bob")
+        moved = next(candidate for candidate in new.core.hub.sessions.values() if candidate.user == "bob")
         moved.sender = session.sender
         del old.core.hub.sessions[session.id]
         new.core.hub.sessions[session.id] = moved
         migration.import_consumers(new.clients, moved, migration.export_consumers(old.clients, session))
-        return there
+        return new_bob
 
     def test_moves_between_two_attempts(self):
-        """The old node had found no leader, and does not take the consumer back from the new one."""
+        """The old node was still looking for a leader, and must not reclaim the consumer."""
         self.consume(self.bob)
         self.cluster.believed[3] = 0
         self.cluster.nodes[3].clients.schedule_check()
         self.cluster.run()
+
         bob = self.move()
         self.cluster.believed.clear()
         self.cluster.run(0.3)
@@ -406,7 +409,7 @@ class Failover(ThreeNodes):
         self.assertEqual(self.got(bob), [(1, b"1", 1)])
 
     def test_moves_before_its_consume_arrives(self):
-        """That of the old node reaches the leader behind that of the new one."""
+        """The old node's consume request reaches the leader after the new node's."""
         self.consume(self.bob)
         late: list[Any] = []
 
@@ -418,6 +421,7 @@ class Failover(ThreeNodes):
         self.cluster.nodes[3].clients.lost(1)
         self.cluster.run()
         carrying.restore()
+
         bob = self.move()
         self.cluster.run()
         self.cluster.carry(*late.pop())
@@ -426,25 +430,24 @@ class Failover(ThreeNodes):
         self.assertEqual(self.got(bob), [(1, b"1", 1)])
 
     def test_acknowledgement_holds_a_move(self):
-        """Also while it waits for a leader; a consumer that only looks for one may move."""
+        """A pending acknowledgement blocks a migration, but a consumer that is looking for a leader does not."""
         self.hold()
         node = self.cluster.nodes[3]
         (session,) = node.core.hub.sessions.values()
         self.cluster.kill(1)
         self.cluster.run()
         self.assertFalse(node.clients.requests.has_pending(session))
+
         self.bob.send(kinds.ACK, "jobs", offset=1)
         self.assertTrue(node.clients.requests.has_pending(session))
+
         self.cluster.lead(2)
         self.cluster.run(0.3)
         self.assertFalse(node.clients.requests.has_pending(session))
 
 
 class SeveralGroups(SynchronousTestCase):
-    """A node that leads more than one, as after the death of another."""
-
     def test_puts_complete_in_order_across_groups(self):
-        """A put is not reported before an earlier one into its queue, whose batch waits for a slower group."""
         cluster = SlotCluster(self.mktemp())
         self.addCleanup(cluster.close)
         other = next(name for name in "bcdefgh" if cluster.slot(1, name) is not cluster.slot(1, "a"))
@@ -456,7 +459,7 @@ class SeveralGroups(SynchronousTestCase):
         cluster.groups.run(0.2)
         slow.held = False
         slow.run_once()
-        self.assertEqual([each.frame for each in reported if each.queue == "a"], [b"1", b"2"])
+        self.assertEqual([put.frame for put in reported if put.queue == "a"], [b"1", b"2"])
 
     def test_rejected_put_does_not_wait_for_another_group(self):
         """The leader learns of a temporary rejection at once, before it can accept a later put to that queue."""
@@ -466,6 +469,6 @@ class SeveralGroups(SynchronousTestCase):
         self.patch(cluster.slot(1, "a").supervisor, "refusal", lambda: "the replica is being rebuilt")
         reported: list[QueuePut] = []
         cluster.nodes[1].queues.put([QueuePut("r", name, b"1", NOW_MS) for name in ("a", other)], reported.extend)
-        self.assertEqual([each.queue for each in reported], ["a"])
+        self.assertEqual([put.queue for put in reported], ["a"])
         cluster.groups.run(0.2)
-        self.assertEqual([(each.queue, each.error is None) for each in reported], [("a", False), (other, True)])
+        self.assertEqual([(put.queue, put.error is None) for put in reported], [("a", False), (other, True)])

@@ -16,47 +16,46 @@ JOBS = QueueRule(pattern="jobs", lease_s=10, backoff_s_min=1, backoff_s_max=4)
 
 
 class Renewing(SynchronousTestCase):
-    """The kind ``renew``."""
-
     def make_core(self, **rule_options):
         return QueueCore(msgspec.structs.replace(JOBS, **rule_options))
 
-    def begin(self, **more):
-        """A queue with two messages, both held by ``worker``; keywords change the rule."""
+    def lease_two_messages(self, **more):
+        """Create a queue with two messages, both leased to ``worker``. Keywords override the rule."""
         self.core = self.make_core(**more)
-        self.ann, self.worker = self.core.guest("ann"), self.core.worker(credits=2)
+        self.ann = self.core.guest("ann")
+        self.worker = self.core.worker(credits=2)
         for _ in range(2):
             self.core.put(self.ann)
-        self.assertEqual([n for n, _ in self.core.deliveries(self.worker)], [1, 2])
+        self.assertEqual([offset for offset, _ in self.core.deliveries(self.worker)], [1, 2])
 
     def answer(self, guest, kind, body=None, **more):
-        """The answer to it."""
         seq = guest.send(kind, "jobs", body, **more)
         self.core.turn()
         return guest.answer(seq)
 
     def test_renewed_lease_prevents_redelivery(self):
-        """A consumer that is at work for longer than its lease says so, and nobody else gets the message; also when it
-        says so late, while the message waits for another delivery."""
-        self.begin()
+        """A late renewal also counts, as long as the message has not been redelivered."""
+        self.lease_two_messages()
         for pause_s in (9, 9, 10.2, 9, 9):
             self.core.pass_time(pause_s)
             answer = self.answer(self.worker, kinds.RENEW, {"offsets": [2]}, offset=1)
             self.assertEqual((answer.kind, answer.body), (kinds.REPLY, b""))
         self.assertEqual(self.core.deliveries(self.worker), [])
         self.assertEqual(self.core.command(self.ann, "info")["leased"], 2)
+
         self.assertEqual(self.answer(self.worker, kinds.ACK, offset=1).kind, kinds.REPLY)
         self.core.pass_time(11.2)
-        self.assertEqual([n for n, _ in self.core.deliveries(self.worker)], [2])
+        self.assertEqual([offset for offset, _ in self.core.deliveries(self.worker)], [2])
 
     def test_late_renewal_is_reported(self):
-        """What somebody else has, or nobody any more, is told apart when an answer is wanted; nothing is said else."""
-        self.begin(backoff_s_min=0)
+        self.lease_two_messages(backoff_s_min=0)
         other = self.core.worker()
         self.core.pass_time(10.2)
-        self.assertEqual([n for n, _ in self.core.deliveries(other)], [1, 2])
+        self.assertEqual([offset for offset, _ in self.core.deliveries(other)], [1, 2])
+
         answer = self.answer(self.worker, kinds.RENEW, {"offsets": [1, 2, 7]})
         self.assertEqual(msgspec.json.decode(answer.body), {"missing": [1, 2, 7]})
+
         self.worker.take()
         self.worker.send(kinds.RENEW, "jobs", offset=1, seq=0)
         self.ann.send(kinds.RENEW, "jobs", offset=1, seq=0)
@@ -64,14 +63,15 @@ class Renewing(SynchronousTestCase):
         self.assertEqual(self.answer(self.worker, kinds.RENEW).get(kinds.ERROR_CODE), errors.BadBody.code)
 
     def test_renew_is_a_feature(self):
-        """Both sides list it, or nobody uses it."""
-        self.begin()
-        for asked, found in ((["resume", "renew", "new"], ("resume", "renew")), (["resume"], ("resume",)), ([], ())):
-            self.assertEqual(Guest(self.core).hello(features=asked).features, found)
+        self.lease_two_messages()
+        for requested, negotiated in (
+            (["resume", "renew", "new"], ("resume", "renew")),
+            (["resume"], ("resume",)),
+            ([], ()),
+        ):
+            self.assertEqual(Guest(self.core).hello(features=requested).features, negotiated)
 
 
 class SharedLeases(Renewing):
-    """The same guarantees hold in a cluster."""
-
     def make_core(self, **rule_options):
         return as_cluster_node(super().make_core(**rule_options))

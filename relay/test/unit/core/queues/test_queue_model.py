@@ -10,16 +10,14 @@ from relay.test.support.models.queue_model import STEPS, run
 
 
 class Histories(SynchronousTestCase):
-    """Puts, consumers that come, hang, leave and return, time, and crashes, over a store that answers late."""
-
     @given(st.lists(STEPS, min_size=5, max_size=60))
     @settings(max_examples=150, deadline=None, suppress_health_check=list(HealthCheck))
     def test_queue_guarantees_hold(self, steps):
-        """No loss, order per key, no more deliveries than allowed, duplicates only where a lease or a node ended."""
+        """Nothing is lost or reordered within a key, and only an expired lease or a crash causes a duplicate."""
         run(steps)
 
     def test_two_ordering_key_backlogs_stay_in_order(self):
-        """The line of one key is done with while it is read for the other: what is read behind it does not overtake."""
+        """One key's backlog drains during a read for the other. The messages read later must not overtake."""
         put = ("put", "a", 0, 0, 6)
         steps = [put, put, put, put, ("storm", 0), ("answer",), put, ("put", "b", 0, 0, 8), ("consume", 0, 1)]
         steps += [("store", 1), put, put, put, ("crash",), ("storm", 1), ("vanish", 1), ("storm", 1), put]

@@ -12,8 +12,6 @@ from relay.wire import kinds
 
 
 class Sessions(SynchronousTestCase):
-    """What the life of sessions means for what they hold."""
-
     def make_core(self, **rule_options):
         return core(**rule_options)
 
@@ -22,23 +20,21 @@ class Sessions(SynchronousTestCase):
         self.ann = self.core.guest("ann")
 
     def test_ended_session_returns_its_messages(self):
-        """A session that ends gives back what it holds, at once, in order."""
         worker = self.core.guest("w")
         worker.send(kinds.CONSUME, "jobs", credits=3)
         for _ in range(4):
             self.core.put(self.ann)
-        self.assertEqual([n for n, _ in self.core.deliveries(worker)], [1, 2, 3])
+        self.assertEqual([offset for offset, _ in self.core.deliveries(worker)], [1, 2, 3])
+
         other = self.core.worker(credits=5)
         worker.vanish()
         self.core.turn()
         self.assertEqual(
-            sorted((m.get(kinds.OFFSET), m.get(kinds.DELIVERIES)) for m in other.take(kinds.PUSH)),
+            sorted((message.get(kinds.OFFSET), message.get(kinds.DELIVERIES)) for message in other.take(kinds.PUSH)),
             [(1, 2), (2, 2), (3, 2), (4, 1)],
         )
 
     def test_resumable_session_keeps_its_messages(self):
-        """While a silent session may come back nobody else gets what it holds, and it gets nothing new; back, it goes
-        on."""
         worker = Guest(self.core)
         welcome = worker.hello(user="w", features=["resume"])
         worker.got.clear()
@@ -46,6 +42,7 @@ class Sessions(SynchronousTestCase):
         self.core.put(self.ann)
         self.core.turn()
         received = len(worker.got)
+
         worker.fall_silent()
         other = self.core.worker(credits=1)
         self.core.put(self.ann, body=b"2")
@@ -54,20 +51,21 @@ class Sessions(SynchronousTestCase):
         self.core.put(self.ann, body=b"3")
         self.core.put(self.ann, body=b"4")
         self.core.pass_time(25)  # more than the lease, less than the resume window
-        self.assertNotIn(1, [n for n, _ in self.core.deliveries(other)])
-        back = Guest(self.core)
+        self.assertNotIn(1, [offset for offset, _ in self.core.deliveries(other)])
+
+        resumed = Guest(self.core)
         resume = {"session": welcome.session, "secret": welcome.secret, "received": received}
-        self.assertTrue(back.hello(resume=resume, features=["resume"]).resumed)
+        self.assertTrue(resumed.hello(resume=resume, features=["resume"]).resumed)
         self.core.turn()
         # The other's lease of 3 was over, and it may hold no other.
-        self.assertEqual([m.get(kinds.OFFSET) for m in back.take(kinds.PUSH)], [3])
+        self.assertEqual([message.get(kinds.OFFSET) for message in resumed.take(kinds.PUSH)], [3])
+
         self.core.pass_time(9)
-        back.send(kinds.ACK, "jobs", offset=1)
+        resumed.send(kinds.ACK, "jobs", offset=1)
         self.core.turn()
-        self.assertEqual([m.kind for m in back.take(kinds.REPLY, kinds.ERROR)], [kinds.REPLY])
+        self.assertEqual([message.kind for message in resumed.take(kinds.REPLY, kinds.ERROR)], [kinds.REPLY])
 
     def test_messages_return_after_resume_window(self):
-        """When the window is over it goes back."""
         worker = self.core.worker()
         self.core.put(self.ann)
         self.core.turn()
@@ -76,12 +74,14 @@ class Sessions(SynchronousTestCase):
         self.core.pass_time(29)
         self.assertEqual(self.core.deliveries(other), [])
         self.core.pass_time(2)
-        self.assertEqual([n for n, _ in self.core.deliveries(other)], [1])
+        self.assertEqual([offset for offset, _ in self.core.deliveries(other)], [1])
 
     def test_crashed_consumers_messages_return_early(self):
-        """A connection that is closed without a goodbye is that of a process that died: others get what it held soon,
-        and that delivery counts. Whoever is back in time keeps it; whoever is back later, what nobody else has got."""
-        for away_s, others in ((4, False), (6, True), (6, False)):
+        """A connection that closes without a goodbye suggests a crash, so its messages are redelivered soon.
+
+        A consumer that resumes later keeps only those that no other consumer has received.
+        """
+        for away_s, is_redelivered in ((4, False), (6, True), (6, False)):
             worker = Guest(self.core)
             welcome = worker.hello(user="w", features=["resume"])
             worker.got.clear()
@@ -91,34 +91,38 @@ class Sessions(SynchronousTestCase):
             (message,) = worker.take(kinds.PUSH)
             offset = message.get(kinds.OFFSET)
             received = 2
+
             worker.vanish()
-            other = self.core.worker() if others or away_s < 5 else None
+            other = self.core.worker() if is_redelivered or away_s < 5 else None
             self.core.pass_time(away_s)
             taken = [] if other is None else self.core.deliveries(other)
-            self.assertEqual([number for number, _ in taken], [offset] if others else [])
-            back = Guest(self.core)
+            self.assertEqual([number for number, _ in taken], [offset] if is_redelivered else [])
+
+            resumed = Guest(self.core)
             resume = {"session": welcome.session, "secret": welcome.secret, "received": received}
-            self.assertTrue(back.hello(resume=resume, features=["resume"]).resumed)
+            self.assertTrue(resumed.hello(resume=resume, features=["resume"]).resumed)
             self.core.turn()
-            self.assertEqual(back.take(kinds.PUSH), [])
-            seq = back.send(kinds.ACK, "jobs", offset=offset)
+            self.assertEqual(resumed.take(kinds.PUSH), [])
+            seq = resumed.send(kinds.ACK, "jobs", offset=offset)
             self.core.turn()
-            self.assertEqual(back.answer(seq).kind, kinds.ERROR if others else kinds.REPLY)
-            for each in (back, other):
-                if each is not None:
-                    self.core.sessions.end(each.connection.session, "test")
+            self.assertEqual(resumed.answer(seq).kind, kinds.ERROR if is_redelivered else kinds.REPLY)
+
+            for guest in (resumed, other):
+                if guest is not None:
+                    self.core.sessions.end(guest.connection.session, "test")
             self.core.turn()
             self.core.command(self.ann, "purge")
 
     def test_unconsume_stops_deliveries_but_allows_settling(self):
-        """No more messages; what is held may still be settled."""
         worker = self.core.worker()
         self.core.put(self.ann)
         self.core.turn()
+
         seq = worker.send(kinds.UNCONSUME, "jobs")
         self.assertEqual(worker.answer(seq).kind, kinds.REPLY)
         self.core.put(self.ann)
-        self.assertEqual([n for n, _ in self.core.deliveries(worker)], [1])
+        self.assertEqual([offset for offset, _ in self.core.deliveries(worker)], [1])
+
         seq = worker.send(kinds.ACK, "jobs", offset=1)
         self.core.turn()
         self.assertEqual(worker.answer(seq).kind, kinds.REPLY)
@@ -126,7 +130,6 @@ class Sessions(SynchronousTestCase):
         self.assertEqual(self.core.queues.sessions.sessions, {})
 
     def test_empty_unused_queue_is_deleted(self):
-        """A queue that is empty and that nobody consumes is forgotten, with its window and timers."""
         worker = self.core.guest()
         timers = len(self.core.hub.wheel)
         worker.send(kinds.CONSUME, "jobs", credits=2)
@@ -141,28 +144,31 @@ class Sessions(SynchronousTestCase):
         self.assertLessEqual(len(self.core.hub.wheel), timers)
 
     def test_inbox_follows_bound_user(self):
-        """Only a bound session has one, its own; bound to another user it has the other's."""
-        nobody = self.core.guest()
-        self.assertEqual(nobody.answer(nobody.send(kinds.CONSUME, "$inbox")).get(kinds.ERROR_CODE), errors.Denied.code)
+        unbound = self.core.guest()
+        self.assertEqual(
+            unbound.answer(unbound.send(kinds.CONSUME, "$inbox")).get(kinds.ERROR_CODE), errors.Denied.code
+        )
+
         bob = self.core.worker("$inbox", user="bob")
         for user in ("bob", "bob", "cat"):
             self.ann.send(kinds.PUSH, "hello", user=user, level=1)
         self.core.turn()
         self.assertEqual(
-            [(m.get(kinds.QUEUE), m.get(kinds.OFFSET)) for m in bob.take(kinds.PUSH)], [("$inbox", 1), ("$inbox", 2)]
+            [(message.get(kinds.QUEUE), message.get(kinds.OFFSET)) for message in bob.take(kinds.PUSH)],
+            [("$inbox", 1), ("$inbox", 2)],
         )
+
         self.core.sessions.bind(bob.connection.session, "cat")
         self.core.turn()
         self.assertEqual(bob.answer(bob.send(kinds.ACK, "$inbox", offset=1)).kind, kinds.ERROR)
         bob.send(kinds.CONSUME, "$inbox", credits=5)
-        self.assertEqual([n for n, _ in self.core.deliveries(bob)], [1])
+        self.assertEqual([offset for offset, _ in self.core.deliveries(bob)], [1])
+
         again = self.core.worker("$inbox", user="bob")
         self.core.turn()
         self.assertEqual(self.core.command(again, "info", "$inbox")["leased"], 2)
 
 
 class SharedSessions(Sessions):
-    """The same guarantees hold in a cluster."""
-
     def make_core(self, **rule_options):
         return as_cluster_node(super().make_core(**rule_options))

@@ -15,8 +15,6 @@ from relay.wire import kinds
 
 
 class Delivering(SynchronousTestCase):
-    """Who gets what, and when."""
-
     def make_core(self, **rule_options):
         return core(**rule_options)
 
@@ -25,11 +23,10 @@ class Delivering(SynchronousTestCase):
         self.ann = self.core.guest("ann")
 
     def put(self, *bodies, **more):
-        """Put messages; their numbers."""
+        """Enqueue messages, and return their offsets."""
         return [self.core.put(self.ann, body=body, **more).get(kinds.OFFSET) for body in bodies]
 
     def test_delivery_carries_message_and_settlement_fields(self):
-        """A push without seq, as it was put, with what is needed to settle it."""
         worker = self.core.worker(lease_ms=2500)
         self.put(b"body", name="job.new", metadata={"k": "v"}, ordering_key="o", ttl_ms=60_000)
         (message,) = worker.take(kinds.PUSH)
@@ -49,37 +46,35 @@ class Delivering(SynchronousTestCase):
         self.assertEqual({kinds.FIELDS[key][0]: value for key, value in message.fields.items()}, expected)
 
     def test_credits_limit_deliveries(self):
-        """A consumer holds at most ``credits``; ack, nack and ``credit`` make room."""
         worker = self.core.worker(credits=2)
         self.put(b"1", b"2", b"3", b"4", b"5")
-        self.assertEqual([n for n, _ in self.core.deliveries(worker)], [1, 2])
+        self.assertEqual([offset for offset, _ in self.core.deliveries(worker)], [1, 2])
         worker.send(kinds.ACK, "jobs", offset=1)
-        self.assertEqual([n for n, _ in self.core.deliveries(worker)], [3])
+        self.assertEqual([offset for offset, _ in self.core.deliveries(worker)], [3])
         worker.send(kinds.NACK, "jobs", {"delay_ms": 60_000}, offset=2)
-        self.assertEqual([n for n, _ in self.core.deliveries(worker)], [4])
+        self.assertEqual([offset for offset, _ in self.core.deliveries(worker)], [4])
         worker.send(kinds.CREDIT, "jobs", credits=5)
-        self.assertEqual([n for n, _ in self.core.deliveries(worker)], [5])
+        self.assertEqual([offset for offset, _ in self.core.deliveries(worker)], [5])
         answer = worker.send(kinds.CONSUME, "jobs", credits=1)
         self.assertEqual(worker.answer(answer).fields, {kinds.CREDITS: 1, kinds.LEASE_MS: 10_000})
 
     def test_consumers_are_served_round_robin(self):
-        """Consumers with credit are served one after the other, whatever their credit."""
         many, few = self.core.worker(credits=10), self.core.worker(credits=2)
         self.put(*[b"x"] * 6)
-        self.assertEqual([n for n, _ in self.core.deliveries(many)], [1, 3, 5, 6])
-        self.assertEqual([n for n, _ in self.core.deliveries(few)], [2, 4])
+        self.assertEqual([offset for offset, _ in self.core.deliveries(many)], [1, 3, 5, 6])
+        self.assertEqual([offset for offset, _ in self.core.deliveries(few)], [2, 4])
 
     def test_messages_wait_for_first_consumer(self):
-        """Messages wait for the first consumer; more than the window are read as they are taken."""
         self.core = self.make_core(window=8)
         self.ann = self.core.guest("ann")
         self.put(*[b"x"] * 30)
         self.assertIsNone(self.core.queues.registry.find("default", "jobs").window)
+
         worker = self.core.worker(credits=3)
         self.assertLessEqual(len(self.core.queues.registry.find("default", "jobs").window.entries), 8 + 3)
         seen = []
         for _ in range(30):
-            new = [n for n, _ in self.core.deliveries(worker)]
+            new = [offset for offset, _ in self.core.deliveries(worker)]
             seen += new
             for number in new:
                 worker.send(kinds.ACK, "jobs", offset=number, seq=0)
@@ -87,7 +82,6 @@ class Delivering(SynchronousTestCase):
         self.assertEqual(self.core.command(self.ann, "info")["waiting"], 0)
 
     def test_higher_priority_is_delivered_first(self):
-        """Level 0 goes first, 1 is the default, 2 last; an urgent one overtakes what is not read yet."""
         self.core = self.make_core(window=8)
         self.ann = self.core.guest("ann")
         worker = self.core.worker(credits=1)
@@ -95,6 +89,7 @@ class Delivering(SynchronousTestCase):
         self.put(b"low", priority=2)
         self.put(*[b"x"] * 20)
         (urgent,) = self.put(b"urgent", priority=0)
+
         self.core.deliveries(worker)
         worker.send(kinds.ACK, "jobs", offset=1)
         self.assertEqual(self.core.deliveries(worker), [(urgent, b"urgent")])
@@ -102,11 +97,11 @@ class Delivering(SynchronousTestCase):
         self.assertEqual(self.core.deliveries(worker), [(3, b"x")])
 
     def test_ordering_key_blocks_later_messages(self):
-        """While one message of a key is held or waits for another delivery, no later one of the key is delivered."""
         worker = self.core.worker()
         self.put(b"a1", b"a2", ordering_key="a")
         self.put(b"b1", ordering_key="b")
         self.assertEqual([body for _, body in self.core.deliveries(worker)], [b"a1", b"b1"])
+
         worker.send(kinds.NACK, "jobs", {"delay_ms": 3000}, offset=1)
         self.core.pass_time(2.5)
         self.assertEqual(self.core.deliveries(worker), [])
@@ -116,7 +111,6 @@ class Delivering(SynchronousTestCase):
         self.assertEqual([body for _, body in self.core.deliveries(worker)], [b"a2"])
 
     def test_scheduled_message_waits_for_its_time(self):
-        """Not before its time, and others are not held back; also when far more are scheduled than the window holds."""
         self.core = self.make_core(window=8)
         self.ann = self.core.guest("ann")
         worker = self.core.worker(credits=100)
@@ -125,6 +119,7 @@ class Delivering(SynchronousTestCase):
             self.put(b"%d" % n, deliver_at=now + 10_000 - n * 200)
         self.put(b"now")
         self.assertEqual([body for _, body in self.core.deliveries(worker)], [b"now"])
+
         seen = []
         for _ in range(110):
             self.core.pass_time(0.1)
@@ -135,15 +130,17 @@ class Delivering(SynchronousTestCase):
         self.assertEqual(seen, list(reversed(range(30))))
 
     def test_expired_message_is_not_delivered(self):
-        """What has expired is not delivered; the time counts from when it is due, the rule's is the longest."""
+        """The TTL counts from the time when the message is due, and the rule's TTL is the maximum."""
         self.core = self.make_core(ttl_s=5)
         self.ann = self.core.guest("ann")
         self.put(b"1000 ms", ttl_ms=1000)
         self.put(b"rule", ttl_ms=60_000)
         self.put(b"later", deliver_at=int(self.core.hub.wall() * 1000) + 6000)
+
         self.core.pass_time(2)
         worker = self.core.worker(credits=1)
         self.assertEqual(self.core.deliveries(worker), [(2, b"rule")])
+
         self.put(b"expires in the window", ttl_ms=500)
         self.core.pass_time(5)
         worker.send(kinds.ACK, "jobs", offset=2)
@@ -154,7 +151,7 @@ class Delivering(SynchronousTestCase):
         self.assertGreaterEqual(self.core.hub.metrics.queue_expired, 1)
 
     def test_filters_are_undone(self):
-        """A consumer that did not negotiate a message's filters gets it without; one that is broken is dead."""
+        """A consumer without the filter gets the plain body. A body that cannot be decoded becomes a dead letter."""
         from relay.wire.filters import wrap
 
         worker = self.core.worker()
@@ -166,8 +163,6 @@ class Delivering(SynchronousTestCase):
 
 
 class Settling(SynchronousTestCase):
-    """What becomes of deliveries."""
-
     def make_core(self, **rule_options):
         return core(**rule_options)
 
@@ -182,32 +177,32 @@ class Settling(SynchronousTestCase):
         return [number for number, _ in self.core.deliveries(self.worker)]
 
     def answer(self, guest, kind, body=None, **more):
-        """The answer to an ack or nack."""
         seq = guest.send(kind, "jobs", body, **more)
         self.core.turn()
         return guest.answer(seq)
 
     def test_ack_is_answered_when_stored(self):
-        """With seq the reply comes after the store's; without there is none."""
         self.core = QueueCore(JOBS, later=True)
         self.core.later.advance()
-        ann, worker = self.core.guest("ann"), self.core.guest("bob")
+        ann = self.core.guest("ann")
+        worker = self.core.guest("bob")
         worker.send(kinds.CONSUME, "jobs", credits=5)
         self.core.later.answer()
+
         ann.send(kinds.PUSH, "job", queue="jobs")
         self.core.turn()
         self.assertEqual(ann.take(), [])
         self.core.later.advance()
-        self.assertEqual([m.kind for m in ann.take()], [kinds.REPLY])
-        self.assertEqual([n for n, _ in self.core.deliveries(worker)], [1])
+        self.assertEqual([message.kind for message in ann.take()], [kinds.REPLY])
+        self.assertEqual([offset for offset, _ in self.core.deliveries(worker)], [1])
+
         worker.send(kinds.ACK, "jobs", offset=1)
         self.core.turn()
         self.assertEqual(worker.take(), [])
         self.core.later.advance()
-        self.assertEqual([m.kind for m in worker.take()], [kinds.REPLY])
+        self.assertEqual([message.kind for message in worker.take()], [kinds.REPLY])
 
     def test_one_ack_settles_several_messages(self):
-        """One ack for several; those that are not held are named."""
         self.put(3)
         self.assertEqual(
             msgspec.json.decode(self.answer(self.worker, kinds.ACK, {"offsets": [1, 2, 9]}).body), {"missing": [9]}
@@ -216,18 +211,20 @@ class Settling(SynchronousTestCase):
         self.assertEqual(self.answer(self.worker, kinds.ACK, {"offsets": [3]}).kind, kinds.REPLY)
 
     def test_redelivery_backoff_doubles(self):
-        """The wait doubles with each delivery, up to its limit; the last delivery is followed by none."""
         self.core = self.make_core(deliveries_max=5)
-        self.ann, self.worker = self.core.guest("ann"), self.core.worker()
+        self.ann = self.core.guest("ann")
+        self.worker = self.core.worker()
         self.put()
+
         waits = []
         for _ in range(4):
             self.worker.send(kinds.NACK, "jobs", {"reason": "broken"}, offset=1, seq=0)
-            at = self.core.now
+            nacked_at = self.core.now
             while not self.core.deliveries(self.worker):
                 self.core.pass_time(0.05)
-            waits.append(round(self.core.now - at))
+            waits.append(round(self.core.now - nacked_at))
         self.assertEqual(waits, [1, 2, 4, 4])
+
         self.worker.send(kinds.NACK, "jobs", {"reason": "broken"}, offset=1, seq=0)
         self.core.pass_time(20)
         self.assertEqual(self.core.deliveries(self.worker), [])
@@ -235,26 +232,27 @@ class Settling(SynchronousTestCase):
         self.assertEqual((dead["deliveries"], dead["reason"]), (5, "broken, delivery 5"))
 
     def test_expired_lease_causes_redelivery(self):
-        """After the lease somebody else gets it; who was late is told, and gets no more until then."""
         self.core = self.make_core(backoff_s_min=0)
-        self.ann, self.worker = self.core.guest("ann"), self.core.worker(credits=1)
+        self.ann = self.core.guest("ann")
+        self.worker = self.core.worker(credits=1)
         self.assertEqual(self.put(2), [1])
         other = self.core.worker(credits=1)
         self.assertEqual(self.core.deliveries(other), [(2, b"x")])
         other.send(kinds.ACK, "jobs", offset=2, seq=0)
+
         self.core.pass_time(9.9)
         self.assertEqual(self.core.deliveries(other), [])
         self.core.pass_time(0.2)
         (again,) = other.take(kinds.PUSH)
         self.assertEqual((again.get(kinds.OFFSET), again.get(kinds.DELIVERIES)), (1, 2))
+
         self.core.put(self.ann)
         self.assertEqual(self.core.deliveries(self.worker), [])
         late = self.answer(self.worker, kinds.ACK, offset=1)
         self.assertEqual(late.get(kinds.ERROR_CODE), errors.NotFound.code)
-        self.assertEqual([n for n, _ in self.core.deliveries(self.worker)], [3])
+        self.assertEqual([offset for offset, _ in self.core.deliveries(self.worker)], [3])
 
     def test_late_ack_is_accepted_before_redelivery(self):
-        """While it waits for another delivery, an ack of who had it is taken."""
         self.put()
         self.core.pass_time(10.2)
         self.assertEqual(self.answer(self.worker, kinds.ACK, offset=1).kind, kinds.REPLY)
@@ -262,7 +260,6 @@ class Settling(SynchronousTestCase):
         self.assertEqual(self.core.deliveries(self.worker), [])
 
     def test_released_message_does_not_count_as_attempt(self):
-        """Given back unseen: at once, and it does not count."""
         self.put()
         for _ in range(5):
             self.worker.send(kinds.NACK, "jobs", {"released": True}, offset=1, seq=0)
@@ -271,17 +268,18 @@ class Settling(SynchronousTestCase):
             self.assertEqual(again.get(kinds.DELIVERIES), 1)
 
     def test_dead_letter_is_published_with_reason(self):
-        """The rule's channel gets the body, and in the metadata why; also when the message's own leaves no room."""
         self.core = self.make_core(dead_letter="dead.jobs")
-        self.ann, self.worker = self.core.guest("ann"), self.core.worker()
+        self.ann = self.core.guest("ann")
+        self.worker = self.core.worker()
         self.ann.send(kinds.SUBSCRIBE, "dead.jobs")
         self.ann.got.clear()
         for metadata in ({"k": "v"}, {"k": "v" * 8100}):
             self.core.put(self.ann, body=b"body", metadata=metadata)
         self.core.turn()
+
         self.worker.send(kinds.NACK, "jobs", {"offsets": [1, 2], "dead": True, "reason": "bad"})
         self.core.turn()
-        one, other = (m for m in self.ann.got if m.kind == kinds.EVENT)
+        one, other = (message for message in self.ann.got if message.kind == kinds.EVENT)
         metadata = one.get(kinds.METADATA)
         self.assertEqual((one.name, one.body, metadata.pop("k")), ("dead.jobs", b"body", "v"))
         expected = {"reason": "bad", "queue": "jobs", "offset": "1", "name": "job", "deliveries": "1", "user": "ann"}
@@ -289,14 +287,15 @@ class Settling(SynchronousTestCase):
         self.assertEqual(other.get(kinds.METADATA)["dead.offset"], "2")
 
     def test_failed_ack_is_reported_and_redelivered(self):
-        """The store could not take an ack: who waits hears, and the message comes again."""
         self.core = QueueCore(JOBS, later=True)
         self.core.later.advance()
-        ann, worker = self.core.guest("ann"), self.core.guest("bob")
+        ann = self.core.guest("ann")
+        worker = self.core.guest("bob")
         worker.send(kinds.CONSUME, "jobs", credits=5)
         ann.send(kinds.PUSH, "job", queue="jobs")
         self.answer_all()
-        self.assertEqual([n for n, _ in self.core.deliveries(worker)], [1])
+        self.assertEqual([offset for offset, _ in self.core.deliveries(worker)], [1])
+
         self.core.later.error = errors.Full("the disk is full")
         seq = worker.send(kinds.ACK, "jobs", offset=1)
         self.answer_all()
@@ -304,10 +303,11 @@ class Settling(SynchronousTestCase):
         failed = ann.send(kinds.PUSH, "job", queue="jobs")
         self.answer_all()
         self.assertEqual(ann.answer(failed).get(kinds.OUTCOME), "not_done")
+
         self.core.later.error = None
         self.core.pass_time(2)
         self.answer_all()
-        self.assertEqual([n for n, _ in self.core.deliveries(worker)], [1])
+        self.assertEqual([offset for offset, _ in self.core.deliveries(worker)], [1])
         self.flushLoggedErrors()
 
     def answer_all(self):
@@ -317,7 +317,6 @@ class Settling(SynchronousTestCase):
             self.core.later.answer()
 
     def test_uncounted_nack_uses_no_attempt(self):
-        """A delivery that was not the message's fault does not count, and may be put off."""
         self.put()
         for _ in range(3):
             self.answer(self.worker, kinds.NACK, {"released": True, "delay_ms": 60_000}, offset=1)
@@ -328,7 +327,6 @@ class Settling(SynchronousTestCase):
             self.assertEqual(message.get(kinds.DELIVERIES), 1)
 
     def test_invalid_settlement_has_no_effect(self):
-        """What makes no sense is refused, and nothing happens."""
         self.put()
         stranger = self.core.guest("eve")
         for guest, kind, body, more in (
@@ -346,18 +344,18 @@ class Settling(SynchronousTestCase):
 
 
 class Restarts(SynchronousTestCase):
-    """What a node finds at its start."""
-
     def test_unsettled_messages_survive_restart(self):
-        """Messages, dead ones and a pause are there; leases are not; deliveries are those that the store was told."""
+        """Leases are lost, and the delivery counts are those that reached the store."""
         first = core(backoff_s_min=0)
-        ann, worker = first.guest("ann"), first.worker(credits=2)
+        ann = first.guest("ann")
+        worker = first.worker(credits=2)
         for _ in range(3):
             first.put(ann)
         first.turn()
         worker.send(kinds.NACK, "jobs", {"delay_ms": 1}, offset=1)
         first.turn()
         first.command(ann, "pause", "other")
+
         second = QueueCore(JOBS, store=first.queue_store)
         second.clock.rightNow = first.now
         bob = second.guest("bob")
@@ -365,11 +363,12 @@ class Restarts(SynchronousTestCase):
         self.assertEqual(second.command(bob, "info")["waiting"], 3)
         worker = second.worker(credits=5)
         second.pass_time(0.1)
-        found = sorted((m.get(kinds.OFFSET), m.get(kinds.DELIVERIES)) for m in worker.take(kinds.PUSH))
-        self.assertEqual(found, [(1, 2), (2, 1), (3, 1)])
+        deliveries = sorted(
+            (message.get(kinds.OFFSET), message.get(kinds.DELIVERIES)) for message in worker.take(kinds.PUSH)
+        )
+        self.assertEqual(deliveries, [(1, 2), (2, 1), (3, 1)])
 
     def test_requests_wait_until_the_queues_are_read(self):
-        """Early requests are answered then, in order; too many are refused."""
         config = Config(queue_limits=QueueLimits(early_max=3))
         early = QueueCore(JOBS, later=True, config=config)
         ann, bob, eve = (early.guest(user) for user in ("ann", "bob", "eve"))
@@ -380,13 +379,14 @@ class Restarts(SynchronousTestCase):
         self.assertEqual(bob.answer(refused).get(kinds.ERROR_CODE), errors.Unavailable.code)
         ann.send(kinds.PUSH, "told", b"behind it", user="ann", seq=0)
         self.assertEqual(ann.take(), [])
+
         for _ in range(4):
             early.later.advance()
             early.later.answer()
             early.turn()
-        self.assertEqual([m.kind for m in eve.take()], [kinds.REPLY])
+        self.assertEqual([message.kind for message in eve.take()], [kinds.REPLY])
         self.assertEqual(
-            [(m.kind, m.name) for m in ann.take()],
+            [(message.kind, message.name) for message in ann.take()],
             [(kinds.REPLY, ""), (kinds.PUSH, "job"), (kinds.REPLY, ""), (kinds.PUSH, "told")],
         )
         self.assertEqual((early.router.behind.backlogs, ann.peer.pauses), ({}, set()))

@@ -21,36 +21,33 @@ BERLIN = ZoneInfo("Europe/Berlin")
 
 
 class TimesTests(SynchronousTestCase):
-    """What a cron expression means."""
-
     def test_daylight_saving_change_runs_job_once(self) -> None:
-        """A job of a night in which clocks are changed is done once, also when its hour is left out or comes twice."""
         times = CronTimes("30 2 * * *", "Europe/Berlin")
         for month, day, hours in ((3, 29, 23.5), (10, 25, 24)):
             before = datetime(2026, month, day - 1, 2, 30, tzinfo=BERLIN).timestamp()
-            found = times.next(before)
-            assert found is not None
-            self.assertEqual((found - before) / 3600, hours)
-            after = times.next(found)
+            due = times.next(before)
+            assert due is not None
+            self.assertEqual((due - before) / 3600, hours)
+            after = times.next(due)
             assert after is not None
             self.assertEqual(datetime.fromtimestamp(after, BERLIN).hour, 2)
-            self.assertEqual([times.last(found), times.last(found - 1), times.last(after - 1)], [found, before, found])
+            self.assertEqual([times.last(due), times.last(due - 1), times.last(after - 1)], [due, before, due])
 
     def test_errors_name_their_setting(self) -> None:
-        """A mistake is told with its setting."""
-        for cron, zone, told in (
+        for cron, zone, message in (
             ("0 3 * *", "UTC", "cron: '0 3 \\* \\*': Wrong number of fields"),
             ("0 25 * * *", "UTC", "cron: '0 25 \\* \\* \\*': Bad hour"),
             ("@often", "UTC", "cron: "),
             ("@daily", "Berlin", "timezone: 'Berlin' is not known here"),
             ("@daily", "../etc/passwd", "timezone: there is no"),
         ):
-            with self.assertRaisesRegex(ConfigError, told):
+            with self.assertRaisesRegex(ConfigError, message):
                 CronTimes(cron, zone)
+
         config = Config(schedules=(HOURLY, Schedule(name="clean", cron="x", queue="$own")))
-        found = [each for each in problems(config) if each.startswith("schedules")]
+        reported = [problem for problem in problems(config) if problem.startswith("schedules")]
         self.assertEqual(
-            [each.partition(":")[0] for each in found],
+            [problem.partition(":")[0] for problem in reported],
             [
                 "schedules[1].name",
                 "schedules[1].queue",
@@ -60,10 +57,8 @@ class TimesTests(SynchronousTestCase):
 
 
 class ScheduleTests(SynchronousTestCase):
-    """Jobs in a queue."""
-
     def started(self, *schedules: Schedule, before: QueueCore | None = None, away_s: float = 0.0) -> QueueCore:
-        """A node with these; ``before``: the one whose store it has, and that stopped ``away_s`` ago."""
+        """Start a node. With ``before``, use the store of that node, which stopped ``away_s`` seconds ago."""
         config = Config(schedules=schedules or (HOURLY,), queues=(QueueRule(pattern="jobs", messages_max=9),))
         core = QueueCore(config=config, store=before and before.queue_store)
         if before is not None:
@@ -74,10 +69,10 @@ class ScheduleTests(SynchronousTestCase):
         return core
 
     def jobs(self, core: QueueCore) -> list[int]:
-        """When the messages that wait were put, in seconds since the first hour that the node saw."""
-        found: list[Any] = []
-        core.queue_store.load("default", "jobs", 0, 100, False, lambda items: found.extend(items))  # type: ignore[arg-type]
-        return [round(each.at_ms / 1000 - self.hour) for each in found]
+        """Return when each waiting job was enqueued, in seconds since the first full hour."""
+        jobs: list[Any] = []
+        core.queue_store.load("default", "jobs", 0, 100, False, lambda items: jobs.extend(items))  # type: ignore[arg-type]
+        return [round(job.at_ms / 1000 - self.hour) for job in jobs]
 
     def setUp(self) -> None:
         core = QueueCore()
@@ -85,7 +80,6 @@ class ScheduleTests(SynchronousTestCase):
         self.wait_s = self.hour - core.hub.wall()
 
     def test_job_runs_at_each_scheduled_time(self) -> None:
-        """At each of its times there is one message, as it is configured."""
         core = self.started()
         core.pass_time(self.wait_s - 1)
         self.assertEqual(self.jobs(core), [])
@@ -95,12 +89,12 @@ class ScheduleTests(SynchronousTestCase):
         self.assertEqual(core.deliveries(worker)[0], (1, b'{"what":"all"}'))
 
     def test_restart_catches_up_without_repeating(self) -> None:
-        """A node that starts again does nothing twice, and makes up for what it has just missed."""
         core = self.started()
         core.pass_time(self.wait_s + 5)
         for _ in range(2):
             core = self.started(before=core, away_s=20)
         self.assertEqual(self.jobs(core), [0])
+
         core.pass_time(3500)
         core = self.started(before=core, away_s=200)
         self.assertEqual(self.jobs(core), [0, 3745])
@@ -108,25 +102,27 @@ class ScheduleTests(SynchronousTestCase):
         self.assertEqual(len(self.jobs(core)), 2)
 
     def test_clock_jumps_never_repeat_a_job(self) -> None:
-        """A clock that is set back repeats nothing; one that is set forward leaves out what it jumps over."""
         core = self.started()
         core.pass_time(self.wait_s + 5)
+
         core.set_clock(-1800)
         core.pass_time(3590)
         self.assertEqual(len(self.jobs(core)), 1)
         core.pass_time(1810)
         self.assertEqual(len(self.jobs(core)), 2)
+
         core.set_clock(5 * 3600 + 600)
         core.pass_time(1)
         self.assertEqual(len(self.jobs(core)), 2)
 
     def test_schedule_recovers_from_wrong_clock(self) -> None:
-        """A machine that starts a year ahead and is told so goes on with the times that come, not in a year."""
+        """After a clock that was a year ahead is corrected, the jobs continue without waiting a year."""
         year_s = 365 * 86_400
         core = self.started()
         core.set_clock(year_s)
         core.pass_time(self.wait_s + 5)
         self.assertEqual(len(self.jobs(core)), 1)
+
         core.set_clock(-year_s)
         core.pass_time(3590)
         self.assertEqual(len(self.jobs(core)), 1)
@@ -134,23 +130,22 @@ class ScheduleTests(SynchronousTestCase):
         self.assertEqual(len(self.jobs(core)), 2)
 
     def test_job_waits_for_space_in_queue(self) -> None:
-        """Without room for it the message is put when there is some."""
         core = self.started()
         ann = core.guest("ann")
         for _ in range(9):
             core.put(ann)
         core.pass_time(self.wait_s + 1)
         self.assertEqual(len(self.jobs(core)), 9)
+
         core.command(core.guest("ann"), "purge")
         core.pass_time(RETRY_S + 1)
         self.assertEqual(len(self.jobs(core)), 1)
 
     def test_schedules_can_change_at_run_time(self) -> None:
-        """Schedules change live: a new one begins with its next time, one that is gone does nothing more."""
         core = self.started()
         core.pass_time(self.wait_s + 5)
         new = Schedule(name="new", cron="*/10 * * * *", queue="jobs")
         core.hub.reconfigure(Config(schedules=(new,)))
         core.queues.schedules.reconfigure()
         core.pass_time(3600)
-        self.assertEqual(self.jobs(core), [600 * each for each in range(7)])
+        self.assertEqual(self.jobs(core), [600 * index for index in range(7)])

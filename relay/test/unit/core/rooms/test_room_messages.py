@@ -9,6 +9,8 @@ from relay.core.rooms.messages import RoomRequest
 class TagTests(SynchronousTestCase):
     def test_tags_are_those_of_released_versions(self):
         """Nodes of different versions share rooms during an upgrade, so renaming a class must not change its tag."""
-        types = [msgspec.inspect.type_info(each) for each in RoomRequest.__subclasses__()]
-        self.assertEqual({each.tag_field for each in types}, {"type"})
-        self.assertEqual([each.tag for each in types], ["Match", "Find", "Enter", "Ask", "Leave", "Arrive", "Go"])
+        types = [msgspec.inspect.type_info(request_type) for request_type in RoomRequest.__subclasses__()]
+        self.assertEqual({request_type.tag_field for request_type in types}, {"type"})
+        self.assertEqual(
+            [request_type.tag for request_type in types], ["Match", "Find", "Enter", "Ask", "Leave", "Arrive", "Go"]
+        )

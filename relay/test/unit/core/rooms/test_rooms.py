@@ -32,51 +32,48 @@ RESUME: dict[str, Any] = {"features": ["resume"]}
 
 
 class PureTests(SynchronousTestCase):
-    """What needs no node."""
-
     @settings(max_examples=150, deadline=None, database=None)
     @given(STATES, STATES)
     def test_applying_changes_yields_new_state(self, old, new):
-        """Laid over the old state they give the new one, and leave the old one as it was."""
-        before, gone = copy.deepcopy(old), list[tuple[str, ...]]()
-        found = changes(old, new, gone)
-        self.assertEqual((changed(old, found, gone), old, bool(found or gone)), (new, before, old != new))
+        before = copy.deepcopy(old)
+        gone = list[tuple[str, ...]]()
+        delta = changes(old, new, gone)
+        self.assertEqual((changed(old, delta, gone), old, bool(delta or gone)), (new, before, old != new))
 
     @settings(max_examples=50, deadline=None, database=None)
     @given(st.lists(st.tuples(st.integers(-30, 30), st.integers(-30, 30)), min_size=1), st.integers(1, 20))
     def test_grid_matches_brute_force_search(self, places, radius):
-        """It finds what looking at everything finds."""
         things = {number: {"x": x, "y": y} for number, (x, y) in enumerate(places)}
         wanted = {number for number, place in enumerate(places) if math.dist(place, places[0]) <= radius}
         self.assertEqual(set(Grid(things, radius).around(*places[0])), wanted)
 
     def test_fragments_reassemble_in_any_order(self):
-        """In any order, from two copies; of bodies that stay unfinished only the newest are kept."""
-        body, joined = bytes(range(250)), Reassembler()
+        body = bytes(range(250))
+        joined = Reassembler()
         first, second, third = pieces(body, True, 100)
-        self.assertEqual([joined.add(each) for each in (third, first, first, second)], [None] * 3 + [(STATE, body)])
-        joined.add(first), joined.add(second)
+        self.assertEqual(
+            [joined.add(fragment) for fragment in (third, first, first, second)], [None] * 3 + [(STATE, body)]
+        )
+        joined.add(first)
+        joined.add(second)
         for number in range(UNFINISHED_MAX):
             joined.add(next(pieces(bytes((number, 0)), True, 1)))
         self.assertIsNone(joined.add(third))
 
     def test_room_time_follows_fastest_snapshot(self):
-        """The room's time follows the fastest picture; between two states is a part of the way."""
         pictures = SnapshotBuffer()
         for tick, arrives in ((1, 101.3), (2, 102.1), (4, 104.1), (3, 104.2)):
             pictures.add(StateUpdate("r", "m", tick, tick, {"at": tick}), arrives)
         self.assertFalse(pictures.add(StateUpdate("r", "m", 5, 5, {}, base=3), 105))
         self.assertAlmostEqual(pictures.time(104.6), 4.5)
-        found = [pictures.around(each) for each in (0, 2.5, 9)]
-        self.assertEqual([(a["at"], b["at"], part) for a, b, part in found], [(1, 1, 0), (2, 4, 0.25), (4, 4, 0)])
+        samples = [pictures.around(time) for time in (0, 2.5, 9)]
+        self.assertEqual([(a["at"], b["at"], part) for a, b, part in samples], [(1, 1, 0), (2, 4, 0.25), (4, 4, 0)])
 
     def test_invalid_room_class_aborts_startup(self):
-        """A class that cannot work stops the start, with a sentence."""
-
         async def step(self, tick, now):
             pass
 
-        for said, words in (
+        for attributes, words in (
             ({"pattern": "game"}, "pattern"),
             ({"pattern": "{user}.*"}, "pattern"),
             ({"rate": 0}, "rate"),
@@ -86,57 +83,54 @@ class PureTests(SynchronousTestCase):
             ({}, "two classes"),
         ):
             self.assertIn(
-                words, str(self.assertRaises(errors.ConfigError, RoomTypes, [Game, type("Other", (Game,), said)]))
+                words, str(self.assertRaises(errors.ConfigError, RoomTypes, [Game, type("Other", (Game,), attributes)]))
             )
         self.assertRaises(errors.ConfigError, RoomTypes, [dict])
 
 
 class MatchTests(RoomCase):
-    """Who comes into which room."""
-
     def test_concurrent_joins_fill_rooms(self):
-        """Those who come at the same moment fill rooms; others get one of their own kind."""
         players = [self.player(f"u{number}", number % self.count + 1) for number in range(5)]
-        asked = [each.guest.send(kinds.PULL, "$room.join", {"room": "game.*", "create": True}) for each in players]
-        names = [each.answer(seq)["room"] for each, seq in zip(players, asked, strict=True)]
+        seqs = [player.guest.send(kinds.PULL, "$room.join", {"room": "game.*", "create": True}) for player in players]
+        names = [player.answer(seq)["room"] for player, seq in zip(players, seqs, strict=True)]
         self.assertEqual(sorted(map(names.count, set(names))), [1, 2, 2])
         self.assertEqual(len(set(self.homes())), self.count)
+
         ann, bob = self.player("ann"), self.player("bob", 1)
         self.assertNotIn(ann.join(properties={"map": "ice", "level": 2}), names)
         self.assertEqual(bob.join(properties={"map": "ice"}), ann.seat["room"])
-        self.assertEqual([each["players"] for each in ann.call("list", room="game.*")], [2, 2, 2, 1])
+        self.assertEqual([room["players"] for room in ann.call("list", room="game.*")], [2, 2, 2, 1])
         self.assertEqual(len(ann.call("list", room="game.*", properties={"level": 2})), 1)
         self.assertEqual(self.player("eve", realm="other").call("list", room="game.*"), [])
 
     def test_named_room_is_unique(self):
-        """There is one of a name; it may be full, or locked."""
         ann, bob, cat = self.player("ann"), self.player("bob", 1), self.player("cat")
         self.assertRaises(errors.NotFound, ann.join, "game.a", create=False)
-        ann.join("game.a"), bob.join("game.a")
+        ann.join("game.a")
+        bob.join("game.a")
         self.assertRaises(errors.Full, cat.join, "game.a")
         self.assertRaises(errors.Conflict, cat.join, "game.a", join=False)
         self.assertRaises(errors.Conflict, ann.join, "game.a")
+
         bob.call("leave", room="game.a", member=bob.seat["member"])
         ann.ask("lock")
         self.assertIn("locked", str(self.assertRaises(errors.Full, cat.join, "game.a")))
         self.assertNotEqual(cat.join(), "game.a")
 
     def test_private_room_needs_its_code(self):
-        """Neither matched nor listed, and only with its code."""
         ann, bob = self.player("ann"), self.player("bob", 1)
         name = ann.join(join=False, private=True)
         self.assertEqual(bob.call("list", room="game.*"), [])
         self.assertRaises(errors.NotFound, bob.join, create=False)
-        for wish in ({}, {"code": "é"}, {"spectator": True}):
-            self.assertRaises(errors.Denied, bob.join, name, **wish)
+        for options in ({}, {"code": "é"}, {"spectator": True}):
+            self.assertRaises(errors.Denied, bob.join, name, **options)
         self.assertEqual(bob.join(name, code=ann.seat["code"]), name)
 
     def test_refused_join_leaves_no_room(self):
-        """By the room in its own words, or for what cannot be; no room is left behind."""
         ann = self.player("ann")
         error = self.assertRaises(errors.ApplicationError, ann.join, info="rude")
         self.assertEqual((error.app_code, error.data), (1007, {"why": "rude"}))
-        for wish, kind in (
+        for options, kind in (
             ({"room": "other.*"}, errors.NotFound),
             ({"room": "game.{user}"}, errors.BadName),
             ({"room": "game.**"}, errors.BadName),
@@ -146,11 +140,10 @@ class MatchTests(RoomCase):
             ({"properties": {"a": []}}, errors.BadBody),
             ({"info": "x" * 9000}, errors.LimitExceeded),
         ):
-            self.assertRaises(kind, ann.join, **wish)
+            self.assertRaises(kind, ann.join, **options)
         self.assertEqual(self.homes(), [])
 
     def test_room_counts_are_limited(self):
-        """Rooms of a session, of the nodes, and in a list."""
         self.start(rooms_per_session_max=1, rooms_max=2, listed_max=1)
         for number in range(2 * self.count):
             ann = self.player("ann")
@@ -161,24 +154,24 @@ class MatchTests(RoomCase):
 
 
 class PlayTests(RoomCase):
-    """Inputs, pictures and seats. Ann and Bob are in one room, which lives on the first node."""
+    """Ann and Bob are in one room, which is hosted on the first node."""
 
     def setUp(self) -> None:
-        self.begin()
+        self.start_room()
 
-    def begin(self, *classes: type[Room], **more: Any) -> None:
-        """New nodes, and the room."""
+    def start_room(self, *classes: type[Room], **more: Any) -> None:
         properties = more.pop("properties", {})
         self.start(*classes, **more)
-        self.ann, self.bob = self.player("ann", **RESUME), self.player("bob", 1, **RESUME)
+        self.ann = self.player("ann", **RESUME)
+        self.bob = self.player("bob", 1, **RESUME)
         for node in self.nodes[1:]:
             node.draining = True
-        self.ann.join("game.a", properties=properties), self.bob.join("game.a")
+        self.ann.join("game.a", properties=properties)
+        self.bob.join("game.a")
         for node in self.nodes:
             node.draining = False
 
     def test_late_joiner_gets_full_state_then_deltas(self):
-        """A late comer gets the whole state, and from what it confirms on only what has changed."""
         self.assertEqual((self.bob.read()["points"], self.bob.came[0].base), ({"ann": 0, "bob": 0}, 0))
         self.assertEqual(self.bob.told, [("hello", "bob")])
         self.wait(0.3)
@@ -188,28 +181,26 @@ class PlayTests(RoomCase):
         self.assertAlmostEqual(last.time, last.tick / 10, delta=0.011)
 
     def test_lost_updates_fall_back_to_full_state(self):
-        """Any may be lost; who confirms nothing for long gets the whole state again."""
         self.bob.read()
         self.ann.call("leave", room="game.a", member=self.ann.seat["member"])
         self.wait(0.5)
         self.bob.guest.got.clear()
         self.wait(0.1)
         self.assertEqual((self.bob.read()["points"], self.bob.came[-1].gone), ({"bob": 0}, [["points", "ann"]]))
+
         self.wait(UNCONFIRMED_MAX / 10 + 0.3)
         self.bob.say(tick=10**9)
         self.assertEqual((self.bob.read()["points"], self.bob.came[-1].base), ({"bob": 0}, 0))
 
     def test_room_can_always_send_full_state(self):
-        """If the class says so."""
-        self.begin(type("Whole", (Game,), {"changes": False}))
+        self.start_room(type("Whole", (Game,), {"changes": False}))
         self.ann.read()
         self.wait(0.3)
         self.ann.read()
-        self.assertEqual({each.base for each in self.ann.came}, {0})
+        self.assertEqual({update.base for update in self.ann.came}, {0})
 
     def test_unchanged_state_is_not_resent(self):
-        """Nothing is sent while nothing changes, once that is confirmed."""
-        self.begin(properties={"still": True})
+        self.start_room(properties={"still": True})
         self.ann.read()
         self.wait(0.2)
         self.ann.guest.got.clear()
@@ -217,7 +208,6 @@ class PlayTests(RoomCase):
         self.assertEqual(self.ann.guest.take(kinds.PUSH), [])
 
     def test_only_newest_input_counts(self):
-        """Of those before a step the newest counts, once, however often it is said."""
         for seq, value in ((1, 1), (3, 4), (2, 2)):
             self.ann.say(seq=seq, value=value)
         self.wait(0.2)
@@ -226,12 +216,12 @@ class PlayTests(RoomCase):
         self.assertEqual((self.ann.read()["points"]["ann"], self.ann.pictures.input), (4, 3))
 
     def test_bad_input_does_not_affect_others(self):
-        """It costs the others nothing, whether its type is wrong or the room trips over it."""
         self.ann.say(seq=1, value="many")
         self.bob.say(seq=1, value=0)
         self.wait(0.2)
         self.assertEqual((self.ann.read()["points"], self.ann.told[-1][0]), ({"ann": 0, "bob": 0}, "$bad_input"))
         self.assertEqual(len(self.flushLoggedErrors(ZeroDivisionError)), 1)
+
         guest = self.ann.guest
         for name, body, error in (
             ("$room.input", b"\xff", errors.BadBody),
@@ -242,13 +232,11 @@ class PlayTests(RoomCase):
             self.assertRaises(error, self.ann.answer, guest.send(kinds.PUSH, name, body, user="bob"))
 
     def test_each_member_gets_own_view(self):
-        """Each sees its own; a view that fails costs its member alone."""
-
         class Hidden(Game):
             def view(self, member: Member) -> Any:
                 return {"own": self.state.points[member.user], "part": 1 // (self.state.points[member.user] - 5)}
 
-        self.begin(Hidden)
+        self.start_room(Hidden)
         self.ann.say(seq=1, value=5)
         self.bob.say(seq=1, value=4)
         self.wait(0.3)
@@ -256,39 +244,40 @@ class PlayTests(RoomCase):
         self.assertEqual(len(self.flushLoggedErrors(ZeroDivisionError)), 1)
 
     def test_spectator_has_no_seat_or_input(self):
-        """Needs no seat, gets fewer pictures, and has no input."""
         cat = self.player("cat")
         cat.join(spectator=True)
         cat.say(seq=1, value=1)
         self.wait(2)
         self.assertEqual((cat.read()["points"], cat.seat["rate"]), ({"ann": 0, "bob": 0}, 2))
-        self.assertEqual({each.tick % 5 for each in cat.came}, {0})
+        self.assertEqual({update.tick % 5 for update in cat.came}, {0})
         self.assertRaises(errors.Full, self.player("dan").join, "game.a", spectator=True)
 
     def test_seat_is_held_during_disconnect(self):
-        """The seat is held: for the session, and by its key for the same user's next one; but not for ever."""
+        """The seat can be reclaimed by resuming, or by the same user with its key, until ``hold_s`` is over."""
         self.ann.guest.vanish()
         self.wait(2)
         resume = {"session": self.ann.welcome.session, "secret": self.ann.welcome.secret, "received": 0}
         resumed = self.player("ann", resume=resume, **RESUME)
         self.assertTrue(resumed.welcome.resumed)
         self.wait(0.2)
+
         resumed.guest.vanish()
         self.wait(2)
         self.assertRaises(errors.Full, self.player("cat").join, "game.a")
         self.assertRaises(errors.Gone, self.player("cat").join, "game.a", key=self.ann.seat["key"])
         again = self.player("ann", 1, **RESUME)
         self.assertRaises(errors.Gone, again.join, "game.a", key="guessed")
+
         again.join("game.a", key=self.ann.seat["key"])
         self.assertEqual(
             (again.seat["member"], again.read()["points"]), (self.ann.seat["member"], {"ann": 0, "bob": 0})
         )
+
         again.guest.vanish()
         self.wait(5.2)
         self.assertEqual(Game.heard, ["away ann", "back ann", "away ann", "back ann", "away ann", "expired ann"])
 
     def test_kick_and_close_notify_members(self):
-        """Who is kicked is told; a room that closes sends its last state first."""
         self.bob.ask("kick", self.ann.seat["member"])
         self.bob.ask("close")
         self.wait(0.2)
@@ -300,22 +289,21 @@ class PlayTests(RoomCase):
         self.assertRaises(errors.NotFound, self.ann.ask, "anything")
 
     def test_empty_room_closes_after_delay(self):
-        """It goes on for ``empty_s`` after the last seat is free; that of a session which ends is held."""
-        self.begin(type("Patient", (Game,), {"empty_s": 2, "hold_s": 1}))
-        for each in (self.ann, self.bob):
-            each.guest.connection.session.close(kinds.REVOKED)
+        self.start_room(type("Patient", (Game,), {"empty_s": 2, "hold_s": 1}))
+        for player in (self.ann, self.bob):
+            player.guest.connection.session.close(kinds.REVOKED)
         self.wait(2.8)
         self.assertEqual(sorted(Game.heard), ["away ann", "away bob", "expired ann", "expired bob"])
         self.wait(0.5)
         self.assertEqual(
-            (Game.heard[-1], [each.rooms.gateway.locations for each in self.nodes]), ("closed", [{}] * self.count)
+            (Game.heard[-1], [node.rooms.gateway.locations for node in self.nodes]), ("closed", [{}] * self.count)
         )
 
     def test_room_placeholder_follows_membership(self):
-        """``{room}`` is the room that one is in, also as another user, and no longer than that."""
         own = ("{room}.chat",)
-        self.begin(permit=Permit(call=("game.a",), publish=own, subscribe=own, register=own, bind=("**",)))
-        ann, guest = self.ann, self.ann.guest
+        self.start_room(permit=Permit(call=("game.a",), publish=own, subscribe=own, register=own, bind=("**",)))
+        ann = self.ann
+        guest = self.ann.guest
         self.assertRaises(errors.Denied, ann.join)
         ann.answer(guest.send(kinds.BIND, "", {"user": "{room}"}))
         for name in ("game.a.chat", "$group.g.game.a.chat"):
@@ -323,57 +311,59 @@ class PlayTests(RoomCase):
         ann.answer(guest.send(kinds.PUBLISH, "game.a.chat"))
         for kind, name in ((kinds.PUBLISH, "game.b.chat"), (kinds.PUBLISH, own[0]), (kinds.REGISTER, "game.a.chat")):
             self.assertRaises(errors.Denied, ann.answer, guest.send(kind, name))
+
         ann.call("leave", room="game.a", member=ann.seat["member"])
-        self.assertEqual([each.name for each in guest.take(kinds.UNSUBSCRIBE)], ["game.a.chat", "$group.g.game.a.chat"])
+        self.assertEqual(
+            [message.name for message in guest.take(kinds.UNSUBSCRIBE)], ["game.a.chat", "$group.g.game.a.chat"]
+        )
         self.assertRaises(errors.Denied, ann.answer, guest.send(kinds.PUBLISH, "game.a.chat"))
 
 
 class FarMatchTests(MatchTests):
-    """The same among three nodes."""
+    """Repeats the matchmaking tests on three nodes."""
 
     count = 3
 
     def test_huge_number_cannot_cross_nodes(self):
-        """It cannot pass between nodes."""
         self.assertRaises(errors.BadBody, self.player("ann").join, properties={"level": 10**30})
 
     def test_pending_joins_are_limited(self):
-        """Joins that wait for their turn are limited."""
         self.start(joins_waiting_max=1)
         players = [self.player("ann"), self.player("bob")]
-        asked = [each.guest.send(kinds.PULL, "$room.join", {"room": "game.*", "create": True}) for each in players]
-        players[0].answer(asked[0])
-        self.assertRaises(errors.LimitExceeded, players[1].answer, asked[1])
+        seqs = [player.guest.send(kinds.PULL, "$room.join", {"room": "game.*", "create": True}) for player in players]
+        players[0].answer(seqs[0])
+        self.assertRaises(errors.LimitExceeded, players[1].answer, seqs[1])
 
 
 class FarPlayTests(PlayTests):
-    """The same with Ann on another node than her room; and what nodes do."""
+    """Repeats the tests with Ann on a different node from her room, and adds migration and node failure."""
 
     count = 3
 
     def test_room_migrates_with_its_state_and_seats(self):
-        """With state, time, seats and who is away; what is asked meanwhile is answered."""
         self.ann.say(seq=1, value=5)
         self.bob.guest.vanish()
         self.wait(0.3)
+
         self.nodes[0].draining = True
         self.nodes[0].rooms.move()
         self.wait(0.02)
         self.assertEqual((self.ann.ask("secret"), self.homes()), ("made, moved", [2]))
+
         self.ann.say(seq=1, value=5)
         self.wait(0.3)
         self.assertEqual(self.ann.read()["points"], {"ann": 5, "bob": 0})
-        ticks, times = ([getattr(each, name) for each in self.ann.came] for name in ("tick", "time"))
+        ticks, times = ([getattr(update, name) for update in self.ann.came] for name in ("tick", "time"))
         self.assertEqual((ticks, times), (list(range(1, len(ticks) + 1)), sorted(times)))
         self.assertEqual(self.ann.came[-1].tick, self.ann.read()["steps"])
         self.wait(5)
         self.assertEqual(Game.heard, ["away bob", "expired bob"])
 
     def test_named_room_stays_unique_during_migration(self):
-        """At whichever moment of a move somebody asks for the room, it is found, and no second one is made."""
         for moment in range(-3, 8):
-            self.begin(type("Large", (Game,), {"seats": 3}))
-            cat, self.nodes[0].draining = self.player("cat", 2), True
+            self.start_room(type("Large", (Game,), {"seats": 3}))
+            cat = self.player("cat", 2)
+            self.nodes[0].draining = True
             self.clock.callLater(0.03, self.nodes[0].rooms.move)
             self.wait(0.03 + moment / 100)
             cat.join("game.a")
@@ -381,9 +371,8 @@ class FarPlayTests(PlayTests):
             self.assertEqual((len(self.homes()), len(cat.read()["points"])), (1, 3), moment)
 
     def test_room_stays_when_it_cannot_migrate(self):
-        """A room that is too large, or that no node takes, goes on where it is."""
         for options, silent in (({"move_bytes_max": 10}, False), ({"nodes_timeout_s": 0.2}, True)):
-            self.begin(**options)
+            self.start_room(**options)
             self.nodes[0].draining = True
             self.nodes[0].rooms.move()
             self.wait(0.01)  # they have said that they would
@@ -394,14 +383,14 @@ class FarPlayTests(PlayTests):
             self.assertEqual((self.homes(), self.bob.read()["steps"]), ([1], before + 5))
 
     def test_node_is_lost(self):
-        """Its players are away for the room, and the room is lost for them."""
+        """The room sees the node's players as disconnected, and they see the room as lost."""
         self.nodes[2].links.lost = True
         self.wait(12)
         self.ann.read()
         self.assertEqual((Game.heard, self.ann.told[-1][0]), (["away ann", "expired ann"], "lost"))
 
     def test_node_is_silent(self):
-        """It may have the room of that name: none is made."""
+        """The silent node may host a room with that name, so none is created."""
         self.nodes[0].links.silent = True
         self.assertRaises(errors.DeadlineExceeded, self.player("cat").join, "game.a")
         self.assertEqual(self.homes(), [1])

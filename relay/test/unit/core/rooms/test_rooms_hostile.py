@@ -13,7 +13,7 @@ from relay.wire import kinds, rooms
 
 
 class Plain(Room):
-    """Says nothing before its first step, and outlasts its players."""
+    """A room that sends nothing before its first step, and stays open after its players leave."""
 
     pattern = "game.*"
     empty_s = 2
@@ -23,7 +23,7 @@ class Plain(Room):
 
 
 class Share(msgspec.Struct):
-    """An input whose own check trips."""
+    """An input type whose own validation can raise an exception."""
 
     parts: int
 
@@ -32,15 +32,13 @@ class Share(msgspec.Struct):
 
 
 def create(player: Player) -> int:
-    """The seq of the request."""
+    """Request a new room, and return the request's sequence number."""
     return player.guest.send(kinds.PULL, rooms.JOIN, {"room": "game.*", "create": True, "join": False})
 
 
 class AloneTests(RoomCase):
-    """On one node."""
-
     def test_seat_counts_at_once(self):
-        """Before the first picture: for the session's limit, for questions, and for leaving."""
+        """A seat takes effect before the first snapshot is sent."""
         self.start(Plain, rooms_per_session_max=2)
         ann = self.player("ann")
         asked = [create(ann) for _ in range(3)]
@@ -49,7 +47,7 @@ class AloneTests(RoomCase):
         self.assertEqual((len(self.homes()), ann.ask("there?")), (2, "yes"))
 
     def test_rooms_of_one_user(self):
-        """Who makes rooms and leaves them does not use up the node's; one without a name counts by its session."""
+        """Abandoned rooms count against their creator, or against the session if it has no user."""
         self.start(Plain, rooms_per_creator_max=1)
         for user in ("ann", "", ""):
             player = self.player(user)
@@ -61,20 +59,19 @@ class AloneTests(RoomCase):
         self.player("ann").join(join=False)
 
     def test_huge_number_is_refused_on_one_node(self):
-        """It is refused also where it passes no link: the room could not be listed for other nodes, nor move."""
-        for wish in ({"properties": {"level": 10**30}}, {"info": [10**30]}):
-            self.assertRaises(errors.BadBody, self.player("ann").join, **wish)
+        """Otherwise, the room could neither be listed for other nodes nor migrate."""
+        for options in ({"properties": {"level": 10**30}}, {"info": [10**30]}):
+            self.assertRaises(errors.BadBody, self.player("ann").join, **options)
 
     def test_error_in_input_type_does_not_affect_others(self):
-        """The code of an input's type is the application's, too: its mistake costs neither step nor others' input."""
-
         class Sharing(Game):
             def input(self, player: Member, share: Share) -> None:  # type: ignore[override]  # of another game
                 self.state.points[player.user] = share.parts
 
         self.start(Sharing)
         ann, bob = self.player("ann"), self.player("bob")
-        ann.join(), bob.join()
+        ann.join()
+        bob.join()
         steps = bob.read()["steps"]
         ann.say(seq=1, value={"parts": 0})
         bob.say(seq=1, value={"parts": 4})
@@ -83,22 +80,23 @@ class AloneTests(RoomCase):
         self.assertEqual(len(self.flushLoggedErrors(ZeroDivisionError)), 1)
 
     def test_kicked_member_does_not_regain_permissions(self):
-        """Who is kicked in the middle of a round of pictures or beats does not get the room's permissions back."""
+        """The kick happens in the middle of a round of snapshots or heartbeats."""
 
         class Viewing(Game):
             def view(self, member: Member) -> Any:
-                for other in [each for each in self.players.values() if each.user == "bob"]:
+                for other in [other for other in self.players.values() if other.user == "bob"]:
                     self.kick(other)
                 return self.state
 
         class Missing(Game):
             def away(self, player: Member) -> None:
-                self.kick(next(each for each in self.players.values() if each.user == "bob"))
+                self.kick(next(other for other in self.players.values() if other.user == "bob"))
 
         for kind in (Viewing, Missing):
             self.start(kind)
             ann, bob = self.player("ann"), self.player("bob")
-            ann.join(), bob.join()
+            ann.join()
+            bob.join()
             hub = self.nodes[0].core.hub
             if kind is Missing:
                 del hub.sessions[ann.welcome.session]  # as when its node is lost
@@ -107,7 +105,7 @@ class AloneTests(RoomCase):
             self.assertNotIn(hub.sessions[bob.welcome.session], self.nodes[0].rooms.gateway.locations)
 
     def test_name_of_a_closing_room(self):
-        """It is free for a new one at once; the old one's players get its last state."""
+        """The name can be reused at once, and the old room's players still get its final state."""
         ann, bob = self.player("ann"), self.player("bob")
         ann.join("game.a")
         ann.ask("close")
@@ -115,11 +113,12 @@ class AloneTests(RoomCase):
         self.assertEqual((ann.read()["steps"], ann.told[-1][0], bob.read()["points"]), (-1, "closed", {"bob": 0}))
 
     def test_snapshot_is_repeated_only_on_lossy_transports(self):
-        """A picture is repeated for the transports that may lose it, and for no others."""
         ann, bob = self.player("ann"), self.player("bob")
-        ann.join(), bob.join()
+        ann.join()
+        bob.join()
         loose: list[bytes] = []
-        ann.guest.peer.apart, ann.guest.peer.loose = kinds.UNRELIABLE, lambda frame, key: loose.append(frame)
+        ann.guest.peer.apart = kinds.UNRELIABLE
+        ann.guest.peer.loose = lambda frame, key: loose.append(frame)
         self.nodes[0].core.hub.has_out_of_band = True
         self.wait(0.05)
         loose.clear()
@@ -128,18 +127,14 @@ class AloneTests(RoomCase):
         self.assertEqual((len(loose), len(set(loose)), len(bob.guest.take())), (6, 3, 3))
 
     def test_other_reserved_names_accept_no_pushes(self):
-        """No other name of the server's own takes one."""
         ann = self.player("ann")
         self.assertRaises(errors.Denied, ann.answer, ann.guest.send(kinds.PUSH, rooms.JOIN, {"room": "game.*"}, seq=9))
 
 
 class FarTests(RoomCase):
-    """Among three nodes."""
-
     count = 3
 
     def test_cancelled_joins_count_until_finished(self):
-        """They go on at the other nodes, so they count until they are over."""
         self.start(Plain, rooms_per_session_max=2)
         for node in (1, 2, 3):
             player = self.player(f"u{node}", node)
@@ -149,7 +144,7 @@ class FarTests(RoomCase):
         self.assertEqual(len(self.homes()), 6)
 
     def test_node_begins_to_drain(self):
-        """At whichever moment of a join: another makes the room."""
+        """Whenever the drain starts during a join, another node creates the room."""
         for moment in range(6):
             self.start(Plain)
             self.player("bob").join(join=False)
@@ -159,7 +154,6 @@ class FarTests(RoomCase):
             self.assertEqual(len(self.homes()), 2)
 
     def test_drain_waits_once_for_silent_node(self):
-        """It is waited for once, not for each room, whenever it fell silent."""
         for silent_after_s in (0, 0.015):
             self.start(Plain, nodes_timeout_s=1)
             self.nodes[1].draining = self.nodes[2].draining = True
@@ -173,7 +167,6 @@ class FarTests(RoomCase):
             self.assertEqual(self.homes(), [3] * 4)
 
     def test_drain_spreads_rooms_evenly(self):
-        """The rooms go to the others in equal parts."""
         self.nodes[1].draining = self.nodes[2].draining = True
         for number in range(4):
             self.player(f"u{number}").join(join=False)
