@@ -149,9 +149,9 @@ class Side:
         self.routed = 0
         route = core.router.route
 
-        def counted(who: session.Session, message: Message, asked: bool = False) -> None:
-            self.routed += not asked
-            route(who, message, asked)
+        def counted(who: session.Session, message: Message, approved: bool = False) -> None:
+            self.routed += not approved
+            route(who, message, approved)
 
         vars(core.router)["route"] = counted
 

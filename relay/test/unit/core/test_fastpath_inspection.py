@@ -12,7 +12,7 @@ from relay.admin.monitoring.message_trace import MessageTracer, TraceSubscriber
 from relay.admin.schema.traces import Follow
 from relay.config.api import Api
 from relay.core.rpc import procedures
-from relay.node.plugins import _check
+from relay.node.plugins import _check_plugin
 from relay.test.campaigns.fastpath_fuzz import Sampler
 from relay.test.support.fixtures.fastpath import ALL, PUBLISH, PUSH, SAFE, CallsCase, LaneCase
 from relay.wire import kinds
@@ -97,7 +97,7 @@ class ScopedHookTests(LaneCase):
 
     def test_invalid_patterns_are_rejected_at_start(self):
         for patterns in ("chat.**", [1], ["a.**.b"]):
-            error = self.assertRaises(errors.ConfigError, _check, Censor(patterns))
+            error = self.assertRaises(errors.ConfigError, _check_plugin, Censor(patterns))
             self.assertIn("message_names", str(error))
 
 
