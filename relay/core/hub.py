@@ -600,10 +600,10 @@ def _rule_for(rules: tuple[ChannelRule, ...], name: str) -> ChannelRule:
     pattern includes the private prefix takes precedence.
     """
     if name.startswith(PRIVATE) and not any(
-        each.pattern.startswith(PRIVATE) and names.matches(each.pattern, name) for each in rules
+        rule.pattern.startswith(PRIVATE) and names.matches(rule.pattern, name) for rule in rules
     ):
         name = name.removeprefix(PRIVATE)
-    return next((each for each in rules if names.matches(each.pattern, name)), NO_RULE)
+    return next((rule for rule in rules if names.matches(rule.pattern, name)), NO_RULE)
 
 
 def _buffer_in_outboxes(receivers: Iterable[Session]) -> None:

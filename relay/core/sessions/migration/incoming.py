@@ -172,7 +172,7 @@ class IncomingMigration:
         """
         initial_state = messages.read(reply, messages.InitialState)
         self._migrations.catch_up(
-            (each.name for each in initial_state.subscriptions), partial(self._enter, initial_state)
+            (record.name for record in initial_state.subscriptions), partial(self._enter, initial_state)
         )
 
     def _enter(self, initial_state: messages.InitialState, caught_up: bool) -> None:
