@@ -75,6 +75,7 @@ isolate one event by repeatedly halving a batch of a thousand.
 DELIVERY_ID_DIGITS: Final = 32
 ID_BYTES: Final = 9
 SESSION_PREFIX: Final = "$session."
+_EVENT_START: Final = b'{"id":"'
 
 
 class RequestSpan(Protocol):
@@ -89,18 +90,18 @@ class RequestSpan(Protocol):
 class WebhookSender:
     """Sends the events in one webhook's outbox, with up to ``parallel_max`` concurrent requests."""
 
-    def __init__(self, config: WebhookConfig, shared: WebhookDispatcher, counts: DeliveryCounts) -> None:
+    def __init__(self, config: WebhookConfig, dispatcher: WebhookDispatcher, counts: DeliveryCounts) -> None:
         self.config = config
-        self._shared = shared
+        self._dispatcher = dispatcher
         self._counts = counts
         self._secret = secret_text(config.secret, f"webhook {config.name}").encode()
-        self._log_throttle = LogThrottle(shared.clock)
+        self._log_throttle = LogThrottle(dispatcher.clock)
         self._sending: set[Deferred[None]] = set()
         self._running = False
         self._refusals = 0
-        self._pauses = 0
+        self._pause_count = 0
         """The number of times that sending has been paused since the receiver went down, or 0 while it is up."""
-        self._pause: TimerCall | None = None
+        self._pause_timer: TimerCall | None = None
         self._paused_until = 0.0
         self._probe_new = False
         self.error = ""
@@ -111,11 +112,11 @@ class WebhookSender:
         self.delivered_at = 0.0
         self.outbox = DurableOutbox(
             config,
-            shared.store,
-            shared.wheel,
-            now_ms=lambda: int(shared.unix_time() * 1000),
-            random=shared.random,
-            later=lambda function: shared.clock.callLater(0, function),
+            dispatcher.store,
+            dispatcher.wheel,
+            now_ms=lambda: int(dispatcher.unix_time() * 1000),
+            random=dispatcher.random,
+            later=lambda function: dispatcher.clock.callLater(0, function),
             counts=counts,
             changed=self._send,
         )
@@ -129,10 +130,10 @@ class WebhookSender:
         """Cancel requests in flight. Their events are sent again after the next start."""
         self._running = False
         self.outbox.stop()
-        if self._pause is not None:
-            self._pause.cancel()
-        for each in list(self._sending):
-            each.cancel()
+        if self._pause_timer is not None:
+            self._pause_timer.cancel()
+        for request in list(self._sending):
+            request.cancel()
 
     def reconfigure(self, config: WebhookConfig) -> None:
         """Apply a new configuration with the same name and realm."""
@@ -148,16 +149,16 @@ class WebhookSender:
     @property
     def pause_remaining_s(self) -> float:
         """The seconds left in the current pause, or 0."""
-        return 0.0 if self._pause is None else max(0.0, self._paused_until - self._shared.clock.seconds())
+        return 0.0 if self._pause_timer is None else max(0.0, self._paused_until - self._dispatcher.clock.seconds())
 
     def retry_now(self) -> None:
         """Retry pending events now, skipping any remaining backoff."""
-        if self._pause is not None:
-            self._pause.cancel()
-            self._pause = None
-        for group in list(self.outbox.refused):
-            group.cancel()
-            group.expire()
+        if self._pause_timer is not None:
+            self._pause_timer.cancel()
+            self._pause_timer = None
+        for batch in list(self.outbox.refused):
+            batch.cancel()
+            batch.expire()
         self._send()
 
     def subscribes_to(self, event: LifecycleEvent) -> bool:
@@ -170,39 +171,46 @@ class WebhookSender:
 
     def _send(self) -> None:
         """Start as many requests as allowed. While the receiver is down, only one request is sent after each pause."""
-        while self._running and self._pause is None:
-            if len(self._sending) >= (1 if self._pauses else self.config.parallel_max):
+        while self._running and self._pause_timer is None:
+            is_down = self._pause_count > 0
+            parallel_max = 1 if is_down else self.config.parallel_max
+            if len(self._sending) >= parallel_max:
                 return
-            if self._pauses:
+
+            if is_down:
                 # Alternate between a failed batch and new events, since either could be the problem.
                 self._probe_new = not self._probe_new
-            group = self.outbox.next(new=self._probe_new and self._pauses > 0)
-            if group is None:
+            batch = self.outbox.next(new=is_down and self._probe_new)
+            if batch is None:
                 return
-            sending = Deferred.fromCoroutine(self._post(group))
+
+            sending = Deferred.fromCoroutine(self._post(batch))
             if not sending.called:
                 self._sending.add(sending)
-            sending.addBoth(self._sent, sending, group)
+            sending.addBoth(self._request_finished, sending, batch)
 
-    async def _post(self, group: OutboxBatch) -> None:
+    async def _post(self, batch: OutboxBatch) -> None:
         """Make one delivery attempt."""
-        shared, config = self._shared, self.config
-        delivery, body = _body(config.name, group.entries)
-        stamp = int(shared.unix_time())
+        dispatcher = self._dispatcher
+        config = self.config
+        delivery_id, body = _encode_body(config.name, batch.entries)
+        timestamp = int(dispatcher.unix_time())
         headers = {
             b"Content-Type": b"application/json",
             b"Relay-Webhook": config.name.encode(),
-            b"Relay-Delivery": delivery.encode(),
-            b"Relay-Signature": signature(self._secret, stamp, body).encode(),
+            b"Relay-Delivery": delivery_id.encode(),
+            b"Relay-Signature": signature(self._secret, timestamp, body).encode(),
         }
-        on_post = shared.on_post
-        span = None if on_post is None else on_post(config.name, [each.event for each in group.entries])
+        span = None
+        if dispatcher.on_post is not None:
+            span = dispatcher.on_post(config.name, [entry.event for entry in batch.entries])
         if span is not None:
             headers[b"traceparent"] = span.traceparent.encode()
+
         try:
-            answer = await fetch(
-                shared.agent(),
-                shared.clock,
+            response = await fetch(
+                dispatcher.agent(),
+                dispatcher.clock,
                 b"POST",
                 config.url,
                 headers=headers,
@@ -213,64 +221,68 @@ class WebhookSender:
         except FetchFailed as error:
             if span is not None:
                 span.finish(0, str(error))
-            self._failed(group, str(error), refused=False)
+            self._failed(batch, str(error), refused=False)
             return
-        status = answer.status
+
+        status = response.status
         if span is not None:
             span.finish(status)
         if 200 <= status <= 299:
-            self._refusals = self._pauses = 0
-            self.delivered_at = shared.unix_time()
-            self.outbox.delivered(group)
+            self._refusals = self._pause_count = 0
+            self.delivered_at = dispatcher.unix_time()
+            self.outbox.delivered(batch)
         elif status in UNAVAILABLE:
-            retry_after_s = min(answer.retry_after_s(shared.unix_time()), RETRY_AFTER_S_MAX)
-            self._failed(group, f"status {status}", refused=False, retry_after_s=retry_after_s)
+            retry_after_s = min(response.retry_after_s(dispatcher.unix_time()), RETRY_AFTER_S_MAX)
+            self._failed(batch, f"status {status}", refused=False, retry_after_s=retry_after_s)
         else:
-            self._failed(group, f"status {status}", refused=True)
+            self._failed(batch, f"status {status}", refused=True)
 
-    def _failed(self, group: OutboxBatch, reason: str, refused: bool, retry_after_s: float = 0.0) -> None:
+    def _failed(self, batch: OutboxBatch, reason: str, refused: bool, retry_after_s: float = 0.0) -> None:
         """Record a failed attempt. ``retry_after_s`` is the receiver's ``Retry-After`` delay."""
         self._counts.failed += 1
         self._refusals += 1
-        self.error, self.error_at = reason, self._shared.unix_time()
-        if self._pause is None and (not refused or self._refusals >= REFUSALS_MAX):
-            self._pauses += 1
-            self._pause_for(max(self.outbox.wait_s(self._pauses), retry_after_s))
+        self.error = reason
+        self.error_at = self._dispatcher.unix_time()
+
+        if self._pause_timer is None and (not refused or self._refusals >= REFUSALS_MAX):
+            self._pause_count += 1
+            self._pause_for(max(self.outbox.wait_s(self._pause_count), retry_after_s))
         elif retry_after_s:
             self._pause_for(retry_after_s)
-        others = self._log_throttle.check("failed")
-        if others is not None:
+
+        suppressed = self._log_throttle.check("failed")
+        if suppressed is not None:
             log.warn(
                 "webhook {name}: {count} events were not accepted: {why} ({others} more since the last report)",
                 name=self.config.name,
-                count=len(group.entries),
+                count=len(batch.entries),
                 why=reason,
-                others=others,
+                others=suppressed,
             )
-        self.outbox.failed(group, refused)
+        self.outbox.failed(batch, refused)
 
     def _pause_for(self, seconds: float) -> None:
         """Pause sending for ``seconds``, unless a longer pause is already active."""
-        until = self._shared.clock.seconds() + seconds
-        if self._pause is not None:
+        until = self._dispatcher.clock.seconds() + seconds
+        if self._pause_timer is not None:
             if until <= self._paused_until:
                 return
-            self._pause.cancel()
+            self._pause_timer.cancel()
         self._paused_until = until
-        self._pause = self._shared.wheel.after(seconds, self._paused)
+        self._pause_timer = self._dispatcher.wheel.after(seconds, self._pause_ended)
 
-    def _paused(self) -> None:
-        self._pause = None
+    def _pause_ended(self) -> None:
+        self._pause_timer = None
         self._send()
 
-    def _sent(self, result: object, sending: Deferred[None], group: OutboxBatch) -> None:
+    def _request_finished(self, result: object, sending: Deferred[None], batch: OutboxBatch) -> None:
         self._sending.discard(sending)
         if isinstance(result, Failure):
             if not result.check(CancelledError):
                 log.failure("unexpected error in a request for webhook {name}", failure=result, name=self.config.name)
-                self.outbox.failed(group, refused=False)
+                self.outbox.failed(batch, refused=False)
             elif self._running:
-                self.outbox.requeue(group)
+                self.outbox.requeue(batch)
         self._send()
 
 
@@ -300,72 +312,73 @@ class WebhookDispatcher(Service):
         self.unix_time = unix_time
         self.random = random
         self._metrics = metrics
-        self._prefix = random_bytes(ID_BYTES).hex()
-        self._count = 0
+        self._id_prefix = random_bytes(ID_BYTES).hex()
+        self._event_count = 0
         self.on_post: Callable[[str, list[bytes]], RequestSpan | None] | None = None
         """A function that starts the tracing span of a request, given the webhook's name and the events.
 
         It is set only while tracing is enabled.
         """
-        self._hooks: dict[tuple[str, str], WebhookSender] = {}
+        self._senders: dict[tuple[str, str], WebhookSender] = {}
         self.reconfigure(configs)
 
     def __len__(self) -> int:
-        return len(self._hooks)
+        return len(self._senders)
 
     def __iter__(self) -> Iterator[WebhookSender]:
-        return iter(self._hooks.values())
+        return iter(self._senders.values())
 
     def reconfigure(self, configs: Iterable[WebhookConfig]) -> None:
         """Replace the set of webhooks, matching them by realm and name. Raises ``ConfigError``.
 
         A removed webhook's pending events stay in the store until they expire or it is configured again.
         """
-        configured = {(each.realm, each.name): each for each in configs}
-        for key in self._hooks.keys() - configured.keys():
-            self._hooks.pop(key).stop()
+        configured = {(config.realm, config.name): config for config in configs}
+        for key in self._senders.keys() - configured.keys():
+            self._senders.pop(key).stop()
             self._metrics.webhooks.pop(key[1], None)
+
         for key, config in configured.items():
-            hook = self._hooks.get(key)
-            if hook is not None:
-                hook.reconfigure(config)
+            sender = self._senders.get(key)
+            if sender is not None:
+                sender.reconfigure(config)
                 continue
             counts = self._metrics.webhooks[config.name] = DeliveryCounts()
-            hook = self._hooks[key] = WebhookSender(config, self, counts)
+            sender = self._senders[key] = WebhookSender(config, self, counts)
             if self.running:
-                hook.start()
+                sender.start()
 
     def enqueue(self, lifecycle_event: LifecycleEvent) -> None:
         """Queue an event for every webhook that subscribes to it."""
-        self._count += 1
+        self._event_count += 1
         event = b""
         lifecycle_event = in_trace(lifecycle_event)
-        for hook in self._hooks.values():
-            if hook.subscribes_to(lifecycle_event):
+        for sender in self._senders.values():
+            if sender.subscribes_to(lifecycle_event):
                 if not event:
-                    head = f'{{"id":"{self._prefix}-{self._count:x}",'.encode()
+                    head = f'{{"id":"{self._id_prefix}-{self._event_count:x}",'.encode()
                     event = head + msgspec.json.encode(lifecycle_event)[1:]
-                hook.outbox.add(_ordering_key(lifecycle_event), event, lifecycle_event.at)
+                sender.outbox.add(_ordering_key(lifecycle_event), event, lifecycle_event.at)
 
     # --- Service
 
     def startService(self) -> None:
         """Start delivering stored and new events."""
         Service.startService(self)
-        for hook in self._hooks.values():
-            hook.start()
+        for sender in self._senders.values():
+            sender.start()
 
     def stopService(self) -> None:
         """Stop delivering. Undelivered events stay in the outbox."""
         Service.stopService(self)
-        for hook in self._hooks.values():
-            hook.stop()
+        for sender in self._senders.values():
+            sender.stop()
 
 
-def signature(secret: bytes, stamp: int, body: bytes) -> str:
-    """Compute the ``Relay-Signature`` header. ``stamp`` is Unix time in seconds."""
-    digest = hmac.new(secret, b"%d." % stamp + body, hashlib.sha256).hexdigest()
-    return f"t={stamp},v1={digest}"
+def signature(secret: bytes, timestamp: int, body: bytes) -> str:
+    """Compute the ``Relay-Signature`` header. ``timestamp`` is Unix time in seconds."""
+    digest = hmac.new(secret, b"%d." % timestamp + body, hashlib.sha256).hexdigest()
+    return f"t={timestamp},v1={digest}"
 
 
 def _ordering_key(event: LifecycleEvent) -> str:
@@ -375,14 +388,18 @@ def _ordering_key(event: LifecycleEvent) -> str:
     return SESSION_PREFIX + event.session if event.session else USER_PREFIX + event.user
 
 
-def _body(name: str, entries: list[OutboxEntry]) -> tuple[str, bytes]:
+def _encode_body(name: str, entries: list[OutboxEntry]) -> tuple[str, bytes]:
     """Return the delivery ID and request body, joining the already encoded events without parsing them."""
-    events = b",".join(each.event for each in entries)
-    delivery = hashlib.sha256(b"\n".join(_id(each.event) for each in entries)).hexdigest()[:DELIVERY_ID_DIGITS]
-    head: dict[str, Any] = {"id": delivery, "webhook": name}
-    return delivery, msgspec.json.encode(head)[:-1] + b',"events":[' + events + b"]}"
+    events = b",".join(entry.event for entry in entries)
+    event_ids = b"\n".join(_event_id(entry.event) for entry in entries)
+    delivery_id = hashlib.sha256(event_ids).hexdigest()[:DELIVERY_ID_DIGITS]
+    envelope: dict[str, Any] = {"id": delivery_id, "webhook": name}
+    return delivery_id, msgspec.json.encode(envelope)[:-1] + b',"events":[' + events + b"]}"
 
 
-def _id(event: bytes) -> bytes:
+def _event_id(event: bytes) -> bytes:
     """Extract the ID that ``WebhookDispatcher.enqueue`` put at the start of an encoded event."""
-    return event[7 : event.index(b'"', 7)] if event.startswith(b'{"id":"') else event
+    if not event.startswith(_EVENT_START):
+        return event
+    start = len(_EVENT_START)
+    return event[start : event.index(b'"', start)]

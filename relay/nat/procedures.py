@@ -36,8 +36,8 @@ class DirectProcedures:
     participants of a call can send data on it or end it.
     """
 
-    def __init__(self, calls: SignalingService, strategy_stats: StrategyStats) -> None:
-        self._calls = calls
+    def __init__(self, signaling: SignalingService, strategy_stats: StrategyStats) -> None:
+        self._signaling = signaling
         self._strategy_stats = strategy_stats
 
     @app.pull
@@ -51,7 +51,7 @@ class DirectProcedures:
         info: Any = None,
     ) -> CallInvite:
         """Invite a user's clients, or one session, to a call. The reply describes the session that accepted."""
-        return await self._calls.call(ctx.session, user, session, device, CallInvite("", "", info=info, ways=ways))
+        return await self._signaling.call(ctx.session, user, session, device, CallInvite("", "", info=info, ways=ways))
 
     @app.pull
     async def signal(self, ctx: app.Context, text: bytes) -> None:
@@ -59,7 +59,7 @@ class DirectProcedures:
 
         The body consists of the call ID, a space and the payload.
         """
-        await self._calls.forward(ctx.session, "$direct.signal", text, ctx.message.codec)
+        await self._signaling.forward(ctx.session, "$direct.signal", text, ctx.message.codec)
 
     @app.pull
     async def send(self, ctx: app.Context, text: bytes) -> None:
@@ -67,12 +67,12 @@ class DirectProcedures:
 
         The body consists of the call ID, a space and the payload.
         """
-        await self._calls.forward(ctx.session, "$direct.frames", text, ctx.message.codec)
+        await self._signaling.forward(ctx.session, "$direct.frames", text, ctx.message.codec)
 
     @app.pull
     def end(self, ctx: app.Context, call: Name) -> None:
         """End a call and notify the other party."""
-        self._calls.leave(ctx.session, call)
+        self._signaling.leave(ctx.session, call)
 
     @app.pull
     def plan(self, caller: Kind, callee: Kind) -> list[Method]:
@@ -86,7 +86,7 @@ class DirectProcedures:
         Only the first ``RESULTS_MAX`` reports from each participant in a call are counted. Reports affect only the
         order in which methods are suggested, so a dishonest client cannot disable a method.
         """
-        leg = self._calls.leg(ctx.session, call)
+        leg = self._signaling.leg(ctx.session, call)
         leg.results += 1
         if leg.results <= RESULTS_MAX:
             self._strategy_stats.record(caller, callee, method, opened)
@@ -94,7 +94,7 @@ class DirectProcedures:
     @app.pull
     def servers(self, ctx: app.Context) -> dict[str, object]:
         """Return the STUN servers, whether TURN is available, and the client's address as the node sees it."""
-        invite = self._calls.describe(ctx.session)
+        invite = self._signaling.describe(ctx.session)
         return {"stun": invite.stun, "turn": invite.turn, "address": invite.address}
 
 
@@ -109,7 +109,7 @@ class TurnProcedures:
 
     def __init__(self, hub: Hub, issue: Callable[[str, str, float], Credentials]) -> None:
         self._issue = issue
-        hub.guards["$turn"] = _may_relay
+        hub.guards["$turn"] = _require_direct_permission
 
     @app.pull
     def credentials(self, ctx: app.Context) -> Credentials:
@@ -117,10 +117,10 @@ class TurnProcedures:
         session = ctx.session
         address = "" if session.peer is None else session.peer.address
         expires_at = session.identity.expires_at
-        left_s = math.inf if expires_at is None else max(0.0, expires_at - session.hub.wall())
-        return self._issue(session.realm.name, session.user or f"@{address}", left_s)
+        lifetime_s = math.inf if expires_at is None else max(0.0, expires_at - session.hub.wall())
+        return self._issue(session.realm.name, session.user or f"@{address}", lifetime_s)
 
 
-def _may_relay(session: Session, name: str) -> None:
+def _require_direct_permission(session: Session, name: str) -> None:
     if not allows_anything(session.identity.permissions, "direct"):
         raise Denied(f"{name} needs the permission `direct` for at least one user")

@@ -37,6 +37,7 @@ from relay.core.authorization import Delegation, authorize_async, consult_author
 from relay.core.hub import error_message
 from relay.core.rpc.pending_calls import error_of
 from relay.interfaces import ISignaling
+from relay.util.node_ids import NodeMask
 from relay.wire import handshake, internode, kinds
 from relay.wire.internode import Target
 from relay.wire.message import Message
@@ -124,26 +125,34 @@ class SignalingService:
         else:
             await consult_authorizer(caller, "direct", "session", session)  # its node checks the permissions
         limit = self.config.calls_per_session_max
-        if sum(1 for each in self._of.get(caller, {}).values() if each.calling or each.other) >= limit:
+        own_legs = self._of.get(caller, {}).values()
+        if sum(1 for leg in own_legs if leg.calling or leg.other) >= limit:
             raise errors.LimitExceeded(f"at most {limit} calls per session (direct.calls_per_session_max)")
-        leg, realm = self._join(self._random_id(), caller), caller.realm.name
+
+        leg = self._add_leg(self._random_id(), caller)
+        realm = caller.realm.name
         leg.calling = True
-        invite = _described(caller, leg.call, details.ways)
+        invite = _describe_session(caller, leg.call, details.ways)
         invite.info = details.info
         target = CallTarget(invite, user, session, device, Delegation.of(caller, "direct").patterns)
-        nodes = self._nodes(realm, Target(internode.SESSION, session) if session else Target(internode.USER, user))
+
+        node_masks = self._find_nodes(
+            realm, Target(internode.SESSION, session) if session else Target(internode.USER, user)
+        )
         request = Message(kinds.PULL, RING, msgspec.json.encode(target), kinds.JSON)
         attempts = [
-            self._call_remote(node, realm, "", request).addCallback(handshake.read, CallInvite) for node in nodes
+            self._call_remote(node_mask, realm, "", request).addCallback(handshake.read, CallInvite)
+            for node_mask in node_masks
         ]
+
         try:
-            accepted = await _first([Deferred.fromCoroutine(self._invite(realm, target)), *attempts])
+            accepted = await _first_accepted([Deferred.fromCoroutine(self._invite(realm, target)), *attempts])
             leg.other = accepted.session
         finally:
             accepted_by = leg.other if leg.call in self._of.get(caller, ()) else ""
-            self._ended(_end(leg.call), accepted_by)
-            for node in nodes:
-                self._call_remote(node, realm, accepted_by, _end(leg.call)).addErrback(_known)
+            self._end_local_legs(_end_message(leg.call), accepted_by)
+            for node_mask in node_masks:
+                self._call_remote(node_mask, realm, accepted_by, _end_message(leg.call)).addErrback(_ignore_relay_error)
             if not leg.other:
                 self._remove_leg(leg)
         return self._with_local_servers(accepted)
@@ -154,7 +163,7 @@ class SignalingService:
         Raises ``NoReceiver`` if the sender is not in that call. For other failures, the returned Deferred fails with a
         ``RelayError``.
         """
-        leg = self.leg(sender, _call_in(text))
+        leg = self.leg(sender, _parse_call_id(text))
         message = Message(kinds.PUSH, name, text, kinds.RAW if codec == kinds.RAW else kinds.TEXT, sender=sender.sender)
 
         def peer_gone(failure: Failure) -> Failure:
@@ -167,13 +176,13 @@ class SignalingService:
             return failure
 
         if leg.other not in self._calls[leg.call]:
-            for node in self._nodes(sender.realm.name, Target(internode.SESSION, leg.other)):
-                return self._call_remote(node, sender.realm.name, leg.other, message).addErrback(peer_gone)
+            for node_mask in self._find_nodes(sender.realm.name, Target(internode.SESSION, leg.other)):
+                return self._call_remote(node_mask, sender.realm.name, leg.other, message).addErrback(peer_gone)
         return execute(self._deliver, leg.other, message).addErrback(peer_gone)
 
     def describe(self, session: Session) -> CallInvite:
         """Return the description of ``session`` that the other party of a call would receive."""
-        return self._with_local_servers(_described(session, "", ()))
+        return self._with_local_servers(_describe_session(session, "", ()))
 
     def leg(self, session: Session, call: str) -> CallLeg:
         """Return the session's side of an established call. Raises ``NoReceiver``."""
@@ -189,10 +198,11 @@ class SignalingService:
             return
         self._remove_leg(leg)
         if leg.other:
-            realm, end = session.realm.name, _end(call, session)
-            self._ended(end, "")
-            for node in self._nodes(realm, Target(internode.SESSION, leg.other)):
-                self._call_remote(node, realm, "", end).addErrback(_known)
+            realm = session.realm.name
+            end = _end_message(call, session)
+            self._end_local_legs(end, "")
+            for node_mask in self._find_nodes(realm, Target(internode.SESSION, leg.other)):
+                self._call_remote(node_mask, realm, "", end).addErrback(_ignore_relay_error)
 
     def session_ended(self, session: Session, text: str) -> None:
         """End all calls of a session that has ended (plugin hook)."""
@@ -211,7 +221,7 @@ class SignalingService:
             )
             return invitation.cancel
         if message.name == END:
-            self._ended(message, session)
+            self._end_local_legs(message, session)
         else:
             self._deliver(session, msgspec.structs.replace(message, kind=kinds.PUSH, seq=0))
         reply(Message(kinds.REPLY))
@@ -228,11 +238,11 @@ class SignalingService:
             reply = await self._node.pull_session(leg.session, message, self.config.ring_s)
             path_types = handshake.read(reply, CallAccepted).ways if reply.body.startswith(b"{") else ()
             leg.other = target.ring.session  # set now, because its very next frame may use the call
-            return _described(leg.session, call, path_types)
+            return _describe_session(leg.session, call, path_types)
 
-        legs = [self._join(call, each) for each in _eligible_sessions(self._hub, realm, target)]
+        legs = [self._add_leg(call, session) for session in _eligible_sessions(self._hub, realm, target)]
         try:
-            return await _first([Deferred.fromCoroutine(invite_leg(leg)) for leg in legs])
+            return await _first_accepted([Deferred.fromCoroutine(invite_leg(leg)) for leg in legs])
         finally:
             for leg in legs:
                 if not leg.other:
@@ -240,13 +250,13 @@ class SignalingService:
                     self._notify_end(leg)
 
     def _deliver(self, session: str, message: Message) -> None:
-        call = _call_in(message.body)
+        call = _parse_call_id(message.body)
         leg = self._calls.get(call, {}).get(session)
         if leg is None or message.sender is None or leg.other != message.sender.session:
             raise errors.NoReceiver(f"there is no call {call!r}: the other side has left")
         self._node.push_session(leg.session, message)
 
-    def _ended(self, end: Message, accepted_by: str) -> None:
+    def _end_local_legs(self, end: Message, accepted_by: str) -> None:
         """Handle another node's notification that a call has ended.
 
         If ``end`` has a sender, that session has left the call, so the call is ended for the other participant.
@@ -254,14 +264,17 @@ class SignalingService:
         one that accepted.
         """
         for leg in list(self._calls.get(end.body.decode(), {}).values()):
-            not_chosen = not leg.calling and leg.session.id != accepted_by
-            if not_chosen if end.sender is None else leg.other == end.sender.session:
+            if end.sender is None:
+                has_ended = not leg.calling and leg.session.id != accepted_by
+            else:
+                has_ended = leg.other == end.sender.session
+            if has_ended:
                 self._remove_leg(leg)
                 self._notify_end(leg)
 
     def _notify_end(self, leg: CallLeg) -> None:
         if not leg.session.ended:
-            self._node.push_session(leg.session, _end(leg.call))
+            self._node.push_session(leg.session, _end_message(leg.call))
 
     def _with_local_servers(self, invite: CallInvite) -> CallInvite:
         """Add this node's STUN and TURN details to an invitation for a local client."""
@@ -269,7 +282,7 @@ class SignalingService:
         address = invite.address if self.config.guess_ports else ""
         return msgspec.structs.replace(invite, stun=(*self.config.ice_servers, *stun), turn=turn, address=address)
 
-    def _join(self, call: str, session: Session) -> CallLeg:
+    def _add_leg(self, call: str, session: Session) -> CallLeg:
         if call not in self._calls and len(self._calls) >= self.config.calls_max:
             text = f"the node's limit of {self.config.calls_max} calls is reached (direct.calls_max)"
             raise errors.LimitExceeded(text, temporary=True)
@@ -278,15 +291,17 @@ class SignalingService:
         return leg
 
     def _remove_leg(self, leg: CallLeg) -> None:
-        legs, own = self._calls.get(leg.call, {}), self._of.get(leg.session, {})
-        if legs.pop(leg.session.id, None) and not legs:
+        call_legs = self._calls.get(leg.call, {})
+        if call_legs.pop(leg.session.id, None) and not call_legs:
             del self._calls[leg.call]
-        if own.pop(leg.call, None) and not own:
+
+        session_legs = self._of.get(leg.session, {})
+        if session_legs.pop(leg.call, None) and not session_legs:
             del self._of[leg.session]
 
     # --- other nodes ----------------------------------------------------------------------------------------------
 
-    def _nodes(self, realm: str, target: Target) -> list[int]:
+    def _find_nodes(self, realm: str, target: Target) -> list[NodeMask]:
         """Return the remote nodes that host ``target``.
 
         The routing layer assigns each node one bit of a bitmask, so each node is returned as an integer with that bit
@@ -297,35 +312,37 @@ class SignalingService:
             return []
         if target.what == internode.SESSION and target.name in self._hub.sessions:
             return []
-        nodes = remote_nodes.find(realm, target)
-        return [1 << at for at in range(nodes.bit_length()) if nodes >> at & 1]
+        node_mask = remote_nodes.find(realm, target)
+        return [1 << bit for bit in range(node_mask.bit_length()) if node_mask >> bit & 1]
 
-    def _call_remote(self, node: int, realm: str, session: str, message: Message) -> Deferred[Message]:
+    def _call_remote(self, node_mask: NodeMask, realm: str, session: str, message: Message) -> Deferred[Message]:
         """Send a signaling request to the ``pull`` method of another node."""
         remote_nodes = self._hub.remote_nodes
         assert remote_nodes is not None
-        answered: Deferred[Message] = Deferred(lambda _: stop())
-        if not remote_nodes.find(realm, Target(internode.DIRECT, node=node)):
-            answered.errback(errors.Unavailable(_LOST))
-            return answered
+        result: Deferred[Message] = Deferred(lambda _: cancel())
+        if not remote_nodes.find(realm, Target(internode.DIRECT, node=node_mask)):
+            result.errback(errors.Unavailable(_NODE_LOST))
+            return result
 
         def on_reply(reply: Message | None) -> None:
-            if answered.called:
+            if result.called:
                 return
-            if reply is not None and reply.kind == kinds.REPLY:
-                answered.callback(reply)
+            if reply is None:
+                result.errback(errors.Unavailable(_NODE_LOST))
+            elif reply.kind == kinds.REPLY:
+                result.callback(reply)
             else:
-                answered.errback(errors.Unavailable(_LOST) if reply is None else error_of(reply))
+                result.errback(error_of(reply))
 
         request = msgspec.structs.replace(message, kind=kinds.PULL)
-        stop = remote_nodes.pull(node, realm, Target.for_signaling(session), request, None, on_reply)
-        return answered
+        cancel = remote_nodes.pull(node_mask, realm, Target.for_signaling(session), request, None, on_reply)
+        return result
 
 
-_LOST: Final = "the connection to the other side's node was lost"
+_NODE_LOST: Final = "the connection to the other side's node was lost"
 
 
-def _described(session: Session, call: str, path_types: tuple[str, ...]) -> CallInvite:
+def _describe_session(session: Session, call: str, path_types: tuple[str, ...]) -> CallInvite:
     address = "" if session.peer is None else session.peer.address
     return CallInvite(
         call, session.id, session.user, session.device, ways=path_types, address=address.removeprefix("::ffff:")
@@ -334,33 +351,37 @@ def _described(session: Session, call: str, path_types: tuple[str, ...]) -> Call
 
 def _eligible_sessions(hub: Hub, realm: str, target: CallTarget) -> list[Session]:
     """Return the local sessions to invite, newest first. Raises ``Denied`` or ``NoReceiver``."""
-    local_realm, caller = hub.realms.get(realm), target.ring
-    candidates = (
-        [hub.sessions.get(target.session)]
-        if local_realm is None or target.session
-        else local_realm.users.get(target.user, ())
-    )
-    found = [
-        each
-        for each in reversed(list(candidates))
-        if each is not None
-        and each.realm is local_realm
-        and each.peer is not None
-        and each.id != caller.session
-        and target.device in ("", each.device)
+    local_realm = hub.realms.get(realm)
+    caller = target.ring
+    if local_realm is None or target.session:
+        candidates = [hub.sessions.get(target.session)]
+    else:
+        candidates = list(local_realm.users.get(target.user, ()))
+
+    connected = [
+        session
+        for session in reversed(candidates)
+        if session is not None
+        and session.realm is local_realm
+        and session.peer is not None
+        and session.id != caller.session
+        and target.device in ("", session.device)
     ]
-    if target.session and found:
-        Delegation("direct", target.may, caller.user).require_session(target.session, found[0])
-    if not found:
+    if target.session and connected:
+        Delegation("direct", target.may, caller.user).require_session(target.session, connected[0])
+    if not connected:
         description = f"user {target.user}" if target.user else f"session {target.session}"
         raise errors.NoReceiver(f"{description} is not connected")
-    permitted = [each for each in found if session_may(each, "direct", "user", caller.user or caller.session)]
+
+    permitted = [
+        session for session in connected if session_may(session, "direct", "user", caller.user or caller.session)
+    ]
     if not permitted:
         raise errors.Denied("the other side has no permission `direct` for this user")
     return permitted[:RUNG_MAX]
 
 
-async def _first(attempts: list[Deferred[CallInvite]]) -> CallInvite:
+async def _first_accepted(attempts: list[Deferred[CallInvite]]) -> CallInvite:
     """Return the first acceptance and cancel the other invitations. Raise one combined error if all fail."""
     accepted: Deferred[CallInvite] = Deferred()
     refusals: list[BaseException | None] = []
@@ -381,27 +402,30 @@ async def _first(attempts: list[Deferred[CallInvite]]) -> CallInvite:
 
 def _combined_error(refusals: list[BaseException | None]) -> errors.RelayError:
     """Combine the errors from all of a user's clients into one."""
-    known = [each for each in refusals if isinstance(each, errors.RelayError)]
-    rejections = [each for each in known if not isinstance(each, errors.NoReceiver)]
-    if known and not rejections:
-        return known[0]
-    if rejections and all(isinstance(each, errors.NoProvider) for each in rejections):
+    relay_errors = [error for error in refusals if isinstance(error, errors.RelayError)]
+    rejections = [error for error in relay_errors if not isinstance(error, errors.NoReceiver)]
+    if relay_errors and not rejections:
+        return relay_errors[0]
+    if rejections and all(isinstance(error, errors.NoProvider) for error in rejections):
         return errors.Refused("none of the user's clients accepts direct connections")
-    if any(isinstance(each, errors.DeadlineExceeded) for each in rejections):
+    if any(isinstance(error, errors.DeadlineExceeded) for error in rejections):
         return errors.Refused("no client accepted the call in time", temporary=True)
     reportable = (errors.Refused, errors.Denied, errors.LimitExceeded, errors.Unavailable)
-    return next((each for each in rejections if isinstance(each, reportable)), errors.Refused("the call was declined"))
+    for error in rejections:
+        if isinstance(error, reportable):
+            return error
+    return errors.Refused("the call was declined")
 
 
-def _call_in(text: bytes) -> str:
+def _parse_call_id(text: bytes) -> str:
     return text[:IDS_BYTES_MAX].partition(b" ")[0].decode("ascii", "replace")
 
 
-def _end(call: str, leaving: Session | None = None) -> Message:
+def _end_message(call: str, leaving: Session | None = None) -> Message:
     return Message(kinds.PUSH, END, call.encode(), kinds.TEXT, sender=None if leaving is None else leaving.sender)
 
 
-def _known(failure: Failure) -> None:
+def _ignore_relay_error(failure: Failure) -> None:
     """Ignore an error that occurred while notifying another node that a call has ended.
 
     That node will learn that the call has ended the next time its participant sends something.

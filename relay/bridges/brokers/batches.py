@@ -24,27 +24,37 @@ async def write_isolating(write: Write, records: Sequence[BrokerRecord]) -> list
     the same temporary failure, which keeps them in order.
     """
     results = await write(records)
-    waiting: dict[tuple[str, str], RecordRejection] = {}
-    parts: list[list[int]] = []
-    part = list(range(len(records)))
+    blocked_keys: dict[tuple[str, str], RecordRejection] = {}
+    retry_stack: list[list[int]] = []
+    written = list(range(len(records)))
     while True:
-        suspects, size = [], len(part)
-        for at in part:
-            rejection = results[at]
-            if rejection is not None and rejection.collective and len(part) > 1:
-                suspects.append(at)
-                size = 1 if rejection.maybe_stored else size
-            elif rejection is not None and not rejection.final:
-                waiting[records[at].topic, records[at].key] = rejection
-        size = max(1, min(size, (len(suspects) + 1) // 2))
-        parts += reversed([suspects[at : at + size] for at in range(0, len(suspects), size)])
-        if not parts:
+        suspects = []
+        maybe_stored = False
+        for index in written:
+            rejection = results[index]
+            if rejection is None:
+                continue
+            if rejection.collective and len(written) > 1:
+                suspects.append(index)
+                maybe_stored = maybe_stored or rejection.maybe_stored
+            elif not rejection.final:
+                blocked_keys[records[index].topic, records[index].key] = rejection
+
+        if suspects:
+            size = 1 if maybe_stored else (len(suspects) + 1) // 2
+            batches = [suspects[start : start + size] for start in range(0, len(suspects), size)]
+            retry_stack.extend(reversed(batches))
+        if not retry_stack:
             return results
-        for at in (part := parts.pop()):
-            results[at] = waiting.get((records[at].topic, records[at].key))
-        if part := [at for at in part if results[at] is None]:
-            for at, result in zip(part, await write([records[at] for at in part]), strict=True):
-                results[at] = result
+
+        batch = retry_stack.pop()
+        for index in batch:
+            results[index] = blocked_keys.get((records[index].topic, records[index].key))
+        written = [index for index in batch if results[index] is None]
+        if written:
+            retry_results = await write([records[index] for index in written])
+            for index, result in zip(written, retry_results, strict=True):
+                results[index] = result
 
 
 class OrderedAcks(Generic[K]):
@@ -62,8 +72,11 @@ class OrderedAcks(Generic[K]):
 
     def finish(self, keys: Iterable[K]) -> list[K]:
         """Mark records as finished, and return those that can now be acknowledged, in order."""
-        self._finished.update({each: True for each in keys if each in self._finished})
+        for key in keys:
+            if key in self._finished:
+                self._finished[key] = True
+
         ready = list(takewhile(self._finished.__getitem__, self._finished))
-        for each in ready:
-            del self._finished[each]
+        for key in ready:
+            del self._finished[key]
         return ready

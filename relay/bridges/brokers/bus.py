@@ -30,42 +30,44 @@ class BusConnection(ReconnectingService):
     """
 
     def __init__(
-        self, config: BusConfig, site: ConnectionParams, module: Any, number: int, queue_bytes_max: int
+        self, config: BusConfig, params: ConnectionParams, module: Any, number: int, queue_bytes_max: int
     ) -> None:
-        super().__init__(site, f"{config.kind} bus", *RETRY_S)
+        super().__init__(params, f"{config.kind} bus", *RETRY_S)
         self.links = BusTransport(
-            number,
-            self._publish,
-            site.reactor.seconds,
-            partial(self.report, "links"),
-            queue_bytes_max,
-            config.silent_s,
-            config.nodes_max,
+            node=number,
+            publish=self._publish,
+            now=params.reactor.seconds,
+            warn=partial(self.report, "links"),
+            queue_bytes_max=queue_bytes_max,
+            silent_s=config.silent_s,
+            nodes_max=config.nodes_max,
         )
         self._module = module
         self._poll_interval_s = min(POLL_INTERVAL_S, config.silent_s / 4, config.timeout_s / 4)
         self._bus: IBus | None = None
-        self._acknowledging: Any = None
+        self._ack_timer: Any = None
         self._poll_loop = LoopingCall(self.links.poll)
-        self._poll_loop.clock = site.reactor
+        self._poll_loop.clock = params.reactor
 
     async def serve(self) -> None:
         """Connect to the broker, and exchange packets until the connection fails.
 
         A node receives its own heartbeats from the bus. If they stop arriving, the connection is treated as failed.
         """
-        clock, timeout_s = self.site.reactor, self.site.broker.timeout_s
+        clock = self.params.reactor
+        timeout_s = self.params.broker.timeout_s
         bus: IBus
-        async with self.connected(lambda site: self._module.Bus(site, self.links.node, self._on_packet)) as bus:
-            self._bus, since = bus, clock.seconds()
+        async with self.connected(lambda params: self._module.Bus(params, self.links.node, self._on_packet)) as bus:
+            self._bus = bus
+            connected_at = clock.seconds()
             try:
                 self.links.poll()
                 while True:
                     await deferLater(clock, CHECK_S)
                     bus.check()
-                    if self.links.echo_at > since:
+                    if self.links.echo_at > connected_at:
                         self.mark_healthy()
-                    if clock.seconds() - max(since, self.links.echo_at) > timeout_s:
+                    if clock.seconds() - max(connected_at, self.links.echo_at) > timeout_s:
                         raise BrokerError(f"no answer for {timeout_s:g} s")
             finally:
                 self._bus = None
@@ -77,11 +79,11 @@ class BusConnection(ReconnectingService):
     def _on_packet(self, packet: bytes) -> None:
         if self.running:
             self.links.packet_received(packet)
-            if self._acknowledging is None:
-                self._acknowledging = self.site.reactor.callLater(ACKNOWLEDGE_S, self._acknowledge)
+            if self._ack_timer is None:
+                self._ack_timer = self.params.reactor.callLater(ACKNOWLEDGE_S, self._acknowledge)
 
     def _acknowledge(self) -> None:
-        self._acknowledging = None
+        self._ack_timer = None
         self.links.acknowledge()
 
     # --- IService
@@ -93,7 +95,7 @@ class BusConnection(ReconnectingService):
     def stopService(self) -> Deferred[None]:
         if self._poll_loop.running:
             self._poll_loop.stop()
-        if self._acknowledging is not None:
-            self._acknowledging.cancel()
+        if self._ack_timer is not None:
+            self._ack_timer.cancel()
         self.links.leave()
         return super().stopService()

@@ -144,6 +144,7 @@ class BusTransport:
         if len(packet) < _HEAD.size or not HEARTBEAT <= packet[0] <= LAST:
             self._warn("received a message that is not from a relay node")
             return
+
         kind, node, remote_id, local_id, round_, gap_round, sent, received = _HEAD.unpack_from(packet)
         if node == self.node:
             self.echo_at = self._now()
@@ -151,6 +152,7 @@ class BusTransport:
         if kind == BYE:
             self.drop(node)
             return
+
         link = self._link_for(node, remote_id, local_id)
         if link is None or kind == HEARTBEAT or (remote_id, local_id) != (link.remote_id, link.local_id):
             return
@@ -159,6 +161,7 @@ class BusTransport:
             link.up = True
             self._transmit(link, STATE, 0)
             self._receiver.linked(node)
+
         self._handle_ack(link, received, gap_round)
         if kind != STATE and sent == link.received + 1:
             self._handle_fragment(link, kind, packet[_HEAD.size :])
@@ -172,13 +175,15 @@ class BusTransport:
         link = self._links.get(node)
         if link is None or not link.up or link.unacked_bytes + len(frame) > self._queue_bytes_max:
             return False
+
         link.unacked_bytes += len(frame)
-        for at in range(0, len(frame), PIECE_BYTES_MAX):
-            end = at + PIECE_BYTES_MAX
-            kind, piece = PART if end < len(frame) else LAST, frame[at:end]
-            link.unacked.append((kind, piece))
+        for start in range(0, len(frame), PIECE_BYTES_MAX):
+            end = start + PIECE_BYTES_MAX
+            kind = PART if end < len(frame) else LAST
+            fragment = frame[start:end]
+            link.unacked.append((kind, fragment))
             link.sent += 1
-            self._transmit(link, kind, link.sent, piece)
+            self._transmit(link, kind, link.sent, fragment)
         return True
 
     def waiting_bytes(self, node: int, lane: int) -> int:
@@ -206,41 +211,47 @@ class BusTransport:
         if link is None and len(self._links) >= self._nodes_max:
             self._warn(f"more than {self._nodes_max} other nodes are on the bus (bus.nodes_max); ignoring the rest")
             return None
+
         if link is None:
             self._link_count += 1
+            own_id = self._link_count
+        else:
+            # Keep our number when only the peer's has changed, or the two ends would renumber each other forever.
+            own_id = link.local_id
         self.drop(node)
-        # Keep our number when only the peer's has changed, or the two ends would renumber each other forever.
-        link = self._links[node] = BusPeer(
-            node, self._link_count if link is None else link.local_id, remote_id, self._now()
-        )
+        link = self._links[node] = BusPeer(node, own_id, remote_id, self._now())
         if local_id != link.local_id:
             self._transmit(link, STATE, 0)
         return link
 
-    def _transmit(self, link: BusPeer, kind: int, sent: int, piece: bytes = b"") -> None:
+    def _transmit(self, link: BusPeer, kind: int, sent: int, fragment: bytes = b"") -> None:
         link.ack_due = False
-        head = _HEAD.pack(
+        header = _HEAD.pack(
             kind, self.node, link.local_id, link.remote_id, link.round, link.gap_round, sent, link.received
         )
-        self._publish(link.node, head + piece)
+        self._publish(link.node, header + fragment)
 
     def _handle_ack(self, link: BusPeer, received: int, gap_round: int) -> None:
         while link.unacked and link.sent - len(link.unacked) < received:
-            link.unacked_bytes -= len(link.unacked.popleft()[1])
+            _, fragment = link.unacked.popleft()
+            link.unacked_bytes -= len(fragment)
+
         if gap_round == link.round:
             link.round += 1
-            for number, (kind, piece) in enumerate(link.unacked, link.sent - len(link.unacked) + 1):
-                self._transmit(link, kind, number, piece)
+            first_unacked = link.sent - len(link.unacked) + 1
+            for number, (kind, fragment) in enumerate(link.unacked, first_unacked):
+                self._transmit(link, kind, number, fragment)
 
-    def _handle_fragment(self, link: BusPeer, kind: int, piece: bytes) -> None:
+    def _handle_fragment(self, link: BusPeer, kind: int, fragment: bytes) -> None:
         link.received += 1
         link.ack_due = True
-        link.fragments.append(piece)
+        link.fragments.append(fragment)
         try:
-            if not piece or (len(link.fragments) - 1) * PIECE_BYTES_MAX > self._queue_bytes_max:
+            if not fragment or (len(link.fragments) - 1) * PIECE_BYTES_MAX > self._queue_bytes_max:
                 raise RemoteProtocolError("a frame is empty, or larger than bus.messages allows")
             if kind == LAST:
-                frame, link.fragments = b"".join(link.fragments), []
+                frame = b"".join(link.fragments)
+                link.fragments = []
                 self._receiver.received(link.node, frame)
         except RemoteProtocolError as error:
             self._warn(f"a node has sent an unreadable message: {error}")

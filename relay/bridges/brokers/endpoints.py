@@ -15,6 +15,7 @@ from twisted.python.failure import Failure
 
 from relay.bridges.brokers.interfaces import BrokerError, ConnectionParams
 from relay.util.client_tls import client_tls_options
+from relay.util.reactor_interface import IReactor
 
 T = TypeVar("T")
 
@@ -29,16 +30,18 @@ def tls_options(site: ConnectionParams) -> Any:
         raise BrokerError(f"cannot load the files in the `tls` section: {error}") from None
 
 
-def endpoint_of(site: ConnectionParams, tls: bool = True) -> Any:
+def endpoint_of(params: ConnectionParams, tls: bool = True) -> Any:
     """Return an endpoint for the current server. Pass ``tls=False`` if the protocol starts TLS itself."""
-    endpoint = HostnameEndpoint(site.reactor, *site.server)
-    return wrapClientTLS(tls_options(site), endpoint) if tls and site.broker.tls is not None else endpoint
+    endpoint = HostnameEndpoint(params.reactor, *params.server)
+    if tls and params.broker.tls is not None:
+        return wrapClientTLS(tls_options(params), endpoint)
+    return endpoint
 
 
-async def connect(site: ConnectionParams, protocol: Any, tls: bool = True) -> None:
+async def connect(params: ConnectionParams, protocol: Any, tls: bool = True) -> None:
     """Connect ``protocol``. Raises ``BrokerError``."""
     try:
-        await connectProtocol(endpoint_of(site, tls), protocol)
+        await connectProtocol(endpoint_of(params, tls), protocol)
     except (ConnectError, ConnectingCancelledError, DNSLookupError, ValueError) as error:
         raise BrokerError(str(error).rstrip(".")) from None
 
@@ -49,7 +52,7 @@ class WorkerThread:
     It is a daemon thread, so that a library that is blocked on a broker cannot delay shutdown.
     """
 
-    def __init__(self, reactor: Any, name: str) -> None:
+    def __init__(self, reactor: IReactor, name: str) -> None:
         self._reactor = reactor
         self._work: SimpleQueue[tuple[Callable[[], Any], Deferred[Any], bool]] = SimpleQueue()
         self._thread = threading.Thread(target=self._run, name=name, daemon=True)

@@ -46,10 +46,10 @@ class ExclusiveSource(Source):
     ``module`` is the broker's module. It must provide ``FormerSession`` in addition to ``Reader``.
     """
 
-    def __init__(self, config: SourceConfig, site: ConnectionParams, module: Any, deliver: Deliver, hub: Hub) -> None:
-        super().__init__(config, site, module, deliver)
+    def __init__(self, config: SourceConfig, params: ConnectionParams, module: Any, deliver: Deliver, hub: Hub) -> None:
+        super().__init__(config, params, module, deliver)
         self._hub = hub
-        self._procedure = f"$source.{site.shared_name}"
+        self._procedure = f"$source.{params.shared_name}"
         self._drained = False
 
     async def serve(self) -> None:
@@ -59,21 +59,22 @@ class ExclusiveSource(Source):
             await self._drain_former_session()
             self.mark_healthy()
             await self._wait_for_announcements()
-        async with self.connected(lambda site: self._module.Reader(site, self.config)) as reader:
-            self._announce(True)
+
+        async with self.connected(lambda params: self._module.Reader(params, self.config)) as reader:
+            self._announce(connected=True)
             try:
                 await self._drain_former_session()
                 await self.consume(reader)
             finally:
-                self._announce(False)
+                self._announce(connected=False)
 
     async def _wait_for_announcements(self) -> None:
         """Give another node's announcement time to arrive. The jitter keeps nodes from connecting all at once."""
-        await deferLater(self.site.reactor, IDLE_S * random.uniform(0.5, 1.0))
+        await deferLater(self.params.reactor, IDLE_S * random.uniform(0.5, 1.0))
 
     def _is_active_on_another_node(self) -> bool:
-        others = self._hub.remote_nodes
-        return others is not None and bool(others.policy(REALM, self._procedure))
+        remote_nodes = self._hub.remote_nodes
+        return remote_nodes is not None and bool(remote_nodes.policy(REALM, self._procedure))
 
     def _announce(self, connected: bool) -> None:
         self._hub.directory.providers_changed(REALM, self._procedure, int(connected), "single")
@@ -85,13 +86,14 @@ class ExclusiveSource(Source):
         """
         if self._drained:
             return
-        clock = self.site.reactor
-        async with self.connected(lambda site: self._module.FormerSession(site, self.config)) as session:
-            left_s = DRAIN_S_MAX if session.existed else 0.0
-            while left_s > 0:
+
+        clock = self.params.reactor
+        async with self.connected(lambda params: self._module.FormerSession(params, self.config)) as session:
+            remaining_s = DRAIN_S_MAX if session.existed else 0.0
+            while remaining_s > 0:
                 started_at = clock.seconds()
                 records = await self.read(session)
-                left_s -= clock.seconds() - started_at
+                remaining_s -= clock.seconds() - started_at
                 if not records:
                     break
                 await self.deliver(session, records)

@@ -35,55 +35,64 @@ class OutboxFeed:
 
     def __init__(self, outbox: DurableOutbox) -> None:
         self.outbox = outbox
-        self._group: OutboxBatch | None = None
+        self._batch: OutboxBatch | None = None
 
     def add(self, record: BrokerRecord, at_ms: int, client: str) -> None:
-        """Store a record until the broker confirms it. It counts against ``client``'s share of the outbox's capacity."""
+        """Store a record until the broker confirms it. It counts against ``client``'s share of the outbox."""
         self.outbox.add(f"{record.topic}\n{record.key}", msgspec.msgpack.encode(record), at_ms, client)
 
     def next(self) -> list[BrokerRecord]:
         """Return the next batch, dropping any entries that cannot be decoded."""
-        while (group := self.outbox.next()) is not None:
-            records, damaged = [], []
-            for entry in group.entries:
+        while True:
+            batch = self.outbox.next()
+            if batch is None:
+                return []
+
+            records = []
+            damaged = []
+            for entry in batch.entries:
                 try:
                     records.append(_decode(entry.event))
                 except msgspec.DecodeError:
                     damaged.append(entry)
-            self.outbox.finished(group, damaged, "damaged")
+            self.outbox.finished(batch, damaged, "damaged")
             if records:
-                self._group = group
+                self._batch = batch
                 return records
-        return []
 
-    def settle(self, refusals: Sequence[RecordRejection | None], dead_lettered: Sequence[bool]) -> None:
+    def settle(self, rejections: Sequence[RecordRejection | None], dead_lettered: Sequence[bool]) -> None:
         """Record the results of a batch.
 
         If a record must be retried, the later records with the same topic and key are sent again too, even if the
         broker accepted them. This preserves their order.
         """
-        group, self._group = self._group, None
-        assert group is not None
+        batch, self._batch = self._batch, None
+        assert batch is not None
         by_outcome: dict[str, list[OutboxEntry]] = {}
-        waiting: set[str] = set()
-        for entry, refusal, dead in zip(group.entries, refusals, dead_lettered, strict=True):
-            if refusal is not None and not refusal.final:
-                waiting.add(entry.partition)
-            elif refusal is not None or entry.partition not in waiting:
-                by_outcome.setdefault("" if refusal is None else "dead" if dead else "refused", []).append(entry)
+        blocked_partitions: set[str] = set()
+        for entry, rejection, is_dead_lettered in zip(batch.entries, rejections, dead_lettered, strict=True):
+            if rejection is None:
+                if entry.partition not in blocked_partitions:
+                    by_outcome.setdefault("", []).append(entry)
+            elif rejection.final:
+                outcome = "dead" if is_dead_lettered else "refused"
+                by_outcome.setdefault(outcome, []).append(entry)
+            else:
+                blocked_partitions.add(entry.partition)
+
         for outcome, entries in by_outcome.items():
-            self.outbox.finished(group, entries, outcome)
-        if group.entries:
-            self.outbox.failed(group, refused=True)
+            self.outbox.finished(batch, entries, outcome)
+        if batch.entries:
+            self.outbox.failed(batch, refused=True)
 
     def renew(self) -> None:
         """Do nothing, since an outbox has no leases."""
 
     def interrupt(self) -> None:
         """Return the in-flight batch to the outbox."""
-        group, self._group = self._group, None
-        if group is not None:
-            self.outbox.requeue(group)
+        batch, self._batch = self._batch, None
+        if batch is not None:
+            self.outbox.requeue(batch)
 
 
 class QueueFeed:
@@ -97,65 +106,75 @@ class QueueFeed:
         self,
         config: Sink,
         queues: Queues,
-        outgoing: RecordExporter,
+        exporter: RecordExporter,
         timeout_s: float,
         counts: DeliveryCounts,
         wake: Callable[[], None],
     ) -> None:
         self._config = config
         self._queues = queues
-        self._outgoing = outgoing
+        self._exporter = exporter
         self._lease_s = timeout_s * LEASE_TIMEOUTS
         self._counts = counts
         self._wake = wake
         self._consumer: LocalConsumer | None = None
         self._received: list[Delivery] = []
-        self._out: list[Delivery] = []
+        self._in_flight: list[Delivery] = []
 
     def next(self) -> list[BrokerRecord]:
         """Return the messages received since the last call, starting a consumer if needed."""
         config = self._config
-        if self._present() is None and self._queues.leads(config.realm, config.queue):
+        if self._current_consumer() is None and self._queues.leads(config.realm, config.queue):
             self._received = []
             self._consumer = self._queues.consume(
                 config.realm, config.queue, self._on_delivery, config.batch_max, self._lease_s
             )
-        self._out, self._received = self._received, []
-        return [self._outgoing.queued(each.message, each.number, each.at_ms) for each in self._out]
 
-    def settle(self, refusals: Sequence[RecordRejection | None], dead_lettered: Sequence[bool]) -> None:
+        self._in_flight = self._received
+        self._received = []
+        return [
+            self._exporter.queued(delivery.message, delivery.number, delivery.at_ms) for delivery in self._in_flight
+        ]
+
+    def settle(self, rejections: Sequence[RecordRejection | None], dead_lettered: Sequence[bool]) -> None:
         """Report the results of a batch to the queue.
 
         A message that can never be sent is normally written to the broker's dead-letter topic. If there is no such
         topic, or that write failed permanently, the message is moved to the dead letters of relay's queue.
         """
-        out, self._out = self._out, []
-        consumer = self._present()
+        deliveries, self._in_flight = self._in_flight, []
+        consumer = self._current_consumer()
         if consumer is None:
             return  # the next leader sends them again
-        for delivery, refusal, dead in zip(out, refusals, dead_lettered, strict=True):
+
+        for delivery, rejection, is_dead_lettered in zip(deliveries, rejections, dead_lettered, strict=True):
             with suppress(errors.NotFound):  # it has expired, or an operator has removed it
-                if refusal is None:
+                if rejection is None:
                     self._counts.delivered += 1
                     consumer.ack(delivery.number)
-                elif not refusal.final:
+                elif not rejection.final:
                     consumer.release(delivery.number, self._config.retry_s_max)
-                elif dead:
+                elif is_dead_lettered:
                     self._counts.dropped["dead"] += 1
                     consumer.ack(delivery.number)
                 else:
                     self._counts.dropped["refused"] += 1
-                    consumer.nack(delivery.number, dead=True, reason=refusal.reason)
+                    consumer.nack(delivery.number, dead=True, reason=rejection.reason)
 
     def renew(self) -> None:
         """Restart the leases of all unsettled messages."""
-        if (consumer := self._present()) is not None:
+        consumer = self._current_consumer()
+        if consumer is not None:
             consumer.queue.renew(consumer)
 
     def interrupt(self) -> None:
         """Stop consuming and release all unsettled messages."""
-        consumer, self._consumer = self._present(), None
-        outstanding, self._out, self._received = [*self._out, *self._received], [], []
+        consumer = self._current_consumer()
+        outstanding = [*self._in_flight, *self._received]
+        self._consumer = None
+        self._in_flight = []
+        self._received = []
+
         if consumer is not None:
             consumer.queue.stop(consumer)
             for delivery in reversed(outstanding):
@@ -166,9 +185,11 @@ class QueueFeed:
         self._received.append(delivery)
         self._wake()
 
-    def _present(self) -> LocalConsumer | None:
+    def _current_consumer(self) -> LocalConsumer | None:
         """Return the consumer, or None if there is none or the queue's leader has changed."""
-        consumer, config = self._consumer, self._config
+        consumer = self._consumer
+        config = self._config
         if consumer is not None and self._queues.registry.find(config.realm, config.queue) is not consumer.queue:
-            self._consumer, self._received = None, []
+            self._consumer = None
+            self._received = []
         return self._consumer

@@ -31,19 +31,23 @@ def record_topics(data: Path, sources: Sequence[Source]) -> dict[str, tuple[Bind
     If the file cannot be read or written, the error is logged and the node still starts.
     """
     file = data / FILE
-    known: dict[str, list[Binding]] = {}
+    saved: dict[str, list[Binding]] = {}
     try:
         if sources and file.exists():
-            known = msgspec.json.decode(file.read_bytes(), type=dict[str, list[Binding]])
+            saved = msgspec.json.decode(file.read_bytes(), type=dict[str, list[Binding]])
     except (OSError, msgspec.DecodeError) as error:
         log.warn("cannot read {file}, so former subscriptions stay in the broker: {error}", file=file, error=error)
-    former, updated = {}, dict(known)
+
+    former = {}
+    updated = dict(saved)
     for source in sources:
         current = (source.exchange, source.topic)
-        former[source.name] = tuple(each for each in known.get(source.name, ()) if each != current)[-TOPICS_MAX:]
+        others = tuple(binding for binding in saved.get(source.name, ()) if binding != current)
+        former[source.name] = others[-TOPICS_MAX:]
         updated[source.name] = [*former[source.name], current]
+
     try:
-        if updated != known:
+        if updated != saved:
             atomic_write(file, msgspec.json.encode(updated))
     except OSError as error:
         log.warn("cannot write {file}: {error}", file=file, error=error)

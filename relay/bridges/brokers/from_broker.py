@@ -45,9 +45,9 @@ class RecordImporter:
         self._queues = queues
         convert_name = partial(names.to_name, separator=kind.separator)
         name = config.channel or config.route
-        self._name = Template(name, IN_SOURCES, names.to_segment, convert_name)
-        self._queue = Template(config.queue, IN_SOURCES, names.to_segment, convert_name)
-        self._user = Template(config.user, IN_SOURCES)
+        self._name_template = Template(name, IN_SOURCES, names.to_segment, convert_name)
+        self._queue_template = Template(config.queue, IN_SOURCES, names.to_segment, convert_name)
+        self._user_template = Template(config.user, IN_SOURCES)
 
     def deliver(self, record: BrokerRecord, keyed: bool = True) -> Deferred[object] | None:
         """Deliver a record. If ``keyed`` is true, duplicates are detected by the record's ID.
@@ -57,9 +57,11 @@ class RecordImporter:
         """
         config = self._config
         context = TemplateContext({"topic": record.topic, "key": record.key}, record.headers, record.value)
-        fields = self._fields(record)
-        message = Message(kinds.PUSH, _open(self._name.fill(context)), record.value, self._codec(record), 0, 0, fields)
-        key = self._key(record) if keyed else ""
+        fields = self._fields_for(record)
+        name = _check_public_name(self._name_template.fill(context))
+        message = Message(kinds.PUSH, name, record.value, self._detect_codec(record), fields=fields)
+        key = self._idempotency_key(record) if keyed else ""
+
         if config.channel:
             message.kind = kinds.PUBLISH
             message.flags = kinds.RETAINED if record.retained else 0
@@ -67,16 +69,18 @@ class RecordImporter:
                 fields[kinds.IDEMPOTENCY_KEY] = key
             reached = self._node.publish(config.realm, message)
             return reached if isinstance(reached, Deferred) else None
+
         if config.queue:
-            return self._put(_open(self._queue.fill(context)), message, key)
-        user = self._user.fill(context)
+            return self._enqueue(_check_public_name(self._queue_template.fill(context)), message, key)
+
+        user = self._user_template.fill(context)
         check_user(user)
         if config.inbox:
-            return self._put(inbox_of(user), message, key)
+            return self._enqueue(inbox_of(user), message, key)
         self._node.push_user(config.realm, user, "", message)
         return None
 
-    def _put(self, queue: str, message: Message, key: str) -> Deferred[object]:
+    def _enqueue(self, queue: str, message: Message, key: str) -> Deferred[object]:
         if not self._queues.opened:
             raise errors.Unavailable("the node is still loading its queues")
         stored: Deferred[object] = Deferred()
@@ -90,56 +94,57 @@ class RecordImporter:
         self._queues.put(self._config.realm, queue, self._hub.check_size(message), done, key)
         return stored
 
-    def _fields(self, record: BrokerRecord) -> Fields:
+    def _fields_for(self, record: BrokerRecord) -> Fields:
         headers = record.headers
         metadata = {name: value for name, value in headers.items() if name != ORIGIN and not name.startswith("relay.")}
         metadata |= self._config.metadata
         metadata[SOURCE_KEY] = format_origin(self._bridge, record.topic)
+
         fields: Fields = {}
         if "traceparent" in headers:
             fields = trace_context.fields_of(headers["traceparent"], headers.get("tracestate", ""))
         fields[kinds.METADATA] = metadata
         if record.key and self._config.queue:
-            fields[kinds.ORDERING_KEY] = _short(record.key)
+            fields[kinds.ORDERING_KEY] = _shorten_key(record.key)
         return fields
 
-    def _key(self, record: BrokerRecord) -> str:
+    def _idempotency_key(self, record: BrokerRecord) -> str:
         """Derive an idempotency key from the source name and the record ID.
 
         The source name is included because two sources may route the same record to one destination. The result cannot
         collide with the key of a message that a client enqueued, because client keys always contain a newline and this
         key never does.
         """
-        return _short(f"{self._config.name}/{record.id}".replace("\n", " ")) if record.id else ""
+        return _shorten_key(f"{self._config.name}/{record.id}".replace("\n", " ")) if record.id else ""
 
-    def _codec(self, record: BrokerRecord) -> int:
-        body, configured_codec = record.value, self._config.codec
+    def _detect_codec(self, record: BrokerRecord) -> int:
+        body = record.value
+        configured_codec = self._config.codec
         if configured_codec == "json":
             checked(body)
             return kinds.JSON
         if configured_codec == "raw" or not body:
             return kinds.RAW
+
         content_type = record.headers.get(CONTENT_TYPE, "").partition(";")[0]
-        if (
-            configured_codec == "auto"
-            and (content_type == "application/json" if content_type else body[0] in b"{[")
-            and is_json(body)
-        ):
+        looks_like_json = content_type == "application/json" if content_type else body[0] in b"{["
+        if configured_codec == "auto" and looks_like_json and is_json(body):
             return kinds.JSON
+
         codec = text_or_raw(body)
         if configured_codec == "text" and codec == kinds.RAW:
             raise errors.BadBody("the body is not valid UTF-8 text")
         return codec
 
 
-def _open(name: str) -> str:
+def _check_public_name(name: str) -> str:
     """Check that ``name`` is valid and not reserved for relay, and return it."""
     names.check_name(name)
     names.refuse_own(name)
     return name
 
 
-def _short(key: str) -> str:
+def _shorten_key(key: str) -> str:
     """Return ``key``, or its digest if it exceeds relay's key length limit."""
-    written = key.encode()
-    return key if len(written) <= KEY_BYTES_MAX else blake2b(written, digest_size=16).hexdigest()
+    encoded = key.encode()
+    return key if len(encoded) <= KEY_BYTES_MAX else blake2b(encoded, digest_size=16).hexdigest()

@@ -1,6 +1,6 @@
 """The interfaces that each broker module implements, and the record types that they exchange.
 
-In the constructors described below, the argument ``site`` is a ``ConnectionParams``.
+In the constructors described below, the argument ``params`` is a ``ConnectionParams``.
 """
 # ruff: noqa: N805 - interfaces have no self
 
@@ -16,6 +16,7 @@ from zope.interface import Attribute, Interface
 
 from relay.config.addresses import host_and_port
 from relay.config.bridges import Broker
+from relay.util.reactor_interface import IReactor
 
 IDLE_S: Final = 1.0
 """Maximum time that ``IReader.read`` waits for a record."""
@@ -84,7 +85,7 @@ class ConnectionParams:
         former: The exchanges and topics to which a source subscribed before its configuration changed.
     """
 
-    reactor: Any
+    reactor: IReactor
     broker: Broker
     name: str
     node: str
@@ -119,7 +120,7 @@ class IBrokerConnection(Interface):
 
 
 class IReader(IBrokerConnection):
-    """Reads records from a broker. Constructed as ``Reader(site, source)``.
+    """Reads records from a broker. Constructed as ``Reader(params, source)``.
 
     A broker that stores messages redelivers any record that was read but not passed to ``done``, either to this node or
     to another. While its connection is open, the reader tries to prevent the redelivery of records that are still being
@@ -137,7 +138,7 @@ class IReader(IBrokerConnection):
 
 
 class IWriter(IBrokerConnection):
-    """Writes records to a broker, in order per topic and key. Constructed as ``Writer(site, route)``."""
+    """Writes records to a broker, in order per topic and key. Constructed as ``Writer(params, route)``."""
 
     blocked: str = Attribute('Why the broker has asked publishers to wait, or "". Writes do not time out meanwhile.')
 
@@ -149,7 +150,7 @@ class IWriter(IBrokerConnection):
 
 
 class IBus(IBrokerConnection):
-    """Carries packets between nodes. Constructed as ``Bus(site, number, on_packet)``.
+    """Carries packets between nodes. Constructed as ``Bus(params, number, on_packet)``.
 
     ``number`` is this node's address on the bus. The callback ``on_packet`` receives the packets that are addressed
     to ``number`` or to ``ALL``. Packets may be lost or duplicated. The packets from one sender usually arrive in order.
@@ -188,9 +189,9 @@ class BrokerType:
 
 KINDS: Final = {
     "kafka": BrokerType("confluent_kafka", "kafka"),
-    "nats": BrokerType("twisted", "", ".", " *>"),
+    "nats": BrokerType("twisted", extra="", forbidden=" *>"),
     "rabbitmq": BrokerType("pika", "rabbitmq", keeps_topics=True),
-    "mqtt": BrokerType("paho", "mqtt-bridge", "/", "+#", exclusive=True, keeps_topics=True),
+    "mqtt": BrokerType("paho", "mqtt-bridge", separator="/", forbidden="+#", exclusive=True, keeps_topics=True),
     "redis": BrokerType("txredisapi", "redis"),
 }
 

@@ -62,8 +62,10 @@ TEMPORARY_ERRORS: Final = frozenset(
 REJECTIONS: Final = PERMANENT_ERRORS | BATCH_ERRORS | TEMPORARY_ERRORS
 """The errors that mean that a record was rejected. Any other error is treated as a connection failure."""
 UNSENT: Final = RecordRejection("another record of its batch was rejected", collective=True)
-LOST: Final = frozenset((KafkaError._ALL_BROKERS_DOWN, KafkaError._AUTHENTICATION, KafkaError._SSL, KafkaError._FATAL))
-REBALANCED: Final = frozenset(
+CONNECTION_ERRORS: Final = frozenset(
+    (KafkaError._ALL_BROKERS_DOWN, KafkaError._AUTHENTICATION, KafkaError._SSL, KafkaError._FATAL)
+)
+REBALANCE_ERRORS: Final = frozenset(
     (
         KafkaError.REBALANCE_IN_PROGRESS,
         KafkaError.ILLEGAL_GENERATION,
@@ -75,11 +77,11 @@ REBALANCED: Final = frozenset(
 
 
 class _Client:
-    """Base class for the reader, writer and bus. Methods ending in ``_there`` run in the worker thread."""
+    """Base class for the reader, writer and bus. Methods ending in ``_in_thread`` run in the worker thread."""
 
-    def __init__(self, site: ConnectionParams) -> None:
-        self._params = site
-        self._thread = WorkerThread(site.reactor, f"kafka {site.name}")
+    def __init__(self, params: ConnectionParams) -> None:
+        self._params = params
+        self._thread = WorkerThread(params.reactor, f"kafka {params.name}")
         self._error = ""
         self._cause = ""
         self._closed = threading.Event()
@@ -89,10 +91,14 @@ class _Client:
         if self._error:
             raise BrokerError(self._error)
 
-    def _settings(self, own: dict[str, Any]) -> dict[str, Any]:
-        broker, tls = self._params.broker, self._params.broker.tls
-        protocol = ("sasl_" if broker.username else "") + ("plaintext" if tls is None else "ssl")
-        found: dict[str, Any] = {
+    def _settings(self, overrides: dict[str, Any]) -> dict[str, Any]:
+        broker = self._params.broker
+        tls = broker.tls
+        protocol = "plaintext" if tls is None else "ssl"
+        if broker.username:
+            protocol = f"sasl_{protocol}"
+
+        settings: dict[str, Any] = {
             "bootstrap.servers": ",".join(broker.servers),
             "client.id": self._params.own_name,
             "log_level": 0,
@@ -103,16 +109,16 @@ class _Client:
             "error_cb": self._failed_in_thread,
         }
         if broker.username:
-            found |= {"sasl.mechanism": "PLAIN", "sasl.username": broker.username, "sasl.password": broker.password}
+            settings |= {"sasl.mechanism": "PLAIN", "sasl.username": broker.username, "sasl.password": broker.password}
         if tls is not None:
             files = {"ca": tls.ca, "certificate": tls.certificate, "key": tls.key}
-            found |= {f"ssl.{name}.location": file for name, file in files.items() if file}
-        return found | own | broker.options
+            settings |= {f"ssl.{name}.location": file for name, file in files.items() if file}
+        return settings | overrides | broker.options
 
     def _failed_in_thread(self, error: Any) -> None:
         if error.code() != KafkaError._ALL_BROKERS_DOWN:
             self._cause = error.str()
-        if error.code() in LOST:
+        if error.code() in CONNECTION_ERRORS:
             self._error = self._error or self._cause or error.str()
 
     def _connect_in_thread(self, client: Any) -> None:
@@ -155,7 +161,7 @@ def options_error(options: dict[str, str]) -> str:
     return ""
 
 
-def _end(producer: Any) -> None:
+def _close_producer(producer: Any) -> None:
     """Discard a producer's pending messages and stop its threads.
 
     Without this, the producer would keep reconnecting until it is garbage-collected. Its messages could then arrive
@@ -165,7 +171,7 @@ def _end(producer: Any) -> None:
     producer.close()
 
 
-def _batch(consumer: Any, batch_max: int, wait_s: float = POLL_S) -> list[Any]:
+def _poll_batch(consumer: Any, batch_max: int, wait_s: float = POLL_S) -> list[Any]:
     """Wait for the first message, and return it with any others that are already available.
 
     Calling ``consume`` by itself would wait for a full batch.
@@ -173,10 +179,12 @@ def _batch(consumer: Any, batch_max: int, wait_s: float = POLL_S) -> list[Any]:
     first = consumer.poll(wait_s)
     if first is None:
         return []
-    messages = [first, *(consumer.consume(batch_max - 1, 0) if batch_max > 1 else ())]
-    for each in messages:
-        if each.error() is not None:
-            raise KafkaException(each.error())
+    messages = [first]
+    if batch_max > 1:
+        messages += consumer.consume(batch_max - 1, 0)
+    for message in messages:
+        if message.error() is not None:
+            raise KafkaException(message.error())
     return messages
 
 
@@ -190,15 +198,15 @@ class Reader(_Client):
     reader therefore pauses its partitions and continues to poll. This also allows the group to rebalance.
     """
 
-    def __init__(self, site: ConnectionParams, config: Source) -> None:
-        super().__init__(site)
+    def __init__(self, params: ConnectionParams, config: Source) -> None:
+        super().__init__(params)
         self._config = config
         self._consumer: Any = None
         self._unacknowledged: OrderedAcks[tuple[str, int, int]] = OrderedAcks()
         self._read_at = 0.0
         self._keepalive: LoopingCall | None = None
         self._paused: set[tuple[str, int]] = set()
-        self._early: list[Any] = []
+        self._received_while_paused: list[Any] = []
         """Messages that arrived while the reader was paused, from partitions that had only just been assigned to it."""
 
     async def open(self) -> None:
@@ -207,14 +215,15 @@ class Reader(_Client):
 
     async def read(self) -> list[BrokerRecord]:
         records = await self._call(self._read_in_thread)
-        self._unacknowledged.add(each.ack_handle for each in records)
+        self._unacknowledged.add(record.ack_handle for record in records)
         self._read_at = self._params.reactor.seconds()
         return records
 
     async def done(self, records: Sequence[BrokerRecord]) -> None:
-        ready = self._unacknowledged.finish(each.ack_handle for each in records)
-        if ends := {(topic, partition): offset + 1 for topic, partition, offset in ready}:
-            await self._call(partial(self._commit_in_thread, ends))
+        ready = self._unacknowledged.finish(record.ack_handle for record in records)
+        next_offsets = {(topic, partition): offset + 1 for topic, partition, offset in ready}
+        if next_offsets:
+            await self._call(partial(self._commit_in_thread, next_offsets))
 
     async def close(self) -> None:
         if self._keepalive is not None and self._keepalive.running:
@@ -223,11 +232,13 @@ class Reader(_Client):
 
     def _keep_alive(self) -> object:
         waited_s = self._params.reactor.seconds() - self._read_at
-        return self._thread.call(self._poll_paused_in_thread) if self._unacknowledged and waited_s >= IDLE_S else None
+        if self._unacknowledged and waited_s >= IDLE_S:
+            return self._thread.call(self._poll_paused_in_thread)
+        return None
 
     def _open_in_thread(self) -> None:
         broker = self._params.broker
-        own = {
+        overrides = {
             "group.id": self._params.shared_name,
             "enable.auto.commit": False,
             "enable.auto.offset.store": False,
@@ -237,8 +248,9 @@ class Reader(_Client):
         }
         if broker.options.get("group.protocol", "").lower() != "consumer":  # with that protocol, the broker sets them
             session_ms = max(SESSION_MS_MIN, int(broker.timeout_s * 1000))
-            own |= {"session.timeout.ms": session_ms, "heartbeat.interval.ms": 1000}
-        settings = self._settings(own)
+            overrides |= {"session.timeout.ms": session_ms, "heartbeat.interval.ms": 1000}
+
+        settings = self._settings(overrides)
         self._consumer = Consumer(settings)
         self._connect_in_thread(self._consumer)
         callbacks = {"on_assign": self._pin_start_in_thread} if settings["auto.offset.reset"] == "latest" else {}
@@ -250,49 +262,54 @@ class Reader(_Client):
         Without a committed offset, the start position "latest" would be applied again after a restart or a rebalance.
         The messages that arrived in the meantime would be skipped.
         """
+        if not partitions:
+            return
         timeout_s = self._params.broker.timeout_s
-        fresh = [each for each in consumer.committed(partitions, timeout_s) if each.offset < 0] if partitions else []
-        for each in fresh:
-            offsets = consumer.get_watermark_offsets(each, timeout_s)
+        uncommitted = [partition for partition in consumer.committed(partitions, timeout_s) if partition.offset < 0]
+        for partition in uncommitted:
+            offsets = consumer.get_watermark_offsets(partition, timeout_s)
             if offsets is None:
                 raise BrokerError(f"no answer for {timeout_s:g} s")
-            each.offset = offsets[1]
-        if fresh:
-            consumer.commit(offsets=fresh, asynchronous=False)
+            partition.offset = offsets[1]
+        if uncommitted:
+            consumer.commit(offsets=uncommitted, asynchronous=False)
 
     def _read_in_thread(self) -> list[BrokerRecord]:
         if self._paused:
-            self._consumer.resume([TopicPartition(*each) for each in self._paused])
+            self._consumer.resume([TopicPartition(topic, partition) for topic, partition in self._paused])
             self._paused.clear()
-        messages, self._early = self._early or _batch(self._consumer, self._config.batch_max), []
+        messages = self._received_while_paused or _poll_batch(self._consumer, self._config.batch_max)
+        self._received_while_paused = []
         self.check()
-        return [_record(each) for each in messages]
+        return [_to_record(message) for message in messages]
 
     def _poll_paused_in_thread(self) -> None:
         try:
             assigned = self._consumer.assignment()
             self._consumer.pause(assigned)
-            self._paused.update((each.topic, each.partition) for each in assigned)
-            self._early += _batch(self._consumer, 1, 0.0)
+            self._paused.update((assignment.topic, assignment.partition) for assignment in assigned)
+            self._received_while_paused += _poll_batch(self._consumer, 1, 0.0)
         except (KafkaException, BrokerError) as error:
             self._error = self._error or str(error)
 
-    def _commit_in_thread(self, ends: dict[tuple[str, int], int]) -> None:
+    def _commit_in_thread(self, next_offsets: dict[tuple[str, int], int]) -> None:
         """Commit offsets for the partitions that are still assigned to this reader.
 
         If a partition has been reassigned, its new owner reads the records again. They have the same IDs, so they can
         be deduplicated.
         """
-        assigned = {(each.topic, each.partition) for each in self._consumer.assignment()}
+        assigned = {(assignment.topic, assignment.partition) for assignment in self._consumer.assignment()}
+        offsets = [
+            TopicPartition(topic, partition, offset)
+            for (topic, partition), offset in next_offsets.items()
+            if (topic, partition) in assigned
+        ]
+        if not offsets:
+            return
         try:
-            if offsets := [
-                TopicPartition(*topic_partition, end)
-                for topic_partition, end in ends.items()
-                if topic_partition in assigned
-            ]:
-                self._consumer.commit(offsets=offsets, asynchronous=False)
+            self._consumer.commit(offsets=offsets, asynchronous=False)
         except KafkaException as error:
-            if error.args[0].code() not in REBALANCED:
+            if error.args[0].code() not in REBALANCE_ERRORS:
                 raise
 
     def _close_in_thread(self) -> None:
@@ -300,15 +317,22 @@ class Reader(_Client):
             self._consumer.close()
 
 
-def _record(message: Any) -> BrokerRecord:
-    topic, partition, offset = ack_handle = message.topic(), message.partition(), message.offset()
+def _to_record(message: Any) -> BrokerRecord:
+    topic = message.topic()
+    partition = message.partition()
+    offset = message.offset()
     try:
         headers = {name: (value or b"").decode("utf-8", "replace") for name, value in message.headers() or ()}
     except (UnicodeDecodeError, SystemError):  # a header name is not UTF-8, and the library then returns none
         headers = {}
     key = (message.key() or b"").decode("utf-8", "backslashreplace")
     return BrokerRecord(
-        topic, message.value() or b"", key, headers, f"{topic}/{partition}/{offset}", ack_handle=ack_handle
+        topic,
+        message.value() or b"",
+        key,
+        headers,
+        id=f"{topic}/{partition}/{offset}",
+        ack_handle=(topic, partition, offset),
     )
 
 
@@ -322,9 +346,9 @@ class Writer(_Client):
 
     blocked = ""
 
-    def __init__(self, site: ConnectionParams, config: Route) -> None:
-        super().__init__(site)
-        self._transactions = isinstance(config, Sink) and config.transactions
+    def __init__(self, params: ConnectionParams, config: Route) -> None:
+        super().__init__(params)
+        self._is_transactional = isinstance(config, Sink) and config.transactions
         self._producer: Any = None
 
     async def open(self) -> None:
@@ -334,93 +358,105 @@ class Writer(_Client):
         return await self._call(partial(self._write_in_thread, records))
 
     def _open_in_thread(self) -> None:
-        own: dict[str, Any] = {
+        overrides: dict[str, Any] = {
             "acks": "all",
             "enable.idempotence": True,
             "partitioner": "murmur2_random",
             "linger.ms": 500,  # flushing ends the wait; until then, the records must stay in one batch
         }
-        if self._transactions:
-            own["transactional.id"] = self._params.own_name
-        self._producer = Producer(self._settings(own))
+        if self._is_transactional:
+            overrides["transactional.id"] = self._params.own_name
+        self._producer = Producer(self._settings(overrides))
         self._connect_in_thread(self._producer)
-        if self._transactions:
+        if self._is_transactional:
             self._producer.init_transactions(self._params.broker.timeout_s)
 
     def _write_in_thread(self, records: Sequence[BrokerRecord]) -> list[RecordRejection | None]:
-        producer, timeout_s = self._producer, self._params.broker.timeout_s
+        producer = self._producer
+        timeout_s = self._params.broker.timeout_s
         producer.poll(0)
         self.check()
-        if not (records and self._transactions):
+        if not (records and self._is_transactional):
             return self._produce_in_thread(records)
+
         producer.begin_transaction()
-        refusals = self._produce_in_thread(records)
-        if not any(refusals):
+        rejections = self._produce_in_thread(records)
+        if not any(rejections):
             producer.commit_transaction(timeout_s)
-            return refusals
+            return rejections
+
         producer.abort_transaction(timeout_s)
-        if any(each is not None and each.final for each in refusals):
+        if any(rejection is not None and rejection.final for rejection in rejections):
             # librdkafka skips the sequence numbers of a batch that the broker has rejected, which would fail the
             # next transaction. A new producer starts a new sequence.
             self._producer = None
-            _end(producer)
+            _close_producer(producer)
             self._open_in_thread()
-        return [each or UNSENT for each in refusals]
+        return [rejection or UNSENT for rejection in rejections]
 
     def _produce_in_thread(self, records: Sequence[BrokerRecord]) -> list[RecordRejection | None]:
         results: list[RecordRejection | None] = []
-        for part in _parts(records):
+        for part in _split_by_size(records):
             results += self._produce_part_in_thread(part)
-            if any(each is not None and (each.collective or self._transactions) for each in results):
+            if any(rejection is not None and (rejection.collective or self._is_transactional) for rejection in results):
                 break
         return results + [UNSENT] * (len(records) - len(results))
 
     def _produce_part_in_thread(self, records: Sequence[BrokerRecord]) -> list[RecordRejection | None]:
-        failed: dict[int, Any] = {}
+        errors_by_index: dict[int, Any] = {}
 
-        def on_delivery(at: int, error: Any, message: object) -> None:
+        def on_delivery(index: int, error: Any, message: object) -> None:
             if error is not None:
-                failed[at] = error
+                errors_by_index[index] = error
 
-        for at, each in enumerate(records):
+        for index, record in enumerate(records):
             # The library would cut a string off at its first NUL character.
-            headers = {name: value.encode() for name, value in each.headers.items()}
+            headers = {name: value.encode() for name, value in record.headers.items()}
             try:
                 self._producer.produce(
-                    each.topic, each.value, each.key or None, headers=headers, on_delivery=partial(on_delivery, at)
+                    record.topic,
+                    record.value,
+                    record.key or None,
+                    headers=headers,
+                    on_delivery=partial(on_delivery, index),
                 )
             except KafkaException as error:
-                failed[at] = error.args[0]
+                errors_by_index[index] = error.args[0]
+
         while self._producer.flush(POLL_S):
             self.check()
             if self._closed.is_set():
                 raise BrokerError("closed")
-        unexplained = [each for each in failed.values() if each.code() not in REJECTIONS]
+
+        unexplained = [failure for failure in errors_by_index.values() if failure.code() not in REJECTIONS]
         # After a rejection, librdkafka fails the rest of a transaction with errors of its own.
-        if unexplained and not (self._transactions and len(unexplained) < len(failed)):
+        if unexplained and not (self._is_transactional and len(unexplained) < len(errors_by_index)):
             raise KafkaException(unexplained[0])
-        return [_rejection(failed[at]) if at in failed else None for at in range(len(records))]
+        return [
+            _to_rejection(errors_by_index[index]) if index in errors_by_index else None for index in range(len(records))
+        ]
 
     def _close_in_thread(self) -> None:
         if self._producer is not None:
-            _end(self._producer)
+            _close_producer(self._producer)
 
 
-def _parts(records: Sequence[BrokerRecord]) -> Iterator[Sequence[BrokerRecord]]:
+def _split_by_size(records: Sequence[BrokerRecord]) -> Iterator[Sequence[BrokerRecord]]:
     """Split records into consecutive groups of at most ``BATCH_BYTES``. A larger record gets a group of its own."""
     start = total = 0
-    for at, each in enumerate(records):
-        text = "".join([each.key, *each.headers, *each.headers.values()])
-        size = len(each.value) + len(text.encode()) + 4 * len(each.headers) + RECORD_OVERHEAD_BYTES
+    for index, record in enumerate(records):
+        text = "".join([record.key, *record.headers, *record.headers.values()])
+        size = len(record.value) + len(text.encode()) + 4 * len(record.headers) + RECORD_OVERHEAD_BYTES
         if total and total + size > BATCH_BYTES:
-            yield records[start:at]
-            start, total = at, 0
+            yield records[start:index]
+            start = index
+            total = 0
         total += size
     if total:
         yield records[start:]
 
 
-def _rejection(error: Any) -> RecordRejection:
+def _to_rejection(error: Any) -> RecordRejection:
     code = error.code()
     if code not in REJECTIONS:
         return UNSENT
@@ -435,8 +471,8 @@ class Bus(_Client):
     The key of a record names its recipient.
     """
 
-    def __init__(self, site: ConnectionParams, number: int, on_packet: PacketHandler) -> None:
-        super().__init__(site)
+    def __init__(self, params: ConnectionParams, number: int, on_packet: PacketHandler) -> None:
+        super().__init__(params)
         self._keys = (b"%d" % number, b"%d" % ALL)
         self._on_packet = on_packet
         self._producer: Any = None
@@ -458,8 +494,8 @@ class Bus(_Client):
         def received(packets: list[bytes]) -> None:
             if not self._closed.is_set():
                 self._listen()
-                for each in packets:
-                    self._on_packet(each)
+                for packet in packets:
+                    self._on_packet(packet)
 
         def failed(failure: Any) -> None:
             self._error = self._error or failure.getErrorMessage()
@@ -467,10 +503,12 @@ class Bus(_Client):
         self._thread.call(self._receive_in_thread).addCallbacks(received, failed)
 
     def _open_in_thread(self) -> None:
-        topic, timeout_s = self._params.shared_name, self._params.broker.timeout_s
+        topic = self._params.shared_name
+        timeout_s = self._params.broker.timeout_s
         # BusTransport retransmits lost packets, so one replica is enough.
         self._producer = Producer(self._settings({"acks": 1, "linger.ms": 0}))
         self._connect_in_thread(self._producer)
+
         if topic not in self._producer.list_topics(timeout=timeout_s).topics:
             topic_config = {"retention.ms": str(BUS_RETENTION_MS), "segment.ms": str(BUS_RETENTION_MS)}
             try:
@@ -480,23 +518,24 @@ class Bus(_Client):
             except KafkaException as error:
                 if error.args[0].code() != KafkaError.TOPIC_ALREADY_EXISTS:
                     raise
-        own = {
+
+        overrides = {
             "group.id": topic,
             "enable.auto.commit": False,
             "fetch.wait.max.ms": 100,
             "fetch.error.backoff.ms": 50,
             "fetch.queue.backoff.ms": 10,
         }
-        self._consumer = Consumer(self._settings(own))
+        self._consumer = Consumer(self._settings(overrides))
         self._consumer.assign([TopicPartition(topic, 0, OFFSET_END)])
 
     def _receive_in_thread(self) -> list[bytes]:
         self._producer.poll(0)
-        return [each.value() or b"" for each in _batch(self._consumer, 1000) if each.key() in self._keys]
+        return [message.value() or b"" for message in _poll_batch(self._consumer, 1000) if message.key() in self._keys]
 
     def _close_in_thread(self) -> None:
         if self._producer is not None:
             self._producer.flush(IDLE_S)  # deliver the BYE packet
-            _end(self._producer)
+            _close_producer(self._producer)
         if self._consumer is not None:
             self._consumer.close()

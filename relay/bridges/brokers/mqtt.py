@@ -80,9 +80,11 @@ class _Client(Client):
         self.on_disconnect = lambda _, __, flags, code, properties: call_from_thread(
             ended, f"connection lost ({code})", code.value
         )
-        self.on_publish = lambda _, __, number, code, properties: call_from_thread(answered, number, code)
-        self.on_subscribe = lambda _, __, number, codes, properties: call_from_thread(answered, number, codes[0])
-        self.on_unsubscribe = lambda _, __, number, codes, properties: call_from_thread(answered, number, codes[0])
+        self.on_publish = lambda _, __, packet_id, code, properties: call_from_thread(answered, packet_id, code)
+        self.on_subscribe = lambda _, __, packet_id, codes, properties: call_from_thread(answered, packet_id, codes[0])
+        self.on_unsubscribe = lambda _, __, packet_id, codes, properties: call_from_thread(
+            answered, packet_id, codes[0]
+        )
         self.on_message = lambda _, __, message: call_from_thread(on_message, message)
 
 
@@ -92,14 +94,14 @@ class _Connection:
     The callback ``on_message`` receives each incoming message.
 
     Attributes:
-        answers: Maps packet IDs to the reason codes that the broker returned.
+        reason_codes: Maps packet IDs to the reason codes that the broker returned.
         resumed: Whether the broker already had a session for this client.
         reason: The reason code with which the broker closed the connection.
     """
 
     def __init__(
         self,
-        site: ConnectionParams,
+        params: ConnectionParams,
         name: str,
         lost: Callable[[str], None] = lambda reason: None,
         on_message: Callable[..., None] = lambda message: None,
@@ -107,21 +109,24 @@ class _Connection:
         self.error = ""
         self.reason = 0
         self.resumed = False
-        self.welcome: Any = None
-        self.answers: dict[int, Any] = {}
-        self._params = site
+        self.server_properties: Any = None
+        self.reason_codes: dict[int, Any] = {}
+        self._params = params
         self._lost = lost
         self._closed = False
-        self._thread = WorkerThread(site.reactor, f"mqtt {site.name}")
+        self._thread = WorkerThread(params.reactor, f"mqtt {params.name}")
         self._waiting: tuple[Callable[[], bool], Deferred[None]] | None = None
-        self.client = _Client(name, site.reactor.callFromThread, self._connected, self._answered, self._end, on_message)
+        self.client = _Client(
+            name, params.reactor.callFromThread, self._connected, self._answered, self._connection_ended, on_message
+        )
 
     async def open(self, session: Any) -> None:
         """Connect to the broker.
 
         If ``session`` holds CONNECT properties, resume the previous session. If it is None, start a clean session.
         """
-        client, broker = self.client, self._params.broker
+        client = self.client
+        broker = self._params.broker
         if broker.username:
             client.username_pw_set(broker.username, str(broker.password))
         client.connect_timeout = broker.timeout_s
@@ -129,15 +134,16 @@ class _Connection:
             await self._thread.call(partial(self._connect_in_thread, session, session is None))
         except (OSError, ValueError) as error:
             raise BrokerError(str(error)) from None
-        await self.until(lambda: self.welcome is not None)
+        await self.until(lambda: self.server_properties is not None)
         # paho reads this limit when sending, but its setter works only before connecting.
-        client._max_inflight_messages = getattr(self.welcome, "ReceiveMaximum", 0xFFFF)
+        client._max_inflight_messages = getattr(self.server_properties, "ReceiveMaximum", 0xFFFF)
 
     async def until(self, condition: Callable[[], bool]) -> None:
         """Wait until ``condition`` returns True. It is called again after each response from the broker."""
         self.check()
         if not condition():
-            self._waiting = condition, (waiting := Deferred[None]())
+            waiting: Deferred[None] = Deferred()
+            self._waiting = (condition, waiting)
             await waiting
             self.check()
 
@@ -147,14 +153,14 @@ class _Connection:
 
     async def request(self, send: Callable[[], tuple[object, int | None]]) -> Any:
         """Send a SUBSCRIBE or UNSUBSCRIBE packet, and return the broker's reason code."""
-        _, number = send()
-        await self.until(lambda: number in self.answers)
-        return self.answers.pop(number or 0)
+        _, packet_id = send()
+        await self.until(lambda: packet_id in self.reason_codes)
+        return self.reason_codes.pop(packet_id or 0)
 
     async def close(self, properties: Any = None) -> None:
         """Disconnect, with the given DISCONNECT properties. Later calls do nothing."""
         self._waiting = None
-        self._end("closed")
+        self._connection_ended("closed")
         if not self._closed:
             self._closed = True
             await self._thread.call(partial(self._close_in_thread, properties), last=True)
@@ -175,24 +181,29 @@ class _Connection:
 
     def _connected(self, code: Any, properties: Any, resumed: bool) -> None:
         if code.is_failure:
-            self._end(f"the broker refused the connection: {code}")
+            self._connection_ended(f"the broker refused the connection: {code}")
         else:
-            self.welcome, self.resumed = properties, resumed
+            self.server_properties = properties
+            self.resumed = resumed
             self._check_waiting()
 
-    def _answered(self, number: int, code: Any) -> None:
-        self.answers[number] = code
+    def _answered(self, packet_id: int, code: Any) -> None:
+        self.reason_codes[packet_id] = code
         self._check_waiting()
 
-    def _end(self, cause: str, reason: int = 0) -> None:
+    def _connection_ended(self, cause: str, reason: int = 0) -> None:
         if not self.error:
-            self.error, self.reason = cause, reason
+            self.error = cause
+            self.reason = reason
             self._lost(cause)
             self._check_waiting()
 
     def _check_waiting(self) -> None:
-        if self._waiting is not None and (self.error or self._waiting[0]()):
-            (_, waiting), self._waiting = self._waiting, None
+        if self._waiting is None:
+            return
+        condition, waiting = self._waiting
+        if self.error or condition():
+            self._waiting = None
             waiting.callback(None)
 
 
@@ -206,23 +217,24 @@ class Reader:
     skipped.
     """
 
-    def __init__(self, site: ConnectionParams, config: Source) -> None:
-        self._params = site
+    def __init__(self, params: ConnectionParams, config: Source) -> None:
+        self._params = params
         self._config = config
         self._matcher = MQTTMatcher()
         self._matcher[_SHARED_PREFIX.sub("", config.topic)] = True
         self._has_skipped = False
-        self._arrivals = ReceiveBuffer(site.reactor, config.batch_max)
+        self._receive_buffer = ReceiveBuffer(params.reactor, config.batch_max)
         self._unacknowledged: OrderedAcks[int] = OrderedAcks()
-        name = site.shared_name if site.multi_node else site.own_name
-        self._connection = _Connection(site, name, self._arrivals.lost, self._on_message)
+        name = params.shared_name if params.multi_node else params.own_name
+        self._connection = _Connection(params, name, self._receive_buffer.lost, self._on_message)
 
     async def open(self) -> None:
-        line, topic = self._connection, self._config.topic
+        connection = self._connection
+        topic = self._config.topic
         await self._connect()
         options = SubscribeOptions(1, retainAsPublished=True, retainHandling=SubscribeOptions.RETAIN_SEND_IF_NEW_SUB)
         try:
-            code = await line.request(lambda: line.client.subscribe(topic, options=options))
+            code = await connection.request(lambda: connection.client.subscribe(topic, options=options))
         except ValueError as error:
             raise BrokerError(f"{topic}: {error}") from None
         if code.is_failure:
@@ -231,23 +243,27 @@ class Reader:
 
     async def read(self) -> list[BrokerRecord]:
         clock = self._params.reactor
-        until = clock.seconds() + IDLE_S
+        deadline = clock.seconds() + IDLE_S
         while True:
-            records = await self._arrivals.read()
-            self._unacknowledged.add(each.ack_handle for each in records if each.ack_handle)
+            records = await self._receive_buffer.read()
+            self._unacknowledged.add(record.ack_handle for record in records if record.ack_handle)
             matching: list[BrokerRecord] = []
             skipped: list[BrokerRecord] = []
-            for each in records:
-                (matching if any(self._matcher.iter_match(each.topic)) else skipped).append(each)
+            for record in records:
+                if any(self._matcher.iter_match(record.topic)):
+                    matching.append(record)
+                else:
+                    skipped.append(record)
+
             if skipped:
                 await self._skip(skipped)
-            if matching or not skipped or clock.seconds() >= until:
+            if matching or not skipped or clock.seconds() >= deadline:
                 return matching
 
     async def done(self, records: Sequence[BrokerRecord]) -> None:
         self._connection.check()
-        for number in self._unacknowledged.finish(each.ack_handle for each in records):
-            self._connection.client.ack(number, 1)
+        for packet_id in self._unacknowledged.finish(record.ack_handle for record in records):
+            self._connection.client.ack(packet_id, 1)
 
     async def close(self) -> None:
         await self._connection.close()
@@ -260,14 +276,18 @@ class Reader:
 
     async def _unsubscribe(self, current_topic: str = "") -> None:
         """Remove every subscription that this source may have made in the session, except ``current_topic``."""
-        site, line = self._params, self._connection
-        topics = [self._config.topic, *(topic for _, topic in site.former if topic)]
-        if not site.multi_node:  # earlier versions of relay shared a subscription between the nodes' own sessions
-            topics += [f"$share/{site.shared_name}/{each}" for each in topics]
-        for topic in topics if line.resumed else ():
+        connection = self._connection
+        if not connection.resumed:
+            return
+
+        params = self._params
+        topics = [self._config.topic, *(topic for _, topic in params.former if topic)]
+        if not params.multi_node:  # earlier versions of relay shared a subscription between the nodes' own sessions
+            topics += [f"$share/{params.shared_name}/{topic}" for topic in topics]
+        for topic in topics:
             # Most no longer exist, so the result does not matter. An invalid one would end the connection.
             if topic != current_topic and not _MISPLACED_WILDCARD.search(topic):
-                await line.request(partial(line.client.unsubscribe, topic))
+                await connection.request(partial(connection.client.unsubscribe, topic))
 
     async def _skip(self, records: Sequence[BrokerRecord]) -> None:
         if not self._has_skipped:
@@ -283,8 +303,15 @@ class Reader:
         headers = dict(getattr(message.properties, "UserProperty", ()))
         if hasattr(message.properties, "ContentType"):
             headers[CONTENT_TYPE] = message.properties.ContentType
-        id_, ack_handle = headers.get(ID, ""), message.mid if message.qos else 0
-        self._arrivals.add(BrokerRecord(message.topic, message.payload, "", headers, id_, message.retain, ack_handle))
+        record = BrokerRecord(
+            message.topic,
+            message.payload,
+            headers=headers,
+            id=headers.get(ID, ""),
+            retained=message.retain,
+            ack_handle=message.mid if message.qos else 0,
+        )
+        self._receive_buffer.add(record)
 
 
 class FormerSession(Reader):
@@ -293,8 +320,8 @@ class FormerSession(Reader):
     This is needed once, after a source has switched to the session that all nodes share.
     """
 
-    def __init__(self, site: ConnectionParams, config: Source) -> None:
-        super().__init__(attrs.evolve(site, multi_node=False), config)
+    def __init__(self, params: ConnectionParams, config: Source) -> None:
+        super().__init__(attrs.evolve(params, multi_node=False), config)
         self._disconnect = Properties(PacketTypes.DISCONNECT)
 
     @property
@@ -320,53 +347,65 @@ class Writer:
 
     blocked = ""
 
-    def __init__(self, site: ConnectionParams, config: Route) -> None:
-        self._params = site
-        self._connection = _Connection(site, f"{site.own_name}-out")
+    def __init__(self, params: ConnectionParams, config: Route) -> None:
+        self._params = params
+        self._connection = _Connection(params, f"{params.own_name}-out")
 
     async def open(self) -> None:
         await self._connection.open(None)
 
     async def write(self, records: Sequence[BrokerRecord]) -> list[RecordRejection | None]:
-        line = self._connection
-        line.check()
-        sent = [self._send(each) for each in records]
-        count = sum(isinstance(each, int) for each in sent)
+        connection = self._connection
+        connection.check()
+        # Each result is either the ID of a packet that awaits its acknowledgement, or a rejection.
+        sent = [self._send(record) for record in records]
+        packet_count = sum(isinstance(result, int) for result in sent)
+
         try:
-            await line.until(lambda: len(line.answers) >= count)
+            await connection.until(lambda: len(connection.reason_codes) >= packet_count)
         except BrokerError:
-            if line.reason not in REJECTIONS:
+            if connection.reason not in REJECTIONS:
                 raise
-            rejection = RecordRejection(line.error, line.reason in PERMANENT_ERRORS, collective=True, maybe_stored=True)
-            sent = [rejection if isinstance(each, int) and each not in line.answers else each for each in sent]
-            await line.close()
+            rejection = RecordRejection(
+                connection.error, connection.reason in PERMANENT_ERRORS, collective=True, maybe_stored=True
+            )
+            sent = [
+                rejection if isinstance(result, int) and result not in connection.reason_codes else result
+                for result in sent
+            ]
+            await connection.close()
             self._connection = _Connection(self._params, f"{self._params.own_name}-out")
             await self.open()
-        return [_outcome(line.answers.pop(each)) if isinstance(each, int) else each for each in sent]
+        return [
+            _to_rejection(connection.reason_codes.pop(result)) if isinstance(result, int) else result for result in sent
+        ]
 
     async def close(self) -> None:
         await self._connection.close()
 
     def _send(self, record: BrokerRecord) -> int | RecordRejection:
         """Publish a record and return its packet ID, or a rejection."""
-        welcome, headers = self._connection.welcome, dict(record.headers)
+        server_properties = self._connection.server_properties
+        headers = dict(record.headers)
         properties = Properties(PacketTypes.PUBLISH)
         if CONTENT_TYPE in headers:
             properties.ContentType = headers.pop(CONTENT_TYPE)
         properties.UserProperty = list(headers.items())
-        limit = getattr(welcome, "MaximumPacketSize", PACKET_BYTES_MAX)
+
+        limit = getattr(server_properties, "MaximumPacketSize", PACKET_BYTES_MAX)
         try:
             size = len(record.topic.encode()) + len(properties.pack()) + len(record.value) + FRAMING_BYTES
         except (ValueError, struct.error):
             return RecordRejection("a header is longer than 65,535 bytes", final=True)
         if size > limit:
             return RecordRejection(f"it is larger than the broker's limit of {limit} bytes", final=True)
-        retain = record.retained and bool(getattr(welcome, "RetainAvailable", True))
+
+        retain = record.retained and bool(getattr(server_properties, "RetainAvailable", True))
         try:
             return self._connection.client.publish(record.topic, record.value, 1, retain, properties).mid
         except ValueError as error:
             return RecordRejection(str(error), final=True)
 
 
-def _outcome(code: Any) -> RecordRejection | None:
+def _to_rejection(code: Any) -> RecordRejection | None:
     return RecordRejection(str(code), code.value in PERMANENT_ERRORS) if code.is_failure else None

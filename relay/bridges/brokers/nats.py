@@ -30,11 +30,11 @@ KEY: Final = "relay-key"
 """The header that carries a record's key, since NATS messages have no key."""
 TOO_LARGE: Final = frozenset((10054, 10097))
 """The error codes with which JetStream reports that a message or its headers are too large."""
-EMPTY: Final = ("404", "408")
+NO_MESSAGES_STATUSES: Final = ("404", "408")
 """The statuses that end a pull request when no more messages are available."""
 CONSUMER_NOT_FOUND: Final = 10014
 PROGRESS_S_MIN: Final = 0.05
-NS: Final = 1_000_000_000
+NS_PER_S: Final = 1_000_000_000
 
 
 class _ApiError(msgspec.Struct):
@@ -42,7 +42,7 @@ class _ApiError(msgspec.Struct):
     description: str = ""
 
 
-class _Answer(msgspec.Struct):
+class _ApiResponse(msgspec.Struct):
     """The fields of a JetStream response that relay uses."""
 
     error: _ApiError | None = None
@@ -51,14 +51,14 @@ class _Answer(msgspec.Struct):
     config: dict[str, Any] = {}
 
 
-def _answer(message: NatsMessage, no_responders_text: str) -> _Answer:
+def _parse_response(message: NatsMessage, no_responders_text: str) -> _ApiResponse:
     """Parse a JetStream response. ``no_responders_text`` is the error description to use if there are no responders."""
     if message.status:
-        return _Answer(_ApiError(0, no_responders_text if message.status.startswith("503") else message.status))
+        return _ApiResponse(_ApiError(0, no_responders_text if message.status.startswith("503") else message.status))
     try:
-        return msgspec.json.decode(message.body, type=_Answer)
+        return msgspec.json.decode(message.body, type=_ApiResponse)
     except ValueError:
-        return _Answer(_ApiError(0, "the response did not come from JetStream"))
+        return _ApiResponse(_ApiError(0, "the response did not come from JetStream"))
 
 
 @implementer(IReader)
@@ -72,57 +72,61 @@ class Reader:
     ``topic``.
     """
 
-    def __init__(self, site: ConnectionParams, config: Source) -> None:
-        self._params = site
+    def __init__(self, params: ConnectionParams, config: Source) -> None:
+        self._params = params
         self._config = config
-        self._arrivals = ReceiveBuffer(site.reactor, config.batch_max)
-        self._nats = NatsProtocol(site, self._arrivals.lost)
-        self._next = ""
+        self._receive_buffer = ReceiveBuffer(params.reactor, config.batch_max)
+        self._nats = NatsProtocol(params, self._receive_buffer.lost)
+        self._pull_subject = ""
         self._pull_remaining = 0
         """The number of messages that the outstanding pull request may still deliver."""
         self._pulled_at = 0.0
-        self._pull = {"batch": config.batch_max, "expires": int(IDLE_S * NS / 2)}
+        self._pull_request = {"batch": config.batch_max, "expires": int(IDLE_S * NS_PER_S / 2)}
         self._unacknowledged: set[str] = set()
         """The reply subjects of the JetStream messages that this reader holds."""
         self._progress: LoopingCall | None = None
 
     async def open(self) -> None:
-        config, name = self._config, self._params.shared_name
+        config = self._config
+        name = self._params.shared_name
         await self._nats.open()
         if not config.jetstream:
             self._nats.subscribe(config.topic, self._on_message, name)
             await self._nats.flush()
             return
-        streams = (await self._api("STREAM.NAMES", {"subject": config.topic})).streams or []
+
+        streams = (await self._call_api("STREAM.NAMES", {"subject": config.topic})).streams or []
         if len(streams) != 1:
             raise BrokerError(f"{len(streams)} streams match {config.topic}; create one, or set jetstream: false")
         settings = await self._ensure_consumer(streams[0], name)
         for field, limit in (("batch", "max_batch"), ("expires", "max_expires")):
-            self._pull[field] = min(self._pull[field], settings.get(limit) or self._pull[field])
-        ack_wait_s = min([settings["ack_wait"], *settings.get("backoff", ())]) / NS
+            if settings.get(limit):
+                self._pull_request[field] = min(self._pull_request[field], settings[limit])
+
+        ack_wait_s = min([settings["ack_wait"], *settings.get("backoff", ())]) / NS_PER_S
         self._progress = repeat(self._params.reactor, max(ack_wait_s / 3, PROGRESS_S_MIN), self._report_progress)
-        self._next = f"$JS.API.CONSUMER.MSG.NEXT.{streams[0]}.{name}"
-        self._nats.subscribe(self._nats.inbox, self._pulled)
+        self._pull_subject = f"$JS.API.CONSUMER.MSG.NEXT.{streams[0]}.{name}"
+        self._nats.subscribe(self._nats.inbox, self._on_pull_response)
 
     async def read(self) -> list[BrokerRecord]:
-        if self._next and not self._pull_remaining:
-            self._pull_remaining, self._pulled_at = self._pull["batch"], self._params.reactor.seconds()
-            self._nats.publish(self._next, msgspec.json.encode(self._pull), reply=self._nats.inbox)
-        records = await self._arrivals.read()
+        if self._pull_subject and not self._pull_remaining:
+            self._pull_remaining = self._pull_request["batch"]
+            self._pulled_at = self._params.reactor.seconds()
+            self._nats.publish(self._pull_subject, msgspec.json.encode(self._pull_request), reply=self._nats.inbox)
+
+        records = await self._receive_buffer.read()
         if not records:
             await self._nats.flush()
-            if (
-                self._pull_remaining
-                and self._params.reactor.seconds() - self._pulled_at > self._params.broker.timeout_s
-            ):
+            waited_s = self._params.reactor.seconds() - self._pulled_at
+            if self._pull_remaining and waited_s > self._params.broker.timeout_s:
                 raise BrokerError("JetStream did not answer the consumer's pull request")
         return records
 
     async def done(self, records: Sequence[BrokerRecord]) -> None:
-        if self._next:
-            for each in records:
-                self._unacknowledged.discard(each.ack_handle)
-                self._nats.publish(each.ack_handle, b"")
+        if self._pull_subject:
+            for record in records:
+                self._unacknowledged.discard(record.ack_handle)
+                self._nats.publish(record.ack_handle, b"")
             await self._nats.flush()
 
     async def close(self) -> None:
@@ -133,11 +137,11 @@ class Reader:
     async def _ensure_consumer(self, stream: str, name: str) -> dict[str, Any]:
         """Create the consumer if it is missing, and return its settings."""
         config = self._config
-        found = await self._api(f"CONSUMER.INFO.{stream}.{name}", None, CONSUMER_NOT_FOUND)
-        settings = found.config or {
+        existing = await self._call_api(f"CONSUMER.INFO.{stream}.{name}", None, CONSUMER_NOT_FOUND)
+        settings = existing.config or {
             "durable_name": name,
             "ack_policy": "explicit",
-            "ack_wait": int(self._params.broker.timeout_s * NS),
+            "ack_wait": int(self._params.broker.timeout_s * NS_PER_S),
             "deliver_policy": "all" if config.start == "earliest" else "new",
         }
         # With any other policy, JetStream would consider messages acknowledged that relay has not stored.
@@ -146,30 +150,34 @@ class Reader:
                 f"the consumer {name} must be a pull consumer with explicit acknowledgements; delete it, or give the "
                 "source another name"
             )
-        if (settings.pop("filter_subjects", None) or [settings.get("filter_subject")]) == [config.topic]:
+
+        subjects = settings.pop("filter_subjects", None) or [settings.get("filter_subject")]
+        if subjects == [config.topic]:
             return settings
         request = {"stream_name": stream, "config": settings | {"filter_subject": config.topic}}
-        return (await self._api(f"CONSUMER.DURABLE.CREATE.{stream}.{name}", request)).config
+        return (await self._call_api(f"CONSUMER.DURABLE.CREATE.{stream}.{name}", request)).config
 
     def _report_progress(self) -> None:
         """Restart the ``ack_wait`` of the messages that this reader holds, so that they are not redelivered."""
         for reply in self._unacknowledged:
             self._nats.publish(reply, b"+WPI")
 
-    async def _api(self, operation: str, request: dict[str, Any] | None, tolerated: int | None = None) -> _Answer:
+    async def _call_api(
+        self, operation: str, request: dict[str, Any] | None, tolerated: int | None = None
+    ) -> _ApiResponse:
         body = b"" if request is None else msgspec.json.encode(request)
-        answer = _answer(await self._nats.request(f"$JS.API.{operation}", body), "JetStream is off")
-        if answer.error is not None and answer.error.err_code != tolerated:
-            raise BrokerError(f"{operation}: {answer.error.description}")
-        return answer
+        response = _parse_response(await self._nats.request(f"$JS.API.{operation}", body), "JetStream is off")
+        if response.error is not None and response.error.err_code != tolerated:
+            raise BrokerError(f"{operation}: {response.error.description}")
+        return response
 
     def _on_message(self, message: NatsMessage, id_: str = "") -> None:
         key = message.headers.pop(KEY, "")
-        self._arrivals.add(
+        self._receive_buffer.add(
             BrokerRecord(message.subject, message.body, key, message.headers, id_, ack_handle=message.reply)
         )
 
-    def _pulled(self, message: NatsMessage) -> None:
+    def _on_pull_response(self, message: NatsMessage) -> None:
         if message.reply.startswith("$JS.ACK."):
             # $JS.ACK.[domain.account.]stream.consumer.deliveries.sequence.consumer's.time.pending[.token]
             words = message.reply.split(".")
@@ -177,11 +185,11 @@ class Reader:
             self._pull_remaining = max(0, self._pull_remaining - 1)
             self._unacknowledged.add(message.reply)
             self._on_message(message, f"{stream}/{sequence}")
-        elif message.status.startswith(EMPTY):
+        elif message.status.startswith(NO_MESSAGES_STATUSES):
             self._pull_remaining = 0
-            self._arrivals.wake()
+            self._receive_buffer.wake()
         else:
-            self._arrivals.lost(f"JetStream returned status {message.status}")
+            self._receive_buffer.lost(f"JetStream returned status {message.status}")
 
 
 @implementer(IWriter)
@@ -190,10 +198,10 @@ class Writer:
 
     blocked = ""
 
-    def __init__(self, site: ConnectionParams, config: Route) -> None:
-        self._params = site
+    def __init__(self, params: ConnectionParams, config: Route) -> None:
+        self._params = params
         self._jetstream = config.jetstream
-        self._nats = NatsProtocol(site)
+        self._nats = NatsProtocol(params)
 
     async def open(self) -> None:
         await self._nats.open()
@@ -203,34 +211,38 @@ class Writer:
         if not records:
             return []
         self._nats.denied.clear()
-        sent = [self._send(each) for each in records]
-        requests = [each for each in sent if isinstance(each, Deferred)]
+        sent = [self._send(record) for record in records]
+        requests = [result for result in sent if isinstance(result, Deferred)]
         try:
             await self._nats.flush()  # this collects any permission errors; denied requests get no response
-            await self._await_responses(
-                [
-                    each
-                    for record, each in zip(records, sent, strict=True)
-                    if isinstance(each, Deferred) and record.topic not in self._nats.denied
-                ]
-            )
-            return [await self._outcome(record, each) for record, each in zip(records, sent, strict=True)]
+            permitted = [
+                result
+                for record, result in zip(records, sent, strict=True)
+                if isinstance(result, Deferred) and record.topic not in self._nats.denied
+            ]
+            await self._await_responses(permitted)
+            return [await self._outcome(record, result) for record, result in zip(records, sent, strict=True)]
         finally:
-            for each in requests:
-                each.addErrback(lambda failure: failure.trap(BrokerError, CancelledError)).cancel()
+            for request in requests:
+                request.addErrback(lambda failure: failure.trap(BrokerError, CancelledError)).cancel()
 
     async def close(self) -> None:
         self._nats.close()
 
     def _send(self, record: BrokerRecord) -> Deferred[NatsMessage] | RecordRejection | None:
-        if any(each in ("", "*", ">") or " " in each for each in record.topic.split(".")):
+        if any(segment in ("", "*", ">") or " " in segment for segment in record.topic.split(".")):
             return RecordRejection("the topic is not a valid NATS subject", final=True)
-        more = {"Nats-Msg-Id": record.id and f"{record.topic}/{record.id}", KEY: record.key}
-        head = head_of(record.headers | {name: value for name, value in more.items() if value and value.isprintable()})
+
+        message_id = f"{record.topic}/{record.id}" if record.id else ""
+        extra_headers = {"Nats-Msg-Id": message_id, KEY: record.key}
+        head = head_of(
+            record.headers | {name: value for name, value in extra_headers.items() if value and value.isprintable()}
+        )
         if len(head) + len(record.value) > self._nats.info.max_payload:
             return RecordRejection(
                 f"it is larger than the server's max_payload, {self._nats.info.max_payload}", final=True
             )
+
         if self._jetstream:
             return self._nats.request(record.topic, record.value, head)
         self._nats.publish(record.topic, record.value, head)
@@ -255,7 +267,7 @@ class Writer:
         finally:
             if timer.active():
                 timer.cancel()
-        if not all(each.called for each in requests):
+        if not all(request.called for request in requests):
             await self._nats.flush()
 
     async def _outcome(
@@ -267,10 +279,10 @@ class Writer:
             return sent
         if not sent.called:
             return RecordRejection("JetStream did not answer; check that a stream has the subject")
-        answer = _answer(await sent, "no stream has the subject; create one, or set jetstream: false")
-        if answer.error is None:
-            return None if answer.stream else RecordRejection("the response did not come from JetStream")
-        return RecordRejection(answer.error.description, answer.error.err_code in TOO_LARGE)
+        response = _parse_response(await sent, "no stream has the subject; create one, or set jetstream: false")
+        if response.error is None:
+            return None if response.stream else RecordRejection("the response did not come from JetStream")
+        return RecordRejection(response.error.description, response.error.err_code in TOO_LARGE)
 
 
 @implementer(IBus)
@@ -281,16 +293,16 @@ class Bus:
     node's number on the bus.
     """
 
-    def __init__(self, site: ConnectionParams, number: int, on_packet: PacketHandler) -> None:
-        self._name = site.shared_name
+    def __init__(self, params: ConnectionParams, number: int, on_packet: PacketHandler) -> None:
+        self._name = params.shared_name
         self._number = number
         self._on_packet = on_packet
-        self._nats = NatsProtocol(site)
+        self._nats = NatsProtocol(params)
 
     async def open(self) -> None:
         await self._nats.open()
-        for each in (self._number, ALL):
-            self._nats.subscribe(f"{self._name}.{each}", lambda message: self._on_packet(message.body))
+        for address in (self._number, ALL):
+            self._nats.subscribe(f"{self._name}.{address}", lambda message: self._on_packet(message.body))
         await self._nats.flush()
 
     def publish(self, to: int, packet: bytes) -> None:

@@ -27,9 +27,14 @@ def login_fields(file: str, nonce: str) -> dict[str, str]:
         text = Path(file).read_bytes()
     except OSError as error:
         raise BrokerError(f"{file} cannot be read: {error.strerror}") from None
-    seed, jwt = _SEED.search(text), _JWT.search(text)
+
+    seed = _SEED.search(text)
     if seed is None:
         raise BrokerError(f"{file} has no user NKey seed (a line that starts with SU); give a .creds or .nk file")
     keys = nkeys.from_seed(bytearray(seed[1]))
     signature = urlsafe_b64encode(keys.sign(nonce.encode())).rstrip(b"=").decode()
-    return {"sig": signature} | ({"jwt": jwt[1].decode()} if jwt else {"nkey": keys.public_key.decode()})
+
+    jwt = _JWT.search(text)
+    if jwt:
+        return {"sig": signature, "jwt": jwt[1].decode()}
+    return {"sig": signature, "nkey": keys.public_key.decode()}

@@ -64,21 +64,21 @@ class NatsProtocol(Protocol):
     which the server did not allow this client to publish.
     """
 
-    def __init__(self, site: ConnectionParams, lost: Callable[[str], None] = lambda reason: None) -> None:
+    def __init__(self, params: ConnectionParams, lost: Callable[[str], None] = lambda reason: None) -> None:
         self.info = ServerInfo()
         self.error = ""
         self.denied: set[str] = set()
         self.inbox = f"_INBOX.{os.urandom(12).hex()}"
-        self._params = site
-        self._tls_first = site.broker.tls is not None and site.broker.tls.first
+        self._params = params
+        self._tls_first = params.broker.tls is not None and params.broker.tls.first
         self._lost = lost
         self._pieces: list[bytes] = []
-        self._missing = 0
+        self._missing_bytes = 0
         self._info_received = False
         self._pongs: deque[Deferred[None]] = deque()
         self._handlers: list[Callable[[NatsMessage], None]] = []
         self._pending: dict[str, Deferred[NatsMessage]] = {}
-        self._count = 0
+        self._request_count = 0
         self._stream: Any = None
 
     async def open(self) -> None:
@@ -89,14 +89,14 @@ class NatsProtocol(Protocol):
         await connect(self._params, self, tls=self._tls_first)
         await ready
         self.check()
-        self.subscribe(f"{self.inbox}.*", self._answered)
+        self.subscribe(f"{self.inbox}.*", self._on_response)
 
     def close(self) -> None:
         """Flush pending writes and close the connection."""
         if self._stream is not None and not self.error:
             self._stream.loseConnection()
             self._params.reactor.callLater(0.1, self._abort)  # in case the server has stopped reading
-        self._end("closed")
+        self._mark_closed("closed")
 
     def check(self) -> None:
         """Raise ``BrokerError`` if the connection is lost."""
@@ -124,8 +124,8 @@ class NatsProtocol(Protocol):
         """Send a request and wait for one response."""
         if self.error:
             return fail(BrokerError(self.error))
-        self._count += 1
-        reply = f"{self.inbox}.{self._count}"
+        self._request_count += 1
+        reply = f"{self.inbox}.{self._request_count}"
         answer = self._pending[reply] = Deferred(lambda _: self._pending.pop(reply, None))  # type: ignore[arg-type]  # None
         self.publish(subject, body, head, reply)
         return answer
@@ -134,7 +134,8 @@ class NatsProtocol(Protocol):
         """Return a Deferred that fires when the server has processed everything sent so far."""
         if self.error:
             return fail(BrokerError(self.error))
-        self._pongs.append(pong := Deferred[None]())
+        pong: Deferred[None] = Deferred()
+        self._pongs.append(pong)
         self._stream.write(b"PING\r\n")
         return pong
 
@@ -146,53 +147,59 @@ class NatsProtocol(Protocol):
 
     def dataReceived(self, data: bytes) -> None:
         self._pieces.append(data)
-        self._missing -= len(data)
-        if self._missing > 0:
+        self._missing_bytes -= len(data)
+        if self._missing_bytes > 0:
             return
         data = b"".join(self._pieces)
         try:
-            used = self._parse(data)
+            consumed = self._parse(data)
         except (ValueError, IndexError) as error:
-            self._give_up(f"invalid NATS protocol data: {error}")
+            self._fail(f"invalid NATS protocol data: {error}")
         else:
-            self._pieces = [data[used:]] if used < len(data) else []
+            self._pieces = [data[consumed:]] if consumed < len(data) else []
 
     def connectionLost(self, reason: Failure | None = None) -> None:
         self.connected = 0
-        self._end("connection lost" if reason is None else reason.getErrorMessage().rstrip("."))
+        self._mark_closed("connection lost" if reason is None else reason.getErrorMessage().rstrip("."))
 
     # ---
 
     def _parse(self, data: bytes) -> int:
         """Handle the complete messages in ``data``, and return the number of bytes consumed."""
-        at = self._missing = 0
+        offset = self._missing_bytes = 0
         while not self.error:
-            end = data.find(b"\r\n", at)
-            if end < 0:
-                if len(data) - at > LINE_BYTES_MAX:
+            line_end = data.find(b"\r\n", offset)
+            if line_end < 0:
+                if len(data) - offset > LINE_BYTES_MAX:
                     raise ValueError("the control line is too long")
-                return at
-            line = data[at:end].decode("utf-8", "replace")
+                return offset
+            line = data[offset:line_end].decode("utf-8", "replace")
             if not line.startswith(("MSG ", "HMSG ")):
-                at = end + 2
-                self._command(line)
+                offset = line_end + 2
+                self._handle_command(line)
                 continue
-            words = [each for each in line.split(" ") if each]
+
+            words = [word for word in line.split(" ") if word]
             size = int(words.pop())
-            head = int(words.pop()) if words[0] == "HMSG" else 0
-            if not 0 <= head <= size <= MESSAGE_BYTES_MAX:
+            header_size = int(words.pop()) if words[0] == "HMSG" else 0
+            if not 0 <= header_size <= size <= MESSAGE_BYTES_MAX:
                 raise ValueError(f"invalid message size: {size} bytes")
-            begin = end + 2
-            if begin + size + 2 > len(data):
-                self._missing = begin + size + 2 - len(data)
-                return at
-            at = begin + size + 2
-            status, headers = _read_head(data[begin : begin + head]) if head else ("", {})
+            payload_start = line_end + 2
+            payload_end = payload_start + size
+            if payload_end + 2 > len(data):
+                self._missing_bytes = payload_end + 2 - len(data)
+                return offset
+            offset = payload_end + 2
+
+            body_start = payload_start + header_size
+            status, headers = _decode_headers(data[payload_start:body_start]) if header_size else ("", {})
+            subject = words[1]
+            handler = self._handlers[int(words[2])]
             reply = words[3] if len(words) > 3 else ""
-            self._handlers[int(words[2])](NatsMessage(words[1], reply, data[begin + head : at - 2], headers, status))
+            handler(NatsMessage(subject, reply, data[body_start:payload_end], headers, status))
         return len(data)
 
-    def _command(self, line: str) -> None:
+    def _handle_command(self, line: str) -> None:
         if line == "PING":
             self._stream.write(b"PONG\r\n")
         elif line == "PONG":
@@ -204,7 +211,7 @@ class NatsProtocol(Protocol):
         elif line.startswith("-ERR"):
             denied = _DENIED.search(line)
             if denied is None or denied[1].startswith("$"):
-                self._give_up(line[5:].strip("' "))
+                self._fail(line[5:].strip("' "))
             else:
                 self.denied.add(re.sub(r'\\(["\\])', r"\1", denied[1]))  # the server quotes the subject
 
@@ -217,46 +224,52 @@ class NatsProtocol(Protocol):
                 self._stream.startTLS(tls_options(self._params))
             self._stream.write(b"CONNECT %b\r\nPING\r\n" % msgspec.json.encode(self._connect_fields()))
         except BrokerError as error:
-            self._give_up(str(error))
+            self._fail(str(error))
 
     def _connect_fields(self) -> dict[str, object]:
         broker = self._params.broker
-        hello = {"verbose": False, "headers": True, "no_responders": True, "name": self._params.own_name, "protocol": 1}
+        fields = {
+            "verbose": False,
+            "headers": True,
+            "no_responders": True,
+            "name": self._params.own_name,
+            "protocol": 1,
+        }
         if broker.credentials:
             # Imported lazily, because it needs the nats extra.
             from relay.bridges.brokers.nats_credentials import login_fields
 
-            hello |= login_fields(broker.credentials, self.info.nonce)
+            fields |= login_fields(broker.credentials, self.info.nonce)
         if broker.username:
-            hello |= {"user": broker.username, "pass": str(broker.password)}
+            fields |= {"user": broker.username, "pass": str(broker.password)}
         elif broker.password:
-            hello["auth_token"] = str(broker.password)
-        return hello
+            fields["auth_token"] = str(broker.password)
+        return fields
 
-    def _answered(self, message: NatsMessage) -> None:
-        answer = self._pending.pop(message.subject, None)
-        if answer is not None:
-            answer.callback(message)
+    def _on_response(self, message: NatsMessage) -> None:
+        waiter = self._pending.pop(message.subject, None)
+        if waiter is not None:
+            waiter.callback(message)
 
-    def _give_up(self, reason: str) -> None:
-        self._end(reason)
+    def _fail(self, reason: str) -> None:
+        self._mark_closed(reason)
         self._abort()
 
     def _abort(self) -> None:
         if self.connected:  # Twisted cannot abort a closed TLS transport
             self._stream.abortConnection()
 
-    def _end(self, reason: str) -> None:
+    def _mark_closed(self, reason: str) -> None:
         if self.error:
             return
         self.error = reason
-        waiting: list[Deferred[Any]] = [*self._pongs, *self._pending.values()]
+        waiters: list[Deferred[Any]] = [*self._pongs, *self._pending.values()]
         self._pongs.clear()
         self._pending.clear()
         self._lost(reason)
-        for each in waiting:
-            if not each.called:
-                each.errback(BrokerError(reason))
+        for waiter in waiters:
+            if not waiter.called:
+                waiter.errback(BrokerError(reason))
 
 
 def head_of(headers: Mapping[str, str]) -> bytes:
@@ -264,7 +277,7 @@ def head_of(headers: Mapping[str, str]) -> bytes:
     return "".join(["NATS/1.0\r\n", *[f"{name}: {value}\r\n" for name, value in headers.items()], "\r\n"]).encode()
 
 
-def _read_head(head: bytes) -> tuple[str, dict[str, str]]:
-    first, *lines = head.decode("utf-8", "replace").split("\r\n")
+def _decode_headers(head: bytes) -> tuple[str, dict[str, str]]:
+    status_line, *lines = head.decode("utf-8", "replace").split("\r\n")
     pairs = (line.partition(":") for line in lines if line)
-    return first[8:].strip(), {name: value.strip() for name, _, value in pairs}
+    return status_line[8:].strip(), {name: value.strip() for name, _, value in pairs}

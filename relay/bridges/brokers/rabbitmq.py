@@ -81,25 +81,27 @@ class _Connection(Protocol):
         blocked: The reason why the broker is blocking publishers, such as low memory, or "".
     """
 
-    def __init__(self, site: ConnectionParams, lost: Callable[[str], None] = lambda reason: None) -> None:
+    def __init__(self, params: ConnectionParams, lost: Callable[[str], None] = lambda reason: None) -> None:
         self.channel: Any = None
         self.error = ""
         self.blocked = ""
-        self._params = site
+        self._params = params
         self._lost = lost
         self._waiting: Deferred[Any] | None = None
-        broker = site.broker
+        broker = params.broker
         login = pika.PlainCredentials(broker.username or "guest", broker.password or "guest")
         parameters = pika.ConnectionParameters(
             virtual_host=broker.virtual_host,
             credentials=login,
             heartbeat=round(broker.timeout_s),
-            client_properties={"connection_name": site.own_name},
+            client_properties={"connection_name": params.own_name},
             max_inbound_message_body_size=MESSAGE_BYTES_MAX,
         )
-        self._connection = _TwistedConnectionAdapter(parameters, self.answered, self._ended, self._ended, site.reactor)
-        self._connection.add_on_connection_blocked_callback(self._blocked)
-        self._connection.add_on_connection_unblocked_callback(self._blocked)
+        self._connection = _TwistedConnectionAdapter(
+            parameters, self.answered, self._ended, self._ended, params.reactor
+        )
+        self._connection.add_on_connection_blocked_callback(self._on_blocked_changed)
+        self._connection.add_on_connection_unblocked_callback(self._on_blocked_changed)
 
     @property
     def frame_bytes_max(self) -> int:
@@ -117,14 +119,14 @@ class _Connection(Protocol):
             lambda callback: self._connection.channel(None, callback).add_on_close_callback(self._channel_closed)
         )
 
-    async def attempt(self, tolerated: int, request: Callable[..., object], *result: object, **more: object) -> bool:
+    async def attempt(self, tolerated: int, request: Callable[..., object], *args: object, **kwargs: object) -> bool:
         """Make a request like ``wait``, and return whether it succeeded.
 
         If the broker denies it with the error code ``tolerated``, reopen the channel and return False instead of
         raising.
         """
         try:
-            await self.wait(request, *result, **more)
+            await self.wait(request, *args, **kwargs)
         except _Denied as denied:
             if denied.code != tolerated:
                 raise
@@ -132,11 +134,11 @@ class _Connection(Protocol):
             return False
         return True
 
-    async def wait(self, request: Callable[..., object], *result: object, **more: object) -> Any:
+    async def wait(self, request: Callable[..., object], *args: object, **kwargs: object) -> Any:
         """Call a pika method that takes a ``callback``, and return its result."""
         self.check()
         self._waiting = waiting = Deferred[Any]()
-        request(*result, callback=self.answered, **more)
+        request(*args, callback=self.answered, **kwargs)
         return await waiting
 
     def answered(self, answer: object) -> None:
@@ -164,14 +166,14 @@ class _Connection(Protocol):
         if transport is not None:
             transport.abortConnection()
 
-    def _blocked(self, connection: object, frame: Any) -> None:
+    def _on_blocked_changed(self, connection: object, frame: Any) -> None:
         blocked = isinstance(frame.method, pika.spec.Connection.Blocked)
-        self.blocked = _text(frame.method.reason or "resource alarm") if blocked else ""
+        self.blocked = _to_text(frame.method.reason or "resource alarm") if blocked else ""
 
     def _channel_closed(self, channel: object, reason: Any) -> None:
         denied = isinstance(reason, ChannelClosedByBroker) and reason.reply_code in DENIALS
         if denied and self._waiting is not None:
-            self.answered(Failure(_Denied(reason.reply_code, _text(reason.reply_text))))
+            self.answered(Failure(_Denied(reason.reply_code, _to_text(reason.reply_text))))
         else:
             self._ended(channel, reason)
 
@@ -209,26 +211,29 @@ class Reader:
     If the source has no ``exchange``, its ``topic`` is the name of the queue.
     """
 
-    def __init__(self, site: ConnectionParams, config: Source) -> None:
-        self._name = site.shared_name
-        self._former = site.former
+    def __init__(self, params: ConnectionParams, config: Source) -> None:
+        self._name = params.shared_name
+        self._former = params.former
         self._config = config
         self._unacknowledged = 0
-        self._arrivals = ReceiveBuffer(site.reactor, config.batch_max)
-        self._connection = _Connection(site, self._arrivals.lost)
+        self._receive_buffer = ReceiveBuffer(params.reactor, config.batch_max)
+        self._connection = _Connection(params, self._receive_buffer.lost)
 
     async def open(self) -> None:
-        config, transport = self._config, self._connection
-        await transport.open()
+        config = self._config
+        connection = self._connection
+        await connection.open()
         if config.exchange:
             await self._bind()
-        channel, queue = transport.channel, self._name if config.exchange else config.topic
-        await transport.wait(channel.basic_qos, prefetch_count=2 * config.batch_max)
-        channel.add_on_cancel_callback(lambda frame: self._arrivals.lost(f"the queue {queue} is gone"))
-        await transport.wait(channel.basic_consume, queue, self._on_message)
+
+        channel = connection.channel
+        queue = self._name if config.exchange else config.topic
+        await connection.wait(channel.basic_qos, prefetch_count=2 * config.batch_max)
+        channel.add_on_cancel_callback(lambda frame: self._receive_buffer.lost(f"the queue {queue} is gone"))
+        await connection.wait(channel.basic_consume, queue, self._on_message)
 
     async def read(self) -> list[BrokerRecord]:
-        records = await self._arrivals.read()
+        records = await self._receive_buffer.read()
         self._unacknowledged = len(records)
         return records
 
@@ -236,24 +241,27 @@ class Reader:
         self._connection.check()
         self._unacknowledged -= len(records)
         if self._unacknowledged:
-            for each in records:
-                self._connection.channel.basic_ack(each.ack_handle)
+            for record in records:
+                self._connection.channel.basic_ack(record.ack_handle)
         else:
-            self._connection.channel.basic_ack(max(each.ack_handle for each in records), multiple=True)
+            self._connection.channel.basic_ack(max(record.ack_handle for record in records), multiple=True)
 
     async def close(self) -> None:
         self._connection.close()
 
     async def _bind(self) -> None:
-        config, transport, queue = self._config, self._connection, self._name
-        if not await transport.attempt(NOT_FOUND, transport.channel.queue_declare, queue, passive=True):
+        config = self._config
+        connection = self._connection
+        queue = self._name
+        if not await connection.attempt(NOT_FOUND, connection.channel.queue_declare, queue, passive=True):
             arguments = QUEUE_ARGUMENTS[config.queue_type]
-            await transport.wait(transport.channel.queue_declare, queue, durable=True, arguments=arguments)
-        await transport.wait(transport.channel.queue_bind, queue, config.exchange, config.topic)
+            await connection.wait(connection.channel.queue_declare, queue, durable=True, arguments=arguments)
+        await connection.wait(connection.channel.queue_bind, queue, config.exchange, config.topic)
+
         for exchange, topic in self._former:
-            if exchange and not await transport.attempt(
-                ACCESS_REFUSED, transport.channel.queue_unbind, queue, exchange, topic
-            ):
+            if not exchange:
+                continue
+            if not await connection.attempt(ACCESS_REFUSED, connection.channel.queue_unbind, queue, exchange, topic):
                 log.warn(
                     "rabbitmq source {name}: the user may not unbind {topic} of {exchange}; remove that binding of "
                     "the queue {queue} if it still exists",
@@ -264,17 +272,20 @@ class Reader:
                 )
 
     def _on_message(self, channel: object, method: Any, properties: Any, body: bytes) -> None:
-        found = (properties.headers or {}).items()
-        headers = {_text(name): _text(value) for name, value in found if isinstance(value, str | bytes | int)}
+        raw_headers = (properties.headers or {}).items()
+        headers = {
+            _to_text(name): _to_text(value) for name, value in raw_headers if isinstance(value, str | bytes | int)
+        }
         if properties.content_type:
-            headers[CONTENT_TYPE] = _text(properties.content_type)
-        topic, id_ = _text(method.routing_key) or self._config.topic, _text(properties.message_id or "")
-        self._arrivals.add(
+            headers[CONTENT_TYPE] = _to_text(properties.content_type)
+        topic = _to_text(method.routing_key) or self._config.topic
+        id_ = _to_text(properties.message_id or "")
+        self._receive_buffer.add(
             BrokerRecord(topic, body, headers.pop(KEY, ""), headers, id_, ack_handle=method.delivery_tag)
         )
 
 
-def _text(value: str | bytes | int) -> str:
+def _to_text(value: str | bytes | int) -> str:
     """Convert a value to text. pika returns bytes for values that are not valid UTF-8."""
     return value.decode("utf-8", "replace") if isinstance(value, bytes) else str(value)
 
@@ -290,14 +301,14 @@ class Writer:
     stored.
     """
 
-    def __init__(self, site: ConnectionParams, config: Route) -> None:
+    def __init__(self, params: ConnectionParams, config: Route) -> None:
         self._config = config
-        self._connection = _Connection(site)
-        self._count = 0
-        self._open: set[int] = set()
+        self._connection = _Connection(params)
+        self._last_tag = 0
+        self._unconfirmed_tags: set[int] = set()
         """Delivery tags awaiting confirmation."""
-        self._rejected: set[int] = set()
-        self._returned: set[str] = set()
+        self._rejected_tags: set[int] = set()
+        self._unroutable_topics: set[str] = set()
         """Routing keys of messages returned as unroutable."""
 
     @property
@@ -310,68 +321,76 @@ class Writer:
         await self._enable_confirms()
 
     async def write(self, records: Sequence[BrokerRecord]) -> list[RecordRejection | None]:
-        transport = self._connection
-        transport.check()
-        self._rejected.clear()
-        self._returned.clear()
-        sent = [self._send(each) for each in records]
+        connection = self._connection
+        connection.check()
+        self._rejected_tags.clear()
+        self._unroutable_topics.clear()
+
+        sent = [self._send(record) for record in records]
         try:
-            if self._open:
-                await transport.wait(lambda callback: None)
+            if self._unconfirmed_tags:
+                await connection.wait(lambda callback: None)
         except _Denied as denied:
             too_large = denied.code == PRECONDITION_FAILED and "message size" in str(denied)
             rejection = RecordRejection(str(denied), final=too_large, collective=True, maybe_stored=True)
-            sent = [rejection if each in self._open else each for each in sent]
-            await transport.open_channel()
+            sent = [rejection if result in self._unconfirmed_tags else result for result in sent]
+            await connection.open_channel()
             await self._enable_confirms()
-        return [self._outcome(record, each) for record, each in zip(records, sent, strict=True)]
+        return [self._outcome(record, result) for record, result in zip(records, sent, strict=True)]
 
     async def close(self) -> None:
         self._connection.close()
 
     async def _enable_confirms(self) -> None:
         channel = self._connection.channel
-        self._count = 0
-        self._open.clear()
-        channel.add_on_return_callback(lambda _, method, *rest: self._returned.add(method.routing_key))
+        self._last_tag = 0
+        self._unconfirmed_tags.clear()
+        channel.add_on_return_callback(lambda _, method, *rest: self._unroutable_topics.add(method.routing_key))
         await self._connection.wait(channel.confirm_delivery, self._confirmed)
 
     def _send(self, record: BrokerRecord) -> int | RecordRejection:
         """Publish a record and return its delivery tag, or a rejection."""
         if len(record.topic.encode()) > SHORT_BYTES_MAX:
             return RecordRejection(f"a routing key has at most {SHORT_BYTES_MAX} bytes", final=True)
+
         config = self._config
         exchange = "" if record.topic == config.dead_topic else config.exchange
-        headers = record.headers | ({KEY: record.key} if record.key else {})
-        kind = headers.pop(CONTENT_TYPE, "").encode()[:SHORT_BYTES_MAX] or None
+        headers = dict(record.headers)
+        if record.key:
+            headers[KEY] = record.key
+        content_type = headers.pop(CONTENT_TYPE, "").encode()[:SHORT_BYTES_MAX] or None
         properties = pika.BasicProperties(
-            kind, headers=headers, delivery_mode=PERSISTENT, message_id=record.id.encode()[:SHORT_BYTES_MAX] or None
+            content_type,
+            headers=headers,
+            delivery_mode=PERSISTENT,
+            message_id=record.id.encode()[:SHORT_BYTES_MAX] or None,
         )
         if sum(map(len, properties.encode())) + FRAME_OVERHEAD_BYTES > self._connection.frame_bytes_max:
             return RecordRejection(
-                f"its headers exceed the broker's frame_max, {self._connection.frame_bytes_max}", True
+                f"its headers exceed the broker's frame_max, {self._connection.frame_bytes_max}", final=True
             )
-        needed = not exchange or (isinstance(config, Sink) and bool(config.queue))
-        self._connection.channel.basic_publish(exchange, record.topic, record.value, properties, mandatory=needed)
-        self._count += 1
-        self._open.add(self._count)
-        return self._count
+
+        is_mandatory = not exchange or (isinstance(config, Sink) and bool(config.queue))
+        self._connection.channel.basic_publish(exchange, record.topic, record.value, properties, mandatory=is_mandatory)
+        self._last_tag += 1
+        self._unconfirmed_tags.add(self._last_tag)
+        return self._last_tag
 
     def _confirmed(self, frame: Any) -> None:
-        last = frame.method.delivery_tag
-        numbers = {each for each in self._open if each <= last} if frame.method.multiple else {last}
-        self._open -= numbers
+        last_tag = frame.method.delivery_tag
+        tags = {tag for tag in self._unconfirmed_tags if tag <= last_tag} if frame.method.multiple else {last_tag}
+        self._unconfirmed_tags -= tags
         if isinstance(frame.method, pika.spec.Basic.Nack):
-            self._rejected |= numbers
-        if not self._open:
+            self._rejected_tags |= tags
+        if not self._unconfirmed_tags:
             self._connection.answered(None)
 
     def _outcome(self, record: BrokerRecord, sent: int | RecordRejection) -> RecordRejection | None:
         if isinstance(sent, RecordRejection):
             return sent
-        if record.topic in self._returned:
+        if record.topic in self._unroutable_topics:
             return RecordRejection("no queue is bound for it; declare or bind one")
-        return RecordRejection("its queue is full, or has failed") if sent in self._rejected else None
+        return RecordRejection("its queue is full, or has failed") if sent in self._rejected_tags else None
 
 
 @implementer(IBus)
@@ -381,22 +400,24 @@ class Bus:
     GROUP is the broker's ``group`` setting. Each node's connection has an exclusive queue.
     """
 
-    def __init__(self, site: ConnectionParams, number: int, on_packet: PacketHandler) -> None:
-        self._name = site.shared_name
+    def __init__(self, params: ConnectionParams, number: int, on_packet: PacketHandler) -> None:
+        self._name = params.shared_name
         self._number = number
         self._on_packet = on_packet
-        self._connection = _Connection(site)
+        self._connection = _Connection(params)
 
     async def open(self) -> None:
-        transport = self._connection
-        await transport.open()
-        channel = transport.channel
-        await transport.wait(channel.exchange_declare, self._name, "direct", durable=True)
+        connection = self._connection
+        await connection.open()
+        channel = connection.channel
+        await connection.wait(channel.exchange_declare, self._name, "direct", durable=True)
         queue = f"{self._name}-{os.urandom(9).hex()}"
-        await transport.wait(channel.queue_declare, queue, exclusive=True, arguments=BUS_QUEUE)
-        for each in (self._number, ALL):
-            await transport.wait(channel.queue_bind, queue, self._name, str(each))
-        await transport.wait(channel.basic_consume, queue, lambda *message: self._on_packet(message[-1]), auto_ack=True)
+        await connection.wait(channel.queue_declare, queue, exclusive=True, arguments=BUS_QUEUE)
+        for address in (self._number, ALL):
+            await connection.wait(channel.queue_bind, queue, self._name, str(address))
+        await connection.wait(
+            channel.basic_consume, queue, lambda *message: self._on_packet(message[-1]), auto_ack=True
+        )
 
     def publish(self, to: int, packet: bytes) -> None:
         if not self._connection.error and self._connection.channel.is_open:

@@ -46,15 +46,15 @@ class ReconnectingService(Service):
         error: The most recent connection error, or "" after a success.
     """
 
-    def __init__(self, site: ConnectionParams, label: str, retry_s_min: float, retry_s_max: float) -> None:
-        self.site = site
+    def __init__(self, params: ConnectionParams, label: str, retry_s_min: float, retry_s_max: float) -> None:
+        self.params = params
         self.label = label
         self.counts = DeliveryCounts()
         self.up = False
         self.error = ""
         self._retry_s = retry_s_min, retry_s_max
         self._failures = 0
-        self._log_throttle = LogThrottle(site.reactor, REPORT_S)
+        self._log_throttle = LogThrottle(params.reactor, REPORT_S)
         self._task: Deferred[None] | None = None
 
     async def serve(self) -> None:
@@ -64,7 +64,7 @@ class ReconnectingService(Service):
     @asynccontextmanager
     async def connected(self, factory: Callable[[ConnectionParams], Any]) -> AsyncIterator[Any]:
         """Open the connection created by ``factory`` for the duration of an ``async with`` block."""
-        connection = factory(self.site)
+        connection = factory(self.params)
         try:
             await self.with_timeout(connection.open())
             yield connection
@@ -72,17 +72,17 @@ class ReconnectingService(Service):
             with suppress(BrokerError):
                 await self.with_timeout(connection.close(), CLOSE_S)
 
-    def with_timeout(self, answer: Awaitable[T], limit_s: float = 0.0) -> Deferred[T]:
-        """Await ``answer``, failing with ``BrokerError`` after ``limit_s`` (default: the broker's ``timeout_s``)."""
-        limit_s = limit_s or self.site.broker.timeout_s
+    def with_timeout(self, operation: Awaitable[T], limit_s: float = 0.0) -> Deferred[T]:
+        """Await ``operation``, failing with ``BrokerError`` after ``limit_s`` (default: the broker's ``timeout_s``)."""
+        limit_s = limit_s or self.params.broker.timeout_s
 
-        def late(result: object, after_s: float) -> T:
+        def on_timeout(result: object, after_s: float) -> T:
             raise BrokerError(f"no answer for {after_s:g} s")
 
         async def wait() -> T:
-            return await answer
+            return await operation
 
-        return Deferred.fromCoroutine(wait()).addTimeout(limit_s, self.site.reactor, late)
+        return Deferred.fromCoroutine(wait()).addTimeout(limit_s, self.params.reactor, on_timeout)
 
     async def write(
         self, writer: IWriter, records: Sequence[BrokerRecord], waiting: Callable[[], None] = lambda: None
@@ -96,10 +96,11 @@ class ReconnectingService(Service):
         Args:
             waiting: Called every ``IDLE_S`` until the write has finished.
         """
-        clock, limit_s = self.site.reactor, self.site.broker.timeout_s
+        clock = self.params.reactor
+        limit_s = self.params.broker.timeout_s
 
         def write_once(part: Sequence[BrokerRecord]) -> Awaitable[list[RecordRejection | None]]:
-            deadline.reset(limit_s + IDLE_S * bool(writer.blocked))
+            deadline.reset(limit_s + IDLE_S if writer.blocked else limit_s)
             return writer.write(part)
 
         def tick() -> None:
@@ -129,17 +130,20 @@ class ReconnectingService(Service):
         """Mark the connection as healthy and reset the backoff."""
         if self.error:
             log.info("{label}: connected again", label=self.label)
-        self.up, self.error, self._failures = True, "", 0
+        self.up = True
+        self.error = ""
+        self._failures = 0
 
     def pause(self, failures: int) -> Deferred[None]:
         """Wait for the backoff delay after ``failures`` consecutive failures."""
-        return deferLater(self.site.reactor, equal_jitter(backoff_s(*self._retry_s, failures - 1), random.random()))
+        delay_s = equal_jitter(backoff_s(*self._retry_s, failures - 1), random.random())
+        return deferLater(self.params.reactor, delay_s)
 
     def report(self, key: str, text: str) -> None:
         """Log a warning, rate-limited separately for each value of ``key``."""
-        others = self._log_throttle.check(key)
-        if others is not None:
-            log.warn("{label}: {text}{others}", label=self.label, text=text, others=and_others(others))
+        suppressed = self._log_throttle.check(key)
+        if suppressed is not None:
+            log.warn("{label}: {text}{others}", label=self.label, text=text, others=and_others(suppressed))
 
     async def _reconnect_loop(self) -> None:
         while self.running:
@@ -148,7 +152,7 @@ class ReconnectingService(Service):
             except BrokerError as error:
                 self.error = str(error)
                 if self.running:
-                    self.report("connection", f"{', '.join(self.site.broker.servers)}: {error}; trying again")
+                    self.report("connection", f"{', '.join(self.params.broker.servers)}: {error}; trying again")
             except CancelledError:
                 return
             except Exception:  # noqa: BLE001 - a bug here or in a library only costs this connection
@@ -156,9 +160,10 @@ class ReconnectingService(Service):
                 log.failure("{label} has failed", label=self.label)
             finally:
                 self.up = False
+
             self.counts.failed += 1
             self._failures += 1
-            self.site = attrs.evolve(self.site, attempt=self.site.attempt + 1)
+            self.params = attrs.evolve(self.params, attempt=self.params.attempt + 1)
             if self.running:
                 with suppress(CancelledError):
                     await self.pause(self._failures)
@@ -265,5 +270,6 @@ class ReceiveBuffer:
             await self._wakeup.wait()
         self.check()
         self._wakeup.clear()
-        records, self._records = self._records[: self._batch_max], self._records[self._batch_max :]
+        records = self._records[: self._batch_max]
+        self._records = self._records[self._batch_max :]
         return records

@@ -38,42 +38,48 @@ class _FirstFailure(OutageLog):
 class Bus:
     """A bus that uses one Redis connection to publish and another to subscribe."""
 
-    def __init__(self, site: ConnectionParams, number: int, on_packet: PacketHandler) -> None:
-        self._params = site
+    def __init__(self, params: ConnectionParams, number: int, on_packet: PacketHandler) -> None:
+        self._params = params
         self._number = number
         self._on_packet = on_packet
-        self._once = _FirstFailure()
+        self._first_failure = _FirstFailure()
         self._connections: list[RedisConnection] = []
 
     async def open(self) -> None:
-        self._connect(lambda _: self._connect(self._subscribe, lambda channel, packet: self._on_packet(packet)), None)
-        await self._once.ready
+        def connect_subscriber(publisher: object) -> None:
+            self._connect(self._subscribe, on_message=lambda channel, packet: self._on_packet(packet))
+
+        self._connect(connect_subscriber, on_message=None)
+        await self._first_failure.ready
         self.check()
 
     def publish(self, to: int, packet: bytes) -> None:
         self._connections[0].execute("PUBLISH", f"{self._params.shared_name}:{to}", packet).addErrback(self._failed)
 
     def check(self) -> None:
-        if self._once.error:
-            raise BrokerError(self._once.error)
+        if self._first_failure.error:
+            raise BrokerError(self._first_failure.error)
 
     async def close(self) -> None:
-        for each in self._connections:
-            self._params.reactor.callLater(0.1, each.abort)  # in case the server has stopped reading
-            each.stop().addErrback(self._failed)
+        for connection in self._connections:
+            self._params.reactor.callLater(0.1, connection.abort)  # in case the server has stopped reading
+            connection.stop().addErrback(self._failed)
 
-    def _connect(self, up: Any, message: Any) -> None:
-        site, broker = self._params, self._params.broker
+    def _connect(self, on_connected: Any, on_message: Any) -> None:
+        params = self._params
+        broker = params.broker
         login = RedisCredentials(
             username=broker.username, password=str(broker.password), timeout_s=broker.timeout_s, primary=True
         )
-        connection = RedisConnection(endpoint_of(site), login, self._once, site.reactor, up, lambda: None, message)
+        connection = RedisConnection(
+            endpoint_of(params), login, self._first_failure, params.reactor, on_connected, lambda: None, on_message
+        )
         self._connections.append(connection)
         connection.start()
 
     def _subscribe(self, protocol: Any) -> None:
-        channels = [f"{self._params.shared_name}:{each}" for each in (self._number, ALL)]
-        protocol.subscribe(channels).addCallbacks(lambda _: self._once.proceed(), self._failed)
+        channels = [f"{self._params.shared_name}:{address}" for address in (self._number, ALL)]
+        protocol.subscribe(channels).addCallbacks(lambda _: self._first_failure.proceed(), self._failed)
 
     def _failed(self, failure: Failure) -> None:
-        self._once.failed(self._connections[0], failure.getErrorMessage())
+        self._first_failure.failed(self._connections[0], failure.getErrorMessage())

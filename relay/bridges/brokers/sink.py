@@ -22,7 +22,7 @@ UNSENDABLE: Final = "relay-error"
 
 If no topic could be built for a record, the header is already set when the record reaches the sink.
 """
-_PLAIN: Final = re.compile(r"(?i)(?!nats-|x-|b?cc\Z)[a-z0-9_.-]{1,128}", re.ASCII).fullmatch
+_is_safe_header: Final = re.compile(r"(?i)(?!nats-|x-|b?cc\Z)[a-z0-9_.-]{1,128}", re.ASCII).fullmatch
 """Matches the header names that are safe to forward.
 
 Brokers treat some headers as commands: ``Nats-Rollup`` empties a NATS stream, and RabbitMQ routes by ``CC``, for
@@ -36,10 +36,10 @@ class Feed(Protocol):
     def next(self) -> list[BrokerRecord]:
         """Return the next batch, which may be empty."""
 
-    def settle(self, refusals: Sequence[RecordRejection | None], dead_lettered: Sequence[bool]) -> None:
+    def settle(self, rejections: Sequence[RecordRejection | None], dead_lettered: Sequence[bool]) -> None:
         """Record the results of a batch.
 
-        Both arguments have one item per record. ``refusals`` holds the record's rejection, or None if it was written.
+        Both arguments have one item per record. ``rejections`` holds the record's rejection, or None if it was written.
         ``dead_lettered`` is True if the record was written to the dead-letter topic.
         """
 
@@ -62,13 +62,13 @@ class Sink(ReconnectingService):
     def __init__(
         self,
         config: SinkConfig,
-        site: ConnectionParams,
+        params: ConnectionParams,
         module: Any,
         feed: Feed,
         wakeup: Wakeup,
         counts: DeliveryCounts,
     ) -> None:
-        super().__init__(site, f"{site.broker.kind} sink {config.name}", config.retry_s_min, config.retry_s_max)
+        super().__init__(params, f"{params.broker.kind} sink {config.name}", config.retry_s_min, config.retry_s_max)
         self.config = config
         self.counts = counts
         self._module = module
@@ -77,15 +77,16 @@ class Sink(ReconnectingService):
 
     async def serve(self) -> None:
         writer: IWriter
-        async with self.connected(lambda site: self._module.Writer(site, self.config)) as writer:
+        async with self.connected(lambda params: self._module.Writer(params, self.config)) as writer:
             self.up = True
             try:
                 while True:
                     self._wakeup.clear()
                     records = self._feed.next()
-                    refusals = await self._write(writer, records)
+                    rejections = await self._write(writer, records)
                     if records:
-                        self._feed.settle(refusals, await self._dead_letter(writer, records, refusals))
+                        dead_lettered = await self._dead_letter(writer, records, rejections)
+                        self._feed.settle(rejections, dead_lettered)
                     self.mark_healthy()
                     if not records:
                         await self._wakeup.wait()
@@ -93,44 +94,57 @@ class Sink(ReconnectingService):
                 self._feed.interrupt()
 
     async def _write(self, writer: IWriter, records: Sequence[BrokerRecord]) -> list[RecordRejection | None]:
-        answers = iter(await self.write(writer, [each for each in records if each.topic], self._feed.renew))
-        refusals = [
-            next(answers) if each.topic else RecordRejection(each.headers[UNSENDABLE], True) for each in records
-        ]
-        for record, refusal in zip(records, refusals, strict=True):
-            if refusal is not None:
-                outcome = "cannot be sent" if refusal.final else "waits"
-                self.report(outcome, f"a message for {record.topic or 'no topic'!r} {outcome}: {refusal.reason}")
-        self.counts.failed += any(refusals)
-        return refusals
+        sendable = [record for record in records if record.topic]
+        results = iter(await self.write(writer, sendable, self._feed.renew))
+
+        rejections = []
+        for record in records:
+            rejection = next(results) if record.topic else RecordRejection(record.headers[UNSENDABLE], final=True)
+            rejections.append(rejection)
+            if rejection is not None:
+                outcome = "cannot be sent" if rejection.final else "waits"
+                self.report(outcome, f"a message for {record.topic or 'no topic'!r} {outcome}: {rejection.reason}")
+        if any(rejections):
+            self.counts.failed += 1
+        return rejections
 
     async def _dead_letter(
-        self, writer: IWriter, records: Sequence[BrokerRecord], refusals: list[RecordRejection | None]
+        self, writer: IWriter, records: Sequence[BrokerRecord], rejections: list[RecordRejection | None]
     ) -> list[bool]:
         """Write unsendable records to the dead-letter topic. If that fails temporarily, they are retried later."""
         dead_lettered = [False] * len(records)
-        topic, group = self.config.dead_topic, self.site.broker.group
-        dead = {at: each.reason for at, each in enumerate(refusals) if each is not None and each.final}
-        if topic and dead:
-            letters = [dead_letter(topic, records[at], reason, group) for at, reason in dead.items()]
-            for at, refusal in zip(dead, await self.write(writer, letters, self._feed.renew), strict=True):
-                dead_lettered[at] = refusal is None
-                if refusal is not None:
-                    self.report("dead", f"dead_topic {topic}: {refusal.reason}")
-                    refusals[at] = refusals[at] if refusal.final else refusal
+        topic = self.config.dead_topic
+        reasons = {
+            index: rejection.reason
+            for index, rejection in enumerate(rejections)
+            if rejection is not None and rejection.final
+        }
+        if not topic or not reasons:
+            return dead_lettered
+
+        group = self.params.broker.group
+        letters = [dead_letter(topic, records[index], reason, group) for index, reason in reasons.items()]
+        results = await self.write(writer, letters, self._feed.renew)
+        for index, rejection in zip(reasons, results, strict=True):
+            if rejection is None:
+                dead_lettered[index] = True
+                continue
+            self.report("dead", f"dead_topic {topic}: {rejection.reason}")
+            if not rejection.final:
+                rejections[index] = rejection
         return dead_lettered
 
 
 def dead_letter(topic: str, record: BrokerRecord, reason: str, group: str) -> BrokerRecord:
     """Copy ``record`` for the dead-letter ``topic``, adding headers with its original topic and the reason."""
-    more = {
+    extra_headers = {
         UNSENDABLE: ascii(reason[:REASON_CHARS_MAX])[1:-1],
         "relay-topic": ascii(record.topic[:TOPIC_CHARS_MAX])[1:-1],
         ORIGIN: group,
     }
-    return BrokerRecord(topic, record.value, record.key, plain_headers(record.headers) | more, record.id)
+    return BrokerRecord(topic, record.value, record.key, plain_headers(record.headers) | extra_headers, record.id)
 
 
 def plain_headers(headers: dict[str, str]) -> dict[str, str]:
     """Return the headers that every broker accepts and none interprets as a command."""
-    return {name: value for name, value in headers.items() if _PLAIN(name) and value.isprintable()}
+    return {name: value for name, value in headers.items() if _is_safe_header(name) and value.isprintable()}

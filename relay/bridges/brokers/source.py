@@ -50,15 +50,15 @@ class Source(ReconnectingService):
         deliver: Delivers one record; see ``RecordImporter.deliver``.
     """
 
-    def __init__(self, config: SourceConfig, site: ConnectionParams, module: Any, deliver: Deliver) -> None:
-        super().__init__(site, f"{site.broker.kind} source {config.name}", config.retry_s_min, config.retry_s_max)
+    def __init__(self, config: SourceConfig, params: ConnectionParams, module: Any, deliver: Deliver) -> None:
+        super().__init__(params, f"{params.broker.kind} source {config.name}", config.retry_s_min, config.retry_s_max)
         self.config = config
         self._module = module
         self._deliver = deliver
         self._recent: dict[tuple[str, int], None] = {}
 
     async def serve(self) -> None:
-        async with self.connected(lambda site: self._module.Reader(site, self.config)) as reader:
+        async with self.connected(lambda params: self._module.Reader(params, self.config)) as reader:
             await self.consume(reader)
 
     async def consume(self, reader: IReader) -> None:
@@ -70,29 +70,30 @@ class Source(ReconnectingService):
 
     def read(self, reader: IReader) -> Deferred[list[BrokerRecord]]:
         """Read the next batch, which is empty if the broker has nothing."""
-        return self.with_timeout(reader.read(), self.site.broker.timeout_s + 2 * IDLE_S)
+        return self.with_timeout(reader.read(), self.params.broker.timeout_s + 2 * IDLE_S)
 
     async def deliver(self, reader: IReader, records: list[BrokerRecord]) -> None:
         """Deliver the records, retrying until each is stored or dead-lettered.
 
         Acknowledge each record as it finishes.
         """
-        lost: BrokerError | None = None
+        connection_error: BrokerError | None = None
         unacknowledged = records
 
-        async def acknowledge(waiting: Sequence[BrokerRecord]) -> None:
-            nonlocal lost, unacknowledged
+        async def acknowledge_all_except(waiting: Sequence[BrokerRecord]) -> None:
+            nonlocal connection_error, unacknowledged
             self.counts.waiting = len(waiting)
-            waiting_ids = {id(each) for each in waiting}
-            finished = [each for each in unacknowledged if id(each) not in waiting_ids]
+            waiting_ids = {id(record) for record in waiting}
+            finished = [record for record in unacknowledged if id(record) not in waiting_ids]
             unacknowledged = list(waiting)
-            if finished and lost is None:
+            if finished and connection_error is None:
                 try:
                     await self.with_timeout(reader.done(finished))
                 except BrokerError as error:
-                    lost, self.up = error, False
+                    connection_error = error
+                    self.up = False
 
-        records = [each for each in records if self._is_new(each)]
+        records = [record for record in records if self._is_new(record)]
         dead: list[tuple[BrokerRecord, str]] = []
         failures = 0
         while unacknowledged:
@@ -100,33 +101,35 @@ class Source(ReconnectingService):
             if failures:
                 await self.pause(failures)
             records = await self._store(records, dead)
-            await acknowledge([*records, *(record for record, _ in dead)])
+            await acknowledge_all_except([*records, *(record for record, _ in dead)])
             if dead:
                 dead = await self._dead_letter(dead, failures)
-                await acknowledge([*records, *(record for record, _ in dead)])
+                await acknowledge_all_except([*records, *(record for record, _ in dead)])
             failures += 1
-        if lost is not None:
-            raise lost
+
+        if connection_error is not None:
+            raise connection_error
 
     def _is_new(self, record: BrokerRecord) -> bool:
         # A wildcard may match the dead-letter topic, whose records would fail and be written there again, forever.
         accepts_own = self.config.own and record.topic != self.config.dead_topic
-        if not accepts_own and record.headers.get(ORIGIN) == self.site.broker.group:
+        if not accepts_own and record.headers.get(ORIGIN) == self.params.broker.group:
             return False
-        return not record.id or _mark(record) not in self._recent
+        return not record.id or _fingerprint(record) not in self._recent
 
     async def _store(self, records: list[BrokerRecord], dead: list[tuple[BrokerRecord, str]]) -> list[BrokerRecord]:
         """Try once to store each record, and return the records that must be retried.
 
         Records that can never be stored are appended to ``dead``.
         """
-        outcomes = await DeferredList([self._deliver_one(each) for each in records], consumeErrors=True)
+        outcomes = await DeferredList([self._deliver_one(record) for record in records], consumeErrors=True)
         to_retry = []
         for record, (succeeded, failure) in zip(records, outcomes, strict=True):
             if succeeded:
                 self.counts.delivered += 1
                 self._remember(record)
                 continue
+
             assert isinstance(failure, Failure)
             error = failure.value
             if not isinstance(error, errors.RelayError):
@@ -151,7 +154,7 @@ class Source(ReconnectingService):
                 log.failure("{label} cannot convert a message from {topic!r}", label=self.label, topic=record.topic)
             stored = fail(errors.InternalError(f"internal error: {error!r}", outcome="not_done"))
 
-        def other_content(failure: Failure) -> Deferred[object]:
+        def retry_without_key(failure: Failure) -> Deferred[object]:
             """Deliver a record again without deduplication, because its ID was already used for different content.
 
             This happens when a topic is recreated, or when a sender reuses an ID.
@@ -159,11 +162,11 @@ class Source(ReconnectingService):
             failure.trap(errors.Conflict)
             return self._deliver_one(record, keyed=False)
 
-        return stored.addErrback(other_content) if keyed else stored
+        return stored.addErrback(retry_without_key) if keyed else stored
 
     def _remember(self, record: BrokerRecord) -> None:
         if record.id:
-            self._recent[_mark(record)] = None
+            self._recent[_fingerprint(record)] = None
             if len(self._recent) > RECENT_BATCHES * self.config.batch_max:
                 del self._recent[next(iter(self._recent))]
 
@@ -172,18 +175,20 @@ class Source(ReconnectingService):
 
         Return the records that must be retried.
         """
-        config, topic = self.config, self.config.dead_topic
+        config = self.config
+        topic = config.dead_topic
         rejections: Sequence[RecordRejection | None] = [RecordRejection("", final=True)] * len(dead)
         if topic:
-            letters = [dead_letter(topic, *each, self.site.broker.group) for each in dead]
-            site = attrs.evolve(self.site, attempt=self.site.attempt + failures)  # rotates through the servers
+            letters = [dead_letter(topic, record, reason, self.params.broker.group) for record, reason in dead]
+            params = attrs.evolve(self.params, attempt=self.params.attempt + failures)  # rotates through the servers
             try:
-                async with self.connected(lambda _: self._module.Writer(site, config)) as writer:
+                async with self.connected(lambda _: self._module.Writer(params, config)) as writer:
                     rejections = await self.write(writer, letters)
             except BrokerError as error:
                 if not self.running:  # a cancelled connection attempt ends up here
                     raise
                 rejections = [RecordRejection(str(error))] * len(dead)
+
         to_retry = []
         for (record, reason), rejection in zip(dead, rejections, strict=True):
             if rejection is None or rejection.final:
@@ -195,9 +200,10 @@ class Source(ReconnectingService):
             else:
                 self.report("dead_topic", f"waiting for dead_topic {topic}: {rejection.reason}")
                 to_retry.append((record, reason))
-        self.counts.failed += bool(to_retry)
+        if to_retry:
+            self.counts.failed += 1
         return to_retry
 
 
-def _mark(record: BrokerRecord) -> tuple[str, int]:
+def _fingerprint(record: BrokerRecord) -> tuple[str, int]:
     return record.id, hash((record.topic, record.value))

@@ -17,17 +17,17 @@ from relay.errors import BadBody, BadName
 
 IN_SOURCES: Final = ("topic", "key")
 IN_SINKS: Final = ("name", "user")
-WHOLE: Final = ("topic", "name")
+MULTI_SEGMENT: Final = ("topic", "name")
 _PLACEHOLDER: Final = re.compile(r"\{([^{}]*)\}")
 
 
 class TemplateContext:
     """The values of one message that templates can refer to."""
 
-    __slots__ = ("_body", "_headers", "_parsed", "_words")
+    __slots__ = ("_body", "_headers", "_parsed", "_variables")
 
-    def __init__(self, words: Mapping[str, str], headers: Mapping[str, str], body: bytes) -> None:
-        self._words = words
+    def __init__(self, variables: Mapping[str, str], headers: Mapping[str, str], body: bytes) -> None:
+        self._variables = variables
         self._headers = headers
         self._body = body
         self._parsed: Any = None
@@ -35,56 +35,65 @@ class TemplateContext:
     def get(self, placeholder: str) -> str:
         """Return the value of a placeholder. Raises ``BadBody`` if the message has no such value."""
         kind, _, rest = placeholder.partition(".")
-        found = self._json(rest) if kind == "json" else self._headers.get(rest) if rest else self._words.get(kind)
-        if not found:
+        if kind == "json":
+            value = self._json_field(rest)
+        elif rest:
+            value = self._headers.get(rest)
+        else:
+            value = self._variables.get(kind)
+        if not value:
             raise BadBody(f"the message has no {{{placeholder}}}")
-        return found
+        return value
 
-    def _json(self, path: str) -> str | None:
+    def _json_field(self, path: str) -> str | None:
         if self._parsed is None:
             try:
                 self._parsed = msgspec.json.decode(self._body)
             except (ValueError, RecursionError) as error:
                 raise BadBody(f"the body is not valid JSON: {error}") from None
-        found = self._parsed
-        for step in path.split("."):
-            found = found.get(step) if isinstance(found, dict) else None
-        return str(found) if type(found) in (str, int) else None
+        value = self._parsed
+        for key in path.split("."):
+            value = value.get(key) if isinstance(value, dict) else None
+        return str(value) if type(value) in (str, int) else None
 
 
 class Template:
     """A parsed name template. The constructor raises ``BadName`` for invalid syntax.
 
     Args:
-        words: The allowed placeholders, in addition to ``header.*`` and ``json.*``.
-        part: Escapes a value as a single segment.
+        variables: The allowed placeholders, in addition to ``header.*`` and ``json.*``.
+        escape_segment: Escapes a value as a single segment.
         convert_name: Converts a multi-segment value (``{topic}`` or ``{name}``).
     """
 
     def __init__(
         self,
         text: str,
-        words: Collection[str],
-        part: Callable[[str], str] = str,
+        variables: Collection[str],
+        escape_segment: Callable[[str], str] = str,
         convert_name: Callable[[str], str] = str,
     ) -> None:
         self.text = text
         pieces = _PLACEHOLDER.split(text)
-        if any("{" in each or "}" in each for each in pieces[::2]):
+        literals = pieces[::2]
+        placeholders = pieces[1::2]
+        if any("{" in literal or "}" in literal for literal in literals):
             raise BadName(f"unmatched brace in {text!r}")
-        for placeholder in pieces[1::2]:
-            if placeholder not in words and not re.fullmatch(r"(header|json)\..+", placeholder):
-                known = ", ".join(f"{{{each}}}" for each in (*words, "header.NAME", "json.FIELD"))
-                raise BadName(f"{{{placeholder}}} is not one of {known}")
-        self._first = pieces[0]
-        self._rest = [
-            (placeholder, convert_name if placeholder in WHOLE else part, after)
-            for placeholder, after in zip(pieces[1::2], pieces[2::2], strict=True)
+        for placeholder in placeholders:
+            if placeholder not in variables and not re.fullmatch(r"(header|json)\..+", placeholder):
+                allowed = ", ".join(f"{{{name}}}" for name in (*variables, "header.NAME", "json.FIELD"))
+                raise BadName(f"{{{placeholder}}} is not one of {allowed}")
+
+        self._prefix = literals[0]
+        self._substitutions = [
+            (placeholder, convert_name if placeholder in MULTI_SEGMENT else escape_segment, suffix)
+            for placeholder, suffix in zip(placeholders, literals[1:], strict=True)
         ]
 
     def fill(self, context: TemplateContext) -> str:
         """Substitute a message's values. Raises ``BadBody`` if one is missing."""
-        return self._first + "".join([fit(context.get(placeholder)) + after for placeholder, fit, after in self._rest])
+        pieces = [convert(context.get(placeholder)) + suffix for placeholder, convert, suffix in self._substitutions]
+        return self._prefix + "".join(pieces)
 
     def example(self) -> str:
         """Return the template with each placeholder replaced by "x"."""

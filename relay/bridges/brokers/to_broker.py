@@ -21,7 +21,7 @@ from relay.wire.message import Message
 if TYPE_CHECKING:
     from relay.core.hub import Hub
 
-TYPES: Final = {kinds.JSON: "application/json", kinds.TEXT: "text/plain"}
+CONTENT_TYPES: Final = {kinds.JSON: "application/json", kinds.TEXT: "text/plain"}
 KEY_CHARS_MAX: Final = 1000
 TOPIC_BYTES_MAX: Final = 1000
 """The maximum length of a topic. It is short enough to fit in a NATS control line."""
@@ -34,15 +34,17 @@ class RecordExporter:
     def __init__(self, config: Sink, bridge: Bridge, number: int, hub: Hub) -> None:
         self._config = config
         self._group = bridge.group
-        self._number = number
+        self._bridge_index = number
         self._hub = hub
         kind = KINDS[bridge.kind]
         convert_name = partial(names.to_text, separator=kind.separator, forbidden=kind.forbidden)
-        self._topic = Template(config.topic, IN_SINKS, lambda text: convert_name(names.to_segment(text)), convert_name)
-        self._key = Template(config.key, IN_SINKS)
-        self._headers = {name: Template(text, IN_SINKS) for name, text in config.headers.items()}
-        self._prefix = os.urandom(ID_BYTES).hex()
-        self._count = 0
+        self._topic_template = Template(
+            config.topic, IN_SINKS, lambda text: convert_name(names.to_segment(text)), convert_name
+        )
+        self._key_template = Template(config.key, IN_SINKS)
+        self._header_templates = {name: Template(text, IN_SINKS) for name, text in config.headers.items()}
+        self._id_prefix = os.urandom(ID_BYTES).hex()
+        self._id_count = 0
 
     def published(self, realm: str, event: Message) -> BrokerRecord | None:
         """Convert a publication, or return None if this sink should skip it.
@@ -55,16 +57,17 @@ class RecordExporter:
             return None
         if event.get(kinds.AUDIENCE) is not None:
             return None
-        record = self._record(event, event.name, event.name, self._new_id())
+
+        record = self._build_record(event, event.name, event.name, self._new_id())
         # Ignore this metadata from clients, which could use it to keep their messages out of the broker.
         origin = None if event.sender is not None else event.get(kinds.METADATA, {}).get(SOURCE_KEY)
-        return None if origin == format_origin(self._number, record.topic) else record
+        return None if origin == format_origin(self._bridge_index, record.topic) else record
 
     def queued(self, message: Message, number: int, at_ms: int) -> BrokerRecord:
         """Convert a message from the sink's queue. Its ``number`` and enqueue time ``at_ms`` form the record ID."""
         config = self._config
         id_ = f"{config.name}-{at_ms:x}-{number:x}"
-        return self._record(message, config.queue, message.get(kinds.ORDERING_KEY, ""), id_)
+        return self._build_record(message, config.queue, message.get(kinds.ORDERING_KEY, ""), id_)
 
     def occurred(self, event: LifecycleEvent) -> BrokerRecord | None:
         """Convert a lifecycle event to the JSON that webhooks receive, or return None if this sink skips it."""
@@ -73,46 +76,54 @@ class RecordExporter:
             return None
         id_ = self._new_id()
         value = f'{{"id":"{id_}",'.encode() + msgspec.json.encode(event)[1:]
-        headers = {ID: id_, ORIGIN: self._group, CONTENT_TYPE: TYPES[kinds.JSON]}
+        headers = {ID: id_, ORIGIN: self._group, CONTENT_TYPE: CONTENT_TYPES[kinds.JSON]}
         return BrokerRecord(topic, value, event.channel or event.user or event.session, headers, id_)
 
     def _new_id(self) -> str:
-        self._count += 1
-        return f"{self._prefix}-{self._count:x}"
+        self._id_count += 1
+        return f"{self._id_prefix}-{self._id_count:x}"
 
-    def _record(self, message: Message, name: str, key: str, id_: str) -> BrokerRecord:
+    def _build_record(self, message: Message, name: str, key: str, id_: str) -> BrokerRecord:
         """Build a record. On error, leave its topic empty and put the reason in the ``UNSENDABLE`` header."""
         metadata: dict[str, str] = message.get(kinds.METADATA, {})
         user = message.get(kinds.FROM_USER, "") if message.sender is None else message.sender.user
         headers = {
-            each: value
-            for each, value in metadata.items()
-            if each != SOURCE_KEY and not each.lower().startswith(("relay-", "relay."))
+            header: value
+            for header, value in metadata.items()
+            if header != SOURCE_KEY and not header.lower().startswith(("relay-", "relay."))
         }
         headers |= {ID: id_, ORIGIN: self._group, "relay-name": message.name}
-        more = {
+        optional_headers = {
             "relay-user": user,
-            CONTENT_TYPE: TYPES.get(message.codec),
+            CONTENT_TYPE: CONTENT_TYPES.get(message.codec),
             "traceparent": message.get(kinds.TRACEPARENT),
         }
-        headers |= {each: value for each, value in more.items() if value}
-        record = BrokerRecord("", message.body, key, plain_headers(headers), id_, message.get(kinds.KEPT, False))
+        headers |= {header: value for header, value in optional_headers.items() if value}
+
+        record = BrokerRecord(
+            topic="",
+            value=message.body,
+            key=key,
+            headers=plain_headers(headers),
+            id=id_,
+            retained=message.get(kinds.KEPT, False),
+        )
         try:
             if message.get(kinds.FILTERS) is not None:
                 record.value = self._hub.plain(message).body
             context = TemplateContext({"name": name, "user": user}, metadata, record.value)
-            for header, template in self._headers.items():
+            for header, template in self._header_templates.items():
                 try:
                     record.headers[header] = template.fill(context)
                 except errors.BadBody:
                     record.headers.pop(header, None)  # metadata of the same name must not take its place
-            record.key = (self._key.fill(context) or key)[:KEY_CHARS_MAX]
-            record.topic = self._checked(self._topic.fill(context))
+            record.key = (self._key_template.fill(context) or key)[:KEY_CHARS_MAX]
+            record.topic = self._check_topic(self._topic_template.fill(context))
         except errors.RelayError as error:
             record.headers[UNSENDABLE] = str(error)
         return record
 
-    def _checked(self, topic: str) -> str:
+    def _check_topic(self, topic: str) -> str:
         """Validate a topic.
 
         Brokers reserve topics that start with ``$`` or ``_``. Such a topic is rejected if its first character came from

@@ -6,6 +6,7 @@ from collections import deque
 from typing import Any, Final, NamedTuple, Protocol
 
 from twisted.internet.defer import CancelledError, Deferred, DeferredLock
+from twisted.internet.interfaces import IReactorTime
 from twisted.logger import Logger
 
 from relay.errors import Unavailable
@@ -55,7 +56,7 @@ class LogExporter:
         lost: The number of records that were dropped or rejected.
     """
 
-    def __init__(self, name: str, sink: LogSink, records_max: int, clock: Any) -> None:
+    def __init__(self, name: str, sink: LogSink, records_max: int, clock: IReactorTime) -> None:
         self.name = name
         self.sent = 0
         self.lost = 0
@@ -80,16 +81,16 @@ class LogExporter:
     def flush(self) -> None:
         """Start sending. Do nothing if a batch is already in flight, or if the exporter is waiting to retry."""
         if not self._lock.locked and self._clock.seconds() >= self._retry_at:
-            self._sending = self._start()
+            self._sending = self._start_sending()
 
     async def close(self) -> None:
         """Try for up to ``CLOSE_S`` to send the remaining records, and then close the sink."""
-        await self._start().addTimeout(CLOSE_S, self._clock, lambda *_: None)
+        await self._start_sending().addTimeout(CLOSE_S, self._clock, lambda *_: None)
         if self._sending is not None:
             self._sending.cancel()
         await self._sink.close()
 
-    def _start(self) -> Deferred[None]:
+    def _start_sending(self) -> Deferred[None]:
         sending = self._lock.run(self._send_all)
         sending.addErrback(self._failed)
         return sending
@@ -103,7 +104,9 @@ class LogExporter:
     async def _send_all(self) -> None:
         while self._batch or self._queue:
             batch = self._batch
-            batch += [self._queue.popleft() for _ in range(min(BATCH_MAX - len(batch), len(self._queue)))]
+            while self._queue and len(batch) < BATCH_MAX:
+                batch.append(self._queue.popleft())
+
             count = len(batch)
             try:
                 await self._sink.send(batch)
@@ -117,6 +120,7 @@ class LogExporter:
                     self._failing = True
                     log.warn("log.{name}: the log cannot be sent: {error}", name=self.name, error=str(error))
                 return
+
             self.sent += count
             self._backoff.reset()
             if self._failing:

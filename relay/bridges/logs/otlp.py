@@ -18,6 +18,7 @@ from relay.bridges.registries.http_client import ERROR_BODY_BYTES_MAX, RegistryH
 from relay.config.log_export import OtlpLogs
 from relay.errors import Unavailable
 from relay.util.http_fetch import FetchFailed
+from relay.util.reactor_interface import IReactor
 
 SEVERITIES: Final = {"debug": 5, "info": 9, "warn": 13, "error": 17, "critical": 21}
 RETRYABLE: Final = (429, 502, 503, 504)
@@ -31,10 +32,10 @@ class OtlpSink:
         resource: The attributes that describe this process.
     """
 
-    def __init__(self, section: OtlpLogs, reactor: Any) -> None:
+    def __init__(self, section: OtlpLogs, reactor: IReactor) -> None:
         self.resource = {"service.name": section.service}
         self._url = section.url
-        self._headers = {each.name.encode(): str(each.value).encode() for each in section.headers}
+        self._headers = {header.name.encode(): str(header.value).encode() for header in section.headers}
         self._headers[b"Content-Type"] = b"application/json"
         trust = authorities(section.ca, "log.otlp.ca")
         self._client = RegistryHttpClient(reactor, trust, section.timeout_s, RESPONSE_BYTES_MAX)
@@ -47,7 +48,9 @@ class OtlpSink:
             raise Unavailable(str(error)) from None
         if not 200 <= response.status < 300:
             text = f"status {response.status}, {response.body[:ERROR_BODY_BYTES_MAX].decode('utf-8', 'replace')!r}"
-            raise Unavailable(text) if response.status in RETRYABLE else BatchRejected(text)
+            if response.status in RETRYABLE:
+                raise Unavailable(text)
+            raise BatchRejected(text)
         batch.clear()
 
     async def close(self) -> None:
@@ -58,16 +61,16 @@ class OtlpSink:
 def encode(resource: Mapping[str, str], records: list[LogRecord]) -> bytes:
     """Encode an ``ExportLogsServiceRequest``. The records are grouped by logger, with one scope for each."""
     by_logger: dict[str, list[dict[str, Any]]] = {}
-    for each in records:
-        by_logger.setdefault(each.entry["logger"], []).append(_log_record(each))
-    scopes = [{"scope": {"name": name}, "logRecords": found} for name, found in by_logger.items()]
+    for record in records:
+        by_logger.setdefault(record.entry["logger"], []).append(_log_record(record))
+    scopes = [{"scope": {"name": name}, "logRecords": log_records} for name, log_records in by_logger.items()]
     logs = {"resource": {"attributes": _attributes(resource)}, "scopeLogs": scopes}
     return msgspec.json.encode({"resourceLogs": [logs]})
 
 
 def _log_record(record: LogRecord) -> dict[str, Any]:
     entry = record.entry
-    found = {
+    encoded = {
         "timeUnixNano": str(round(record.time_s * 1e6) * 1000),
         "severityNumber": SEVERITIES[entry["level"]],
         "severityText": entry["level"],
@@ -75,8 +78,8 @@ def _log_record(record: LogRecord) -> dict[str, Any]:
         "attributes": _attributes(entry.get("fields", {}) | {"exception.stacktrace": entry.get("traceback")}),
     }
     if "trace_id" in entry:
-        found |= {"traceId": entry["trace_id"], "spanId": entry["span_id"]}
-    return found
+        encoded |= {"traceId": entry["trace_id"], "spanId": entry["span_id"]}
+    return encoded
 
 
 def _attributes(values: Mapping[str, object]) -> list[dict[str, object]]:

@@ -23,6 +23,7 @@ from relay.bridges.logs.exporter import LogRecord
 from relay.config.addresses import host_and_port
 from relay.config.log_export import Syslog
 from relay.errors import ConfigError, Unavailable
+from relay.util.reactor_interface import IReactor
 
 FACILITIES: Final = {"user": 1, "daemon": 3} | {f"local{number}": 16 + number for number in range(8)}
 SEVERITIES: Final = {"critical": 2, "error": 3, "warn": 4, "info": 6, "debug": 7}
@@ -39,9 +40,9 @@ class SyslogSink:
         text: A function that formats a record's ``entry`` as the text of the syslog message.
     """
 
-    def __init__(self, section: Syslog, text: Callable[[dict[str, Any]], str], reactor: Any) -> None:
+    def __init__(self, section: Syslog, text: Callable[[dict[str, Any]], str], reactor: IReactor) -> None:
         self._section = section
-        self._text = text
+        self._format_entry = text
         self._reactor = reactor
         self._scheme, self._target = parse_address(section.address)
         self._host = _header_field(socket.gethostname(), HOST_NAME_MAX)
@@ -70,7 +71,9 @@ class SyslogSink:
             header = f"<{priority}>{self._program}[{os.getpid()}]:"
         else:
             header = f"<{priority}>1 {entry['time']} {self._host} {self._program} {os.getpid()} - -"
-        data = f"{header} {self._text(entry)}".encode()[:RECORD_BYTES_MAX].decode(errors="ignore").encode()
+
+        data = f"{header} {self._format_entry(entry)}".encode()[:RECORD_BYTES_MAX]
+        data = data.decode(errors="ignore").encode()  # Truncating may have split a character.
         return b"%d %s" % (len(data), data) if self._scheme in ("tcp", "tls") else data
 
     def _write(self, batch: list[LogRecord]) -> None:
@@ -87,12 +90,14 @@ class SyslogSink:
             raise Unavailable(f"{self._section.address}: {error}") from None
 
     def _connect(self) -> socket.socket:
-        target, timeout_s = self._target, self._section.timeout_s
+        target = self._target
+        timeout_s = self._section.timeout_s
         if self._scheme in ("tcp", "tls"):
             self._socket = socket.create_connection(target, timeout_s)
             if self._tls is not None:
                 self._socket = self._tls.wrap_socket(self._socket, server_hostname=target[0])
             return self._socket
+
         family = socket.AF_UNIX
         if self._scheme == "udp":
             family, _, _, _, target = socket.getaddrinfo(target[0], target[1], type=socket.SOCK_DGRAM)[0]

@@ -91,17 +91,17 @@ class BoundedSpanProcessor(BatchSpanProcessor):
         )
         self._counting_exporter = exporter
         self._spans_max = spans_max
-        self._full = full
-        self._ended = 0
+        self._on_queue_full = full
+        self._enqueued = 0
         self.lost = 0
 
     def on_end(self, span: ReadableSpan) -> None:
         """Queue a finished span, or drop it if the queue is full. This runs in the reactor thread."""
-        if self._ended - self._counting_exporter.dequeued >= self._spans_max:
+        if self._enqueued - self._counting_exporter.dequeued >= self._spans_max:
             self.lost += 1
-            self._full()
+            self._on_queue_full()
         else:
-            self._ended += 1
+            self._enqueued += 1
             super().on_end(span)
 
 
@@ -129,7 +129,7 @@ class OtlpPipeline:
         self._log_handler = SdkLogHandler(reactor, self._log)
         self._logger = logging.getLogger(LIBRARY)
         self._logger.addHandler(self._log_handler)
-        self._processor = BoundedSpanProcessor(self.exporter, config.spans_max, self._full)
+        self._processor = BoundedSpanProcessor(self.exporter, config.spans_max, self._on_queue_full)
         resource = Resource.create(
             {"service.name": config.service, "service.instance.id": node, "service.version": release}
         )
@@ -154,8 +154,8 @@ class OtlpPipeline:
         closed: Deferred[None] = Deferred()
 
         def finished() -> None:
-            if late.active():
-                late.cancel()
+            if timeout.active():
+                timeout.cancel()
             if not closed.called:
                 closed.callback(None)
 
@@ -164,15 +164,15 @@ class OtlpPipeline:
             self._logger.removeHandler(self._log_handler)
             self._reactor.callFromThread(finished)
 
-        late = self._clock.callLater(END_S, finished)
+        timeout = self._clock.callLater(END_S, finished)
         # A daemon thread, because the SDK may block for the length of its timeouts.
         Thread(target=shut_down, name="relay-spans-end", daemon=True).start()
         return closed
 
-    def _full(self) -> None:
+    def _on_queue_full(self) -> None:
         self._log("full", "too many spans are waiting for the collector (tracing.spans_max); dropping new ones")
 
     def _log(self, name: str, text: str) -> None:
-        others = self._log_throttle.check(name)
-        if others is not None:
-            log.warn("traces: {text}{others}", text=text, others=and_others(others))
+        suppressed = self._log_throttle.check(name)
+        if suppressed is not None:
+            log.warn("traces: {text}{others}", text=text, others=and_others(suppressed))

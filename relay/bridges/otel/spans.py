@@ -52,9 +52,9 @@ if TYPE_CHECKING:
     from relay.core.hub import Hub
     from relay.core.sessions.session import Session
 
-ANSWERS: Final = frozenset((kinds.REPLY, kinds.ERROR, kinds.CANCEL))
+RESPONSE_KINDS: Final = frozenset((kinds.REPLY, kinds.ERROR, kinds.CANCEL))
 """The kinds of frame that refer to an earlier request. They belong to that request's trace."""
-ROOTS: Final = frozenset((kinds.PUBLISH, kinds.PUSH, kinds.PULL))
+ROOT_KINDS: Final = frozenset((kinds.PUBLISH, kinds.PUSH, kinds.PULL))
 """Frame kinds that can start a trace."""
 LABELS: Final = {**kinds.KINDS, kinds.PULL: "call"}
 RESPONSE_TIMEOUT_S: Final = 60.0
@@ -95,13 +95,13 @@ class SpanRecorder(MessageObserver):
         now: Callable[[], int] = time.time_ns,
     ) -> None:
         self._config = config
-        self._collector = collector
+        self._pipeline = collector
         self._hub = hub
         self._random = random
         self._now = now
         self._second = 0
         """The number of calls to ``tick``. It is used for timeouts because, unlike the wall clock, it cannot jump."""
-        self._left = config.traced_per_s_max
+        self._budget = config.traced_per_s_max
         self._open: dict[str, MessageSpan] = {}
         """The open spans, oldest first. The key is the ``traceparent`` that the span's message carries."""
         self._pending: dict[tuple[Session, int], str] = {}
@@ -129,22 +129,23 @@ class SpanRecorder(MessageObserver):
                 hub.local[name] = provider.provider
         if isinstance(hub.local_unknown, TracedProvider):
             hub.local_unknown = hub.local_unknown.provider
-        for each in list(self._open):
-            self._end_span(each)
+        for traceparent in list(self._open):
+            self._end_span(traceparent)
 
     def tick(self) -> None:
         """Reset the sampling budget and end spans that will get no response. Called once a second."""
-        self._left = self._config.traced_per_s_max
+        self._budget = self._config.traced_per_s_max
         if self._hub.sample_gap is None and self in self._hub.observing:
             self._hub.sample_gap = self._next_gap()
         while self._unanswered:
             self._end_span(self._unanswered.popleft())
+
         self._second += 1
         while self._open:
-            first = next(iter(self._open))
-            if self._open[first].started_at > self._second - RESPONSE_TIMEOUT_S:
+            oldest = next(iter(self._open))
+            if self._open[oldest].started_at > self._second - RESPONSE_TIMEOUT_S:
                 return
-            self._end_span(first)
+            self._end_span(oldest)
 
     # --- MessageObserver ------------------------------------------------------------------------------------------
 
@@ -154,7 +155,7 @@ class SpanRecorder(MessageObserver):
     def wants(self, message: Message) -> bool:
         if message.fields is not None and kinds.TRACEPARENT in message.fields:
             return True
-        return message.kind in ROOTS and self._should_start_trace()
+        return message.kind in ROOT_KINDS and self._should_start_trace()
 
     def accepted(self, session: Session, message: Message) -> None:
         fields = message.fields or {}
@@ -165,17 +166,23 @@ class SpanRecorder(MessageObserver):
             message.fields = {key: value for key, value in fields.items() if key not in TRACE_FIELDS} or None
             fields = message.fields or {}
         CURRENT.set(traceparent)
-        if message.kind in ANSWERS:
+
+        if message.kind in RESPONSE_KINDS:
             return
         if parent is None:
-            if message.kind not in ROOTS or not self._should_start_trace():
+            if message.kind not in ROOT_KINDS or not self._should_start_trace():
                 return
             # Once this second's budget is spent, no message needs to leave the fast path until the next tick.
-            self._hub.sample_gap = self._next_gap() if self._left > 1 else None
+            self._hub.sample_gap = self._next_gap() if self._budget > 1 else None
         elif not parent.sampled:
             return
-        if not self._consume_budget():
-            return
+        if self._consume_budget():
+            self._start_accept_span(session, message, parent, fields)
+
+    def _start_accept_span(
+        self, session: Session, message: Message, parent: TraceParent | None, fields: Fields
+    ) -> None:
+        """Open the span of a sampled message, and make it the parent of the work that the message causes."""
         now = self._now()
         label = LABELS.get(message.kind, "message")
         attributes: Attributes = {
@@ -187,51 +194,53 @@ class SpanRecorder(MessageObserver):
         }
         if session.id:  # otherwise it comes from the API or from code in the node
             attributes |= {"relay.session": session.id, "enduser.id": session.user}
-        span = self._collector.tracer.start_span(
-            f"accept {label}", _context(parent, fields), SpanKind.SERVER, attributes, start_time=now
+        span = self._pipeline.tracer.start_span(
+            f"accept {label}", _remote_context(parent, fields), SpanKind.SERVER, attributes, start_time=now
         )
         span_context = span.get_span_context()
         if not span.is_recording():
             return  # disabled by the SDK's environment variables
-        text = _written(span_context)
-        message.fields = {**fields, kinds.TRACEPARENT: text}
-        CURRENT.set(text)
-        self._open[text] = MessageSpan(span, now, self._second, (session, message.seq) if message.seq else None)
+
+        traceparent = _format_traceparent(span_context)
+        message.fields = {**fields, kinds.TRACEPARENT: traceparent}
+        CURRENT.set(traceparent)
+        request_key = (session, message.seq) if message.seq else None
+        self._open[traceparent] = MessageSpan(span, now, self._second, request_key)
         if message.seq:
-            self._pending[session, message.seq] = text
+            self._pending[session, message.seq] = traceparent
         else:
-            self._unanswered.append(text)
+            self._unanswered.append(traceparent)
 
     def hooked(self, label: str, args: tuple[Any, ...], result: object, seconds: float) -> None:
-        for each in args:
-            fields = each.fields if isinstance(each, Message) else None
+        for argument in args:
+            fields = argument.fields if isinstance(argument, Message) else None
             if fields and kinds.TRACEPARENT in fields:
-                self._step(fields, f"hook {label}", {}, self._now() - int(seconds * 1e9))
+                self._record_step(fields, f"hook {label}", {}, self._now() - int(seconds * 1e9))
                 if isinstance(result, Message) and (result.fields is None or kinds.TRACEPARENT not in result.fields):
                     # The hook returned a new message, so carry the trace over to it.
                     result.fields = continued(result.fields, fields)
 
     def stored(self, event: Message) -> None:
         if event.fields and kinds.TRACEPARENT in event.fields:
-            self._step(event.fields, "store", {"relay.offset": event.fields.get(kinds.OFFSET, 0)})
+            self._record_step(event.fields, "store", {"relay.offset": event.fields.get(kinds.OFFSET, 0)})
 
     def passed(self, message: Message, nodes: int) -> None:
         if nodes and message.fields and kinds.TRACEPARENT in message.fields:
-            self._step(message.fields, "link", {"relay.nodes": nodes})
+            self._record_step(message.fields, "link", {"relay.nodes": nodes})
 
     def delivered(self, message: Message, receivers: Iterable[Session], reached: int) -> None:
         if message.fields and kinds.TRACEPARENT in message.fields:
-            self._step(message.fields, "deliver", {"relay.reached": reached})
+            self._record_step(message.fields, "deliver", {"relay.reached": reached})
 
     def sent(self, session: Session, message: Message) -> None:
         kind = message.kind
         if kind in (kinds.REPLY, kinds.ERROR):
             if self._pending and not message.flags & kinds.MORE:
-                text = self._pending.get((session, message.seq))
-                if text is not None:
-                    self._answered(text, message)
+                traceparent = self._pending.get((session, message.seq))
+                if traceparent is not None:
+                    self._end_with_response(traceparent, message)
         elif kind in (kinds.PUSH, kinds.PULL) and message.fields and kinds.TRACEPARENT in message.fields:
-            self._step(message.fields, "deliver", {"relay.session": session.id, "enduser.id": session.user})
+            self._record_step(message.fields, "deliver", {"relay.session": session.id, "enduser.id": session.user})
 
     # --- others ---------------------------------------------------------------------------------------------------
 
@@ -244,23 +253,25 @@ class SpanRecorder(MessageObserver):
         context = self._parent_context(fields)
         if context is None:
             return None
-        span = self._collector.tracer.start_span(name, context, kind, attributes)
+        span = self._pipeline.tracer.start_span(name, context, kind, attributes)
         span_context = span.get_span_context()
-        return (span, _written(span_context)) if span.is_recording() else None
+        return (span, _format_traceparent(span_context)) if span.is_recording() else None
 
     def posting(self, webhook: str, events: list[bytes]) -> WebhookSpan | None:
         """Start a span for a webhook request.
 
         Its parent is the span of the first sampled event in the request. It has links to the other sampled events.
         """
-        found = dict.fromkeys(msgspec.json.decode(each, type=WebhookTraceContext).traceparent for each in events)
-        parents = [each for each in map(read_parent, found) if each is not None and each.sampled]
+        traceparents = dict.fromkeys(
+            msgspec.json.decode(event, type=WebhookTraceContext).traceparent for event in events
+        )
+        parents = [parent for parent in map(read_parent, traceparents) if parent is not None and parent.sampled]
         if not parents or not self._consume_budget():
             return None
-        links = [Link(_span_context(each, {})) for each in parents[1:]]
+        links = [Link(_span_context(parent, {})) for parent in parents[1:]]
         attributes: Attributes = {"relay.webhook": webhook, "relay.events": len(events)}
-        span = self._collector.tracer.start_span(
-            "webhook", _context(parents[0], {}), SpanKind.CLIENT, attributes, links
+        span = self._pipeline.tracer.start_span(
+            "webhook", _remote_context(parents[0], {}), SpanKind.CLIENT, attributes, links
         )
         return WebhookSpan(span) if span.is_recording() else None
 
@@ -286,71 +297,78 @@ class SpanRecorder(MessageObserver):
 
         Return False if the limit has been reached, or if exporting is paused.
         """
-        if self._left <= 0 or self._collector.paused:
+        if self._budget <= 0 or self._pipeline.paused:
             return False
-        self._left -= 1
+        self._budget -= 1
         return True
 
     def _parent_context(self, fields: Fields) -> Context | None:
         """Return the parent context for a message with ``fields``, or None if it is not sampled."""
-        text = fields[kinds.TRACEPARENT]
-        message_span = self._open.get(text)
+        traceparent = fields[kinds.TRACEPARENT]
+        message_span = self._open.get(traceparent)
         if message_span is not None:
             return message_span.context
-        parent = read_parent(text)
-        return _context(parent, fields) if parent is not None and parent.sampled and self._consume_budget() else None
+        parent = read_parent(traceparent)
+        if parent is None or not parent.sampled or not self._consume_budget():
+            return None
+        return _remote_context(parent, fields)
 
-    def _step(self, fields: Fields, name: str, attributes: Attributes, started_at: int = 0) -> None:
+    def _record_step(self, fields: Fields, name: str, attributes: Attributes, started_at: int = 0) -> None:
         """Record a span that ends now. It starts at ``started_at``, or by default at the end of the previous step."""
         context = self._parent_context(fields)
         if context is None:
             return
+
         now = self._now()
         message_span = self._open.get(fields[kinds.TRACEPARENT])
         if message_span is not None:
             started_at = started_at or message_span.last
             message_span.last = now
-        span = self._collector.tracer.start_span(name, context, attributes=attributes, start_time=started_at or now)
+        span = self._pipeline.tracer.start_span(name, context, attributes=attributes, start_time=started_at or now)
         span.end(now)
 
-    def _answered(self, text: str, answer: Message) -> None:
-        span = self._open[text].span
-        if answer.kind == kinds.ERROR:
-            span.set_attribute("error.type", answer.get(kinds.ERROR_NAME, "") or str(answer.get(kinds.ERROR_CODE, 0)))
-            span.set_status(Status(StatusCode.ERROR, answer.body.decode("utf-8", "replace")))
-        elif answer.fields is not None and kinds.OFFSET in answer.fields and kinds.EPOCH not in answer.fields:
+    def _end_with_response(self, traceparent: str, response: Message) -> None:
+        span = self._open[traceparent].span
+        if response.kind == kinds.ERROR:
+            span.set_attribute(
+                "error.type", response.get(kinds.ERROR_NAME, "") or str(response.get(kinds.ERROR_CODE, 0))
+            )
+            span.set_status(Status(StatusCode.ERROR, response.body.decode("utf-8", "replace")))
+        elif response.fields is not None and kinds.OFFSET in response.fields and kinds.EPOCH not in response.fields:
             # An offset without an epoch comes from a queue. A history would have called ``stored``.
-            self._step({kinds.TRACEPARENT: text}, "store", {"relay.offset": answer.fields[kinds.OFFSET]})
-        self._open[text].last = self._now()
-        self._end_span(text)
+            self._record_step(
+                {kinds.TRACEPARENT: traceparent}, "store", {"relay.offset": response.fields[kinds.OFFSET]}
+            )
+        self._open[traceparent].last = self._now()
+        self._end_span(traceparent)
 
-    def _end_span(self, text: str) -> None:
-        message_span = self._open.pop(text, None)
+    def _end_span(self, traceparent: str) -> None:
+        message_span = self._open.pop(traceparent, None)
         if message_span is not None:
-            if message_span.request_key is not None and self._pending.get(message_span.request_key) == text:
+            if message_span.request_key is not None and self._pending.get(message_span.request_key) == traceparent:
                 del self._pending[message_span.request_key]
             message_span.span.end(message_span.last)
 
 
-def _context(parent: TraceParent | None, fields: Fields) -> Context:
+def _remote_context(parent: TraceParent | None, fields: Fields) -> Context:
     """Return a context for a remote parent span, or an empty context if ``parent`` is None."""
     if parent is None:
         return Context()
     return set_span_in_context(NonRecordingSpan(_span_context(parent, fields)), Context())
 
 
-def _written(span_context: SpanContext) -> str:
+def _format_traceparent(span_context: SpanContext) -> str:
     return write_parent(span_context.trace_id, span_context.span_id, span_context.trace_flags)
 
 
 def _span_context(parent: TraceParent, fields: Fields) -> SpanContext:
     state = fields.get(kinds.TRACESTATE)
     return SpanContext(
-        int(parent.trace_id, 16),
-        int(parent.span_id, 16),
-        True,
-        TraceFlags(parent.flags),
-        TraceState.from_header([state]) if state else None,
+        trace_id=int(parent.trace_id, 16),
+        span_id=int(parent.span_id, 16),
+        is_remote=True,
+        trace_flags=TraceFlags(parent.flags),
+        trace_state=TraceState.from_header([state]) if state else None,
     )
 
 
@@ -366,7 +384,7 @@ class WebhookSpan:
     def __init__(self, span: Span) -> None:
         span_context = span.get_span_context()
         self._span = span
-        self.traceparent = _written(span_context)
+        self.traceparent = _format_traceparent(span_context)
 
     def finish(self, status: int, reason: str = "") -> None:
         """End the span with the HTTP status, or with 0 if there was no response."""
@@ -388,76 +406,79 @@ class TracedProvider:
 
     def pull(self, session: Session, message: Message, answer: IResponder) -> None:
         """Handle a call in a span that ends with the final reply."""
-        found = self._start(message)
-        if found is None:
+        started = self._start(message)
+        if started is None:
             self.provider.pull(session, message, answer)
         else:
-            self.provider.pull(session, found[1], TracedResponder(answer, found[0]))
+            span, traced_message = started
+            self.provider.pull(session, traced_message, TracedResponder(answer, span))
 
     def push(self, session: Session, message: Message) -> None:
         """Handle a one-way message in a span."""
-        found = self._start(message)
-        if found is None:
+        started = self._start(message)
+        if started is None:
             self.provider.push(session, message)
             return
+
+        span, traced_message = started
         try:
-            self.provider.push(session, found[1])
+            self.provider.push(session, traced_message)
         except RelayError as error:
-            _failed(found[0], error)
+            _record_error(span, error)
             raise
         finally:
-            found[0].end()
+            span.end()
 
     def _start(self, message: Message) -> tuple[Span, Message] | None:
         fields = message.fields
         if not fields or kinds.TRACEPARENT not in fields:
             return None
-        found = self._spans.start(self._name, fields, SpanKind.INTERNAL, {})
-        if found is None:
+        started = self._spans.start(self._name, fields, SpanKind.INTERNAL, {})
+        if started is None:
             return None
-        span, text = found
-        return span, msgspec.structs.replace(message, fields={**fields, kinds.TRACEPARENT: text})
+        span, traceparent = started
+        return span, msgspec.structs.replace(message, fields={**fields, kinds.TRACEPARENT: traceparent})
 
 
 @implementer(IResponder)
 class TracedResponder:
     """Wraps an ``IResponder`` to end the call's span when the call completes."""
 
-    __slots__ = ("_answer", "_span")
+    __slots__ = ("_responder", "_span")
 
-    def __init__(self, answer: Any, span: Span) -> None:
-        self._answer = answer
+    def __init__(self, responder: Any, span: Span) -> None:
+        self._responder = responder
         self._span = span
 
     @property
     def done(self) -> bool:
         """Whether the call has finished."""
-        return bool(self._answer.done)
+        return bool(self._responder.done)
 
     @property
     def on_cancel(self) -> Callable[[], None] | None:
         """The function to call if the caller cancels."""
-        found: Callable[[], None] | None = self._answer.on_cancel
-        return found
+        callback: Callable[[], None] | None = self._responder.on_cancel
+        return callback
 
     @on_cancel.setter
     def on_cancel(self, function: Callable[[], None] | None) -> None:
-        self._answer.on_cancel = function
+        self._responder.on_cancel = function
 
     def reply(self, body: bytes, codec: int, more: bool = False, fields: Fields | None = None) -> None:
         """Send a reply, ending the span if it is the last one."""
         if not more and self._span.is_recording():
             self._span.end()
-        self._answer.reply(body, codec, more, fields)
+        self._responder.reply(body, codec, more, fields)
 
     def fail(self, error: RelayError) -> None:
         """Fail the call and record the error on the span."""
         if self._span.is_recording():
-            _failed(self._span, error)
+            _record_error(self._span, error)
             self._span.end()
-        self._answer.fail(error)
+        self._responder.fail(error)
 
 
-def _failed(span: Span, error: RelayError) -> None:
+def _record_error(span: Span, error: RelayError) -> None:
     span.set_attribute("error.type", error.label)
     span.set_status(Status(StatusCode.ERROR, str(error)))

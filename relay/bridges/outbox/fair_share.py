@@ -30,16 +30,17 @@ class FairShare:
     def __init__(self, percent: int) -> None:
         self.used = 0
         self._percent = percent
-        self._clients: dict[str, int] = {}
+        self._usage_by_client: dict[str, int] = {}
 
-    def is_used_up(self, client: str, room: int) -> bool:
-        """Return whether ``client`` has used up its share. ``room`` is the total capacity."""
-        own = self._clients.get(client, 0)
-        return own > 0 and 100 * own >= self._percent * (room - self.used + own)
+    def is_used_up(self, client: str, capacity: int) -> bool:
+        """Return whether ``client`` has used up its share of the total ``capacity``."""
+        usage = self._usage_by_client.get(client, 0)
+        available = capacity - self.used + usage
+        return usage > 0 and 100 * usage >= self._percent * available
 
     def add(self, client: str, amount: int) -> None:
         """Add ``amount``, which may be negative, to a client's usage."""
         self.used += amount
-        own = self._clients.pop(client, 0) + amount
-        if client and own:
-            self._clients[client] = own
+        usage = self._usage_by_client.pop(client, 0) + amount
+        if client and usage:
+            self._usage_by_client[client] = usage

@@ -152,7 +152,7 @@ class DurableOutbox:
         self._counts = counts
         self._changed = changed
         self._usage = OutboxUsage(counts, client_percent)
-        self._fresh: list[OutboxEntry] = []
+        self._unsaved: list[OutboxEntry] = []
         """Events held until the end of this reactor iteration, or until the initial load has finished."""
         self._partitions = OutboxPartitions()
         self.refused: set[OutboxBatch] = set()
@@ -171,8 +171,8 @@ class DurableOutbox:
 
     def stop(self) -> None:
         """Stop sending, and submit any unsaved events to the store."""
-        for group in self.refused:
-            group.cancel()
+        for batch in self.refused:
+            batch.cancel()
         self._submit()
         self._stopped = True
 
@@ -186,7 +186,7 @@ class DurableOutbox:
             self._counts.dropped["full"] += 1
             return
         self._usage.count(entry, 1)
-        self._fresh.append(entry)
+        self._unsaved.append(entry)
         if self._loaded and not self._submitting:
             self._submitting = True
             self._later(self._submit)
@@ -194,11 +194,11 @@ class DurableOutbox:
     def _submit(self) -> None:
         """Submit the buffered events to the store."""
         self._submitting = False
-        fresh, self._fresh = self._fresh, []
-        if fresh and not self._stopped:
-            self._store.put([self._put(each) for each in fresh], self._stored)
+        unsaved, self._unsaved = self._unsaved, []
+        if unsaved and not self._stopped:
+            self._store.put([self._put_request(entry) for entry in unsaved], self._stored)
 
-    def _put(self, entry: OutboxEntry) -> QueuePut:
+    def _put_request(self, entry: OutboxEntry) -> QueuePut:
         frame = encode_frame(Message(kinds.PUSH, self.config.name, entry.event, kinds.JSON))
         expires_ms = entry.at_ms + int(self.config.age_s_max * 1000)
         return QueuePut(
@@ -216,7 +216,7 @@ class DurableOutbox:
         for put in batch:
             entry: OutboxEntry = put.context
             if put.error is not None:
-                self._discard(entry, "store")
+                self._release_usage(entry, "store")
             else:
                 entry.number = put.number
                 self._partitions.append(entry)
@@ -224,15 +224,16 @@ class DurableOutbox:
 
     def _load(self, after: int) -> None:
         if not self._stopped:
-            self._store.load(self.config.realm, self._queue, after, LOAD_MAX, False, partial(self._found, after))
+            self._store.load(self.config.realm, self._queue, after, LOAD_MAX, False, partial(self._page_loaded, after))
 
-    def _found(self, after: int, items: Sequence[QueueItem] | RelayError) -> None:
+    def _page_loaded(self, after: int, items: Sequence[QueueItem] | RelayError) -> None:
         if self._stopped:
             return
         if isinstance(items, RelayError):
             log.error("{name}: the store cannot be read: {error}", name=self._label, error=str(items))
             self._wheel.after(RELOAD_S, partial(self._load, after))
             return
+
         damaged = []
         for item in items:
             entry = OutboxEntry(item.ordering_key, _event_of(item), item.at_ms, item.number, item.deliveries)
@@ -242,7 +243,8 @@ class DurableOutbox:
             else:
                 damaged.append(entry)
         if damaged:
-            self._settle(damaged, "damaged")
+            self._delete_entries(damaged, "damaged")
+
         if is_end(items, LOAD_MAX):
             self._loaded = True
             self._submit()
@@ -262,29 +264,30 @@ class DurableOutbox:
             return None
         while self._due or self._partitions.ready:
             if self._partitions.ready and (new or not self._due):
-                group = OutboxBatch(self._partitions.gather(self.config.batch_max), self._retry_due)
+                batch = OutboxBatch(self._partitions.gather(self.config.batch_max), self._retry_due)
             else:
-                group = self._due.popleft()
-            if self._drop_old(group):
-                return group
+                batch = self._due.popleft()
+            if self._drop_expired(batch):
+                return batch
         return None
 
-    def delivered(self, group: OutboxBatch) -> None:
+    def delivered(self, batch: OutboxBatch) -> None:
         """Record that the receiver accepted the batch."""
-        self._counts.delivered += len(group.entries)
-        self._settle(group.entries)
-        self._partitions.release(group.entries)
+        self._counts.delivered += len(batch.entries)
+        self._delete_entries(batch.entries)
+        self._partitions.release(batch.entries)
 
-    def finished(self, group: OutboxBatch, entries: list[OutboxEntry], reason: str = "") -> None:
+    def finished(self, batch: OutboxBatch, entries: list[OutboxEntry], reason: str = "") -> None:
         """Remove ``entries`` from a batch. ``reason`` says why they were dropped, or is "" if they were delivered."""
         if entries:
             done = set(entries)
-            group.entries = [each for each in group.entries if each not in done]
-            self._counts.delivered += 0 if reason else len(entries)
-            self._settle(entries, reason)
-            self._partitions.release(entries, group.partitions())
+            batch.entries = [entry for entry in batch.entries if entry not in done]
+            if not reason:
+                self._counts.delivered += len(entries)
+            self._delete_entries(entries, reason)
+            self._partitions.release(entries, batch.partitions())
 
-    def failed(self, group: OutboxBatch, refused: bool) -> None:
+    def failed(self, batch: OutboxBatch, refused: bool) -> None:
         """Record a failed delivery. ``refused`` means that the receiver rejected this particular batch.
 
         A rejected batch of several events is split and retried at once, to find the event at fault. A single rejected
@@ -292,62 +295,70 @@ class DurableOutbox:
         it keeps failing while other batches succeed, it is split too.
         """
         delivered = self._counts.delivered
-        if not group.failures:
-            group.mark = delivered
-        fails_alone = group.failures >= FAILURES_MAX and delivered > group.mark
-        if (refused or fails_alone) and len(group.entries) > 1:
-            parts = self._partitions.cut(group.entries)
+        if not batch.failures:
+            batch.mark = delivered
+        fails_alone = batch.failures >= FAILURES_MAX and delivered > batch.mark
+        if (refused or fails_alone) and len(batch.entries) > 1:
+            parts = self._partitions.cut(batch.entries)
             self._due.extendleft(OutboxBatch(part, self._retry_due) for part in reversed(parts))
             return
-        for entry in group.entries:
+
+        for entry in batch.entries:
             entry.attempts += 1
         limit = self.config.attempts_max
-        self.finished(group, [each for each in group.entries if limit and each.attempts >= limit], "attempts")
-        if not group.entries:
+        if limit:
+            exhausted = [entry for entry in batch.entries if entry.attempts >= limit]
+            self.finished(batch, exhausted, "attempts")
+        if not batch.entries:
             return
-        realm, queue = self.config.realm, self._queue
-        self._store.settle(
-            [QueueSettlement(realm, queue, each.number, RETRY, each.attempts) for each in group.entries], None
-        )
-        group.failures += 1
+
+        realm = self.config.realm
+        retries = [QueueSettlement(realm, self._queue, entry.number, RETRY, entry.attempts) for entry in batch.entries]
+        self._store.settle(retries, None)
+        batch.failures += 1
         if refused:
-            self.refused.add(group)
-            self._wheel.add(group, self.wait_s(group.failures))
+            self.refused.add(batch)
+            self._wheel.add(batch, self.wait_s(batch.failures))
         else:
             # Retry it last, because this batch might be the one that makes the receiver time out.
-            self._due.append(group)
+            self._due.append(batch)
 
-    def requeue(self, group: OutboxBatch) -> None:
+    def requeue(self, batch: OutboxBatch) -> None:
         """Requeue a batch that was not sent, ahead of all others."""
-        self._due.appendleft(group)
+        self._due.appendleft(batch)
 
     def wait_s(self, failures: int) -> float:
         """Return the retry delay in seconds after ``failures`` consecutive failures."""
         return equal_jitter(backoff_s(self.config.retry_s_min, self.config.retry_s_max, failures - 1), self._random())
 
-    def _retry_due(self, group: OutboxBatch) -> None:
-        self.refused.discard(group)
-        self._due.append(group)
+    def _retry_due(self, batch: OutboxBatch) -> None:
+        self.refused.discard(batch)
+        self._due.append(batch)
         self._changed()
 
-    def _drop_old(self, group: OutboxBatch) -> bool:
+    def _drop_expired(self, batch: OutboxBatch) -> bool:
         """Drop the batch's expired events, and return whether the batch still has any events."""
         oldest_ms = self._now_ms() - int(self.config.age_s_max * 1000)
-        self.finished(group, [each for each in group.entries if each.at_ms <= oldest_ms], "age")
-        return bool(group.entries)
+        self.finished(batch, [entry for entry in batch.entries if entry.at_ms <= oldest_ms], "age")
+        return bool(batch.entries)
 
     # --- removing events ------------------------------------------------------------------------------------------
 
-    def _settle(self, entries: list[OutboxEntry], reason: str = "") -> None:
+    def _delete_entries(self, entries: list[OutboxEntry], reason: str = "") -> None:
         """Delete ``entries`` from the store. ``reason`` says why they were dropped, or is "" if delivered."""
-        for each in entries:
-            self._discard(each, reason)
+        for entry in entries:
+            self._release_usage(entry, reason)
         self._store.settle(
-            [QueueSettlement(self.config.realm, self._queue, each.number, ACKED) for each in entries], self._settled
+            [QueueSettlement(self.config.realm, self._queue, entry.number, ACKED) for entry in entries],
+            self._entries_deleted,
         )
 
-    def _settled(self, batch: Sequence[QueueSettlement]) -> None:
-        errors = [each.error for each in batch if each.error is not None and not isinstance(each.error, NotFound)]
+    def _entries_deleted(self, batch: Sequence[QueueSettlement]) -> None:
+        errors = [
+            settlement.error
+            for settlement in batch
+            if settlement.error is not None and not isinstance(settlement.error, NotFound)
+        ]
         if errors:
             log.error(
                 "{name}: {count} events stay in the store and will be sent again: {error}",
@@ -356,7 +367,7 @@ class DurableOutbox:
                 error=str(errors[0]),
             )
 
-    def _discard(self, entry: OutboxEntry, reason: str) -> None:
+    def _release_usage(self, entry: OutboxEntry, reason: str) -> None:
         self._usage.count(entry, -1)
         if reason:
             self._counts.dropped[reason] += 1

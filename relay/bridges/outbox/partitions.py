@@ -74,7 +74,7 @@ class OutboxBatch(TimerEntry):
 
     def partitions(self) -> dict[str, None]:
         """Return the partitions that this batch locks."""
-        return dict.fromkeys(each.partition for each in self.entries)
+        return dict.fromkeys(entry.partition for entry in self.entries)
 
 
 class OutboxPartitions:
@@ -109,15 +109,15 @@ class OutboxPartitions:
     def gather(self, batch_max: int) -> list[OutboxEntry]:
         """Take up to ``batch_max`` events from the front of the ready partitions, and lock those partitions."""
         entries: list[OutboxEntry] = []
-        left = batch_max
+        remaining = batch_max
         for name in list(islice(self._ready, batch_max)):
             partition = self._partitions[name]
             del self._ready[name]
             self._locked.add(name)
-            count = min(left, len(partition))
+            count = min(remaining, len(partition))
             entries += [partition.popleft() for _ in range(count)]
-            left -= count
-            if not left:
+            remaining -= count
+            if not remaining:
                 break
         return entries
 
@@ -128,20 +128,20 @@ class OutboxPartitions:
         If they all come from one partition, the result is one batch with the first half of the events. The second half
         goes back to the front of the partition.
         """
-        names = list(dict.fromkeys(each.partition for each in entries))
+        names = list(dict.fromkeys(entry.partition for entry in entries))
         if len(names) == 1:
             half = len(entries) // 2
             self._partitions[names[0]].extendleft(reversed(entries[half:]))
             return [entries[:half]]
-        first = set(names[: len(names) // 2])
-        parts: tuple[list[OutboxEntry], list[OutboxEntry]] = ([], [])
-        for entry in entries:
-            parts[entry.partition not in first].append(entry)
-        return list(parts)
+
+        first_names = set(names[: len(names) // 2])
+        first = [entry for entry in entries if entry.partition in first_names]
+        second = [entry for entry in entries if entry.partition not in first_names]
+        return [first, second]
 
     def release(self, entries: Iterable[OutboxEntry], still_locked: Collection[str] = ()) -> None:
         """Unlock the partitions to which ``entries`` belong. The partitions named in ``still_locked`` stay locked."""
-        for name in dict.fromkeys(each.partition for each in entries):
+        for name in dict.fromkeys(entry.partition for entry in entries):
             if name in still_locked:
                 continue
             self._locked.discard(name)

@@ -9,6 +9,7 @@ from typing import Annotated, Any, Final, Protocol, runtime_checkable
 import msgspec
 from msgspec import Meta
 from twisted.internet.defer import CancelledError, Deferred
+from twisted.internet.interfaces import IReactorTime
 from twisted.internet.task import deferLater
 from twisted.logger import Logger
 
@@ -128,21 +129,26 @@ def servers_of(section: Registry, environment: Mapping[str, str]) -> tuple[str, 
     return (f"https://{host}:{environment.get('KUBERNETES_SERVICE_PORT') or 443}",)
 
 
-def instance_at(host: str, port: int, **more: Any) -> Instance | None:
+def instance_at(host: str, port: int, **details: Any) -> Instance | None:
     """Create an ``Instance``, or return None for an invalid address.
 
     The address must be validated because it comes from an untrusted source and is later used in URLs.
     """
     if not _HOST.fullmatch(host) or not 0 < port < 65_536:
         return None
-    return Instance(written(host, port), **more)
+    return Instance(written(host, port), **details)
 
 
 def instance_in(value: bytes) -> Instance | None:
     """Parse a registered value, which is JSON or a bare ``HOST:PORT``. Return None if it is invalid."""
     try:
-        entry = msgspec.json.decode(value, type=_Entry) if value.lstrip()[:1] == b"{" else _Entry(value.decode())
-        host, port = host_and_port(entry.address or entry.addr) if entry.port is None else (entry.address, entry.port)
+        is_json = value.lstrip().startswith(b"{")
+        entry = msgspec.json.decode(value, type=_Entry) if is_json else _Entry(value.decode())
+        if entry.port is None:
+            host, port = host_and_port(entry.address or entry.addr)
+        else:
+            host = entry.address
+            port = entry.port
     except (ValueError, msgspec.MsgspecError, RecursionError):
         return None
     return instance_at(host, port, weight=entry.weight, zone=entry.zone, region=entry.region, draining=entry.draining)
@@ -150,10 +156,10 @@ def instance_in(value: bytes) -> Instance | None:
 
 def record_at(host: str, port: int, weight: int, metadata: dict[str, str] | None) -> Record | None:
     """Create a ``Record`` from a registry's response, or return None for an invalid address."""
-    found = instance_at(host, port)
-    if found is None:
+    instance = instance_at(host, port)
+    if instance is None:
         return None
-    return Record(address=found.address, weight=max(0, min(WEIGHT_MAX, weight)), metadata=metadata or {})
+    return Record(address=instance.address, weight=max(0, min(WEIGHT_MAX, weight)), metadata=metadata or {})
 
 
 def record_of(instance: Instance) -> Record:
@@ -165,7 +171,13 @@ def record_of(instance: Instance) -> Record:
         "draining": "true" if instance.draining else "",
     }
     metadata = {key: value for key, value in fields.items() if value}
-    return Record(instance.address, instance.address, instance.weight, msgspec.json.encode(instance), metadata)
+    return Record(
+        id=instance.address,
+        address=instance.address,
+        weight=instance.weight,
+        value=msgspec.json.encode(instance),
+        metadata=metadata,
+    )
 
 
 def instances_in(records: Iterable[Record]) -> list[Instance]:
@@ -174,17 +186,23 @@ def instances_in(records: Iterable[Record]) -> list[Instance]:
     def convert(record: Record) -> Instance | None:
         if not record.address:
             return instance_in(record.value)
-        get = record.metadata.get
-        return Instance(record.address, record.weight, get("zone", ""), get("region", ""), get("draining") == "true")
+        return Instance(
+            record.address,
+            record.weight,
+            zone=record.metadata.get("zone", ""),
+            region=record.metadata.get("region", ""),
+            draining=record.metadata.get("draining") == "true",
+        )
 
-    return [each for each in map(convert, records) if each]
+    return [instance for instance in map(convert, records) if instance]
 
 
 class Poller:
     """Calls ``step`` repeatedly, waiting ``every_s`` between calls. ``description`` names it in log messages."""
 
-    def __init__(self, description: str, step: Callable[[], Awaitable[object]], every_s: float, clock: Any) -> None:
-        # ``clock`` provides IReactorTime.
+    def __init__(
+        self, description: str, step: Callable[[], Awaitable[object]], every_s: float, clock: IReactorTime
+    ) -> None:
         self._description = description
         self._step = step
         self._every_s = every_s
@@ -205,21 +223,21 @@ class Poller:
             self._running.cancel()
 
     async def _run(self) -> None:
-        logged = False
+        has_warned = False
         while not self._stopped:
             try:
                 await self._step()
             except Unavailable as error:
                 if not self._stopped and self._log_throttle.check("") is not None:
-                    logged = True
+                    has_warned = True
                     log.warn("{what} failed and will be retried: {error}", what=self._description, error=str(error))
             except CancelledError:
                 raise
             except Exception:  # noqa: BLE001 - a bug in one step must not stop the polling
                 log.failure("unexpected error while {what}", what=self._description)
             else:
-                if logged:
-                    logged = False
+                if has_warned:
+                    has_warned = False
                     log.info("{what} works again", what=self._description)
             if not self._stopped:
                 await deferLater(self._clock, self._every_s)

@@ -50,15 +50,15 @@ class _Health(msgspec.Struct, rename="pascal"):
 class Consul:
     """A ``KeyValueCatalog`` and ``RecordCatalog`` backed by Consul.
 
-    The argument ``closed`` is a function that closes the HTTP connections of ``servers``.
+    The argument ``close_connections`` is a function that closes the HTTP connections of ``servers``.
     """
 
     def __init__(
-        self, section: Registry, servers: RegistryServers, closed: Callable[[], Awaitable[None]] | None
+        self, section: Registry, servers: RegistryServers, close_connections: Callable[[], Awaitable[None]] | None
     ) -> None:
         self._section = section
         self._servers = servers
-        self._closed = closed
+        self._close_connections = close_connections
         self._headers = {b"X-Consul-Token": str(section.token).encode()} if section.token else {}
         self._id = ""
         self._registered: Record | None = None
@@ -71,8 +71,8 @@ class Consul:
 
     async def records(self, service: str) -> list[Record]:
         """List the instances of ``service`` whose checks pass, with their metadata."""
-        answer = await self._servers.request(b"GET", f"/v1/health/service/{service}?passing=true", self._headers)
-        if answer.headers.getRawHeaders("X-Consul-Results-Filtered-By-ACLs") != ["true"]:
+        response = await self._servers.request(b"GET", f"/v1/health/service/{service}?passing=true", self._headers)
+        if response.headers.getRawHeaders("X-Consul-Results-Filtered-By-ACLs") != ["true"]:
             self._filtered.discard(service)
         elif service not in self._filtered:
             self._filtered.add(service)
@@ -81,7 +81,9 @@ class Consul:
                 "node:read for the nodes that run it",
                 service=service,
             )
-        return [each for row in decoded(answer, list[_Health]) if (each := _record(row))]
+
+        records = [_to_record(row) for row in decoded(response, list[_Health])]
+        return [record for record in records if record is not None]
 
     async def register(self, service: str, instance: Instance) -> None:
         """Renew the instance's check, or register the instance if the agent does not know it."""
@@ -92,8 +94,10 @@ class Consul:
         request = self._servers.request
         if self._id and record == self._registered:
             path = f"/v1/agent/check/pass/service:{self._id}"
-            if (await request(b"PUT", path, self._headers, allowed_statuses=UNKNOWN_CHECK)).status not in UNKNOWN_CHECK:
+            response = await request(b"PUT", path, self._headers, allowed_statuses=UNKNOWN_CHECK)
+            if response.status not in UNKNOWN_CHECK:
                 return
+
         host, port = host_and_port(record.address)
         name = f"{service}-{host}-{port}"
         check = {
@@ -106,7 +110,8 @@ class Consul:
         weights = {"Passing": max(1, min(record.weight, CONSUL_WEIGHT_MAX)), "Warning": 1}
         entry = {"ID": name, "Name": service, "Address": host, "Port": port, "Meta": meta, "Weights": weights}
         await request(b"PUT", "/v1/agent/service/register", self._headers, entry | {"Check": check})
-        self._id, self._registered = name, record
+        self._id = name
+        self._registered = record
 
     async def withdraw(self) -> None:
         """Deregister this node's instance, if it is registered."""
@@ -117,15 +122,16 @@ class Consul:
     async def read(self, key: str) -> bytes | None:
         """Return the value of ``key``, or None if it does not exist."""
         path = f"/v1/kv/{quote(key.lstrip('/'))}?raw=true"
-        answer = await self._servers.request(b"GET", path, self._headers, allowed_statuses=(NOT_FOUND,))
-        return None if answer.status == NOT_FOUND else answer.body
+        response = await self._servers.request(b"GET", path, self._headers, allowed_statuses=(NOT_FOUND,))
+        return None if response.status == NOT_FOUND else response.body
 
     async def close(self) -> None:
         """Close all connections."""
-        if self._closed is not None:
-            await self._closed()
+        if self._close_connections is not None:
+            await self._close_connections()
 
 
-def _record(row: _Health) -> Record | None:
-    service, weights = row.service, row.service.weights or _Weights()
+def _to_record(row: _Health) -> Record | None:
+    service = row.service
+    weights = service.weights or _Weights()
     return record_at(service.address or row.node.address, service.port, weights.passing, service.meta)

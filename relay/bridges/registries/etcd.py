@@ -47,15 +47,15 @@ class _Token(msgspec.Struct):
 class Etcd:
     """A ``KeyValueCatalog`` and ``RecordCatalog`` backed by etcd.
 
-    The argument ``closed`` is a function that closes the HTTP connections of ``servers``.
+    The argument ``close_connections`` is a function that closes the HTTP connections of ``servers``.
     """
 
     def __init__(
-        self, section: Registry, servers: RegistryServers, closed: Callable[[], Awaitable[None]] | None
+        self, section: Registry, servers: RegistryServers, close_connections: Callable[[], Awaitable[None]] | None
     ) -> None:
         self._section = section
         self._servers = servers
-        self._closed = closed
+        self._close_connections = close_connections
         self._token = b""
         self._lease = ""
         self._registered = b""
@@ -68,8 +68,8 @@ class Etcd:
         """Return the raw values registered under ``service``."""
         start = f"{self._section.prefix}/{service}/".encode()
         request = {"key": start, "range_end": start[:-1] + b"0", "limit": self._section.instances_max}
-        found = await self._call("kv/range", request, _Range)
-        return [Record(value=pair.value) for pair in found.kvs]
+        response = await self._call("kv/range", request, _Range)
+        return [Record(value=pair.value) for pair in response.kvs]
 
     async def register(self, service: str, instance: Instance) -> None:
         """Register ``instance``, or renew its lease."""
@@ -77,15 +77,20 @@ class Etcd:
 
     async def register_record(self, service: str, record: Record) -> None:
         """Register the value of ``record`` under ``service`` and its ID, or renew its lease."""
-        lease, value = self._lease, record.value
-        if not (lease and (await self._call("lease/keepalive", {"ID": lease}, _KeepAlive)).result.ttl):
+        lease = self._lease
+        value = record.value
+        if lease and await self._renew_lease(lease):
+            if value == self._registered:
+                return
+        else:
             self._lease = ""
-            lease = (await self._call("lease/grant", {"TTL": math.ceil(self._section.ttl_s)}, _Lease)).id
-        elif value == self._registered:
-            return
+            granted = await self._call("lease/grant", {"TTL": math.ceil(self._section.ttl_s)}, _Lease)
+            lease = granted.id
+
         key = f"{self._section.prefix}/{service}/{record.id}".encode()
         await self._call("kv/put", {"key": key, "value": value, "lease": lease}, object)
-        self._lease, self._registered = lease, value
+        self._lease = lease
+        self._registered = value
 
     async def withdraw(self) -> None:
         """Revoke the lease, which deletes this node's key."""
@@ -95,20 +100,26 @@ class Etcd:
 
     async def read(self, key: str) -> bytes | None:
         """Return the value of ``key``, or None if it does not exist."""
-        found = await self._call("kv/range", {"key": key.encode()}, _Range)
-        return found.kvs[0].value if found.kvs else None
+        response = await self._call("kv/range", {"key": key.encode()}, _Range)
+        return response.kvs[0].value if response.kvs else None
 
     async def close(self) -> None:
         """Close all connections."""
-        if self._closed is not None:
-            await self._closed()
+        if self._close_connections is not None:
+            await self._close_connections()
+
+    async def _renew_lease(self, lease: str) -> bool:
+        """Renew a lease. Return False if it has already expired."""
+        response = await self._call("lease/keepalive", {"ID": lease}, _KeepAlive)
+        return bool(response.result.ttl)
 
     async def _call(self, method: str, request: object, response_type: type[T]) -> T:
         section = self._section
         if section.username and not self._token:
             login = {"name": section.username, "password": str(section.password)}
-            answer = await self._servers.request(b"POST", "/v3/auth/authenticate", {}, login)
-            self._token = decoded(answer, _Token).token.encode()
+            response = await self._servers.request(b"POST", "/v3/auth/authenticate", {}, login)
+            self._token = decoded(response, _Token).token.encode()
+
         headers = {b"Authorization": self._token} if self._token else {}
         try:
             return decoded(await self._servers.request(b"POST", f"/v3/{method}", headers, request), response_type)

@@ -22,6 +22,7 @@ from relay.config.registry import Registry
 from relay.errors import ConfigError, Unavailable
 from relay.util.client_tls import load_trust_root
 from relay.util.http_fetch import FetchFailed, FetchResponse, fetch
+from relay.util.reactor_interface import IReactor
 
 T = TypeVar("T")
 Send = Callable[[bytes, str, dict[bytes, bytes], bytes | None], Awaitable[FetchResponse]]
@@ -51,7 +52,7 @@ class RegistryHttpClient:
     ``trust`` is a trust root from ``authorities``.
     """
 
-    def __init__(self, reactor: Any, trust: Any, timeout_s: float, bytes_max: int) -> None:
+    def __init__(self, reactor: IReactor, trust: Any, timeout_s: float, bytes_max: int) -> None:
         self._reactor = reactor
         self._timeout_s = timeout_s
         self._bytes_max = bytes_max
@@ -85,19 +86,22 @@ def blocking(section: Registry) -> Send:
     """
 
     async def send(method: bytes, url: str, headers: dict[bytes, bytes], body: bytes | None) -> FetchResponse:
-        texts = {name.decode(): value.decode() for name, value in headers.items()}
+        text_headers = {name.decode(): value.decode() for name, value in headers.items()}
         try:
             opener = urllib.request.OpenerDirector()
             opener.add_handler(urllib.request.HTTPHandler())
             context = ssl.create_default_context(cafile=section.ca or None)
             opener.add_handler(urllib.request.HTTPSHandler(context=context))
-            request = urllib.request.Request(url, body, texts, method=method.decode())
-            with opener.open(request, timeout=section.timeout_s) as answer:
-                found = answer.read(section.answer_bytes_max + 1)
+            request = urllib.request.Request(url, body, text_headers, method=method.decode())
+            with opener.open(request, timeout=section.timeout_s) as response:
+                content = response.read(section.answer_bytes_max + 1)
         except (OSError, HTTPException, ValueError) as error:
             raise FetchFailed(str(getattr(error, "reason", error))) from None
-        problem = f"the answer has more than {section.answer_bytes_max} bytes"
-        return FetchResponse(answer.status, found, problem if len(found) > section.answer_bytes_max else "", Headers())
+
+        problem = ""
+        if len(content) > section.answer_bytes_max:
+            problem = f"the answer has more than {section.answer_bytes_max} bytes"
+        return FetchResponse(response.status, content, problem, Headers())
 
     return send
 
@@ -106,7 +110,7 @@ class RegistryServers:
     """Sends requests to one of a registry's servers, switching to the next after a failure."""
 
     def __init__(self, urls: Sequence[str], send: Send) -> None:
-        self._urls = [each.rstrip("/") for each in urls]
+        self._urls = [url.rstrip("/") for url in urls]
         self._send = send
 
     async def request(
@@ -124,14 +128,15 @@ class RegistryServers:
         url = self._urls[0]
         content = body if body is None or isinstance(body, bytes) else msgspec.json.encode(body)
         try:
-            answer = await self._send(method, url + path, headers, content)
+            response = await self._send(method, url + path, headers, content)
         except FetchFailed as error:
             reason = _describe_error(error)
         else:
-            if not answer.problem and answer.status in (200, *allowed_statuses):
-                return answer
-            error_body = answer.body[:ERROR_BODY_BYTES_MAX].decode("utf-8", "replace").strip()
-            reason = answer.problem or f"status {answer.status}, {error_body!r}"
+            if not response.problem and response.status in (200, *allowed_statuses):
+                return response
+            error_body = response.body[:ERROR_BODY_BYTES_MAX].decode("utf-8", "replace").strip()
+            reason = response.problem or f"status {response.status}, {error_body!r}"
+
         if self._urls[0] == url:
             self._urls.append(self._urls.pop(0))
         raise Unavailable(f"{url}: {reason}")
@@ -139,14 +144,18 @@ class RegistryServers:
 
 def _describe_error(error: FetchFailed) -> str:
     """Describe a failed request, unwrapping the exception that Twisted puts around the cause."""
-    causes = [each.value for each in getattr(error.__cause__, "reasons", ())] or [error.__cause__ or error]
-    late = isinstance(causes[0], defer.CancelledError | defer.TimeoutError | ConnectingCancelledError)
-    return "no answer within registry.timeout_s" if late else str(causes[0]) or type(causes[0]).__name__
+    cause = error.__cause__ or error
+    wrapped_failures = getattr(error.__cause__, "reasons", ())
+    if wrapped_failures:
+        cause = wrapped_failures[0].value
+    if isinstance(cause, defer.CancelledError | defer.TimeoutError | ConnectingCancelledError):
+        return "no answer within registry.timeout_s"
+    return str(cause) or type(cause).__name__
 
 
-def decoded(answer: FetchResponse, response_type: type[T]) -> T:
+def decoded(response: FetchResponse, response_type: type[T]) -> T:
     """Decode a JSON response as ``response_type``. Raises ``Unavailable`` if it does not match."""
     try:
-        return msgspec.json.decode(answer.body, type=response_type)
+        return msgspec.json.decode(response.body, type=response_type)
     except (msgspec.MsgspecError, RecursionError) as error:
         raise Unavailable(f"the registry's answer cannot be read ({error}); is registry.kind right?") from None

@@ -7,8 +7,9 @@ Source: https://kubernetes.io/docs/reference/kubernetes-api/service-resources/en
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterator
 from pathlib import Path
+from typing import NamedTuple
 
 import msgspec
 
@@ -53,20 +54,30 @@ class _Slices(msgspec.Struct):
     items: list[_Slice]
 
 
+class _Candidate(NamedTuple):
+    state: int
+    pod: str
+    instance: Instance
+
+
 class Kubernetes:
     """A ``ServiceCatalog`` backed by the Kubernetes API.
 
     Args:
-        closed: Closes the connections of ``servers``.
+        close_connections: Closes the connections of ``servers``.
         account: The service account directory, with the pod's token and namespace.
     """
 
     def __init__(
-        self, section: Registry, servers: RegistryServers, closed: Callable[[], Awaitable[None]], account: Path
+        self,
+        section: Registry,
+        servers: RegistryServers,
+        close_connections: Callable[[], Awaitable[None]],
+        account: Path,
     ) -> None:
         self._section = section
         self._servers = servers
-        self._closed = closed
+        self._close_connections = close_connections
         self._account = account
 
     async def instances(self, service: str, port_name: str) -> list[Instance]:
@@ -75,25 +86,19 @@ class Kubernetes:
         A pod that is not ready is reported as draining. Other relay nodes still connect to such a pod, but it is not
         sent any calls. If no pod is ready, calls go to the terminating pods that are still serving.
         """
-        namespace = self._section.namespace or self._of_pod("namespace")
-        token = str(self._section.token) or self._of_pod("token")  # read each time, because it is rotated
+        namespace = self._section.namespace or self._read_account_file("namespace")
+        token = str(self._section.token) or self._read_account_file("token")  # read each time, because it is rotated
         path = f"/apis/discovery.k8s.io/v1/namespaces/{namespace}/endpointslices"
         query = f"?labelSelector=kubernetes.io%2Fservice-name%3D{service}"
-        answer = await self._servers.request(b"GET", path + query, {b"Authorization": f"Bearer {token}".encode()})
-        found: list[tuple[int, str, Instance]] = []
-        for each in decoded(answer, _Slices).items:
-            port = next((port.port for port in each.ports or () if not port_name or port.name == port_name), 0)
-            for end in each.endpoints or ():
-                instance = instance_at(end.addresses[0] if end.addresses else "", port or 0, zone=end.zone or "")
-                if instance is not None:
-                    pod = end.target.uid or end.target.name or instance.address
-                    found.append((_state(end.conditions), pod, instance))
+        response = await self._servers.request(b"GET", path + query, {b"Authorization": f"Bearer {token}".encode()})
+        candidates = list(_candidates_in(decoded(response, _Slices), port_name))
+
         # A pod appears once for each address family, and may appear in two slices while it moves between them.
-        found.sort(key=lambda each: (each[0], each[2].address.startswith("[")))
-        usable = min(found[0][0], TERMINATING) if found else READY
+        candidates.sort(key=lambda candidate: (candidate.state, candidate.instance.address.startswith("[")))
+        usable_state = min(candidates[0].state, TERMINATING) if candidates else READY
         pods: dict[str, Instance] = {}
-        for state, pod, instance in found:
-            pods.setdefault(pod, msgspec.structs.replace(instance, draining=state != usable))
+        for state, pod, instance in candidates:
+            pods.setdefault(pod, msgspec.structs.replace(instance, draining=state != usable_state))
         return list(pods.values())
 
     async def register(self, service: str, instance: Instance) -> None:
@@ -104,16 +109,28 @@ class Kubernetes:
 
     async def close(self) -> None:
         """Close all connections."""
-        await self._closed()
+        await self._close_connections()
 
-    def _of_pod(self, name: str) -> str:
+    def _read_account_file(self, name: str) -> str:
         try:
             return (self._account / name).read_text("latin-1").strip()
         except OSError as error:
             raise Unavailable(f"{error.filename}: {error.strerror}; outside a pod set registry.{name}") from None
 
 
-def _state(conditions: _Conditions) -> int:
+def _candidates_in(slices: _Slices, port_name: str) -> Iterator[_Candidate]:
+    for endpoint_slice in slices.items:
+        ports = endpoint_slice.ports or ()
+        number = next((port.port for port in ports if not port_name or port.name == port_name), 0)
+        for endpoint in endpoint_slice.endpoints or ():
+            host = endpoint.addresses[0] if endpoint.addresses else ""
+            instance = instance_at(host, number or 0, zone=endpoint.zone or "")
+            if instance is not None:
+                pod = endpoint.target.uid or endpoint.target.name or instance.address
+                yield _Candidate(_state_of(endpoint.conditions), pod, instance)
+
+
+def _state_of(conditions: _Conditions) -> int:
     if conditions.terminating:
         return TERMINATING if conditions.serving else UNUSABLE
     return UNUSABLE if conditions.ready is False else READY

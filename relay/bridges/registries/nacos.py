@@ -57,15 +57,15 @@ class _Token(msgspec.Struct, rename="camel"):
 class Nacos:
     """A ``KeyValueCatalog`` and ``RecordCatalog`` backed by Nacos.
 
-    The argument ``closed`` is a function that closes the HTTP connections of ``servers``.
+    The argument ``close_connections`` is a function that closes the HTTP connections of ``servers``.
     """
 
     def __init__(
-        self, section: Registry, servers: RegistryServers, closed: Callable[[], Awaitable[None]] | None
+        self, section: Registry, servers: RegistryServers, close_connections: Callable[[], Awaitable[None]] | None
     ) -> None:
         self._section = section
         self._servers = servers
-        self._closed = closed
+        self._close_connections = close_connections
         self._group = section.group or DEFAULT_GROUP
         self._token = ""
         self._registered: tuple[str, Record] | None = None
@@ -76,12 +76,12 @@ class Nacos:
 
     async def records(self, service: str) -> list[Record]:
         """List the healthy, enabled instances of ``service``, with their metadata."""
-        query = self._service(service) | {"clusters": self._section.cluster, "healthyOnly": "false"}
+        query = self._service_parameters(service) | {"clusters": self._section.cluster, "healthyOnly": "false"}
         hosts = decoded(await self._call(b"GET", f"{INSTANCE}/list", query), _Hosts).hosts
-        usable = [each for each in hosts if each.healthy and each.enabled]
-        scale = 1 if all(each.weight.is_integer() for each in usable) else WEIGHT_SCALE
-        found = (record_at(each.ip, each.port, round(each.weight * scale), each.metadata) for each in usable)
-        return [each for each in found if each]
+        usable = [host for host in hosts if host.healthy and host.enabled]
+        scale = 1 if all(host.weight.is_integer() for host in usable) else WEIGHT_SCALE
+        records = (record_at(host.ip, host.port, round(host.weight * scale), host.metadata) for host in usable)
+        return [record for record in records if record]
 
     async def register(self, service: str, instance: Instance) -> None:
         """Register ``instance``, or send its heartbeat."""
@@ -89,11 +89,12 @@ class Nacos:
 
     async def register_record(self, service: str, record: Record) -> None:
         """Send a heartbeat, and register ``record`` if it has changed or the server does not know it."""
-        identity = self._identity(service, record)
+        identity = self._instance_parameters(service, record)
         if self._registered == (service, record):
             heartbeat = decoded(await self._call(b"PUT", f"{INSTANCE}/beat", identity), _HeartbeatResponse)
             if heartbeat.code != UNKNOWN_INSTANCE:
                 return
+
         ttl_ms = round(self._section.ttl_s * 1000)
         metadata = record.metadata | {
             "preserved.heart.beat.interval": str(ttl_ms // 2),
@@ -108,26 +109,31 @@ class Nacos:
         """Deregister this node's instance, if it is registered."""
         registered, self._registered = self._registered, None
         if registered is not None:
-            await self._call(b"DELETE", INSTANCE, self._identity(*registered))
+            await self._call(b"DELETE", INSTANCE, self._instance_parameters(*registered))
 
     async def read(self, key: str) -> bytes | None:
         """Return the configuration with the data ID ``key``, or None if it does not exist."""
         query = {"dataId": key, "group": self._group, "tenant": self._section.namespace}
-        answer = await self._call(b"GET", "/v1/cs/configs", query, allowed_statuses=(NOT_FOUND,))
-        return None if answer.status == NOT_FOUND else answer.body
+        response = await self._call(b"GET", "/v1/cs/configs", query, allowed_statuses=(NOT_FOUND,))
+        return None if response.status == NOT_FOUND else response.body
 
     async def close(self) -> None:
         """Close all connections."""
-        if self._closed is not None:
-            await self._closed()
+        if self._close_connections is not None:
+            await self._close_connections()
 
-    def _service(self, service: str) -> dict[str, object]:
+    def _service_parameters(self, service: str) -> dict[str, object]:
         return {"serviceName": f"{self._group}@@{service}", "namespaceId": self._section.namespace or "public"}
 
-    def _identity(self, service: str, record: Record) -> dict[str, object]:
+    def _instance_parameters(self, service: str, record: Record) -> dict[str, object]:
         host, port = host_and_port(record.address)
         cluster = self._section.cluster or DEFAULT_CLUSTER
-        return self._service(service) | {"ip": host, "port": port, "clusterName": cluster, "ephemeral": "true"}
+        return self._service_parameters(service) | {
+            "ip": host,
+            "port": port,
+            "clusterName": cluster,
+            "ephemeral": "true",
+        }
 
     async def _call(
         self, method: bytes, path: str, parameters: Mapping[str, object], allowed_statuses: Sequence[int] = ()
@@ -150,6 +156,7 @@ class Nacos:
             return await self._servers.request(
                 method, f"{path}?{urlencode({**parameters, **token})}", {}, allowed_statuses=allowed_statuses
             )
+
         # Metadata can exceed the server's limit on the length of a URL, and passwords must stay out of access logs.
         form_headers = {b"Content-Type": b"application/x-www-form-urlencoded"}
         target = f"{path}?{urlencode(token)}" if token else path

@@ -6,7 +6,7 @@ import os
 import socket
 from collections.abc import Callable, Iterable
 from functools import partial
-from typing import Any, Final
+from typing import Final
 from urllib.parse import urlsplit
 
 from twisted.internet.threads import deferToThreadPool
@@ -17,6 +17,7 @@ from relay.config.addresses import written
 from relay.config.registry import Registry
 from relay.errors import Unavailable
 from relay.interfaces import IRegistry
+from relay.util.reactor_interface import IReactor
 
 RENEWALS: Final = 4
 """The number of renewals per ``ttl_s``. There are several, so that one failure does not end the registration."""
@@ -29,42 +30,43 @@ class CatalogNodeDiscovery:
     The catalog's owner is responsible for deregistering this node.
     """
 
-    def __init__(self, section: Registry, catalog: ServiceCatalog, service: str, reactor: Any) -> None:
+    def __init__(self, section: Registry, catalog: ServiceCatalog, service: str, reactor: IReactor) -> None:
         self._section = section
         self._catalog = catalog
         self._service = service
         self._reactor = reactor
         self._host = section.host
-        self._loops: list[Poller] = []
+        self._pollers: list[Poller] = []
 
     def start(self, port: int, found: Callable[[Iterable[str]], object]) -> None:
         """Poll for node addresses, passing them to ``found``. Also register this node, unless ``port`` is 0."""
         section = self._section
-        self._loops = [Poller("looking for nodes", partial(self._poll, found), section.look_s, self._reactor)]
+        self._pollers = [Poller("looking for nodes", partial(self._poll, found), section.look_s, self._reactor)]
         if port:
             every_s = section.ttl_s / RENEWALS
-            self._loops.append(Poller("registering this node", partial(self._register, port), every_s, self._reactor))
-        for each in self._loops:
-            each.start()
+            self._pollers.append(Poller("registering this node", partial(self._register, port), every_s, self._reactor))
+        for poller in self._pollers:
+            poller.start()
 
     def stop(self) -> None:
         """Stop polling and renewing."""
-        for each in self._loops:
-            each.stop()
+        for poller in self._pollers:
+            poller.stop()
 
-    async def _poll(self, found: Callable[[Iterable[str]], object]) -> None:
+    async def _poll(self, on_addresses: Callable[[Iterable[str]], object]) -> None:
         instances = await self._catalog.instances(self._service, self._section.port_name)
-        found([each.address for each in instances[: self._section.instances_max]])
+        on_addresses([instance.address for instance in instances[: self._section.instances_max]])
 
     async def _register(self, port: int) -> None:
-        section, reactor = self._section, self._reactor
+        section = self._section
+        reactor = self._reactor
         if not self._host:
             server = servers_of(section, os.environ)[0]
             self._host = await deferToThreadPool(reactor, reactor.getThreadPool(), own_host, server)
-        own = Instance(
+        instance = Instance(
             written(self._host, port), section.weight, section.zone, section.region, environment=section.environment
         )
-        await self._catalog.register(self._service, own)
+        await self._catalog.register(self._service, instance)
 
 
 def own_host(server: str) -> str:
@@ -74,8 +76,8 @@ def own_host(server: str) -> str:
     """
     parts = urlsplit(server if "//" in server else f"//{server}")
     try:
-        found = socket.getaddrinfo(parts.hostname, parts.port or 443, type=socket.SOCK_DGRAM)
-        family, kind, _, _, address = min(found, key=lambda each: each[0] != socket.AF_INET)
+        candidates = socket.getaddrinfo(parts.hostname, parts.port or 443, type=socket.SOCK_DGRAM)
+        family, kind, _, _, address = min(candidates, key=lambda candidate: candidate[0] != socket.AF_INET)
         with socket.socket(family, kind) as probe:
             probe.connect(address)
             return str(probe.getsockname()[0])

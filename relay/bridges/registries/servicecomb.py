@@ -70,13 +70,15 @@ class _Token(msgspec.Struct):
 class ServiceComb:
     """A ``RecordCatalog`` backed by a service center.
 
-    The argument ``closed`` is a function that closes the HTTP connections of ``servers``.
+    The argument ``close_connections`` is a function that closes the HTTP connections of ``servers``.
     """
 
-    def __init__(self, section: Registry, servers: RegistryServers, closed: Callable[[], Awaitable[None]]) -> None:
+    def __init__(
+        self, section: Registry, servers: RegistryServers, close_connections: Callable[[], Awaitable[None]]
+    ) -> None:
         self._section = section
         self._servers = servers
-        self._closed = closed
+        self._close_connections = close_connections
         self._application = section.group or DEFAULT
         self._token = ""
         self._path = ""
@@ -94,9 +96,12 @@ class ServiceComb:
     async def records(self, service: str, scheme: str = "") -> list[Record]:
         """List the instances that are ``UP``, with their properties."""
         query = urlencode({"appId": self._application, "serviceName": service, "version": "0+"})
-        answer = await self._if_exists(b"GET", f"/instances?{query}")
-        rows = () if answer is None else decoded(answer, _Instances).instances or ()
-        return [each for row in rows if row.status == "UP" and (each := _record(row, scheme))]
+        response = await self._call_if_exists(b"GET", f"/instances?{query}")
+        if response is None:
+            return []
+        rows = decoded(response, _Instances).instances or ()
+        records = [_to_record(row, scheme) for row in rows if row.status == "UP"]
+        return [record for record in records if record is not None]
 
     async def register(self, service: str, instance: Instance) -> None:
         """Register ``instance``, or send its heartbeat."""
@@ -108,7 +113,7 @@ class ServiceComb:
         Register ``record`` if the server does not know it.
         """
         properties = {"weight": str(record.weight)} | record.metadata
-        if not self._path or await self._if_exists(b"PUT", f"{self._path}/heartbeat") is None:
+        if not self._path or await self._call_if_exists(b"PUT", f"{self._path}/heartbeat") is None:
             self._path = await self._create(service, record.address, properties)
         elif properties != self._properties:
             await self._call(b"PUT", f"{self._path}/properties", {"properties": properties})
@@ -118,11 +123,11 @@ class ServiceComb:
         """Deregister this node's instance, if it is registered."""
         path, self._path = self._path, ""
         if path:
-            await self._if_exists(b"DELETE", path)
+            await self._call_if_exists(b"DELETE", path)
 
     async def close(self) -> None:
         """Close all connections."""
-        await self._closed()
+        await self._close_connections()
 
     async def _create(self, service: str, address: str, properties: dict[str, str]) -> str:
         """Register an instance and return its path.
@@ -131,6 +136,7 @@ class ServiceComb:
         """
         microservice = {"appId": self._application, "serviceName": service, "version": VERSION}
         created = decoded(await self._call(b"POST", "/microservices", {"service": microservice}), _CreatedService)
+
         path = f"/microservices/{quote(created.service_id, safe='')}/instances"
         interval_s = math.ceil(self._section.ttl_s / (MISSED_HEARTBEATS + 1))
         instance = {
@@ -143,12 +149,12 @@ class ServiceComb:
         id_ = decoded(await self._call(b"POST", path, {"instance": instance}), _CreatedInstance).instance_id
         return f"{path}/{quote(id_, safe='')}"
 
-    async def _if_exists(self, method: bytes, path: str) -> FetchResponse | None:
+    async def _call_if_exists(self, method: bytes, path: str) -> FetchResponse | None:
         """Make a request, and return None if its microservice or instance does not exist."""
-        answer = await self._call(method, path, allowed_statuses=(BAD_REQUEST,))
-        if answer.status != BAD_REQUEST:
-            return answer
-        error = decoded(answer, _Error)
+        response = await self._call(method, path, allowed_statuses=(BAD_REQUEST,))
+        if response.status != BAD_REQUEST:
+            return response
+        error = decoded(response, _Error)
         if error.error_code not in NOT_FOUND_CODES:
             raise Unavailable(f"ServiceComb: error {error.error_code}, {error.detail or error.error_message!r}")
         return None
@@ -163,6 +169,7 @@ class ServiceComb:
             self._token = decoded(await self._servers.request(b"POST", "/v4/token", headers, login), _Token).token
         if self._token:
             headers[b"Authorization"] = f"Bearer {self._token}".encode()
+
         target = f"/v4/{section.namespace or DEFAULT}/registry{path}"
         try:
             return await self._servers.request(method, target, headers, body, allowed_statuses)
@@ -171,11 +178,11 @@ class ServiceComb:
             raise
 
 
-def _record(row: _Instance, scheme: str) -> Record | None:
+def _to_record(row: _Instance, scheme: str) -> Record | None:
     center = row.data_center_info or _DataCenter()
     location = {name: value for name, value in (("zone", center.available_zone), ("region", center.region)) if value}
     metadata = location | (row.properties or {})
-    endpoint = next((each for each in row.endpoints if not scheme or each.startswith(f"{scheme}://")), "")
+    endpoint = next((url for url in row.endpoints if not scheme or url.startswith(f"{scheme}://")), "")
     try:
         parts = urlsplit(endpoint if "//" in endpoint else f"//{endpoint}")
         return record_at(parts.hostname or "", parts.port or 0, int(metadata.get("weight", 1)), metadata)

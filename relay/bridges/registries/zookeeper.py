@@ -19,6 +19,7 @@ from twisted.python.failure import Failure
 from relay.bridges.registries.base import Instance, Record, instances_in, record_of
 from relay.config.registry import Registry
 from relay.errors import Unavailable
+from relay.util.reactor_interface import IReactor
 
 
 class ZooKeeper:
@@ -27,21 +28,22 @@ class ZooKeeper:
     If a username is configured, the znodes that it creates are read-only for everyone else.
     """
 
-    def __init__(self, section: Registry, reactor: Any) -> None:
+    def __init__(self, section: Registry, reactor: IReactor) -> None:
         self._section = section
         self._reactor = reactor
-        user, password = section.username, str(section.password)
-        quiet = logging.Logger("kazoo", logging.CRITICAL)  # kazoo would log every connection attempt
+        user = section.username
+        password = str(section.password)
+        silent_logger = logging.Logger("kazoo", logging.CRITICAL)  # kazoo would log every connection attempt
         self._client = KazooClient(
             ",".join(section.addresses),
             timeout=section.ttl_s,
-            logger=quiet,
+            logger=silent_logger,
             auth_data=[("digest", f"{user}:{password}")] if user else None,
             connection_retry=KazooRetry(max_tries=-1, max_delay=section.look_s),
         )
-        rights = [make_digest_acl(user, password, all=True), make_acl("world", "anyone", read=True)]
-        self._acl = rights if user else None
-        self._connected: Any = None
+        acl = [make_digest_acl(user, password, all=True), make_acl("world", "anyone", read=True)]
+        self._acl = acl if user else None
+        self._connected_event: Any = None
         self._path = ""
 
     async def instances(self, service: str, port_name: str) -> list[Instance]:
@@ -50,14 +52,19 @@ class ZooKeeper:
 
     async def records(self, service: str) -> list[Record]:
         """Return the data of the znodes under ``service``."""
-        client, path = await self._ready(), f"{self._section.prefix}/{service}"
-        names = sorted(await self._result(client.get_children_async(path)) or ())[: self._section.instances_max]
-        reads = gatherResults([self._result(client.get_async(f"{path}/{each}")) for each in names], consumeErrors=True)
+        client = await self._connected_client()
+        path = f"{self._section.prefix}/{service}"
+        children = await self._to_deferred(client.get_children_async(path))
+        names = sorted(children or ())[: self._section.instances_max]
+
+        reads = gatherResults(
+            [self._to_deferred(client.get_async(f"{path}/{name}")) for name in names], consumeErrors=True
+        )
         try:
-            found = await reads
+            znodes = await reads
         except FirstError as error:
             error.subFailure.raiseException()
-        return [Record(value=read[0] or b"") for read in found if read]
+        return [Record(value=znode[0] or b"") for znode in znodes if znode]
 
     async def register(self, service: str, instance: Instance) -> None:
         """Create the instance's znode, unless this session already owns it."""
@@ -65,47 +72,49 @@ class ZooKeeper:
 
     async def register_record(self, service: str, record: Record) -> None:
         """Create the znode for ``record``. If this session already owns the znode, update its data if necessary."""
-        client = await self._ready()
+        client = await self._connected_client()
         path = self._path = f"{self._section.prefix}/{service}/{record.id}"
-        value, stat = await self._result(client.get_async(path)) or (b"", None)
-        if stat is not None and stat.ephemeralOwner == (client.client_id or (0,))[0]:
+        value, stat = await self._to_deferred(client.get_async(path)) or (b"", None)
+        session_id, _ = client.client_id or (0, b"")
+        if stat is not None and stat.ephemeralOwner == session_id:
             if value != record.value:
-                await self._result(client.set_async(path, record.value))
+                await self._to_deferred(client.set_async(path, record.value))
             return
+
         if stat is not None:  # left by an earlier process whose session has not expired yet
-            await self._result(client.delete_async(path))
-        await self._result(client.ensure_path_async(path.rpartition("/")[0]))
-        await self._result(client.create_async(path, record.value, acl=self._acl, ephemeral=True))
+            await self._to_deferred(client.delete_async(path))
+        await self._to_deferred(client.ensure_path_async(path.rpartition("/")[0]))
+        await self._to_deferred(client.create_async(path, record.value, acl=self._acl, ephemeral=True))
 
     async def withdraw(self) -> None:
         """Delete this node's znode, if connected."""
         path, self._path = self._path, ""
         if path and self._client.connected:
-            await self._result(self._client.delete_async(path))
+            await self._to_deferred(self._client.delete_async(path))
 
     async def close(self) -> None:
         """End the ZooKeeper session."""
-        if self._connected is not None:
-            await deferToThreadPool(self._reactor, self._reactor.getThreadPool(), self._end)
+        if self._connected_event is not None:
+            await deferToThreadPool(self._reactor, self._reactor.getThreadPool(), self._close_in_thread)
 
-    def _end(self) -> None:
+    def _close_in_thread(self) -> None:
         self._client.stop()
         self._client.close()
 
-    async def _ready(self) -> Any:
+    async def _connected_client(self) -> Any:
         """Return the kazoo client, or raise ``Unavailable`` if it is disconnected.
 
         A disconnected client must not be used, because it would queue requests without limit.
         """
-        if self._connected is None:
-            self._connected = self._client.start_async()
+        if self._connected_event is None:
+            self._connected_event = self._client.start_async()
             pool = self._reactor.getThreadPool()
-            await deferToThreadPool(self._reactor, pool, self._connected.wait, self._section.timeout_s)
+            await deferToThreadPool(self._reactor, pool, self._connected_event.wait, self._section.timeout_s)
         if not self._client.connected:
             raise Unavailable(f"no connection to ZooKeeper at {', '.join(self._section.addresses)}")
         return self._client
 
-    def _result(self, async_result: Any) -> Deferred[Any]:
+    def _to_deferred(self, async_result: Any) -> Deferred[Any]:
         waiting: Deferred[Any] = Deferred()
 
         def complete() -> None:

@@ -33,27 +33,43 @@ class InstanceBalancer:
 
     def update(self, instances: Iterable[Instance]) -> None:
         """Replace the set of instances. New ones start out as unhealthy."""
-        before, self.known = self.known, {}
-        for each in instances:
-            known = self.known[each.address] = before.get(each.address) or InstanceState(each, healthy=False)
-            known.instance = each
+        previous, self.known = self.known, {}
+        for instance in instances:
+            state = self.known[instance.address] = previous.get(instance.address) or InstanceState(
+                instance, healthy=False
+            )
+            state.instance = instance
 
     def usable(self) -> list[InstanceState]:
         """Return the instances that may receive calls."""
-        healthy = (each for each in self.known.values() if each.healthy)
-        return [each for each in healthy if each.instance.weight and not each.instance.draining]
+        healthy = (state for state in self.known.values() if state.healthy)
+        return [state for state in healthy if state.instance.weight and not state.instance.draining]
 
     def choose(self, tried: Container[InstanceState] = ()) -> InstanceState | None:
         """Return the next instance that is not in ``tried``, or None if there is none."""
-        usable = [each for each in self.usable() if each not in tried]
-        near = [each for each in usable if self._region and each.instance.region == self._region]
-        # Zones in different regions may share a name. Kubernetes reports only the zone.
-        zones = [each for each in usable if not self._region or each.instance.region in ("", self._region)]
-        candidates = [each for each in zones if self._zone and each.instance.zone == self._zone] or near or usable
+        usable = [state for state in self.usable() if state not in tried]
+        candidates = self._nearest(usable)
         if not candidates:
             return None
-        for each in candidates:
-            each.credit += each.instance.weight
-        chosen = max(candidates, key=lambda each: each.credit)
-        chosen.credit -= sum(each.instance.weight for each in candidates)
+
+        for state in candidates:
+            state.credit += state.instance.weight
+        chosen = max(candidates, key=lambda state: state.credit)
+        chosen.credit -= sum(state.instance.weight for state in candidates)
         return chosen
+
+    def _nearest(self, states: list[InstanceState]) -> list[InstanceState]:
+        """Return the instances in this node's zone, or else those in its region, or else all of them."""
+        if self._zone:
+            in_zone = [state for state in states if state.instance.zone == self._zone]
+            if self._region:
+                # Zones in different regions may share a name. Kubernetes reports only the zone.
+                in_zone = [state for state in in_zone if state.instance.region in ("", self._region)]
+            if in_zone:
+                return in_zone
+
+        if self._region:
+            in_region = [state for state in states if state.instance.region == self._region]
+            if in_region:
+                return in_region
+        return states

@@ -35,6 +35,7 @@ from relay.config.addresses import host_and_port
 from relay.config.registry import OutsideService
 from relay.http2 import status
 from relay.util.backoff import Backoff
+from relay.util.reactor_interface import IReactor
 from relay.wire import kinds
 from relay.wire.grpc_lengths import PREFIX, framed, taken
 from relay.wire.message import Message
@@ -62,7 +63,7 @@ class _Call:
     response_body: bytearray = attrs.field(factory=bytearray)
 
 
-class _Draining(H2ConnectionStateMachine):
+class _IgnoreGoaway(H2ConnectionStateMachine):
     """Makes h2 ignore GOAWAY frames.
 
     A draining server still sends responses after its GOAWAY, but h2 would reject them.
@@ -83,9 +84,9 @@ class _Connection(Protocol):
         self.ending = False  # whether it has stopped accepting calls
         self.connecting: Deferred[Any] | None = None
         self._bytes_max = bytes_max
-        self._engine = H2Connection()
-        self._engine.state_machine = _Draining()
-        self._ready = False
+        self._h2 = H2Connection()
+        self._h2.state_machine = _IgnoreGoaway()
+        self._has_settings = False
         self._waiting: list[_Call] = []
         self._calls: dict[int, _Call] = {}
 
@@ -101,47 +102,50 @@ class _Connection(Protocol):
         self.ending = True
         self._flush()
 
-    def lose(self, reason: str) -> None:
+    def fail_all(self, reason: str) -> None:
         """Fail all calls and close the connection."""
         self.ending = True
-        calls, self._waiting, self._calls = [*self._waiting, *self._calls.values()], [], {}
+        calls = [*self._waiting, *self._calls.values()]
+        self._waiting = []
+        self._calls = {}
         for call in calls:
-            call.done.errback(
-                errors.ProviderLost("the service has not answered") if call.stream else InstanceUnreachable(reason)
-            )
+            if call.stream:
+                call.done.errback(errors.ProviderLost("the service has not answered"))
+            else:
+                call.done.errback(InstanceUnreachable(reason))
         self._flush()
 
     # --- Protocol ---------------------------------------------------------------------------------------------------
 
     def connectionMade(self) -> None:
         """Send the HTTP/2 connection preface."""
-        self._engine.initiate_connection()
+        self._h2.initiate_connection()
         self._flush()
 
     def dataReceived(self, data: bytes) -> None:
         """Process incoming HTTP/2 frames."""
         try:
-            happened = self._engine.receive_data(data)
+            received_events = self._h2.receive_data(data)
         except H2Error as error:
-            self.lose(f"it does not speak HTTP/2: {error}")
+            self.fail_all(f"it does not speak HTTP/2: {error}")
             return
-        for event in happened:
+        for event in received_events:
             self._handle_event(event)
         self._flush()
 
     def connectionLost(self, reason: Failure = connectionDone) -> None:
         """Fail all outstanding calls."""
         self.transport = None
-        self.lose(reason.getErrorMessage())
+        self.fail_all(reason.getErrorMessage())
 
     def _handle_event(self, event: events.Event) -> None:
         call = self._calls.get(getattr(event, "stream_id", 0))
         if isinstance(event, events.RemoteSettingsChanged):
-            self._ready = True
+            self._has_settings = True
         elif isinstance(event, events.ConnectionTerminated):
             self._handle_goaway(event.last_stream_id or 0)
         elif isinstance(event, events.DataReceived):
-            self._engine.acknowledge_received_data(event.flow_controlled_length, event.stream_id)
+            self._h2.acknowledge_received_data(event.flow_controlled_length, event.stream_id)
             if call is not None:
                 call.response_body += event.data
                 if len(call.response_body) > PREFIX.size + self._bytes_max:
@@ -156,12 +160,10 @@ class _Connection(Protocol):
             defer.execute(_message_of, call, self._bytes_max).chainDeferred(call.done)
         elif isinstance(event, events.StreamReset):
             del self._calls[call.stream]
-            processed = event.error_code != ErrorCodes.REFUSED_STREAM
-            call.done.errback(
-                errors.ProviderLost("the service reset the call")
-                if processed
-                else _NotProcessed("it refused the stream")
-            )
+            if event.error_code == ErrorCodes.REFUSED_STREAM:
+                call.done.errback(_NotProcessed("it refused the stream"))
+            else:
+                call.done.errback(errors.ProviderLost("the service reset the call"))
 
     def _handle_goaway(self, last: int) -> None:
         """Handle a GOAWAY.
@@ -170,9 +172,9 @@ class _Connection(Protocol):
         retried.
         """
         self.ending = True
-        left, self._waiting = self._waiting, []
-        left += [self._calls.pop(stream) for stream in list(self._calls) if stream > last]
-        for call in left:
+        unprocessed, self._waiting = self._waiting, []
+        unprocessed += [self._calls.pop(stream) for stream in list(self._calls) if stream > last]
+        for call in unprocessed:
             call.done.errback(_NotProcessed("it is going away"))
 
     def _cancel(self, call: _Call) -> None:
@@ -180,15 +182,15 @@ class _Connection(Protocol):
             self._waiting.remove(call)
         elif self._calls.pop(call.stream, None) is not None:
             with suppress(StreamClosedError):  # closed by a frame whose event has not been handled yet
-                self._engine.reset_stream(call.stream, ErrorCodes.CANCEL)
+                self._h2.reset_stream(call.stream, ErrorCodes.CANCEL)
         self._flush()
 
     def _flush(self) -> None:
-        engine = self._engine
+        h2 = self._h2
         if self.transport is not None:
             with suppress(StreamClosedError):  # as in _cancel; the rest is sent after that event
                 self._send()
-            self.transport.write(engine.data_to_send())
+            self.transport.write(h2.data_to_send())
         if self.ending and not self._calls and not self._waiting:
             if self.transport is not None:
                 self.transport.abortConnection()  # type: ignore[attr-defined]  # all stream transports have it
@@ -196,18 +198,23 @@ class _Connection(Protocol):
                 self.connecting.cancel()
 
     def _send(self) -> None:
-        engine = self._engine
-        limit = engine.remote_settings.max_concurrent_streams
-        while self._ready and self._waiting and engine.open_outbound_streams < limit:
+        h2 = self._h2
+        limit = h2.remote_settings.max_concurrent_streams
+        while self._has_settings and self._waiting and h2.open_outbound_streams < limit:
             call = self._waiting.pop(0)
-            call.stream = engine.get_next_available_stream_id()
+            call.stream = h2.get_next_available_stream_id()
             self._calls[call.stream] = call
-            self.ending = self.ending or call.stream > STREAM_ID_MAX
-            engine.send_headers(call.stream, call.headers)
+            if call.stream > STREAM_ID_MAX:
+                self.ending = True
+            h2.send_headers(call.stream, call.headers)
+
         for call in self._calls.values():
-            while call.unsent and (room := engine.local_flow_control_window(call.stream)) > 0:
-                size = min(room, engine.max_outbound_frame_size)
-                engine.send_data(call.stream, bytes(call.unsent[:size]), end_stream=len(call.unsent) <= size)
+            while call.unsent:
+                window = h2.local_flow_control_window(call.stream)
+                if window <= 0:
+                    break
+                size = min(window, h2.max_outbound_frame_size)
+                h2.send_data(call.stream, bytes(call.unsent[:size]), end_stream=len(call.unsent) <= size)
                 call.unsent = call.unsent[size:]
 
 
@@ -219,12 +226,13 @@ def _message_of(call: _Call, bytes_max: int) -> bytes:
     grpc_status = call.response_headers.get(b"grpc-status", b"")
     if not grpc_status.isdigit() or len(grpc_status) > 2:
         raise errors.ProviderLost("the service's response has no gRPC status")
-    if code := int(grpc_status):
-        text = unquote(
-            call.response_headers.get(b"grpc-message", b"")[: status.STATUS_MESSAGE_BYTES_MAX].decode("latin-1")
-        )
+    code = int(grpc_status)
+    if code:
+        quoted = call.response_headers.get(b"grpc-message", b"")[: status.STATUS_MESSAGE_BYTES_MAX]
+        text = unquote(quoted.decode("latin-1"))
         number = errors.APPLICATION_CODE_MIN + code
         raise errors.ApplicationError(text or f"status {code}", app_code=number, temporary=code in TEMPORARY)
+
     try:
         (message,) = taken(call.response_body, bytes_max)
     except (errors.RemoteProtocolError, ValueError):
@@ -235,7 +243,7 @@ def _message_of(call: _Call, bytes_max: int) -> bytes:
 class GrpcServiceClient:
     """A ``ServiceClient`` for gRPC. ``trust`` comes from ``relay.bridges.registries.http_client.authorities``."""
 
-    def __init__(self, service: OutsideService, trust: Any, reactor: Any) -> None:
+    def __init__(self, service: OutsideService, trust: Any, reactor: IReactor) -> None:
         self._service = service
         self._trust = trust
         self._reactor = reactor
@@ -256,14 +264,15 @@ class GrpcServiceClient:
 
     def retain(self, addresses: Container[str]) -> None:
         """Gracefully close the connections to all instances not in ``addresses``."""
-        for address in [each for each in self._connections if each not in addresses]:
+        obsolete = [address for address in self._connections if address not in addresses]
+        for address in obsolete:
             self._connections.pop(address).end()
 
     async def close(self) -> None:
         """Gracefully close all connections."""
         self.retain(())
 
-    async def _request(self, address: str, path: str, more: dict[bytes, bytes], body: bytes) -> bytes:
+    async def _request(self, address: str, path: str, metadata: dict[bytes, bytes], body: bytes) -> bytes:
         """Make a call, retrying with backoff while the server declines to process it.
 
         A healthy server may decline a call for two reasons. First, it may still be counting a finished call against its
@@ -273,13 +282,13 @@ class GrpcServiceClient:
         backoff = Backoff(RETRY_S)
         while True:
             try:
-                return await self._request_once(address, path, more, body)
+                return await self._request_once(address, path, metadata, body)
             except _NotProcessed:
                 if 2 * backoff.delay_s > self._service.timeout_s:
                     raise
             await deferLater(self._reactor, backoff.next_s())
 
-    async def _request_once(self, address: str, path: str, more: dict[bytes, bytes], body: bytes) -> bytes:
+    async def _request_once(self, address: str, path: str, metadata: dict[bytes, bytes], body: bytes) -> bytes:
         service = self._service
         headers = [
             (b":method", b"POST"),
@@ -289,15 +298,17 @@ class GrpcServiceClient:
             (b"te", b"trailers"),
             (b"content-type", b"application/grpc"),
             (b"grpc-timeout", b"%dS" % math.ceil(service.timeout_s)),
-            *more.items(),
+            *metadata.items(),
         ]
+
         connection = self._connections.get(address)
-        fresh = connection is None or connection.ending
-        if connection is None or fresh:
+        needs_connection = connection is None or connection.ending
+        if connection is None or needs_connection:
             connection = self._connections[address] = _Connection(service.reply_bytes_max)
         response = connection.call(headers, body).addTimeout(service.timeout_s, self._reactor)
-        if fresh:
+        if needs_connection:
             self._connect(address, connection)
+
         try:
             return await response
         except defer.TimeoutError:
@@ -310,4 +321,4 @@ class GrpcServiceClient:
         if self._service.tls:
             endpoint = wrapClientTLS(optionsForClientTLS(host, self._trust, acceptableProtocols=[b"h2"]), endpoint)
         connecting = connection.connecting = connectProtocol(endpoint, connection)
-        connecting.addErrback(lambda failure: connection.lose(failure.getErrorMessage()))
+        connecting.addErrback(lambda failure: connection.fail_all(failure.getErrorMessage()))

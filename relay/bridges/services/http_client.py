@@ -46,33 +46,38 @@ class HttpServiceClient:
         """
         headers = {**headers, b"content-type": TYPES.get(message.codec, TYPES[kinds.RAW])}
         try:
-            answer = await self._client.send(b"POST", f"{self._scheme}://{address}{path}", headers, bytes(message.body))
+            response = await self._client.send(
+                b"POST", f"{self._scheme}://{address}{path}", headers, bytes(message.body)
+            )
         except FetchFailed as error:
             if isinstance(error.__cause__, ConnectError | DNSLookupError):
                 raise InstanceUnreachable(str(error)) from None
             if isinstance(error.__cause__, ConnectingCancelledError):
                 raise errors.ProviderLost("the service did not accept the connection in time") from None
             raise errors.ProviderLost("the service has not answered") from None
-        if not 200 <= answer.status < 300:
-            error_body = answer.body[:ERROR_BODY_BYTES_MAX].decode("utf-8", "replace").strip()
+
+        if not 200 <= response.status < 300:
+            error_body = response.body[:ERROR_BODY_BYTES_MAX].decode("utf-8", "replace").strip()
             raise errors.ApplicationError(
-                error_body or f"status {answer.status}",
-                app_code=errors.APPLICATION_CODE_MIN + answer.status,
-                temporary=answer.status in TEMPORARY,
+                error_body or f"status {response.status}",
+                app_code=errors.APPLICATION_CODE_MIN + response.status,
+                temporary=response.status in TEMPORARY,
             )
-        if answer.problem:
-            raise errors.ProviderLost(f"bad response from the service: {answer.problem}")
-        media = (answer.headers.getRawHeaders(b"content-type") or [b""])[0].partition(b";")[0].strip().lower()
+        if response.problem:
+            raise errors.ProviderLost(f"bad response from the service: {response.problem}")
+
+        content_types = response.headers.getRawHeaders(b"content-type") or [b""]
+        media = content_types[0].partition(b";")[0].strip().lower()
         codec = kinds.JSON if media.endswith(b"+json") else _CODECS.get(media, kinds.RAW)
-        return answer.body, codec if answer.body else kinds.RAW
+        return response.body, codec if response.body else kinds.RAW
 
     async def is_healthy(self, address: str, path: str) -> bool:
         """Return whether a GET of ``path`` has a 2xx status."""
         try:
-            answer = await self._client.send(b"GET", f"{self._scheme}://{address}{path}", {}, None)
+            response = await self._client.send(b"GET", f"{self._scheme}://{address}{path}", {}, None)
         except FetchFailed:
             return False
-        return 200 <= answer.status < 300
+        return 200 <= response.status < 300
 
     def retain(self, addresses: Container[str]) -> None:
         """Do nothing; idle connections time out on their own."""

@@ -11,6 +11,7 @@ from typing import Any, Final, Protocol
 from urllib.parse import quote
 
 from twisted.internet.defer import CancelledError, Deferred, DeferredList
+from twisted.internet.interfaces import IReactorTime
 from twisted.logger import Logger
 from twisted.python.failure import Failure
 from zope.interface import implementer
@@ -65,55 +66,59 @@ class ServiceProvider:
     """Discovers, health-checks and calls the instances of one service. ``outcomes`` counts calls by result."""
 
     def __init__(
-        self, service: OutsideService, registry: Registry, catalog: ServiceDirectory, calls: ServiceClient, clock: Any
+        self,
+        service: OutsideService,
+        registry: Registry,
+        catalog: ServiceDirectory,
+        client: ServiceClient,
+        clock: IReactorTime,
     ) -> None:
-        # ``clock`` provides IReactorTime.
         self.name = service.name
         self.instances = InstanceBalancer(registry.zone, registry.region)
         self.outcomes = dict.fromkeys(OUTCOMES, 0)
         self._service = service
         self._registry = registry
         self._catalog = catalog
-        self._calls = calls
+        self._client = client
         self._clock = clock
-        self._paths = {each.name: each.path for each in service.procedures}
+        self._paths = {procedure.name: procedure.path for procedure in service.procedures}
         self._in_flight: set[Deferred[Any]] = set()
         self._shares = FairShare(service.client_percent)
-        self._loops = (
+        self._pollers = (
             Poller(f"looking for the service {self.name}", self._refresh, registry.look_s, clock),
             Poller(f"checking the service {self.name}", self._check_all, registry.look_s, clock),
         )
 
     def start(self) -> None:
         """Start discovery and health checks."""
-        for each in self._loops:
-            each.start()
+        for poller in self._pollers:
+            poller.start()
 
     async def stop(self) -> None:
         """Stop polling, cancel the calls in flight and close all connections."""
-        for each in self._loops:
-            each.stop()
-        for waiting in list(self._in_flight):
-            waiting.cancel()
-        await self._calls.close()
+        for poller in self._pollers:
+            poller.stop()
+        for call in list(self._in_flight):
+            call.cancel()
+        await self._client.close()
 
     # --- ILocalProvider -----------------------------------------------------------------------------------------------
 
     def pull(self, session: Session, message: Message, answer: IResponder) -> None:
         """Forward a call to an instance and relay its response."""
         try:
-            waiting = self._begin(session, message)
+            call = self._start_call(session, message)
         except errors.RelayError as error:
             answer.fail(error)
             return
-        answer.on_cancel = waiting.cancel
-        waiting.addCallbacks(lambda found: answer.reply(*found), lambda failure: answer.fail(_error_of(failure)))
+        answer.on_cancel = call.cancel
+        call.addCallbacks(lambda response: answer.reply(*response), lambda failure: answer.fail(_error_of(failure)))
 
     def push(self, session: Session, message: Message) -> None:
         """Forward a one-way message to an instance. The response is counted in the metrics, and then discarded."""
-        self._begin(session, message).addErrback(_error_of)
+        self._start_call(session, message).addErrback(_error_of)
 
-    def _begin(self, session: Session, message: Message) -> Deferred[tuple[bytes, int]]:
+    def _start_call(self, session: Session, message: Message) -> Deferred[tuple[bytes, int]]:
         if len(self._in_flight) >= self._service.calls_max:
             self.outcomes["refused"] += 1
             raise errors.Full(f"{len(self._in_flight)} calls to the service {self.name} are in flight (its calls_max)")
@@ -121,31 +126,36 @@ class ServiceProvider:
         if self._shares.is_used_up(client, self._service.calls_max):
             self.outcomes["refused"] += 1
             raise errors.Full(f"the caller has too many calls to {self.name} in flight (its client_percent)")
-        waiting = Deferred.fromCoroutine(self._call(_headers(session, message), message))
-        self._in_flight.add(waiting)
+
+        call = Deferred.fromCoroutine(self._call(_caller_headers(session, message), message))
+        self._in_flight.add(call)
         self._shares.add(client, 1)
 
         def ended(result: Any) -> Any:
-            self._in_flight.discard(waiting)
+            self._in_flight.discard(call)
             self._shares.add(client, -1)
             return result
 
-        return waiting.addBoth(ended)
+        return call.addBoth(ended)
 
     async def _call(self, headers: dict[bytes, bytes], message: Message) -> tuple[bytes, int]:
         tried: list[InstanceState] = []
-        while len(tried) < ATTEMPTS_MAX and (known := self.instances.choose(tried)):
-            tried.append(known)
+        while len(tried) < ATTEMPTS_MAX:
+            state = self.instances.choose(tried)
+            if state is None:
+                break
+            tried.append(state)
             try:
-                found = await self._calls.call(known.instance.address, self._paths[message.name], headers, message)
+                response = await self._client.call(state.instance.address, self._paths[message.name], headers, message)
             except InstanceUnreachable as error:
-                self._mark(known, False, str(error))
+                self._set_health(state, False, str(error))
                 continue
             except errors.RelayError as error:
                 self.outcomes["lost" if isinstance(error, errors.ProviderLost) else "failed"] += 1
                 raise
             self.outcomes["answered"] += 1
-            return found
+            return response
+
         self.outcomes["refused"] += 1
         raise errors.NoProvider(f"the service {self.name} has no healthy instance")
 
@@ -153,51 +163,53 @@ class ServiceProvider:
 
     async def _refresh(self) -> None:
         """Refresh the instances from the registry. If that fails, the current ones stay in use."""
-        found = await self._catalog.instances(self.name, self._service.port_name)
-        before = set(self.instances.known)
-        self.instances.update(found[: self._registry.instances_max])
-        self._calls.retain(self.instances.known)
-        await self._check([each for address, each in self.instances.known.items() if address not in before])
+        instances = await self._catalog.instances(self.name, self._service.port_name)
+        old_addresses = set(self.instances.known)
+        self.instances.update(instances[: self._registry.instances_max])
+        self._client.retain(self.instances.known)
+        await self._check_health(
+            [state for address, state in self.instances.known.items() if address not in old_addresses]
+        )
 
     async def _check_all(self) -> None:
-        await self._check(list(self.instances.known.values()))
+        await self._check_health(list(self.instances.known.values()))
 
-    async def _check(self, instances: list[InstanceState]) -> None:
+    async def _check_health(self, instances: list[InstanceState]) -> None:
         path = self._service.health
 
-        async def check(known: InstanceState) -> None:
+        async def check(state: InstanceState) -> None:
             if not path:
-                known.healthy = True  # without a health check, the next call is the test
+                state.healthy = True  # without a health check, the next call is the test
                 return
-            health_check = Deferred.fromCoroutine(self._calls.is_healthy(known.instance.address, path))
+            health_check = Deferred.fromCoroutine(self._client.is_healthy(state.instance.address, path))
             health_check.addTimeout(self._registry.timeout_s, self._clock, lambda result, _: result is True)
-            self._mark(known, await health_check, f"{path} failed its health check")
+            self._set_health(state, await health_check, f"{path} failed its health check")
 
-        await DeferredList([Deferred.fromCoroutine(check(each)) for each in instances], consumeErrors=True)
+        await DeferredList([Deferred.fromCoroutine(check(state)) for state in instances], consumeErrors=True)
 
-    def _mark(self, known: InstanceState, healthy: bool, reason: str) -> None:
-        if known.healthy and not healthy:
+    def _set_health(self, state: InstanceState, healthy: bool, reason: str) -> None:
+        if state.healthy and not healthy:
             log.warn(
                 "service {name}: {at} gets no calls for now: {why}",
                 name=self.name,
-                at=known.instance.address,
+                at=state.instance.address,
                 why=reason,
             )
-        known.healthy = healthy
+        state.healthy = healthy
 
 
-def _headers(session: Session, message: Message) -> dict[bytes, bytes]:
+def _caller_headers(session: Session, message: Message) -> dict[bytes, bytes]:
     """Build the headers that identify the caller and the trace.
 
     The realm, user and session are percent-encoded, because they may contain any character.
     """
-    headers = {b"relay-realm": session.realm.name, b"relay-user": session.user, b"relay-session": session.id}
-    found = {name: quote(value, safe="@:").encode() for name, value in headers.items()}
+    identity = {b"relay-realm": session.realm.name, b"relay-user": session.user, b"relay-session": session.id}
+    headers = {name: quote(value, safe="@:").encode() for name, value in identity.items()}
     for name, field in _TRACE:
         value = message.get(field)
         if value and value.isascii() and value.isprintable():
-            found[name] = value.strip().encode()
-    return found
+            headers[name] = value.strip().encode()
+    return headers
 
 
 def _error_of(failure: Failure) -> errors.RelayError:

@@ -32,13 +32,17 @@ from relay import errors
 from relay.bridges.services.provider import InstanceUnreachable
 from relay.config.addresses import host_and_port
 from relay.config.registry import OutsideService
+from relay.util.reactor_interface import IReactor
 from relay.wire import kinds
 from relay.wire.message import Message
 
 HEADER: Final = Struct(">BBBBQI")
 LENGTH: Final = Struct(">I")
 MAGIC: Final = 0x08
-RESPONSE, HEARTBEAT, COMPRESSION, STATUS = 0x80, 0x40, 0x1C, 0x03
+RESPONSE: Final = 0x80
+HEARTBEAT: Final = 0x40
+COMPRESSION: Final = 0x1C
+STATUS: Final = 0x03
 """The bit masks for the flags byte.
 
 A server compresses a response only if the request was compressed, and relay never compresses requests.
@@ -54,7 +58,7 @@ ENVELOPE_BYTES_MAX: Final = 65_536
 class RpcxServiceClient:
     """A ``ServiceClient`` for rpcx. ``trust`` comes from ``relay.bridges.registries.http_client.authorities``."""
 
-    def __init__(self, service: OutsideService, trust: Any, reactor: Any) -> None:
+    def __init__(self, service: OutsideService, trust: Any, reactor: IReactor) -> None:
         self._service = service
         self._trust = trust
         self._reactor = reactor
@@ -66,20 +70,21 @@ class RpcxServiceClient:
             raise errors.BadBody(f"{message.name} is an rpcx method: the body must be JSON, msgpack, protobuf or raw")
         service, _, method = path[1:].encode().rpartition(b"/")
         metadata = headers | {TIMEOUT_KEY: b"%d" % math.ceil(self._service.timeout_s * 1000)}
-        parts = _join((service, method, _join(chain(*metadata.items())), bytes(message.body)))
+        parts = _pack_strings((service, method, _pack_strings(chain(*metadata.items())), bytes(message.body)))
         return await self._request(address, 0, SERIALIZATIONS[message.codec], parts), message.codec
 
     async def is_healthy(self, address: str, path: str) -> bool:
         """Return whether the instance answers a heartbeat."""
         try:
-            await self._request(address, HEARTBEAT, 0, _join([b""] * 4))
+            await self._request(address, HEARTBEAT, 0, _pack_strings([b""] * 4))
         except (InstanceUnreachable, errors.RelayError):
             return False
         return True
 
     def retain(self, addresses: Container[str]) -> None:
         """Gracefully close the connections to all instances not in ``addresses``."""
-        for address in [each for each in self._connections if each not in addresses]:
+        obsolete = [address for address in self._connections if address not in addresses]
+        for address in obsolete:
             self._connections.pop(address).end()
 
     async def close(self) -> None:
@@ -89,12 +94,13 @@ class RpcxServiceClient:
     async def _request(self, address: str, flags: int, serialization: int, parts: bytes) -> bytes:
         service = self._service
         connection = self._connections.get(address)
-        fresh = connection is None or connection.ending
-        if connection is None or fresh:
+        needs_connection = connection is None or connection.ending
+        if connection is None or needs_connection:
             connection = self._connections[address] = _Connection(service)
         response = connection.call(flags, serialization, parts).addTimeout(service.timeout_s, self._reactor)
-        if fresh:
+        if needs_connection:
             self._connect(address, connection)
+
         try:
             return await response
         except defer.TimeoutError:
@@ -134,7 +140,8 @@ class _Connection(Protocol):
 
     def call(self, flags: int, serialization: int, parts: bytes) -> Deferred[bytes]:
         """Send a request. The Deferred fires with the response's payload."""
-        sequence = self._sequence = self._sequence + 1
+        self._sequence += 1
+        sequence = self._sequence
         response = self._pending[sequence] = Deferred[bytes](lambda _: self._remove_pending(sequence))
         self._unsent[sequence] = HEADER.pack(MAGIC, 0, flags, serialization, sequence, len(parts)) + parts
         self._flush()
@@ -181,13 +188,14 @@ class _Connection(Protocol):
                 if magic != MAGIC:
                     raise errors.RemoteProtocolError("the service does not speak rpcx")
                 if size > self._service.reply_bytes_max + ENVELOPE_BYTES_MAX:
-                    raise errors.RemoteProtocolError(self._too_large())
+                    raise errors.RemoteProtocolError(self._too_large_message())
                 if len(buffer) < HEADER.size + size:
                     break
+
                 parts = bytes(buffer[HEADER.size : HEADER.size + size])
                 del buffer[: HEADER.size + size]
                 if flags & RESPONSE and sequence in self._pending:
-                    self._complete(sequence, flags, _split(parts))
+                    self._complete(sequence, flags, _unpack_strings(parts))
         except errors.RemoteProtocolError as error:
             buffer.clear()
             self._fail(str(error), str(error))
@@ -201,23 +209,27 @@ class _Connection(Protocol):
     def _complete(self, sequence: int, flags: int, parts: list[bytes]) -> None:
         if len(parts) != 4 or flags & COMPRESSION:
             raise errors.RemoteProtocolError("the service sent a malformed or compressed response")
-        strings, payload = _split(parts[2]), parts[3]
+        _, _, packed_metadata, payload = parts
+        strings = _unpack_strings(packed_metadata)
+
         response = self._pending.pop(sequence)
         if flags & STATUS:
-            text = dict(zip(strings[::2], strings[1::2], strict=False)).get(ERROR_KEY) or b"the call failed"
+            metadata = dict(zip(strings[::2], strings[1::2], strict=False))
+            text = metadata.get(ERROR_KEY) or b"the call failed"
             message = text[:ERROR_BYTES_MAX].decode("utf-8", "replace")
             response.errback(errors.ApplicationError(message, app_code=errors.APPLICATION_CODE_MIN))
         elif len(payload) > self._service.reply_bytes_max:
-            response.errback(errors.ProviderLost(self._too_large()))
+            response.errback(errors.ProviderLost(self._too_large_message()))
         else:
             response.callback(payload)
 
-    def _too_large(self) -> str:
+    def _too_large_message(self) -> str:
         return f"the answer has more than {self._service.reply_bytes_max} bytes"
 
     def _fail(self, if_unsent: str, if_sent: str) -> None:
         self.ending = True
-        pending, unsent, self._pending, self._unsent = self._pending, self._unsent, {}, {}
+        pending, self._pending = self._pending, {}
+        unsent, self._unsent = self._unsent, {}
         for sequence, response in pending.items():
             response.errback(InstanceUnreachable(if_unsent) if sequence in unsent else errors.ProviderLost(if_sent))
 
@@ -230,7 +242,8 @@ class _Connection(Protocol):
         """Write the waiting calls. If the connection is ending and has no calls left, close it."""
         transport: Any = self.transport
         while self._established and self._unsent and not self._paused:
-            transport.write(self._unsent.pop(next(iter(self._unsent))))
+            oldest = next(iter(self._unsent))
+            transport.write(self._unsent.pop(oldest))
         if self.ending and not self._pending:
             if transport is not None:
                 transport.abortConnection()
@@ -238,18 +251,19 @@ class _Connection(Protocol):
                 self.connecting.cancel()
 
 
-def _join(strings: Iterable[bytes]) -> bytes:
+def _pack_strings(strings: Iterable[bytes]) -> bytes:
     """Concatenate strings, each preceded by its length."""
-    return b"".join(LENGTH.pack(len(each)) + each for each in strings)
+    return b"".join(LENGTH.pack(len(string)) + string for string in strings)
 
 
-def _split(data: bytes) -> list[bytes]:
+def _unpack_strings(data: bytes) -> list[bytes]:
     """Split length-prefixed strings. Raises ``RemoteProtocolError`` if the last one is incomplete."""
-    strings, at = [], 0
-    while at < len(data):
-        start = at + LENGTH.size
-        at = start + int.from_bytes(data[at:start])
-        if at > len(data):
+    strings = []
+    offset = 0
+    while offset < len(data):
+        start = offset + LENGTH.size
+        offset = start + int.from_bytes(data[offset:start])
+        if offset > len(data):
             raise errors.RemoteProtocolError("the service sent a truncated response")
-        strings.append(data[start:at])
+        strings.append(data[start:offset])
     return strings

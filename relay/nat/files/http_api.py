@@ -24,21 +24,21 @@ from urllib.parse import quote
 from relay import errors
 from relay.core.auth.grant import check_login
 from relay.core.identity import Identity
-from relay.http import static_memory as tags
 from relay.http.message import NO_STORE, Handler, Headers, HttpError, Request, Response, RouteLimits
 from relay.http.site import Route
+from relay.http.static_memory import etag_matches
 from relay.nat.files.partial_file import PartialFile
 from relay.nat.files.store import PATH, FileRepository, StoredFile
 from relay.wire.files import PIECE_BYTES, SIZE_MAX, safe_file_name
 
 VERSION: Final = b"1.0.0"
-DATA: Final = b"application/offset+octet-stream"
-TUS: Final[Headers] = [(b"Tus-Resumable", VERSION)]
-EXPOSED: Final = (
+UPLOAD_MEDIA_TYPE: Final = b"application/offset+octet-stream"
+TUS_HEADERS: Final[Headers] = [(b"Tus-Resumable", VERSION)]
+EXPOSED_HEADERS: Final = (
     b"Location, Upload-Offset, Upload-Length, Upload-Expires, Upload-Metadata, Tus-Resumable, Tus-Version, "
     b"Tus-Max-Size, Tus-Extension, Content-Range, Content-Disposition, ETag"
 )
-INERT: Final[Headers] = [
+DOWNLOAD_HEADERS: Final[Headers] = [
     (b"Content-Type", b"application/octet-stream"),
     (b"X-Content-Type-Options", b"nosniff"),
     (b"Content-Security-Policy", b"sandbox"),
@@ -66,7 +66,7 @@ class FileHttpApi:
 
     Args:
         identify: Authenticates a bearer token.
-        shared: Returns the CORS headers for a request, or raises ``HttpError`` if its origin is not allowed.
+        cors_headers: Returns the CORS headers for a request, or raises ``HttpError`` if its origin is not allowed.
         approve: Asks the external authorizer whether an identity may upload a file for a user.
     """
 
@@ -74,43 +74,50 @@ class FileHttpApi:
         self,
         repository: FileRepository,
         identify: Callable[[str], Awaitable[Identity]],
-        shared: Callable[[Request], Headers],
+        cors_headers: Callable[[Request], Headers],
         approve: Callable[[Identity, str], Awaitable[None]],
     ) -> None:
         self._store = repository
         self._identify = identify
-        self._shared = shared
+        self._cors_headers = cors_headers
         self._approve = approve
 
     def routes(self) -> list[Route]:
         """Return the routes to add to a ``Site``."""
-        long, one = RouteLimits(SIZE_MAX, None, None), f"{PATH}/*"
+        limits = RouteLimits(SIZE_MAX, None, None)
+        file_path = f"{PATH}/*"
         table = (
             ("OPTIONS", PATH, self._options),
-            ("OPTIONS", one, self._options),
+            ("OPTIONS", file_path, self._options),
             ("POST", PATH, self._create),
-            ("POST", one, self._overridden),
-            ("HEAD", one, self._head),
-            ("PATCH", one, self._patch),
-            ("DELETE", one, self._delete),
-            ("GET", one, self._get),
+            ("POST", file_path, self._post_with_override),
+            ("HEAD", file_path, self._head),
+            ("PATCH", file_path, self._patch),
+            ("DELETE", file_path, self._delete),
+            ("GET", file_path, self._get),
         )
-        return [Route(method, path, partial(self._answer, handler), long) for method, path, handler in table]
+        return [Route(method, path, partial(self._handle, handler), limits) for method, path, handler in table]
 
-    async def _answer(self, handler: Handler, request: Request) -> Response:
-        common = [*TUS, *self._shared(request), (b"Access-Control-Expose-Headers", EXPOSED)]
+    async def _handle(self, handler: Handler, request: Request) -> Response:
+        common_headers = [
+            *TUS_HEADERS,
+            *self._cors_headers(request),
+            (b"Access-Control-Expose-Headers", EXPOSED_HEADERS),
+        ]
         try:
             if request.method not in ("GET", "HEAD", "OPTIONS") and request.get(b"tus-resumable") != VERSION:
                 raise HttpError(412, "uploads use tus; send Tus-Resumable: 1.0.0", [(b"Tus-Version", VERSION)])
             response = await handler(request)
         except HttpError as refused:
-            raise HttpError(refused.status, refused.message, [*refused.headers, *common]) from None
+            raise HttpError(refused.status, refused.message, [*refused.headers, *common_headers]) from None
         except errors.RelayError as error:
             status = next((status for kind, status in STATUSES if isinstance(error, kind)), 500)
-            status = 503 if error.temporary and status in (413, 500) else status
-            scheme = [(b"WWW-Authenticate", b"Bearer")] if status == 401 else []
-            raise HttpError(status, str(error), [*common, *scheme]) from None
-        response.headers = [*response.headers, *common]
+            if error.temporary and status in (413, 500):
+                status = 503
+            challenge = [(b"WWW-Authenticate", b"Bearer")] if status == 401 else []
+            raise HttpError(status, str(error), [*common_headers, *challenge]) from None
+
+        response.headers = [*response.headers, *common_headers]
         return response
 
     async def _authenticate(self, request: Request) -> Identity:
@@ -132,23 +139,29 @@ class FileHttpApi:
         return Response(status=HTTPStatus.NO_CONTENT, headers=headers)
 
     async def _create(self, request: Request) -> Response:
-        identity, repository, metadata = await self._authenticate(request), self._store, _metadata(request)
-        size, keep_s = _number(request.get(b"upload-length"), "Upload-Length"), metadata.get("keep_s", "0").encode()
+        identity = await self._authenticate(request)
+        repository = self._store
+        metadata = _parse_metadata(request)
+        size = _parse_number(request.get(b"upload-length"), "Upload-Length")
+        keep_s = metadata.get("keep_s", "0").encode()
         name = safe_file_name(metadata.get("filename") or metadata.get("name", ""))
-        to = metadata.get("to", identity.user)
-        await self._approve(identity, to)
+        recipient = metadata.get("to", identity.user)
+        await self._approve(identity, recipient)
+
         header = request.all(b"upload-metadata").decode("latin-1")
-        stored = await repository.begin(identity, to, name, size, "", _number(keep_s, "keep_s"), header)
+        stored = await repository.begin(identity, recipient, name, size, "", _parse_number(keep_s, "keep_s"), header)
+
         headers = []
-        if request.media_type == DATA:
+        if request.media_type == UPLOAD_MEDIA_TYPE:
             headers.append(await self._receive(request, stored, 0))
         elif not size:
             await repository.finish(stored)
+
         # The location is relative, so that it works behind a proxy that adds a prefix.
         location = f"{'' if request.path.endswith('/') else 'files/'}{stored.record.id}".encode()
-        return Response(status=HTTPStatus.CREATED, headers=[*headers, (b"Location", location), _expires(stored)])
+        return Response(status=HTTPStatus.CREATED, headers=[*headers, (b"Location", location), _expires_header(stored)])
 
-    async def _overridden(self, request: Request) -> Response:
+    async def _post_with_override(self, request: Request) -> Response:
         methods = {b"PATCH": self._patch, b"DELETE": self._delete}
         handler = methods.get(request.all(b"x-http-method-override")) if request.rest else self._create
         if handler is None:
@@ -158,22 +171,25 @@ class FileHttpApi:
     async def _head(self, request: Request) -> Response:
         if request.get(b"tus-resumable") is None:
             return await self._get(request)
-        repository, stored = self._store, await self._upload(request)
+
+        repository = self._store
+        stored = await self._find_upload(request)
         record = stored.record
         offset = record.size if record.whole else await repository.sync_upload(stored)
         if offset == record.size:
             await repository.finish(stored)  # the request with the last bytes may have been interrupted
+
         headers = [(b"Upload-Offset", b"%d" % offset), (b"Upload-Length", b"%d" % record.size), NO_STORE]
         if record.tus_metadata:
             headers.append((b"Upload-Metadata", record.tus_metadata.encode("latin-1")))
-        return Response(headers=[*headers, _expires(stored)])
+        return Response(headers=[*headers, _expires_header(stored)])
 
     async def _patch(self, request: Request) -> Response:
-        stored = await self._upload(request)
-        if request.media_type != DATA:
+        stored = await self._find_upload(request)
+        if request.media_type != UPLOAD_MEDIA_TYPE:
             raise HttpError(415, "Content-Type: application/offset+octet-stream is expected")
-        offset = _number(request.get(b"upload-offset"), "Upload-Offset")
-        headers = [await self._receive(request, stored, offset), _expires(stored)]
+        offset = _parse_number(request.get(b"upload-offset"), "Upload-Offset")
+        headers = [await self._receive(request, stored, offset), _expires_header(stored)]
         return Response(status=HTTPStatus.NO_CONTENT, headers=headers)
 
     async def _receive(self, request: Request, stored: StoredFile, offset: int) -> tuple[bytes, bytes]:
@@ -183,45 +199,59 @@ class FileHttpApi:
         async for data in request:
             await repository.write(stored, partial(_append, offset, data))
             offset += len(data)
-        await (repository.finish(stored) if offset == stored.record.size else repository.sync_upload(stored))
+
+        if offset == stored.record.size:
+            await repository.finish(stored)
+        else:
+            await repository.sync_upload(stored)
         return b"Upload-Offset", b"%d" % offset
 
-    async def _upload(self, request: Request) -> StoredFile:
+    async def _find_upload(self, request: Request) -> StoredFile:
         stored = self._store.find(await self._authenticate(request), request.rest, sending=True)
         if stored.record.root and not stored.record.whole:
             raise errors.Conflict("this file is being sent by a client, not over HTTP")
         return stored
 
     async def _delete(self, request: Request) -> Response:
-        identity, repository = await self._authenticate(request), self._store
-        stored = repository.files.get(request.rest)
-        await repository.remove(
-            repository.find(identity, request.rest, sending=stored is not None and not stored.record.whole)
-        )
+        identity = await self._authenticate(request)
+        stored = self._store.files.get(request.rest)
+        is_unfinished = stored is not None and not stored.record.whole
+        await self._store.remove(self._store.find(identity, request.rest, sending=is_unfinished))
         return Response(status=HTTPStatus.NO_CONTENT)
 
     async def _get(self, request: Request) -> Response:
         repository = self._store
         stored = repository.files.get(request.rest)
-        key = next((each for each in request.query.split("&") if each.startswith("key=")), None)
+        key = next((parameter for parameter in request.query.split("&") if parameter.startswith("key=")), None)
         if key is None:
             stored = repository.find(await self._authenticate(request), request.rest)
-        elif not (stored and stored.record.whole and hmac.compare_digest(key.encode(), _query(stored))):
+        elif not (stored and stored.record.whole and hmac.compare_digest(key.encode(), _key_parameter(stored))):
             raise errors.NotFound("there is no stored file with this id and key; it may have expired")
         assert stored is not None
+
         record = stored.record
-        tag, name = f'"{record.root}"'.encode(), quote(record.name, safe="").encode()
-        headers = [*INERT, (b"ETag", tag), (b"Content-Disposition", b"attachment; filename*=UTF-8''" + name)]
-        if tags.etag_matches(request, tag):
+        etag = f'"{record.root}"'.encode()
+        name = quote(record.name, safe="").encode()
+        headers = [
+            *DOWNLOAD_HEADERS,
+            (b"ETag", etag),
+            (b"Content-Disposition", b"attachment; filename*=UTF-8''" + name),
+        ]
+        if etag_matches(request, etag):
             return Response(status=HTTPStatus.NOT_MODIFIED, headers=headers)
-        byte_range = _range(request.all(b"range"), record.size) if request.get(b"if-range") in (None, tag) else None
+
+        byte_range = None
+        if request.get(b"if-range") in (None, etag):
+            byte_range = _parse_range(request.all(b"range"), record.size)
         if byte_range is None:
-            return Response(_pieces(repository, stored, range(record.size)), headers=headers, length=record.size)
+            return Response(_read_pieces(repository, stored, range(record.size)), headers=headers, length=record.size)
         headers.append((b"Content-Range", b"bytes %d-%d/%d" % (byte_range[0], byte_range[-1], record.size)))
-        return Response(_pieces(repository, stored, byte_range), HTTPStatus.PARTIAL_CONTENT, headers, len(byte_range))
+        return Response(
+            _read_pieces(repository, stored, byte_range), HTTPStatus.PARTIAL_CONTENT, headers, len(byte_range)
+        )
 
 
-def _query(stored: StoredFile) -> bytes:
+def _key_parameter(stored: StoredFile) -> bytes:
     return f"key={stored.record.key}".encode()
 
 
@@ -231,7 +261,9 @@ def _append(offset: int, data: bytes, part: PartialFile) -> None:
     part.append(data)
 
 
-async def _pieces(repository: FileRepository, stored: StoredFile, byte_range: range) -> AsyncGenerator[bytes, None]:
+async def _read_pieces(
+    repository: FileRepository, stored: StoredFile, byte_range: range
+) -> AsyncGenerator[bytes, None]:
     for offset in byte_range[::PIECE_BYTES]:
         try:
             yield await repository.read(stored, offset, min(PIECE_BYTES, byte_range.stop - offset))
@@ -239,18 +271,24 @@ async def _pieces(repository: FileRepository, stored: StoredFile, byte_range: ra
             return
 
 
-def _range(header: bytes, size: int) -> range | None:
+def _parse_range(header: bytes, size: int) -> range | None:
     """Parse a Range header. Raises ``HttpError`` if the range lies outside the file.
 
     Return None if the whole file should be sent. That is the case if the header is absent or malformed, or requests
     several ranges.
     """
-    found = _RANGE.fullmatch(header)
-    if found is None or not (found[1] or found[2]) or (found[1] and found[2] and int(found[2]) < int(found[1])):
+    match = _RANGE.fullmatch(header)
+    if match is None:
         return None
-    first, last = found.groups()
+    first, last = match.groups()
+    if not first and not last:
+        return None
+    if first and last and int(last) < int(first):
+        return None
+
     if first:
-        byte_range = range(int(first), min(size, int(last) + 1) if last else size)
+        end = min(size, int(last) + 1) if last else size
+        byte_range = range(int(first), end)
     else:
         byte_range = range(max(0, size - int(last)), size)
     if not byte_range:
@@ -258,14 +296,14 @@ def _range(header: bytes, size: int) -> range | None:
     return byte_range
 
 
-def _number(value: bytes | None, header_name: str) -> int:
+def _parse_number(value: bytes | None, header_name: str) -> int:
     if value is None or not _NUMBER.fullmatch(value):
         raise HttpError(HTTPStatus.BAD_REQUEST, f"{header_name} must be a whole number")
     return int(value)
 
 
-def _metadata(request: Request) -> dict[str, str]:
-    pairs = [each.strip().partition(b" ") for each in request.all(b"upload-metadata").split(b",")]
+def _parse_metadata(request: Request) -> dict[str, str]:
+    pairs = [pair.strip().partition(b" ") for pair in request.all(b"upload-metadata").split(b",")]
     try:
         return {
             key.decode(): base64.b64decode(value, validate=True).decode()
@@ -276,5 +314,5 @@ def _metadata(request: Request) -> dict[str, str]:
         raise HttpError(HTTPStatus.BAD_REQUEST, "Upload-Metadata: each value must be UTF-8 in base64") from None
 
 
-def _expires(stored: StoredFile) -> tuple[bytes, bytes]:
+def _expires_header(stored: StoredFile) -> tuple[bytes, bytes]:
     return b"Upload-Expires", formatdate(stored.record.expires_at, usegmt=True).encode()

@@ -23,7 +23,7 @@ from relay.wire.files import CHUNK_BYTES, HASH_BYTES, ChunkPart, chunk_bytes, ch
 
 PARTIAL_CHUNKS_MAX: Final = 64
 """The maximum number of partly received chunks to track. At the limit, the oldest is discarded."""
-_NONE: Final = bytes(HASH_BYTES)
+_NO_HASH: Final = bytes(HASH_BYTES)
 
 
 @contextmanager
@@ -61,7 +61,7 @@ def open_plain(path: Path, flags: int) -> int:
 
 def hashes_of(descriptor: int, size: int) -> bytes:
     """Return the concatenated hashes of all chunks of a file. Raises ``OSError``."""
-    return b"".join([_hash(descriptor, size, chunk) for chunk in range(chunks_of(size))])
+    return b"".join([_hash_chunk(descriptor, size, chunk) for chunk in range(chunks_of(size))])
 
 
 def root_of(hashes: bytes | bytearray) -> str:
@@ -69,7 +69,7 @@ def root_of(hashes: bytes | bytearray) -> str:
     return hashlib.sha256(hashes).hexdigest()
 
 
-def _hash(descriptor: int, size: int, chunk: int) -> bytes:
+def _hash_chunk(descriptor: int, size: int, chunk: int) -> bytes:
     return hashlib.sha256(os.pread(descriptor, chunk_bytes(size, chunk), chunk * CHUNK_BYTES)).digest()
 
 
@@ -89,14 +89,14 @@ class PartialFile:
         with disk():
             self._descriptor = open_plain(path, os.O_RDWR | os.O_CREAT)
             try:
-                self._hashes = self._verified()
+                self._hashes = self._load_verified_hashes()
             except OSError:
                 self.close()
                 raise
 
     def has(self, chunk: int) -> bool:
         """Return whether ``chunk`` has been received and verified."""
-        return self._hashes[chunk * HASH_BYTES : (chunk + 1) * HASH_BYTES] != _NONE
+        return self._hashes[chunk * HASH_BYTES : (chunk + 1) * HASH_BYTES] != _NO_HASH
 
     def have(self) -> bytes:
         """Return the bitmap of verified chunks, for ``OfferAccepted.have``."""
@@ -107,27 +107,30 @@ class PartialFile:
 
     def write(self, piece: ChunkPart) -> None:
         """Write the first or next piece of a chunk. A chunk that fails its hash check must be sent again."""
-        chunk, end = piece.chunk, piece.offset + len(piece.data)
+        chunk = piece.chunk
+        end = piece.offset + len(piece.data)
         if chunk >= chunks_of(self.size) or end > chunk_bytes(self.size, chunk):
             raise BadBody(f"the sender sends more than the {self.size} bytes that it has offered")
         if self.has(chunk):
             return
-        at, running = self._partial_chunks.pop(chunk, (0, None))
+
+        received_bytes, hasher = self._partial_chunks.pop(chunk, (0, None))
         if not piece.offset:
-            running = hashlib.sha256()
-        elif piece.offset != at:
+            hasher = hashlib.sha256()
+        elif piece.offset != received_bytes:
             raise BadBody(f"a piece of chunk {chunk} is missing", temporary=True)
-        running.update(piece.data)
-        self._put(piece.data, chunk * CHUNK_BYTES + piece.offset)
+        hasher.update(piece.data)
+        self._write_at(piece.data, chunk * CHUNK_BYTES + piece.offset)
         if end < chunk_bytes(self.size, chunk):
-            self._partial_chunks[chunk] = end, running
+            self._partial_chunks[chunk] = end, hasher
             if len(self._partial_chunks) > PARTIAL_CHUNKS_MAX:
                 del self._partial_chunks[next(iter(self._partial_chunks))]
             return
-        digest = running.digest()
+
+        digest = hasher.digest()
         if piece.digest not in (None, digest):
             raise BadBody(f"chunk {chunk} does not match its hash; the file may have changed", temporary=True)
-        self._put(digest, self.size + chunk * HASH_BYTES)
+        self._write_at(digest, self.size + chunk * HASH_BYTES)
         self._hashes[chunk * HASH_BYTES : (chunk + 1) * HASH_BYTES] = digest
         self.done += end
 
@@ -148,9 +151,10 @@ class PartialFile:
 
     def continue_at(self, offset: int) -> None:
         """Prepare to resume ``append`` at ``offset``, which is the number of bytes received up to the last ``sync``."""
-        chunk = next((each for each in range(chunks_of(self.size)) if not self.has(each)), chunks_of(self.size))
-        self._hashes[chunk * HASH_BYTES :] = bytes(len(self._hashes) - chunk * HASH_BYTES)
-        self.done = min(self.size, chunk * CHUNK_BYTES)
+        chunk_count = chunks_of(self.size)
+        first_missing = next((chunk for chunk in range(chunk_count) if not self.has(chunk)), chunk_count)
+        self._hashes[first_missing * HASH_BYTES :] = bytes(len(self._hashes) - first_missing * HASH_BYTES)
+        self.done = min(self.size, first_missing * CHUNK_BYTES)
         if self.done < offset < self.done + CHUNK_BYTES:
             with disk():
                 self.append(os.pread(self._descriptor, offset - self.done, self.done))
@@ -167,12 +171,12 @@ class PartialFile:
         """
         if self.done < self.size:
             raise BadBody(f"only {self.done} of the {self.size} bytes that were offered have come", temporary=True)
-        found = root_of(self._hashes)
-        if root and found != root:
+        actual_root = root_of(self._hashes)
+        if root and actual_root != root:
             self.discard()
             raise Refused("the received chunks do not match the root hash of the offered file")
         self.sync()
-        return found
+        return actual_root
 
     def strip(self) -> None:
         """Remove the chunk hashes from the end of the file, leaving only its content. Call ``seal`` first."""
@@ -192,21 +196,23 @@ class PartialFile:
         if descriptor >= 0:
             os.close(descriptor)
 
-    def _verified(self) -> bytearray:
+    def _load_verified_hashes(self) -> bytearray:
         if os.fstat(self._descriptor).st_nlink > 1:
             raise OSError(errno.EMLINK, "the partial file has another hard link")
+
         count = chunks_of(self.size)
         stored_hashes = os.pread(self._descriptor, count * HASH_BYTES, self.size)
         hashes = bytearray(count * HASH_BYTES)
         for chunk in range(len(stored_hashes) // HASH_BYTES):
             digest = stored_hashes[chunk * HASH_BYTES : (chunk + 1) * HASH_BYTES]
-            if digest != _NONE and digest == _hash(self._descriptor, self.size, chunk):
+            if digest != _NO_HASH and digest == _hash_chunk(self._descriptor, self.size, chunk):
                 hashes[chunk * HASH_BYTES : (chunk + 1) * HASH_BYTES] = digest
                 self.done += chunk_bytes(self.size, chunk)
         return hashes
 
-    def _put(self, data: bytes | memoryview, at: int) -> None:
+    def _write_at(self, data: bytes | memoryview, offset: int) -> None:
         with disk():
             while data:
-                count = os.pwrite(self._descriptor, data, at)
-                data, at = data[count:], at + count
+                written = os.pwrite(self._descriptor, data, offset)
+                data = data[written:]
+                offset += written

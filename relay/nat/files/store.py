@@ -35,7 +35,7 @@ IDLE_S: Final = 60.0
 """An unfinished file is closed after this long without a write."""
 LIST_MAX: Final = 1000
 DELETED: Final = "the file was deleted meanwhile"
-WHOLE: Final = "the file is already complete"
+ALREADY_COMPLETE: Final = "the file is already complete"
 
 InThread = Callable[[Callable[[], Any]], Deferred[Any]]
 
@@ -107,8 +107,8 @@ class FileRepository:
         self._directory = directory
         self._in_thread = in_thread
         self._unix_time = unix_time
-        self._arrived = arrived
-        self._open: set[StoredFile] = set()
+        self._on_complete = arrived
+        self._open_uploads: set[StoredFile] = set()
 
     def load(self) -> None:
         """Load the metadata of the files in the directory. Raises ``OSError``."""
@@ -133,30 +133,46 @@ class FileRepository:
         if not to:
             raise errors.BadBody("a stored file needs a recipient; set `to`")
         require(identity.permissions, "push", "user", to)
-        own = [
-            each
-            for each in self.files.values()
-            if (each.record.realm, each.record.sender) == (identity.realm, identity.user)
+
+        sender_files = [
+            stored
+            for stored in self.files.values()
+            if (stored.record.realm, stored.record.sender) == (identity.realm, identity.user)
         ]
-        for each in own:
-            record = each.record
+        for stored in sender_files:
+            record = stored.record
             if root and (record.to, record.name, record.size, record.root) == (to, name, size, root):
-                return each
-        self._check_quotas(own, size)
-        config, id_, key = self.config, os.urandom(8).hex(), os.urandom(16).hex()
+                return stored
+        self._check_quotas(sender_files, size)
+
+        config = self.config
+        id_ = os.urandom(8).hex()
         keep_s = min(keep_s or config.keep_s_max, config.keep_s_max)
         expires_at = self._unix_time() + config.unfinished_s
-        record = FileMetadata(id_, key, identity.realm, identity.user, to, name, size, root, keep_s, expires_at)
-        record.tus_metadata = tus_metadata
+        record = FileMetadata(
+            id=id_,
+            key=os.urandom(16).hex(),
+            realm=identity.realm,
+            sender=identity.user,
+            to=to,
+            name=name,
+            size=size,
+            root=root,
+            keep_s=keep_s,
+            expires_at=expires_at,
+            tus_metadata=tus_metadata,
+        )
         stored = self.files[id_] = StoredFile(record)
-        reserved_bytes = sum(each.record.size - (each.part.done if each.part else 0) for each in self._open)
+        reserved_bytes = sum(
+            upload.record.size - (upload.part.done if upload.part else 0) for upload in self._open_uploads
+        )
 
         def create() -> None:
             check_free_space(self._directory, size + reserved_bytes + config.free_bytes_min)
-            self._save(stored.record)
+            self._save_metadata(stored.record)
 
         try:
-            await self._run(stored, create)
+            await self._run_locked(stored, create)
         except errors.RelayError:
             self.files.pop(id_, None)
             raise
@@ -170,19 +186,23 @@ class FileRepository:
         stored = self.files.get(id_)
         if stored is not None and stored.record.realm == identity.realm:
             record = stored.record
-            if (
-                (identity.user == record.sender)
-                if sending
-                else (record.whole and identity.user in (record.sender, record.to))
-            ):
+            if sending:
+                has_access = identity.user == record.sender
+            else:
+                has_access = record.whole and identity.user in (record.sender, record.to)
+            if has_access:
                 return stored
         raise errors.NotFound(f"there is no stored file {id_!r} for this user; it may have expired")
 
     def waiting(self, identity: Identity) -> list[StoredFileInfo]:
         """List the complete files addressed to ``identity``, in order of expiry."""
-        records = [each.record for each in self.files.values()]
-        found = [each for each in records if each.whole and (each.realm, each.to) == (identity.realm, identity.user)]
-        return [each.info() for each in sorted(found, key=lambda each: each.expires_at)[:LIST_MAX]]
+        records = []
+        for stored in self.files.values():
+            record = stored.record
+            if record.whole and record.realm == identity.realm and record.to == identity.user:
+                records.append(record)
+        records.sort(key=lambda record: record.expires_at)
+        return [record.info() for record in records[:LIST_MAX]]
 
     async def write(self, stored: StoredFile, work: Callable[[PartialFile], T]) -> T:
         """Run ``work`` on an unfinished file in a thread, once the earlier operations on that file have completed."""
@@ -190,25 +210,27 @@ class FileRepository:
         if stored.record.id not in self.files:
             raise errors.NotFound(DELETED)
         if stored.record.whole:
-            raise errors.Conflict(WHOLE, temporary=True)
-        if stored not in self._open and len(self._open) >= self.config.uploads_max:
-            text = f"{len(self._open)} files are arriving, the node's limit (files.uploads_max)"
+            raise errors.Conflict(ALREADY_COMPLETE, temporary=True)
+        if stored not in self._open_uploads and len(self._open_uploads) >= self.config.uploads_max:
+            text = f"{len(self._open_uploads)} files are arriving, the node's limit (files.uploads_max)"
             raise errors.LimitExceeded(text, temporary=True)
-        self._open.add(stored)
-        stored.used_at, record = self._unix_time(), stored.record
+
+        self._open_uploads.add(stored)
+        stored.used_at = self._unix_time()
+        record = stored.record
         if not record.whole:
             record.expires_at = stored.used_at + self.config.unfinished_s
 
         def run() -> T:
             if record.whole:
-                raise errors.Conflict(WHOLE, temporary=True)
+                raise errors.Conflict(ALREADY_COMPLETE, temporary=True)
             if stored.part is None:
                 stored.part = PartialFile(self._directory / record.id, record.size)
                 if not record.root:
                     stored.part.continue_at(record.offset)
             return work(stored.part)
 
-        return await self._run(stored, run)
+        return await self._run_locked(stored, run)
 
     async def sync_upload(self, stored: StoredFile) -> int:
         """Sync an HTTP upload to disk and return its offset."""
@@ -216,7 +238,7 @@ class FileRepository:
         def save(part: PartialFile) -> int:
             part.sync()
             stored.record.offset = part.offset
-            self._save(stored.record)
+            self._save_metadata(stored.record)
             return part.offset
 
         return await self.write(stored, save)
@@ -228,8 +250,10 @@ class FileRepository:
         def seal(part: PartialFile) -> None:
             root = part.seal(record.root)
             expires_at = self._unix_time() + record.keep_s
-            self._save(msgspec.structs.replace(record, root=root, whole=True, expires_at=expires_at))
-            record.root, record.expires_at, record.whole = root, expires_at, True
+            self._save_metadata(msgspec.structs.replace(record, root=root, whole=True, expires_at=expires_at))
+            record.root = root
+            record.expires_at = expires_at
+            record.whole = True
 
         if record.whole:
             return
@@ -240,8 +264,9 @@ class FileRepository:
             if getattr(error.__cause__, "errno", 0) not in (errno.EMFILE, errno.ENFILE):
                 await self.remove(stored)
             raise
+
         await self._close(stored)
-        self._arrived(record)
+        self._on_complete(record)
 
     async def read(self, stored: StoredFile, offset: int, size: int) -> bytes:
         """Read bytes from a complete file, or from the chunk hashes that are stored after its content."""
@@ -254,13 +279,13 @@ class FileRepository:
                 finally:
                     os.close(descriptor)
 
-        return await self._run(stored, read)
+        return await self._run_locked(stored, read)
 
     async def remove(self, stored: StoredFile) -> None:
         """Delete a file and its metadata."""
         if self.files.pop(stored.record.id, None) is None:
             return
-        self._open.discard(stored)
+        self._open_uploads.discard(stored)
 
         def delete() -> None:
             stored.removed = True
@@ -270,24 +295,28 @@ class FileRepository:
                 (self._directory / stored.record.id).unlink(missing_ok=True)
                 (self._directory / f"{stored.record.id}.json").unlink(missing_ok=True)
 
-        await self._run(stored, delete)
+        await self._run_locked(stored, delete)
 
     async def sweep(self) -> None:
         """Delete expired files and close idle ones."""
         now = self._unix_time()
-        for stored in [each for each in self.files.values() if each.record.expires_at <= now]:
+        expired = [stored for stored in self.files.values() if stored.record.expires_at <= now]
+        for stored in expired:
             await self.remove(stored)
-        for stored in [each for each in self._open if (each.used_at or 0) + IDLE_S <= now]:
+
+        idle = [stored for stored in self._open_uploads if (stored.used_at or 0) + IDLE_S <= now]
+        for stored in idle:
             await self._close(stored)
 
-    def _check_quotas(self, own: list[StoredFile], size: int) -> None:
-        config, all_files = self.config, self.files.values()
-        own_bytes = sum(each.record.size for each in own)
+    def _check_quotas(self, sender_files: list[StoredFile], size: int) -> None:
+        config = self.config
+        all_files = self.files.values()
+        sender_bytes = sum(stored.record.size for stored in sender_files)
         limits = (
-            (len(own) + 1, config.user_files_max, "files of one sender", "user_files_max"),
-            (own_bytes + size, config.user_bytes_max, "bytes of one sender", "user_bytes_max"),
+            (len(sender_files) + 1, config.user_files_max, "files of one sender", "user_files_max"),
+            (sender_bytes + size, config.user_bytes_max, "bytes of one sender", "user_bytes_max"),
             (len(all_files) + 1, config.files_max, "files", "files_max"),
-            (sum(each.record.size for each in all_files) + size, config.bytes_max, "bytes", "bytes_max"),
+            (sum(stored.record.size for stored in all_files) + size, config.bytes_max, "bytes", "bytes_max"),
         )
         for needed, limit, description, setting in limits:
             if needed > limit:
@@ -296,19 +325,19 @@ class FileRepository:
                 )
 
     async def _close(self, stored: StoredFile) -> None:
-        self._open.discard(stored)
+        self._open_uploads.discard(stored)
 
         def close() -> None:
             part, stored.part = stored.part, None
             if part is not None:
                 part.close()
                 if not stored.record.whole:
-                    self._save(stored.record)
+                    self._save_metadata(stored.record)
 
         if stored.record.id in self.files:
-            await self._run(stored, close)
+            await self._run_locked(stored, close)
 
-    async def _run(self, stored: StoredFile, function: Callable[[], T]) -> T:
+    async def _run_locked(self, stored: StoredFile, function: Callable[[], T]) -> T:
         def run() -> T:
             if stored.removed:
                 raise errors.NotFound(DELETED)
@@ -319,6 +348,6 @@ class FileRepository:
         stored.lock.run(self._in_thread, run).chainDeferred(result)
         return await result
 
-    def _save(self, record: FileMetadata) -> None:
+    def _save_metadata(self, record: FileMetadata) -> None:
         with disk():
             atomic_write(self._directory / f"{record.id}.json", msgspec.json.encode(record))

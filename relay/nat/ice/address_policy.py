@@ -22,7 +22,9 @@ _THIS_NETWORK: Final = ip_network("0.0.0.0/8")
 def address_of(host: str) -> IPv4Address | IPv6Address:
     """Parse an IP address, converting an IPv4-mapped one to IPv4. Raises ``ValueError``."""
     address = ip_address(host)
-    return address.ipv4_mapped or address if isinstance(address, IPv6Address) else address
+    if isinstance(address, IPv6Address) and address.ipv4_mapped is not None:
+        return address.ipv4_mapped
+    return address
 
 
 def scope_of(host: str) -> Scope:

@@ -57,29 +57,36 @@ def answer_at(datagram: bytes, source: HostPort, own_addresses: AlternateAddress
         return None
     if request.kind != stun.REQUEST or request.method != stun.BINDING:
         return None
+
     requested = request.attributes
     change = requested.get(stun.CHANGE_REQUEST, 0) & (CHANGE_HOST | CHANGE_PORT)
     unknown = stun.unknown_in(request)
     if own_addresses is None:
-        unknown += (stun.CHANGE_REQUEST,) * bool(change) + (stun.RESPONSE_PORT,) * (stun.RESPONSE_PORT in requested)
+        if change:
+            unknown += (stun.CHANGE_REQUEST,)
+        if stun.RESPONSE_PORT in requested:
+            unknown += (stun.RESPONSE_PORT,)
     if unknown:
         refusal = {stun.ERROR_CODE: (stun.UNKNOWN_ATTRIBUTE, ""), stun.UNKNOWN_ATTRIBUTES: unknown}
         return BindingResponse(stun.reply(request, refusal), source)
-    seen = stun.plain(source)
-    attributes: dict[int, Any] = {stun.XOR_MAPPED_ADDRESS: seen}
+
+    mapped_address = stun.plain(source)
+    attributes: dict[int, Any] = {stun.XOR_MAPPED_ADDRESS: mapped_address}
     if own_addresses is None:
         return BindingResponse(stun.reply(request, attributes), source)
+
     own, other = own_addresses
-    origin = (other if change & CHANGE_HOST else own)[0], (other if change & CHANGE_PORT else own)[1]
-    attributes |= {stun.OTHER_ADDRESS: other, stun.RESPONSE_ORIGIN: origin, stun.MAPPED_ADDRESS: seen}
-    return BindingResponse(
-        _reply_within_limit(request, attributes, len(datagram)),
-        (source[0], requested.get(stun.RESPONSE_PORT) or source[1]),
-        origin,
-    )
+    origin_host = other[0] if change & CHANGE_HOST else own[0]
+    origin_port = other[1] if change & CHANGE_PORT else own[1]
+    origin = (origin_host, origin_port)
+    attributes |= {stun.OTHER_ADDRESS: other, stun.RESPONSE_ORIGIN: origin, stun.MAPPED_ADDRESS: mapped_address}
+    destination = (source[0], requested.get(stun.RESPONSE_PORT) or source[1])
+    return BindingResponse(_reply_within_limit(request, attributes, len(datagram)), destination, origin)
 
 
-def _reply_within_limit(request: StunMessage, attributes: dict[int, Any], size: int) -> bytes:
-    while len(found := stun.reply(request, attributes)) > AMPLIFICATION_MAX * size:
+def _reply_within_limit(request: StunMessage, attributes: dict[int, Any], request_bytes: int) -> bytes:
+    while True:
+        response = stun.reply(request, attributes)
+        if len(response) <= AMPLIFICATION_MAX * request_bytes:
+            return response
         attributes.popitem()
-    return found

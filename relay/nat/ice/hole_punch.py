@@ -128,14 +128,20 @@ def candidate_addresses(own: PeerCandidates, other: PeerCandidates) -> list[Host
     A private address qualifies only if the peer may be on the same network. A loopback address qualifies only if one of
     this side's own addresses is a loopback address. Link-local addresses never qualify.
     """
-    own_external, peer_external = own.profile.outside, other.profile.outside
-    allowed = {"public", "private"}
+    own_external = own.profile.outside
+    peer_external = other.profile.outside
+    allowed_scopes = {"public", "private"}
     if any(scope_of(host) == "machine" for host, _ in own.local):
-        allowed.add("machine")
-    near = own_external is None or peer_external is None or own_external[0] == peer_external[0]
-    local = [each for each in other.local[:LOCAL_MAX] if near or scope_of(each[0]) == "public"]
-    addresses = dict.fromkeys(local if peer_external is None else [*local, peer_external])
-    return [each for each in addresses if scope_of(each[0]) in allowed and PORT_MIN <= each[1] <= PORT_MAX]
+        allowed_scopes.add("machine")
+
+    may_share_network = own_external is None or peer_external is None or own_external[0] == peer_external[0]
+    local = [address for address in other.local[:LOCAL_MAX] if may_share_network or scope_of(address[0]) == "public"]
+    addresses = dict.fromkeys(local)
+    if peer_external is not None:
+        addresses[peer_external] = None
+    return [
+        (host, port) for host, port in addresses if scope_of(host) in allowed_scopes and PORT_MIN <= port <= PORT_MAX
+    ]
 
 
 class HolePuncher:
@@ -151,21 +157,25 @@ class HolePuncher:
     ) -> None:
         self.found: PunchResult | None = None
         self._own = own
-        self._other = other
+        self._peer = other
         self._plan = plan
         self._io = io
         self._random = random
-        named, outside = candidate_addresses(own, other), other.profile.outside
-        self._guessed = outside if outside is not None and outside in named and outside[0] == plan.seen else None
+
+        announced = candidate_addresses(own, other)
+        external = other.profile.outside
+        may_guess = external is not None and external in announced and external[0] == plan.seen
+        self._guess_base = external if may_guess else None
+        """The peer's public address if other ports of that host may be guessed, and otherwise None."""
         # Predicted ports go first, because a local stepping NAT advances its port for each new destination.
-        self._targets = list(dict.fromkeys((*self._predicted(), *named)))
-        self._pending: dict[bytes, int] = {}
+        self._targets = list(dict.fromkeys((*self._predicted_addresses(), *announced)))
+        self._socket_by_transaction: dict[bytes, int] = {}
         self._probe_sources: dict[tuple[int, HostPort], None] = {}
         self._signals_sent: set[PunchSignal] = set()
         self._signals_received: set[PunchSignal] = set()
-        self._tried: set[int] = set()
+        self._guessed_ports: set[int] = set()
         self._ticks = 0
-        self._quiet = 0
+        self._quiet_ticks = 0
 
     @property
     def missed(self) -> bool:
@@ -176,19 +186,20 @@ class HolePuncher:
         """Open the local NAT with low-TTL probes."""
         for address in self._targets:
             self._probe(0, address, self._plan.ttl)
-        self._signal("opened")
+        self._send_signal("opened")
 
     def signal_received(self, signal: PunchSignal) -> None:
         """Handle a signal from the peer."""
-        new = signal not in self._signals_received
+        is_new = signal not in self._signals_received
         self._signals_received.add(signal)
-        if new and signal == "opened":
+        if is_new and signal == "opened":
             self.tick()
 
     def tick(self) -> None:
         """Advance the attempt. Call this every ``nat_detection.TICK_S``."""
         if "opened" not in self._signals_received or self.found is not None:
             return
+
         ticks = self._ticks
         self._ticks += 1
         if self._probe_sources:
@@ -196,15 +207,19 @@ class HolePuncher:
                 for socket, address in self._probe_sources:
                     self._probe(socket, address)
             return
+
         if ticks in ROUND_TICKS:
             for address in self._targets:
                 self._probe(0, address)
-        if ticks >= BIRTHDAY_TICK and self._birthday() and ticks >= ROUND_TICKS[-1]:
-            self._signal("done")
+        if ticks >= BIRTHDAY_TICK:
+            is_birthday_done = self._advance_birthday()
+            if is_birthday_done and ticks >= ROUND_TICKS[-1]:
+                self._send_signal("done")
+
         if "done" in self._signals_sent and "done" in self._signals_received:
-            self._quiet += 1
-            if self._quiet >= QUIET_TICKS:
-                self._signal("missed")
+            self._quiet_ticks += 1
+            if self._quiet_ticks >= QUIET_TICKS:
+                self._send_signal("missed")
 
     def receive(self, socket: int, datagram: bytes, source: HostPort) -> None:
         """Handle a datagram, ignoring it unless the peer signed it."""
@@ -212,20 +227,27 @@ class HolePuncher:
             message = stun.decode(datagram)
         except RemoteProtocolError:
             return
+
         if message.kind == stun.REQUEST and stun.is_signed(datagram, message, self._own.key):
-            answer = StunMessage(stun.BINDING, stun.SUCCESS, message.transaction, {stun.XOR_MAPPED_ADDRESS: source})
-            self._io.send(socket, stun.encode(answer, self._own.key), source, 0)
+            response = StunMessage(stun.BINDING, stun.SUCCESS, message.transaction, {stun.XOR_MAPPED_ADDRESS: source})
+            self._io.send(socket, stun.encode(response, self._own.key), source, 0)
             if (socket, source) not in self._probe_sources and len(self._probe_sources) < PROBE_SOURCES_MAX:
                 self._probe_sources[socket, source] = None
                 self._probe(socket, source)
         elif message.kind == stun.SUCCESS and self.found is None:
-            if self._pending.get(message.transaction) == socket and stun.is_signed(datagram, message, self._other.key):
+            if self._socket_by_transaction.get(message.transaction) == socket and stun.is_signed(
+                datagram, message, self._peer.key
+            ):
                 method = "predict" if self._plan.method == "predict" else "dial"
                 # Socket 0 also has a mapping to the peer, and is as likely to be hit as each extra socket.
-                hit = socket or source[1] in self._tried or ("many" in self._signals_sent and source == self._guessed)
-                self.found = PunchResult(socket, source, "birthday" if hit else method)
+                is_birthday_hit = (
+                    socket
+                    or source[1] in self._guessed_ports
+                    or ("many" in self._signals_sent and source == self._guess_base)
+                )
+                self.found = PunchResult(socket, source, "birthday" if is_birthday_hit else method)
 
-    def _predicted(self) -> Iterator[HostPort]:
+    def _predicted_addresses(self) -> Iterator[HostPort]:
         """Yield the addresses that the peer's NAT is expected to assign next.
 
         The prediction assumes that the NAT assigns ports in regular steps.
@@ -238,48 +260,51 @@ class HolePuncher:
         For example, suppose that other hosts took k ports on the caller's NAT and m ports on the callee's NAT. Then the
         caller's probe number m + k uses the same pair of ports as the callee's probe number m + 2k.
         """
-        step = self._other.profile.step
-        if self._plan.method != "predict" or self._guessed is None or not 0 < abs(step) <= STEP_MAX:
+        step = self._peer.profile.step
+        if self._plan.method != "predict" or self._guess_base is None or not 0 < abs(step) <= STEP_MAX:
             return
-        host, last = self._guessed
+        host, last_port = self._guess_base
         stride = 2 if self._plan.calling and self._own.profile.kind == "stepping" else 1
-        ports = (last + step * (1 + index * stride) for index in range(PREDICTED))
+        ports = (last_port + step * (1 + index * stride) for index in range(PREDICTED))
         yield from ((host, port) for port in ports if PORT_MIN <= port <= PORT_MAX)
 
-    def _birthday(self) -> bool:
+    def _advance_birthday(self) -> bool:
         """Perform the next step of the birthday method, and return whether the method is finished.
 
         In this method, one side opens many sockets, and the other probes random ports until it hits one of them.
         """
         if not self._plan.method.startswith("birthday"):
             return True
-        if (self._plan.method == "birthday-caller") == self._plan.calling:
+
+        opens_sockets = (self._plan.method == "birthday-caller") == self._plan.calling
+        if opens_sockets:
             if "many" not in self._signals_sent:
-                if self._guessed is not None:
+                if self._guess_base is not None:
                     for socket in self._io.more(SOCKETS):
-                        self._probe(socket, self._guessed, self._plan.ttl)
-                self._signal("many")
+                        self._probe(socket, self._guess_base, self._plan.ttl)
+                self._send_signal("many")
             return True
-        if self._guessed is None:
+
+        if self._guess_base is None:
             return True
         if "many" in self._signals_received:
-            probe_limit = min(PROBES_MAX, len(self._tried) + PROBES_PER_TICK)
-            while len(self._tried) < probe_limit:
+            probe_limit = min(PROBES_MAX, len(self._guessed_ports) + PROBES_PER_TICK)
+            while len(self._guessed_ports) < probe_limit:
                 port = int.from_bytes(self._random(2))
-                if port >= PORT_MIN and port not in self._tried:
-                    self._tried.add(port)
-                    self._probe(0, (self._guessed[0], port))
-        return len(self._tried) >= PROBES_MAX
+                if port >= PORT_MIN and port not in self._guessed_ports:
+                    self._guessed_ports.add(port)
+                    self._probe(0, (self._guess_base[0], port))
+        return len(self._guessed_ports) >= PROBES_MAX
 
     def _probe(self, socket: int, address: HostPort, ttl: int = 0) -> None:
         transaction = self._random(stun.TRANSACTION_BYTES)
-        self._pending[transaction] = socket
+        self._socket_by_transaction[transaction] = socket
         role = stun.ICE_CONTROLLING if self._plan.calling else stun.ICE_CONTROLLED
-        attributes = {stun.USERNAME: f"{self._other.name}:{self._own.name}", stun.PRIORITY: PRIORITY, role: 0}
-        probe = stun.encode(StunMessage(stun.BINDING, stun.REQUEST, transaction, attributes), self._other.key)
+        attributes = {stun.USERNAME: f"{self._peer.name}:{self._own.name}", stun.PRIORITY: PRIORITY, role: 0}
+        probe = stun.encode(StunMessage(stun.BINDING, stun.REQUEST, transaction, attributes), self._peer.key)
         self._io.send(socket, probe, address, ttl)
 
-    def _signal(self, signal: PunchSignal) -> None:
+    def _send_signal(self, signal: PunchSignal) -> None:
         if signal not in self._signals_sent:
             self._signals_sent.add(signal)
             self._io.say(signal)

@@ -62,10 +62,12 @@ def profile_of(seen: Sequence[HostPort], local: Sequence[HostPort] = ()) -> NatP
         return NatProfile()
     last = seen[-1]
     if len(set(seen)) == 1:
-        return NatProfile("easy" if len(seen) > 1 or last in local else "unknown", last)
+        is_conclusive = len(seen) > 1 or last in local
+        return NatProfile("easy" if is_conclusive else "unknown", last)
+
     steps = [after[1] - before[1] for before, after in pairwise(seen)]
-    monotonic = all(0 < each <= STEP_MAX for each in steps) or all(0 < -each <= STEP_MAX for each in steps)
-    if monotonic and len({host for host, _ in seen}) == 1:
+    has_small_steps = all(0 < step <= STEP_MAX for step in steps) or all(0 < -step <= STEP_MAX for step in steps)
+    if has_small_steps and len({host for host, _ in seen}) == 1:
         return NatProfile("stepping", last, min(steps, key=abs))
     return NatProfile("random", last)
 
@@ -85,58 +87,62 @@ class NatDetector:
         self.ttl = TTL_FALLBACK
         self.other: HostPort | None = None
         """The first server's second address and port, if it has them (RFC 5780)."""
-        self._seen: dict[HostPort, HostPort | None] = dict.fromkeys(list(dict.fromkeys(servers))[:SERVERS_MAX])
+        distinct_servers = list(dict.fromkeys(servers))
+        self._mapped_by_server: dict[HostPort, HostPort | None] = dict.fromkeys(distinct_servers[:SERVERS_MAX])
         self._send = send
         self._random = random
         self._pending: dict[bytes, tuple[HostPort, int]] = {}
         self._ticks = 0
-        self._end = NONE_TICKS
+        self._deadline_tick = NONE_TICKS
 
     @property
     def done(self) -> bool:
         """Whether all servers have replied or the wait has timed out."""
-        return self._ticks >= self._end or None not in self._seen.values()
+        return self._ticks >= self._deadline_tick or None not in self._mapped_by_server.values()
 
     @property
     def seen(self) -> list[HostPort]:
         """This socket's public address as reported by each server that has replied so far."""
-        return [each for each in self._seen.values() if each is not None]
+        return [address for address in self._mapped_by_server.values() if address is not None]
 
     def start(self) -> None:
         """Send the initial binding requests."""
-        for server in list(self._seen)[:1]:
+        for server in list(self._mapped_by_server)[:1]:
             for ttl in TTLS:
                 self._query(server, ttl)
-        for server in list(self._seen):
+        for server in list(self._mapped_by_server):
             self._query(server, 0)
 
     def tick(self) -> None:
         """Retransmit unanswered requests when due. Call this every ``TICK_S``."""
         self._ticks += 1
         if self._ticks in RETRY_TICKS:
-            for server in [server for server, seen in self._seen.items() if seen is None]:
+            unanswered = [server for server, address in self._mapped_by_server.items() if address is None]
+            for server in unanswered:
                 self._query(server, 0)
 
     def receive(self, datagram: bytes, source: HostPort) -> None:
         """Handle a datagram, ignoring it unless it answers one of the requests."""
         try:
-            answer = stun.decode(datagram)
+            response = stun.decode(datagram)
         except RemoteProtocolError:
             return
-        server, ttl = self._pending.get(answer.transaction, (None, 0))
-        outside = answer.attributes.get(stun.XOR_MAPPED_ADDRESS)
-        if server is None or server != source or answer.kind != stun.SUCCESS or outside is None:
+        server, ttl = self._pending.get(response.transaction, (None, 0))
+        mapped_address = response.attributes.get(stun.XOR_MAPPED_ADDRESS)
+        if server is None or server != source or response.kind != stun.SUCCESS or mapped_address is None:
             return
+
         if ttl:
             self.ttl = min(self.ttl, ttl // 2)
-        self._seen[server] = outside
-        self._end = min(self._end, self._ticks + SOME_TICKS)
-        other = answer.attributes.get(stun.OTHER_ADDRESS)
+        self._mapped_by_server[server] = mapped_address
+        self._deadline_tick = min(self._deadline_tick, self._ticks + SOME_TICKS)
+
+        other = response.attributes.get(stun.OTHER_ADDRESS)
         if other is not None and self.other is None and scope_of(other[0]) == scope_of(server[0]):
             self.other = other
             for alternate in (other, (other[0], server[1])):
-                if alternate not in self._seen and len(self._seen) < SERVERS_MAX:
-                    self._seen[alternate] = None
+                if alternate not in self._mapped_by_server and len(self._mapped_by_server) < SERVERS_MAX:
+                    self._mapped_by_server[alternate] = None
                     self._query(alternate, 0)
 
     def _query(self, server: HostPort, ttl: int) -> None:

@@ -63,9 +63,9 @@ class StrategyStats:
         """Return the methods for a pair of NAT types, most promising first."""
         methods = methods_for(caller, callee)
 
-        def promise(method: Method) -> float:
-            expected = 0.5 ** (methods.index(method) + 1)
+        def estimate_success_rate(method: Method) -> float:
+            prior_rate = 0.5 ** (methods.index(method) + 1)
             key = caller, callee, method
-            return (self.opened[key] + PRIOR_TRIES * expected) / (self.tried[key] + PRIOR_TRIES)
+            return (self.opened[key] + PRIOR_TRIES * prior_rate) / (self.tried[key] + PRIOR_TRIES)
 
-        return sorted(methods, key=promise, reverse=True)
+        return sorted(methods, key=estimate_success_rate, reverse=True)

@@ -133,7 +133,7 @@ def _read_address(value: bytes, transaction: bytes) -> HostPort:
 def _xor(value: bytes, transaction: bytes) -> bytes:
     """XOR a port and address with the cookie and transaction ID. This both encodes and decodes them."""
     mask = COOKIE + transaction
-    mixed = bytes(one ^ other for one, other in zip(value[2:4] + value[4:], mask[:2] + mask, strict=False))
+    mixed = bytes(byte ^ mask_byte for byte, mask_byte in zip(value[2:4] + value[4:], mask[:2] + mask, strict=False))
     return value[:2] + mixed
 
 
@@ -155,9 +155,9 @@ def _read_error(value: bytes, transaction: bytes) -> tuple[int, str]:
     return (hundreds & 7) * 100 + rest, value[4:].decode()
 
 
-def _numbers(size: str) -> tuple[Write, Read]:
-    one = struct.Struct(f">{size}")
-    return (lambda value, _: one.pack(value)), (lambda value, _: one.unpack(value)[0])
+def _integer_codec(format_code: str) -> tuple[Write, Read]:
+    layout = struct.Struct(f">{format_code}")
+    return (lambda value, _: layout.pack(value)), (lambda value, _: layout.unpack(value)[0])
 
 
 Write = Callable[[Any, bytes], bytes]
@@ -172,7 +172,7 @@ BYTES: Final[tuple[Write, Read]] = (lambda value, _: value), (lambda value, _: v
 
 CODECS: Final[dict[int, tuple[Write, Read]]] = {
     MAPPED_ADDRESS: PLAIN_ADDRESS,
-    CHANGE_REQUEST: _numbers("I"),
+    CHANGE_REQUEST: _integer_codec("I"),
     USERNAME: TEXT,
     MESSAGE_INTEGRITY: BYTES,
     ERROR_CODE: (_write_error, _read_error),
@@ -183,23 +183,23 @@ CODECS: Final[dict[int, tuple[Write, Read]]] = {
     REALM: TEXT,
     NONCE: TEXT,
     XOR_MAPPED_ADDRESS: XOR_ADDRESS,
-    PRIORITY: _numbers("I"),
+    PRIORITY: _integer_codec("I"),
     USE_CANDIDATE: ((lambda value, _: b""), (lambda value, _: True)),
     SOFTWARE: TEXT,
-    FINGERPRINT: _numbers("I"),
-    ICE_CONTROLLED: _numbers("Q"),
-    ICE_CONTROLLING: _numbers("Q"),
+    FINGERPRINT: _integer_codec("I"),
+    ICE_CONTROLLED: _integer_codec("Q"),
+    ICE_CONTROLLING: _integer_codec("Q"),
     RESPONSE_ORIGIN: PLAIN_ADDRESS,
     OTHER_ADDRESS: PLAIN_ADDRESS,
-    RESPONSE_PORT: _numbers("Hxx"),
-    CHANNEL_NUMBER: _numbers("Hxx"),
-    LIFETIME: _numbers("I"),
+    RESPONSE_PORT: _integer_codec("Hxx"),
+    CHANNEL_NUMBER: _integer_codec("Hxx"),
+    LIFETIME: _integer_codec("I"),
     XOR_PEER_ADDRESS: XOR_ADDRESS,
     DATA: BYTES,
     XOR_RELAYED_ADDRESS: XOR_ADDRESS,
-    REQUESTED_ADDRESS_FAMILY: _numbers("Bxxx"),
-    EVEN_PORT: _numbers("B"),
-    REQUESTED_TRANSPORT: _numbers("Bxxx"),
+    REQUESTED_ADDRESS_FAMILY: _integer_codec("Bxxx"),
+    EVEN_PORT: _integer_codec("B"),
+    REQUESTED_TRANSPORT: _integer_codec("Bxxx"),
     RESERVATION_TOKEN: BYTES,
 }
 """The encoder and decoder of each supported attribute."""
@@ -215,18 +215,21 @@ def is_stun(datagram: bytes) -> bool:
 
 def encode(message: StunMessage, key: bytes = b"", fingerprint: bool = True) -> bytes:
     """Encode ``message``, adding MESSAGE-INTEGRITY if ``key`` is given."""
-    body = b"".join(
-        _attribute(number, each, message.transaction)
-        for number, value in message.attributes.items()
-        for each in (value if number == XOR_PEER_ADDRESS else (value,))
-    )
+    body = b""
+    for number, value in message.attributes.items():
+        if number == XOR_PEER_ADDRESS:
+            for address in value:
+                body += _encode_attribute(number, address, message.transaction)
+        else:
+            body += _encode_attribute(number, value, message.transaction)
+
     if key:
-        head = _head(message, len(body) + ATTRIBUTE.size + hashlib.sha1().digest_size)
-        body += _attribute(MESSAGE_INTEGRITY, _integrity(head + body, key), b"")
+        header = _encode_header(message, len(body) + ATTRIBUTE.size + hashlib.sha1().digest_size)
+        body += _encode_attribute(MESSAGE_INTEGRITY, _integrity(header + body, key), b"")
     if fingerprint:
-        head = _head(message, len(body) + ATTRIBUTE.size + 4)
-        body += _attribute(FINGERPRINT, zlib.crc32(head + body) ^ FINGERPRINT_XOR, b"")
-    return _head(message, len(body)) + body
+        header = _encode_header(message, len(body) + ATTRIBUTE.size + 4)
+        body += _encode_attribute(FINGERPRINT, zlib.crc32(header + body) ^ FINGERPRINT_XOR, b"")
+    return _encode_header(message, len(body)) + body
 
 
 def decode(datagram: bytes, bytes_max: int = MESSAGE_BYTES_MAX) -> StunMessage:
@@ -238,35 +241,37 @@ def decode(datagram: bytes, bytes_max: int = MESSAGE_BYTES_MAX) -> StunMessage:
         raise RemoteProtocolError(f"a STUN message of {len(datagram)} bytes names a length of {length}")
     method = (type_ & 0x3E00) >> 2 | (type_ & 0xE0) >> 1 | type_ & 0xF
     kind = (type_ & 0x100) >> 7 | (type_ & 0x10) >> 4
+
     attributes: dict[int, Any] = {}
-    signed = count = 0
-    at = HEADER.size
-    while at < len(datagram):
+    signed_bytes = count = 0
+    offset = HEADER.size
+    while offset < len(datagram):
         count += 1
         if count > ATTRIBUTES_MAX or FINGERPRINT in attributes:
             raise RemoteProtocolError(f"more than {ATTRIBUTES_MAX} STUN attributes, or one behind the fingerprint")
-        number, size = ATTRIBUTE.unpack_from(datagram, at)
-        value = datagram[at + ATTRIBUTE.size : at + ATTRIBUTE.size + size]
+        number, size = ATTRIBUTE.unpack_from(datagram, offset)
+        value = datagram[offset + ATTRIBUTE.size : offset + ATTRIBUTE.size + size]
         if len(value) != size:
             raise RemoteProtocolError(f"STUN attribute {number:#06x} is cut off")
-        if number == FINGERPRINT and zlib.crc32(datagram[:at]) ^ FINGERPRINT_XOR != int.from_bytes(value, "big"):
+        if number == FINGERPRINT and zlib.crc32(datagram[:offset]) ^ FINGERPRINT_XOR != int.from_bytes(value, "big"):
             raise RemoteProtocolError("a STUN fingerprint is wrong")
-        if number == XOR_PEER_ADDRESS and not signed:
-            attributes.setdefault(number, []).append(_value(number, value, transaction))
-        elif number not in attributes and (not signed or number == FINGERPRINT):
-            attributes[number] = _value(number, value, transaction)
+
+        if number == XOR_PEER_ADDRESS and not signed_bytes:
+            attributes.setdefault(number, []).append(_decode_value(number, value, transaction))
+        elif number not in attributes and (not signed_bytes or number == FINGERPRINT):
+            attributes[number] = _decode_value(number, value, transaction)
             if number == MESSAGE_INTEGRITY:
-                signed = at
-        at += ATTRIBUTE.size + size + -size % 4
-    return StunMessage(method, kind, transaction, attributes, signed)
+                signed_bytes = offset
+        offset += ATTRIBUTE.size + size + -size % 4
+    return StunMessage(method, kind, transaction, attributes, signed_bytes)
 
 
 def is_signed(datagram: bytes, message: StunMessage, key: bytes) -> bool:
     """Return whether ``message``, decoded from ``datagram``, was signed with ``key``."""
     if not message.signed:
         return False
-    head = datagram[:2] + (message.signed + ATTRIBUTE.size).to_bytes(2, "big") + datagram[4 : HEADER.size]
-    expected = _integrity(head + datagram[HEADER.size : message.signed], key)
+    header = datagram[:2] + (message.signed + ATTRIBUTE.size).to_bytes(2, "big") + datagram[4 : HEADER.size]
+    expected = _integrity(header + datagram[HEADER.size : message.signed], key)
     return hmac.compare_digest(expected, message.attributes[MESSAGE_INTEGRITY])
 
 
@@ -292,7 +297,9 @@ def reply(request: StunMessage, attributes: dict[int, Any], key: bytes = b"") ->
 def plain(source: tuple[Any, ...]) -> HostPort:
     """Normalize a socket address: remove any IPv6 scope ID, and convert an IPv4-mapped address to IPv4."""
     host = source[0].partition("%")[0]
-    return host.removeprefix("::ffff:") if "." in host else host, source[1]
+    if "." in host:
+        host = host.removeprefix("::ffff:")
+    return host, source[1]
 
 
 def written(host: str) -> str:
@@ -300,20 +307,23 @@ def written(host: str) -> str:
     return str(ip_address(host))
 
 
-def _head(message: StunMessage, length: int) -> bytes:
-    method, kind = message.method, message.kind
+def _encode_header(message: StunMessage, length: int) -> bytes:
+    method = message.method
+    kind = message.kind
     type_ = (method & 0xF80) << 2 | (method & 0x70) << 1 | method & 0xF | (kind & 2) << 7 | (kind & 1) << 4
     return HEADER.pack(type_, length, COOKIE, message.transaction)
 
 
-def _attribute(number: int, value: Any, transaction: bytes) -> bytes:
-    data = CODECS.get(number, BYTES)[0](value, transaction)
+def _encode_attribute(number: int, value: Any, transaction: bytes) -> bytes:
+    write, _ = CODECS.get(number, BYTES)
+    data = write(value, transaction)
     return ATTRIBUTE.pack(number, len(data)) + data + bytes(-len(data) % 4)
 
 
-def _value(number: int, value: bytes, transaction: bytes) -> Any:
+def _decode_value(number: int, value: bytes, transaction: bytes) -> Any:
+    _, read = CODECS.get(number, BYTES)
     try:
-        return CODECS.get(number, BYTES)[1](value, transaction)
+        return read(value, transaction)
     except (ValueError, struct.error) as error:
         raise RemoteProtocolError(f"STUN attribute {number:#06x}: {error}") from None
 

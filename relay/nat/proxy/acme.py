@@ -20,6 +20,7 @@ from twisted.logger import Logger
 from relay.config.proxy import Acme
 from relay.http.message import TEXT, HttpError, Response
 from relay.nat.proxy.child_process import ProcessResult, run
+from relay.util.reactor_interface import IReactor
 
 log = Logger(namespace="relay.proxy")
 
@@ -51,11 +52,11 @@ class AcmeRunner:
         done: Called after each successful run.
     """
 
-    def __init__(self, reactor: Any, covered: Callable[[str], bool], done: Callable[[], None]) -> None:
+    def __init__(self, reactor: IReactor, covered: Callable[[str], bool], done: Callable[[], None]) -> None:
         self._reactor = reactor
-        self._covered = covered
-        self._done = done
-        self._tried: dict[str, float] = {}
+        self._has_certificate = covered
+        self._on_success = done
+        self._last_run_at: dict[str, float] = {}
         self._runs: deque[tuple[float, bool]] = deque()
         """The start time of each run in the last hour, and whether it was for a tunnel."""
         self._running: Deferred[ProcessResult] | None = None
@@ -71,18 +72,22 @@ class AcmeRunner:
             self._runs.popleft()
         if not acme.command or self._running is not None or len(self._runs) >= acme.runs_per_hour_max:
             return
-        self._tried = {host: when for host, when in self._tried.items() if when > now - acme.again_s}
+
+        self._last_run_at = {host: when for host, when in self._last_run_at.items() if when > now - acme.again_s}
         hosts = dict.fromkeys(own, False)
-        if 2 * sum(for_tunnel for _, for_tunnel in self._runs) < acme.runs_per_hour_max:
+        tunnel_runs = sum(for_tunnel for _, for_tunnel in self._runs)
+        if 2 * tunnel_runs < acme.runs_per_hour_max:
             hosts |= {host: True for host in tunnels if host not in hosts}
+
         for host, for_tunnel in hosts.items():
             # Authorities do not issue certificates for single-label names or, with this challenge, IP addresses.
-            if host not in self._tried and "." in host and not host[-1].isdigit() and not self._covered(host):
-                self._tried[host] = now
+            is_domain_name = "." in host and not host[-1].isdigit()
+            if is_domain_name and host not in self._last_run_at and not self._has_certificate(host):
+                self._last_run_at[host] = now
                 self._runs.append((now, for_tunnel))
                 command = [word.replace("{host}", host) for word in acme.command]
                 self._running = run(self._reactor, command, acme.command_s)
-                self._running.addCallback(self._ended, host)
+                self._running.addCallback(self._run_ended, host)
                 return
 
     def stop(self) -> Deferred[Any] | None:
@@ -92,10 +97,10 @@ class AcmeRunner:
             running.cancel()
         return running
 
-    def _ended(self, ended: ProcessResult, host: str) -> None:
+    def _run_ended(self, result: ProcessResult, host: str) -> None:
         self._running = None
-        if ended.succeeded:
+        if result.succeeded:
             log.info("proxy.acme.command has run for {host}", host=host)
-            self._done()
+            self._on_success()
         else:
-            log.error("proxy.acme.command failed for {host}: {said}", host=host, said=ended.output)
+            log.error("proxy.acme.command failed for {host}: {said}", host=host, said=result.output)

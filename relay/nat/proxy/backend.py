@@ -133,26 +133,30 @@ class Backend:
             return "removed"
         if self.draining:
             return "draining"
-        return "down" if self.down else "resting" if self.ejected_until else "starting" if self.starting else "up"
+        if self.down:
+            return "down"
+        if self.ejected_until:
+            return "resting"
+        return "starting" if self.starting else "up"
 
-    def add_idle(self, link: BackendConnection, now: float, idle_max: int) -> None:
+    def add_idle(self, connection: BackendConnection, now: float, idle_max: int) -> None:
         """Add a reusable connection to the idle list, or close it if it cannot be kept."""
-        link.user = None
+        connection.user = None
         if self.removed or not self.target.shared or len(self.idle) >= idle_max:
-            link.close()
+            connection.close()
         else:
-            link.used = True
-            link.since = now
-            self.idle.append(link)
+            connection.used = True
+            connection.since = now
+            self.idle.append(connection)
 
-    def remove_idle(self, link: BackendConnection) -> None:
+    def remove_idle(self, connection: BackendConnection) -> None:
         """Remove a connection from the idle list."""
-        if link in self.idle:
-            self.idle.remove(link)
+        if connection in self.idle:
+            self.idle.remove(connection)
 
     def close_idle(self, before: float = float("inf")) -> None:
         """Close the connections that became idle earlier than the timestamp ``before``."""
-        old = [each for each in self.idle if each.since < before]
-        del self.idle[: len(old)]
-        for link in old:
-            link.close()
+        stale = [connection for connection in self.idle if connection.since < before]
+        del self.idle[: len(stale)]
+        for connection in stale:
+            connection.close()

@@ -7,16 +7,18 @@ import shutil
 import signal
 from collections.abc import Sequence
 from contextlib import suppress
-from typing import Any, Final, NamedTuple
+from typing import Final, NamedTuple
 
 from twisted.internet.defer import Deferred, succeed
 from twisted.internet.error import ProcessExitedAlready
 from twisted.internet.protocol import ProcessProtocol
 from twisted.python.failure import Failure
 
+from relay.util.reactor_interface import IReactor
+
 OUTPUT_BYTES_MAX: Final = 2000
 """The number of bytes of a program's most recent output that are kept for the log."""
-SYSTEM: Final = "/usr/local/sbin:/usr/sbin:/sbin"
+SYSTEM_PATH: Final = "/usr/local/sbin:/usr/sbin:/sbin"
 """Directories in which server programs are installed, but which are often missing from a user's PATH."""
 
 
@@ -33,7 +35,7 @@ class ProcessResult(NamedTuple):
 
 def find_executable(name: str) -> str | None:
     """Return the path of the executable ``name``, or None."""
-    return shutil.which(name) or shutil.which(name, path=SYSTEM)
+    return shutil.which(name) or shutil.which(name, path=SYSTEM_PATH)
 
 
 class ChildProcess(ProcessProtocol):
@@ -68,20 +70,19 @@ class ChildProcess(ProcessProtocol):
         """Fire ``ended`` with the result."""
         if not self.ended.called:
             output = " ".join(self._output.decode(errors="replace").split())
-            self.ended.callback(
-                ProcessResult(getattr(reason.value, "exitCode", 1) == 0, output or reason.getErrorMessage())
-            )
+            succeeded = getattr(reason.value, "exitCode", 1) == 0
+            self.ended.callback(ProcessResult(succeeded, output or reason.getErrorMessage()))
 
 
-def start(reactor: Any, command: Sequence[str]) -> ChildProcess:
+def start(reactor: IReactor, command: Sequence[str]) -> ChildProcess:
     """Start ``command`` without a shell. The executable must exist."""
     program = ChildProcess()
-    file = find_executable(command[0]) or command[0]
-    reactor.spawnProcess(program, file, [file, *command[1:]], env=dict(os.environ))
+    executable = find_executable(command[0]) or command[0]
+    reactor.spawnProcess(program, executable, [executable, *command[1:]], env=dict(os.environ))
     return program
 
 
-def run(reactor: Any, command: Sequence[str], timeout_s: float) -> Deferred[ProcessResult]:
+def run(reactor: IReactor, command: Sequence[str], timeout_s: float) -> Deferred[ProcessResult]:
     """Run ``command`` to completion, killing it after ``timeout_s``."""
     if find_executable(command[0]) is None:
         return succeed(ProcessResult(False, f"there is no program {command[0]}"))

@@ -14,6 +14,7 @@ from twisted.internet.interfaces import IProtocol
 
 from relay.config.addresses import host_and_port
 from relay.http.message import HttpPeer
+from relay.util.reactor_interface import IReactor
 
 UNIX: Final = "unix:"
 TUNNEL: Final = "tunnel:"
@@ -62,7 +63,7 @@ class DynamicBackend:
 class SocketConnector:
     """A ``Connector`` for ``HOST:PORT`` and ``unix:PATH``. Host names are resolved for each connection."""
 
-    def __init__(self, reactor: Any, address: str) -> None:
+    def __init__(self, reactor: IReactor, address: str) -> None:
         self._endpoint: Any
         if address.startswith(UNIX):
             self._endpoint = UNIXClientEndpoint(reactor, address.removeprefix(UNIX))

@@ -95,22 +95,22 @@ class ProxyFrontend(HttpFactory):
     """The protocol factory for one reverse proxy listener.
 
     Args:
-        locality: Returns the listener's current client address resolver.
+        address_resolver: Returns the listener's current client address resolver.
         admits: Returns whether a client address reported by a trusted proxy may connect.
     """
 
     def __init__(
         self,
         proxy: Proxy,
-        locality: Callable[[], ClientAddressResolver],
+        address_resolver: Callable[[], ClientAddressResolver],
         admits: Callable[[str], bool],
         refused: Callable[[], None],
     ) -> None:
         super().__init__(self, proxy.clock, proxy.wheel, refused=refused)
         self._proxy = proxy
-        self._locality = locality
+        self._address_resolver = address_resolver
         self._admits = admits
-        self._own: Route | None = None
+        self._local_route: Route | None = None
 
     def connection(self, client: HttpPeer, lost: Callable[[], None]) -> HttpConnection:
         """Create the protocol for a connection. ``lost`` is called when it closes."""
@@ -128,11 +128,12 @@ class ProxyFrontend(HttpFactory):
                 and match.headers == head.headers
             ):
                 match = connection.known = self._match_route(connection, head)
+
             if head.path[:1] != "/":
                 raise HttpError(*NO_PATH)
             acme = proxy.options.acme
             if acme is not None and head.path.startswith(CHALLENGES):
-                return self._answer(connection, head, challenge(acme, head.path))
+                return self._respond_locally(connection, head, challenge(acme, head.path))
             entry = first_for(match.entries, head.path)
             if entry is None:
                 raise HttpError(*NO_ROUTE)
@@ -140,47 +141,49 @@ class ProxyFrontend(HttpFactory):
                 raise HttpError(*NOT_ADMITTED)
         except HttpError as refused:
             proxy.refused += 1
-            return self._answer(connection, head, refused)
+            return self._respond_locally(connection, head, refused)
+
         if entry.route.https_only and not match.request_headers.secure:
-            location = f"https://{host_of(match.request_headers.host)}{proxy.https_port()}{head.target}".encode(
-                "latin-1"
-            )
-            return self._answer(
-                connection, head, Response(b"", HTTPStatus.PERMANENT_REDIRECT, [(b"Location", location)])
-            )
+            location = f"https://{host_of(match.request_headers.host)}{proxy.https_port()}{head.target}"
+            redirect = Response(b"", HTTPStatus.PERMANENT_REDIRECT, [(b"Location", location.encode("latin-1"))])
+            return self._respond_locally(connection, head, redirect)
+
         target = entry.stripped(head.target) if entry.route.strip_prefix else head.target
-        request_headers = (
-            headers.with_host(match.request_headers, entry.host_header) if entry.host_header else match.request_headers
-        )
+        request_headers = match.request_headers
+        if entry.host_header:
+            request_headers = headers.with_host(request_headers, entry.host_header)
         return RequestForwarder(connection, head, proxy, entry.pool, request_headers, target, match.address)
 
     def find(self, request: Request) -> Route:
         """Return the handler for a response that the proxy generates itself. Called by ``HttpExchange``."""
-        assert self._own is not None
-        return self._own
+        assert self._local_route is not None
+        return self._local_route
 
     def _match_route(self, connection: HttpConnection, head: ParsedHead) -> RouteMatch:
-        address, request_headers = client_of(connection, head, self._locality(), self._admits)
+        address, request_headers = client_of(connection, head, self._address_resolver(), self._admits)
         return RouteMatch(head, self.options, self._proxy.routes, address, request_headers)
 
-    def _answer(self, connection: HttpConnection, head: ParsedHead, answer: Response | HttpError) -> HttpExchange:
+    def _respond_locally(
+        self, connection: HttpConnection, head: ParsedHead, answer: Response | HttpError
+    ) -> HttpExchange:
         async def respond(request: Request) -> Response:
             if isinstance(answer, HttpError):
                 raise HttpError(answer.status, answer.message)
             return answer
 
-        self._own = Route("", "", respond)
+        self._local_route = Route("", "", respond)
         return HttpExchange(connection, head)
 
 
 def client_of(
-    connection: HttpConnection, head: ParsedHead, locality: ClientAddressResolver, admits: Callable[[str], bool]
+    connection: HttpConnection, head: ParsedHead, address_resolver: ClientAddressResolver, admits: Callable[[str], bool]
 ) -> tuple[str, headers.RequestHeaders]:
     """Return a request's client address and the headers to forward. Raises ``HttpError`` if the address is blocked."""
     client = connection.client
-    address, trusted = client.host, locality.trusts(client.host)
+    address = client.host
+    trusted = address_resolver.trusts(client.host)
     if trusted:
-        address = locality.client(address, head.headers).address
+        address = address_resolver.client(address, head.headers).address
         if address != client.host and not admits(address):
             raise HttpError(*NOT_ADMITTED)
     return address, headers.request_headers_of(head.headers, address, client.secure, trusted)

@@ -49,8 +49,8 @@ SET_BY_PROXY: Final = HOP_BY_HOP | {
 ``Proxy`` is included because a CGI backend would turn it into the ``HTTP_PROXY`` environment variable.
 """
 
-_WORD: Final = re.compile(rb"[\w.:=@/+-]{1,200}", re.ASCII)
-_ANSWER: Final = re.compile(
+_SAFE_VALUE: Final = re.compile(rb"[\w.:=@/+-]{1,200}", re.ASCII)
+_RESPONSE_HEAD: Final = re.compile(
     rb"HTTP/1\.([01]) (([1-5]\d\d)(?: [\t -~\x80-\xff]*)?)\r\n((?:[\w!#$%&'*+.^`|~-]+:[\t -~\x80-\xff]*\r\n)*)\r\n",
     re.ASCII,
 )
@@ -80,30 +80,34 @@ class RequestHeaders(msgspec.Struct):
 
 def request_headers_of(headers: Headers, address: str, secure: bool, trusted: bool) -> RequestHeaders:
     """Process the request headers of the client at ``address``. ``trusted`` means that a trusted proxy sent them."""
-    found = dict(headers)
-    named = _words(b",".join([value for name, value in headers if name == b"connection"]))
-    host = found.get(b"host", b"")
+    by_name = dict(headers)
+    connection_options = _parse_tokens(b",".join([value for name, value in headers if name == b"connection"]))
+    host = by_name.get(b"host", b"")
     lines = [b"Host: %b\r\n" % host]
     for name, value in headers:
         dashed = name.replace(b"_", b"-")
-        if dashed not in SET_BY_PROXY and name not in named and not dashed.startswith(X_FORWARDED):
+        if dashed not in SET_BY_PROXY and name not in connection_options and not dashed.startswith(X_FORWARDED):
             lines.append(b"%b: %b\r\n" % (name, value))
-    known = b""
+
+    request_id = b""
     if trusted:
-        secure = found.get(b"x-forwarded-proto", b"https" if secure else b"").lower() == b"https"
-        known = found.get(b"x-request-id", b"")
-    scheme, client = b"https" if secure else b"http", address.encode() or b"unknown"
+        secure = by_name.get(b"x-forwarded-proto", b"https" if secure else b"").lower() == b"https"
+        request_id = by_name.get(b"x-request-id", b"")
+    scheme = b"https" if secure else b"http"
+    client = address.encode() or b"unknown"
+    quoted_client = b'"[%b]"' % client if b":" in client else client
     lines.append(
         b"X-Forwarded-For: %b\r\nX-Forwarded-Proto: %b\r\nX-Forwarded-Host: %b\r\n"
-        b'Forwarded: for=%b;proto=%b;host="%b"\r\n'
-        % (client, scheme, host, b'"[%b]"' % client if b":" in client else client, scheme, host)
+        b'Forwarded: for=%b;proto=%b;host="%b"\r\n' % (client, scheme, host, quoted_client, scheme, host)
     )
-    upgrade = found.get(b"upgrade", b"") if b"upgrade" in named else b""
+
+    upgrade = by_name.get(b"upgrade", b"") if b"upgrade" in connection_options else b""
     # An upgrade to HTTP/2 or TLS would let later requests bypass routing.
-    if not _WORD.fullmatch(upgrade) or upgrade.lower().startswith((b"h2", b"http", b"tls")):
+    if not _SAFE_VALUE.fullmatch(upgrade) or upgrade.lower().startswith((b"h2", b"http", b"tls")):
         upgrade = b""
-    known = known if _WORD.fullmatch(known) else b""
-    return RequestHeaders(b"".join(lines), host, upgrade, known, secure, b"content-length" in found)
+    if not _SAFE_VALUE.fullmatch(request_id):
+        request_id = b""
+    return RequestHeaders(b"".join(lines), host, upgrade, request_id, secure, b"content-length" in by_name)
 
 
 def with_host(request: RequestHeaders, host: bytes) -> RequestHeaders:
@@ -128,16 +132,18 @@ class ResponseHeaders(msgspec.Struct):
 
 def parse_response(head: bytes) -> ResponseHeaders:
     """Parse response headers, including the final empty line. Raises ``BadBackendResponse``."""
-    return _remembered(head) if len(head) <= REMEMBERED_BYTES_MAX else _parse_response(head)
+    return _parse_response_cached(head) if len(head) <= REMEMBERED_BYTES_MAX else _parse_response(head)
 
 
 def _parse_response(head: bytes) -> ResponseHeaders:
-    match = _ANSWER.fullmatch(head)
+    match = _RESPONSE_HEAD.fullmatch(head)
     if match is None:
         raise BadBackendResponse("its response is not valid HTTP/1.1")
+
+    minor_version, status_and_reason, status, header_block = match.groups()
     lines: list[bytes] = []
     hop_headers: dict[bytes, bytes] = {}
-    for line in match[4].split(b"\r\n")[:-1]:
+    for line in header_block.split(b"\r\n")[:-1]:
         name, _, value = line.partition(b":")
         name = name.lower()
         if name in HOP_BY_HOP:
@@ -145,21 +151,29 @@ def _parse_response(head: bytes) -> ResponseHeaders:
             hop_headers[name] = hop_headers[name] + b"," + value if name in hop_headers else value
         else:
             lines.append(line)
-    named = _words(hop_headers.get(b"connection", b""))
-    if named - {b"close", b"keep-alive", b""}:
-        lines = [each for each in lines if each.partition(b":")[0].lower() not in named]
-    length = _length(hop_headers.get(b"content-length"), hop_headers.get(b"transfer-encoding"))
-    keep_alive = b"close" not in named and (match[1] == b"1" or b"keep-alive" in named)
-    first = b"HTTP/1.1 " + (match[2] if len(match[2]) > len(match[3]) else match[3] + b" ")
+
+    connection_options = _parse_tokens(hop_headers.get(b"connection", b""))
+    if connection_options - {b"close", b"keep-alive", b""}:
+        lines = [line for line in lines if line.partition(b":")[0].lower() not in connection_options]
+    length = _body_length(hop_headers.get(b"content-length"), hop_headers.get(b"transfer-encoding"))
+    keep_alive = b"close" not in connection_options and (minor_version == b"1" or b"keep-alive" in connection_options)
+
+    status_line = b"HTTP/1.1 " + status_and_reason
+    if status_and_reason == status:
+        status_line += b" "  # The space is required even if there is no reason phrase.
     return ResponseHeaders(
-        int(match[3]), b"\r\n".join([first, *lines, b""]), length, keep_alive, hop_headers.get(b"upgrade", b"")
+        status=int(status),
+        lines=b"\r\n".join([status_line, *lines, b""]),
+        length=length,
+        keep_alive=keep_alive,
+        upgrade=hop_headers.get(b"upgrade", b""),
     )
 
 
-_remembered: Final = lru_cache(maxsize=256)(_parse_response)
+_parse_response_cached: Final = lru_cache(maxsize=256)(_parse_response)
 
 
-def _length(length: bytes | None, coding: bytes | None) -> int:
+def _body_length(length: bytes | None, coding: bytes | None) -> int:
     if coding is not None:
         if length is not None or coding.lower() != b"chunked":
             raise BadBackendResponse(
@@ -184,5 +198,5 @@ def cookie_of(headers: Headers, cookie_name: bytes) -> bytes:
     return b""
 
 
-def _words(value: bytes) -> set[bytes]:
-    return {each.strip(b" \t") for each in value.lower().split(b",")}
+def _parse_tokens(value: bytes) -> set[bytes]:
+    return {token.strip(b" \t") for token in value.lower().split(b",")}

@@ -56,69 +56,83 @@ class HealthCheck(TimerEntry):
         self._pool = pool
         self._backend = backend
         self._wheel = wheel
-        self._link: BackendConnection | None = None
+        self._connection: BackendConnection | None = None
         self._opening: Deferred[Any] | None = None
-        self._first = b""
-        self._size = 0
+        self._status_line = b""
+        self._received_bytes = 0
         self._contrary_results = 0
         """The number of consecutive checks that have failed while the backend is up, or passed while it is down."""
 
     def end(self) -> None:
         """Abort any running check and cancel the timer."""
         self.cancel()
-        link, self._link = self._link, None
+        connection, self._connection = self._connection, None
         opening, self._opening = self._opening, None
         if opening is not None:
             opening.cancel()
-        if link is not None:
-            link.drop()
+        if connection is not None:
+            connection.drop()
 
     def expire(self) -> None:
         """Start a check, or time out the running one."""
         health = self._pool.options.health
         assert health is not None
-        if self._link is not None:
+        if self._connection is not None:
             self._record_result(f"no answer within {health.timeout_s:g} s")
             return
-        link = self._link = BackendConnection(self._backend)
-        link.user = self
-        self._first, self._size = b"", 0
+
+        connection = self._connection = BackendConnection(self._backend)
+        connection.user = self
+        self._status_line = b""
+        self._received_bytes = 0
         self._wheel.add(self, health.timeout_s)
         request = f"GET {health.path} HTTP/1.1\r\nHost: {health.host or 'localhost'}\r\nUser-Agent: relay\r\n"
-        opening = self._opening = maybeDeferred(self._backend.target.opener.open, link, HttpPeer())
-        opening.addBoth(self._opened, link, request.encode() + b"Connection: close\r\n\r\n")
+        opening = self._opening = maybeDeferred(self._backend.target.opener.open, connection, HttpPeer())
+        opening.addBoth(self._opened, connection, request.encode() + b"Connection: close\r\n\r\n")
 
     def received(self, data: bytes) -> None:
         """Keep the status line and discard the rest of the response."""
-        self._first += data[: STATUS_BYTES - len(self._first)]
-        self._size += len(data)
-        if self._size > READ_BYTES_MAX:
+        self._status_line += data[: STATUS_BYTES - len(self._status_line)]
+        self._received_bytes += len(data)
+        if self._received_bytes > READ_BYTES_MAX:
             self.closed(True)
 
     def closed(self, clean: bool) -> None:
         """Evaluate the response."""
         self._record_result("no answer in HTTP/1.1")
 
-    def _opened(self, result: object, link: BackendConnection, request: bytes) -> None:
-        if link is not self._link:
-            link.drop()  # cancelled
+    def _opened(self, result: object, connection: BackendConnection, request: bytes) -> None:
+        if connection is not self._connection:
+            connection.drop()  # cancelled
         elif isinstance(result, Failure):
             self._record_result(result.getErrorMessage() or type(result.value).__name__)
         else:
-            link.transport.write(request)
+            connection.transport.write(request)
 
     def _record_result(self, default: str) -> None:
         """Update the backend's state from the response status.
 
         ``default`` is the error to report if no status was received.
         """
-        health, backend = self._pool.options.health, self._backend
+        health = self._pool.options.health
+        backend = self._backend
         assert health is not None
-        match = _STATUS.match(self._first)
-        reason = default if match is None else "" if match[1][:1] in b"23" else f"status {match[1].decode()}"
+        match = _STATUS.match(self._status_line)
+        if match is None:
+            reason = default
+        elif match[1].startswith((b"2", b"3")):
+            reason = ""
+        else:
+            reason = f"status {match[1].decode()}"
         self.end()
         self._wheel.add(self, health.every_s)
-        self._contrary_results = self._contrary_results + 1 if bool(reason) != backend.down else 0
-        if self._contrary_results >= (health.rise if backend.down else health.fall):
+
+        has_failed = bool(reason)
+        if has_failed == backend.down:
             self._contrary_results = 0
-            self._pool.checked(backend, reason and f"its check of {health.path}: {reason}")
+        else:
+            self._contrary_results += 1
+        threshold = health.rise if backend.down else health.fall
+        if self._contrary_results >= threshold:
+            self._contrary_results = 0
+            self._pool.checked(backend, f"its check of {health.path}: {reason}" if has_failed else "")

@@ -61,31 +61,38 @@ class Pool:
 
         ``key`` is the value to hash under the ``hash`` policy, or the request's cookie under the ``cookie`` policy.
         """
-        ready, options = self._ready, self.options
+        ready = self._ready
+        options = self.options
         if self._equal_shares and ready and not tried:
             # Fast path: plain round robin.
             self._round_robin_index += 1
             backend = ready[self._round_robin_index % len(ready)]
             if backend.active < options.requests_max:
                 return backend
-        free = [each for each in self.backends if each not in tried and each.active < options.requests_max]
+
+        candidates = [
+            backend for backend in self.backends if backend not in tried and backend.active < options.requests_max
+        ]
         if options.policy == "cookie":
-            for each in free:
-                if each.sticky_id == key and not each.down and not each.ejected_until:
-                    return each
-        free = [each for each in free if not each.down and not each.draining]
-        free = [each for each in free if not each.ejected_until] or free
-        if len(free) < 2:
-            return free[0] if free else None
+            for backend in candidates:
+                if backend.sticky_id == key and not backend.down and not backend.ejected_until:
+                    return backend
+
+        candidates = [backend for backend in candidates if not backend.down and not backend.draining]
+        # Suspended backends are the last resort.
+        candidates = [backend for backend in candidates if not backend.ejected_until] or candidates
+        if len(candidates) < 2:
+            return candidates[0] if candidates else None
+
         if options.policy == "hash":
-            return max(free, key=lambda each: _score(each, key))
+            return max(candidates, key=lambda backend: _rendezvous_score(backend, key))
         if options.policy == "two_choices":
-            return min(random.sample(free, 2), key=_load)
+            return min(random.sample(candidates, 2), key=_relative_load)
         if options.policy == "least_connections":
             self._round_robin_index += 1
-            at = self._round_robin_index % len(free)  # break ties in rotation
-            return min(free[at:] + free[:at], key=_load)
-        return _by_credit(free)
+            start = self._round_robin_index % len(candidates)  # break ties in rotation
+            return min(candidates[start:] + candidates[:start], key=_relative_load)
+        return _choose_by_weight(candidates)
 
     def failed(self, backend: Backend, reason: str) -> None:
         """Record a failed request, and suspend the backend after ``fails_max`` consecutive failures."""
@@ -114,50 +121,57 @@ class Pool:
                 "backend {name} of pool {pool} is down: {why}", name=backend.target.name, pool=self.name, why=reason
             )
         else:
-            backend.since, backend.ejected_until, backend.consecutive_failures = self._now(), 0.0, 0
+            backend.since = self._now()
+            backend.ejected_until = 0.0
+            backend.consecutive_failures = 0
             log.info("backend {name} of pool {pool} is up again", name=backend.target.name, pool=self.name)
         self.review()
 
     def tick(self) -> None:
         """Reactivate backends whose suspension has ended, and raise the weights of backends in slow start."""
-        if any(each.ejected_until or each.starting for each in self.backends):
+        if any(backend.ejected_until or backend.starting for backend in self.backends):
             self.review()
 
     def review(self) -> None:
         """Recompute which backends are available, and their effective weights."""
-        now, options = self._now(), self.options
-        for each in self.backends:
-            if each.ejected_until and each.ejected_until <= now:
-                each.since, each.ejected_until = now, 0.0
-            each.starting = now - each.since < options.slow_start_s
-            grown = max(SHARE_MIN, (now - each.since) / options.slow_start_s) if each.starting else 1.0
-            each.share = grown * (1 if options.policy == "round_robin" else each.target.weight)
-        self._ready = [each for each in self.backends if not (each.down or each.draining or each.ejected_until)]
+        now = self._now()
+        options = self.options
+        for backend in self.backends:
+            if backend.ejected_until and backend.ejected_until <= now:
+                backend.since = now
+                backend.ejected_until = 0.0
+            backend.starting = now - backend.since < options.slow_start_s
+            ramp_up = max(SHARE_MIN, (now - backend.since) / options.slow_start_s) if backend.starting else 1.0
+            backend.share = ramp_up * (1 if options.policy == "round_robin" else backend.target.weight)
+
+        self._ready = [
+            backend for backend in self.backends if not (backend.down or backend.draining or backend.ejected_until)
+        ]
         self._equal_shares = (
-            options.policy in ("round_robin", "weighted") and len({each.share for each in self._ready}) == 1
+            options.policy in ("round_robin", "weighted") and len({backend.share for backend in self._ready}) == 1
         )
         self._changed()
 
 
-def _load(backend: Backend) -> float:
+def _relative_load(backend: Backend) -> float:
     return (backend.active + 1) / backend.share
 
 
-def _score(backend: Backend, key: bytes) -> float:
+def _rendezvous_score(backend: Backend, key: bytes) -> float:
     """Weighted rendezvous hashing (Schindelhauer and Schomaker, 2005)."""
-    drawn = int.from_bytes(blake2b(key, digest_size=6, key=backend.sticky_id).digest(), "big")
-    return -backend.share / math.log((drawn + 0.5) / 2**48)
+    hash_value = int.from_bytes(blake2b(key, digest_size=6, key=backend.sticky_id).digest(), "big")
+    return -backend.share / math.log((hash_value + 0.5) / 2**48)
 
 
-def _by_credit(backends: Sequence[Backend]) -> Backend:
+def _choose_by_weight(backends: Sequence[Backend]) -> Backend:
     """Choose a backend by smooth weighted round robin."""
     total = 0.0
     best = backends[0]
-    for each in backends:
-        each.credit += each.share
-        total += each.share
-    for each in backends:
-        if each.credit > best.credit:
-            best = each
+    for backend in backends:
+        backend.credit += backend.share
+        total += backend.share
+    for backend in backends:
+        if backend.credit > best.credit:
+            best = backend
     best.credit -= total
     return best

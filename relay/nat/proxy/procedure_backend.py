@@ -69,17 +69,19 @@ class ProcedureConnector:
     def open(self, protocol: IProtocol, client: HttpPeer) -> Deferred[None]:
         """Connect ``protocol`` to the in-memory HTTP server."""
         server = self._server.buildProtocol(None)
-        client_end, server_end = MemoryPipeEnd(self._clock, protocol), MemoryPipeEnd(self._clock, server)
-        client_end.other, server_end.other = server_end, client_end
+        client_end = MemoryPipeEnd(self._clock, protocol)
+        server_end = MemoryPipeEnd(self._clock, server)
+        client_end.other = server_end
+        server_end.other = client_end
         server.makeConnection(server_end)  # type: ignore[arg-type]  # as much of a transport as is used
         protocol.makeConnection(client_end)  # type: ignore[arg-type]  # as above
         return succeed(None)
 
     def find(self, request: Request) -> Route:
         """Return the route that sends every request to the procedure. It has no timeouts, as the proxy has its own."""
-        return Route("", "", self._answer, RouteLimits(self._bytes_max(), None, None))
+        return Route("", "", self._handle_request, RouteLimits(self._bytes_max(), None, None))
 
-    async def _answer(self, request: Request) -> Response:
+    async def _handle_request(self, request: Request) -> Response:
         names = dict(request.headers).keys() - HOP_BY_HOP
         headers = {name.decode("latin-1"): request.all(name).decode("latin-1") for name in sorted(names)}
         call_body = {"method": request.method, "path": request.path, "query": request.query, "headers": headers}
@@ -89,37 +91,44 @@ class ProcedureConnector:
             content = {"body": body.decode()}
         except UnicodeDecodeError:
             content = {"data": body}
+
         try:
             result = await self._call(self._name, msgspec.json.encode({**call_body, **content}))
-            return _response(msgspec.json.decode(result, type=Result))
+            return _build_response(msgspec.json.decode(result, type=Result))
         except (errors.RelayError, msgspec.DecodeError, ValueError) as error:
-            others = self._log_throttle.check("")
-            if others is not None:
+            suppressed = self._log_throttle.check("")
+            if suppressed is not None:
                 log.warn(
                     "procedure {name} gave no answer for the proxy: {error}{others}",
                     name=self._name,
                     error=str(error),
-                    others=and_others(others),
+                    others=and_others(suppressed),
                 )
             status = STATUS_OF.get(type(error), HTTPStatus.BAD_GATEWAY)
             raise HttpError(status, "the service gave no valid answer") from None
 
 
-def _response(result: Result) -> Response:
+def _build_response(result: Result) -> Response:
     """Build the HTTP response for a result. Raises ``ValueError`` for invalid headers."""
-    headers = [
-        (name.encode(), value.encode("latin-1"))
-        for name, values in result.headers.items()
-        for value in ([values] if isinstance(values, str) else values)
-    ]
-    body, kind = result.data, (b"Content-Type", b"application/octet-stream")
-    if isinstance(result.body, str):
-        body, kind = result.body.encode(), TEXT
-    elif result.body is not None:
-        body, kind = msgspec.json.encode(result.body), JSON
+    headers = []
+    for name, values in result.headers.items():
+        if isinstance(values, str):
+            values = [values]
+        headers += [(name.encode(), value.encode("latin-1")) for value in values]
+
+    if result.body is None:
+        body = result.data
+        content_type = (b"Content-Type", b"application/octet-stream")
+    elif isinstance(result.body, str):
+        body = result.body.encode()
+        content_type = TEXT
+    else:
+        body = msgspec.json.encode(result.body)
+        content_type = JSON
     if body and not any(name.lower() == b"content-type" for name, _ in headers):
-        headers.append(kind)
-    head_of(result.status, headers, b"")
+        headers.append(content_type)
+
+    head_of(result.status, headers, b"")  # Called only to validate the headers.
     return Response(body, result.status, headers)
 
 
@@ -153,7 +162,8 @@ class MemoryPipeEnd:
 
     def _deliver(self) -> None:
         incoming, self._incoming = self._incoming, []
-        closing, protocol = self._closing, self._protocol
+        closing = self._closing
+        protocol = self._protocol
         if protocol is None:
             return
         if incoming:

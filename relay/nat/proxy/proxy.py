@@ -16,7 +16,7 @@ from twisted.internet.interfaces import IProtocol, IReactorTime
 
 from relay import errors
 from relay.config import proxy as config
-from relay.nat.proxy import validation as tables
+from relay.nat.proxy import validation
 from relay.nat.proxy.backend import Backend
 from relay.nat.proxy.connectors import TUNNEL, Connector, DynamicBackend
 from relay.nat.proxy.health import HealthChecker
@@ -75,28 +75,28 @@ class Proxy:
         self.watchers: list[Callable[[], None]] = []
         self.refused = 0
         self.spliced = 0
-        self._opener = opener
-        self._entries: list[RouteEntry] = []
-        self._offered: dict[tuple[str, str], RouteEntry] = {}
-        self._checks = HealthChecker(wheel)
-        self._ids = os.urandom(8).hex().encode() + b"%016x"
-        self._count = 0
+        self._create_connector = opener
+        self._table_entries: list[RouteEntry] = []
+        self._dynamic_entries: dict[tuple[str, str], RouteEntry] = {}
+        self._health_checker = HealthChecker(wheel)
+        self._request_id_format = os.urandom(8).hex().encode() + b"%016x"
+        self._request_count = 0
 
     def id(self) -> bytes:
         """Return a new request ID."""
-        self._count += 1
-        return self._ids % self._count
+        self._request_count += 1
+        return self._request_id_format % self._request_count
 
     def use(self, table: config.Table) -> None:
         """Activate ``table``, which must have passed ``validation.problems``."""
         old, self.table = self.table, table
-        for name in {each.name for each in old.pools} - {each.name for each in table.pools}:
-            self._remove(name)
+        for name in {pool.name for pool in old.pools} - {pool.name for pool in table.pools}:
+            self._remove_pool(name)
         for options in table.pools:
-            self._fill(options)
-        self._entries = [RouteEntry(route, self.pools[route.pool]) for route in table.routes]
-        self.own = RouteIndex(self._entries)
-        self._swap()
+            self._update_pool(options)
+        self._table_entries = [RouteEntry(route, self.pools[route.pool]) for route in table.routes]
+        self.own = RouteIndex(self._table_entries)
+        self._rebuild_index()
 
     def offer(
         self,
@@ -121,39 +121,44 @@ class Proxy:
                 dynamic route.
             LimitExceeded: There are too many dynamic routes.
         """
-        label, before = TUNNEL + name, self.offers.get(name)
-        if before is None and len(self.offers) >= self.options.routes_max:
+        address = TUNNEL + name
+        previous = self.offers.get(name)
+        if previous is None and len(self.offers) >= self.options.routes_max:
             raise errors.LimitExceeded(f"the proxy has {len(self.offers)} tunnels, its limit (proxy.routes_max)")
-        moved = before is None or before.route != route
-        if route is not None and moved:
-            self._check(label, route)
+        is_new_route = previous is None or previous.route != route
+        if route is not None and is_new_route:
+            self._check_dynamic_route(address, route)
+
         self.offers[name] = DynamicRoute(tuple(targets), route, policy)
-        options = limits or config.Pool(name=label)
-        self._fill(replace(options, name=label, policy=policy, backends=(config.Backend(address=label),)))
-        self._refill(label)
-        if moved:
-            self._unroute(before)
+        options = limits or config.Pool(name=address)
+        self._update_pool(replace(options, name=address, policy=policy, backends=(config.Backend(address=address),)))
+        self._update_pools_using(address)
+
+        if is_new_route:
+            self._remove_route(previous)
             if route is not None:
-                self._offered[tables.host_and_path_of(route)] = RouteEntry(route, self.pools[label])
-            self._swap()
+                self._dynamic_entries[validation.host_and_path_of(route)] = RouteEntry(route, self.pools[address])
+            self._rebuild_index()
         if route is not None:
-            self._offered[tables.host_and_path_of(route)].host_header = host_header.encode()
+            self._dynamic_entries[validation.host_and_path_of(route)].host_header = host_header.encode()
 
     def withdraw(self, name: str) -> None:
         """Remove the backends and route registered as ``name``. Requests in flight continue."""
         offer = self.offers.pop(name, None)
         if offer is not None:
-            self._unroute(offer)
-            self._remove(TUNNEL + name)
-            self._refill(TUNNEL + name)
-            self._swap()
+            self._remove_route(offer)
+            self._remove_pool(TUNNEL + name)
+            self._update_pools_using(TUNNEL + name)
+            self._rebuild_index()
 
     def backends(self) -> Iterator[tuple[Pool, Backend]]:
         """Yield each backend with its pool, including removed ones that still have requests."""
         for pool in self.pools.values():
             for backend in pool.backends:
                 yield pool, backend
-        yield from (each for each in self.leaving if each[1].active)
+        for pool, backend in self.leaving:
+            if backend.active:
+                yield pool, backend
 
     def in_flight(self) -> int:
         """Return the number of requests in flight, excluding upgraded connections."""
@@ -162,7 +167,7 @@ class Proxy:
     def tick(self, now_s: float) -> None:
         """Update the pools and close stale idle connections. Call this every second."""
         self.now = now_s
-        self.leaving = [each for each in self.leaving if each[1].active]
+        self.leaving = [(pool, backend) for pool, backend in self.leaving if backend.active]
         for pool in self.pools.values():
             pool.tick()
             for backend in pool.backends:
@@ -173,80 +178,87 @@ class Proxy:
         """Stop the health checks and close idle connections."""
         self.watchers.clear()
         for name in list(self.pools):
-            self._remove(name)
+            self._remove_pool(name)
 
     # --- inside -----------------------------------------------------------------------------------------------------
 
-    def _check(self, label: str, route: config.Route) -> None:
-        for problem in tables.of_route(route):
+    def _check_dynamic_route(self, pool_name: str, route: config.Route) -> None:
+        for problem in validation.of_route(route):
             raise errors.BadName(problem)
-        other = self._offered.get(tables.host_and_path_of(route))
-        if other is not None and other.pool.name != label:
+        other = self._dynamic_entries.get(validation.host_and_path_of(route))
+        if other is not None and other.pool.name != pool_name:
             raise errors.Conflict(f"another tunnel has {route.host}{route.path}")
         if self._is_covered(route):
             raise errors.Conflict(f"{route.host}{route.path} belongs to a route of the proxy's table")
 
     def _is_covered(self, route: config.Route) -> bool:
         """Return whether one of the operator's routes for the same host already covers the path of ``route``."""
-        host, path = tables.host_and_path_of(route)
-        return any(each.route.host == host and (path + "/").startswith(each.below) for each in self.own.of_host(host))
+        host, path = validation.host_and_path_of(route)
+        return any(
+            entry.route.host == host and (path + "/").startswith(entry.below) for entry in self.own.of_host(host)
+        )
 
-    def _unroute(self, offer: DynamicRoute | None) -> None:
+    def _remove_route(self, offer: DynamicRoute | None) -> None:
         if offer is not None and offer.route is not None:
-            del self._offered[tables.host_and_path_of(offer.route)]
+            del self._dynamic_entries[validation.host_and_path_of(offer.route)]
 
-    def _swap(self) -> None:
+    def _rebuild_index(self) -> None:
         # A newer table may have claimed the host and path of a dynamic route.
-        offered = (each for each in self._offered.values() if not self._is_covered(each.route))
-        self.routes = RouteIndex([*self._entries, *offered])
-        self._changed()
+        offered = (entry for entry in self._dynamic_entries.values() if not self._is_covered(entry.route))
+        self.routes = RouteIndex([*self._table_entries, *offered])
+        self._notify_watchers()
 
-    def _changed(self) -> None:
+    def _notify_watchers(self) -> None:
         for watcher in self.watchers:
             watcher()
 
-    def _refill(self, address: str) -> None:
+    def _update_pools_using(self, address: str) -> None:
         for options in self.table.pools:
-            if any(each.address == address for each in options.backends):
-                self._fill(options)
+            if any(backend.address == address for backend in options.backends):
+                self._update_pool(options)
 
-    def _fill(self, options: config.Pool) -> None:
+    def _update_pool(self, options: config.Pool) -> None:
         """Create or update a pool to match ``options``."""
         pool = self.pools.get(options.name)
         if pool is None:
-            pool = self.pools[options.name] = Pool(options.name, self.clock.seconds, self._changed)
-        old = {each.target.name: each for each in pool.backends}
-        since = self.clock.seconds() if old else LONG_AGO
+            pool = self.pools[options.name] = Pool(options.name, self.clock.seconds, self._notify_watchers)
+
+        old_backends = {backend.target.name: backend for backend in pool.backends}
+        since = self.clock.seconds() if old_backends else LONG_AGO
         backends = []
         for configured in options.backends:
-            for target in self._targets(configured, old):
-                backend = old.get(target.name)
+            for target in self._resolve_targets(configured, old_backends):
+                backend = old_backends.get(target.name)
                 if backend is None or backend.target.opener != target.opener:
                     backend = Backend(pool.name, target, since)
                 else:
-                    del old[target.name]
+                    del old_backends[target.name]
                 if backend.draining and not configured.draining:
                     backend.since = since
-                backend.target, backend.draining = target, configured.draining
-                backend.down = backend.down and options.health is not None
+                backend.target = target
+                backend.draining = configured.draining
+                if options.health is None:
+                    backend.down = False
                 backends.append(backend)
-        for backend in old.values():
+
+        for backend in old_backends.values():
             self._retire(pool, backend)
         pool.use(options, backends)
-        self._checks.watch(pool)
+        self._health_checker.watch(pool)
 
-    def _targets(self, configured: config.Backend, old: dict[str, Backend]) -> Iterator[DynamicBackend]:
+    def _resolve_targets(self, configured: config.Backend, old: dict[str, Backend]) -> Iterator[DynamicBackend]:
         address = configured.address
         if not address.startswith(TUNNEL):
-            yield DynamicBackend(
-                address, old[address].target.opener if address in old else self._opener(address), configured.weight
-            )
+            connector = old[address].target.opener if address in old else self._create_connector(address)
+            yield DynamicBackend(address, connector, configured.weight)
             return
         offer = self.offers.get(address.removeprefix(TUNNEL))
-        for target in () if offer is None else offer.targets:
+        if offer is None:
+            return
+        for target in offer.targets:
             yield attrs.evolve(target, name=f"{address}/{target.name}", weight=target.weight * configured.weight)
 
-    def _remove(self, name: str) -> None:
+    def _remove_pool(self, name: str) -> None:
         pool = self.pools.pop(name)
         for backend in pool.backends:
             self._retire(pool, backend)
@@ -255,6 +267,6 @@ class Proxy:
     def _retire(self, pool: Pool, backend: Backend) -> None:
         backend.removed = True
         backend.close_idle()
-        self._checks.unwatch(backend)
+        self._health_checker.unwatch(backend)
         if backend.active:
             self.leaving.append((pool, backend))

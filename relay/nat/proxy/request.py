@@ -49,7 +49,7 @@ NO_BACKEND: Final = HttpError(
     HTTPStatus.SERVICE_UNAVAILABLE, "no backend can take this request now", [(b"Retry-After", b"1")]
 )
 NO_ANSWER: Final = HttpError(HTTPStatus.BAD_GATEWAY, "the backend cannot be reached, or gave no valid answer")
-LATE: Final = HttpError(HTTPStatus.GATEWAY_TIMEOUT, "the backend did not answer in time")
+BACKEND_TIMEOUT: Final = HttpError(HTTPStatus.GATEWAY_TIMEOUT, "the backend did not answer in time")
 
 
 class RequestForwarder:
@@ -60,30 +60,30 @@ class RequestForwarder:
 
     __slots__ = (
         "_address",
-        "_answering",
         "_backend",
+        "_balancing_key",
         "_chunked",
         "_complete_body",
         "_connection",
         "_cookie",
         "_framing",
         "_head",
-        "_interim",
+        "_interim_count",
         "_keep_alive",
-        "_key",
-        "_link",
         "_operation",
         "_paused",
         "_pool",
         "_proxy",
         "_request_headers",
         "_response_buffer",
+        "_response_started",
         "_reusable",
         "_started_at",
         "_status",
         "_target",
         "_tried",
         "_upgrading",
+        "_upstream",
         "_writer",
         "body",
     )
@@ -105,15 +105,22 @@ class RequestForwarder:
         self._request_headers = request_headers
         self.body: RequestBody | None = None
         self._backend: Backend | None = None
-        self._link: BackendConnection | None = None
+        self._upstream: BackendConnection | None = None
         self._framing: Framing | None = None
         """The parser that finds the end of the response body, or None if the body ends when the connection closes."""
-        self._response_buffer = self._cookie = b""
-        self._status = self._interim = 0
-        self._answering = self._upgrading = self._chunked = self._keep_alive = self._reusable = self._paused = False
+        self._response_buffer = b""
+        self._cookie = b""
+        self._status = 0
+        self._interim_count = 0
+        self._response_started = False
+        self._upgrading = False
+        self._chunked = False
+        self._keep_alive = False
+        self._reusable = False
+        self._paused = False
         self._target = target
         self._address = address
-        self._key = b""
+        self._balancing_key = b""
         self._tried: tuple[Backend, ...] = ()
         self._complete_body: bytes | None = b""
         """The request body, if all of it arrived with the headers."""
@@ -139,31 +146,37 @@ class RequestForwarder:
                 return
             self._complete_body = body.read_nowait()
         if self._pool.keyed:
-            self._find_key()
-        self._try()
+            self._set_balancing_key()
+        self._try_backend()
 
     def lost(self) -> None:
         """Release the backend after the client has disconnected."""
-        self._release_backend(False)
+        self._release_backend(reusable=False)
 
     def timeout_s(self) -> float | None:
         """Return the timeout for the current phase of the request."""
-        if self._link is None:
+        if self._upstream is None:
             return self._proxy.options.connect_s
-        if self._answering:
+        if self._response_started:
             return self._pool.options.silence_s
-        return self._connection.factory.options.idle_s if self._waits_for_client() else self._pool.options.answer_s
+        if self._waits_for_client():
+            return self._connection.factory.options.idle_s
+        return self._pool.options.answer_s
 
     def expire(self) -> bool:
         """Handle a timeout. Return False if the client's connection must be aborted."""
-        if self._answering:
+        if self._response_started:
             return False
-        if self._link is None:
-            self._failed(f"no connection within {self._proxy.options.connect_s:g} s", LATE, may_retry=True)
+        if self._upstream is None:
+            self._attempt_failed(
+                f"no connection within {self._proxy.options.connect_s:g} s", BACKEND_TIMEOUT, may_retry=True
+            )
         elif self._waits_for_client():
             self._refuse(SLOW)
         else:
-            self._failed(f"no answer within {self._pool.options.answer_s:g} s", LATE, may_retry=False)
+            self._attempt_failed(
+                f"no answer within {self._pool.options.answer_s:g} s", BACKEND_TIMEOUT, may_retry=False
+            )
         return True
 
     def progressed(self) -> None:
@@ -171,93 +184,109 @@ class RequestForwarder:
         assert self.body is not None
         if self.body.failure is not None:
             self._refuse(self.body.failure)
-        elif self._link is not None:
+        elif self._upstream is not None:
             self._connection.watch()
 
     # --- the request ------------------------------------------------------------------------------------------------
 
     def _waits_for_client(self) -> bool:
-        body, writer = self.body, self._writer
-        return body is not None and not body.whole and not (writer is not None and writer.blocked)
+        if self.body is None or self.body.whole:
+            return False
+        return self._writer is None or not self._writer.blocked
 
-    def _find_key(self) -> None:
-        options, headers = self._pool.options, self._head.headers
+    def _set_balancing_key(self) -> None:
+        options = self._pool.options
+        headers = self._head.headers
         if options.policy == "cookie":
-            self._key = cookie_of(headers, options.cookie.encode())
+            self._balancing_key = cookie_of(headers, options.cookie.encode())
         elif options.hash_by == "path":
-            self._key = self._head.path.encode("latin-1")
+            self._balancing_key = self._head.path.encode("latin-1")
         else:
             name = options.hash_by.partition(":")[2].lower().encode()
-            self._key = dict(headers).get(name) or self._address.encode()
+            self._balancing_key = dict(headers).get(name) or self._address.encode()
 
-    def _try(self, default: HttpError = NO_BACKEND, fresh: bool = False) -> None:
+    def _try_backend(self, refusal: HttpError = NO_BACKEND, fresh: bool = False) -> None:
         """Choose a backend and send it the request. ``fresh`` forces a new connection."""
         pool = self._pool
-        backend = pool.choose(self._key, self._tried) if len(self._tried) < self._proxy.options.tries_max else None
+        backend = None
+        if len(self._tried) < self._proxy.options.tries_max:
+            backend = pool.choose(self._balancing_key, self._tried)
         if backend is None:
-            self._refuse(default)
+            self._refuse(refusal)
             return
+
         self._backend = backend
         backend.active += 1
         if backend.target.on_request is not None:
             self._started_at = self._proxy.clock.seconds()
         if pool.keyed and pool.options.policy == "cookie":
-            self._set_cookie(backend.sticky_id != self._key)
+            self._set_cookie(backend.sticky_id != self._balancing_key)
+
         if backend.idle and not fresh:
             self._send(backend.idle.pop())
             return
-        link = BackendConnection(backend)
+        upstream = BackendConnection(backend)
         self._connection.watch()
-        work = self._operation = maybeDeferred(backend.target.opener.open, link, self._connection.client)
-        work.addBoth(self._opened, work, link)
+        operation = self._operation = maybeDeferred(backend.target.opener.open, upstream, self._connection.client)
+        operation.addBoth(self._opened, operation, upstream)
 
-    def _opened(self, result: object, work: Deferred[Any], link: BackendConnection) -> None:
-        if work is not self._operation:
-            link.drop()  # cancelled
+    def _opened(self, result: object, operation: Deferred[Any], upstream: BackendConnection) -> None:
+        if operation is not self._operation:
+            upstream.drop()  # cancelled
             return
         self._operation = None
         if isinstance(result, Failure):
-            self._failed(result.getErrorMessage() or type(result.value).__name__, NO_ANSWER, may_retry=True)
-        elif not link.usable:
-            self._failed("it closed the connection at once", NO_ANSWER, may_retry=True)
+            self._attempt_failed(result.getErrorMessage() or type(result.value).__name__, NO_ANSWER, may_retry=True)
+        elif not upstream.usable:
+            self._attempt_failed("it closed the connection at once", NO_ANSWER, may_retry=True)
         else:
-            self._send(link)
+            self._send(upstream)
 
-    def _send(self, link: BackendConnection) -> None:
-        head, request_headers, complete_body = self._head, self._request_headers, self._complete_body
-        self._link = link
-        link.user = self
-        link.backend.requests += 1
+    def _send(self, upstream: BackendConnection) -> None:
+        head = self._head
+        request_headers = self._request_headers
+        complete_body = self._complete_body
+        self._upstream = upstream
+        upstream.user = self
+        upstream.backend.requests += 1
+
         if not head.length:
-            last = b"Content-Length: 0\r\n" if request_headers.sized else b""
+            framing_headers = b"Content-Length: 0\r\n" if request_headers.sized else b""
             if request_headers.upgrade and not head.old:
                 self._upgrading = True
-                last += b"Connection: upgrade\r\nUpgrade: %b\r\n" % request_headers.upgrade
+                framing_headers += b"Connection: upgrade\r\nUpgrade: %b\r\n" % request_headers.upgrade
         elif complete_body is None and head.length == CHUNKED:
-            last = b"Transfer-Encoding: chunked\r\n"
+            framing_headers = b"Transfer-Encoding: chunked\r\n"
         else:
-            last = b"Content-Length: %d\r\n" % (head.length if complete_body is None else len(complete_body))
-        first = f"{head.method} {self._target} HTTP/1.1\r\n".encode("latin-1")
+            framing_headers = b"Content-Length: %d\r\n" % (head.length if complete_body is None else len(complete_body))
+
+        request_line = f"{head.method} {self._target} HTTP/1.1\r\n".encode("latin-1")
         self._connection.watch()
-        link.transport.write(
+        upstream.transport.write(
             b"%b%bX-Request-Id: %b\r\n%b\r\n%b"
-            % (first, request_headers.lines, request_headers.id or self._proxy.id(), last, complete_body or b"")
+            % (
+                request_line,
+                request_headers.lines,
+                request_headers.id or self._proxy.id(),
+                framing_headers,
+                complete_body or b"",
+            )
         )
         if complete_body is None:
-            self._stream(link)
+            self._stream_body(upstream)
 
-    def _stream(self, link: BackendConnection) -> None:
+    def _stream_body(self, upstream: BackendConnection) -> None:
         """Stream the request body to the backend, with backpressure."""
         assert self.body is not None
         connection = self._connection
         writer = self._writer = ResponseWriter(connection.factory.later, connection.watch)
-        link.transport.registerProducer(writer, True)
-        sending = writer.send(link.transport.write, self.body.pieces(), None, self._head.length == CHUNKED)
-        work = self._operation = Deferred.fromCoroutine(sending)
-        work.addBoth(self._sent, work)
+        upstream.transport.registerProducer(writer, True)
+        sending = writer.send(upstream.transport.write, self.body.pieces(), None, self._head.length == CHUNKED)
+        operation = self._operation = Deferred.fromCoroutine(sending)
+        operation.addBoth(self._body_sent, operation)
 
-    def _sent(self, result: object, work: Deferred[None]) -> None:
-        if work is not self._operation:
+    def _body_sent(self, result: object, operation: Deferred[None]) -> None:
+        if operation is not self._operation:
             return  # cancelled
         self._operation = None
         if isinstance(result, Failure):
@@ -269,36 +298,37 @@ class RequestForwarder:
 
     def unblocked(self) -> None:
         """Resume reading from the backend, now that the client accepts data again."""
-        if self._paused and self._link is not None:
+        if self._paused and self._upstream is not None:
             self._paused = False
-            self._link.transport.resumeProducing()
+            self._upstream.transport.resumeProducing()
 
     def received(self, data: bytes) -> None:
         """Handle data from the backend."""
         try:
-            if self._answering:
+            if self._response_started:
                 self._forward_response(b"", data)
             else:
                 self._read_head(self._response_buffer + data if self._response_buffer else data)
         except (BadBackendResponse, BadFraming) as error:
-            self._backend_failed(str(error), False)
+            self._backend_failed(str(error), no_response=False)
 
     def closed(self, clean: bool) -> None:
         """Handle the end of the backend connection."""
-        if self._answering and self._framing is None and clean:
+        if self._response_started and self._framing is None and clean:
             if self._chunked:
                 self._connection.write(LAST_CHUNK)
-            self._release_backend(False)
+            self._release_backend(reusable=False)
             self._connection.finished(self._keep_alive)
         else:
-            no_response = not (self._answering or self._response_buffer or self._interim)
+            no_response = not (self._response_started or self._response_buffer or self._interim_count)
             self._backend_failed(
                 f"it closed the connection before {'' if no_response else 'the end of '}its answer", no_response
             )
 
     def _set_cookie(self, enabled: bool) -> None:
         assert self._backend is not None
-        name, secure = self._pool.options.cookie.encode(), b"; Secure" if self._request_headers.secure else b""
+        name = self._pool.options.cookie.encode()
+        secure = b"; Secure" if self._request_headers.secure else b""
         line = b"Set-Cookie: %b=%b; Path=/; HttpOnly; SameSite=Lax%b\r\n" % (name, self._backend.sticky_id, secure)
         self._cookie = line if enabled else b""
 
@@ -321,25 +351,30 @@ class RequestForwarder:
                     raise BadBackendResponse("its response is not valid HTTP/1.1")
                 self._response_buffer = data
                 return
-            answer, data = headers.parse_response(data[:end]), data[end:]
-            if answer.status >= 200:
-                self._begin(answer, data)
+
+            response = headers.parse_response(data[:end])
+            data = data[end:]
+            if response.status >= 200:
+                self._start_response(response, data)
                 return
-            if answer.status == HTTPStatus.SWITCHING_PROTOCOLS:
-                self._switch(answer, data)
+            if response.status == HTTPStatus.SWITCHING_PROTOCOLS:
+                self._switch_protocols(response, data)
                 return
-            self._interim += 1
-            if self._interim > INTERIM_MAX:
+            self._interim_count += 1
+            if self._interim_count > INTERIM_MAX:
                 raise BadBackendResponse(f"it sent more than {INTERIM_MAX} interim answers")
 
-    def _begin(self, answer: ResponseHeaders, data: bytes) -> None:
-        head, length, status = self._head, answer.length, answer.status
+    def _start_response(self, response: ResponseHeaders, data: bytes) -> None:
+        head = self._head
+        length = response.length
+        status = response.status
         assert self._backend is not None
         self._backend.consecutive_failures = 0
         self._status = status
-        self._reusable = answer.keep_alive
+        self._reusable = response.keep_alive
+
         keep_alive = self._can_keep_alive()
-        lines = b"Content-Length: %d\r\n" % length if length >= 0 and status != 204 else b""
+        framing_headers = b"Content-Length: %d\r\n" % length if length >= 0 and status != 204 else b""
         if status == 204 or status == 304 or head.method == "HEAD":
             self._framing = ContentLengthFraming(0)
         elif length >= 0:
@@ -348,27 +383,40 @@ class RequestForwarder:
             self._framing = ChunkedFraming() if length == CHUNKED else None
             self._chunked = not head.old
             keep_alive = keep_alive and self._chunked
-            lines = b"Transfer-Encoding: chunked\r\n" if self._chunked else b""
+            framing_headers = b"Transfer-Encoding: chunked\r\n" if self._chunked else b""
+
         self._keep_alive = keep_alive
         if not keep_alive or head.old:
-            lines += b"Connection: keep-alive\r\n" if keep_alive else b"Connection: close\r\n"
-        self._forward_response(b"%b%b%b\r\n" % (answer.lines, self._cookie, lines), data)
+            framing_headers += b"Connection: keep-alive\r\n" if keep_alive else b"Connection: close\r\n"
+        self._forward_response(b"%b%b%b\r\n" % (response.lines, self._cookie, framing_headers), data)
 
     def _forward_response(self, start: bytes, data: bytes) -> None:
         """Write ``start`` to the client, followed by the response body bytes in ``data``.
 
         If ``data`` is malformed, raise ``BadFraming`` without writing anything.
         """
-        connection, framing, link = self._connection, self._framing, self._link
-        assert link is not None
-        piece, rest = (data, b"") if framing is None else framing.split(data)
-        done = framing is not None and framing.done
+        connection = self._connection
+        framing = self._framing
+        upstream = self._upstream
+        assert upstream is not None
+        if framing is None:
+            piece = data
+            rest = b""
+            done = False
+        else:
+            piece, rest = framing.split(data)
+            done = framing.done
+
         if start:
-            self._answering = True
+            self._response_started = True
             self._pool.answers[self._status // 100] += 1
         if self._chunked:
-            piece = (chunk(piece) if piece else b"") + (LAST_CHUNK if done else b"")
+            if piece:
+                piece = chunk(piece)
+            if done:
+                piece += LAST_CHUNK
         connection.write(start + piece)
+
         if done:
             self.unblocked()
             self._release_backend(self._reusable and not rest)
@@ -377,17 +425,19 @@ class RequestForwarder:
         connection.watch()
         if connection.outlet.blocked and not self._paused:
             self._paused = True
-            link.transport.pauseProducing()
+            upstream.transport.pauseProducing()
 
-    def _switch(self, answer: ResponseHeaders, early: bytes) -> None:
+    def _switch_protocols(self, response: ResponseHeaders, early_data: bytes) -> None:
         """Splice the two connections together after a protocol upgrade."""
-        if not self._upgrading or answer.upgrade.lower() != self._request_headers.upgrade.lower():
+        if not self._upgrading or response.upgrade.lower() != self._request_headers.upgrade.lower():
             raise BadBackendResponse("it switched to a protocol that the client did not request")
-        self._status = answer.status
+
+        self._status = response.status
         self._pool.answers[1] += 1
-        link = self._release_backend(False)
-        assert link is not None
-        backend, proxy = link.backend, self._proxy
+        upstream = self._release_backend(reusable=False)
+        assert upstream is not None
+        backend = upstream.backend
+        proxy = self._proxy
         backend.consecutive_failures = 0
         backend.active += 1
         proxy.spliced += 1
@@ -398,72 +448,86 @@ class RequestForwarder:
                 proxy.spliced -= 1
                 lost()
 
-            proxy.pass_on(transport, Splice(link, proxy.wheel, self._pool.options.silence_s, ended), data)
+            proxy.pass_on(transport, Splice(upstream, proxy.wheel, self._pool.options.silence_s, ended), data)
 
-        upgrade = b"Connection: upgrade\r\nUpgrade: %b\r\n\r\n" % answer.upgrade
-        self._connection.write(answer.lines + self._cookie + upgrade + early)
+        upgrade = b"Connection: upgrade\r\nUpgrade: %b\r\n\r\n" % response.upgrade
+        self._connection.write(response.lines + self._cookie + upgrade + early_data)
         self._connection.hand_over(take_over)
 
     # --- completion -------------------------------------------------------------------------------------------------
 
     def _backend_failed(self, reason: str, no_response: bool) -> None:
-        link, backend = self._link, self._backend
-        assert link is not None and backend is not None
-        if not (no_response and link.used):
-            self._failed(reason, NO_ANSWER, may_retry=False)
+        upstream = self._upstream
+        backend = self._backend
+        assert upstream is not None and backend is not None
+        if not (no_response and upstream.used):
+            self._attempt_failed(reason, NO_ANSWER, may_retry=False)
         elif self._complete_body is not None and self._head.method in IDEMPOTENT:
-            self._release_backend(False, report=False)
-            self._try(NO_ANSWER, fresh=True)
+            self._release_backend(reusable=False, report=False)
+            self._try_backend(NO_ANSWER, fresh=True)
         else:
             self._refuse(NO_ANSWER)
 
-    def _failed(self, reason: str, refusal: HttpError, may_retry: bool) -> None:
+    def _attempt_failed(self, reason: str, refusal: HttpError, may_retry: bool) -> None:
         backend = self._backend
         assert backend is not None
         self._pool.failed(backend, reason)
         if may_retry:
             self._tried += (backend,)
-            self._release_backend(False, report=False)
-            self._try(refusal)
+            self._release_backend(reusable=False, report=False)
+            self._try_backend(refusal)
         else:
             self._refuse(refusal)
 
     def _refuse(self, refused: HttpError) -> None:
         connection = self._connection
-        if self._answering:
-            self._release_backend(False)
+        if self._response_started:
+            self._release_backend(reusable=False)
             connection.abort()  # signals to the client that the response is truncated
             return
+
         self._status = refused.status
         self._pool.answers[refused.status // 100] += 1
-        self._release_backend(False)
+        self._release_backend(reusable=False)
+
         keep_alive = self._can_keep_alive()
         response = plain(refused)
         assert isinstance(response.body, bytes)
-        words = b"close" if not keep_alive else b"keep-alive" if self._head.old else b""
-        start = head_of(response.status, response.headers, b"Content-Length: %d\r\n" % len(response.body), words)
-        connection.write(start if self._head.method == "HEAD" else start + response.body)
+        if not keep_alive:
+            connection_header = b"close"
+        elif self._head.old:
+            connection_header = b"keep-alive"
+        else:
+            connection_header = b""
+        response_head = head_of(
+            response.status, response.headers, b"Content-Length: %d\r\n" % len(response.body), connection_header
+        )
+        connection.write(response_head if self._head.method == "HEAD" else response_head + response.body)
         connection.finished(keep_alive)
 
     def _release_backend(self, reusable: bool, report: bool = True) -> BackendConnection | None:
-        link, backend, work = self._link, self._backend, self._operation
-        self._link = self._backend = self._operation = None
+        upstream = self._upstream
+        backend = self._backend
+        operation = self._operation
+        self._upstream = self._backend = self._operation = None
         if backend is None:
             return None
         backend.active -= 1
-        if work is not None:
-            work.cancel()
-        if self._writer is not None and link is not None:
+        if operation is not None:
+            operation.cancel()
+
+        if self._writer is not None and upstream is not None:
             self._writer.forget()
             self._writer = None
-            if link.usable:
-                link.transport.unregisterProducer()
-        if link is not None and self._status != HTTPStatus.SWITCHING_PROTOCOLS:
-            if reusable and work is None:
-                backend.add_idle(link, self._proxy.now, self._proxy.options.idle_connections_max)
+            if upstream.usable:
+                upstream.transport.unregisterProducer()
+        if upstream is not None and self._status != HTTPStatus.SWITCHING_PROTOCOLS:
+            if reusable and operation is None:
+                backend.add_idle(upstream, self._proxy.now, self._proxy.options.idle_connections_max)
             else:
-                link.drop()
+                upstream.drop()
+
         if report and backend.target.on_request is not None:
             seconds = self._proxy.clock.seconds() - self._started_at
             backend.target.on_request(self._head.method, self._target, self._status, seconds, self._address)
-        return link
+        return upstream

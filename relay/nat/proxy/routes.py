@@ -24,7 +24,7 @@ from relay.util.addresses import NetworkFilter
 if TYPE_CHECKING:
     from relay.nat.proxy.pool import Pool
 
-EXACT: Final = 1000
+EXACT_HOST_SCORE: Final = 1000
 """The score of an exact host name when routes are ranked. It is higher than the score of any wildcard host."""
 
 _SLASHES: Final = re.compile(r"//+")
@@ -37,24 +37,28 @@ Rank = tuple[int, int, int]
 def rank_of(route: Route) -> Rank:
     """Return a route's rank. The matching route with the highest rank wins."""
     host, path = host_and_path_of(route)
-    return route.priority, len(host) if host[:1] in ("", "*") else EXACT, len(path)
+    is_wildcard = host[:1] in ("", "*")
+    host_score = len(host) if is_wildcard else EXACT_HOST_SCORE
+    return route.priority, host_score, len(path)
 
 
 def patterns_of(host: str) -> Iterator[str]:
     """Yield the host patterns that match ``host``, most specific first. ``host`` may itself be a pattern."""
     if host and not host.startswith("*."):
         yield host
-    at = host.find(".")
-    while at > 0:
-        yield "*" + host[at:]
-        at = host.find(".", at + 1)
+    dot = host.find(".")
+    while dot > 0:
+        yield "*" + host[dot:]
+        dot = host.find(".", dot + 1)
     yield ""
 
 
 def host_of(header: bytes) -> str:
     """Return the lower-case host name in a ``Host`` header, without the port."""
     text = header.decode("latin-1").lower()
-    return text[: text.find("]") + 1] if text.startswith("[") else text.partition(":")[0].rstrip(".")
+    if text.startswith("["):
+        return text[: text.find("]") + 1]
+    return text.partition(":")[0].rstrip(".")
 
 
 def plain_path(path: str) -> str:
@@ -82,10 +86,10 @@ class RouteEntry:
 
     def stripped(self, target: str) -> str:
         """Remove the route's path prefix from a request target."""
-        path, mark, query = target.partition("?")
+        path, separator, query = target.partition("?")
         if not (path + "/").startswith(self.below):
             path = self.prefix + quote(plain_path(path)[len(self.prefix) :], "/~@:+=,;!$&'()*", "latin-1")
-        return (path[len(self.prefix) :] or "/") + mark + query
+        return (path[len(self.prefix) :] or "/") + separator + query
 
 
 class RouteIndex:
@@ -93,33 +97,35 @@ class RouteIndex:
 
     def __init__(self, entries: Iterable[RouteEntry] = ()) -> None:
         self._hosts: dict[str, list[RouteEntry]] = {}
-        for entry in sorted(entries, key=lambda each: each.rank, reverse=True):
+        for entry in sorted(entries, key=lambda entry: entry.rank, reverse=True):
             self._hosts.setdefault(entry.route.host, []).append(entry)
 
     def hosts(self) -> list[str]:
         """Return the exact host names that have routes."""
-        return [each for each in self._hosts if each[:1] not in ("", "*")]
+        return [host for host in self._hosts if host[:1] not in ("", "*")]
 
     def of_host(self, host: str) -> list[RouteEntry]:
         """Return the routes that match ``host``, highest rank first."""
-        found = [entry for pattern in patterns_of(host) for entry in self._hosts.get(pattern, ())]
-        found.sort(key=lambda each: each.rank, reverse=True)
-        return found
+        entries = [entry for pattern in patterns_of(host) for entry in self._hosts.get(pattern, ())]
+        entries.sort(key=lambda entry: entry.rank, reverse=True)
+        return entries
 
 
 def first_for(entries: list[RouteEntry], path: str) -> RouteEntry | None:
     """Return the first of ``entries`` that matches ``path``. Raises ``HttpError`` for an ambiguous path."""
-    plain = plain_path(path)
-    entry = _first(entries, plain)
-    if ";" in plain:
+    normalized = plain_path(path)
+    entry = _first_match(entries, normalized)
+    if ";" in normalized:
         # A backend may strip parameters either before or after decoding.
-        for bare in (plain_path(_PARAMETERS.sub("", path)), _SLASHES.sub("/", _PARAMETERS.sub("", plain))):
-            if _first(entries, bare) is not entry:
+        stripped_before = plain_path(_PARAMETERS.sub("", path))
+        stripped_after = _SLASHES.sub("/", _PARAMETERS.sub("", normalized))
+        for variant in (stripped_before, stripped_after):
+            if _first_match(entries, variant) is not entry:
                 raise HttpError(HTTPStatus.BAD_REQUEST, "the path has ; in a segment that chooses its route")
     return entry
 
 
-def _first(entries: list[RouteEntry], path: str) -> RouteEntry | None:
+def _first_match(entries: list[RouteEntry], path: str) -> RouteEntry | None:
     for entry in entries:
         if path.startswith(entry.below) or path == entry.prefix:
             return entry

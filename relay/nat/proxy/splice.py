@@ -16,41 +16,43 @@ CLOSE_S: Final = 30.0
 
 
 class Splice(TimerEntry, protocol.Protocol):
-    """Joins a client's connection to the backend connection ``link``.
+    """Joins a client's connection to the backend connection ``upstream``.
 
     ``ended()`` is called when the client's connection closes.
     """
 
     transport: Any
 
-    def __init__(self, link: BackendConnection, wheel: TimerWheel, silence_s: float, ended: Callable[[], None]) -> None:
+    def __init__(
+        self, upstream: BackendConnection, wheel: TimerWheel, silence_s: float, ended: Callable[[], None]
+    ) -> None:
         TimerEntry.__init__(self)
-        self._link = link
+        self._upstream = upstream
         self._wheel = wheel
         self._silence_s = silence_s
         self._ended = ended
-        self._open = True
+        self._is_open = True
 
     def received(self, data: bytes) -> None:
         """Forward backend data to the client."""
-        if self._open:
+        if self._is_open:
             self._wheel.add(self, self._silence_s)
             self.transport.write(data)
 
     def closed(self, clean: bool) -> None:
         """Close the client's connection after flushing it."""
-        if self._open:
+        if self._is_open:
             self._close(self.transport)
 
     def expire(self) -> None:
         """Abort both connections after the idle or close timeout."""
-        self._open = False
-        self._link.drop()
+        self._is_open = False
+        self._upstream.drop()
         if self.transport is not None:
             self.transport.abortConnection()
 
     def _close(self, transport: Any) -> None:
-        self._open = False
+        self._is_open = False
         self._wheel.add(self, CLOSE_S)
         transport.unregisterProducer()
         transport.resumeProducing()  # the peer's end is noticed only while reading
@@ -60,22 +62,22 @@ class Splice(TimerEntry, protocol.Protocol):
 
     def connectionMade(self) -> None:
         """Register each connection as the other's producer."""
-        self._link.user = self
-        self.transport.registerProducer(_PauseOnlyProducer(self._link.transport), True)
-        self._link.transport.registerProducer(_PauseOnlyProducer(self.transport), True)
+        self._upstream.user = self
+        self.transport.registerProducer(_PauseOnlyProducer(self._upstream.transport), True)
+        self._upstream.transport.registerProducer(_PauseOnlyProducer(self.transport), True)
         self._wheel.add(self, self._silence_s)
 
     def dataReceived(self, data: bytes) -> None:
         """Forward client data to the backend."""
-        if self._open:
+        if self._is_open:
             self._wheel.add(self, self._silence_s)
-            self._link.transport.write(data)
+            self._upstream.transport.write(data)
 
     def connectionLost(self, reason: Failure = protocol.connectionDone) -> None:
         """Close the backend connection after flushing it."""
         self.transport = None
-        if self._open:
-            self._close(self._link.transport)
+        if self._is_open:
+            self._close(self._upstream.transport)
         else:
             self.cancel()
         self._ended()

@@ -48,14 +48,16 @@ def problems(table: Table, options: Proxy) -> Iterator[str]:
         yield f"routes: there are more than {options.routes_max} (proxy.routes_max)"
     if max(len(table.pools), sum(len(pool.backends) for pool in table.pools)) > options.backends_max:
         yield f"pools: there are more than {options.backends_max} pools or backends (proxy.backends_max)"
+
     pools: dict[str, int] = {}
     for index, pool in enumerate(table.pools):
         if pools.setdefault(pool.name, index) != index:
             yield f"pools[{index}].name: {pool.name!r} is the name of pools[{pools[pool.name]}] too"
-        yield from (f"pools[{index}].{each}" for each in _backends(pool))
+        yield from (f"pools[{index}].{problem}" for problem in _backend_problems(pool))
+
     seen_routes: dict[tuple[str, str, int], int] = {}
     for index, route in enumerate(table.routes):
-        yield from (f"routes[{index}].{each}" for each in of_route(route))
+        yield from (f"routes[{index}].{problem}" for problem in of_route(route))
         if route.pool not in pools:
             yield f"routes[{index}].pool: there is no pool {route.pool!r}"
         first = seen_routes.setdefault((*host_and_path_of(route), route.priority), index)
@@ -82,7 +84,7 @@ def of_route(route: Route) -> Iterator[str]:
                 yield f"{name}[{index}]: expected a network such as 10.0.0.0/8 or ::1/128, got {network[:80]!r}"
 
 
-def _backends(pool: Pool) -> Iterator[str]:
+def _backend_problems(pool: Pool) -> Iterator[str]:
     addresses: dict[str, int] = {}
     for index, backend in enumerate(pool.backends):
         if addresses.setdefault(backend.address, index) != index:
@@ -96,8 +98,12 @@ def of_address(address: str) -> str:
     """Return an error message for an invalid backend address, or '' if it is valid."""
     rest = address.partition(":")[2]
     if address.startswith(UNIX):
-        fits = _UNIX.fullmatch(rest) and len(rest) <= UNIX_LETTERS_MAX
-        return "" if fits else f"expected an absolute path of at most {UNIX_LETTERS_MAX} plain letters after unix:"
+        is_valid_path = _UNIX.fullmatch(rest) and len(rest) <= UNIX_LETTERS_MAX
+        return (
+            ""
+            if is_valid_path
+            else f"expected an absolute path of at most {UNIX_LETTERS_MAX} plain letters after unix:"
+        )
     if address.startswith((TUNNEL, PROCEDURE)):
         try:
             check_name(rest)
@@ -106,8 +112,8 @@ def of_address(address: str) -> str:
         return "procedures that begin with $ are reserved for the node" if rest.startswith("$") else ""
     if address.startswith(MAJULA_NODE):
         node, _, server = address.removeprefix(MAJULA_NODE).rpartition("/")
-        valid = node and node.isprintable() and is_server(server)
-        return "" if valid else f"expected {MAJULA_NODE}NODE/HOST:PORT, got {address[:80]!r}"
+        is_valid = node and node.isprintable() and is_server(server)
+        return "" if is_valid else f"expected {MAJULA_NODE}NODE/HOST:PORT, got {address[:80]!r}"
     if not is_server(address):
         return f"expected HOST:PORT, unix:/PATH, tunnel:NAME or procedure:NAME, got {address[:80]!r}"
     return ""

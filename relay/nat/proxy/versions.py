@@ -59,9 +59,9 @@ class TableHistory:
 
     def get(self, number: int) -> Version:
         """Return version ``number``. Raises ``NotFound``."""
-        for each in self.saved.versions:
-            if each.number == number:
-                return each
+        for version in self.saved.versions:
+            if version.number == number:
+                return version
         first = self.saved.versions[0].number
         raise errors.NotFound(f"there is no version {number} of the table; {first} to {self.newest.number} are kept")
 
@@ -69,8 +69,11 @@ class TableHistory:
         """Add ``table`` as a new version if it differs from the newest. Raises ``Unavailable`` if saving fails."""
         versions = self.saved.versions
         if table != self.newest.table:
-            versions = (*versions, Version(self.newest.number + 1, time, by, description, table))[-VERSIONS_MAX - 1 :]
-        saved = SavedVersions(table if by == BY_FILE else self.saved.configured, versions)
+            version = Version(self.newest.number + 1, time, by, description, table)
+            versions = (*versions[-VERSIONS_MAX:], version)
+        configured = table if by == BY_FILE else self.saved.configured
+        saved = SavedVersions(configured, versions)
+
         if self._file is not None and saved != self.saved:
             try:
                 self._file.parent.mkdir(parents=True, exist_ok=True)

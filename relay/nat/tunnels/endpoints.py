@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from hashlib import blake2b
 from math import log
-from typing import Final, Protocol
+from typing import Protocol
 
 from relay.errors import Denied, Full, RelayError, Unavailable
 from relay.nat.tunnels.metered_stream import MeteredStream
@@ -20,11 +20,6 @@ from relay.util.timer_wheel import TimerWheel
 from relay.wire.tunnels.frames import StreamOpenInfo
 from relay.wire.tunnels.messages import TunnelRequest
 from relay.wire.tunnels.stream import Sink
-
-INBOUND: Final = 0
-"""The direction of traffic from external clients to the tunnel client."""
-OUTBOUND: Final = 1
-"""The direction of traffic from the tunnel client to external clients."""
 
 
 class Ingress(Protocol):
@@ -61,14 +56,14 @@ class Tunnel:
 
     def __init__(
         self,
-        name: TunnelEndpoint,
+        endpoint: TunnelEndpoint,
         mux_session: ServerMuxSession,
         number: int,
         request: TunnelRequest,
         account: Account,
         wheel: TimerWheel,
     ) -> None:
-        self.name = name
+        self.name = endpoint
         self.mux_session = mux_session
         self.number = number
         self.request = request
@@ -105,7 +100,7 @@ class Tunnel:
         if self._buckets is None and account.buckets is None:
             return 0.0
         now = self.wheel.clock.seconds()
-        return max(each[direction].take(size, now) for each in (self._buckets, account.buckets) if each is not None)
+        return max(pair[direction].take(size, now) for pair in (self._buckets, account.buckets) if pair is not None)
 
     def allow_datagram(self, direction: int, size: int) -> bool:
         """Return whether the rate limit and quota allow a datagram of ``size`` bytes, and charge for it if so."""
@@ -136,8 +131,8 @@ class TunnelEndpoint:
 
     def usable(self) -> list[Tunnel]:
         """Return the healthy tunnels whose client is connected. If there are none, return all healthy tunnels."""
-        healthy = [each for each in self.tunnels if each.healthy]
-        return [each for each in healthy if each.mux_session.attached] or healthy
+        healthy = [tunnel for tunnel in self.tunnels if tunnel.healthy]
+        return [tunnel for tunnel in healthy if tunnel.mux_session.attached] or healthy
 
     def choose(self, host: str) -> Tunnel:
         """Choose the tunnel for a new connection from ``host``. Raises ``Denied`` or ``Unavailable``."""
@@ -150,15 +145,17 @@ class TunnelEndpoint:
         except RelayError:
             self.refused += 1
             raise
+
         if len(usable) == 1:
             return usable[0]
         if self.request.balance == "sticky":
-            return max(usable, key=lambda each: _affinity(each, host))
+            return max(usable, key=lambda tunnel: _affinity(tunnel, host))
+
         # Smooth weighted round robin: weights 2 and 1 give a, b, a.
-        weights = [each.request.weight if self.request.balance == "weighted" else 1 for each in usable]
-        for each, weight in zip(usable, weights, strict=True):
-            each.credit += weight
-        chosen = max(usable, key=lambda each: each.credit)
+        weights = [tunnel.request.weight if self.request.balance == "weighted" else 1 for tunnel in usable]
+        for tunnel, weight in zip(usable, weights, strict=True):
+            tunnel.credit += weight
+        chosen = max(usable, key=lambda tunnel: tunnel.credit)
         chosen.credit -= sum(weights)
         return chosen
 

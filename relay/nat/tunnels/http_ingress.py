@@ -32,16 +32,16 @@ POLICIES: Final[dict[Balance, Policy]] = {
 class HttpIngress:
     """The public entry point (``Ingress``) of an HTTP tunnel, which is a route in the reverse proxy.
 
-    ``base`` is a URL template for the host, such as ``https://{}:8443``. The constructor raises the same errors as
+    ``url_template`` is formatted with the host, as in ``https://{}:8443``. The constructor raises the same errors as
     ``Proxy.offer``.
     """
 
     port = 0
 
-    def __init__(self, name: TunnelEndpoint, proxy: Proxy, base: str, soon: Soon, config: Tunnels) -> None:
-        request = name.request
-        self.url = base.format(request.host) + request.path
-        self._name = name
+    def __init__(self, endpoint: TunnelEndpoint, proxy: Proxy, url_template: str, soon: Soon, config: Tunnels) -> None:
+        request = endpoint.request
+        self.url = url_template.format(request.host) + request.path
+        self._endpoint = endpoint
         self._proxy = proxy
         self._soon = soon
         self._route = Route(
@@ -58,14 +58,14 @@ class HttpIngress:
             silence_s=config.silence_s,
         )
         self._backends: dict[Tunnel, DynamicBackend] = {}
-        self._offer()
+        self._update_route()
 
     def changed(self) -> None:
         """Update the proxy's backends to match the usable tunnels."""
-        usable = self._name.usable()
+        usable = self._endpoint.usable()
         if usable != list(self._backends):
-            self._backends = {each: self._backends.get(each) or self._backend_for(each) for each in usable}
-            self._offer()
+            self._backends = {tunnel: self._backends.get(tunnel) or self._backend_for(tunnel) for tunnel in usable}
+            self._update_route()
 
     def secret_for(self, tunnel: Tunnel) -> bytes:
         """Return b'', since HTTP tunnels carry no datagrams."""
@@ -76,21 +76,21 @@ class HttpIngress:
 
     def close(self) -> None:
         """Remove the route from the proxy."""
-        self._proxy.withdraw(self._name.request.name)
+        self._proxy.withdraw(self._endpoint.request.name)
 
     def _backend_for(self, tunnel: Tunnel) -> DynamicBackend:
-        request, opener = tunnel.request, _Opener(tunnel, self._soon)
-        return DynamicBackend(
-            f"{tunnel.mux_session.label}-{tunnel.number}", opener, request.weight, shared=not request.announced
-        )
+        name = f"{tunnel.mux_session.label}-{tunnel.number}"
+        connector = _TunnelConnector(tunnel, self._soon)
+        return DynamicBackend(name, connector, tunnel.request.weight, shared=not tunnel.request.announced)
 
-    def _offer(self) -> None:
-        request = self._name.request
-        backends, policy = list(self._backends.values()), POLICIES[request.balance]
+    def _update_route(self) -> None:
+        request = self._endpoint.request
+        backends = list(self._backends.values())
+        policy = POLICIES[request.balance]
         self._proxy.offer(request.name, backends, self._route, policy, self._limits, request.host_header)
 
 
-class _Opener:
+class _TunnelConnector:
     def __init__(self, tunnel: Tunnel, soon: Soon) -> None:
         self._tunnel = tunnel
         self._soon = soon
@@ -106,8 +106,9 @@ class _Opener:
 
 def tunnel_transport(tunnel: Tunnel, protocol: IProtocol, client: HttpPeer, soon: Soon) -> StreamTransport:
     """Open a tunnel stream for ``client`` and return it as a transport for ``protocol``. Raises ``Full``."""
-    port, unknown = getattr(client.address, "port", 0), "::" if ":" in client.host else "0.0.0.0"
-    return StreamTransport(lambda sink: tunnel.open(sink, client.host, port, unknown), protocol, soon)
+    port = getattr(client.address, "port", 0)
+    unspecified_host = "::" if ":" in client.host else "0.0.0.0"
+    return StreamTransport(lambda sink: tunnel.open(sink, client.host, port, unspecified_host), protocol, soon)
 
 
 class ByteStream(Protocol):
@@ -194,10 +195,16 @@ class StreamTransport:
 
     def writable(self, is_writable: bool) -> None:
         """Pause or resume the producer."""
-        if self._full == is_writable:
-            self._full = not is_writable
-            if self._producer is not None:
-                (self._producer.resumeProducing if is_writable else self._producer.pauseProducing)()
+        is_full = not is_writable
+        if is_full == self._full:
+            return
+        self._full = is_full
+        if self._producer is None:
+            return
+        if is_full:
+            self._producer.pauseProducing()
+        else:
+            self._producer.resumeProducing()
 
     def _resume(self) -> None:
         if not self._paused:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from math import inf
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
 from relay.wire.tunnels.frames import StreamOpenInfo
 from relay.wire.tunnels.stream import Sink
@@ -12,18 +12,23 @@ if TYPE_CHECKING:
     from relay.nat.tunnels.endpoints import Tunnel
     from relay.util.timer_wheel import TimerCall
 
+INBOUND: Final = 0
+"""The direction of traffic from external clients to the tunnel client."""
+OUTBOUND: Final = 1
+"""The direction of traffic from the tunnel client to external clients."""
+
 
 class MeteredStream:
     """Opens a tunnel ``Stream`` and wraps it to count and throttle its data. The constructor raises ``Full``."""
 
-    __slots__ = ("_full", "_paused", "_sink", "_stream", "_tunnel", "_waits")
+    __slots__ = ("_full", "_paused", "_sink", "_stream", "_throttle_timers", "_tunnel")
 
     def __init__(self, tunnel: Tunnel, opening: StreamOpenInfo, sink: Sink) -> None:
         self._stream = tunnel.mux_session.mux.open(opening, self)
         self._tunnel: Tunnel | None = tunnel
         self._sink = sink
         self._full = self._paused = False
-        self._waits: list[TimerCall | None] = [None, None]
+        self._throttle_timers: list[TimerCall | None] = [None, None]
         """For each direction, the timer that ends a rate limit pause."""
         tunnel.opened += 1
         tunnel.streams += 1
@@ -32,8 +37,8 @@ class MeteredStream:
     def write(self, data: bytes) -> None:
         """Send data to the tunnel client."""
         if self._tunnel is not None:
-            wait_s = self._tunnel.count(0, len(data))
-            if not wait_s or self._wait(0, wait_s):
+            wait_s = self._tunnel.count(INBOUND, len(data))
+            if not wait_s or self._throttle(INBOUND, wait_s):
                 self._stream.write(data)
 
     def end(self) -> None:
@@ -42,12 +47,12 @@ class MeteredStream:
 
     def close(self) -> None:
         """Close the stream after sending queued data."""
-        self._leave()
+        self._release_quota()
         self._stream.close()
 
     def reset(self, reason: str) -> None:
         """Abort the stream."""
-        self._leave()
+        self._release_quota()
         self._stream.reset(reason)
 
     def pause(self) -> None:
@@ -58,7 +63,7 @@ class MeteredStream:
     def resume(self) -> None:
         """Resume delivery, unless it is also paused because the rate limit was exceeded."""
         self._paused = False
-        if self._waits[1] is None:
+        if self._throttle_timers[OUTBOUND] is None:
             self._stream.resume()
 
     # --- Sink -------------------------------------------------------------------------------------------------------
@@ -66,8 +71,8 @@ class MeteredStream:
     def data(self, data: bytes) -> None:
         """Deliver data to the external client."""
         if self._tunnel is not None:
-            wait_s = self._tunnel.count(1, len(data))
-            if not wait_s or self._wait(1, wait_s):
+            wait_s = self._tunnel.count(OUTBOUND, len(data))
+            if not wait_s or self._throttle(OUTBOUND, wait_s):
                 self._sink.data(data)
 
     def ended(self) -> None:
@@ -76,15 +81,15 @@ class MeteredStream:
 
     def closed(self, reason: str) -> None:
         """Stop counting the stream against the user's quota, and notify the sink that it has closed."""
-        self._leave()
+        self._release_quota()
         self._sink.closed(reason)
 
     def writable(self, is_writable: bool) -> None:
         """Report whether the external client may send more, considering both flow control and the rate limit."""
         self._full = not is_writable
-        self._sink.writable(is_writable and self._waits[0] is None)
+        self._sink.writable(is_writable and self._throttle_timers[INBOUND] is None)
 
-    def _wait(self, direction: int, wait_s: float) -> bool:
+    def _throttle(self, direction: int, wait_s: float) -> bool:
         """Pause one direction of the stream for ``wait_s`` seconds, once the current bytes have been delivered.
 
         If the quota is exhausted, reset the stream and return False.
@@ -95,28 +100,29 @@ class MeteredStream:
             self.reset(tunnel.account.spent)
             self._sink.closed(tunnel.account.spent)
             return False
-        before = self._waits[direction]
-        if before is not None:
-            before.cancel()
-        self._waits[direction] = tunnel.wheel.after(wait_s, lambda: self._throttle_ended(direction))
-        if direction:
+
+        previous_timer = self._throttle_timers[direction]
+        if previous_timer is not None:
+            previous_timer.cancel()
+        self._throttle_timers[direction] = tunnel.wheel.after(wait_s, lambda: self._throttle_ended(direction))
+        if direction == OUTBOUND:
             self._stream.pause()
         else:
             self._sink.writable(False)
         return True
 
     def _throttle_ended(self, direction: int) -> None:
-        self._waits[direction] = None
-        if not direction:
+        self._throttle_timers[direction] = None
+        if direction == INBOUND:
             self._sink.writable(not self._full)
         elif not self._paused:
             self._stream.resume()
 
-    def _leave(self) -> None:
+    def _release_quota(self) -> None:
         tunnel, self._tunnel = self._tunnel, None
         if tunnel is not None:
             tunnel.streams -= 1
             tunnel.account.streams -= 1
-            for each in self._waits:
-                if each is not None:
-                    each.cancel()
+            for timer in self._throttle_timers:
+                if timer is not None:
+                    timer.cancel()

@@ -87,7 +87,7 @@ class ServerMuxSession:
             self.mux.attach(connection.write, received)
         except RemoteProtocolError as error:
             self.close(str(error))
-        self._changed()
+        self._notify_ingresses()
 
     def receive(self, data: bytes) -> None:
         """Process bytes from the connection."""
@@ -107,7 +107,7 @@ class ServerMuxSession:
             self._lost_at = self._now()
             self.mux.pipe.detach()
             connection.cut(graceful)
-            self._changed()
+            self._notify_ingresses()
 
     def close(self, reason: str) -> None:
         """Close the carrier and all its streams, and notify the client."""
@@ -127,7 +127,7 @@ class ServerMuxSession:
             self._pinged_at = now
             self.mux.ping()
 
-    def _changed(self) -> None:
+    def _notify_ingresses(self) -> None:
         for tunnel in self.tunnels.values():
             tunnel.name.ingress.changed()
 

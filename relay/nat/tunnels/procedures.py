@@ -28,8 +28,10 @@ class TunnelProcedures:
         """Open a tunnel under a number that the client chooses."""
         if wanted.name:
             await authorize_async(ctx.session, "expose", "tunnel", wanted.name)
-        if wanted.host and (subdomain := self._registry.subdomain(ctx.session, wanted.host)) not in ("", wanted.name):
-            await authorize_async(ctx.session, "expose", "tunnel", subdomain)
+        if wanted.host:
+            subdomain = self._registry.subdomain(ctx.session, wanted.host)
+            if subdomain and subdomain != wanted.name:
+                await authorize_async(ctx.session, "expose", "tunnel", subdomain)
         return self._registry.open(ctx.session, number, wanted)
 
     @app.pull

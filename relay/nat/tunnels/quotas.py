@@ -46,7 +46,9 @@ class Account:
     def spent(self) -> str:
         """An error message if the daily quota is exhausted, and otherwise ''."""
         limit = self.quota.bytes_per_day_max
-        return f"the daily quota of {limit} bytes is used up (bytes_per_day_max)" if 0 < limit <= self.today else ""
+        if 0 < limit <= self.today:
+            return f"the daily quota of {limit} bytes is used up (bytes_per_day_max)"
+        return ""
 
 
 class Accounts:
@@ -62,7 +64,7 @@ class Accounts:
 
     def of(self, identity: Identity, now: float) -> Account:
         """Return the account for ``identity``. Anonymous sessions in a realm share one."""
-        key, quota = self._find(identity.realm, identity.user, identity.token_id)
+        key, quota = self._find_quota(identity.realm, identity.user, identity.token_id)
         account = self._accounts.get(key)
         if account is None:
             account = self._accounts[key] = Account(quota, now)
@@ -72,25 +74,32 @@ class Accounts:
         """Apply new quotas without closing anything."""
         self.config = config
         for key, account in self._accounts.items():
-            account.use(self._find(*key)[1], now)
+            _, quota = self._find_quota(*key)
+            account.use(quota, now)
 
     def tick(self, unix_s: float) -> None:
         """Reset the daily usage at midnight UTC, and remove unused accounts."""
-        day, self._day = self._day, int(unix_s // DAY_S)
+        previous_day = self._day
+        self._day = int(unix_s // DAY_S)
         for key, account in list(self._accounts.items()):
-            if day and day != self._day:
+            if previous_day and previous_day != self._day:
                 account.today = 0
-            if not (account.tunnels or account.streams or (account.today and account.quota.bytes_per_day_max)):
+            has_daily_usage = account.today and account.quota.bytes_per_day_max
+            if not (account.tunnels or account.streams or has_daily_usage):
                 del self._accounts[key]
 
     def ports(self, quota: Quota) -> Iterator[int]:
         """Yield the public ports that ``quota`` allows."""
-        own = isinstance(quota, OwnQuota) and quota.ports
-        reserved = [] if own else [port_range(each) for other in self.config.quotas for each in other.ports]
-        for each in own or self.config.quota.ports:
-            yield from (
-                port for port in port_range(each) if not any(port in reserved_range for reserved_range in reserved)
-            )
+        if isinstance(quota, OwnQuota) and quota.ports:
+            for ports in quota.ports:
+                yield from port_range(ports)
+            return
+
+        reserved = [port_range(ports) for other in self.config.quotas for ports in other.ports]
+        for ports in self.config.quota.ports:
+            for port in port_range(ports):
+                if not any(port in reserved_range for reserved_range in reserved):
+                    yield port
 
     def has_host(self, quota: Quota, host: str) -> bool | None:
         """Check whether tunnels under ``quota`` may use the host name ``host``.
@@ -98,13 +107,15 @@ class Accounts:
         Returns:
             True if they may, False if another quota reserves the name, or None if no quota lists the name.
         """
-        if isinstance(quota, OwnQuota) and _names(quota, host):
+        if isinstance(quota, OwnQuota) and _lists_host(quota, host):
             return True
-        if any(_names(other, host) for other in self.config.quotas):
+        if any(_lists_host(other, host) for other in self.config.quotas):
             return False
-        return _names(self.config.quota, host) or None
+        if _lists_host(self.config.quota, host):
+            return True
+        return None
 
-    def _find(self, realm: str, user: str, token: str) -> tuple[Key, Quota]:
+    def _find_quota(self, realm: str, user: str, token: str) -> tuple[Key, Quota]:
         for quota in self.config.quotas:
             if quota.realm == realm and token in quota.tokens:
                 return (realm, user, token), quota
@@ -113,5 +124,5 @@ class Accounts:
         return (realm, user, ""), self.config.quota
 
 
-def _names(quota: Quota, host: str) -> bool:
-    return any(host.endswith(each[1:]) if each.startswith("*.") else host == each for each in quota.hosts)
+def _lists_host(quota: Quota, host: str) -> bool:
+    return any(host.endswith(pattern[1:]) if pattern.startswith("*.") else host == pattern for pattern in quota.hosts)

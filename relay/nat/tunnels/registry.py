@@ -76,25 +76,30 @@ class TunnelRegistry:
             raise errors.Denied("no permission `expose`")
         if self._stopping():
             raise errors.Unavailable("the node is draining and accepts no new tunnels")
-        config, mux_session, before = self.accounts.config, self.mux_sessions.get(ticket), self._by_session.get(session)
-        if mux_session is not None and (mux_session.owner[0], mux_session.identity.user) != (
-            session.realm.name,
-            session.user,
-        ):
-            mux_session = None
-        if before is not None and before is not mux_session:
-            before.close("the session has asked for another carrier")
+
+        mux_session = self.mux_sessions.get(ticket)
+        if mux_session is not None:
+            realm, _ = mux_session.owner
+            if realm != session.realm.name or mux_session.identity.user != session.user:
+                mux_session = None
+        previous = self._by_session.get(session)
+        if previous is not None and previous is not mux_session:
+            previous.close("the session has asked for another carrier")
+
         if mux_session is None:
             self._check_quota(session)
+            config = self.accounts.config
             windows = FlowWindows(config.streams_max, config.window_bytes_max, config.windows_bytes_max)
             lease = Lease(self._random_bytes(TICKET_BYTES // 2).hex(), config.away_s, windows)
             mux_session = self.mux_sessions[lease.ticket] = ServerMuxSession(
-                lease, session, self._wheel.clock.seconds, self._soon, self._ended
+                lease, session, self._wheel.clock.seconds, self._soon, self._mux_session_ended
             )
+
         if mux_session.session is not None:
             self._by_session.pop(mux_session.session, None)
-        mux_session.session, self._by_session[session] = session, mux_session
-        self._check(mux_session, session)
+        mux_session.session = session
+        self._by_session[session] = mux_session
+        self._recheck_permissions(mux_session, session)
         return msgspec.structs.replace(mux_session.lease, tunnels=tuple(mux_session.tunnels))
 
     def find_by_ticket(self, ticket: bytes) -> ServerMuxSession | None:
@@ -118,15 +123,16 @@ class TunnelRegistry:
         tunnel = mux_session.tunnels.get(number)
         if tunnel is None:
             account = self.accounts.of(session.identity, self._wheel.clock.seconds())
-            request = self._allowed(session, account, request)
-            name = self._name(mux_session, account, request)
-            replaced = list(name.tunnels) if request.balance == "alone" else []
-            tunnel = mux_session.tunnels[number] = Tunnel(name, mux_session, number, request, account, self._wheel)
+            request = self._authorize_request(session, account, request)
+            endpoint = self._endpoint_for(mux_session, account, request)
+            replaced = list(endpoint.tunnels) if request.balance == "alone" else []
+            tunnel = mux_session.tunnels[number] = Tunnel(endpoint, mux_session, number, request, account, self._wheel)
             account.tunnels += 1
-            name.tunnels.append(tunnel)
-            for each in replaced:
-                self.close(each, "another client of this user has taken the name")
-            name.ingress.changed()
+            endpoint.tunnels.append(tunnel)
+            for old_tunnel in replaced:
+                self.close(old_tunnel, "another client of this user has taken the name")
+            endpoint.ingress.changed()
+
         ingress = tunnel.name.ingress
         return TunnelGrant(tunnel.request.name, ingress.url, ingress.port, ingress.secret_for(tunnel))
 
@@ -144,15 +150,17 @@ class TunnelRegistry:
 
     def close(self, tunnel: Tunnel, reason: str = "") -> None:
         """Close a tunnel to new connections. If ``reason`` is given, notify its client."""
-        name, session = tunnel.name, tunnel.mux_session.session
+        endpoint = tunnel.name
+        session = tunnel.mux_session.session
         del tunnel.mux_session.tunnels[tunnel.number]
         tunnel.account.tunnels -= 1
-        name.tunnels.remove(tunnel)
-        if name.tunnels:
-            name.ingress.changed()
+        endpoint.tunnels.remove(tunnel)
+        if endpoint.tunnels:
+            endpoint.ingress.changed()
         else:
-            del self.names[name.request.name]
-            name.ingress.close()
+            del self.names[endpoint.request.name]
+            endpoint.ingress.close()
+
         if reason and session is not None and not session.ended:
             body = msgspec.json.encode(TunnelClosedNotice(tunnel.number, reason))
             self._node.push_session(session, Message(kinds.PUSH, f"{PREFIX}.closed", body, kinds.JSON))
@@ -165,7 +173,7 @@ class TunnelRegistry:
             if session is not None and session.ended:
                 self.session_ended(session, "")
             elif session is not None and session.identity is not mux_session.identity:
-                self._check(mux_session, session)
+                self._recheck_permissions(mux_session, session)
             if mux_session.session is None and not mux_session.tunnels and not mux_session.mux.streams:
                 mux_session.close("its session has ended")
             mux_session.tick()
@@ -190,21 +198,26 @@ class TunnelRegistry:
         if len(self.mux_sessions) >= self.accounts.config.clients_max:
             text = f"the node has {len(self.mux_sessions)} clients with tunnels, its limit (tunnels.clients_max)"
             raise errors.LimitExceeded(text, temporary=True)
+
         now = self._wheel.clock.seconds()
         account = self.accounts.of(session.identity, now)
-        same_user = (each.identity for each in self.mux_sessions.values() if each.identity.user == session.user)
-        if sum(self.accounts.of(each, now) is account for each in same_user) >= account.quota.clients_max:
+        same_user = (
+            mux_session.identity
+            for mux_session in self.mux_sessions.values()
+            if mux_session.identity.user == session.user
+        )
+        if sum(self.accounts.of(identity, now) is account for identity in same_user) >= account.quota.clients_max:
             text = f"at most {account.quota.clients_max} clients with tunnels (clients_max of the quota)"
             raise errors.LimitExceeded(text, temporary=True)
 
-    def _ended(self, mux_session: ServerMuxSession) -> None:
+    def _mux_session_ended(self, mux_session: ServerMuxSession) -> None:
         del self.mux_sessions[mux_session.lease.ticket]
         if mux_session.session is not None:
             del self._by_session[mux_session.session]
         for tunnel in list(mux_session.tunnels.values()):
             self.close(tunnel)
 
-    def _check(self, mux_session: ServerMuxSession, session: Session) -> None:
+    def _recheck_permissions(self, mux_session: ServerMuxSession, session: Session) -> None:
         """Close whatever the session is no longer allowed to use, because its user or permissions have changed."""
         if session.user != mux_session.identity.user:
             mux_session.close("the session now belongs to another user")
@@ -216,7 +229,7 @@ class TunnelRegistry:
                     self.close(tunnel, f"no permission `expose` for {name} any more")
                     break
 
-    def _allowed(self, session: Session, account: Account, request: TunnelRequest) -> TunnelRequest:
+    def _authorize_request(self, session: Session, account: Account, request: TunnelRequest) -> TunnelRequest:
         """Authorize a request and return it with its name and host filled in. Raises ``Denied`` or ``BadBody``."""
         domain = self.accounts.config.domain
         name = request.name or self._random_bytes(NAME_BYTES).hex()
@@ -226,55 +239,68 @@ class TunnelRegistry:
                 ipaddress.ip_network(network, strict=False)
             except ValueError:
                 raise errors.BadBody(f"expected a network such as 10.0.0.0/8, got {network!r}") from None
-        if request.port if request.kind == "http" else request.host or request.path:
+        if request.kind == "http":
+            has_wrong_fields = bool(request.port)
+        else:
+            has_wrong_fields = bool(request.host or request.path)
+        if has_wrong_fields:
             raise errors.BadBody("a port is for tcp and udp, a host and a path are for http")
         if request.kind != "http":
             return msgspec.structs.replace(request, name=name)
+
         host = request.host or f"{name}.{domain}"
         subdomain = self.subdomain(session, host)
-        below = bool(subdomain) and session_may(session, "expose", "tunnel", subdomain)
-        if not (below or self.accounts.has_host(account.quota, host)):
+        may_expose_subdomain = bool(subdomain) and session_may(session, "expose", "tunnel", subdomain)
+        if not (may_expose_subdomain or self.accounts.has_host(account.quota, host)):
             raise errors.Denied(f"the host {host} is not among this user's (hosts of its quota, permission `expose`)")
         return msgspec.structs.replace(request, name=name, host=host, path=request.path.rstrip("/"))
 
-    def _name(self, mux_session: ServerMuxSession, account: Account, request: TunnelRequest) -> TunnelEndpoint:
+    def _endpoint_for(self, mux_session: ServerMuxSession, account: Account, request: TunnelRequest) -> TunnelEndpoint:
         """Find or create the endpoint for a request. Raises ``RelayError``."""
-        name = self.names.get(request.name)
-        if name is not None and name.owner != mux_session.owner:
-            raise errors.Conflict(f"the name {request.name} belongs to another user's tunnel; choose another")
-        others = (each for each in self.names.values() if each.owner != mux_session.owner)
-        if request.host and any(each.request.host == request.host for each in others):
-            raise errors.Conflict(f"the host {request.host} belongs to another user's tunnel; choose another")
-        fits = (
-            name is not None
-            and _shared_settings(name.request) == _shared_settings(request)
-            and request.port in (0, name.ingress.port)
+        endpoint = self.names.get(request.name)
+        self._check_ownership(request, mux_session.owner)
+
+        is_compatible = (
+            endpoint is not None
+            and _shared_settings(endpoint.request) == _shared_settings(request)
+            and request.port in (0, endpoint.ingress.port)
         )
         # Existing tunnels are replaced by an "alone" request, or by an incompatible one if all are disconnected.
-        leaving = [] if name is None else name.tunnels
-        if request.balance != "alone" and (fits or any(each.mux_session.attached for each in leaving)):
-            if not fits:
+        replaced = [] if endpoint is None else endpoint.tunnels
+        if request.balance != "alone" and (is_compatible or any(tunnel.mux_session.attached for tunnel in replaced)):
+            if not is_compatible:
                 raise errors.Conflict(f"the tunnels of {request.name} differ in kind, address, balance or networks")
-            leaving = []
-        if account.tunnels - sum(each.account is account for each in leaving) >= account.quota.tunnels_max:
+            replaced = []
+        if account.tunnels - sum(tunnel.account is account for tunnel in replaced) >= account.quota.tunnels_max:
             raise errors.LimitExceeded(f"at most {account.quota.tunnels_max} tunnels (tunnels_max of the quota)")
-        if name is not None and fits:
-            return name
-        ports = [each for each in self.accounts.ports(account.quota) if request.port in (0, each)]
+        if endpoint is not None and is_compatible:
+            return endpoint
+
+        ports = [port for port in self.accounts.ports(account.quota) if request.port in (0, port)]
         if request.kind != "http" and not ports:
             raise errors.Denied(f"port {request.port} is not among this user's (ports of its quota)")
-        if name is not None:
+        if endpoint is not None:
             # The new tunnel may need the same port, which is not free until the next reactor iteration.
-            for each in list(name.tunnels):
-                self.close(each, "another client of this user has taken the name")
+            for tunnel in list(endpoint.tunnels):
+                self.close(tunnel, "another client of this user has taken the name")
             raise errors.Unavailable(f"the former tunnel {request.name} is being closed; try again", temporary=True)
+
         # Start at a random port. The lowest free one may still get traffic meant for its previous user.
         start = int.from_bytes(self._random_bytes(4)) % (len(ports) or 1)
         ports = ports[start:] + ports[:start]
-        name = self.names[request.name] = TunnelEndpoint(
+        endpoint = self.names[request.name] = TunnelEndpoint(
             request, mux_session.owner, lambda endpoint: self._make_ingress(endpoint, ports)
         )
-        return name
+        return endpoint
+
+    def _check_ownership(self, request: TunnelRequest, owner: tuple[str, str]) -> None:
+        """Raise ``Conflict`` if the requested name or host belongs to another user."""
+        endpoint = self.names.get(request.name)
+        if endpoint is not None and endpoint.owner != owner:
+            raise errors.Conflict(f"the name {request.name} belongs to another user's tunnel; choose another")
+        foreign_hosts = (other.request.host for other in self.names.values() if other.owner != owner)
+        if request.host and request.host in foreign_hosts:
+            raise errors.Conflict(f"the host {request.host} belongs to another user's tunnel; choose another")
 
 
 def _shared_settings(request: TunnelRequest) -> object:

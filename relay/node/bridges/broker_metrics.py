@@ -22,18 +22,24 @@ class BrokerCollector(Collector):
         self._routes = routes
 
     def collect(self) -> Iterator[Metric]:
-        name, labels = f"relay_{self._kind}", ["kind", "route"]
+        name = f"relay_{self._kind}"
+        labels = ["kind", "route"]
         up = GaugeMetricFamily(f"{name}_up", "1 while the route is connected to its broker.", labels=labels)
         failed = CounterMetricFamily(f"{name}_failures", "Connection failures and rejected writes.", labels=labels)
         delivered = CounterMetricFamily(f"{name}_delivered", "Messages forwarded.", labels=labels)
         waiting = GaugeMetricFamily(f"{name}_waiting", "Messages in the outbox or being stored.", labels=labels)
         dropped = CounterMetricFamily(f"{name}_dropped", "Messages dropped, by reason.", labels=[*labels, "reason"])
+
         for route in self._routes:
-            label_values, counts = [route.site.broker.kind, route.site.name], route.counts
+            label_values = [route.params.broker.kind, route.params.name]
+            counts = route.counts
             up.add_metric(label_values, route.up)
             failed.add_metric(label_values, counts.failed)
             delivered.add_metric(label_values, counts.delivered)
             waiting.add_metric(label_values, counts.waiting)
             for reason, count in sorted(counts.dropped.items()):
                 dropped.add_metric([*label_values, reason], count)
-        yield from (up, failed) if self._kind == "bus" else (up, failed, delivered, waiting, dropped)
+
+        yield from (up, failed)
+        if self._kind != "bus":
+            yield from (delivered, waiting, dropped)

@@ -56,9 +56,10 @@ class BridgeService(NodeService):
             self._store_record if node.owns_data else self._forward_to_primary
         )
         if node.worker is not None:
-            self._work().register(
+            self._worker_rpc().register(
                 "bridged", tuple[str, BrokerRecord, str], lambda worker, content, answer: self._store_record(*content)
             )
+
         for number, bridge in enumerate(node.config.bridges):
             for sink in bridge.sinks:
                 self._add_sink(sink, bridge, RecordExporter(sink, bridge, number, self._core.hub))
@@ -66,37 +67,48 @@ class BridgeService(NodeService):
             self._add_sources()
         self.collectors = (BrokerCollector("bridge", [*self._sources, *self._sinks]),)
 
-    def _site(self, bridge: bridges.Bridge, route: bridges.Route) -> ConnectionParams:
+    def _connection_params(self, bridge: bridges.Bridge, route: bridges.Route) -> ConnectionParams:
         config = self._node.config
-        several = any(each is not None for each in (config.cluster, config.mesh, config.redis, config.bus))
-        return ConnectionParams(self._node.reactor, bridge, route.name, self._core.node_id, several)
+        is_multi_node = any(section is not None for section in (config.cluster, config.mesh, config.redis, config.bus))
+        return ConnectionParams(self._node.reactor, bridge, route.name, self._core.node_id, is_multi_node)
 
     def _add_sources(self) -> None:
-        config, core = self._node.config, self._core
-        subscribed = [each for bridge in config.bridges if KINDS[bridge.kind].keeps_topics for each in bridge.sources]
+        config = self._node.config
+        core = self._core
+        subscribed = [
+            source for bridge in config.bridges if KINDS[bridge.kind].keeps_topics for source in bridge.sources
+        ]
         previous_topics = record_topics(Path(config.data), subscribed)
+
         for number, bridge in enumerate(config.bridges):
             kind = KINDS[bridge.kind]
             for source in bridge.sources:
                 import_record = RecordImporter(source, number, kind, core.hub, core.access, core.router.queues).deliver
-                site = attrs.evolve(self._site(bridge, source), former=previous_topics.get(source.name, ()))
-                if kind.exclusive and site.multi_node:
-                    self._sources.append(ExclusiveSource(source, site, module_of(bridge.kind), import_record, core.hub))
+                params = attrs.evolve(
+                    self._connection_params(bridge, source), former=previous_topics.get(source.name, ())
+                )
+                if kind.exclusive and params.multi_node:
+                    self._sources.append(
+                        ExclusiveSource(source, params, module_of(bridge.kind), import_record, core.hub)
+                    )
                 else:
-                    self._sources.append(Source(source, site, module_of(bridge.kind), import_record))
+                    self._sources.append(Source(source, params, module_of(bridge.kind), import_record))
 
-    def _add_sink(self, config: bridges.Sink, bridge: bridges.Bridge, outgoing: RecordExporter) -> None:
-        node, core = self._node, self._core
+    def _add_sink(self, config: bridges.Sink, bridge: bridges.Bridge, exporter: RecordExporter) -> None:
+        node = self._node
+        core = self._core
         if config.channel:
-            core.router.channels.groups.tap(partial(self._published, config.name, outgoing))
+            core.router.channels.groups.tap(partial(self._published, config.name, exporter))
         elif config.events:
-            node[WebhookService].add_observer(partial(self._lifecycle_event, config.name, outgoing))
+            node[WebhookService].add_observer(partial(self._lifecycle_event, config.name, exporter))
         if not node.owns_data:
             return
-        wakeup, counts = Wakeup(node.reactor), DeliveryCounts()
+
+        wakeup = Wakeup(node.reactor)
+        counts = DeliveryCounts()
         feed: Feed
         if config.queue:
-            feed = QueueFeed(config, core.router.queues, outgoing, bridge.timeout_s, counts, wakeup.set)
+            feed = QueueFeed(config, core.router.queues, exporter, bridge.timeout_s, counts, wakeup.set)
         else:
             outbox = DurableOutbox(
                 config,
@@ -111,15 +123,17 @@ class BridgeService(NodeService):
                 client_percent=config.client_percent,
             )
             feed = self._outboxes[config.name] = OutboxFeed(outbox)
-        self._sinks.append(Sink(config, self._site(bridge, config), module_of(bridge.kind), feed, wakeup, counts))
+        self._sinks.append(
+            Sink(config, self._connection_params(bridge, config), module_of(bridge.kind), feed, wakeup, counts)
+        )
 
-    def _published(self, sink: str, outgoing: RecordExporter, realm: str, event: Message) -> None:
-        record = outgoing.published(realm, event)
+    def _published(self, sink: str, exporter: RecordExporter, realm: str, event: Message) -> None:
+        record = exporter.published(realm, event)
         if record is not None:
             self._enqueue(sink, record, sender_of(event))
 
-    def _lifecycle_event(self, sink: str, outgoing: RecordExporter, lifecycle_event: LifecycleEvent) -> None:
-        record = outgoing.occurred(in_trace(lifecycle_event))
+    def _lifecycle_event(self, sink: str, exporter: RecordExporter, lifecycle_event: LifecycleEvent) -> None:
+        record = exporter.occurred(in_trace(lifecycle_event))
         if record is not None:
             self._store_record(sink, record, client_of(lifecycle_event.user, lifecycle_event.session))
 
@@ -127,9 +141,9 @@ class BridgeService(NodeService):
         self._outboxes[sink].add(record, _now_ms(), client)
 
     def _forward_to_primary(self, sink: str, record: BrokerRecord, client: str) -> None:
-        self._work().notify(0, "bridged", (sink, record, client))
+        self._worker_rpc().notify(0, "bridged", (sink, record, client))
 
-    def _work(self) -> Any:
+    def _worker_rpc(self) -> Any:
         from relay.node.workers.links import WorkerLinkService
 
         return self._node[WorkerLinkService].work
@@ -143,12 +157,13 @@ class BridgeService(NodeService):
             feed.outbox.start()
         for sink in self._sinks:
             sink.startService()
-        others = self._core.hub.remote_nodes
-        if others is None or others.meeting.over:
+
+        remote_nodes = self._core.hub.remote_nodes
+        if remote_nodes is None or remote_nodes.meeting.over:
             self._start_sources()
         else:
             # Until then, messages would be acknowledged without having reached the subscribers on other nodes.
-            others.meeting.after(self._start_sources)
+            remote_nodes.meeting.after(self._start_sources)
 
     def _start_sources(self) -> None:
         if self.running and not self._node.draining:
@@ -157,19 +172,19 @@ class BridgeService(NodeService):
 
     def drain(self) -> Deferred[None]:
         """Stop consuming from brokers. The remaining messages go to other nodes, or to this node after it restarts."""
-        return _stop(self._sources)
+        return _stop_all(self._sources)
 
     def stopService(self) -> Deferred[None]:
         """Disconnect from the brokers. Unsent messages stay in the store."""
         super().stopService()
-        stopped = _stop((*self._sources, *self._sinks))
+        stopped = _stop_all((*self._sources, *self._sinks))
         for feed in self._outboxes.values():
             feed.outbox.stop()
         return stopped
 
 
-def _stop(routes: Iterable[ReconnectingService]) -> Deferred[None]:
-    return gatherResults([each.stopService() for each in routes]).addCallback(lambda _: None)
+def _stop_all(routes: Iterable[ReconnectingService]) -> Deferred[None]:
+    return gatherResults([route.stopService() for route in routes]).addCallback(lambda _: None)
 
 
 def _now_ms() -> int:

@@ -34,15 +34,17 @@ class BusService(LeaderlessStatus, NodeService):
     relation_phrase = "are on a bus"
 
     def __init__(self, node: NodeServices) -> None:
-        config, core = node.config.bus, node[CoreService]
+        config = node.config.bus
+        core = node[CoreService]
         assert config is not None
         self._group = config.group
         options = options_for(config.messages, ACK_WAIT_S, node.config.limits.frame_bytes_max)
         # Buffer events for a silent node for as long as its link stays open.
         options = attrs.evolve(options, silent_s=config.silent_s)
+
         number = 1 + int.from_bytes(os.urandom(6), "big")
-        site = ConnectionParams(node.reactor, config, "bus", core.node_id)
-        self._bus = BusConnection(config, site, module_of(config.kind), number, options.send_buffer_bytes)
+        params = ConnectionParams(node.reactor, config, "bus", core.node_id)
+        self._bus = BusConnection(config, params, module_of(config.kind), number, options.send_buffer_bytes)
         self._connector = NodeConnector(node, number, number, self._bus.links, options, features=(FEATURE,))
         self._exchange = self._connector.exchange
         self._bus.links.use(self._exchange.peers)
@@ -51,8 +53,8 @@ class BusService(LeaderlessStatus, NodeService):
             BrokerCollector("bus", [self._bus]),
         )
 
-    def collaborators(self, found: HubCollaborators) -> HubCollaborators:
-        return self._connector.extend(found)
+    def collaborators(self, collaborators: HubCollaborators) -> HubCollaborators:
+        return self._connector.extend(collaborators)
 
     def describe_cluster(self) -> ClusterShown:
         """Describe the nodes on the bus for the admin API."""

@@ -23,7 +23,8 @@ class LogExportService(NodeService):
     """Copies log events to the destinations in ``log.syslog`` and ``log.otlp``. Runs when either is configured."""
 
     def __init__(self, node: NodeServices) -> None:
-        section, reactor = node.config.log, node.reactor
+        section = node.config.log
+        reactor = node.reactor
         self._node = node
         self._exporters: list[LogExporter] = []
         self._otlp: OtlpSink | None = None
@@ -43,27 +44,28 @@ class LogExportService(NodeService):
         """Set the attributes that identify this process to the OpenTelemetry collector."""
         super().startService()
         if self._otlp is not None:
-            node_id, worker = self._node[CoreService].node_id, self._node.worker
+            node_id = self._node[CoreService].node_id
+            worker = self._node.worker
             process = node_id if worker is None else f"{node_id}.{worker.number}"
             self._otlp.resource |= {"service.instance.id": process, "service.version": release()}
 
     def tick(self, now_s: float) -> None:
         """Send the queued records."""
         if self.running:
-            for each in self._exporters:
-                each.flush()
+            for exporter in self._exporters:
+                exporter.flush()
 
     def stopService(self) -> Deferred[Any]:
         """Send the remaining records, with a short timeout."""
         super().stopService()
         globalLogPublisher.removeObserver(cast(ILogObserver, self._observe))
-        return gatherResults([Deferred.fromCoroutine(each.close()) for each in self._exporters])
+        return gatherResults([Deferred.fromCoroutine(exporter.close()) for exporter in self._exporters])
 
     def _observe(self, event: LogEvent) -> None:
         if self._node.levels(event) is not PredicateResult.no:
             record = LogRecord(event.get("log_time", 0.0), json_entry(event))
-            for each in self._exporters:
-                each.add(record)
+            for exporter in self._exporters:
+                exporter.add(record)
 
 
 class LogExportCollector(Collector):
@@ -77,7 +79,7 @@ class LogExportCollector(Collector):
         family = CounterMetricFamily(
             "relay_log_records", "Log records for syslog or OTLP, by export outcome.", labels=["destination", "outcome"]
         )
-        for each in self._exporters:
-            family.add_metric([each.name, "sent"], each.sent)
-            family.add_metric([each.name, "lost"], each.lost)
+        for exporter in self._exporters:
+            family.add_metric([exporter.name, "sent"], exporter.sent)
+            family.add_metric([exporter.name, "lost"], exporter.lost)
         yield family

@@ -8,7 +8,7 @@ from __future__ import annotations
 import os
 from collections.abc import Iterator
 from pathlib import Path
-from typing import Any, Final
+from typing import Final
 
 from prometheus_client.metrics_core import CounterMetricFamily, GaugeMetricFamily, Metric
 from prometheus_client.registry import Collector
@@ -29,10 +29,11 @@ from relay.interfaces import IRegistry
 from relay.node.bridges.remote_config import WITH_KEYS, RemoteConfig
 from relay.node.core import CoreService
 from relay.node.service import NodeService, NodeServices
+from relay.util.reactor_interface import IReactor
 
 log = Logger(namespace="relay.registry")
 
-LOOKING: Final = "polling the registry for configuration"
+POLLING_DESCRIPTION: Final = "polling the registry for configuration"
 
 
 class RegistryService(NodeService):
@@ -44,20 +45,25 @@ class RegistryService(NodeService):
         self._section = section
         self._reactor = reactor = node.reactor
         self._catalog = catalog = catalog_for(section, reactor)
+
         hub = node[CoreService].hub
         self._providers = []
         for service in section.services:
             directory = _directory_for(service, section, catalog)
             provider = ServiceProvider(service, section, directory, calls_for(service, reactor), reactor)
-            for name in (each.name for each in service.procedures if each.name in hub.local):
-                raise ConfigError(f"registry.services: {name} is already provided by a handler or another service")
-            hub.provide({each.name: provider for each in service.procedures})
+            for procedure in service.procedures:
+                if procedure.name in hub.local:
+                    raise ConfigError(
+                        f"registry.services: {procedure.name} is already provided by a handler or another service"
+                    )
+            hub.provide({procedure.name: provider for procedure in service.procedures})
             self._providers.append(provider)
         self.collectors = (ServiceCollector(self._providers),)
-        self._follows: Poller | None = None
+
+        self._config_poller: Poller | None = None
         if section.config_key and node.file is not None and node.owns_data:
             source = RemoteConfig(section, node.config.data, catalog, node.file.reload)  # type: ignore[arg-type]  # checked
-            self._follows = Poller(LOOKING, source.follow, section.look_s, reactor)
+            self._config_poller = Poller(POLLING_DESCRIPTION, source.follow, section.look_s, reactor)
 
     def nodes(self, name: str) -> IRegistry:
         """Return the discovery backend for the mesh or cluster called ``name``."""
@@ -66,15 +72,15 @@ class RegistryService(NodeService):
     def startService(self) -> None:
         """Start polling the registry."""
         super().startService()
-        for each in self._providers:
-            each.start()
-        if self._follows is not None:
-            self._follows.start()
+        for provider in self._providers:
+            provider.start()
+        if self._config_poller is not None:
+            self._config_poller.start()
 
     def drain(self) -> None:
         """Stop polling for configuration changes."""
-        if self._follows is not None:
-            self._follows.stop()
+        if self._config_poller is not None:
+            self._config_poller.stop()
 
     def stopService(self) -> Deferred[None]:
         """Deregister this node and close the connections."""
@@ -83,8 +89,8 @@ class RegistryService(NodeService):
         return Deferred.fromCoroutine(self._leave())
 
     async def _leave(self) -> None:
-        for each in self._providers:
-            await each.stop()
+        for provider in self._providers:
+            await provider.stop()
         try:
             await self._catalog.withdraw()
         except Unavailable as error:
@@ -92,7 +98,7 @@ class RegistryService(NodeService):
         await self._catalog.close()
 
 
-def catalog_for(section: Registry, reactor: Any, account: str = ACCOUNT) -> ServiceCatalog:
+def catalog_for(section: Registry, reactor: IReactor, account: str = ACCOUNT) -> ServiceCatalog:
     """Create the client for the configured kind of registry.
 
     Args:
@@ -105,11 +111,14 @@ def catalog_for(section: Registry, reactor: Any, account: str = ACCOUNT) -> Serv
         from relay.bridges.registries.zookeeper import ZooKeeper  # imported lazily: requires kazoo
 
         return ZooKeeper(section, reactor)
-    ca, pod_ca = section.ca, os.path.join(account, "ca.crt")
+
+    ca = section.ca
+    pod_ca = os.path.join(account, "ca.crt")
     if not ca and section.kind == "kubernetes" and os.path.exists(pod_ca):
         ca = pod_ca
     client = RegistryHttpClient(reactor, authorities(ca, "registry.ca"), section.timeout_s, section.answer_bytes_max)
     servers = RegistryServers(servers_of(section, os.environ), client.send)
+
     if section.kind == "kubernetes":
         return Kubernetes(section, servers, client.close, Path(account))
     if section.kind == "servicecomb":
@@ -125,7 +134,7 @@ def _directory_for(service: OutsideService, section: Registry, catalog: ServiceC
     return catalog
 
 
-def calls_for(service: OutsideService, reactor: Any) -> ServiceClient:
+def calls_for(service: OutsideService, reactor: IReactor) -> ServiceClient:
     """Create the client for an external service. Raise ``ConfigError`` if its CA cannot be loaded."""
     trust = authorities(service.ca, "registry.services.ca")
     if service.protocol == "grpc":
@@ -155,10 +164,11 @@ class ServiceCollector(Collector):
         calls = CounterMetricFamily(
             "relay_service_calls", "Calls to an external service, by outcome.", labels=["service", "outcome"]
         )
-        for each in self._providers:
-            usable = len(each.instances.usable())
-            instances.add_metric([each.name, "usable"], usable)
-            instances.add_metric([each.name, "unusable"], len(each.instances.known) - usable)
-            for outcome, count in each.outcomes.items():
-                calls.add_metric([each.name, outcome], count)
+
+        for provider in self._providers:
+            usable = len(provider.instances.usable())
+            instances.add_metric([provider.name, "usable"], usable)
+            instances.add_metric([provider.name, "unusable"], len(provider.instances.known) - usable)
+            for outcome, count in provider.outcomes.items():
+                calls.add_metric([provider.name, outcome], count)
         yield from (instances, calls)

@@ -41,10 +41,10 @@ class RemoteConfig:
         apply: Reloads and applies the whole configuration, or raises ``ConfigError``.
     """
 
-    def __init__(self, section: Registry, data: str, keys: KeyValueCatalog, apply: Callable[[], object]) -> None:
+    def __init__(self, section: Registry, data: str, catalog: KeyValueCatalog, apply: Callable[[], object]) -> None:
         self._key = section.config_key
         self._copy = Path(central_copy(data, section.config_key))
-        self._keys = keys
+        self._catalog = catalog
         self._apply = apply
         self._rejected_text: bytes | None = None
 
@@ -70,25 +70,26 @@ class RemoteConfig:
             Unavailable: If the key cannot be read or the copy cannot be written.
             ConfigError: If the value is invalid. This is raised once for each such value.
         """
-        text = await self._keys.read(self._key)
+        text = await self._catalog.read(self._key)
         if text is None:
             raise Unavailable(f"there is no key {self._key}")
+
         try:
-            before = self._copy.read_bytes() if self.has_copy else None
-            if text in (before, self._rejected_text):
+            previous_text = self._copy.read_bytes() if self.has_copy else None
+            if text in (previous_text, self._rejected_text):
                 return
-            self._write(text)
+            self._write_copy(text)
             try:
                 self._apply()
             except ConfigError as error:
                 self._rejected_text = text
-                self._write(before)
+                self._write_copy(previous_text)
                 raise ConfigError(str(error).replace(str(self._copy), self._key)) from None
             self._rejected_text = None
         except OSError as error:
             raise Unavailable(f"{error.filename or self._copy}: {error.strerror}") from None
 
-    def _write(self, text: bytes | None) -> None:
+    def _write_copy(self, text: bytes | None) -> None:
         if text is None:
             self._copy.unlink()
             return
@@ -107,18 +108,21 @@ def fetch_at_start(section: Registry, data: str, apply: Callable[[], object]) ->
     """
     for problem in check_registry(Config(registry=section)):
         raise ConfigError(problem)
-    keys = WITH_KEYS[section.kind](section, RegistryServers(section.addresses, blocking(section)), None)
-    remote_config, why = RemoteConfig(section, data, keys, apply), ""
+
+    catalog = WITH_KEYS[section.kind](section, RegistryServers(section.addresses, blocking(section)), None)
+    remote_config = RemoteConfig(section, data, catalog, apply)
+    reason = ""
     for _ in section.addresses:
         try:
             run(remote_config.refresh())
         except Unavailable as error:
-            why = f"registry.config_key: {error}"
+            reason = f"registry.config_key: {error}"
         except ConfigError as error:
-            why = str(error)
+            reason = str(error)
             break
         else:
             return ""
+
     if not remote_config.has_copy:
-        raise ConfigError(why)
-    return why
+        raise ConfigError(reason)
+    return reason

@@ -36,8 +36,8 @@ class TracingService(NodeService):
 
         The last one is in use, and the earlier ones are kept so that their counts are not lost.
         """
-        self._spans: SpanRecorder | None = None
-        self._ending: list[Deferred[None]] = []
+        self._recorder: SpanRecorder | None = None
+        self._closing: list[Deferred[None]] = []
         self.collectors = (SpanCollector(self),)
 
     def startService(self) -> None:
@@ -49,7 +49,7 @@ class TracingService(NodeService):
         """Flush pending spans, with a short timeout."""
         super().stopService()
         self._apply_config(None)
-        return DeferredList(self._ending) if self._ending else None
+        return DeferredList(self._closing) if self._closing else None
 
     def reconfigure(self, config: Config) -> None:
         """Apply a new collector or sampling rate."""
@@ -58,35 +58,40 @@ class TracingService(NodeService):
 
     def tick(self, now_s: float) -> None:
         """Renew the per-second allowance of traces, and end spans that have been open for too long."""
-        if self._spans is not None:
-            self._spans.tick()
+        if self._recorder is not None:
+            self._recorder.tick()
 
     def counts(self) -> tuple[int, int]:
         """Return two counts: the spans that a collector accepted, and the spans that were lost."""
-        return sum(each.counts[0] for each in self._pipelines), sum(each.counts[1] for each in self._pipelines)
+        counts = [pipeline.counts for pipeline in self._pipelines]
+        return sum(accepted for accepted, _ in counts), sum(lost for _, lost in counts)
 
     def _apply_config(self, config: Tracing | None) -> None:
         if config != self._config:
-            self._change(config)
+            self._replace_pipeline(config)
         webhooks = self._node[WebhookService].webhooks
         if webhooks is not None:
-            webhooks.on_post = None if self._spans is None else self._spans.posting
+            webhooks.on_post = None if self._recorder is None else self._recorder.posting
 
-    def _change(self, config: Tracing | None) -> None:
+    def _replace_pipeline(self, config: Tracing | None) -> None:
         core = self._node[CoreService]
-        if self._spans is not None:
-            self._spans.end()
-            self._ending = [each for each in self._ending if not each.called] + [self._pipelines[-1].close()]
-        self._config, self._spans = config, None
+        if self._recorder is not None:
+            self._recorder.end()
+            self._closing = [closed for closed in self._closing if not closed.called]
+            self._closing.append(self._pipelines[-1].close())
+
+        self._config = config
+        self._recorder = None
         if config is not None:
             from relay.bridges.otel.exporter import OtlpPipeline  # only needed with tracing
             from relay.bridges.otel.spans import SpanRecorder
 
-            reactor, worker = self._node.reactor, self._node.worker
+            reactor = self._node.reactor
+            worker = self._node.worker
             process = core.node_id if worker is None else f"{core.node_id}.{worker.number}"
             self._pipelines.append(OtlpPipeline(config, reactor, reactor, process, release()))
-            self._spans = SpanRecorder(config, self._pipelines[-1], core.hub, random.random)
-            self._spans.begin()
+            self._recorder = SpanRecorder(config, self._pipelines[-1], core.hub, random.random)
+            self._recorder.begin()
 
 
 class SpanCollector(MetricsCollector):

@@ -64,6 +64,7 @@ class WebhookService(NodeService):
             notify = partial(WorkerLinkService.forward_event, self._node)
             core.hub.on_lifecycle_event = notify if config.webhooks or self._observers else None
             return
+
         if self.webhooks is not None:
             self.webhooks.reconfigure(config.webhooks)
         elif config.webhooks:
@@ -82,9 +83,16 @@ class WebhookService(NodeService):
             )
             if self.running:
                 self.webhooks.startService()
-        observers = [*self._observers, *([self.webhooks.enqueue] if self.webhooks else ())]
-        hub = core.hub
-        hub.on_lifecycle_event = partial(_notify, observers) if len(observers) > 1 else next(iter(observers), None)
+
+        observers = list(self._observers)
+        if self.webhooks:
+            observers.append(self.webhooks.enqueue)
+        if not observers:
+            core.hub.on_lifecycle_event = None
+        elif len(observers) == 1:
+            core.hub.on_lifecycle_event = observers[0]
+        else:
+            core.hub.on_lifecycle_event = partial(_notify, observers)
 
     def describe_webhooks(self) -> tuple[WebhookShown, ...]:
         """Describe all webhooks for the admin API."""
@@ -92,9 +100,9 @@ class WebhookService(NodeService):
 
     def retry_now(self, realm: str, name: str) -> None:
         """Send a webhook's pending events now, without waiting for the retry delay."""
-        for each in self.webhooks or ():
-            if (each.config.realm, each.config.name) == (realm, name):
-                each.retry_now()
+        for webhook in self.webhooks or ():
+            if (webhook.config.realm, webhook.config.name) == (realm, name):
+                webhook.retry_now()
 
 
 def _notify(observers: list[Callable[[LifecycleEvent], None]], lifecycle_event: LifecycleEvent) -> None:
@@ -103,14 +111,16 @@ def _notify(observers: list[Callable[[LifecycleEvent], None]], lifecycle_event: 
 
 
 def _describe(webhook: WebhookSender) -> WebhookShown:
-    config, counts, rests_s = webhook.config, webhook.counts, webhook.pause_remaining_s
+    config = webhook.config
+    counts = webhook.counts
+    pause_s = webhook.pause_remaining_s
     return WebhookShown(
         webhook=config.name,
         url=without_secrets(config.url),
         realm=config.realm,
         events=config.events,
         channels=config.channels,
-        state="down" if rests_s else "up",
+        state="down" if pause_s else "up",
         waiting=counts.waiting,
         delivered=counts.delivered,
         failures=counts.failed,
@@ -118,5 +128,5 @@ def _describe(webhook: WebhookSender) -> WebhookShown:
         error=webhook.error,
         error_at_ms=int(webhook.error_at * 1000),
         taken_at_ms=int(webhook.delivered_at * 1000),
-        next_at_ms=int((time.time() + rests_s) * 1000) if rests_s else 0,
+        next_at_ms=int((time.time() + pause_s) * 1000) if pause_s else 0,
     )

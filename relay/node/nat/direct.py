@@ -59,19 +59,19 @@ class DirectPathService(NodeService):
         core = self._core = node[CoreService]
         self.demuxes = DatagramDemuxRegistry()
         self.turn: TurnServer | None = None
-        self._relays: RelayPortPool | None = None
+        self._port_pool: RelayPortPool | None = None
         self._node = node
         stats = StrategyStats()
-        self._calls = SignalingService(
+        self._signaling = SignalingService(
             core.hub, core.access, node.config.direct, self._servers, lambda: secrets.token_urlsafe(ID_BYTES)
         )
-        self.collectors = (DirectCollector(self._calls, stats, lambda: self.turn),)
-        core.hooks.add(self._calls)
-        core.provide(DirectProcedures(self._calls, stats))
-        core.provide(TurnProcedures(core.hub, self._credentials))
+        self.collectors = (DirectCollector(self._signaling, stats, lambda: self.turn),)
+        core.hooks.add(self._signaling)
+        core.provide(DirectProcedures(self._signaling, stats))
+        core.provide(TurnProcedures(core.hub, self._issue_credentials))
 
-    def collaborators(self, found: HubCollaborators) -> HubCollaborators:
-        return attrs.evolve(found, signaling=self._calls)
+    def collaborators(self, collaborators: HubCollaborators) -> HubCollaborators:
+        return attrs.evolve(collaborators, signaling=self._signaling)
 
     def startService(self) -> None:
         """Start TURN if it is configured. Raise ``ConfigError`` if this host lacks one of its addresses."""
@@ -89,7 +89,7 @@ class DirectPathService(NodeService):
             self._stop_turn()
         else:
             self._configure_turn(config.direct.turn, Path(config.data))
-        self._calls.config = config.direct
+        self._signaling.config = config.direct
 
     def tick(self, now_s: float) -> None:
         """Expire TURN allocations."""
@@ -106,6 +106,7 @@ class DirectPathService(NodeService):
                     f"direct.turn.addresses: this machine has no address {host}; behind a NAT, name the machine's own "
                     "here and the outside one as public_address"
                 )
+
         allocations_max = at_most_half(config.allocations_max, "direct.turn.allocations_max")
         config = structs.replace(config, allocations_max=allocations_max)
         # The default secret derives from the node's key, so any worker can issue credentials that worker 0 accepts.
@@ -113,54 +114,68 @@ class DirectPathService(NodeService):
         if self.turn is not None:
             self.turn.reconfigure(config, secret)
             return
-        self._relays = RelayPortPool(self._node.reactor, self.demuxes.numbers)
-        self._relays.start()
+
+        self._port_pool = RelayPortPool(self._node.reactor, self.demuxes.numbers)
+        self._port_pool.start()
         on_quota = partial(_log_quota, LogThrottle(self._node.reactor))
-        self.turn = TurnServer(config, secret, self._relays, self._node.reactor.seconds, time.time, on_quota)
+        self.turn = TurnServer(config, secret, self._port_pool, self._node.reactor.seconds, time.time, on_quota)
 
     def _stop_turn(self) -> None:
-        if self.turn is not None and self._relays is not None:
+        if self.turn is not None and self._port_pool is not None:
             self.turn.stop()
-            self._relays.stop()
-        self.turn = self._relays = None
+            self._port_pool.stop()
+        self.turn = self._port_pool = None
 
-    def _credentials(self, realm: str, user: str, left_s: float) -> Credentials:
-        config = self._calls.config.turn
+    def _issue_credentials(self, realm: str, user: str, lifetime_s: float) -> Credentials:
+        config = self._signaling.config.turn
         if self.turn is None or config is None:
             raise Unsupported("this node has no TURN server: its configuration needs a section direct.turn")
+
         urls: dict[str, None] = {}
         for listener in self._listeners():
-            found = endpoint(listener.address)
-            if listener.transport == "stun" and "port" in found.options:
-                scheme, transport = "turn" if listener.tls is None else "turns", "udp" if found.kind == "udp" else "tcp"
-                urls[f"{scheme}::{found.options['port']}?transport={transport}"] = None
-        return Credentials(tuple(urls), *self.turn.credentials(realm, user, left_s), min(config.credentials_s, left_s))
+            address = endpoint(listener.address)
+            if listener.transport == "stun" and "port" in address.options:
+                scheme = "turn" if listener.tls is None else "turns"
+                transport = "udp" if address.kind == "udp" else "tcp"
+                urls[f"{scheme}::{address.options['port']}?transport={transport}"] = None
+
+        username, password = self.turn.credentials(realm, user, lifetime_s)
+        return Credentials(tuple(urls), username, password, min(config.credentials_s, lifetime_s))
 
     def _listeners(self) -> tuple[Listener, ...]:
         """Return all of the node's listeners, including those that this worker process does not serve."""
         worker = self._node.worker
-        return worker.sockets.listeners if worker is not None and worker.number else self._node.config.listeners
+        if worker is not None and worker.number:
+            return worker.sockets.listeners
+        return self._node.config.listeners
 
     def _servers(self) -> tuple[tuple[str, ...], bool]:
         """Return the node's STUN URLs, and whether it offers TURN.
 
         The URLs have no host. Each client inserts the host name with which it reaches the node.
         """
-        listeners = [each for each in self._listeners() if each.address.startswith("udp:")]
-        ports = [datagram_address(each.address)[1] for each in listeners if each.transport in ("udp", "stun")]
-        return tuple(dict.fromkeys(f"stun::{port}" for port in ports if port)), self.turn is not None
+        listeners = [listener for listener in self._listeners() if listener.address.startswith("udp:")]
+        ports = [
+            datagram_address(listener.address)[1] for listener in listeners if listener.transport in ("udp", "stun")
+        ]
+        urls = dict.fromkeys(f"stun::{port}" for port in ports if port)
+        return tuple(urls), self.turn is not None
 
 
 class DirectCollector(Collector):
     """Collects the metrics of direct calls, NAT traversal attempts and TURN traffic."""
 
-    def __init__(self, calls: SignalingService, stats: StrategyStats, turn: Callable[[], TurnServer | None]) -> None:
-        self._calls = calls
+    def __init__(
+        self, signaling: SignalingService, stats: StrategyStats, turn: Callable[[], TurnServer | None]
+    ) -> None:
+        self._signaling = signaling
         self._turn = turn
         self._stats = stats
 
     def collect(self) -> Iterator[Metric]:
-        yield GaugeMetricFamily("relay_direct_calls", "Ringing or established calls between clients.", len(self._calls))
+        yield GaugeMetricFamily(
+            "relay_direct_calls", "Ringing or established calls between clients.", len(self._signaling)
+        )
         attempts = CounterMetricFamily(
             "relay_direct_attempts",
             "Direct path attempts reported by callers, by NAT type.",
@@ -170,6 +185,7 @@ class DirectCollector(Collector):
             attempts.add_metric([*key, "opened"], self._stats.opened[key])
             attempts.add_metric([*key, "missed"], attempt_count - self._stats.opened[key])
         yield attempts
+
         turn = self._turn()
         if turn is None:
             return

@@ -38,7 +38,9 @@ log = Logger(namespace="relay.files")
 DIRECTORY: Final = "files"
 """The store's subdirectory of the data directory."""
 THREADS_MAX: Final = 4
-OFF: Final = "this node stores no files; `files: {}` in its configuration, and a restart, enable the file store"
+DISABLED_MESSAGE: Final = (
+    "this node stores no files; `files: {}` in its configuration, and a restart, enable the file store"
+)
 
 
 class FileService(NodeService):
@@ -53,7 +55,8 @@ class FileService(NodeService):
         self._threads = ThreadPool(0, THREADS_MAX, "relay-files")
         self._sweeping = False
         self.repository: FileRepository | None = None
-        core, config = node[CoreService], node.config
+        core = node[CoreService]
+        config = node.config
         core.hub.guards[STORE] = self._check_access
         if config.files is None:
             return
@@ -62,7 +65,7 @@ class FileService(NodeService):
 
         in_thread = partial(deferToThreadPool, node.reactor, self._threads)
         self.repository = FileRepository(
-            config.files, Path(config.data).absolute() / DIRECTORY, in_thread, core.hub.wall, self._arrived
+            config.files, Path(config.data).absolute() / DIRECTORY, in_thread, core.hub.wall, self._notify_recipient
         )
         self.collectors = (FileCollector(self.repository),)
         core.provide(FileProcedures(self.repository))
@@ -119,9 +122,9 @@ class FileService(NodeService):
         Permissions are checked later, for each recipient of a file.
         """
         if self.repository is None or self._node.config.files is None:
-            raise errors.Unsupported(OFF)
+            raise errors.Unsupported(DISABLED_MESSAGE)
 
-    def _arrived(self, record: FileMetadata) -> None:
+    def _notify_recipient(self, record: FileMetadata) -> None:
         message = Message(kinds.PUSH, f"{STORE}.stored", msgspec.json.encode(record.info()), kinds.JSON)
         self._node[CoreService].access.push_user(record.realm, record.to, "", message)
 
@@ -133,6 +136,6 @@ class FileCollector(Collector):
         self._repository = repository
 
     def collect(self) -> Iterator[Metric]:
-        sizes = [each.record.size for each in self._repository.files.values()]
+        sizes = [stored.record.size for stored in self._repository.files.values()]
         yield GaugeMetricFamily("relay_files_stored", "Stored files, including partial ones.", value=len(sizes))
         yield GaugeMetricFamily("relay_files_stored_bytes", "Stored bytes, as charged to quotas.", value=sum(sizes))

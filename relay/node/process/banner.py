@@ -22,16 +22,33 @@ ANYWHERE: Final = ("", "localhost", "0.0.0.0")
 
 def banner(config: Config, ticket: str = "", path: str = "") -> str:
     """Return the banner's text. ``ticket`` is appended to the console URL, and ``path`` is the configuration file."""
+    lines = _listener_lines(config, ticket, path)
+    hidden_count = len(lines) - ADDRESSES_MAX
+    if hidden_count > 0:
+        lines[ADDRESSES_MAX:] = [f"               and {hidden_count} more lines; the log lists every listener"]
+
+    lines.append(f"  reachable    {_reachability(config)}")
+    lines.append(f"  config       {path or 'none; relay init writes a file'}")
+    lines.append(f"  data         {os.path.abspath(config.data)}")
+    return "\n".join(["relay runs", *lines, *_example_commands(config, path)])
+
+
+def _listener_lines(config: Config, ticket: str, path: str) -> list[str]:
+    """Return the banner's lines with the URLs of the listeners."""
     lines = []
-    others: dict[str, str] = {}
+    other_protocols: dict[str, str] = {}
     for listener in config.listeners:
-        address, secure = local_address(listener), listener.tls is not None
+        address = local_address(listener)
+        secure = listener.tls is not None
         kind = endpoint(listener.address).kind
-        pages = pages_of(listener) if {"http", ADMIN} & set(listener.protocols) else ()
+        http_url = f"{'https' if secure else 'http'}://{address}"
+        serves_pages = "http" in listener.protocols or ADMIN in listener.protocols
+        pages = pages_of(listener) if serves_pages else ()
+
         if DEMO in pages:
-            lines.append(f"  demo app     {'https' if secure else 'http'}://{address}/")
+            lines.append(f"  demo app     {http_url}/")
         if CONSOLE_PAGES in pages:
-            lines.append(f"  console      {'https' if secure else 'http'}://{address}/console{ticket}")
+            lines.append(f"  console      {http_url}/console{ticket}")
             if not ticket:
                 lines.append(f"               {_sign_in_hint(config, path)}")
         if "websocket" in listener.protocols:
@@ -40,27 +57,21 @@ def banner(config: Config, ticket: str = "", path: str = "") -> str:
             lines.append(f"  clients      {_scheme(listener, kind)}{address}")
         for name in listener.protocols:
             if name not in (*TRANSPORTS, ADMIN, RELAY):
-                others.setdefault(name, f"{name} {_scheme(listener, kind)}{address}")
-    if others:
-        lines.append(f"  protocols    {', '.join(others.values())}")
-    if len(lines) > ADDRESSES_MAX:
-        lines[ADDRESSES_MAX:] = [
-            f"               and {len(lines) - ADDRESSES_MAX} more lines; the log lists every listener"
-        ]
-    lines.append(f"  reachable    {_reachability(config)}")
-    lines.append(f"  config       {path or 'none; relay init writes a file'}")
-    lines.append(f"  data         {os.path.abspath(config.data)}")
-    return "\n".join(["relay runs", *lines, *_example_commands(config, path)])
+                other_protocols.setdefault(name, f"{name} {_scheme(listener, kind)}{address}")
+
+    if other_protocols:
+        lines.append(f"  protocols    {', '.join(other_protocols.values())}")
+    return lines
 
 
 def local_address(listener: Listener) -> str:
     """Return the ``host:port`` or socket path at which local clients reach a listener."""
-    found = endpoint(listener.address)
-    port = found.options.get("port")
+    address = endpoint(listener.address)
+    port = address.options.get("port")
     if port is None:
-        return found.options.get("address", "")
-    host = found.interface
-    if found.kind == "tcp6" or ":" in host:
+        return address.options.get("address", "")
+    host = address.interface
+    if address.kind == "tcp6" or ":" in host:
         return f"[{'::1' if host in ('', '::') else host}]:{port}"
     return f"{'127.0.0.1' if host in ANYWHERE else host}:{port}"
 
@@ -76,8 +87,8 @@ def _sign_in_hint(config: Config, path: str) -> str:
     if config.api.this_machine in ("read", "operate", "admin"):
         return "needs no API key on this machine"
     if path:
-        return f"needs an API key: {_command()} key api operator --role admin"
-    return f"needs an API key: {_command()} init writes a configuration file with one"
+        return f"needs an API key: {_relay_command()} key api operator --role admin"
+    return f"needs an API key: {_relay_command()} init writes a configuration file with one"
 
 
 def _reachability(config: Config) -> str:
@@ -85,7 +96,7 @@ def _reachability(config: Config) -> str:
 
     The printed URLs do not show this, and it is easy to overlook when relay runs in a container.
     """
-    public = [each.label for each in config.listeners if not endpoint(each.address).local]
+    public = [listener.label for listener in config.listeners if not endpoint(listener.address).local]
     if public:
         return f"from other hosts too: {', '.join(public)}"
     return "from this machine only; in a container, remove :interface=127.0.0.1 from the listeners' addresses"
@@ -94,36 +105,39 @@ def _reachability(config: Config) -> str:
 def _scheme(listener: Listener, kind: str) -> str:
     if listener.transport != "stream":
         return f"{listener.transport}://"
-    return f"{kind}:" if kind.startswith("unix") else "tls://" if listener.tls is not None else "tcp://"
+    if kind.startswith("unix"):
+        return f"{kind}:"
+    return "tcp://" if listener.tls is None else "tls://"
 
 
 def _example_commands(config: Config, path: str) -> list[str]:
     """Return example commands to run in another terminal."""
-    command = _command()
-    urls = [
-        _scheme(each, endpoint(each.address).kind) + local_address(each)
-        for each in config.listeners
-        if RELAY in each.protocols and each.transport == "stream" and each.secure is None
-    ] + [
-        f"{'wss' if each.tls else 'ws'}://{local_address(each)}{each.websocket.path}"
-        for each in config.listeners
-        if "websocket" in each.protocols
-    ]
+    command = _relay_command()
+    stream_urls = []
+    websocket_urls = []
+    for listener in config.listeners:
+        if RELAY in listener.protocols and listener.transport == "stream" and listener.secure is None:
+            stream_urls.append(_scheme(listener, endpoint(listener.address).kind) + local_address(listener))
+        if "websocket" in listener.protocols:
+            scheme = "wss" if listener.tls else "ws"
+            websocket_urls.append(f"{scheme}://{local_address(listener)}{listener.websocket.path}")
+    urls = stream_urls + websocket_urls
     if not urls:
         return []
+
     lines = [] if DEFAULT_URL in urls else [f"export RELAY_URL={urls[0]}"]
-    if not allows_anonymous(config.auth) and any(each.secret is not None for each in config.auth.jwt):
+    if not allows_anonymous(config.auth) and any(jwt.secret is not None for jwt in config.auth.jwt):
         lines.append(f"export RELAY_TOKEN=$({command} token create ann --config {path or 'relay.yaml'})")
     lines += [f"{command} subscribe 'room.*' &", f"{command} publish room.1 hello"]
     return [f"  {'' if number else 'try':<12} {line}" for number, line in enumerate(lines)]
 
 
-def _command() -> str:
+def _relay_command() -> str:
     """Return how to call the ``relay`` command of this installation from a shell."""
     if os.path.basename(sys.argv[0]) == "__main__.py":
         return f"{shlex.quote(sys.executable)} -m relay"
     script = os.path.join(os.path.dirname(sys.argv[0]), "relay")
-    found = shutil.which("relay")
-    if found is not None and (not os.path.exists(script) or os.path.samefile(found, script)):
+    on_path = shutil.which("relay")
+    if on_path is not None and (not os.path.exists(script) or os.path.samefile(on_path, script)):
         return "relay"
     return script

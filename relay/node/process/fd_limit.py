@@ -61,13 +61,15 @@ class FdExhaustionMonitor:
         try:
             os.close(os.open(os.devnull, os.O_RDONLY))
         except OSError as error:
-            others = self._log_throttle.check("descriptors") if error.errno in (errno.EMFILE, errno.ENFILE) else None
-            if others is not None:
+            if error.errno not in (errno.EMFILE, errno.ENFILE):
+                return
+            suppressed = self._log_throttle.check("descriptors")
+            if suppressed is not None:
                 soft, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
                 log.warn(
                     "connections are refused: all of the {soft} files and connections that the system allows are "
                     "open; {cure}{others}",
                     soft=soft,
                     cure=REMEDY,
-                    others=and_others(others),
+                    others=and_others(suppressed),
                 )

@@ -76,7 +76,7 @@ class LogLevelFilter:
     def set(self, log: Log) -> None:
         """Apply the configured levels in ``log``. Run-time overrides still take precedence."""
         self.log = log
-        levels = {"": log.level, **log.levels, **{name: each.level for name, each in self.overrides.items()}}
+        levels = {"": log.level, **log.levels, **{name: override.level for name, override in self.overrides.items()}}
         self._level = LogLevel.levelWithName(levels.pop(""))
         self._levels = {name: LogLevel.levelWithName(level) for name, level in levels.items()}
         self._cache = {}
@@ -90,7 +90,11 @@ class LogLevelFilter:
 
     def expire(self, now_s: float) -> None:
         """Remove the overrides that have expired by reactor time ``now_s``."""
-        expired = [name for name, each in self.overrides.items() if each.until_s is not None and each.until_s <= now_s]
+        expired = [
+            name
+            for name, override in self.overrides.items()
+            if override.until_s is not None and override.until_s <= now_s
+        ]
         for name in expired:
             self.change(name, "")
 
@@ -100,16 +104,16 @@ class LogLevelFilter:
 
     def level(self, name: str) -> LogLevelConstant:
         """Return the minimum level that is written for the logger ``name``."""
-        found = self._cache.get(name)
-        if found is None:
-            beginning = name
-            while beginning and beginning not in self._levels:
-                beginning = beginning.rpartition(".")[0]
-            found = self._levels.get(beginning, self._level)
+        level = self._cache.get(name)
+        if level is None:
+            prefix = name
+            while prefix and prefix not in self._levels:
+                prefix = prefix.rpartition(".")[0]
+            level = self._levels.get(prefix, self._level)
             if len(self._cache) >= NAMES_KNOWN_MAX:
                 self._cache.clear()
-            self._cache[name] = found
-        return found
+            self._cache[name] = level
+        return level
 
     def __call__(self, event: LogEvent) -> LogLevelConstant:
         """Return ``PredicateResult.no`` for an event below its logger's level, and otherwise ``maybe``."""
@@ -121,11 +125,12 @@ class LogLevelFilter:
 
 def text_line(event: LogEvent) -> str:
     """Format an event as a newline-terminated line of text, followed by any traceback."""
-    name, level = event.get("log_namespace") or "-", _level(event)
+    name = event.get("log_namespace") or "-"
+    level = _level(event)
     trace = CURRENT.get()[TRACE_ID]
     suffix = f" [trace {trace}]" if trace else ""
-    lines = [f"{_time(event)} {level:<5} {name}: {_escaped(message_of(event))}{suffix}"]
-    traceback = _traceback(event)
+    lines = [f"{_format_time(event)} {level:<5} {name}: {_escape_controls(message_of(event))}{suffix}"]
+    traceback = _format_traceback(event)
     if traceback:
         lines += [f"    {line.translate(_ESCAPES)}" for line in traceback.splitlines()]
     return "\n".join(lines) + "\n"
@@ -133,44 +138,46 @@ def text_line(event: LogEvent) -> str:
 
 def json_line(event: LogEvent) -> str:
     """Format an event as a newline-terminated JSON object."""
-    return _json(json_entry(event)) + "\n"
+    return _entry_as_json(json_entry(event)) + "\n"
 
 
 def json_entry(event: LogEvent) -> dict[str, Any]:
     """Convert an event to the object that the JSON format writes. Call this in the context that logged the event."""
-    line: dict[str, Any] = {
-        "time": _time(event),
+    entry: dict[str, Any] = {
+        "time": _format_time(event),
         "level": _level(event),
         "logger": event.get("log_namespace") or "",
         "message": message_of(event),
     }
     trace = CURRENT.get()
     if trace:
-        line["trace_id"], line["span_id"] = trace[TRACE_ID], trace[SPAN_ID]
+        entry["trace_id"] = trace[TRACE_ID]
+        entry["span_id"] = trace[SPAN_ID]
+
     hidden = _LEGACY_KEYS if event.get("log_namespace") == "log_legacy" else ()
     fields = {
         key: _json_scalar(value) for key, value in event.items() if not key.startswith("log_") and key not in hidden
     }
     if fields:
-        line["fields"] = fields
-    traceback = _traceback(event)
+        entry["fields"] = fields
+    traceback = _format_traceback(event)
     if traceback:
-        line["traceback"] = traceback
-    return dict(_encodable(line))
+        entry["traceback"] = traceback
+    return dict(_escape_surrogates(entry))
 
 
-def _json(entry: dict[str, Any]) -> str:
+def _entry_as_json(entry: dict[str, Any]) -> str:
     return msgspec.json.encode(entry).decode()
 
 
-def _text(entry: dict[str, Any]) -> str:
+def _entry_as_text(entry: dict[str, Any]) -> str:
     trace = f" [trace {entry['trace_id']}]" if "trace_id" in entry else ""
     traceback = f"\n{entry['traceback']}" if "traceback" in entry else ""
     return f"{entry['logger'] or '-'}: {entry['message']}{trace}{traceback}".translate(_ESCAPES)
 
 
 FORMATS: Final[dict[str, Callable[[LogEvent], str]]] = {"text": text_line, "json": json_line}
-MESSAGES: Final[dict[str, Callable[[dict[str, Any]], str]]] = {"text": _text, "json": _json}
+MESSAGES: Final[dict[str, Callable[[dict[str, Any]], str]]] = {"text": _entry_as_text, "json": _entry_as_json}
 """The functions that format an entry as the one-line message of a syslog record.
 
 The record's header already carries the time and the level.
@@ -196,7 +203,8 @@ class LogFile:
         # The file is unbuffered, so data from a failed write is not retried later.
         data = text.encode("utf-8", "backslashreplace")
         while data:
-            data = data[self._file.write(data) :]
+            written = self._file.write(data)
+            data = data[written:]
 
     def close(self) -> None:
         """Close the file."""
@@ -283,11 +291,11 @@ def observer(log: Log, levels: LogLevelFilter, default_file: str = "") -> LogWri
     return LogWriter(FORMATS[log.format], levels, out, sys.stderr)
 
 
-def _escaped(text: str) -> str:
+def _escape_controls(text: str) -> str:
     return text if text.isprintable() else text.translate(_ESCAPES)
 
 
-def _time(event: LogEvent) -> str:
+def _format_time(event: LogEvent) -> str:
     """Format the event's time as ISO 8601 in UTC, with milliseconds."""
     moment = datetime.fromtimestamp(event.get("log_time", 0.0), UTC)
     return moment.isoformat(timespec="milliseconds").replace("+00:00", "Z")
@@ -298,7 +306,7 @@ def _level(event: LogEvent) -> str:
     return "info" if level is None else str(level.name)
 
 
-def _traceback(event: LogEvent) -> str:
+def _format_traceback(event: LogEvent) -> str:
     failure = event.get("log_failure")
     return redact(failure.getTraceback()) if isinstance(failure, Failure) else ""
 
@@ -315,10 +323,10 @@ def _json_scalar(value: object) -> object:
         return f"<{type(value).__name__} without text: {type(error).__name__}>"
 
 
-def _encodable(value: Any) -> Any:
+def _escape_surrogates(value: Any) -> Any:
     """Escape the lone surrogates in ``value``, which UTF-8 cannot encode."""
     if isinstance(value, str):
         return value.encode("utf-8", "backslashreplace").decode()
     if isinstance(value, dict):
-        return {_encodable(key): _encodable(each) for key, each in value.items()}
+        return {_escape_surrogates(key): _escape_surrogates(item) for key, item in value.items()}
     return value

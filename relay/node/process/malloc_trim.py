@@ -65,7 +65,9 @@ def trimmer() -> Callable[[], object]:
     Without glibc, the function does nothing, because other C libraries do not need trimming.
     """
     trim = getattr(ctypes.CDLL(None), "malloc_trim", None)
-    return (lambda: None) if trim is None else (lambda: trim(ctypes.c_size_t(0)))
+    if trim is None:
+        return lambda: None
+    return lambda: trim(ctypes.c_size_t(0))
 
 
 class HeapTrimmer:
@@ -84,7 +86,9 @@ class HeapTrimmer:
             return
         self._due_s = now_s + PAUSE_S
         self._since_trim_s += PAUSE_S
-        grown = self._size() - self._trimmed_bytes >= max(GROWTH_BYTES, self._trimmed_bytes * GROWTH_SHARE)
-        if grown or self._since_trim_s >= INTERVAL_S_MAX:
+
+        has_grown = self._size() - self._trimmed_bytes >= max(GROWTH_BYTES, self._trimmed_bytes * GROWTH_SHARE)
+        if has_grown or self._since_trim_s >= INTERVAL_S_MAX:
             self._trim()
-            self._trimmed_bytes, self._since_trim_s = self._size(), 0.0
+            self._trimmed_bytes = self._size()
+            self._since_trim_s = 0.0

@@ -21,6 +21,8 @@ from typing import Any, Final
 from twisted.internet.error import ReactorNotRunning
 from twisted.logger import Logger
 
+from relay.util.reactor_interface import IReactor
+
 log = Logger(namespace="relay.signals")
 
 STOPPING: Final = (signal.SIGTERM, signal.SIGINT)
@@ -37,7 +39,7 @@ class Signals:
 
     def __init__(
         self,
-        reactor: Any,
+        reactor: IReactor,
         drain: Callable[[], None],
         reload: Callable[[], None],
         reopen: Callable[[], None] = lambda: None,
@@ -85,7 +87,7 @@ class Signals:
             self._drain()
 
 
-def exit_with_error(reactor: Any) -> None:
+def exit_with_error(reactor: IReactor) -> None:
     """Stop the reactor, and end the process with exit status 1."""
     # twistd offers no way to set the exit status. This handler runs after twistd's own cleanup.
     atexit.register(os._exit, 1)

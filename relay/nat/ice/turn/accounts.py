@@ -121,14 +121,18 @@ class Account(Quota):
         self.left -= size
         if self.left >= 0:
             return True
+
         accounts = self._accounts
-        config, now = accounts.config, accounts.clock()
-        own = self.available(config.bytes_per_s_per_user_max, now)
-        drawn = int(min(DRAW_BYTES - self.left, own, self.realm.available(config.bytes_per_s_per_realm_max, now)))
+        config = accounts.config
+        now = accounts.clock()
+        user_bytes = self.available(config.bytes_per_s_per_user_max, now)
+        realm_bytes = self.realm.available(config.bytes_per_s_per_realm_max, now)
+        drawn = int(min(DRAW_BYTES - self.left, user_bytes, realm_bytes))
         if drawn + self.left < 0:
             self.left += size
             accounts.over_quota += 1
             return False
+
         self.saved -= drawn
         self.realm.saved -= drawn
         self.left += drawn
@@ -159,7 +163,9 @@ class Accounts:
             return None
         if realm.allocations >= self.config.allocations_per_realm_max:
             return None
-        self._users[name], self._realms[realm_name] = account, realm
+
+        self._users[name] = account
+        self._realms[realm_name] = realm
         account.allocations += 1
         realm.allocations += 1
         return account
@@ -175,5 +181,5 @@ class Accounts:
         An account is not removed as soon as its last allocation ends, because a user could then reset the rate limit by
         allocating again.
         """
-        self._users = {name: each for name, each in self._users.items() if each.allocations}
-        self._realms = {name: each for name, each in self._realms.items() if each.allocations}
+        self._users = {name: account for name, account in self._users.items() if account.allocations}
+        self._realms = {name: quota for name, quota in self._realms.items() if quota.allocations}

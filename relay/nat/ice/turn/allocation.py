@@ -115,7 +115,7 @@ class Allocation:
 
     def __init__(
         self,
-        wire: ClientTransport,
+        transport: ClientTransport,
         client: Any,
         relay: RelayedPort,
         relayed: HostPort,
@@ -123,7 +123,7 @@ class Allocation:
         account: Account,
         traffic: RelayState,
     ) -> None:
-        self.wire = wire
+        self.wire = transport
         self.client = client
         self.relay = relay
         self.relayed = relayed
@@ -141,50 +141,56 @@ class Allocation:
 
         Each message must be at least 4 bytes long. Consecutive messages for the same channel are sent as one batch.
         """
-        run: list[bytes] = []
-        last = None
+        payloads: list[bytes] = []
+        current_channel = None
         for datagram in datagrams:
             number, size = _unpack(datagram)
             channel = self.channels.get(number)
             if channel is None or len(datagram) < size + 4:
                 self.traffic.dropped += 1
                 continue
-            if channel is not last:
-                if last is not None:
-                    self.to_peer(run, last.peer, last.is_external)
-                run, last = [], channel
-            run.append(datagram[4 : size + 4])
-        if last is not None:
-            self.to_peer(run, last.peer, last.is_external)
+            if channel is not current_channel:
+                if current_channel is not None:
+                    self.to_peer(payloads, current_channel.peer, current_channel.is_external)
+                payloads = []
+                current_channel = channel
+            payloads.append(datagram[4 : size + 4])
+        if current_channel is not None:
+            self.to_peer(payloads, current_channel.peer, current_channel.is_external)
 
-    def to_peer(self, run: list[bytes], peer: HostPort, is_external: bool) -> None:
+    def to_peer(self, payloads: list[bytes], peer: HostPort, is_external: bool) -> None:
         """Relay datagrams to a permitted peer, subject to the quotas.
 
         ``is_external`` is False if the peer is another allocation on this node, to which the datagrams are passed
         directly.
         """
-        account, traffic = self.account, self.traffic
-        size = sum(map(len, run))
+        account = self.account
+        traffic = self.traffic
+        size = sum(map(len, payloads))
         # Fast path: the account covers the whole batch.
-        if account.left >= size + HEAD_BYTES * len(run):
-            account.left -= size + HEAD_BYTES * len(run)
+        if account.left >= size + HEAD_BYTES * len(payloads):
+            account.left -= size + HEAD_BYTES * len(payloads)
         else:
-            run = [data for data in run if account.charge(len(data) + HEAD_BYTES)]
-            size = sum(map(len, run))
+            payloads = [data for data in payloads if account.charge(len(data) + HEAD_BYTES)]
+            size = sum(map(len, payloads))
+
         if is_external:
-            self.relay.send(run, peer)
-        elif (local_allocation := traffic.by_relayed.get(peer)) is not None:
-            local_allocation.from_peers([(data, self.relayed) for data in run])
+            self.relay.send(payloads, peer)
         else:
-            traffic.dropped += len(run)
-            return
-        traffic.packets += len(run)
+            local_allocation = traffic.by_relayed.get(peer)
+            if local_allocation is None:
+                traffic.dropped += len(payloads)
+                return
+            local_allocation.from_peers([(data, self.relayed) for data in payloads])
+        traffic.packets += len(payloads)
         traffic.bytes += size
 
     def from_peers(self, batch: Sequence[tuple[bytes, HostPort]]) -> None:
         """Forward datagrams from the relayed port to the client."""
-        account, traffic, wire = self.account, self.traffic, self.wire
-        out: list[bytes] = []
+        account = self.account
+        traffic = self.traffic
+        transport = self.wire
+        frames: list[bytes] = []
         for data, peer in batch:
             size = len(data)
             if peer[0] not in self.permissions or size > DATA_BYTES_MAX:
@@ -192,29 +198,33 @@ class Allocation:
                 continue
             if not account.charge(size + HEAD_BYTES):
                 continue
+
             channel = self.by_peer.get(peer)
             if channel is None:
                 # Indications get no response, so their transaction IDs only need to be distinct.
                 attributes = {stun.XOR_PEER_ADDRESS: [peer], stun.DATA: data}
-                transaction = (traffic.packets + len(out)).to_bytes(stun.TRANSACTION_BYTES)
-                out.append(
-                    stun.encode(
-                        StunMessage(stun.DATA_METHOD, stun.INDICATION, transaction, attributes), fingerprint=False
-                    )
-                )
-            elif wire.padded:
-                out.append(_pack(channel.number, size) + data + bytes(-size % 4))
+                transaction = (traffic.packets + len(frames)).to_bytes(stun.TRANSACTION_BYTES)
+                indication = StunMessage(stun.DATA_METHOD, stun.INDICATION, transaction, attributes)
+                frames.append(stun.encode(indication, fingerprint=False))
+            elif transport.padded:
+                frames.append(_pack(channel.number, size) + data + bytes(-size % 4))
             else:
-                out.append(_pack(channel.number, size) + data)
+                frames.append(_pack(channel.number, size) + data)
             traffic.bytes += size
-        if out:
-            traffic.packets += len(out)
-            wire.send(out, self.client)
+
+        if frames:
+            traffic.packets += len(frames)
+            transport.send(frames, self.client)
 
     def expire(self, now: float) -> None:
         """Remove expired permissions and channels, and update ``due``."""
-        self.permissions = {host: each for host, each in self.permissions.items() if each[0] > now}
-        self.channels = {number: each for number, each in self.channels.items() if each.until > now}
-        self.by_peer = {each.peer: each for each in self.channels.values()}
-        times = [*(until for until, _ in self.permissions.values()), *(each.until for each in self.channels.values())]
-        self.due = min([self.until, *times])
+        self.permissions = {
+            host: (until, verdict) for host, (until, verdict) in self.permissions.items() if until > now
+        }
+        self.channels = {number: channel for number, channel in self.channels.items() if channel.until > now}
+        self.by_peer = {channel.peer: channel for channel in self.channels.values()}
+
+        expiry_times = [self.until]
+        expiry_times += [until for until, _ in self.permissions.values()]
+        expiry_times += [channel.until for channel in self.channels.values()]
+        self.due = min(expiry_times)

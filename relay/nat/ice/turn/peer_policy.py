@@ -33,9 +33,9 @@ class PeerPolicy:
     """
 
     def __init__(self, config: Turn, is_own: Callable[[str], bool], own_ports: Callable[[], Collection[int]]) -> None:
-        self._allow = [ip_network(each, strict=False) for each in config.allow]
-        self._deny = [ip_network(each, strict=False) for each in config.deny]
-        self._relaying = {ip_address(each) for each in (*config.addresses, config.public_address) if each}
+        self._allow = [ip_network(network, strict=False) for network in config.allow]
+        self._deny = [ip_network(network, strict=False) for network in config.deny]
+        self._relay_addresses = {ip_address(host) for host in (*config.addresses, config.public_address) if host}
         self._is_own = is_own
         self._own_ports = own_ports
 
@@ -45,15 +45,16 @@ class PeerPolicy:
         if scope == "never":
             return "refused"
         address = ip_address(host)
-        if address != address_of(host) or any(address in each for each in self._deny):
+        if address != address_of(host) or any(address in network for network in self._deny):
             return "refused"
-        listed = [each for each in self._allow if address in each]
-        if address not in self._relaying and scope != "public" and not listed:
+
+        allowing_networks = [network for network in self._allow if address in network]
+        if address not in self._relay_addresses and scope != "public" and not allowing_networks:
             return "refused"
-        if address in self._relaying or scope == "machine" or self._is_own(host):
-            if any(each.num_addresses == 1 for each in listed):
+        if address in self._relay_addresses or scope == "machine" or self._is_own(host):
+            if any(network.num_addresses == 1 for network in allowing_networks):
                 return "own"
-            return "allocations" if address in self._relaying else "refused"
+            return "allocations" if address in self._relay_addresses else "refused"
         return "all"
 
     def may_send_externally(self, verdict: Verdict, port: int) -> bool:

@@ -18,7 +18,7 @@ from __future__ import annotations
 import signal
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from pathlib import Path
-from typing import Any, Final, NamedTuple
+from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 from twisted.internet.abstract import isIPAddress, isIPv6Address
@@ -34,6 +34,7 @@ from relay.nat.proxy.connectors import MAJULA_NODE, PROCEDURE, TUNNEL, UNIX
 from relay.nat.proxy.proxy import Proxy
 from relay.nat.proxy.routes import patterns_of, rank_of
 from relay.nat.proxy.validation import host_and_path_of
+from relay.util.reactor_interface import IReactor
 
 log = Logger(namespace="relay.proxy")
 
@@ -117,24 +118,24 @@ class ExternalProxyDriver:
     policies: tuple[config.Policy, ...] = ()
     """The balancing policies that the program supports."""
 
-    def __init__(self, reactor: Any, proxy: Proxy, directory: Path, node: Callable[[], str]) -> None:
+    def __init__(self, reactor: IReactor, proxy: Proxy, directory: Path, node: Callable[[], str]) -> None:
         self.error = ""
         self._reactor = reactor
         self._proxy = proxy
         self._options = proxy.options.outside
         self._directory = directory
-        self._node = node
+        self._node_address = node
         self._program: child_process.ChildProcess | None = None
-        self._file = self._options.program or self.name
-        self._due = self._working = self._stopped = False
+        self._executable = self._options.program or self.name
+        self._needs_update = self._is_updating = self._stopped = False
         self._retry_at = 0.0
-        self._waiting: list[Deferred[None]] = []
+        self._waiters: list[Deferred[None]] = []
 
     def problems(self, table: config.Table) -> Iterator[str]:
         """Yield an error message for each route that this driver cannot serve."""
-        pools = {each.name: each for each in table.pools}
+        pools = {pool.name: pool for pool in table.pools}
         for index, route in enumerate(table.routes):
-            if not self._node() and not self._can_serve(route, pools[route.pool]):
+            if not self._node_address() and not self._can_serve(route, pools[route.pool]):
                 yield (
                     f"routes[{index}]: {self.name} has to pass this route to the node: add a listener with the "
                     "protocol proxy, without tls, and with 127.0.0.1 in proxies.trusted"
@@ -147,15 +148,15 @@ class ExternalProxyDriver:
 
     def tick(self) -> None:
         """Retry a failed update when it is due."""
-        if self.error and not self._working and self._reactor.seconds() >= self._retry_at:
+        if self.error and not self._is_updating and self._reactor.seconds() >= self._retry_at:
             self._changed()
 
     def settled(self) -> Deferred[None]:
         """Return a Deferred that fires once all changes so far have been applied or have failed."""
-        if not self._working:
+        if not self._is_updating:
             return succeed(None)
-        self._waiting.append(Deferred())
-        return self._waiting[-1]
+        self._waiters.append(Deferred())
+        return self._waiters[-1]
 
     async def stop(self) -> None:
         """Terminate the external proxy."""
@@ -177,34 +178,34 @@ class ExternalProxyDriver:
 
         Raises ``DriverFailed`` if it fails.
         """
-        ended = await child_process.run(self._reactor, [self._file, *arguments], PROGRAM_S)
-        if not ended.succeeded:
-            raise DriverFailed(ended.output)
+        result = await child_process.run(self._reactor, [self._executable, *arguments], PROGRAM_S)
+        if not result.succeeded:
+            raise DriverFailed(result.output)
 
     async def _launch(self, arguments: Sequence[str], ready: Callable[[], Awaitable[bool]]) -> None:
         """Start the program as a server and wait until it is ready. Raises ``DriverFailed``."""
         # setpriv makes it exit if the node is killed, which frees the port for the next node.
-        bound = ["setpriv", "--pdeathsig", "TERM"] if child_process.find_executable("setpriv") else []
-        command = [*bound, child_process.find_executable(self._file) or self._file, *arguments]
+        wrapper = ["setpriv", "--pdeathsig", "TERM"] if child_process.find_executable("setpriv") else []
+        command = [*wrapper, child_process.find_executable(self._executable) or self._executable, *arguments]
         program = self._program = child_process.start(self._reactor, command)
-        program.ended.addCallback(self._ended, program)
+        program.ended.addCallback(self._program_ended, program)
         await self._until(ready)
 
     async def _until(self, ready: Callable[[], Awaitable[bool]]) -> None:
-        end = self._reactor.seconds() + PROGRAM_S
+        deadline = self._reactor.seconds() + PROGRAM_S
         while not await ready():
             if self._program is None:
                 raise DriverFailed(self.error)
-            if self._reactor.seconds() > end:
+            if self._reactor.seconds() > deadline:
                 raise DriverFailed(f"it is not ready after {PROGRAM_S:g} s")
             await deferLater(self._reactor, POLL_S)
 
     # --- inside -----------------------------------------------------------------------------------------------------
 
-    def _ended(self, ended: child_process.ProcessResult, program: child_process.ChildProcess) -> None:
+    def _program_ended(self, result: child_process.ProcessResult, program: child_process.ChildProcess) -> None:
         if program is self._program:
             self._program = None
-            self._fail(f"it has ended: {ended.output}")
+            self._fail(f"it has ended: {result.output}")
 
     def _fail(self, error: str) -> None:
         if error != self.error:
@@ -213,66 +214,89 @@ class ExternalProxyDriver:
         self._retry_at = self._reactor.seconds() + RETRY_S
 
     def _changed(self) -> None:
-        self._due = True
-        if not self._working and not self._stopped:
-            self._working = True
-            Deferred.fromCoroutine(self._work()).addErrback(lambda failure: log.failure("the proxy's driver", failure))
+        self._needs_update = True
+        if not self._is_updating and not self._stopped:
+            self._is_updating = True
+            Deferred.fromCoroutine(self._apply_changes()).addErrback(
+                lambda failure: log.failure("the proxy's driver", failure)
+            )
 
-    async def _work(self) -> None:
+    async def _apply_changes(self) -> None:
         try:
             await deferLater(self._reactor, 0)  # coalesce the steps of one table change
-            while self._due and not self._stopped:
-                self._due = False
-                waiting, self._waiting = self._waiting, []
+            while self._needs_update and not self._stopped:
+                self._needs_update = False
+                waiters, self._waiters = self._waiters, []
                 try:
-                    await self.apply(self._plan())
+                    await self.apply(self._build_config())
                     self.error = ""
                 except (DriverFailed, OSError) as error:
                     self._fail(str(error))
                 finally:
-                    for each in waiting:
-                        each.callback(None)
+                    for waiter in waiters:
+                        waiter.callback(None)
         finally:
-            self._working = False
-            waiting, self._waiting = self._waiting, []
-            for each in waiting:
-                each.callback(None)
+            self._is_updating = False
+            waiters, self._waiters = self._waiters, []
+            for waiter in waiters:
+                waiter.callback(None)
 
     def _can_serve(self, route: config.Route, pool: config.Pool) -> bool:
         if route.allow or route.deny or route.https_only or pool.policy not in self.policies:
             return False
         if route.strip_prefix and route.path.count("/") > STRIP_SEGMENTS_MAX:
             return False
-        return all(_is_plain(each.address) for each in pool.backends)
+        return all(_is_socket_address(backend.address) for backend in pool.backends)
 
-    def _plan(self) -> DriverConfig:
-        proxy, node = self._proxy, self._node()
-        pools = {each.name: each for each in proxy.table.pools}
-        hosts = {each.host for each in proxy.table.routes}
+    def _build_config(self) -> DriverConfig:
+        pools = {pool.name: pool for pool in self._proxy.table.pools}
+        rules = self._build_rules(pools)
+        used_pools = sorted({rule.pool for rule in rules} - {NODE})
+        return DriverConfig(
+            rules=tuple(rules),
+            pools={name: replace(pools[name], backends=()) for name in used_pools},
+            servers={name: tuple(self._servers_in(name)) for name in used_pools},
+            node=self._node_address(),
+        )
+
+    def _build_rules(self, pools: dict[str, config.Pool]) -> list[Rule]:
+        """Return the rules for the current routes, highest rank first."""
+        proxy = self._proxy
+        routes = [(route, self._can_serve(route, pools[route.pool])) for route in proxy.table.routes]
+
         # Tunnels change often, so give them a rule only if a table route could capture their requests.
-        offered = [each.route for each in proxy.offers.values() if each.route is not None]
-        offered = [each for each in offered if each.host[:1] in ("", "*") or hosts & set(patterns_of(each.host))]
-        rules = [] if proxy.options.acme is None else [Rule("", CHALLENGES.rstrip("/"), NODE)]
-        ranked = [(each, self._can_serve(each, pools[each.pool])) for each in proxy.table.routes]
-        ranked += [(each, False) for each in offered]
-        for route, can_serve in sorted(ranked, key=lambda each: rank_of(each[0]), reverse=True):
-            rules.append(
-                Rule(*host_and_path_of(route), route.pool if can_serve else NODE, can_serve and route.strip_prefix)
+        table_hosts = {route.host for route in proxy.table.routes}
+        for offer in proxy.offers.values():
+            if offer.route is None:
+                continue
+            is_wildcard = offer.route.host[:1] in ("", "*")
+            if is_wildcard or table_hosts.intersection(patterns_of(offer.route.host)):
+                routes.append((offer.route, False))
+
+        rules = []
+        if proxy.options.acme is not None:
+            rules.append(Rule("", CHALLENGES.rstrip("/"), NODE))
+        for route, can_serve in sorted(routes, key=lambda pair: rank_of(pair[0]), reverse=True):
+            host, prefix = host_and_path_of(route)
+            if can_serve:
+                rules.append(Rule(host, prefix, route.pool, route.strip_prefix))
+            else:
+                rules.append(Rule(host, prefix, NODE))
+        return rules
+
+    def _servers_in(self, pool_name: str) -> Iterator[Server]:
+        for backend in self._proxy.pools[pool_name].backends:
+            yield Server(
+                name=backend.sticky_id.decode(),
+                address=backend.target.name,
+                weight=backend.target.weight,
+                share=backend.share,
+                down=backend.down,
+                draining=backend.draining,
             )
-        used = sorted({each.pool for each in rules} - {NODE})
-        servers = {
-            name: tuple(
-                Server(
-                    each.sticky_id.decode(), each.target.name, each.target.weight, each.share, each.down, each.draining
-                )
-                for each in proxy.pools[name].backends
-            )
-            for name in used
-        }
-        return DriverConfig(tuple(rules), {name: replace(pools[name], backends=()) for name in used}, servers, node)
 
 
-def _is_plain(address: str) -> bool:
+def _is_socket_address(address: str) -> bool:
     """Return whether ``address`` is a Unix socket or an IP address, which the external proxy can connect to itself."""
     if address.startswith((UNIX, TUNNEL, PROCEDURE, MAJULA_NODE)):
         return address.startswith(UNIX)

@@ -19,7 +19,7 @@ import tempfile
 from collections.abc import Callable, Iterator
 from math import ceil
 from pathlib import Path
-from typing import Any, Final, NamedTuple, get_args
+from typing import Final, NamedTuple, get_args
 
 from twisted.internet import protocol
 from twisted.internet.defer import Deferred, TimeoutError
@@ -41,13 +41,14 @@ from relay.nat.proxy.drivers.base import (
 )
 from relay.nat.proxy.proxy import Proxy
 from relay.util.atomic_write import atomic_write
+from relay.util.reactor_interface import IReactor
 
 MAP: Final = "haproxy.map"
 PAYLOAD_BYTES_MAX: Final = 8192
 """The maximum number of bytes of map entries in one command, which must fit in HAProxy's 16 KiB buffer."""
 BALANCE: Final = {"least_connections": "leastconn", "two_choices": "random(2)"}
 
-HEAD: Final = """\
+PREAMBLE: Final = """\
 # Written by relay.
 global
     default-path config
@@ -102,7 +103,7 @@ class ServerConfig(NamedTuple):
     requests_max: int
 
 
-def kind_of(pool: config.Pool) -> PoolConfig:
+def pool_config_of(pool: config.Pool) -> PoolConfig:
     """Return the settings that an HAProxy ``backend`` needs to serve ``pool``."""
     balance = BALANCE.get(pool.policy, "roundrobin")
     if pool.policy == "hash":
@@ -122,11 +123,11 @@ class HAProxy(ExternalProxyDriver):
     name = "haproxy"
     policies = get_args(config.Policy)
 
-    def __init__(self, reactor: Any, proxy: Proxy, directory: Path, node: Callable[[], str]) -> None:
+    def __init__(self, reactor: IReactor, proxy: Proxy, directory: Path, node: Callable[[], str]) -> None:
         super().__init__(reactor, proxy, directory, node)
         self._socket = ""
-        self._head = ""
-        self._kinds: dict[str, PoolConfig] = {}
+        self._preamble = ""
+        self._slot_configs: dict[str, PoolConfig] = {}
         self._slots: dict[str, str] = {}
         self._servers: dict[str, dict[str, ServerConfig]] = {}
         self._map: list[str] = []
@@ -148,13 +149,13 @@ class HAProxy(ExternalProxyDriver):
         """Apply ``plan`` through the runtime socket if possible, and otherwise by reloading."""
         # The data directory's path may be too long for a Unix socket.
         self._socket = self._socket or tempfile.mkdtemp(prefix="relay-haproxy-") + "/socket"
-        head = self._head_for(plan)
-        known, self._head = self._head, ""  # a partial failure forces a full reload next time
-        if self._program is not None and head == known and self._assign_slots(plan):
-            await self._change(plan)
+        preamble = self._render_preamble(plan)
+        previous_preamble, self._preamble = self._preamble, ""  # a partial failure forces a full reload next time
+        if self._program is not None and preamble == previous_preamble and self._assign_slots(plan):
+            await self._update_at_runtime(plan)
         else:
-            await self._load(plan, head)
-        self._head = head
+            await self._write_and_reload(plan, preamble)
+        self._preamble = preamble
 
     # --- by the socket ----------------------------------------------------------------------------------------------
 
@@ -163,11 +164,11 @@ class HAProxy(ExternalProxyDriver):
         slots = {
             name: slot
             for name, slot in self._slots.items()
-            if name in plan.pools and self._kinds[slot] == kind_of(plan.pools[name])
+            if name in plan.pools and self._slot_configs[slot] == pool_config_of(plan.pools[name])
         }
-        free = [slot for slot in self._kinds if slot not in self._slots.values() and not self._servers[slot]]
+        free = [slot for slot in self._slot_configs if slot not in self._slots.values() and not self._servers[slot]]
         for name in plan.pools.keys() - slots.keys():
-            matching = [slot for slot in free if self._kinds[slot] == kind_of(plan.pools[name])]
+            matching = [slot for slot in free if self._slot_configs[slot] == pool_config_of(plan.pools[name])]
             if not matching:
                 return False
             slots[name] = matching[0]
@@ -175,32 +176,36 @@ class HAProxy(ExternalProxyDriver):
         self._slots = slots
         return True
 
-    async def _change(self, plan: DriverConfig) -> None:
-        desired = {slot: _settings(plan, name) for name, slot in self._slots.items()}
+    async def _update_at_runtime(self, plan: DriverConfig) -> None:
+        desired = {slot: _server_configs(plan, name) for name, slot in self._slots.items()}
         for slot, servers in desired.items():
             # Update ready servers first, so that one is always available.
-            for name, setting in sorted(servers.items(), key=lambda each: each[1].state != "ready"):
-                await self._set(slot, name, setting)
-        lines = self._lines(plan)
+            for name, setting in sorted(servers.items(), key=lambda item: item[1].state != "ready"):
+                await self._update_server(slot, name, setting)
+
+        lines = self._render_map(plan)
         if lines != self._map:
-            version = (await self._execute(f"prepare map {MAP}", "New version created:")).rpartition(" ")[2]
-            for payload in _payloads(lines):
+            reply = await self._execute(f"prepare map {MAP}", "New version created:")
+            version = reply.rpartition(" ")[2]
+            for payload in _batch_map_lines(lines):
                 await self._execute(f"add map @{version} {MAP} <<\n{payload}")
             await self._execute(f"commit map @{version} {MAP}")
             self._map = lines
+
         self._needs_cleanup = False
         for slot, servers in self._servers.items():
             for name in servers.keys() - desired.get(slot, {}).keys():
-                await self._set(slot, name, servers[name]._replace(state="maint"))
+                await self._update_server(slot, name, servers[name]._replace(state="maint"))
                 if "Server deleted" in await self._query(f"del server {slot}/{name}"):
                     del servers[name]
                 else:
                     self._needs_cleanup = True
 
-    async def _set(self, slot: str, name: str, new: ServerConfig) -> None:
-        server, old = f"{slot}/{name}", self._servers[slot].get(name)
+    async def _update_server(self, slot: str, name: str, new: ServerConfig) -> None:
+        server = f"{slot}/{name}"
+        old = self._servers[slot].get(name)
         if old is None:
-            await self._execute(f"add server {server} {_line(new)}", "New server registered")
+            await self._execute(f"add server {server} {_format_server(new)}", "New server registered")
             old = new._replace(state="maint")
         if new.weight != old.weight:
             await self._execute(f"set server {server} weight {new.weight}")
@@ -213,7 +218,8 @@ class HAProxy(ExternalProxyDriver):
     async def _execute(self, command: str, expected: str = "") -> str:
         answer = await self._query(command)
         if expected not in answer or (answer and not expected):
-            raise DriverFailed(f"`{command.partition(chr(10))[0]}` returned: {answer or 'nothing'}")
+            first_line = command.partition("\n")[0]
+            raise DriverFailed(f"`{first_line}` returned: {answer or 'nothing'}")
         return answer
 
     async def _query(self, command: str) -> str:
@@ -224,7 +230,7 @@ class HAProxy(ExternalProxyDriver):
         except (ConnectError, TimeoutError) as error:
             raise DriverFailed(f"its socket does not answer: {error}") from None
 
-    async def _process(self) -> str:
+    async def _query_pid(self) -> str:
         """Return the PID of the HAProxy process that answers on the socket, or ''."""
         try:
             return (await self._query("show info")).partition("\nPid: ")[2].partition("\n")[0]
@@ -233,25 +239,32 @@ class HAProxy(ExternalProxyDriver):
 
     # --- by the file ------------------------------------------------------------------------------------------------
 
-    async def _load(self, plan: DriverConfig, head: str) -> None:
-        kinds = [kind_of(pool) for pool in plan.pools.values()]
-        default_kinds = [kind_of(config.Pool(name="", policy=policy)) for policy in self.policies]
-        kinds += list(dict.fromkeys([*default_kinds, *kinds])) * self._options.spare_pools
-        self._kinds = {f"pool{number}": kind for number, kind in enumerate(kinds)}
-        self._slots = dict(zip(plan.pools, self._kinds, strict=False))
-        self._servers = {slot: {} for slot in self._kinds}
-        self._servers.update({slot: _settings(plan, name) for name, slot in self._slots.items()})
-        self._map, self._needs_cleanup = self._lines(plan), False
-        lines = [line for slot, kind in self._kinds.items() for line in _backend(slot, kind, self._servers[slot])]
+    async def _write_and_reload(self, plan: DriverConfig, preamble: str) -> None:
+        pool_configs = [pool_config_of(pool) for pool in plan.pools.values()]
+        default_configs = [pool_config_of(config.Pool(name="", policy=policy)) for policy in self.policies]
+        pool_configs += list(dict.fromkeys([*default_configs, *pool_configs])) * self._options.spare_pools
+        self._slot_configs = {f"pool{number}": pool_config for number, pool_config in enumerate(pool_configs)}
+        self._slots = dict(zip(plan.pools, self._slot_configs, strict=False))
+        self._servers = {slot: {} for slot in self._slot_configs}
+        self._servers.update({slot: _server_configs(plan, name) for name, slot in self._slots.items()})
+        self._map = self._render_map(plan)
+        self._needs_cleanup = False
+
+        lines = [
+            line
+            for slot, pool_config in self._slot_configs.items()
+            for line in _render_backend(slot, pool_config, self._servers[slot])
+        ]
         file = self._directory / "haproxy.cfg"
         self._directory.mkdir(parents=True, exist_ok=True)
         atomic_write(self._directory / MAP, "".join(self._map).encode())
-        atomic_write(file, "\n".join([head, *lines, ""]).encode())
+        atomic_write(file, "\n".join([preamble, *lines, ""]).encode())
         await self._run("-c", "-f", str(file))
-        before = await self._process()
+
+        previous_pid = await self._query_pid()
 
         async def ready() -> bool:
-            return await self._process() not in ("", before)
+            return await self._query_pid() not in ("", previous_pid)
 
         if self._program is None:
             await self._launch(("-W", "-db", "-f", str(file)), ready)
@@ -259,31 +272,32 @@ class HAProxy(ExternalProxyDriver):
             self._program.signal(signal.SIGUSR2)
             await self._until(ready)
 
-    def _head_for(self, plan: DriverConfig) -> str:
+    def _render_preamble(self, plan: DriverConfig) -> str:
         options = self._proxy.options
         strips = (
             f"    http-request replace-path '^(?:/+[^/]+){{{count}}}/?(.*)' '/\\1' "
             f"if {{ var(txn.route),field(2,|) -m str {count} }}"
             for count in range(1, STRIP_SEGMENTS_MAX + 1)
         )
-        return HEAD.format(
+        return PREAMBLE.format(
             socket=self._socket,
             connect_ms=ceil(options.connect_s * 1000),
             retries=options.tries_max - 1,
             dots=DOTS,
-            listen=_address(self._options.listen),
+            listen=_format_address(self._options.listen),
             map=MAP,
             strips="\n".join(strips),
-            directives="\n".join(f"    {each}" for each in self._options.directives),
-            node=f"server node {_address(plan.node)}" if plan.node else "http-request deny deny_status 404",
+            directives="\n".join(f"    {directive}" for directive in self._options.directives),
+            node=f"server node {_format_address(plan.node)}" if plan.node else "http-request deny deny_status 404",
         )
 
-    def _lines(self, plan: DriverConfig) -> list[str]:
+    def _render_map(self, plan: DriverConfig) -> list[str]:
         lines = []
         for rule in plan.rules:
             host = pattern_of(rule.host).replace("*", "[^/]+") or "[^/]*"
             slot = "node" if rule.pool == NODE else self._slots[rule.pool]
-            lines.append(f"^{host}{rule.pattern()} {slot}|{rule.prefix.count('/') * rule.strip}\n")
+            stripped_segments = rule.prefix.count("/") if rule.strip else 0
+            lines.append(f"^{host}{rule.pattern()} {slot}|{stripped_segments}\n")
         return lines
 
 
@@ -314,51 +328,59 @@ class RuntimeCommand(protocol.Protocol):
             self.answer.callback(b"".join(self._received).decode(errors="replace").strip())
 
 
-def _settings(plan: DriverConfig, name: str) -> dict[str, ServerConfig]:
+def _server_configs(plan: DriverConfig, name: str) -> dict[str, ServerConfig]:
     """Return the settings of each server in a pool.
 
     HAProxy's weights are integers. They are scaled up so that slow start can increase them in small steps.
     """
-    pool, servers = plan.pools[name], plan.servers[name]
-    weight_max = 1 if pool.policy == "round_robin" else max((each.weight for each in servers), default=1)
-    return {
-        each.name: ServerConfig(
-            each.address,
-            max(1, round(each.share * (config.WEIGHT_MAX // weight_max))),
-            "maint" if each.down else "drain" if each.draining else "ready",
-            pool.requests_max,
-        )
-        for each in servers
-    }
+    pool = plan.pools[name]
+    servers = plan.servers[name]
+    weight_max = 1 if pool.policy == "round_robin" else max((server.weight for server in servers), default=1)
+    scale = config.WEIGHT_MAX // weight_max
+
+    configs = {}
+    for server in servers:
+        if server.down:
+            state = "maint"
+        elif server.draining:
+            state = "drain"
+        else:
+            state = "ready"
+        weight = max(1, round(server.share * scale))
+        configs[server.name] = ServerConfig(server.address, weight, state, pool.requests_max)
+    return configs
 
 
-def _address(address: str) -> str:
+def _format_address(address: str) -> str:
     if address.startswith(UNIX):
         return "unix@" + address.removeprefix(UNIX)
-    return "ipv6@" + address.replace("[", "").replace("]", "") if address.startswith("[") else address
+    if address.startswith("["):
+        return "ipv6@" + address.replace("[", "").replace("]", "")
+    return address
 
 
-def _line(setting: ServerConfig) -> str:
-    return f"{_address(setting.address)} weight {setting.weight} maxconn {setting.requests_max}"
+def _format_server(setting: ServerConfig) -> str:
+    return f"{_format_address(setting.address)} weight {setting.weight} maxconn {setting.requests_max}"
 
 
-def _backend(slot: str, kind: PoolConfig, servers: dict[str, ServerConfig]) -> Iterator[str]:
-    yield f"backend {slot}\n    balance {kind.balance}\n    hash-type consistent"
-    yield f"    timeout server {ceil(max(kind.answer_s, kind.silence_s))}s\n    timeout tunnel {ceil(kind.silence_s)}s"
-    yield f"    http-request deny deny_status 413 if {{ req.hdr_val(content-length) gt {kind.body_bytes_max} }}"
-    if kind.cookie:
-        cookie = f"{kind.cookie}=%s; Path=/; HttpOnly; SameSite=Lax"
-        yield f"    http-request set-var(txn.was) req.cook({kind.cookie})"
+def _render_backend(slot: str, pool_config: PoolConfig, servers: dict[str, ServerConfig]) -> Iterator[str]:
+    yield f"backend {slot}\n    balance {pool_config.balance}\n    hash-type consistent"
+    yield f"    timeout server {ceil(max(pool_config.answer_s, pool_config.silence_s))}s"
+    yield f"    timeout tunnel {ceil(pool_config.silence_s)}s"
+    yield f"    http-request deny deny_status 413 if {{ req.hdr_val(content-length) gt {pool_config.body_bytes_max} }}"
+    if pool_config.cookie:
+        cookie = f"{pool_config.cookie}=%s; Path=/; HttpOnly; SameSite=Lax"
+        yield f"    http-request set-var(txn.was) req.cook({pool_config.cookie})"
         yield "    use-server %[var(txn.was)] if { var(txn.was) -m found }"
         yield f"    http-response add-header Set-Cookie '{cookie}' unless {{ srv_name,strcmp(txn.was) eq 0 }}"
     for name, setting in servers.items():
         if setting.state == "drain":
             # The file cannot express drain. A server with weight 0 likewise serves only its existing clients.
             setting = servers[name] = setting._replace(weight=0, state="ready")
-        yield f"    server {name} {_line(setting)}{' disabled' if setting.state == 'maint' else ''}"
+        yield f"    server {name} {_format_server(setting)}{' disabled' if setting.state == 'maint' else ''}"
 
 
-def _payloads(lines: list[str]) -> Iterator[str]:
+def _batch_map_lines(lines: list[str]) -> Iterator[str]:
     payload = ""
     for line in lines:
         if len(payload) + len(line) > PAYLOAD_BYTES_MAX:

@@ -91,7 +91,7 @@ DROPPED_HEADERS: Final = (
 
 nginx cannot remove headers by prefix, so the commonly used names are listed individually.
 """
-EACH_SERVER: Final = f"""\
+SERVER_DIRECTIVES: Final = f"""\
     if ($request_uri ~* "{DOTS}") {{ return 400; }}
     proxy_http_version 1.1;
     proxy_buffering off;
@@ -117,20 +117,23 @@ class Nginx(ExternalProxyDriver):
 
     async def apply(self, plan: DriverConfig) -> None:
         """Write and check the configuration file, then start or reload nginx."""
-        options, directory = self._options, self._directory
+        options = self._options
+        directory = self._directory
         text = "\n".join([*rendered(plan, self._proxy.options), ""]).encode()
-        runs = bool(options.include) or self._program is not None
-        if runs and text == self._loaded:
+        is_running = bool(options.include) or self._program is not None
+        if is_running and text == self._loaded:
             return
-        file, arguments = Path(options.include), options.arguments
-        if not options.include:
-            file, arguments = (
-                directory / "nginx-table.conf",
-                ("-p", f"{directory}/", "-c", "nginx.conf", "-e", "stderr"),
-            )
-        file.parent.mkdir(parents=True, exist_ok=True)
-        if not options.include:
+
+        if options.include:
+            file = Path(options.include)
+            arguments = options.arguments
+            file.parent.mkdir(parents=True, exist_ok=True)
+        else:
+            file = directory / "nginx-table.conf"
+            arguments = ("-p", f"{directory}/", "-c", "nginx.conf", "-e", "stderr")
+            directory.mkdir(parents=True, exist_ok=True)
             atomic_write(directory / "nginx.conf", MAIN.encode())
+
         last_good = file.read_bytes() if file.exists() else b""
         atomic_write(file, text)
         try:
@@ -138,15 +141,17 @@ class Nginx(ExternalProxyDriver):
         except DriverFailed:
             atomic_write(file, last_good)
             raise
-        if runs:
+
+        if is_running:
             await deferLater(self._reactor, max(0.0, self._loaded_at + RELOAD_S_MIN - self._reactor.seconds()))
             await self._run(*arguments, "-s", "reload")
         else:
             (directory / "nginx.pid").unlink(missing_ok=True)
-            await self._launch(arguments, self._ready)
-        self._loaded, self._loaded_at = text, self._reactor.seconds()
+            await self._launch(arguments, self._is_ready)
+        self._loaded = text
+        self._loaded_at = self._reactor.seconds()
 
-    async def _ready(self) -> bool:
+    async def _is_ready(self) -> bool:
         """Return whether nginx has written its PID file, which it does once it is listening."""
         pid = self._directory / "nginx.pid"
         return pid.exists() and pid.stat().st_size > 0
@@ -160,50 +165,56 @@ def rendered(plan: DriverConfig, options: config.Proxy) -> Iterator[str]:
     for name, pool in plan.pools.items():
         if plan.servers[name]:
             yield f"upstream {upstreams[name]} {{  # {name}"
-            yield from _upstream(pool, plan.servers[name])
+            yield from _render_upstream(pool, plan.servers[name])
             yield keepalive
     if plan.node:
         yield f"upstream relay_node {{\n    server {plan.node};\n{keepalive}"
-    for host in dict.fromkeys(["", *(each.host for each in plan.rules)]):
+
+    for host in dict.fromkeys(["", *(rule.host for rule in plan.rules)]):
         # When included in an existing nginx, leave its default server alone.
-        if not host and options.outside.include and all(each.host for each in plan.rules):
+        if not host and options.outside.include and all(rule.host for rule in plan.rules):
             continue
         yield f"server {{\n    listen {options.outside.listen}{'' if host else ' default_server'};"
-        yield f"    server_name {host or '_'};\n{EACH_SERVER}"
+        yield f"    server_name {host or '_'};\n{SERVER_DIRECTIVES}"
         yield f"    proxy_connect_timeout {ceil(options.connect_s * 1000)}ms;"
         yield f"    proxy_next_upstream_tries {options.tries_max};"
-        yield from (f"    {each}" for each in options.outside.directives)
-        matching = set(patterns_of(host))
-        for rule in [*(each for each in plan.rules if each.host in matching), Rule("", "", NODE)]:
+        yield from (f"    {directive}" for directive in options.outside.directives)
+
+        host_patterns = set(patterns_of(host))
+        host_rules = [rule for rule in plan.rules if rule.host in host_patterns]
+        for rule in [*host_rules, Rule("", "", NODE)]:
             yield f'    location ~ "^{rule.pattern()}" {{'
-            yield from (f"        {each}" for each in _location(rule, plan, upstreams))
+            yield from (f"        {line}" for line in _render_location(rule, plan, upstreams))
             yield "    }"
             if not rule.prefix:
                 break
         yield "}"
 
 
-def _upstream(pool: config.Pool, servers: tuple[Server, ...]) -> Iterator[str]:
+def _render_upstream(pool: config.Pool, servers: tuple[Server, ...]) -> Iterator[str]:
     if pool.policy == "hash":
         kind, _, header = pool.hash_by.partition(":")
         key = {"address": "$remote_addr", "path": "$uri", "header": f"$http_{header.lower().replace('-', '_')}"}[kind]
         yield f"    hash {key} consistent;"
-    elif pool.policy in ("least_connections", "two_choices"):
-        yield "    least_conn;" if pool.policy == "least_connections" else "    random two least_conn;"
-    for each in servers:
+    elif pool.policy == "least_connections":
+        yield "    least_conn;"
+    elif pool.policy == "two_choices":
+        yield "    random two least_conn;"
+
+    for server in servers:
         yield (
-            f"    server {each.address} weight={1 if pool.policy == 'round_robin' else each.weight} "
+            f"    server {server.address} weight={1 if pool.policy == 'round_robin' else server.weight} "
             f"max_fails={pool.fails_max} fail_timeout={ceil(pool.rest_s)}s max_conns={pool.requests_max}"
-            f"{' down' if each.down or each.draining else ''};"
+            f"{' down' if server.down or server.draining else ''};"
         )
 
 
-def _location(rule: Rule, plan: DriverConfig, upstreams: dict[str, str]) -> Iterator[str]:
+def _render_location(rule: Rule, plan: DriverConfig, upstreams: dict[str, str]) -> Iterator[str]:
     if rule.pool == NODE:
         yield f"client_max_body_size 0; proxy_read_timeout {NODE_S}s;"
         yield "proxy_pass http://relay_node;" if plan.node else "return 404;"
         return
-    if all(each.down or each.draining for each in plan.servers[rule.pool]):
+    if all(server.down or server.draining for server in plan.servers[rule.pool]):
         yield "return 503;"
         return
     pool = plan.pools[rule.pool]

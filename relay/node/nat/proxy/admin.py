@@ -29,8 +29,8 @@ Backends = dict[str, Backend]
 class ProxyOperations:
     """Implements the ``proxy.…`` admin operations."""
 
-    def __init__(self, dispatcher: AdminDispatcher, running: Callable[[], ProxyRuntime]) -> None:
-        self._get_runtime = running
+    def __init__(self, dispatcher: AdminDispatcher, get_runtime: Callable[[], ProxyRuntime]) -> None:
+        self._get_runtime = get_runtime
         dispatcher.register(table.SHOW_PROXY, self._show)
         dispatcher.register(table.GET_PROXY_TABLE, self._get)
         dispatcher.register(table.LIST_PROXY_VERSIONS, self._versions)
@@ -45,53 +45,53 @@ class ProxyOperations:
         return self._get_runtime()
 
     def _show(self, request: table.ShowProxy, caller: Caller) -> table.ProxyShown:
-        running = self._runtime_for(caller)
+        runtime = self._runtime_for(caller)
         backends = tuple(
             table.ProxyBackend(
                 pool=pool.name,
-                backend=each.target.name,
-                state=each.state,
-                weight=each.target.weight,
-                active=each.active,
-                requests=each.requests,
-                failures=each.failures,
-                error=each.error,
+                backend=backend.target.name,
+                state=backend.state,
+                weight=backend.target.weight,
+                active=backend.active,
+                requests=backend.requests,
+                failures=backend.failures,
+                error=backend.error,
             )
-            for pool, each in running.proxy.backends()
+            for pool, backend in runtime.proxy.backends()
         )
         return table.ProxyShown(
-            version=running.versions.newest.number,
-            driver="builtin" if running.driver is None else running.driver.name,
-            error="" if running.driver is None else running.driver.error,
+            version=runtime.versions.newest.number,
+            driver="builtin" if runtime.driver is None else runtime.driver.name,
+            error="" if runtime.driver is None else runtime.driver.error,
             backends=backends,
         )
 
     def _get(self, request: table.GetProxyTable, caller: Caller) -> table.ProxyTable:
         versions = self._runtime_for(caller).versions
-        found = versions.get(request.version) if request.version else versions.newest
-        return table.ProxyTable(version=found.number, table=msgspec.json.decode(msgspec.json.encode(found.table)))
+        version = versions.get(request.version) if request.version else versions.newest
+        return table.ProxyTable(version=version.number, table=msgspec.json.decode(msgspec.json.encode(version.table)))
 
     def _versions(self, request: table.ShowProxy, caller: Caller) -> table.ProxyVersions:
-        return table.ProxyVersions(
-            versions=tuple(map(_describe_version, reversed(self._runtime_for(caller).versions.saved.versions)))
-        )
+        versions = self._runtime_for(caller).versions.saved.versions
+        return table.ProxyVersions(versions=tuple(_describe_version(version) for version in reversed(versions)))
 
     async def _set(self, request: table.SetProxyTable, caller: Caller) -> table.ProxyVersion:
-        running = self._runtime_for(caller)
+        runtime = self._runtime_for(caller)
         try:
-            new = read_part(floats_to_ints(request.table), "table", "{routes: [...], pools: [...]}", "proxy").proxy
+            section = read_part(floats_to_ints(request.table), "table", "{routes: [...], pools: [...]}", "proxy").proxy
         except errors.BadBody as error:
             raise errors.Conflict(str(error)) from None
-        found = Table(routes=new.routes, pools=new.pools)
-        if new != type(new)(routes=new.routes, pools=new.pools):
+        new_table = Table(routes=section.routes, pools=section.pools)
+        if section != type(section)(routes=section.routes, pools=section.pools):
             raise errors.Conflict("table: expected routes and pools only; other settings belong in the configuration")
-        newest = running.versions.newest
+
+        newest = runtime.versions.newest
         if request.if_version not in (0, newest.number):
             raise errors.Conflict(f"version {newest.number} of the table is active, not {request.if_version}")
         if request.check:
-            running.check(found)
+            runtime.check(new_table)
             return _describe_version(newest)
-        return _describe_version(await running.change(found, caller.name, "set"))
+        return _describe_version(await runtime.change(new_table, caller.name, "set"))
 
     async def _add(self, request: table.AddProxyBackend, caller: Caller) -> table.ProxyVersion:
         def add(backends: Backends) -> None:
@@ -112,9 +112,9 @@ class ProxyOperations:
         return await self._edit(request, caller, "remove", remove)
 
     async def _roll_back(self, request: table.RollBackProxy, caller: Caller) -> table.ProxyVersion:
-        running = self._runtime_for(caller)
-        old = running.versions.get(request.version)
-        return _describe_version(await running.change(old.table, caller.name, f"back to version {old.number}"))
+        runtime = self._runtime_for(caller)
+        old = runtime.versions.get(request.version)
+        return _describe_version(await runtime.change(old.table, caller.name, f"back to version {old.number}"))
 
     async def _edit(
         self,
@@ -123,16 +123,17 @@ class ProxyOperations:
         verb: str,
         edit: Callable[[Backends], None],
     ) -> table.ProxyVersion:
-        running = self._runtime_for(caller)
-        old = running.proxy.table
-        pools = {each.name: each for each in old.pools}
+        runtime = self._runtime_for(caller)
+        old = runtime.proxy.table
+        pools = {pool.name: pool for pool in old.pools}
         if request.pool not in pools:
             raise errors.NotFound(f"there is no pool {request.pool!r}{nearest(request.pool, pools)}")
-        backends = {each.address: each for each in pools[request.pool].backends}
+
+        backends = {backend.address: backend for backend in pools[request.pool].backends}
         edit(backends)
         pools[request.pool] = replace(pools[request.pool], backends=tuple(backends.values()))
         new = replace(old, pools=tuple(pools.values()))
-        return _describe_version(await running.change(new, caller.name, f"{verb} {request.backend} of {request.pool}"))
+        return _describe_version(await runtime.change(new, caller.name, f"{verb} {request.backend} of {request.pool}"))
 
 
 def _find_backend(backends: Backends, request: table.NameProxyBackend) -> Backend:

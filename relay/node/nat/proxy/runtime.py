@@ -21,7 +21,7 @@ from relay.core.sessions.internal_session import SEQ
 from relay.dialects.registry import PROXY
 from relay.http.connection import HttpConnection, HttpOptions
 from relay.http.message import HttpPeer
-from relay.nat.proxy import validation as tables
+from relay.nat.proxy import validation
 from relay.nat.proxy.acme import AcmeRunner
 from relay.nat.proxy.connectors import PROCEDURE, UNIX, Connector, SocketConnector
 from relay.nat.proxy.drivers.base import ExternalProxyDriver
@@ -66,11 +66,11 @@ class ProxyListener:
         """Start closing connections as their requests finish."""
         self._frontend.closing = True
 
-    def serve(self, arrival: PendingConnection) -> HttpConnection:
+    def serve(self, pending: PendingConnection) -> HttpConnection:
         """Create the protocol for a new connection."""
         listener_context = self.listener_context
-        client = HttpPeer(arrival.remote, arrival.host, arrival.secure, listener_context.name, arrival.certificate)
-        return self._frontend.connection(client, lambda: listener_context.leave(arrival.host))
+        client = HttpPeer(pending.remote, pending.host, pending.secure, listener_context.name, pending.certificate)
+        return self._frontend.connection(client, lambda: listener_context.leave(pending.host))
 
     def _admits(self, address: str) -> bool:
         return not self.listener_context.gate.admit(address, self.listener_context.name)
@@ -95,13 +95,15 @@ class ProxyRuntime:
         self._core = core = node[CoreService]
         self._requester = RouterRequester(core.hub)
         self._acceptors: dict[str, ProxyListener] = {}
-        self._orders = AcmeRunner(node.reactor, self._has_certificate, self._reload_certificates)
-        self.proxy = Proxy(config.proxy, node.reactor, core.hub.wheel, self._opener, pass_on, self._https_port)
+        self._acme = AcmeRunner(node.reactor, self._has_certificate, self._reload_certificates)
+        self.proxy = Proxy(
+            config.proxy, node.reactor, core.hub.wheel, self._create_connector, pass_on, self._https_port
+        )
         self.versions = TableHistory(directory / "tables.json" if node.owns_data else None)
         self.driver: ExternalProxyDriver | None = None
         if node.config.proxy.driver != "builtin" and node.owns_data:
-            kind = Nginx if node.config.proxy.driver == "nginx" else HAProxy
-            self.driver = kind(node.reactor, self.proxy, directory, self._local_address)
+            driver_class = Nginx if node.config.proxy.driver == "nginx" else HAProxy
+            self.driver = driver_class(node.reactor, self.proxy, directory, self._local_address)
 
     def create_acceptor(self, listener_context: ListenerContext, contexts: TlsContexts | None) -> ProxyListener:
         """Create and register the acceptor for a ``proxy`` listener."""
@@ -131,11 +133,11 @@ class ProxyRuntime:
 
     def check(self, table: Table) -> None:
         """Raise ``Conflict`` if the routing table is invalid."""
-        found = [*tables.problems(table, self.proxy.options), *self._missing_links(table)]
-        if not found and self.driver is not None:
-            found = list(self.driver.problems(table))
-        if found:
-            raise errors.Conflict("; ".join(found[:PROBLEMS_MAX]))
+        problems = [*validation.problems(table, self.proxy.options), *self._missing_links(table)]
+        if not problems and self.driver is not None:
+            problems = list(self.driver.problems(table))
+        if problems:
+            raise errors.Conflict("; ".join(problems[:PROBLEMS_MAX]))
 
     async def change(self, table: Table, by: str, what: str) -> Version:
         """Save ``table`` as a new version and activate it. Return that version. May raise ``RelayError``.
@@ -156,8 +158,8 @@ class ProxyRuntime:
         """Run the periodic work of the proxy, ACME renewal and the driver."""
         self.proxy.tick(now_s)
         acme = self.proxy.options.acme
-        if acme is not None and self._node.owns_data and any(self._contexts()):
-            self._orders.run_if_needed(acme, self.proxy.own.hosts(), self.proxy.routes.hosts())
+        if acme is not None and self._node.owns_data and any(self._tls_contexts()):
+            self._acme.run_if_needed(acme, self.proxy.own.hosts(), self.proxy.routes.hosts())
         if self.driver is not None:
             self.driver.tick()
 
@@ -166,14 +168,14 @@ class ProxyRuntime:
         for acceptor in self._acceptors.values():
             acceptor.stop()
         reactor = self._node.reactor
-        end = reactor.seconds() + self.proxy.options.drain_s
-        while self.proxy.in_flight() and reactor.seconds() < end:
+        deadline = reactor.seconds() + self.proxy.options.drain_s
+        while self.proxy.in_flight() and reactor.seconds() < deadline:
             await deferLater(reactor, POLL_S)
 
     async def stop(self) -> None:
         """Stop the proxy, certificate orders and the driver."""
         self.proxy.stop()
-        self._orders.stop()
+        self._acme.stop()
         if self.driver is not None:
             await self.driver.stop()
 
@@ -187,9 +189,13 @@ class ProxyRuntime:
                 number = self.versions.newest.number
                 log.info("the proxy uses version {number} of its table, not the configured one", number=number)
             return
+
+        problems = list(self._missing_links(table))
+        if self.driver is not None:
+            problems.extend(self.driver.problems(table))
+        if problems:
+            raise errors.ConfigError(f"proxy.{problems[0]}")
         try:
-            for problem in (*self._missing_links(table), *(() if self.driver is None else self.driver.problems(table))):
-                raise errors.ConfigError(f"proxy.{problem}")
             self.versions.add(table, time.time(), BY_FILE, "read")
         except errors.Unavailable as error:
             raise errors.ConfigError(str(error)) from None
@@ -202,7 +208,7 @@ class ProxyRuntime:
                 for problem in integration.check_proxy_backends(self._initial_config, addresses):
                     yield f"pools[{index}].backends: {problem}"
 
-    def _opener(self, address: str) -> Connector:
+    def _create_connector(self, address: str) -> Connector:
         reactor = self._node.reactor
         for integration in BUILTIN_INTEGRATIONS:
             connector = integration.proxy_connector(self._node, address)
@@ -212,19 +218,22 @@ class ProxyRuntime:
             return SocketConnector(reactor, address)
         name = address.removeprefix(PROCEDURE)
         return ProcedureConnector(
-            name, self._call, reactor, self.proxy.wheel, lambda: self.proxy.options.procedure_bytes_max
+            name, self._call_procedure, reactor, self.proxy.wheel, lambda: self.proxy.options.procedure_bytes_max
         )
 
-    async def _call(self, name: str, body: bytes) -> bytes:
-        request = Message(kinds.PULL, name, body, kinds.JSON, 0, SEQ)
-        found = self._requester.request(CALLER, self._core.router.procedures.pull, request)
-        return self._core.hub.for_handler(found if isinstance(found, Message) else await found).body
+    async def _call_procedure(self, name: str, body: bytes) -> bytes:
+        request = Message(kinds.PULL, name, body, kinds.JSON, seq=SEQ)
+        result = self._requester.request(CALLER, self._core.router.procedures.pull, request)
+        reply = result if isinstance(result, Message) else await result
+        return self._core.hub.for_handler(reply).body
 
     def _listeners(self) -> Iterator[Listener]:
-        return (each for each in self._config.listeners if PROXY in each.protocols)
+        return (listener for listener in self._config.listeners if PROXY in listener.protocols)
 
     def _https_port(self) -> str:
-        ports = [endpoint(each.address).options.get("port", "443") for each in self._listeners() if each.tls]
+        ports = [
+            endpoint(listener.address).options.get("port", "443") for listener in self._listeners() if listener.tls
+        ]
         return "" if not ports or "443" in ports else f":{ports[0]}"
 
     def _local_address(self) -> str:
@@ -234,22 +243,22 @@ class ProxyRuntime:
         trusted proxies and uses neither TLS nor the PROXY protocol.
         """
         for listener in self._listeners():
-            found = endpoint(listener.address)
+            address = endpoint(listener.address)
             if listener.tls is None and listener.proxies.trusted and not listener.proxy_protocol:
-                if found.kind == "unix":
-                    return UNIX + str(Path(found.options["address"]).absolute())
-                if found.options.get("port", "0") != "0":
-                    return written(found.interface or "127.0.0.1", int(found.options["port"]))
+                if address.kind == "unix":
+                    return UNIX + str(Path(address.options["address"]).absolute())
+                if address.options.get("port", "0") != "0":
+                    return written(address.interface or "127.0.0.1", int(address.options["port"]))
         return ""
 
-    def _contexts(self) -> Iterator[TlsContexts]:
+    def _tls_contexts(self) -> Iterator[TlsContexts]:
         for name, acceptor in self._acceptors.items():
             if acceptor.contexts is not None and self._core.listener_contexts.get(name) is acceptor.listener_context:
                 yield acceptor.contexts
 
     def _has_certificate(self, host: str) -> bool:
-        return any(each.named.covers(host, time.time()) for each in self._contexts())
+        return any(contexts.named.covers(host, time.time()) for contexts in self._tls_contexts())
 
     def _reload_certificates(self) -> None:
-        for contexts in self._contexts():
+        for contexts in self._tls_contexts():
             contexts.check()

@@ -96,16 +96,17 @@ class ProxyCollector(Collector):
         if self._service.runtime is None:
             return
         proxy = self._service.runtime.proxy
-        answers = CounterMetricFamily("relay_proxy_answers", "Responses by status class.", labels=["pool", "status"])
+        responses = CounterMetricFamily("relay_proxy_answers", "Responses by status class.", labels=["pool", "status"])
         active = GaugeMetricFamily("relay_proxy_requests_active", "Active requests and WebSockets.", labels=["pool"])
         states = GaugeMetricFamily("relay_proxy_backends", "Backends by their state.", labels=["pool", "state"])
+
         for pool in proxy.pools.values():
-            for kind, count in enumerate(pool.answers):
+            for status_class, count in enumerate(pool.answers):
                 if count:
-                    answers.add_metric([pool.name, f"{kind}xx"], count)
-            active.add_metric([pool.name], sum(each.active for each in pool.backends))
-            found = [each.state for each in pool.backends]
-            for state in sorted({"up", *found}):
-                states.add_metric([pool.name, state], found.count(state))
-        yield from (answers, active, states)
+                    responses.add_metric([pool.name, f"{status_class}xx"], count)
+            active.add_metric([pool.name], sum(backend.active for backend in pool.backends))
+            backend_states = [backend.state for backend in pool.backends]
+            for state in sorted({"up", *backend_states}):
+                states.add_metric([pool.name, state], backend_states.count(state))
+        yield from (responses, active, states)
         yield CounterMetricFamily("relay_proxy_refused", "Requests that matched no route.", value=proxy.refused)

@@ -20,16 +20,18 @@ def problems(config: Config, tunnels: Tunnels) -> Iterator[str]:
         ipaddress.ip_address(tunnels.interface)
     except ValueError:
         yield f"tunnels.interface: expected an IP address such as 0.0.0.0, got {tunnels.interface!r}"
-    quotas = {f"tunnels.quotas[{index}]": each for index, each in enumerate(tunnels.quotas)}
+
+    quotas = {f"tunnels.quotas[{index}]": quota for index, quota in enumerate(tunnels.quotas)}
     for path, quota in {"tunnels.quota": tunnels.quota, **quotas}.items():
         for ports in quota.ports:
-            found = port_range(ports)
-            if not found or found[0] < 1 or found[-1] > PORT_MAX:
+            numbers = port_range(ports)
+            if not numbers or numbers[0] < 1 or numbers[-1] > PORT_MAX:
                 yield f"{path}.ports: expected ports from 1 to {PORT_MAX}, the lower one first, got {ports}"
-    for path, each in quotas.items():
-        if not each.users and not each.tokens:
+
+    for path, quota in quotas.items():
+        if not quota.users and not quota.tokens:
             yield f"{path}: matches no client; set users or tokens"
-        for user in each.users:
+        for user in quota.users:
             try:
                 check_pattern(user)
             except BadName as error:

@@ -8,7 +8,7 @@ from __future__ import annotations
 import errno
 import os
 from collections.abc import Iterable
-from typing import Final
+from typing import Final, Literal
 
 import msgspec
 from twisted.internet.task import deferLater
@@ -19,12 +19,13 @@ from relay.admin.schema.tunnels import OpenTunnel, TunnelShown
 from relay.config import Config
 from relay.config.tunnels import Tunnels
 from relay.dialects.registry import PROXY
-from relay.nat.tunnels.endpoints import INBOUND, OUTBOUND, Ingress, Tunnel, TunnelEndpoint
+from relay.nat.tunnels.endpoints import Ingress, Tunnel, TunnelEndpoint
+from relay.nat.tunnels.metered_stream import INBOUND, OUTBOUND
 from relay.nat.tunnels.procedures import TunnelProcedures
 from relay.nat.tunnels.registry import TunnelRegistry
 from relay.node.admission import AdmissionService
 from relay.node.core import CoreService
-from relay.node.endpoints import endpoint
+from relay.node.endpoints import endpoint as parse_endpoint
 from relay.node.nat.proxy.service import ProxyService
 from relay.node.nat.tunnels.tcp import IngressConnection, TcpIngress
 from relay.node.nat.tunnels.udp import UdpIngress
@@ -62,98 +63,119 @@ class TunnelRuntime:
 
     def describe(self, realm: str) -> list[TunnelShown]:
         """Describe the tunnels of ``realm``, or of all realms if it is empty."""
-        names = [each for _, each in sorted(self.registry.names.items()) if realm in ("", each.owner[0])]
-        return [_describe_tunnel(tunnel) for name in names for tunnel in name.tunnels]
+        endpoints = [
+            endpoint for _, endpoint in sorted(self.registry.names.items()) if realm in ("", endpoint.owner[0])
+        ]
+        return [_describe_tunnel(tunnel) for endpoint in endpoints for tunnel in endpoint.tunnels]
 
     async def request_tunnel(self, request: OpenTunnel, realm: str) -> str:
         """Ask the most recently connected client of ``request.user`` to open a tunnel.
 
         Return the tunnel's URL. May raise ``RelayError``.
         """
-        sessions = [each.session for each in self.registry.mux_sessions.values() if each.owner == (realm, request.user)]
-        found = [each for each in sessions if each is not None and request.device in ("", each.device)]
-        if not found:
+        sessions = [
+            carrier.session for carrier in self.registry.mux_sessions.values() if carrier.owner == (realm, request.user)
+        ]
+        candidates = [session for session in sessions if session is not None and request.device in ("", session.device)]
+        if not candidates:
             raise errors.NotFound(f"no client of {request.user} waits for tunnels here (relay expose --allow TARGET)")
+
         command = OpenTunnelCommand(
             TunnelRequest(kind=request.kind, name=request.tunnel, port=request.port), request.target
         )
         message = Message(kinds.PULL, f"{PREFIX}.asked", msgspec.json.encode(command), kinds.JSON)
-        await self._core.access.pull_session(found[-1], message, None)
-        name = self.registry.names.get(request.tunnel)
-        if name is None:
+        await self._core.access.pull_session(candidates[-1], message, None)
+
+        endpoint = self.registry.names.get(request.tunnel)
+        if endpoint is None:
             raise errors.Refused("the client accepted the request but did not open the tunnel")
-        return name.ingress.url
+        return endpoint.ingress.url
 
     async def drain(self) -> None:
         """Release all tunnel names, and wait up to ``drain_s`` for open streams to finish."""
-        reactor, carriers = self._node.reactor, self.registry.mux_sessions
-        for session in [each.session for each in carriers.values() if each.session is not None]:
+        reactor = self._node.reactor
+        carriers = self.registry.mux_sessions
+        sessions = [carrier.session for carrier in carriers.values() if carrier.session is not None]
+        for session in sessions:
             self.registry.session_ended(session, "")
-        until = reactor.seconds() + self._config().drain_s
-        while reactor.seconds() < until and (
-            any(each.mux.streams and each.attached for each in carriers.values())
-            or any(map(_has_timeout, self._connections))
-        ):
+
+        deadline = reactor.seconds() + self._config().drain_s
+        while reactor.seconds() < deadline and self._has_open_streams():
             await deferLater(reactor, POLL_S)
         if carriers:
             self.end("the node is stopping")
             await deferLater(reactor, POLL_S)
 
-    def end(self, why: str) -> None:
+    def end(self, reason: str) -> None:
         """Close all multiplexed tunnel connections."""
         for carrier in list(self.registry.mux_sessions.values()):
-            carrier.close(why)
+            carrier.close(reason)
+
+    def _has_open_streams(self) -> bool:
+        if any(carrier.mux.streams and carrier.attached for carrier in self.registry.mux_sessions.values()):
+            return True
+        return any(_has_timeout(connection) for connection in self._connections)
 
     def _config(self) -> Tunnels:
         return self.registry.accounts.config
 
-    def _open_ingress(self, name: TunnelEndpoint, ports: Iterable[int]) -> Ingress:
-        ingress = self._http_ingress(name) if name.request.kind == "http" else self._port_ingress(name, ports)
-        user = name.owner[1].partition("\0")[0] or "a client without a user"
-        log.info("{user} has the tunnel {name} at {url}", user=user, name=name.request.name, url=ingress.url)
+    def _open_ingress(self, endpoint: TunnelEndpoint, ports: Iterable[int]) -> Ingress:
+        if endpoint.request.kind == "http":
+            ingress = self._http_ingress(endpoint)
+        else:
+            ingress = self._port_ingress(endpoint, ports)
+        user = endpoint.owner[1].partition("\0")[0] or "a client without a user"
+        log.info("{user} has the tunnel {name} at {url}", user=user, name=endpoint.request.name, url=ingress.url)
         return ingress
 
-    def _port_ingress(self, name: TunnelEndpoint, ports: Iterable[int]) -> Ingress:
-        kind, reactor, wheel = name.request.kind, self._node.reactor, self._core.hub.wheel
-        used_ports = {each.ingress.port for each in self.registry.names.values() if each.request.kind == kind}
-        for port in (each for each in ports if each not in used_ports):
+    def _port_ingress(self, endpoint: TunnelEndpoint, ports: Iterable[int]) -> Ingress:
+        kind = endpoint.request.kind
+        reactor = self._node.reactor
+        wheel = self._core.hub.wheel
+        used_ports = {other.ingress.port for other in self.registry.names.values() if other.request.kind == kind}
+        for port in ports:
+            if port in used_ports:
+                continue
             try:
                 if kind == "udp":
-                    return UdpIngress(name, port, reactor, wheel, self._config)
-                return TcpIngress(name, port, reactor, wheel, self._config, self._connections)
+                    return UdpIngress(endpoint, port, reactor, wheel, self._config)
+                return TcpIngress(endpoint, port, reactor, wheel, self._config, self._connections)
             except OSError as error:
                 if error.errno != errno.EADDRINUSE:
                     raise errors.Refused(
                         f"the node cannot listen on port {port}: {describe_bind_error(error)}"
                     ) from None
-        if name.request.port:
-            raise errors.Conflict(f"port {name.request.port} is in use; choose another, or leave it to the node")
+        if endpoint.request.port:
+            raise errors.Conflict(f"port {endpoint.request.port} is in use; choose another, or leave it to the node")
         raise errors.Conflict("all of this user's ports are in use (ports of its quota)")
 
-    def _http_ingress(self, name: TunnelEndpoint) -> Ingress:
+    def _http_ingress(self, endpoint: TunnelEndpoint) -> Ingress:
         from relay.nat.tunnels.http_ingress import HttpIngress  # loads the proxy
 
-        base = _base(self._node.config)
-        return HttpIngress(name, self._node[ProxyService].proxy, base, at_turn_end(self._node.reactor), self._config())
+        url_template = _proxy_url_template(self._node.config)
+        return HttpIngress(
+            endpoint, self._node[ProxyService].proxy, url_template, at_turn_end(self._node.reactor), self._config()
+        )
 
 
-def _base(config: Config) -> str:
+def _proxy_url_template(config: Config) -> str:
     """Return a template for the proxy's URL, with ``{}`` in place of the host.
 
     A TLS listener is preferred. Raise ``Unsupported`` if the proxy has no suitable listener.
     """
     if config.proxy.driver != "builtin":
-        addresses = [("http", config.proxy.outside.listen.rpartition(":")[2])]
+        scheme = "http"
+        port = config.proxy.outside.listen.rpartition(":")[2]
     else:
-        serving = sorted((each for each in config.listeners if PROXY in each.protocols), key=lambda each: not each.tls)
-        addresses = [
-            ("https" if each.tls else "http", endpoint(each.address).options.get("port", "")) for each in serving
-        ]
-    if not addresses:
-        raise errors.Unsupported("HTTP tunnels need a listener with `protocols: [proxy]`, and this node has none")
-    scheme, port = addresses[0]
-    default_port = not port or (scheme, port) in (("http", "80"), ("https", "443"))
-    return f"{scheme}://{{}}" if default_port else f"{scheme}://{{}}:{port}"
+        listeners = [listener for listener in config.listeners if PROXY in listener.protocols]
+        if not listeners:
+            raise errors.Unsupported("HTTP tunnels need a listener with `protocols: [proxy]`, and this node has none")
+        preferred = next((listener for listener in listeners if listener.tls), listeners[0])
+        scheme = "https" if preferred.tls else "http"
+        port = parse_endpoint(preferred.address).options.get("port", "")
+
+    is_default_port = not port or (scheme, port) in (("http", "80"), ("https", "443"))
+    return f"{scheme}://{{}}" if is_default_port else f"{scheme}://{{}}:{port}"
 
 
 def _has_timeout(connection: IngressConnection) -> bool:
@@ -162,18 +184,22 @@ def _has_timeout(connection: IngressConnection) -> bool:
 
 
 def _describe_tunnel(tunnel: Tunnel) -> TunnelShown:
-    name, carrier = tunnel.name, tunnel.mux_session
+    endpoint = tunnel.name
+    carrier = tunnel.mux_session
+    state: Literal["up", "down", "away"] = "away"
+    if carrier.attached:
+        state = "up" if tunnel.healthy else "down"
     return TunnelShown(
-        tunnel=name.request.name,
-        url=name.ingress.url,
+        tunnel=endpoint.request.name,
+        url=endpoint.ingress.url,
         user=carrier.identity.user,
         target=tunnel.request.target,
-        state="away" if not carrier.attached else "up" if tunnel.healthy else "down",
+        state=state,
         streams=tunnel.streams,
         opened=tunnel.opened,
-        refused=tunnel.refused + (name.refused if tunnel is name.tunnels[0] else 0),
+        refused=tunnel.refused + (endpoint.refused if tunnel is endpoint.tunnels[0] else 0),
         bytes_in=tunnel.bytes[INBOUND],
         bytes_out=tunnel.bytes[OUTBOUND],
         round_trip_ms=round(carrier.mux.round_trip_s * 1000, 1),
-        realm=name.owner[0],
+        realm=endpoint.owner[0],
     )

@@ -14,7 +14,7 @@ from twisted.internet.defer import Deferred
 
 from relay import errors
 from relay.admin.dispatcher import Caller
-from relay.admin.schema import tunnels as table
+from relay.admin.schema import tunnels as schema
 from relay.config import Config
 from relay.node.core import CoreService
 from relay.node.service import NodeService, NodeServices
@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from relay.core.sessions.session import Session
     from relay.node.nat.tunnels.runtime import TunnelRuntime
 
-OFF: Final = "this node has no tunnels; `tunnels: {}` in its configuration switches them on"
+DISABLED_MESSAGE: Final = "this node has no tunnels; `tunnels: {}` in its configuration switches them on"
 
 
 class TunnelService(NodeService):
@@ -39,14 +39,14 @@ class TunnelService(NodeService):
         self.collectors = (TunnelCollector(lambda: [] if self.runtime is None else self.runtime.describe("")),)
         core = node[CoreService]
         core.hub.guards[PREFIX] = self._check_access
-        core.dispatcher.register(table.LIST_TUNNELS, self._list)
-        core.dispatcher.register(table.OPEN_TUNNEL, self._open)
-        core.dispatcher.register(table.CLOSE_TUNNEL, self._close)
+        core.dispatcher.register(schema.LIST_TUNNELS, self._list)
+        core.dispatcher.register(schema.OPEN_TUNNEL, self._open)
+        core.dispatcher.register(schema.CLOSE_TUNNEL, self._close)
         self.reconfigure(node.config)
 
-    def greeting(self, arrival: PendingConnection) -> SetupProtocol:
+    def greeting(self, pending: PendingConnection) -> SetupProtocol:
         """Create the handshake protocol for a multiplexed tunnel connection that a listener has accepted."""
-        return MuxHandshake(arrival, self._find)
+        return MuxHandshake(pending, self._find_by_ticket)
 
     def reconfigure(self, config: Config) -> None:
         """Apply the new tunnel settings.
@@ -90,52 +90,54 @@ class TunnelService(NodeService):
         Permissions are checked later, for each tunnel name.
         """
         if not self._enabled:
-            raise errors.Unsupported(OFF)
+            raise errors.Unsupported(DISABLED_MESSAGE)
 
-    def _find(self, ticket: bytes) -> MuxTarget | None:
+    def _find_by_ticket(self, ticket: bytes) -> MuxTarget | None:
         return None if self.runtime is None else self.runtime.registry.find_by_ticket(ticket)
 
-    def _list(self, request: table.ListTunnels, caller: Caller) -> table.TunnelsShown:
-        return table.TunnelsShown(tunnels=() if self.runtime is None else tuple(self.runtime.describe(caller.realm)))
+    def _list(self, request: schema.ListTunnels, caller: Caller) -> schema.TunnelsShown:
+        return schema.TunnelsShown(tunnels=() if self.runtime is None else tuple(self.runtime.describe(caller.realm)))
 
-    async def _open(self, request: table.OpenTunnel, caller: Caller) -> table.TunnelOpened:
+    async def _open(self, request: schema.OpenTunnel, caller: Caller) -> schema.TunnelOpened:
         if self.runtime is None:
-            raise errors.NotFound(OFF)
-        return table.TunnelOpened(url=await self.runtime.request_tunnel(request, caller.realm or "default"))
+            raise errors.NotFound(DISABLED_MESSAGE)
+        return schema.TunnelOpened(url=await self.runtime.request_tunnel(request, caller.realm or "default"))
 
-    def _close(self, request: table.CloseTunnel, caller: Caller) -> table.TunnelClosed:
-        name = None if self.runtime is None else self.runtime.registry.names.get(request.tunnel)
-        if self.runtime is None or name is None or caller.realm not in ("", name.owner[0]):
+    def _close(self, request: schema.CloseTunnel, caller: Caller) -> schema.TunnelClosed:
+        endpoint = None if self.runtime is None else self.runtime.registry.names.get(request.tunnel)
+        if self.runtime is None or endpoint is None or caller.realm not in ("", endpoint.owner[0]):
             raise errors.NotFound(f"there is no tunnel {request.tunnel!r}")
-        tunnels = list(name.tunnels)
+        tunnels = list(endpoint.tunnels)
         for tunnel in tunnels:
             self.runtime.registry.close(tunnel, "an operator has closed it")
-        return table.TunnelClosed(clients=len(tunnels))
+        return schema.TunnelClosed(clients=len(tunnels))
 
 
 class TunnelCollector(Collector):
     """Collects the metrics of open tunnels, by name."""
 
-    def __init__(self, describe: Callable[[], list[table.TunnelShown]]) -> None:
+    def __init__(self, describe: Callable[[], list[schema.TunnelShown]]) -> None:
         self._describe = describe
 
     def collect(self) -> Iterator[Metric]:
-        by_name: dict[str, list[table.TunnelShown]] = {}
-        for each in self._describe():
-            by_name.setdefault(each.tunnel, []).append(each)
+        by_name: dict[str, list[schema.TunnelShown]] = {}
+        for row in self._describe():
+            by_name.setdefault(row.tunnel, []).append(row)
         if not by_name:
             return
+
         clients = GaugeMetricFamily("relay_tunnel_clients", "Clients serving a tunnel.", labels=["tunnel", "state"])
         streams = GaugeMetricFamily("relay_tunnel_streams", "Open connections.", labels=["tunnel"])
         opened = CounterMetricFamily("relay_tunnel_opened", "Connections and flows.", labels=["tunnel"])
         refused = CounterMetricFamily("relay_tunnel_refused", "Rejected connections and datagrams.", labels=["tunnel"])
         size = CounterMetricFamily("relay_tunnel_bytes", "Bytes through the tunnel.", labels=["tunnel", "direction"])
+
         for name, rows in by_name.items():
             for state in ("up", "down", "away"):
-                clients.add_metric([name, state], sum(each.state == state for each in rows))
-            streams.add_metric([name], sum(each.streams for each in rows))
-            opened.add_metric([name], sum(each.opened for each in rows))
-            refused.add_metric([name], sum(each.refused for each in rows))
-            size.add_metric([name, "in"], sum(each.bytes_in for each in rows))
-            size.add_metric([name, "out"], sum(each.bytes_out for each in rows))
+                clients.add_metric([name, state], sum(row.state == state for row in rows))
+            streams.add_metric([name], sum(row.streams for row in rows))
+            opened.add_metric([name], sum(row.opened for row in rows))
+            refused.add_metric([name], sum(row.refused for row in rows))
+            size.add_metric([name, "in"], sum(row.bytes_in for row in rows))
+            size.add_metric([name, "out"], sum(row.bytes_out for row in rows))
         yield from (clients, streams, opened, refused, size)

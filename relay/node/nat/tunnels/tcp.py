@@ -19,6 +19,7 @@ from relay.nat.tunnels.metered_stream import MeteredStream
 from relay.protocols import proxy_protocol
 from relay.protocols.listener_context import host_of
 from relay.util.addresses import AddressCounter
+from relay.util.reactor_interface import IReactor
 from relay.util.timer_wheel import TimerEntry, TimerWheel
 
 BACKLOG: Final = 4096
@@ -39,26 +40,26 @@ class TcpIngress(protocol.ServerFactory):
 
     def __init__(
         self,
-        name: TunnelEndpoint,
+        endpoint: TunnelEndpoint,
         port: int,
-        reactor: Any,
+        reactor: IReactor,
         wheel: TimerWheel,
         config: Callable[[], Tunnels],
         connections: set[IngressConnection],
     ) -> None:
         self.connections = connections
-        self.name = name
+        self.name = endpoint
         self.port = port
         self.url = f"tcp://{config().host}:{port}"
         self.wheel = wheel
         self.config = config
         self.addresses = AddressCounter()
         try:
-            self._listening = reactor.listenTCP(port, self, BACKLOG, config().interface)
+            self._listening_port: Any = reactor.listenTCP(port, self, BACKLOG, config().interface)
         except CannotListenError as error:
             raise error.socketError from None
         # Connections inherit keepalive, so a client that vanishes does not hold its stream forever.
-        self._listening.socket.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+        self._listening_port.socket.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
 
     def changed(self) -> None:
         """Do nothing when the set of tunnels changes, because each new connection chooses its tunnel afresh."""
@@ -72,7 +73,7 @@ class TcpIngress(protocol.ServerFactory):
 
     def close(self) -> None:
         """Stop listening."""
-        self._listening.stopListening()
+        self._listening_port.stopListening()
 
     def buildProtocol(self, addr: IAddress | None) -> IngressConnection:
         return IngressConnection(self, host_of(addr), getattr(addr, "port", 0))
@@ -80,7 +81,7 @@ class TcpIngress(protocol.ServerFactory):
 
 @implementer(IHalfCloseableProtocol, IPushProducer)
 class IngressConnection(TimerEntry, protocol.Protocol):
-    """An external client's connection. It also receives the data and events of the tunnel stream that it is joined to."""
+    """An external client's connection. It also receives the data and events of its tunnel stream."""
 
     transport: Any
 
@@ -91,7 +92,7 @@ class IngressConnection(TimerEntry, protocol.Protocol):
         self._stream: MeteredStream | None = None
         self._header: bytes | None = None
         """The partial PROXY header, or None if no header is expected."""
-        self._counted = self._ending = self._eof = self._write_closed = False
+        self._counted = self._is_half_closing = self._eof = self._write_closed = False
 
     def expire(self) -> None:
         """Abort the connection, because the PROXY header or the final flush has timed out."""
@@ -106,39 +107,47 @@ class IngressConnection(TimerEntry, protocol.Protocol):
     def ended(self) -> None:
         """Half-close the connection, because the tunnelled service has finished writing."""
         if not self._eof:
-            self._ending = True
+            self._is_half_closing = True
             # Twisted would postpone the half-close while it has a paused producer.
             self.transport.unregisterProducer()
             self.transport.loseWriteConnection()
 
-    def closed(self, why: str) -> None:
+    def closed(self, reason: str) -> None:
         """Close the connection after flushing it, or abort it if the stream failed."""
         self._stream = None
-        if why:
+        if reason:
             self.transport.abortConnection()
             return
         self._ingress.wheel.add(self, CLOSE_S)
-        if self._write_closed or not self._ending:
+        if self._write_closed or not self._is_half_closing:
             self.transport.unregisterProducer()
             self.transport.loseConnection()
 
-    def writable(self, yes: bool) -> None:
+    def writable(self, is_writable: bool) -> None:
         """Resume or pause reading as the stream drains or fills."""
-        if not self._eof:
-            (self.transport.resumeProducing if yes else self.transport.pauseProducing)()
+        if self._eof:
+            return
+        if is_writable:
+            self.transport.resumeProducing()
+        else:
+            self.transport.pauseProducing()
 
-    def _begin(self, host: str, port: int) -> None:
-        ingress, transport = self._ingress, self.transport
+    def _open_stream(self, host: str, port: int) -> None:
+        ingress = self._ingress
+        transport = self.transport
         if ingress.addresses.of(host) >= ingress.config().streams_per_address_max:
             ingress.name.refused += 1
             transport.abortConnection()
             return
         try:
-            self._stream = ingress.name.choose(host).open(self, host, port, host_of(transport.getHost()), ingress.port)
+            tunnel = ingress.name.choose(host)
+            self._stream = tunnel.open(self, host, port, host_of(transport.getHost()), ingress.port)
         except RelayError:  # already counted, and TCP has no way to report the reason
             transport.abortConnection()
             return
-        self._source, self._counted = (host, port), True
+
+        self._source = (host, port)
+        self._counted = True
         ingress.addresses.arrive(host)
         transport.registerProducer(self, True)
         if not getattr(transport, "nodelay", False):
@@ -152,11 +161,17 @@ class IngressConnection(TimerEntry, protocol.Protocol):
             self._ingress.name.refused += 1
             self.transport.abortConnection()
             return
-        self._header = data if info is None else None
-        if info is not None:
-            self.cancel()
-            self._begin(*((info.host, info.port) if info.host else self._source))
-            self.dataReceived(data[info.size :])
+        if info is None:
+            self._header = data
+            return
+
+        self._header = None
+        self.cancel()
+        if info.host:
+            self._open_stream(info.host, info.port)
+        else:
+            self._open_stream(*self._source)
+        self.dataReceived(data[info.size :])
 
     # --- IProtocol, IHalfCloseableProtocol --------------------------------------------------------------------------
 
@@ -166,7 +181,7 @@ class IngressConnection(TimerEntry, protocol.Protocol):
             self._header = b""
             self._ingress.wheel.add(self, HEADER_S)
         else:
-            self._begin(*self._source)
+            self._open_stream(*self._source)
 
     def dataReceived(self, data: bytes) -> None:
         if self._stream is not None:

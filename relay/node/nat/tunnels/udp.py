@@ -9,19 +9,22 @@ from __future__ import annotations
 import os
 from collections.abc import Callable
 from math import inf
-from typing import Any, Final
+from typing import Final
 
 import attrs
 
 from relay.config.tunnels import Tunnels
 from relay.errors import RelayError
-from relay.nat.tunnels.endpoints import INBOUND, OUTBOUND, Tunnel, TunnelEndpoint
+from relay.nat.tunnels.endpoints import Tunnel, TunnelEndpoint
+from relay.nat.tunnels.metered_stream import INBOUND, OUTBOUND
 from relay.protocols.datagram.sockets import Address, Batch, DatagramSocket, address_of, bound_socket
 from relay.protocols.listener_context import host_of
+from relay.util.reactor_interface import IReactor
 from relay.util.timer_wheel import TimerEntry, TimerWheel
 from relay.wire.tunnels.datagram_path import MARK_BYTES, PROBE, SECRET_BYTES, SILENCE_S, DatagramPath
 
 SWEEP_S: Final = 1.0
+FLOW_ID_MAX: Final = 2**32 - 1
 
 
 @attrs.define(eq=False)
@@ -39,7 +42,7 @@ class DatagramPathState:
     """The direct UDP path to one tunnel client, with the client's address and the path's expiry time."""
 
     tunnel: Tunnel
-    shortcut: DatagramPath
+    codec: DatagramPath
     address: Address = ()
     until: float = -inf
 
@@ -48,16 +51,16 @@ class UdpIngress(TimerEntry):
     """Listens on a tunnel's UDP port. The constructor raises ``OSError`` if the port is unavailable."""
 
     def __init__(
-        self, name: TunnelEndpoint, port: int, reactor: Any, wheel: TimerWheel, config: Callable[[], Tunnels]
+        self, endpoint: TunnelEndpoint, port: int, reactor: IReactor, wheel: TimerWheel, config: Callable[[], Tunnels]
     ) -> None:
         super().__init__()
         self.port = port
         self.url = f"udp://{config().host}:{port}"
-        self._name = name
+        self._endpoint = endpoint
         self._wheel = wheel
         self._config = config
         self._flows: dict[Address, Flow] = {}
-        self._by_id: dict[int, Flow] = {}
+        self._flows_by_id: dict[int, Flow] = {}
         self._last_id = 0
         self._paths_by_tag: dict[bytes, DatagramPathState] = {}
         self._paths: dict[Tunnel, DatagramPathState] = {}
@@ -67,10 +70,10 @@ class UdpIngress(TimerEntry):
 
     def changed(self) -> None:
         """Drop the flows and direct paths of tunnels that are no longer usable."""
-        usable = self._name.usable()
+        usable = self._endpoint.usable()
         self._retain_flows(lambda flow: flow.tunnel in usable)
-        self._paths = {tunnel: each for tunnel, each in self._paths.items() if tunnel in self._name.tunnels}
-        self._paths_by_tag = {each.shortcut.mark: each for each in self._paths.values()}
+        self._paths = {tunnel: path for tunnel, path in self._paths.items() if tunnel in self._endpoint.tunnels}
+        self._paths_by_tag = {path.codec.mark: path for path in self._paths.values()}
 
     def secret_for(self, tunnel: Tunnel) -> bytes:
         """Create a direct UDP path for ``tunnel`` and return its secret."""
@@ -81,9 +84,9 @@ class UdpIngress(TimerEntry):
 
     def answer(self, tunnel: Tunnel, flow: int, data: bytes) -> None:
         """Send a reply to a flow's external address, but only if the flow belongs to ``tunnel``."""
-        found = self._by_id.get(flow)
-        if found is not None and found.tunnel is tunnel and tunnel.allow_datagram(OUTBOUND, len(data)):
-            self._socket.send([data], found.address)
+        destination = self._flows_by_id.get(flow)
+        if destination is not None and destination.tunnel is tunnel and tunnel.allow_datagram(OUTBOUND, len(data)):
+            self._socket.send([data], destination.address)
 
     def close(self) -> None:
         """Close the socket."""
@@ -101,48 +104,56 @@ class UdpIngress(TimerEntry):
         self._wheel.add(self, SWEEP_S)
 
     def _retain_flows(self, predicate: Callable[[Flow], bool]) -> None:
-        for flow in [each for each in self._flows.values() if not predicate(each)]:
-            del self._flows[flow.address], self._by_id[flow.id]
+        dropped = [flow for flow in self._flows.values() if not predicate(flow)]
+        for flow in dropped:
+            del self._flows[flow.address]
+            del self._flows_by_id[flow.id]
 
     def _receive(self, batch: Batch) -> None:
         now = self._wheel.clock.seconds()
         for data, address in batch:
             path = self._paths_by_tag.get(data[:MARK_BYTES])
             if path is not None:
-                self._from_client(path, data, address, now)
+                self._receive_from_tunnel_client(path, data, address, now)
                 continue
-            flow = self._flows.get(address) or self._begin(address, now)
+
+            flow = self._flows.get(address) or self._open_flow(address, now)
             if flow is None or not flow.tunnel.allow_datagram(INBOUND, len(data)):
                 continue
-            flow.used_at, tunnel = now, flow.tunnel
+            flow.used_at = now
+            tunnel = flow.tunnel
             path = self._paths.get(tunnel)
             if path is not None and now < path.until and tunnel.mux_session.session is not None:
-                self._socket.send(path.shortcut.pack(flow.id, data), path.address)
+                self._socket.send(path.codec.pack(flow.id, data), path.address)
             elif not tunnel.mux_session.mux.datagram(tunnel.number, flow.id, data):
                 tunnel.refused += 1
 
-    def _from_client(self, path: DatagramPathState, packet: bytes, address: Address, now: float) -> None:
-        unpacked = path.shortcut.unpack(packet)
+    def _receive_from_tunnel_client(self, path: DatagramPathState, packet: bytes, address: Address, now: float) -> None:
+        unpacked = path.codec.unpack(packet)
         if unpacked is None or path.tunnel.mux_session.session is None:
             return
         flow, data = unpacked
         if flow != PROBE:
             self.answer(path.tunnel, flow, data)
             return
-        path.address, path.until = address, now + SILENCE_S if data == b"\x01" else -inf
-        self._socket.send(path.shortcut.pack(PROBE, data[:1]), address)
 
-    def _begin(self, address: Address, now: float) -> Flow | None:
+        is_confirmed = data == b"\x01"
+        path.address = address
+        path.until = now + SILENCE_S if is_confirmed else -inf
+        self._socket.send(path.codec.pack(PROBE, data[:1]), address)
+
+    def _open_flow(self, address: Address, now: float) -> Flow | None:
         if len(self._flows) >= self._config().flows_max:
-            self._name.refused += 1
+            self._endpoint.refused += 1
             return None
         try:
-            tunnel = self._name.choose(host_of(address_of(address)))
+            tunnel = self._endpoint.choose(host_of(address_of(address)))
         except RelayError:  # already counted, and UDP has no way to report the reason
             return None
+
         tunnel.opened += 1
-        self._last_id = self._last_id % (2**32 - 1) + 1
-        while self._last_id in self._by_id:
-            self._last_id = self._last_id % (2**32 - 1) + 1
-        flow = self._flows[address] = self._by_id[self._last_id] = Flow(self._last_id, address, tunnel, now)
+        self._last_id = self._last_id % FLOW_ID_MAX + 1
+        while self._last_id in self._flows_by_id:
+            self._last_id = self._last_id % FLOW_ID_MAX + 1
+        flow = self._flows[address] = self._flows_by_id[self._last_id] = Flow(self._last_id, address, tunnel, now)
         return flow

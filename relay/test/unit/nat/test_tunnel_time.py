@@ -15,8 +15,7 @@ from relay.config.auth import EVERYTHING, Permit
 from relay.config.tunnels import Quota, Tunnels
 from relay.core.identity import Identity
 from relay.core.permissions import Permissions
-from relay.nat.tunnels.endpoints import INBOUND
-from relay.nat.tunnels.metered_stream import MeteredStream
+from relay.nat.tunnels.metered_stream import INBOUND, MeteredStream
 from relay.nat.tunnels.quotas import DAY_S
 from relay.nat.tunnels.registry import TunnelRegistry
 from relay.node.nat.tunnels import udp
