@@ -2,15 +2,21 @@
 
 When you move a public module, add it to ``MOVED_MODULES``. If you also rename a class in it, add that to
 ``RENAMED_CLASSES``. If you rename a class without moving its module, just add an ``Old = New`` line to that module.
+If you rename a parameter, decorate its function with ``renamed_parameters``.
 ``test_public_names`` fails if a public name of an earlier release is missing.
 """
 
+import functools
 import importlib
 import sys
+from collections.abc import Callable
 from importlib.abc import Loader
 from importlib.machinery import ModuleSpec
 from types import CodeType, ModuleType
-from typing import Final
+from typing import Final, ParamSpec, TypeVar
+
+P = ParamSpec("P")
+R = TypeVar("R")
 
 MOVED_MODULES: Final[dict[str, str]] = {
     "relay.app_bodies": "relay.app.arguments",
@@ -191,7 +197,13 @@ RENAMED_CLASSES: Final[dict[str, dict[str, str]]] = {
     "relay.client.tunnels.local": {"Local": "LocalConnection", "Watcher": "TrafficObserver"},
     "relay.client.unhandled": {"Unhandled": "UnhandledEvents"},
     "relay.cluster.election_beats": {"Beat": "CandidateHeartbeat"},
+    "relay.config.corrections": {"HOMES_MAX": "SECTIONS_MAX"},
+    "relay.config.imports.cable": {"NOBODY": "NO_ANONYMOUS_ACCESS"},
+    "relay.config.imports.due": {"PACKET": "PACKET_SETTINGS"},
+    "relay.config.imports.majula": {"KEYED": "ACCESS_SETTINGS"},
     "relay.config.imports.old": {"Old": "ForeignConfig"},
+    "relay.config.imports.teleport": {"ADDRESSES": "ADDRESS_SETTINGS"},
+    "relay.config.load": {"MISTAKES_MAX": "ERRORS_MAX", "centre_of": "remote_config_source"},
     "relay.elsewhere": {
         "ICalls": "ISignaling",
         "IElsewhere": "IRemoteNodes",
@@ -240,7 +252,7 @@ RENAMED_CLASSES: Final[dict[str, dict[str, str]]] = {
         "Windows": "FlowWindows",
     },
 }
-"""For each old path in ``MOVED_MODULES``, maps old class names to the names in the current module."""
+"""For each old path in ``MOVED_MODULES``, maps old names of classes, functions and constants to the current ones."""
 
 MOVED_FUNCTIONS: Final[dict[str, dict[str, str]]] = {
     "relay.config.load": {"check": "relay.node.checks.config"},
@@ -249,6 +261,29 @@ MOVED_FUNCTIONS: Final[dict[str, dict[str, str]]] = {
 
 For an old path in ``MOVED_MODULES``, it maps the name of each such function to the module that now defines it.
 """
+
+
+def renamed_parameters(**new_names: str) -> Callable[[Callable[P, R]], Callable[P, R]]:
+    """Make a function accept the old names of its parameters too: ``@renamed_parameters(old="new")``.
+
+    The wrapper costs an extra call. If the function runs for every message, give it another name for relay's own use,
+    and assign the wrapper to the released name.
+    """
+
+    def decorate(function: Callable[P, R]) -> Callable[P, R]:
+        @functools.wraps(function)
+        def wrapper(*args: P.args, **kwargs: P.kwargs) -> R:
+            for old, new in new_names.items():
+                if old not in kwargs:
+                    continue
+                if new in kwargs:
+                    raise TypeError(f"{function.__qualname__}() got both {new!r} and its old name {old!r}; pass one")
+                kwargs[new] = kwargs.pop(old)
+            return function(*args, **kwargs)
+
+        return wrapper
+
+    return decorate
 
 
 class AliasImporter(Loader):

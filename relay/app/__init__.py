@@ -60,6 +60,10 @@ BEHIND_CHECK_S: Final = 0.02
 F = TypeVar("F", bound=Callable[..., Any])
 Decorated = TypeVar("Decorated", bound=Any)
 
+# The names in 0.1 and 0.2.
+Arguments = ArgumentDecoder
+Found = RouteSpec
+
 
 # --- decorators ---------------------------------------------------------------------------------------------------
 

@@ -17,6 +17,7 @@ from collections import deque
 from collections.abc import Awaitable, Callable
 from typing import Any, TypeVar
 
+from relay._aliases import renamed_parameters
 from relay.client.call_runner import CallRunner
 from relay.client.callbacks import Callbacks
 from relay.client.events import Event
@@ -181,6 +182,7 @@ class Driver:
         if adapter is not None and not adapter.dropped:
             self.drop(adapter, effect.abort)
 
+    @renamed_parameters(line="adapter")
     def drop(self, adapter: TransportAdapter, abort: bool = True) -> None:
         """Close a connection that is no longer needed."""
         if self._adapter is adapter:
@@ -190,6 +192,7 @@ class Driver:
         if not was_open:
             self.gone(adapter)
 
+    @renamed_parameters(line="adapter")
     def gone(self, adapter: TransportAdapter) -> None:
         """Remove a connection that has closed or never opened."""
         if self._adapter is adapter:

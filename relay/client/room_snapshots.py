@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import deque
 from typing import Final, NamedTuple
 
+from relay._aliases import renamed_parameters
 from relay.wire.rooms import UNCONFIRMED_MAX, State, StateUpdate, changed
 
 KEPT: Final = 2 * UNCONFIRMED_MAX
@@ -38,7 +39,7 @@ class SnapshotBuffer:
         self.input = 0
         self._lag = float("inf")
 
-    def add(self, update: StateUpdate, now: float) -> bool:
+    def _add(self, update: StateUpdate, now: float) -> bool:
         """Apply a state update. Return False if it is outdated or its base snapshot is missing."""
         snapshots = self.stills
         if snapshots and update.tick <= snapshots[-1].tick:
@@ -59,6 +60,8 @@ class SnapshotBuffer:
         else:
             self._lag += (lag - self._lag) * DRIFT
         return True
+
+    add = renamed_parameters(picture="update")(_add)
 
     def time(self, now: float) -> float:
         """Estimate the time on the room's clock.

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any, Final, TypedDict, Unpack
 import msgspec
 
 from relay import errors
+from relay._aliases import renamed_parameters
 from relay.client.events import Event
 from relay.client.room_snapshots import SnapshotBuffer
 from relay.client.runtime import OneShotEvent, Task
@@ -120,6 +121,7 @@ class Rooms:
         reply = await self.pull(rooms.LIST, {"room": pattern, "properties": properties})
         return msgspec.json.decode(reply.body, type=list[RoomListing])
 
+    @renamed_parameters(wish="criteria")
     async def seat(self, criteria: JoinCriteria, seated: Callable[[Seat], JoinedRoom]) -> JoinedRoom:
         """Request a seat, and call ``seated`` to create the ``JoinedRoom``.
 
@@ -167,7 +169,7 @@ class Rooms:
         content = payload if isinstance(payload, StateUpdate) else payload[1]
         joined = self.joined.get(content.room)
         if joined is not None and content.member in ("", joined.member):
-            joined.take(payload)
+            joined._receive(payload)
         elif self._pending_joins:
             self._early_payloads.append(payload)
         elif isinstance(payload, StateUpdate) and content.member != self._abandoned_member:
@@ -282,12 +284,12 @@ class JoinedRoom:
 
     # --- for Rooms --------------------------------------------------------------------------------------------------
 
-    def take(self, payload: StateUpdate | tuple[str, RoomEvent]) -> None:
+    def _receive(self, payload: StateUpdate | tuple[str, RoomEvent]) -> None:
         """Handle a state update or an event from the room. Events are buffered until the first state arrives."""
         call = self._driver.callbacks.call
         now = self._driver.runtime.now()
         if isinstance(payload, StateUpdate):
-            if not self._snapshots.add(payload, now):
+            if not self._snapshots._add(payload, now):
                 return
             if now - self._sent_at >= CONFIRM_S:
                 self._send_input()
@@ -306,6 +308,8 @@ class JoinedRoom:
         while self._events and self._snapshots.stills:
             event = self._events.popleft()
             call(self._options.get("on_event"), event.name, event.value)
+
+    take = renamed_parameters(said="payload")(_receive)
 
     def end(self, reason: str) -> None:
         """End the membership locally."""

@@ -8,6 +8,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any, Self
 
+from relay._aliases import renamed_parameters
 from relay.client.direct.interfaces import AttemptResult, DirectPath, PathOwner
 from relay.client.direct.path_selection import PathSelector
 from relay.client.direct.sequencing import FrameEncoding
@@ -48,6 +49,7 @@ class Direct:
         calling: Whether this client started the conversation.
     """
 
+    @renamed_parameters(ring="invite")
     def __init__(
         self,
         driver: Driver,
@@ -181,6 +183,7 @@ class Direct:
 class ConversationListener:
     """The ``PathListener`` of a conversation. It dispatches incoming messages and tracks pending calls and sends."""
 
+    @renamed_parameters(ring="invite")
     def __init__(
         self, driver: Driver, invite: CallInvite, form: FrameEncoding, paths: Callable[[], PathSelector]
     ) -> None:

@@ -26,6 +26,7 @@ from typing import Annotated, Any, Final, Protocol
 import msgspec
 from msgspec import Meta
 
+from relay._aliases import renamed_parameters
 from relay.client.direct import kcp_link
 from relay.client.direct.interfaces import BEAT_S, SILENT_BEATS, AttemptResult, PathOwner
 from relay.client.direct.sequencing import Line
@@ -105,6 +106,7 @@ class PunchSockets:
 class HolePunchPath:
     """A ``DirectPath`` that punches a hole through NATs and then runs an encrypted KCP (reliable UDP) link over it."""
 
+    @renamed_parameters(guide="signaling")
     def __init__(self, runtime: Runtime, signaling: PunchSignaling, owner: PathOwner) -> None:
         self._runtime = runtime
         self._signaling = signaling

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
+from relay._aliases import renamed_parameters
 from relay.client.direct.relayed_path import ask
 from relay.client.direct.sockets import stun_servers
 from relay.client.driver import Driver
@@ -32,6 +33,7 @@ def node_host(driver: Driver) -> str:
 class NodeSignaling:
     """Implements ``relay.client.direct.hole_punch.PunchSignaling`` for one conversation."""
 
+    @renamed_parameters(ring="invite")
     def __init__(self, driver: Driver, pull: Pulling, invite: CallInvite, calling: bool) -> None:
         self.calling = calling
         self.seen = invite.address

@@ -26,6 +26,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import NamedTuple, Protocol
 
+from relay._aliases import renamed_parameters
 from relay.client.options import ClientOptions, Identity
 from relay.client.protocol.connect_race import ConnectRace
 from relay.client.protocol.credentials import Credentials
@@ -91,6 +92,7 @@ class ConnectionDelegate(Protocol):
 class ClientConnection:
     """Keeps one client connected. ``state`` is one of the states that the module's docstring lists."""
 
+    @renamed_parameters(plan="policy", upper="delegate")
     def __init__(
         self,
         policy: ReconnectPolicy,

@@ -21,13 +21,13 @@ class Deadline(msgspec.Struct, order=True):
     at: float
     order: int
     expire: Callable[[float], None] | None
-    _deadlines: Deadlines
+    deadlines: Deadlines
 
     def cancel(self) -> None:
         """Cancel the deadline. This does nothing if it has already expired or been cancelled."""
         if self.expire is not None:
             self.expire = None
-            self._deadlines.cancelled()
+            self.deadlines.cancelled()
 
 
 class Deadlines:

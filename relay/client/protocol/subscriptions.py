@@ -19,6 +19,7 @@ from typing import Any, Final, Generic, Protocol, TypeVar
 
 import msgspec
 
+from relay._aliases import renamed_parameters
 from relay.client.options import ClientOptions
 from relay.client.protocol.deadlines import Deadline, Deadlines
 from relay.client.protocol.effects import Effect, Ended, Reject, Renewed, Resolve, TokenExpired
@@ -124,6 +125,7 @@ class InterestRegistry(Generic[Options]):
     listener joins.
     """
 
+    @renamed_parameters(follower="get_observer")
     def __init__(
         self,
         join_kind: int,
@@ -415,6 +417,7 @@ def _remove_listener(entry: _Entry[Options], listener: Any) -> None:
         interest.pending.cancel()
 
 
+@renamed_parameters(follower="get_observer")
 def subscriptions(
     requests: Requests,
     deadlines: Deadlines,

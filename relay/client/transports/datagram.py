@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any, Protocol
 
 import msgspec
 
+from relay._aliases import renamed_parameters
 from relay.client.options import ClientOptions
 from relay.client.protocol.reconnect import Address
 from relay.client.runtime import Runtime, Task, Transport
@@ -67,6 +68,7 @@ Make = Callable[[Callable[[Sequence[bytes]], object], Callable[[], object]], Dat
 """A connection factory. Its arguments are a function that sends datagrams and one that closes the socket."""
 
 
+@renamed_parameters(line="adapter")
 def maker(address: Address, options: ClientOptions, runtime: Runtime, adapter: TransportAdapter) -> Make:
     """Return the connection factory for ``address``. The factory raises ``ConfigError`` for invalid options."""
     # Imported lazily, because these modules import cryptography.

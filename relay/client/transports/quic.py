@@ -20,6 +20,7 @@ from typing import TYPE_CHECKING, Final
 from aioquic.quic.configuration import QuicConfiguration
 from aioquic.tls import SessionTicket
 
+from relay._aliases import renamed_parameters
 from relay.client.options import TlsFiles
 from relay.client.protocol.reconnect import Address
 from relay.client.runtime import Runtime, Task
@@ -112,6 +113,7 @@ class QuicConnection:
     After the handshake, ``resumed`` and ``early`` say whether it used a session ticket and 0-RTT data.
     """
 
+    @renamed_parameters(line="adapter")
     def __init__(
         self,
         address: Address,

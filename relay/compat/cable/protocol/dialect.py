@@ -104,7 +104,7 @@ class CableProtocol(LengthPrefixedProtocol[bytes]):
             user = self.identity.user
             if self._cached_user != user:
                 self._cached_user = user
-                self._cached_properties = packets.properties({USER: user} if user else {})
+                self._cached_properties = packets.encode_properties({USER: user} if user else {})
             body = mapping.BYTES.get(message.name, b"\0") + self._cached_properties + message.body
             self.line.write(packets.head(packets.MESSAGE, len(body)), body, key, flags)
         elif message.kind in ONE_WAY_KINDS:
@@ -222,7 +222,7 @@ class CableProtocol(LengthPrefixedProtocol[bytes]):
         elif user and not is_shared:
             properties = _prepend_property(USER, user, properties)
 
-        body = b"%c%b%b" % (mapping.kind_of(message), packets.properties(properties), message.body)
+        body = b"%c%b%b" % (mapping.kind_of(message), packets.encode_properties(properties), message.body)
         data = packet(packets.MESSAGE, body)
         if is_shared:
             encoded.packet = data
@@ -240,7 +240,7 @@ class CableProtocol(LengthPrefixedProtocol[bytes]):
             if message.kind == kinds.ERROR:
                 status = mapping.STATUSES.get(message.get(kinds.ERROR_CODE), mapping.FAILED)
                 payload = error_text(message).encode()
-            body = b"%b%c%b%b" % (request_id, status, packets.properties(properties_of(message)), payload)
+            body = b"%b%c%b%b" % (request_id, status, packets.encode_properties(properties_of(message)), payload)
             self.line.write(packets.head(packets.RESPONSE, len(body)), body)
 
     def _send_request(self, message: Message) -> None:
@@ -250,7 +250,9 @@ class CableProtocol(LengthPrefixedProtocol[bytes]):
             return
 
         self._seq_by_request_id[request_id] = message.seq
-        header = request_id + packets.text(names.to_text(message.name)) + packets.properties(properties_of(message))
+        header = (
+            request_id + packets.text(names.to_text(message.name)) + packets.encode_properties(properties_of(message))
+        )
         body = header + message.body
         self.line.write(packets.head(packets.REQUEST, len(body)), body)
 

@@ -19,6 +19,7 @@ from __future__ import annotations
 
 from typing import Final
 
+from relay._aliases import renamed_parameters
 from relay.errors import RemoteProtocolError
 from relay.wire.protobuf_fields import read_varint, sized
 
@@ -66,10 +67,13 @@ def text(value: str) -> bytes:
     return sized(value.encode())
 
 
-def properties(values: Properties) -> bytes:
+def encode_properties(values: Properties) -> bytes:
     """Encode properties, dropping any after the first ``PROPERTIES_MAX``."""
     limited = list(values.items())[:PROPERTIES_MAX]
     return b"%c%b" % (len(limited), b"".join([b"%c%b" % (key, text(value)) for key, value in limited]))
+
+
+properties = renamed_parameters(found="values")(encode_properties)
 
 
 def to_user(data: bytes) -> tuple[int, str, bytes] | None:
