@@ -83,12 +83,15 @@ class Pool:
         candidates = [backend for backend in candidates if not backend.ejected_until] or candidates
         if len(candidates) < 2:
             return candidates[0] if candidates else None
+        return self._choose_by_policy(candidates, key)
 
-        if options.policy == "hash":
+    def _choose_by_policy(self, candidates: list[Backend], key: bytes) -> Backend:
+        policy = self.options.policy
+        if policy == "hash":
             return max(candidates, key=lambda backend: _rendezvous_score(backend, key))
-        if options.policy == "two_choices":
+        if policy == "two_choices":
             return min(random.sample(candidates, 2), key=_relative_load)
-        if options.policy == "least_connections":
+        if policy == "least_connections":
             self._round_robin_index += 1
             start = self._round_robin_index % len(candidates)  # break ties in rotation
             return min(candidates[start:] + candidates[:start], key=_relative_load)
