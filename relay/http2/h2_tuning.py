@@ -1,9 +1,8 @@
-"""Configures the h2 library with relay's limits and with faster header encoding and decoding."""
+"""Configures the h2 library with relay's limits and with faster header decoding."""
 
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Iterable
 from typing import Any, Final
 
 import msgspec
@@ -12,10 +11,8 @@ from h2.connection import H2Connection
 from h2.events import ConnectionTerminated
 from h2.exceptions import FrameTooLargeError
 from h2.settings import SettingCodes, Settings
-from hpack import Decoder, Encoder
+from hpack import Decoder
 from hyperframe.frame import FRAMES, GoAwayFrame
-
-from relay.http2.call import HEAD, OK_TRAILERS
 
 PREFACE: Final = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
 FRAME_BYTES_MAX: Final = 16_384
@@ -107,24 +104,6 @@ _INDEXED: Final = bytes(range(0x81, 0xFF))
 """The bytes that encode an indexed header field (RFC 7541 section 6.1)."""
 
 
-class StaticHeaderEncoder(Encoder):
-    """An HPACK encoder that precomputes the headers and trailers of successful responses.
-
-    This saves 5% of the time of a call. The headers are encoded as literals, so they do not change the connection's
-    HPACK table.
-    """
-
-    def encode(self, headers: Iterable[Any], huffman: bool = True) -> bytes:
-        """Encode headers. After a table resize, use the normal encoder, which announces the new size."""
-        known = None if self.header_table.resized else _KNOWN.get(tuple(headers))
-        return super().encode(headers, huffman) if known is None else known
-
-
-_KNOWN: Final = {
-    tuple(each): Encoder().encode([(name, value, True) for name, value in each]) for each in (HEAD, OK_TRAILERS)
-}
-
-
 def _receive_goaway(frame: GoAwayFrame) -> tuple[list[Any], list[Any]]:
     """Turn a received GOAWAY frame into a ``ConnectionTerminated`` event, and do nothing else.
 
@@ -163,7 +142,6 @@ def machine(options: Http2Options) -> H2Connection:
     for frame_type in FRAMES.values():
         connection._frame_dispatch_table.setdefault(frame_type, connection._receive_unknown_frame)
     connection._frame_dispatch_table[GoAwayFrame] = _receive_goaway
-    connection.encoder = StaticHeaderEncoder()
     # The setting only advertises the header size limit; the decoder enforces it.
     connection.decoder = CachingHeaderDecoder(config, options.headers_bytes_max)
     return connection
