@@ -157,7 +157,7 @@ def one_way(cipher: str, joined: bool, seconds: float) -> tuple[float, float]:
     receiver: Any = port._socket
     batches: list[Any] = []
     sender = DatagramSocket(bound_socket("udp:127.0.0.1:0"), reactor, batches.extend)
-    sender._segmented = sender._segmented and joined
+    sender._can_segment = sender._can_segment and joined
     session = KcpSession(7, options_of(chosen), cipher_for(chosen), os.urandom)
     place = ("127.0.0.1", port.getHost().port)
     chunk, given, sending, receiving = bytes(65_536), 0, 0.0, 0.0

@@ -76,53 +76,56 @@ class ProtocolDetector(SetupProtocol):
     def step(self) -> None:
         """Hand the connection over as soon as enough bytes have arrived to identify its protocol."""
         arrival = self.arrival
-        secure = arrival.secure
-        found = sniff.sniff(self.data, arrival.listener_context.sniffed(secure))
-        if found is None:
+        detected = sniff.sniff(self.data, arrival.listener_context.sniffed(arrival.secure))
+        if detected is None:
             return
-        handoff = arrival.listener_context.handoff
-        if handoff is not None:
-            hand_off = handoff.should_hand_off(found, self.data)
-            if hand_off is None:
-                return
-            if hand_off:
-                data, self.data = self.data, b""
-                arrival.arrived()
-                pass_on(self.transport, handoff.serve(arrival), data)
-                return
-        data, self.data = self.data, b""
-        if secure and not arrival.certificate and not arrival.channel:
-            arrival.certificate = common_name(self.transport)
-        row = ROWS.get(found)
-        if row is not None:
-            assert row.stream is not None
-            self._stream(row.stream(arrival.listener_context), data)
-        elif found == sniff.HTTP:
-            pass_on(self.transport, RequestHead(arrival), data)
-        elif found == PROXY:
-            assert arrival.listener_context.http is not None
-            arrival.arrived()
-            pass_on(self.transport, arrival.listener_context.http.serve(arrival), data)
-        elif found == GRPC:
-            assert arrival.listener_context.grpc is not None
-            arrival.listener_context.grpc.serve_connection(arrival, self.transport, data)
-        elif found == sniff.STUN:
-            pass_on(self.transport, StunStream(arrival), data)
-        elif found == sniff.TLS:
-            self._encrypted(data)
-        elif found == sniff.RELAY_TUNNEL:
-            assert arrival.listener_context.tunnel_handshake is not None
-            pass_on(self.transport, arrival.listener_context.tunnel_handshake(arrival), data)
-        elif found == sniff.RELAY_SECURE:
-            pass_on(
-                self.transport,
-                SecureHandshakeProtocol(arrival, arrival.listener_context.identity, ProtocolDetector),
-                data,
-            )
-        else:
-            self._unknown(data)
 
-    def _unknown(self, data: bytes) -> None:
+        handoff = arrival.listener_context.handoff
+        should_hand_off = handoff is not None and handoff.should_hand_off(detected, self.data)
+        if should_hand_off is None:
+            return  # More bytes are needed to decide.
+
+        data = self.data
+        self.data = b""
+        if handoff is not None and should_hand_off:
+            arrival.arrived()
+            pass_on(self.transport, handoff.serve(arrival), data)
+            return
+
+        if arrival.secure and not arrival.certificate and not arrival.channel:
+            arrival.certificate = common_name(self.transport)
+        self._dispatch(detected, data)
+
+    def _dispatch(self, detected: str, data: bytes) -> None:
+        """Pass the connection and its first bytes to the handler of the ``detected`` protocol."""
+        arrival = self.arrival
+        context = arrival.listener_context
+        spec = ROWS.get(detected)
+        if spec is not None:
+            assert spec.stream is not None
+            self._serve_dialect(spec.stream(context), data)
+        elif detected == sniff.HTTP:
+            pass_on(self.transport, RequestHead(arrival), data)
+        elif detected == PROXY:
+            assert context.http is not None
+            arrival.arrived()
+            pass_on(self.transport, context.http.serve(arrival), data)
+        elif detected == GRPC:
+            assert context.grpc is not None
+            context.grpc.serve_connection(arrival, self.transport, data)
+        elif detected == sniff.STUN:
+            pass_on(self.transport, StunStream(arrival), data)
+        elif detected == sniff.TLS:
+            self._start_tls(data)
+        elif detected == sniff.RELAY_TUNNEL:
+            assert context.tunnel_handshake is not None
+            pass_on(self.transport, context.tunnel_handshake(arrival), data)
+        elif detected == sniff.RELAY_SECURE:
+            pass_on(self.transport, SecureHandshakeProtocol(arrival, context.identity, ProtocolDetector), data)
+        else:
+            self._handle_unknown_protocol(data)
+
+    def _handle_unknown_protocol(self, data: bytes) -> None:
         """Handle first bytes that match none of the listener's protocols.
 
         gRPC and HTTP clients are sent an explanation before the connection is closed. If the bytes look like text typed
@@ -131,37 +134,38 @@ class ProtocolDetector(SetupProtocol):
         if data.startswith(GRPC_FIRST):
             pass_on(self.transport, GrpcDisabledProtocol(self.arrival), data)
             return
-        answer = http_redirect_or_error(self.arrival, data)
-        if answer:
-            self.transport.write(answer)
-        elif (
-            not self.arrival.help_sent
-            and self.arrival.listener_context.detectable
-            and (answer := help_for(self.arrival, data))
-        ):
-            self.arrival.help_sent = True
-            self.transport.write(answer)
-            return
+
+        http_response = http_redirect_or_error(self.arrival, data)
+        if http_response:
+            self.transport.write(http_response)
+        elif not self.arrival.help_sent and self.arrival.listener_context.detectable:
+            help_line = help_for(self.arrival, data)
+            if help_line:
+                self.arrival.help_sent = True
+                self.transport.write(help_line)
+                return
         self.drop()
 
-    def _stream(self, dialect: BoundedDialect, data: bytes) -> None:
+    def _serve_dialect(self, dialect: BoundedDialect, data: bytes) -> None:
         arrival = self.arrival
         arrival.arrived()
         peer = Peer(arrival, self.transport, arrival.label, dialect)
         if dialect.encoding == BINARY_STREAM:
             # Out-of-band messages use the binary encoding.
             peer.loose, peer.apart = getattr(self.transport, "carries_apart", (None, 0))
-        kind: Any = StreamProtocol if peer.machine is None else DialectStreamProtocol
+
+        protocol_class: Any = StreamProtocol if peer.machine is None else DialectStreamProtocol
         if dialect.name == "mqtt":
             from relay.protocols.mqtt_stream import MqttStreamProtocol  # loads the MQTT adapter
 
-            kind = MqttStreamProtocol
+            protocol_class = MqttStreamProtocol
+
         if peer.machine is not None and hasattr(self.transport, "setTcpKeepAlive"):
             # Clients of other protocols may stay silent forever. TCP keepalive eventually detects dead ones.
             self.transport.setTcpKeepAlive(True)
-        pass_on(self.transport, kind(arrival.listener_context, peer, dialect), data)
+        pass_on(self.transport, protocol_class(arrival.listener_context, peer, dialect), data)
 
-    def _encrypted(self, data: bytes) -> None:
+    def _start_tls(self, data: bytes) -> None:
         tls = self.arrival.listener_context.tls
         assert tls is not None
         self.arrival.secure = True
@@ -180,19 +184,23 @@ class ProtocolDetectorFactory:
     def __init__(self, listener_context: ListenerContext) -> None:
         self.listener_context = listener_context
         self.accepting = True
-        self._pace: TokenBucket | None = None
+        self._accept_bucket: TokenBucket | None = None
 
     def repace(self) -> None:
         """Apply the configured limit on new connections per second. A full second's allowance may be used at once."""
         rate = self.listener_context.limits.accepts_per_s_max / self.listener_context.process_count
-        self._pace = TokenBucket(rate, rate, self.listener_context.clock.seconds())
+        self._accept_bucket = TokenBucket(rate, rate, self.listener_context.clock.seconds())
 
     def admits(self, host: str) -> bool:
         """Return whether ``host`` may open another connection, logging the reason if not."""
         refusal = self.refusal(host)
-        if refusal is not None and refusal[1]:
-            self.listener_context.report(refusal[1], host, refusal[1])
-        return refusal is None
+        if refusal is None:
+            return True
+
+        _, text = refusal
+        if text:
+            self.listener_context.report(text, host, text)
+        return False
 
     def refusal(self, host: str) -> tuple[int, str] | None:
         """Return the close reason and message if ``host`` may not connect, or None if it may.
@@ -207,13 +215,15 @@ class ProtocolDetectorFactory:
             return kinds.LIMIT, FULL
         if not listener_context.has_proxy(host) and listener_context.is_at_address_limit(host):
             return kinds.LIMIT, ADDRESS_LIMIT_REACHED
-        if self._pace is None:
+
+        if self._accept_bucket is None:
             self.repace()
-        assert self._pace is not None
+        assert self._accept_bucket is not None
         now = listener_context.clock.seconds()
-        if self._pace.take(0, now) > 0:
+        if self._accept_bucket.take(0, now) > 0:
             return kinds.RATE, "too many new connections in a second (limits.accepts_per_s_max)"
-        self._pace.take(1, now)
+        self._accept_bucket.take(1, now)
+
         try:
             reason = listener_context.gate.admit(host, listener_context.name)
         except Exception:  # noqa: BLE001 - a bug in relay or a plugin must not reach the reactor
@@ -233,23 +243,22 @@ class ProtocolDetectorFactory:
             listener_context.refused += 1
             if text:
                 listener_context.report(text, host, text)
-            if (
-                text not in EXPLAINED
-                or listener_context.rejections_open >= REJECTIONS_MAX
-                or listener_context.listener.transport != "stream"
-            ):
-                return None
-            return RejectionProtocol(
-                PendingConnection(listener_context, addr, host, unix=isinstance(addr, UNIXAddress)), reason, text
+            can_explain = (
+                text in EXPLAINED
+                and listener_context.rejections_open < REJECTIONS_MAX
+                and listener_context.listener.transport == "stream"
             )
+            if not can_explain:
+                return None
+            arrival = PendingConnection(listener_context, addr, host, unix=isinstance(addr, UNIXAddress))
+            return RejectionProtocol(arrival, reason, text)
+
         # A proxy's connection is not counted by address until its header names the client.
         listener_context.arrive("" if listener_context.has_proxy(host) else host)
         arrival = PendingConnection(listener_context, addr, host, unix=isinstance(addr, UNIXAddress))
-        return (
-            ProxyHeader(arrival, ProtocolDetector)
-            if listener_context.listener.proxy_protocol
-            else ProtocolDetector(arrival)
-        )
+        if listener_context.listener.proxy_protocol:
+            return ProxyHeader(arrival, ProtocolDetector)
+        return ProtocolDetector(arrival)
 
     def doStart(self) -> None:
         """Do nothing when a port starts listening."""

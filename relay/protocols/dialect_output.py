@@ -78,7 +78,8 @@ class StreamOutput:
 
     def answered(self, answer: object) -> bool:
         """Deliver the client's response to a challenge. Return False if no challenge is pending."""
-        pending, self._pending_challenge = self._pending_challenge, None
+        pending = self._pending_challenge
+        self._pending_challenge = None
         if pending is None or pending.called:
             return False
         pending.callback(answer)
@@ -95,15 +96,17 @@ class StreamOutput:
             else:
                 self._write_direct(frame)
             return
-        number = self._ready.get(shared.name)
+
+        frame_variant = self._ready.get(shared.name)
         if self.gate is not None and shared.message.kind == GOODBYE:
             self.gate = None  # the client will request the delayed output again
+
         self._paced = flags & AHEAD
         try:
-            if number is None:
+            if frame_variant is None:
                 self.machine.send(shared, key, flags)
             else:
-                frame = shared.frames[number] = self.framed(shared.frame(number))
+                frame = shared.frames[frame_variant] = self.framed(shared.frame(frame_variant))
                 self.outbox.send(frame, key, flags | LOSSY)
         except Exception:  # noqa: BLE001 - a bug in one dialect must not affect other subscribers
             log.failure(
@@ -136,6 +139,7 @@ class StreamOutput:
         flags |= self._paced
         if self.gate is not None and self.gate.holds(head, body, key, flags):
             return
+
         outbox = self.outbox
         if len(body) <= COPIED_BYTES_MAX or outbox.paused:
             if self._write_direct is None or outbox.paused:

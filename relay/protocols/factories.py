@@ -44,11 +44,11 @@ class StreamFactory(ServerFactory):
 
     def startFactory(self) -> None:
         """Raise ``ConfigError`` if the listener does not exist or has another transport."""
-        _find(self._service, self._name, "stream")
+        _require_listener(self._service, self._name, "stream")
 
     def buildProtocol(self, addr: IAddress | None) -> Any:
         """Return the protocol for a new connection. If the node rejects the connection, that protocol closes it."""
-        listener = _current(self._service, self._name, "stream")
+        listener = _find_listener(self._service, self._name, "stream")
         protocol: IProtocol | None = None if listener is None else listener.factory.buildProtocol(addr)
         return _Rejected() if protocol is None else protocol
 
@@ -85,14 +85,14 @@ class ListenerDatagramProtocol(DatagramProtocol):
 
     def startProtocol(self) -> None:
         """Start serving. Raises ``ConfigError`` if the listener does not exist or has another transport."""
-        self._serve(_find(self._service, self._name, self.transport_name))
+        self._serve(_require_listener(self._service, self._name, self.transport_name))
 
     def datagramReceived(self, datagram: bytes, addr: Address) -> None:
         """Pass a datagram to the connection that it belongs to."""
         assert self._listener is not None
         if not self._listener.running:
             # A reload or the admin API may have replaced the listener.
-            current = _current(self._service, self._name, self.transport_name)
+            current = _find_listener(self._service, self._name, self.transport_name)
             if current is not None and current is not self._listener:
                 self.stopProtocol()
                 self._serve(current)
@@ -101,7 +101,8 @@ class ListenerDatagramProtocol(DatagramProtocol):
 
     def stopProtocol(self) -> None:
         """Stop serving. Connections that are still open are closed later, when their heartbeats time out."""
-        port, self._port = self._port, None
+        port = self._port
+        self._port = None
         if port is not None:
             port.socket_lost()
 
@@ -156,17 +157,17 @@ class _TransportSocket:
         pass
 
 
-def _find(service: ListenerSource, name: str, transport: str) -> ListenerService:
-    found = service.listener(name)
-    configured = found.listener_context.listener.transport
+def _require_listener(service: ListenerSource, name: str, transport: str) -> ListenerService:
+    listener = service.listener(name)
+    configured = listener.listener_context.listener.transport
     if configured != transport:
         raise ConfigError(f"listener {name} has transport: {configured}, but this port needs transport: {transport}")
-    return found
+    return listener
 
 
-def _current(service: ListenerSource, name: str, transport: str) -> ListenerService | None:
+def _find_listener(service: ListenerSource, name: str, transport: str) -> ListenerService | None:
     """Return the listener, or None if a reload or the admin API has removed it since the port was opened."""
     try:
-        return _find(service, name, transport)
+        return _require_listener(service, name, transport)
     except ConfigError:
         return None

@@ -35,7 +35,7 @@ if TYPE_CHECKING:
 log = Logger()
 
 LABEL: Final = "grpc"
-API_KEY: Final = "relay_"
+API_KEY_PREFIX: Final = "relay_"
 """The prefix of admin API keys, which are not client credentials."""
 
 
@@ -91,39 +91,39 @@ class PendingGrpcConnection(SetupProtocol):
 class GrpcServer:
     """Serves gRPC on one listener.
 
-    ``answers`` is a function that returns a Deferred for the table of gRPC methods. The table is built on first use, so
-    the first client may have to wait.
+    ``load_methods`` returns a Deferred for the table of gRPC methods. The table is built on first use, so the first
+    client may have to wait.
     """
 
-    def __init__(self, listener_context: ListenerContext, answers: Callable[[], Deferred[GrpcMethods]]) -> None:
+    def __init__(self, listener_context: ListenerContext, load_methods: Callable[[], Deferred[GrpcMethods]]) -> None:
         self._listener_context = listener_context
-        self._answers = answers
-        self._open: set[Http2Connection] = set()
+        self._load_methods = load_methods
+        self._connections: set[Http2Connection] = set()
 
     def serve_connection(self, arrival: PendingConnection, transport: Any, data: bytes) -> None:
         """Serve a connection whose first bytes are ``data``."""
-        waiting = PendingGrpcConnection(arrival)
-        pass_on(transport, waiting, data)
+        pending = PendingGrpcConnection(arrival)
+        pass_on(transport, pending, data)
         transport.pauseProducing()
 
-        def ready(answers: GrpcMethods) -> None:
-            if waiting.transport is not None and not waiting.closing:
+        def ready(methods: GrpcMethods) -> None:
+            if pending.transport is not None and not pending.closing:
                 arrival.arrived()
                 transport.resumeProducing()
-                pass_on(transport, self._serve(arrival, answers), waiting.data)
+                pass_on(transport, self._build_connection(arrival, methods), pending.data)
 
         def failed(failure: Failure) -> None:
             log.failure("gRPC cannot be served", failure)
             transport.abortConnection()
 
-        self._answers().addCallback(ready).addErrback(failed)
+        self._load_methods().addCallback(ready).addErrback(failed)
 
     def stop(self) -> None:
         """Reject new calls, and close each connection when its current calls have finished."""
-        for connection in list(self._open):
+        for connection in list(self._connections):
             connection.close_gracefully()
 
-    def _serve(self, arrival: PendingConnection, answers: GrpcMethods) -> Http2Connection:
+    def _build_connection(self, arrival: PendingConnection, methods: GrpcMethods) -> Http2Connection:
         """Create the HTTP/2 protocol for a connection."""
         # Imported lazily: the default listeners offer gRPC, but many nodes never see a gRPC client.
         from relay.http2.connection import Http2Connection
@@ -137,38 +137,41 @@ class GrpcServer:
         client: HttpPeer = ListenerHttpPeer(
             arrival.remote, arrival.host, arrival.secure, listener_context.name, arrival.certificate, arrival=arrival
         )
-        answer = partial(self._answer, answers)
+        find_handler = partial(self._find_handler, methods)
 
         def lost() -> None:
-            self._open.discard(connection)
+            self._connections.discard(connection)
             listener_context.leave(arrival.host)
 
-        connection = Http2Connection(answer, client, options, listener_context.wheel, lost)
-        self._open.add(connection)
+        connection = Http2Connection(find_handler, client, options, listener_context.wheel, lost)
+        self._connections.add(connection)
         return connection
 
-    def _answer(self, answers: GrpcMethods, call: GrpcCall) -> Any:
+    def _find_handler(self, methods: GrpcMethods, call: GrpcCall) -> Any:
         """Check the client's address and return the handler for ``call``."""
-        listener_context, request = self._listener_context, call.request
+        listener_context = self._listener_context
+        request = call.request
         address = request.caller.address
         if address != request.client.host and listener_context.gate.admit(address, listener_context.name):
             text = "this address may not connect (allow and deny of the listener)"
             raise status.GrpcError(status.PERMISSION_DENIED, text)
-        if request.path == answers.session:
-            return self._session(call, request)
-        return answers.find(call, listener_context.listener.grpc.api)
 
-    def _session(self, call: GrpcCall, request: Request) -> GrpcSession:
+        if request.path == methods.session:
+            return self._create_session(call, request)
+        return methods.find(call, listener_context.listener.grpc.api)
+
+    def _create_session(self, call: GrpcCall, request: Request) -> GrpcSession:
         """Create a session, which counts as a connection of the listener until it closes."""
         from relay.dialects.relay_grpc import GrpcFrames
 
-        listener_context, client = self._listener_context, request.client
+        listener_context = self._listener_context
+        client = request.client
         host = request.caller.address
-        if listener_context.open >= listener_context.limits.connections_max or listener_context.is_at_address_limit(
-            host
-        ):
+        is_full = listener_context.open >= listener_context.limits.connections_max
+        if is_full or listener_context.is_at_address_limit(host):
             text = "too many connections (limits.connections_max, limits.connections_per_address_max)"
             raise status.GrpcError(status.RESOURCE_EXHAUSTED, text)
+
         arrival = PendingConnection(
             listener_context, client.address, host, secure=client.secure, certificate=client.certificate
         )
@@ -176,10 +179,18 @@ class GrpcServer:
         listener_context.arrive(host)
         call.long_lived = True
         call.within(None)
+
         dialect = GrpcFrames()
-        scheme, _, token = (request.get(b"authorization") or b"").decode("latin-1").partition(" ")
-        token = token.strip() if scheme.lower() == "bearer" and not token.startswith(API_KEY) else ""
-        return GrpcSession(listener_context, Peer(arrival, call, LABEL, dialect), dialect, token)
+        return GrpcSession(listener_context, Peer(arrival, call, LABEL, dialect), dialect, _client_token(request))
+
+
+def _client_token(request: Request) -> str:
+    """Return the request's bearer token, or "" if it has none or the token is an admin API key."""
+    authorization = request.get(b"authorization") or b""
+    scheme, _, token = authorization.decode("latin-1").partition(" ")
+    if scheme.lower() != "bearer" or token.startswith(API_KEY_PREFIX):
+        return ""
+    return token.strip()
 
 
 def with_token(hello: Message, token: str) -> Message:
@@ -193,5 +204,6 @@ def with_token(hello: Message, token: str) -> Message:
         return hello
     if hello.codec not in (kinds.RAW, kinds.JSON) or not {"token", "password"}.isdisjoint(fields):
         return hello
+
     fields["token"] = msgspec.Raw(msgspec.json.encode(token))
     return msgspec.structs.replace(hello, body=msgspec.json.encode(fields), codec=kinds.JSON)

@@ -19,8 +19,9 @@ NOT_INSTALLED: Final = ", and install relay's grpc extra on the node"
 PREFACE_BYTES: Final = 24
 READ_BYTES_MAX: Final = 65_536
 """The connection is closed if the client sends this many bytes without starting a call."""
-HEADERS, SETTINGS = 1, 4
-ENDS: Final = 0x5
+HEADERS = 1
+SETTINGS = 4
+END_FLAGS: Final = 0x5
 """The flags END_STREAM and END_HEADERS."""
 FRAME: Final = Struct(">BHBBI")
 """An HTTP/2 frame header: a three-byte length, the type, the flags and the stream ID."""
@@ -29,7 +30,7 @@ STATUS_200: Final = b"\x88"
 UNIMPLEMENTED: Final = b"12"
 
 
-def _literal(name: bytes, value: bytes) -> bytes:
+def _encode_literal_header(name: bytes, value: bytes) -> bytes:
     """Encode a literal header without indexing (RFC 7541 section 6.2.2)."""
     assert max(len(name), len(value)) < 127
     return b"\0%c%b%c%b" % (len(name), name, len(value), value)
@@ -51,21 +52,22 @@ class GrpcDisabledProtocol(SetupProtocol):
 
     def step(self) -> None:
         """Respond once a HEADERS frame has arrived."""
-        data, at = self.data, PREFACE_BYTES
-        while at + FRAME_BYTES <= len(data):
-            high, size, kind, _, stream = FRAME.unpack_from(data, at)
-            if kind == HEADERS:
-                self._answer(stream)
+        data = self.data
+        offset = PREFACE_BYTES
+        while offset + FRAME_BYTES <= len(data):
+            length_high, length_low, frame_type, _, stream = FRAME.unpack_from(data, offset)
+            if frame_type == HEADERS:
+                self._reject_call(stream)
                 return
-            at += FRAME_BYTES + (high << 16 | size)
+            offset += FRAME_BYTES + (length_high << 16 | length_low)
         if len(data) > READ_BYTES_MAX:
             self.drop()
 
-    def _answer(self, stream: int) -> None:
+    def _reject_call(self, stream: int) -> None:
         fields = {b"content-type": b"application/grpc", b"grpc-status": UNIMPLEMENTED}
         fields[b"grpc-message"] = unavailable_reason(self.arrival).encode()
-        head = STATUS_200 + b"".join(_literal(*each) for each in fields.items())
-        self.transport.write(frame(HEADERS, ENDS, stream, head))
+        head = STATUS_200 + b"".join(_encode_literal_header(name, value) for name, value in fields.items())
+        self.transport.write(frame(HEADERS, END_FLAGS, stream, head))
         self.drop()
 
 

@@ -18,7 +18,7 @@ import stat
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Final
 
 from twisted.application.service import Service
 from twisted.internet.address import IPv4Address, IPv6Address
@@ -47,6 +47,7 @@ from relay.protocols.systemd import SystemdEndpoint
 from relay.protocols.tls import TlsContexts, context_of
 from relay.protocols.websocket import WebSocketAcceptor
 from relay.util.addresses import AddressCounter
+from relay.util.reactor_interface import IReactor
 from relay.util.timer_wheel import TimerWheel
 
 if TYPE_CHECKING:
@@ -64,13 +65,13 @@ FIXED: Final = ("address", "transport", "backlog", "reuse_port", "proxy_protocol
 def endpoint_words(address: str) -> list[str]:
     """Split an endpoint string at unescaped colons, leaving the backslash escapes in place."""
     words = [""]
-    quoted = False
-    for letter in address:
-        if letter == ":" and not quoted:
+    is_escaped = False
+    for character in address:
+        if character == ":" and not is_escaped:
             words.append("")
         else:
-            words[-1] += letter
-        quoted = letter == "\\" and not quoted
+            words[-1] += character
+        is_escaped = character == "\\" and not is_escaped
     return words
 
 
@@ -111,13 +112,14 @@ def shared_socket(listener: Listener) -> socket.socket:
     """Create a listening TCP socket with SO_REUSEPORT. May raise ``ConfigError`` or ``OSError``."""
     words = endpoint_words(listener.address)
     options = dict(word.partition("=")[::2] for word in words[1:] if "=" in word)
-    plain = [word for word in words[1:] if "=" not in word]
-    if words[0] not in ("tcp", "tcp6") or len(plain) > 1:
+    positional = [word for word in words[1:] if "=" not in word]
+    if words[0] not in ("tcp", "tcp6") or len(positional) > 1:
         raise ConfigError(f"{listener.address}: reuse_port is for tcp and tcp6")
     try:
-        port = int(plain[0] if plain else options.get("port", ""))
+        port = int(positional[0] if positional else options.get("port", ""))
     except ValueError:
         raise ConfigError(f"{listener.address}: expected a port number") from None
+
     interface = options.get("interface", "").replace("\\", "")
     family = socket.AF_INET6 if words[0] == "tcp6" or ":" in interface else socket.AF_INET
     sock = socket.socket(family, socket.SOCK_STREAM)
@@ -138,8 +140,14 @@ def shared_socket(listener: Listener) -> socket.socket:
 def _unix_address(listener: Listener) -> tuple[str, int, int]:
     """Return the path, mode and backlog of a listener's Unix socket."""
     words = endpoint_words(endpoint_with_defaults(listener))
-    options = {name: value.replace("\\", "") for name, _, value in (word.partition("=") for word in words[1:]) if value}
-    return options.get("address") or words[1].replace("\\", ""), int(options["mode"], 8), int(options["backlog"])
+    options = {}
+    for word in words[1:]:
+        name, _, value = word.partition("=")
+        if value:
+            options[name] = value.replace("\\", "")
+
+    path = options.get("address") or words[1].replace("\\", "")
+    return path, int(options["mode"], 8), int(options["backlog"])
 
 
 def unix_socket(listener: Listener) -> socket.socket:
@@ -173,7 +181,7 @@ class ListenerService(Service):
     def __init__(
         self,
         listener: Listener,
-        reactor: Any,
+        reactor: IReactor,
         gate: IAdmission,
         flusher: Flusher,
         wheel: TimerWheel,
@@ -211,6 +219,7 @@ class ListenerService(Service):
         self.factory = ProtocolDetectorFactory(self.listener_context)
         # An application may open its port before the node has started.
         self.factory.accepting = listener.address != EXTERNAL
+
         self.contexts: TlsContexts | None = None
         if listener.tls is not None:
             if listener.transport == "quic":
@@ -221,7 +230,8 @@ class ListenerService(Service):
                 load = partial(context_of, protocols=listener.protocols)
                 self.contexts = TlsContexts(listener.tls, reactor, load)
                 self.listener_context.tls = TLSMemoryBIOFactory(self.contexts, False, self.factory, reactor)
-        self.listener_context.plain = _plain(listener)
+        self.listener_context.plain = _allows_unencrypted(listener)
+
         if "websocket" in listener.protocols:
             self.listener_context.websockets = WebSocketAcceptor(self.listener_context)
         if "http" in listener.protocols:
@@ -255,7 +265,8 @@ class ListenerService(Service):
         self.factory.accepting = False
         if self.contexts is not None:
             self.contexts.stop()
-        port, self._port = self._port, None
+        port = self._port
+        self._port = None
         if port is None:
             return succeed(None)
         return maybeDeferred(port.stopListening).addCallback(lambda _: None)
@@ -290,18 +301,20 @@ class ListenerService(Service):
             return False
         if (listener.tls is None) != (old.tls is None) or listener.protocols != old.protocols:
             return False
-        routes = ("page", "demo", "console", "openapi", "metrics", "metrics_networks", "api", "events", "files")
-        if any(getattr(listener.http, name) != getattr(old.http, name) for name in routes):
+        route_settings = ("page", "demo", "console", "openapi", "metrics", "metrics_networks", "api", "events", "files")
+        if any(getattr(listener.http, name) != getattr(old.http, name) for name in route_settings):
             return False  # the routes must be rebuilt
         if listener_context.http is not None and listener.websocket.path != old.websocket.path:
             return False  # the path is embedded in relay.js
+
         if self.contexts is not None and listener.tls is not None and listener.tls != old.tls:
             self.contexts.configure(listener.tls)
         listener_context.use(listener)
-        listener_context.plain = _plain(listener)
+        listener_context.plain = _allows_unencrypted(listener)
         listener_context.limits = limits
         listener_context.timing = timing
         listener_context.slow = slow
+
         self.factory.repace()
         if listener_context.websockets is not None:
             listener_context.websockets.configure()
@@ -314,12 +327,12 @@ class ListenerService(Service):
     def privilegedStartService(self) -> None:
         """Start listening while privileged ports can still be bound. May raise ``ConfigError``."""
         super().privilegedStartService()  # type: ignore[no-untyped-call]  # Service has no types
-        self._begin()
+        self._ensure_listening()
 
     def startService(self) -> None:
         """Start listening, unless ``privilegedStartService`` has already done so. May raise ``ConfigError``."""
         super().startService()  # type: ignore[no-untyped-call]  # Service has no types
-        self._begin()
+        self._ensure_listening()
 
     def stopService(self) -> Deferred[None]:
         """Stop accepting connections. The core closes the existing ones."""
@@ -328,7 +341,7 @@ class ListenerService(Service):
 
     # --- inside -----------------------------------------------------------------------------------------------------
 
-    def _begin(self) -> None:
+    def _ensure_listening(self) -> None:
         if self._port is not None:
             return
         if self.listener_context.listener.address == EXTERNAL:
@@ -336,6 +349,7 @@ class ListenerService(Service):
             if self.contexts is not None and self.running:
                 self.contexts.start()
             return
+
         self.factory.accepting = True
         failures: list[Failure] = []
         self.listen().addErrback(failures.append)
@@ -351,10 +365,9 @@ class ListenerService(Service):
             from relay.protocols.kcp.endpoint import KcpEndpoint
 
             assert listener.kcp is not None
-            datagrams: IStreamServerEndpoint = KcpEndpoint(
+            return KcpEndpoint(
                 self._reactor, listener.kcp, listener.address, listener.reuse_port, inherited and inherited.dup()
             )
-            return datagrams
         if listener.transport == "udp":
             foreign_endpoint = self._udp_endpoint(listener, inherited)
             if foreign_endpoint is not None:
@@ -381,6 +394,9 @@ class ListenerService(Service):
                 inherited and inherited.dup(),
                 listener.protocols,
             )
+        return self._stream_endpoint(listener, inherited)
+
+    def _stream_endpoint(self, listener: Listener, inherited: socket.socket | None) -> IStreamServerEndpoint:
         if inherited is not None:
             adopted = AdoptedStreamServerEndpoint(self._reactor, inherited.fileno(), inherited.family)
             return SystemdEndpoint(self._reactor, adopted)
@@ -394,6 +410,7 @@ class ListenerService(Service):
                 return endpoint
             finally:
                 sock.close()
+
         words = endpoint_words(listener.address)
         if words[0] == "unixpacket":
             from relay.protocols.unix_packet import UnixPacketEndpoint
@@ -403,11 +420,14 @@ class ListenerService(Service):
             return UnixPacketEndpoint(self._reactor, path, mode, backlog)
         if words[0] == "unix" and len(words) > 1:
             remove_stale(words[1].removeprefix("address=").replace("\\", ""))
-        found: IStreamServerEndpoint = serverFromString(self._reactor, endpoint_with_defaults(listener))
-        return SystemdEndpoint(self._reactor, found) if isinstance(found, AdoptedStreamServerEndpoint) else found
+
+        parsed: IStreamServerEndpoint = serverFromString(self._reactor, endpoint_with_defaults(listener))
+        if isinstance(parsed, AdoptedStreamServerEndpoint):
+            return SystemdEndpoint(self._reactor, parsed)
+        return parsed
 
 
-def _plain(listener: Listener) -> bool:
+def _allows_unencrypted(listener: Listener) -> bool:
     """Return whether a listener with TLS or the secure channel also accepts unencrypted connections."""
     section = listener.tls or listener.secure
     return section is not None and section.plain

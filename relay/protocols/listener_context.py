@@ -185,7 +185,7 @@ class ListenerContext:
     on_dropped: Callable[..., None] | None = None
     locality: ClientAddressResolver = attrs.field(init=False)
     _log_throttle: LogThrottle = attrs.field(init=False)
-    _warned: LogThrottle = attrs.field(init=False)
+    _warning_throttle: LogThrottle = attrs.field(init=False)
     detectable: tuple[str, ...] = attrs.field(init=False)
     quiet: bool = attrs.field(init=False)
     """Whether protocol detection is skipped.
@@ -196,19 +196,20 @@ class ListenerContext:
 
     def __attrs_post_init__(self) -> None:
         self._log_throttle = LogThrottle(self.clock)
-        self._warned = LogThrottle(self.clock, 60.0)
+        self._warning_throttle = LogThrottle(self.clock, 60.0)
         self.use(self.listener)
 
     def use(self, listener: Listener) -> None:
         """Apply ``listener`` to future connections."""
         self.listener = listener
-        rows = registry.on_streams(listener.protocols)
-        names = tuple(row.name for row in rows if row.first != registry.ANY)
+        specs = registry.on_streams(listener.protocols)
+        names = tuple(spec.name for spec in specs if spec.first != registry.ANY)
         if not set(listener.protocols).isdisjoint((*registry.TRANSPORTS, registry.ADMIN)):
             names += (sniff.HTTP,)
-        names += tuple(each for each in (registry.GRPC, registry.PROXY) if each in listener.protocols)
-        self.detectable = (*names, *(row.name for row in rows if row.first == registry.ANY))
-        self.quiet = not names and all(row.quiet for row in rows)
+        names += tuple(name for name in (registry.GRPC, registry.PROXY) if name in listener.protocols)
+
+        self.detectable = (*names, *(spec.name for spec in specs if spec.first == registry.ANY))
+        self.quiet = not names and all(spec.quiet for spec in specs)
         if listener.transport == "stun":
             self.detectable = (sniff.STUN,)
         self.locality = ClientAddressResolver(listener.proxies, listener.websocket.origins)
@@ -238,23 +239,25 @@ class ListenerContext:
 
     def report(self, cause: str, host: str, text: str) -> None:
         """Log why ``host`` was rejected, at most once a second for each ``cause``."""
-        others = self._log_throttle.check(cause)
-        if others is not None:
+        suppressed = self._log_throttle.check(cause)
+        if suppressed is not None:
             log.warn(
                 "refused a connection from {host} on {listener}: {sentence}{others}",
                 host=host or "local",
                 listener=self.name,
                 sentence=text,
-                others=and_others(others),
+                others=and_others(suppressed),
             )
 
     def warn(self, cause: str, sentence: str) -> None:
         """Log a warning about a client's behaviour, at most once a minute for each ``cause``."""
         if self.on_dropped is not None:
             self.on_dropped("protocol", sentence, self.name, logged=True)
-        others = self._warned.check(cause)
-        if others is not None:
-            log.warn("{listener}: {sentence}{others}", listener=self.name, sentence=sentence, others=and_others(others))
+        suppressed = self._warning_throttle.check(cause)
+        if suppressed is not None:
+            log.warn(
+                "{listener}: {sentence}{others}", listener=self.name, sentence=sentence, others=and_others(suppressed)
+            )
 
     def rejected(self, error: RelayError, kind: int, name: str, identity: Any, address: str) -> None:
         """Record a message that a protocol adapter rejected or dropped. ``identity`` is None before the login."""
@@ -271,11 +274,14 @@ class ListenerContext:
 
         ``secure`` is true if the connection is already encrypted.
         """
-        outer = sniff.TLS if self.tls is not None else sniff.RELAY_SECURE if self.identity else ""
-        inner = self.detectable if self.tunnel_handshake is None else (*self.detectable, sniff.RELAY_TUNNEL)
-        if not outer or secure:
-            return inner
-        return (outer, *inner) if self.plain else (outer,)
+        protocols = self.detectable
+        if self.tunnel_handshake is not None:
+            protocols += (sniff.RELAY_TUNNEL,)
+        if secure or (self.tls is None and not self.identity):
+            return protocols
+
+        encryption = sniff.TLS if self.tls is not None else sniff.RELAY_SECURE
+        return (encryption, *protocols) if self.plain else (encryption,)
 
 
 @attrs.define(eq=False)
@@ -312,23 +318,23 @@ class PendingConnection:
         Return whether that client is admitted.
         """
         listener_context = self.listener_context
-        admitted = not listener_context.is_at_address_limit(host) and not listener_context.gate.admit(
+        is_rejected = listener_context.is_at_address_limit(host) or listener_context.gate.admit(
             host, listener_context.name
         )
         listener_context.leave("")
         listener_context.arrive(host)
         self.host = host
-        return admitted
+        return not is_rejected
 
     def expect(self, transport: StreamTransport) -> None:
         """Start the handshake timeout, which aborts ``transport`` when it expires."""
         listener_context = self.listener_context
 
-        def too_late() -> None:
+        def on_timeout() -> None:
             listener_context.expired += 1
             transport.abortConnection()
 
-        self.deadline = listener_context.wheel.after(listener_context.timing.handshake_timeout_s, too_late)
+        self.deadline = listener_context.wheel.after(listener_context.timing.handshake_timeout_s, on_timeout)
 
     def arrived(self) -> None:
         """Cancel the handshake timeout, because the connection has been handed over or closed."""
@@ -344,7 +350,9 @@ class PendingConnection:
         transport = self.listener_context.listener.transport
         if transport != "stream":
             return transport
-        return "tls" if self.secure else "unix" if self.unix else "tcp"
+        if self.secure:
+            return "tls"
+        return "unix" if self.unix else "tcp"
 
 
 @implementer(IProtocol)

@@ -44,31 +44,34 @@ class MqttStreamProtocol(DialectStreamProtocol):
     def dataReceived(self, data: bytes) -> None:
         # The fast path starts at a packet boundary, so first complete the packet that the last read ended in.
         while 0 < self._missing < len(data):
-            rest, data = data[: self._missing], data[self._missing :]
-            self._receive_in_python(rest)
+            packet_end = data[: self._missing]
+            data = data[self._missing :]
+            self._receive_in_python(packet_end)
+
         if self._size_max and self.connection is not None:
             try:
-                at = extension.run_mqtt(self._fast_path, self.connection, data, self._size_max)
+                consumed = extension.run_mqtt(self._fast_path, self.connection, data, self._size_max)
             except Exception:  # noqa: BLE001 - a bug must not reach the reactor
                 self.broken()
                 return
-            if at == len(data):
+            if consumed == len(data):
                 return
-            data = data[at:]
+            data = data[consumed:]
         self._receive_in_python(data)
 
     def _receive_in_python(self, data: bytes) -> None:
         super().dataReceived(data)
-        usable, framer = self._fast_path is not None and not self.peer.ended, self._framer
-        self._missing = framer.missing if usable and framer.pieces else 0
-        self._size_max = self.dialect.frame_bytes_max if usable and not framer.pieces else 0
+        can_use_fast_path = self._fast_path is not None and not self.peer.ended
+        framer = self._framer
+        self._missing = framer.missing if can_use_fast_path and framer.pieces else 0
+        self._size_max = self.dialect.frame_bytes_max if can_use_fast_path and not framer.pieces else 0
 
 
 if extension.prepare_mqtt is not None:
     extension.prepare_mqtt(
         {
-            each.__name__: each
-            for each in (
+            cls.__name__: cls
+            for cls in (
                 StreamOutput,
                 MqttProtocol,
                 InboundPublishes,

@@ -113,15 +113,17 @@ class Peer(BufferedPeer):
         self.ended = ""
         self.fresh = False
         self._orderly = False
+
         slow = listener_context.listener.slow or listener_context.slow
         # Skip the outbox's batching if the transport coalesces writes, unless they are compressed or encrypted.
         direct_writes = write is None and transport not in SECURE and getattr(io, "joins_writes", False)
-        box = WriteThroughOutbox if direct_writes else Outbox
+        outbox_class = WriteThroughOutbox if direct_writes else Outbox
         if transport in SECURE and self.machine is not None and self.machine.aligned_records:
-            box = AlignedOutbox
-        self.outbox = box(listener_context.flusher, write or io.write, slow, self._overflow)
+            outbox_class = AlignedOutbox
+        self.outbox = outbox_class(listener_context.flusher, write or io.write, slow, self._overflow)
         # A wrapper method here would add a sixth to the cost of each delivery.
         self.send: Callable[..., None] = self.outbox.send
+
         self._output: StreamOutput | None = None
         if self.machine is not None:
             self._output = self.machine.line = self.build_output(self.machine, write is not None)
@@ -129,6 +131,7 @@ class Peer(BufferedPeer):
             self._output.address = arrival.host
             if arrival.certificate:
                 self.machine.certificate = arrival.certificate
+
         self._listener_context = listener_context
         self._io: StreamTransport | None = io
         self._pauses = NOT_PAUSED
@@ -150,11 +153,11 @@ class Peer(BufferedPeer):
         output = self._output
         if output is None:
             return self.outbox.queued_bytes
-        return (
-            self.outbox.queued_bytes
-            + output.machine.own_queue_bytes
-            + (0 if output.gate is None else output.gate.bytes)
-        )
+
+        total = self.outbox.queued_bytes + output.machine.own_queue_bytes
+        if output.gate is not None:
+            total += output.gate.bytes
+        return total
 
     def unsent(self) -> int:
         """Return how many of the session's frames are known never to have reached the transport.
@@ -165,7 +168,7 @@ class Peer(BufferedPeer):
         return self.outbox.unsent() if self.machine is None else 0
 
     def hung_up(self) -> bool:
-        """Return whether the client is known to have closed the connection, even if some of its data is still unread."""
+        """Return whether the client is known to have closed the connection, even if some of its data is unread."""
         return has_hung_up(self._io)
 
     def watch(self, overflowed: Callable[[], None], skip_frame: Callable[[int], Frame]) -> None:
@@ -233,6 +236,7 @@ class Peer(BufferedPeer):
         io = self._io
         if io is None or self.ended:
             return
+
         self.ended = reason
         self._orderly = orderly
         if last:
@@ -243,11 +247,12 @@ class Peer(BufferedPeer):
             # The client's close can only be detected while reading.
             self._pauses = NOT_PAUSED
             io.resumeProducing()
+
         listener_context = self._listener_context
         self._deadline = listener_context.wheel.after(listener_context.timing.close_timeout_s, io.abortConnection)
-        lose_half = None if self.transport in SECURE else getattr(io, "loseWriteConnection", None)
-        if lose_half is not None:
-            lose_half()
+        half_close = None if self.transport in SECURE else getattr(io, "loseWriteConnection", None)
+        if half_close is not None:
+            half_close()
         else:
             io.loseConnection()
 
@@ -267,6 +272,7 @@ class Peer(BufferedPeer):
         if self._deadline is not None:
             self._deadline.cancel()
             self._deadline = None
+
         if self.ended:
             return self.ended, self._orderly
         return reason.getErrorMessage(), reason.check(ConnectionDone) is not None

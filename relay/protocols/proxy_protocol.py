@@ -65,58 +65,65 @@ def parse(data: bytes) -> ProxyInfo | None:
         RemoteProtocolError: If the header is invalid.
     """
     if data[:12] == V2_SIGNATURE[: len(data)]:
-        return _version_2(data)
+        return _parse_version_2(data)
     if data[:6] == V1_PREFIX[: len(data)]:
-        return _version_1(data)
+        return _parse_version_1(data)
     raise RemoteProtocolError("no PROXY header")
 
 
-def _version_1(data: bytes) -> ProxyInfo | None:
+def _parse_version_1(data: bytes) -> ProxyInfo | None:
     end = data.find(b"\r\n", 0, V1_BYTES_MAX)
     if end < 0:
         if len(data) >= V1_BYTES_MAX:
             raise RemoteProtocolError("a PROXY line that is too long")
         return None
+
     words = data[:end].split(b" ")
     if words[1] == b"UNKNOWN":
         return ProxyInfo(end + 2)
     if len(words) != 6 or words[1] not in (b"TCP4", b"TCP6") or b"%" in words[2]:
         raise RemoteProtocolError("a PROXY line that cannot be read")
-    address_of = ipaddress.IPv4Address if words[1] == b"TCP4" else ipaddress.IPv6Address
+
+    address_class = ipaddress.IPv4Address if words[1] == b"TCP4" else ipaddress.IPv6Address
     try:
-        source = address_of(words[2].decode("ascii"))
-        address_of(words[3].decode("ascii"))
-        port = _port(words[4])
-        _port(words[5])
+        source = address_class(words[2].decode("ascii"))
+        address_class(words[3].decode("ascii"))
+        port = _parse_port(words[4])
+        _parse_port(words[5])
     except ValueError:
         raise RemoteProtocolError("a PROXY line that cannot be read") from None
     return ProxyInfo(end + 2, str(source), port)
 
 
-def _port(word: bytes) -> int:
-    if not word.isdigit() or (word[:1] == b"0" and len(word) > 1) or len(word) > 5 or int(word) > 65_535:
+def _parse_port(word: bytes) -> int:
+    has_leading_zero = word[:1] == b"0" and len(word) > 1
+    if not word.isdigit() or has_leading_zero or len(word) > 5 or int(word) > 65_535:
         raise ValueError(word)
     return int(word)
 
 
-def _version_2(data: bytes) -> ProxyInfo | None:
+def _parse_version_2(data: bytes) -> ProxyInfo | None:
     if len(data) < V2_HEAD_BYTES:
         return None
-    command, family = data[12], data[13]
+
+    command = data[12]
+    family = data[13]
     size = V2_HEAD_BYTES + int.from_bytes(data[14:16])
     if command not in (LOCAL, PROXY):
         raise RemoteProtocolError("another version of the PROXY protocol, or an unknown command")
     if size > V2_BYTES_MAX:
         raise RemoteProtocolError("a PROXY header that is too long")
-    width = FAMILIES.get(family)
-    if command == PROXY and width is not None and size < V2_HEAD_BYTES + 2 * width + 4:
+
+    address_size = FAMILIES.get(family)
+    if command == PROXY and address_size is not None and size < V2_HEAD_BYTES + 2 * address_size + 4:
         raise RemoteProtocolError("a PROXY header that is too short for its addresses")
     if len(data) < size:
         return None
-    if command == LOCAL or width is None:
+    if command == LOCAL or address_size is None:
         return ProxyInfo(size, own=command == LOCAL)
-    source = data[V2_HEAD_BYTES : V2_HEAD_BYTES + width]
-    ports_at = V2_HEAD_BYTES + 2 * width
+
+    source = data[V2_HEAD_BYTES : V2_HEAD_BYTES + address_size]
+    ports_at = V2_HEAD_BYTES + 2 * address_size
     return ProxyInfo(size, str(ipaddress.ip_address(source)), int.from_bytes(data[ports_at : ports_at + 2]))
 
 
@@ -140,13 +147,16 @@ class ProxyHeader(SetupProtocol):
             return
         if info is None:
             return
+
         arrival = self.arrival
         arrival.local = arrival.local and info.own
         if info.host:
-            address = IPv6Address if ":" in info.host else IPv4Address
-            arrival.remote = address("TCP", info.host, info.port)
+            peer_class = IPv6Address if ":" in info.host else IPv4Address
+            arrival.remote = peer_class("TCP", info.host, info.port)
             if not arrival.set_proxied_host(host_of(arrival.remote)):
                 self.refuse()
                 return
-        data, self.data = self.data[info.size :], b""
+
+        data = self.data[info.size :]
+        self.data = b""
         pass_on(self.transport, self._build_protocol(arrival), data)

@@ -58,19 +58,21 @@ class RejectionProtocol(SetupProtocol):
     def step(self) -> None:
         """Send the rejection as soon as the client's protocol is known."""
         listener_context = self.arrival.listener_context
-        found = sniff.sniff(self.data, listener_context.sniffed(False))
-        if found is None:
+        detected = sniff.sniff(self.data, listener_context.sniffed(False))
+        if detected is None:
             return
-        row = ROWS.get(found)
-        answer = b""
-        if found == sniff.HTTP:
-            answer = error_response(HTTPStatus.SERVICE_UNAVAILABLE, self.text)
-        elif row is not None and row.protocol == RELAY and row.stream is not None:
+
+        spec = ROWS.get(detected)
+        response = b""
+        if detected == sniff.HTTP:
+            response = error_response(HTTPStatus.SERVICE_UNAVAILABLE, self.text)
+        elif spec is not None and spec.protocol == RELAY and spec.stream is not None:
             name, reconnect = kinds.CLOSE_REASONS[self.reason]
             goodbye = Goodbye(self.reason, name, reconnect, text=self.text)
-            answer = bytes(row.stream(listener_context).encode(write(kinds.GOODBYE, goodbye)))
-        if answer:
-            self.transport.write(answer)
+            response = bytes(spec.stream(listener_context).encode(write(kinds.GOODBYE, goodbye)))
+
+        if response:
+            self.transport.write(response)
         self._close()
 
     def connectionLost(self, reason: object) -> None:
@@ -82,15 +84,20 @@ class RejectionProtocol(SetupProtocol):
 
 def http_redirect_or_error(arrival: PendingConnection, data: bytes) -> bytes:
     """Return a redirect or error for an HTTP request that this port cannot serve, or ``b""`` for other data."""
-    listener_context, web = arrival.listener_context, arrival.listener_context.web
+    listener_context = arrival.listener_context
+    web = arrival.listener_context.web
     if not data.startswith(sniff.PREFIXES[sniff.HTTP]):
         return b""
+
     needs_tls = listener_context.tls is not None and not arrival.secure
     text = "this port needs TLS" if needs_tls else "this port speaks relay's own protocol, not HTTP"
-    found = _REQUEST.match(data)
-    if web is None or found is None or (web.local and not arrival.local):
+    request = _REQUEST.match(data)
+    if web is None or request is None or (web.local and not arrival.local):
         return error_response(HTTPStatus.BAD_REQUEST, text)
-    url = f"{web.scheme}://{found[2].decode()}:{web.port}{found[1].decode()}"
+
+    path = request[1].decode()
+    host = request[2].decode()
+    url = f"{web.scheme}://{host}:{web.port}{path}"
     return error_response(HTTPStatus.TEMPORARY_REDIRECT, f"{text}; the page is {url}", [("Location", url)])
 
 

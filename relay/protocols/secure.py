@@ -36,7 +36,7 @@ _LENGTH_BYTES: Final = 2
 class SecureHandshakeProtocol(SetupProtocol):
     """The server side of the handshake. ``build_protocol`` creates the protocol that runs inside the channel."""
 
-    __slots__ = ("_answered", "_build_protocol", "_handshake")
+    __slots__ = ("_build_protocol", "_handshake", "_has_answered_hello")
 
     def __init__(
         self, arrival: PendingConnection, private: bytes, build_protocol: Callable[[PendingConnection], IProtocol]
@@ -44,40 +44,46 @@ class SecureHandshakeProtocol(SetupProtocol):
         super().__init__(arrival)
         self._handshake: ServerHandshake | None = ServerHandshake(private, os.urandom(32))
         self._build_protocol = build_protocol
-        self._answered = False
+        self._has_answered_hello = False
 
     def step(self) -> None:
         """Process the client's two handshake messages (hello and finish), then switch to encrypted records."""
         try:
-            while not self.closing and (message := self._message()) is not None:
+            while not self.closing:
+                message = self._read_message()
+                if message is None:
+                    return
+
                 assert self._handshake is not None
-                if not self._answered:
+                if not self._has_answered_hello:
                     answer = self._handshake.receive(message)
-                    self._answered = True
+                    self._has_answered_hello = True
                     self.transport.write(len(answer).to_bytes(_LENGTH_BYTES) + answer)
                 else:
-                    self._open(self._handshake.finish(message))
+                    self._start_encryption(self._handshake.finish(message))
                     return
         except RemoteProtocolError:
             self.drop()
 
-    def _message(self) -> bytes | None:
+    def _read_message(self) -> bytes | None:
         """Consume and return the next handshake message, or return None if it is incomplete."""
-        start = 0 if self._answered else len(PREFACE)
-        head = start + _LENGTH_BYTES
-        length = int.from_bytes(self.data[start:head])
-        if len(self.data) >= head and not 0 < length <= MESSAGE_BYTES_MAX:
+        start = 0 if self._has_answered_hello else len(PREFACE)
+        body_start = start + _LENGTH_BYTES
+        length = int.from_bytes(self.data[start:body_start])
+        if len(self.data) >= body_start and not 0 < length <= MESSAGE_BYTES_MAX:
             raise RemoteProtocolError(f"secure channel: a handshake message of {length} bytes")
-        if len(self.data) < head + length or len(self.data) < head:
+        if len(self.data) < body_start + length or len(self.data) < body_start:
             return None
-        message, self.data = self.data[head : head + length], self.data[head + length :]
+        message = self.data[body_start : body_start + length]
+        self.data = self.data[body_start + length :]
         return message
 
-    def _open(self, keys: ChannelKeys) -> None:
+    def _start_encryption(self, keys: ChannelKeys) -> None:
         arrival = self.arrival
         arrival.secure = arrival.channel = True
         arrival.key = b64encode(keys.peer).decode()
-        data, self.data = self.data, b""
+        data = self.data
+        self.data = b""
         self._handshake = None
         pass_on(self.transport, SecureTransport(arrival, keys, self._build_protocol(arrival)), data)
 
@@ -90,7 +96,7 @@ class SecureTransport:
     distinguish a clean close from a truncated stream.
     """
 
-    __slots__ = ("_below", "_opener", "_rekeying", "_sealer", "_wheel", "protocol")
+    __slots__ = ("_below", "_opener", "_rekey_timer", "_sealer", "_wheel", "protocol")
 
     def __init__(self, arrival: PendingConnection, keys: ChannelKeys, protocol: IProtocol) -> None:
         self.protocol = protocol
@@ -98,7 +104,7 @@ class SecureTransport:
         self._sealer: StreamSealer | None = StreamSealer(keys.suite, keys.sending)
         self._opener = StreamOpener(keys.suite, keys.receiving)
         self._wheel = arrival.listener_context.wheel
-        self._rekeying: TimerCall | None = None
+        self._rekey_timer: TimerCall | None = None
 
     @property
     def below(self) -> Any:
@@ -114,14 +120,14 @@ class SecureTransport:
 
     def loseConnection(self) -> None:
         """Send the end record and close after flushing."""
-        self._end()
+        self._send_end_record()
         self._below.loseConnection()
 
     def loseWriteConnection(self) -> None:
         """Send the end record but keep reading."""
-        self._end()
-        lose_half = getattr(self._below, "loseWriteConnection", self._below.loseConnection)
-        lose_half()
+        self._send_end_record()
+        half_close = getattr(self._below, "loseWriteConnection", self._below.loseConnection)
+        half_close()
 
     def abortConnection(self) -> None:
         """Close immediately."""
@@ -141,16 +147,16 @@ class SecureTransport:
     def resumeProducing(self) -> None:
         self._below.resumeProducing()
 
-    def _end(self) -> None:
+    def _send_end_record(self) -> None:
         if self._sealer is not None:
             self._below.write(self._sealer.end())
             self._sealer = None
 
     def _rekey(self) -> None:
-        self._rekeying = None
+        self._rekey_timer = None
         if self._sealer is not None:
             self._below.write(self._sealer.rekey())
-            self._rekeying = self._wheel.after(REKEY_S, self._rekey)
+            self._rekey_timer = self._wheel.after(REKEY_S, self._rekey)
 
     # --- IProtocol ----------------------------------------------------------------------------------------------------
 
@@ -160,27 +166,27 @@ class SecureTransport:
 
     def connectionMade(self) -> None:
         """Start the rekeying timer and connect the inner protocol."""
-        self._rekeying = self._wheel.after(REKEY_S, self._rekey)
+        self._rekey_timer = self._wheel.after(REKEY_S, self._rekey)
         self.protocol.makeConnection(self)  # type: ignore[arg-type]  # it is a StreamTransport
 
     def dataReceived(self, data: bytes) -> None:
         """Decrypt the complete records and deliver their contents in one call."""
-        opened: list[bytes] = []
+        plaintexts: list[bytes] = []
         try:
-            opened.extend(self._opener.receive(data))
+            plaintexts.extend(self._opener.receive(data))
         except RemoteProtocolError as error:
             # This may be a bug or tampering. Log at debug level only, because a sender can trigger it at will.
             log.debug("{error}", error=str(error))
             self._below.abortConnection()
             return
-        if opened:
-            self.protocol.dataReceived(opened[0] if len(opened) == 1 else b"".join(opened))
+        if plaintexts:
+            self.protocol.dataReceived(plaintexts[0] if len(plaintexts) == 1 else b"".join(plaintexts))
 
     def connectionLost(self, reason: Failure) -> None:
         """Notify the inner protocol. A close without an end record is reported as unclean."""
-        if self._rekeying is not None:
-            self._rekeying.cancel()
-            self._rekeying = None
+        if self._rekey_timer is not None:
+            self._rekey_timer.cancel()
+            self._rekey_timer = None
         if reason.check(ConnectionDone) and not self._opener.ended:
             reason = Failure(ConnectionLost("the secure channel was cut off"))
         self.protocol.connectionLost(reason)

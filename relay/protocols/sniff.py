@@ -57,11 +57,11 @@ def sniff(data: bytes, allowed: Collection[str]) -> str | None:
     Returns:
         The protocol's name, None if more bytes are needed, or ``UNKNOWN`` if nothing can match.
     """
-    undecided = False
+    needs_more_bytes = False
     for name in allowed:
         prefixes = _ALL.get(name) or ROWS[name].first
         if data.startswith(prefixes):
-            return None if undecided else name
-        if len(data) < SNIFF_BYTES_MAX and not undecided:
-            undecided = any(each.startswith(data) for each in prefixes)
-    return None if undecided else UNKNOWN
+            return None if needs_more_bytes else name
+        if len(data) < SNIFF_BYTES_MAX and not needs_more_bytes:
+            needs_more_bytes = any(prefix.startswith(data) for prefix in prefixes)
+    return None if needs_more_bytes else UNKNOWN

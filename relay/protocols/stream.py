@@ -63,7 +63,7 @@ class StreamProtocol:
         self.lane: FastPath | None = None
 
     def fail(self, error: RelayError) -> None:
-        """Handle a protocol violation: let the core send the close reason, then make sure that the connection closes."""
+        """Handle a protocol violation: let the core send the close reason, then ensure that the connection closes."""
         if self.peer.ended:
             return
         if self.connection is not None:
@@ -99,7 +99,12 @@ class StreamProtocol:
 
     def after(self, delay_s: float, function: Callable[[], object]) -> None:
         """Call ``function`` after ``delay_s`` seconds, unless the connection has closed."""
-        self.listener_context.wheel.after(delay_s, lambda: self.transport is None or self.peer.ended or function())
+
+        def call_if_open() -> None:
+            if self.transport is not None and not self.peer.ended:
+                function()
+
+        self.listener_context.wheel.after(delay_s, call_if_open)
 
     # --- IProtocol --------------------------------------------------------------------------------------------------
 
@@ -124,15 +129,17 @@ class StreamProtocol:
         if peer.ended:
             peer.discard(data)
             return
+
         try:
             if self.lane is not None:
                 decoder: Any = self.dialect
                 if decoder.held:
                     data = decoder.joined(data)
-                at = extension.run(self.lane, self.connection, data, decoder.frame_bytes_max, False)
-                if at == len(data) or peer.ended:
+                consumed = extension.run(self.lane, self.connection, data, decoder.frame_bytes_max, False)
+                if consumed == len(data) or peer.ended:
                     return
-                data = data[at:]
+                data = data[consumed:]
+
             for message in self.dialect.receive(data):
                 self.receive(message)
                 if peer.ended:
@@ -146,7 +153,8 @@ class StreamProtocol:
         """Notify the core and release all references."""
         self.listener_context.leave(self.peer.address)
         text, clean = self.peer.transport_lost(reason)
-        connection, self.connection = self.connection, None
+        connection = self.connection
+        self.connection = None
         self.transport = self.lane = None
         self.receive = _discard
         if connection is not None:

@@ -25,19 +25,19 @@ from zope.interface import implementer
 class SystemdEndpoint:
     """A reusable endpoint for an inherited socket.
 
-    It takes the descriptor and address family from Twisted's endpoint ``found``.
+    It takes the descriptor and address family from Twisted's ``endpoint``.
     """
 
-    def __init__(self, reactor: Any, found: AdoptedStreamServerEndpoint) -> None:
+    def __init__(self, reactor: Any, endpoint: AdoptedStreamServerEndpoint) -> None:
         self._reactor = reactor
-        self._descriptor: int = found.fileno
-        self._family: int = found.addressFamily
+        self._descriptor: int = endpoint.fileno
+        self._family: int = endpoint.addressFamily
 
     def listen(self, factory: IProtocolFactory) -> Deferred[IListeningPort]:
         """Adopt the socket and start accepting connections."""
         os.set_blocking(self._descriptor, False)
-        twisteds = type(self._reactor).adoptStreamPort is PosixReactorBase.adoptStreamPort
-        if self._family == socket.AF_UNIX and twisteds:
+        uses_twisted_ports = type(self._reactor).adoptStreamPort is PosixReactorBase.adoptStreamPort
+        if self._family == socket.AF_UNIX and uses_twisted_ports:
             return execute(self._adopt_unix, factory)
         # Both reactors duplicate the descriptor, and relay's leaves a Unix socket's file alone.
         return execute(self._reactor.adoptStreamPort, self._descriptor, self._family, factory)
@@ -48,5 +48,5 @@ class SystemdEndpoint:
         port._bindPath = b"\0" + port._bindPath
         port._shouldShutdown = False
         port.startListening()
-        found: IListeningPort = port
-        return found
+        listening_port: IListeningPort = port
+        return listening_port

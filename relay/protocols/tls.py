@@ -54,9 +54,10 @@ def context_of(options: config.Tls, protocols: Collection[str] = ()) -> SSL.Cont
     """
     for path in (options.certificate, options.key, options.client_ca):
         if path:
-            _readable(path)
+            _check_readable(path)
     if options.directory and not os.path.isdir(options.directory):
         raise ConfigError(f"{options.directory}: there is no such directory")
+
     context = SSL.Context(SSL.TLS_SERVER_METHOD)
     context.set_min_proto_version(SSL.TLS1_2_VERSION)
     context.set_cipher_list(CIPHERS)
@@ -64,7 +65,8 @@ def context_of(options: config.Tls, protocols: Collection[str] = ()) -> SSL.Cont
     context.set_mode(SSL.MODE_RELEASE_BUFFERS)
     context.set_session_id(SESSION_CONTEXT)
     optional = [name for protocol, name in (("mqtt", MQTT), ("grpc", HTTP2)) if protocol in protocols]
-    context.set_alpn_select_callback(partial(_select, (*ALPN, *optional)))
+    context.set_alpn_select_callback(partial(_select_alpn, (*ALPN, *optional)))
+
     try:
         context.use_certificate_chain_file(options.certificate)
     except SSL.Error as error:
@@ -77,6 +79,7 @@ def context_of(options: config.Tls, protocols: Collection[str] = ()) -> SSL.Cont
         raise ConfigError(
             f"{options.key}: not the private key of {options.certificate} ({_describe_error(error)})"
         ) from None
+
     if options.client_ca:
         try:
             context.load_verify_locations(options.client_ca)
@@ -84,7 +87,7 @@ def context_of(options: config.Tls, protocols: Collection[str] = ()) -> SSL.Cont
         except SSL.Error as error:
             raise ConfigError(f"{options.client_ca}: no PEM certificates ({_describe_error(error)})") from None
         required = SSL.VERIFY_FAIL_IF_NO_PEER_CERT if options.client_required else 0
-        context.set_verify(SSL.VERIFY_PEER | required, _verified)
+        context.set_verify(SSL.VERIFY_PEER | required, _keep_openssl_verdict)
     elif options.client_required:
         raise ConfigError("tls.client_required needs tls.client_ca: a file of CA certificates for verifying clients")
     return context
@@ -109,7 +112,7 @@ def _private_key(options: config.Tls) -> Any:
         raise ConfigError(f"{options.key}: {problem} ({str(error).partition(chr(10))[0][:80]})") from None
 
 
-def _readable(path: str) -> None:
+def _check_readable(path: str) -> None:
     try:
         with open(path, "rb"):
             pass
@@ -122,7 +125,7 @@ def _describe_error(error: SSL.Error) -> str:
     return reasons[0][2] if reasons else "it cannot be read"
 
 
-def _select(supported: tuple[bytes, ...], connection: SSL.Connection, offered: list[bytes]) -> bytes:
+def _select_alpn(supported: tuple[bytes, ...], connection: SSL.Connection, offered: list[bytes]) -> bytes:
     """Choose the ALPN protocol. If none matches, raise ``SSL.Error``, which sends the client an alert."""
     for name in supported:
         if name in offered:
@@ -130,7 +133,7 @@ def _select(supported: tuple[bytes, ...], connection: SSL.Connection, offered: l
     raise SSL.Error([("", "", f"no protocol in common: the client offers {b', '.join(offered)!r}")])
 
 
-def _verified(connection: SSL.Connection, certificate: Any, error: int, depth: int, ok: int) -> bool:
+def _keep_openssl_verdict(connection: SSL.Connection, certificate: Any, error: int, depth: int, ok: int) -> bool:
     return bool(ok)
 
 
@@ -185,6 +188,7 @@ class TlsContexts:
         stamp = _stamp(options)
         self.current = self._build_context(options)
         self._stamp = stamp
+
         running = self._watch.running
         self.stop()
         self.options = options
@@ -197,6 +201,7 @@ class TlsContexts:
         self.named.scan(self.options)
         if stamp == self._stamp:
             return
+
         self._stamp = stamp
         try:
             self.current = self._build_context(self.options)

@@ -44,7 +44,7 @@ def _address(pointer: Any) -> int:
     return int(_ffi.cast("uintptr_t", pointer))
 
 
-def _buffered(bio: Any) -> int:
+def _buffered_bytes(bio: Any) -> int:
     """Return the number of bytes in one of OpenSSL's memory buffers."""
     size: int = _lib.BIO_get_mem_data(bio, _ffi.NULL)
     return size
@@ -113,13 +113,14 @@ class FastTlsProtocol(PureTlsProtocol):
         if handles is None:
             self._receive_indirectly(data)
             return
+
         if len(data) > SMALL_BYTES and self._shrink_call is None:
             self._shrink_call = self.factory._clock.callLater(SHRINK_AFTER_S, self._shrink)
-        plain, result = decrypt(handles, data)
+        plaintext, result = decrypt(handles, data)
         if result <= 0:
-            self._ended(plain, result)
-        elif plain:
-            self.wrappedProtocol.dataReceived(plain)
+            self._handle_read_error(plaintext, result)
+        elif plaintext:
+            self.wrappedProtocol.dataReceived(plaintext)
         else:
             self._flushSendBIO()  # a record without application data may need a response
 
@@ -129,12 +130,14 @@ class FastTlsProtocol(PureTlsProtocol):
         if handles is None:
             super().write(data)
             return
+
         if len(data) > SMALL_BYTES and self._shrink_call is None:
             self._shrink_call = self.factory._clock.callLater(SHRINK_AFTER_S, self._shrink)
         records, size = encrypt(handles, data)
         if size == len(data):
             self.transport.write(records)
             return
+
         # A handshake message is incomplete, or there is an error. Twisted buffers the rest or reports the error, and
         # does all writes until the next read.
         self._handles = None
@@ -166,7 +169,7 @@ class FastTlsProtocol(PureTlsProtocol):
     def _flushSendBIO(self) -> None:  # noqa: N802 - Twisted's name
         """Send OpenSSL's output. Unlike Twisted's method, this needs no exception to find out that there is none."""
         tls = self._tlsConnection
-        size = _buffered(tls._from_ssl)
+        size = _buffered_bytes(tls._from_ssl)
         if size:
             self.transport.write(tls.bio_read(size))
 
@@ -176,13 +179,15 @@ class FastTlsProtocol(PureTlsProtocol):
             super().dataReceived(data)
             self._renew_handles()
             return
+
         tls = self._tlsConnection
         tls.bio_write(data)
         self._checkHandshakeStatus()
         if not self._handshakeDone or self._lostTLSConnection:
             return
+
         # The first request often arrives with the end of the handshake. Take it back, for the direct path.
-        rest = bytearray(_buffered(tls._into_ssl))
+        rest = bytearray(_buffered_bytes(tls._into_ssl))
         _lib.BIO_read(tls._into_ssl, _ffi.from_buffer(rest), len(rest))
         if self._appSendBuffer:
             self._unbufferPendingWrites()
@@ -200,24 +205,26 @@ class FastTlsProtocol(PureTlsProtocol):
         """Replace the buffers if they hold no data, and enable the direct path unless Twisted still has work to do."""
         if self._appSendBuffer or self._lostTLSConnection or self.disconnecting:
             return
+
         tls = self._tlsConnection
-        if not _buffered(tls._into_ssl) and not _buffered(tls._from_ssl):
-            fresh = _lib.BIO_new(_lib.BIO_s_mem()), _lib.BIO_new(_lib.BIO_s_mem())
-            if not all(fresh):
+        if not _buffered_bytes(tls._into_ssl) and not _buffered_bytes(tls._from_ssl):
+            empty_buffers = _lib.BIO_new(_lib.BIO_s_mem()), _lib.BIO_new(_lib.BIO_s_mem())
+            if not all(empty_buffers):
                 raise MemoryError
-            _lib.SSL_set_bio(tls._ssl, *fresh)  # OpenSSL owns them from now on, and frees the old ones
-            tls._into_ssl, tls._from_ssl = fresh
+            _lib.SSL_set_bio(tls._ssl, *empty_buffers)  # OpenSSL owns them from now on, and frees the old ones
+            tls._into_ssl, tls._from_ssl = empty_buffers
         self._handles = struct.pack("4P", *map(_address, (_table, tls._ssl, tls._into_ssl, tls._from_ssl)))
 
-    def _ended(self, plain: bytes, result: int) -> None:
+    def _handle_read_error(self, plaintext: bytes, result: int) -> None:
         """Deliver the remaining plaintext, then handle the close or error. ``result`` is what ``SSL_read`` returned."""
         error = SSL.Error([("", "", "a record could not be read")])
         try:
             self._tlsConnection._raise_ssl_error(self._tlsConnection._ssl, result)
         except SSL.Error as raised:
             error = raised.with_traceback(None)  # the traceback would form a reference cycle with this frame
-        if plain:
-            self.wrappedProtocol.dataReceived(plain)
+
+        if plaintext:
+            self.wrappedProtocol.dataReceived(plaintext)
         if isinstance(error, SSL.ZeroReturnError):
             self._flushReceiveBIO()  # OpenSSL reports the peer's close_notify again
         else:

@@ -46,18 +46,20 @@ class SniCertificates:
     def scan(self, options: config.Tls) -> None:
         """Scan the directory and load the certificates that have changed."""
         files: dict[str, tuple[object, SniCertificate | None]] = {}
-        for pair in _pairs(options):
+        for pair in _find_key_pairs(options):
             stamp = pair, self._stamp(pair)
-            before, certified = self._files.get(pair.certificate, (None, None))
-            if stamp != before:
+            previous_stamp, certificate = self._files.get(pair.certificate, (None, None))
+            if stamp != previous_stamp:
                 try:
-                    certified = _certified(pair.certificate, self._load(pair))
+                    certificate = _read_certificate(pair.certificate, self._load(pair))
                 except ConfigError as error:
                     log.error("a certificate of tls.directory cannot be used: {error}", error=str(error))
-            files[pair.certificate] = stamp, certified
+            files[pair.certificate] = stamp, certificate
         self._files = files
-        usable = sorted((each for _, each in files.values() if each is not None), key=lambda each: each.ends)
-        self._names = {name: each for each in usable for name in each.names}
+
+        usable = [entry for _, entry in files.values() if entry is not None]
+        usable.sort(key=lambda entry: entry.ends)
+        self._names = {name: entry for entry in usable for name in entry.names}
 
     def find(self, name: str) -> SniCertificate | None:
         """Return the certificate for ``name``, if any.
@@ -69,17 +71,17 @@ class SniCertificates:
 
     def covers(self, name: str, now: float) -> bool:
         """Return whether ``name`` has a certificate that is not due for renewal at Unix time ``now``."""
-        found = self.find(name)
-        return found is not None and now < found.due
+        certificate = self.find(name)
+        return certificate is not None and now < certificate.due
 
     def choose(self, connection: Any) -> None:
         """Switch the connection to the requested name's certificate. This is OpenSSL's server name callback."""
-        found = self.find((connection.get_servername() or b"").decode("latin-1"))
-        if found is not None:
-            connection.set_context(found.context)
+        certificate = self.find((connection.get_servername() or b"").decode("latin-1"))
+        if certificate is not None:
+            connection.set_context(certificate.context)
 
 
-def _pairs(options: config.Tls) -> Iterator[config.Tls]:
+def _find_key_pairs(options: config.Tls) -> Iterator[config.Tls]:
     if not options.directory:
         return
     yield options
@@ -91,12 +93,19 @@ def _pairs(options: config.Tls) -> Iterator[config.Tls]:
         yield replace(options, certificate=str(file), key=str(file.with_name("privkey.pem")))
 
 
-def _certified(file: str, context: object) -> SniCertificate:
+def _read_certificate(file: str, context: object) -> SniCertificate:
     try:
         certificate = x509.load_pem_x509_certificate(Path(file).read_bytes())
-        others = [each.value for each in certificate.extensions if isinstance(each.value, x509.SubjectAlternativeName)]
+        alt_names = [
+            extension.value
+            for extension in certificate.extensions
+            if isinstance(extension.value, x509.SubjectAlternativeName)
+        ]
     except (OSError, ValueError) as error:
         raise ConfigError(f"{file}: {error}") from None
-    names = tuple(name.lower() for each in others for name in each.get_values_for_type(x509.DNSName))
-    not_before, ends = certificate.not_valid_before_utc.timestamp(), certificate.not_valid_after_utc.timestamp()
-    return SniCertificate(ends, ends - (ends - not_before) * LEFT_MIN, names, context)
+
+    names = tuple(name.lower() for extension in alt_names for name in extension.get_values_for_type(x509.DNSName))
+    not_before = certificate.not_valid_before_utc.timestamp()
+    not_after = certificate.not_valid_after_utc.timestamp()
+    renew_at = not_after - (not_after - not_before) * LEFT_MIN
+    return SniCertificate(not_after, renew_at, names, context)

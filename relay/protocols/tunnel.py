@@ -51,11 +51,11 @@ class MuxTarget(Protocol):
 class MuxHandshake(SetupProtocol):
     """Reads a tunnel connection's handshake. ``find(ticket)`` returns the ticket's mux session, or None."""
 
-    __slots__ = ("_find",)
+    __slots__ = ("_find_session",)
 
     def __init__(self, arrival: PendingConnection, find: Callable[[bytes], MuxTarget | None]) -> None:
         super().__init__(arrival)
-        self._find = find
+        self._find_session = find
 
     def step(self) -> None:
         """Attach the connection to its session once the handshake request has arrived.
@@ -64,15 +64,17 @@ class MuxHandshake(SetupProtocol):
         """
         if len(self.data) < HELLO.size:
             return
+
         _, ticket, received = HELLO.unpack_from(self.data)
-        session = self._find(ticket)
+        session = self._find_session(ticket)
         if session is None or len(self.data) > HELLO.size:
             self.refuse(WELCOME.pack(False, 0))
             return
+
         self.arrival.arrived()
-        line = MuxProtocol(self.arrival, session)
-        pass_on(self.transport, line)
-        session.attach(line, received)
+        mux_protocol = MuxProtocol(self.arrival, session)
+        pass_on(self.transport, mux_protocol)
+        session.attach(mux_protocol, received)
 
 
 @implementer(IPushProducer)
@@ -84,7 +86,7 @@ class MuxProtocol(protocol.Protocol):
     def __init__(self, arrival: PendingConnection, mux_session: MuxTarget) -> None:
         self._arrival = arrival
         self._mux_session: MuxTarget | None = mux_session
-        self._soon = at_turn_end(arrival.listener_context.clock)
+        self._at_turn_end = at_turn_end(arrival.listener_context.clock)
         self._gathered: list[bytes] = []
 
     def write(self, data: bytes) -> None:
@@ -104,7 +106,8 @@ class MuxProtocol(protocol.Protocol):
             self.transport.abortConnection()
 
     def _flush_gathered(self) -> None:
-        gathered, self._gathered = self._gathered, []
+        gathered = self._gathered
+        self._gathered = []
         if gathered:
             self._forward(b"".join(gathered))
 
@@ -122,11 +125,11 @@ class MuxProtocol(protocol.Protocol):
     def connectionMade(self) -> None:
         """Register as the transport's producer, and limit how much unsent data the kernel buffers."""
         self.transport.registerProducer(self, True)
-        below = self.transport
-        while isinstance(below, ProtocolWrapper):
-            below = below.transport
+        transport = self.transport
+        while isinstance(transport, ProtocolWrapper):
+            transport = transport.transport
         with suppress(AttributeError, OSError):  # not TCP, or the OS lacks the option
-            below.getHandle().setsockopt(socket.IPPROTO_TCP, socket.TCP_NOTSENT_LOWAT, UNSENT_BYTES_MAX)
+            transport.getHandle().setsockopt(socket.IPPROTO_TCP, socket.TCP_NOTSENT_LOWAT, UNSENT_BYTES_MAX)
 
     def dataReceived(self, data: bytes) -> None:
         """Pass data to the session.
@@ -137,7 +140,7 @@ class MuxProtocol(protocol.Protocol):
             self._forward(data)
             return
         if not self._gathered:
-            self._soon(self._flush_gathered)
+            self._at_turn_end(self._flush_gathered)
         self._gathered.append(data)
 
     def connectionLost(self, reason: Failure = protocol.connectionDone) -> None:
@@ -145,7 +148,8 @@ class MuxProtocol(protocol.Protocol):
         self._flush_gathered()
         self._arrival.arrived()
         self._arrival.listener_context.leave(self._arrival.host)
-        session, self._mux_session = self._mux_session, None
+        session = self._mux_session
+        self._mux_session = None
         if session is not None:
             session.cut()
 

@@ -37,7 +37,8 @@ class _Connection(unix.Server):
 
     def writeSomeData(self, data: bytes) -> Any:
         """Send as much of ``data`` as the socket accepts. Return that number of bytes, or the reason for a failure."""
-        view, sent = memoryview(data), 0
+        view = memoryview(data)
+        sent = 0
         try:
             while sent < len(view):
                 sent += self.socket.send(view[sent : sent + RECORD_BYTES_MAX])

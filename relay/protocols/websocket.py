@@ -115,33 +115,40 @@ class WebSocket(StreamProtocol):
         if peer.ended:
             peer.discard(data)
             return
-        machine = self.machine
+
+        parser = self.machine
         try:
             if self._partial is not None:
                 if len(self._partial) + len(data) < self._needed_bytes:
                     self._partial += data
                     return
-                data, self._partial = b"".join((self._partial, data)), None
-            if self.lane is not None and (owed := machine.owed()) >= 0:
-                if owed:
-                    self.handle_events(machine.receive(data[:owed]))
-                    data = data[owed:]
+                data = b"".join((self._partial, data))
+                self._partial = None
+
+            # The fast path starts at a frame boundary, so the parser must first finish its current frame.
+            rest_of_frame = -1 if self.lane is None else parser.owed()
+            if rest_of_frame >= 0:
+                if rest_of_frame:
+                    self.handle_events(parser.receive(data[:rest_of_frame]))
+                    data = data[rest_of_frame:]
                 if self.lane is None or peer.ended:
                     return
-                if machine.failed is None:
-                    limit = min(self.dialect.frame_bytes_max, machine.message_bytes_max)
-                    at = extension.run(self.lane, self.connection, data, limit, True)
-                    if at == len(data) or peer.ended:
+                if parser.failed is None:
+                    limit = min(self.dialect.frame_bytes_max, parser.message_bytes_max)
+                    consumed = extension.run(self.lane, self.connection, data, limit, True)
+                    if consumed == len(data) or peer.ended:
                         return
-                    data = data[at:]
+
+                    data = data[consumed:]
                     self._needed_bytes = websocket.whole_size(data)
                     if data[0] == 0x80 | self.opcode and len(data) < self._needed_bytes <= limit:
                         self._partial = bytearray(data)
                         return
-            if machine.failed is None:
-                self.handle_events(machine.receive(data))
-            if machine.failed is not None:
-                self.fail(machine.failed)
+
+            if parser.failed is None:
+                self.handle_events(parser.receive(data))
+            if parser.failed is not None:
+                self.fail(parser.failed)
         except Exception:  # noqa: BLE001 - a bug must not reach the reactor
             self.broken()
 
@@ -195,7 +202,7 @@ def _disabled_specs(listener: Listener) -> list[str]:
         "centrifuge.protobuf": "websocket" in transports,
         "centrifuge.uni_websocket": "uni_websocket" in transports,
     }
-    return [name for name, on in enabled.items() if not on]
+    return [name for name, is_enabled in enabled.items() if not is_enabled]
 
 
 def denied(
@@ -232,16 +239,16 @@ def resolve_client_address(arrival: PendingConnection, headers: Headers) -> tupl
 
 
 def connection_of(
-    arrival: PendingConnection, transport: Any, row: DialectSpec, write: Callable[[bytes], object] | None = None
+    arrival: PendingConnection, transport: Any, spec: DialectSpec, write: Callable[[bytes], object] | None = None
 ) -> WebSocket:
     """Create the protocol for an established WebSocket. ``write``, if given, replaces ``transport.write``."""
     listener_context = arrival.listener_context
-    assert row.messages is not None
-    dialect = row.messages(listener_context)
+    assert spec.messages is not None
+    dialect = spec.messages(listener_context)
     peer = WebSocketPeer(arrival, transport, "wss" if arrival.secure else "ws", dialect, write)
-    machine = WebSocketMachine(True, listener_context.listener.websocket.message_bytes_max)
-    kind = WebSocket if peer.machine is None else DialectWebSocket
-    return kind(listener_context, peer, dialect, websocket.TEXT if row.text else websocket.BINARY, machine)
+    parser = WebSocketMachine(True, listener_context.listener.websocket.message_bytes_max)
+    protocol_class = WebSocket if peer.machine is None else DialectWebSocket
+    return protocol_class(listener_context, peer, dialect, websocket.TEXT if spec.text else websocket.BINARY, parser)
 
 
 class WebSocketAcceptor:
@@ -256,9 +263,9 @@ class WebSocketAcceptor:
         listener = self.listener_context.listener
         self.offers = SubprotocolSelector(listener.protocols, listener.websocket.path, _disabled_specs(listener))
         self._compression = listener.websocket.compression
-        rows = on_websocket(listener.protocols)
-        self._star_origin = any(row.star_origin for row in rows)
-        self._library_origins = [row.library_origin for row in rows if row.library_origin]
+        specs = on_websocket(listener.protocols)
+        self._star_origin = any(spec.star_origin for spec in specs)
+        self._library_origins = [spec.library_origin for spec in specs if spec.library_origin]
         self._autobahn: AutobahnFactory | None = None
 
     def serve(self, arrival: PendingConnection, transport: Any, data: bytes, end: int) -> bytes:
@@ -269,24 +276,31 @@ class WebSocketAcceptor:
         """
         if self._star_origin:
             head = upgrade.without_star_origin(data[:end])
-            data, end = head + data[end:], len(head)
-        for each in self._library_origins:
-            head = upgrade.without_library_origin(data[:end], each)
-            data, end = head + data[end:], len(head)
+            data = head + data[end:]
+            end = len(head)
+        for library_origin in self._library_origins:
+            head = upgrade.without_library_origin(data[:end], library_origin)
+            data = head + data[end:]
+            end = len(head)
+
         # Fast path: a typical, permitted request. Autobahn handles everything else.
         request = upgrade.read(data[:end])
         if request is not None and not (request.deflate and self._compression):
-            found = self.offers.choose(request.path, request.protocols, request.query)
-            if found is not None and not denied(arrival, request.path, request.origin, request.host, request.protocols):
+            selection = self.offers.choose(request.path, request.protocols, request.query)
+            if selection is not None and not denied(
+                arrival, request.path, request.origin, request.host, request.protocols
+            ):
                 denial = resolve_client_address(arrival, request.headers)
                 if denial is not None:
                     arrival.listener_context.report("websocket", arrival.host, denial[1])
                     return error_response(*denial)
-                row, subprotocol = found
+
+                spec, subprotocol = selection
                 transport.write(upgrade.response(request, subprotocol))
                 arrival.arrived()
-                pass_on(transport, connection_of(arrival, transport, row), data[end:])
+                pass_on(transport, connection_of(arrival, transport, spec), data[end:])
                 return b""
+
         pass_on(transport, self.opening(arrival), data)
         return b""
 
@@ -302,14 +316,14 @@ class WebSocketAcceptor:
 
 def frames_of(data: bytes) -> Iterator[Event]:
     """Split the output of ``server_frame`` into opcodes and payloads. ``data`` must contain only complete frames."""
-    at = 0
-    while at < len(data):
-        opcode = data[at] & 0x0F
-        length = data[at + 1]
-        at += 2
+    offset = 0
+    while offset < len(data):
+        opcode = data[offset] & 0x0F
+        length = data[offset + 1]
+        offset += 2
         if length >= 126:
-            size = 2 if length == 126 else 8
-            length = int.from_bytes(data[at : at + size])
-            at += size
-        yield opcode, data[at : at + length]
-        at += length
+            length_bytes = 2 if length == 126 else 8
+            length = int.from_bytes(data[offset : offset + length_bytes])
+            offset += length_bytes
+        yield opcode, data[offset : offset + length]
+        offset += length

@@ -42,7 +42,7 @@ class AutobahnProtocol(WebSocketServerProtocol):  # type: ignore[misc]  # autoba
         self.arrival = arrival
         self.listener_context = arrival.listener_context
         self.websocket: WebSocket | None = None
-        self.row: DialectSpec | None = None
+        self.spec: DialectSpec | None = None
         self._compressor: SharedCompressor | None = None  # None if Autobahn compresses for this connection alone
 
     def onConnect(self, request: Any) -> str | None:
@@ -52,26 +52,28 @@ class AutobahnProtocol(WebSocketServerProtocol):  # type: ignore[misc]  # autoba
             if self.listener_context.on_refused is not None and denial[0] == HTTPStatus.FORBIDDEN:
                 self.listener_context.on_refused(self.arrival.host, request.origin or "", denial[1])
             raise ConnectionDeny(*denial)
+
         offers = self.factory.offers
         query = [f"{name}={value}" for name, values in request.params.items() for value in values]
-        found = offers.choose(request.path, request.protocols, query)
-        if found is None:
+        selection = offers.choose(request.path, request.protocols, query)
+        if selection is None:
             raise ConnectionDeny(400, f"the subprotocol must be one of {', '.join(offers.subprotocols)}")
+
         headers = [(name.encode(), value.encode("latin-1")) for name, value in request.headers.items()]
         denial = resolve_client_address(self.arrival, headers)
         if denial is not None:
             raise ConnectionDeny(*denial)
-        self.row, subprotocol = found
+        self.spec, subprotocol = selection
         return subprotocol or None
 
     def onOpen(self) -> None:
         """Hand the connection to a ``WebSocket`` after the handshake."""
         self.arrival.arrived()
-        assert self.row is not None
+        assert self.spec is not None
         transport = self.transport
         has_extensions = bool(self.websocket_extensions_in_use)
         write = self.write_frames if has_extensions else None
-        connection = connection_of(self.arrival, transport, self.row, write)
+        connection = connection_of(self.arrival, transport, self.spec, write)
         if has_extensions:
             deflate = self.websocket_extensions_in_use[0]
             if deflate.server_no_context_takeover or not self.factory.context_takeover:
@@ -79,7 +81,9 @@ class AutobahnProtocol(WebSocketServerProtocol):  # type: ignore[misc]  # autoba
             self.websocket = connection
             connection.makeConnection(transport)
             return
-        data, self.data = self.data, b""
+
+        data = self.data
+        self.data = b""
         self.transport = None
         self.factory.countConnections -= 1
         pass_on(transport, connection, data)
@@ -90,7 +94,8 @@ class AutobahnProtocol(WebSocketServerProtocol):  # type: ignore[misc]  # autoba
         Autobahn would reject the client, but RFC 7692 section 5 requires such offers to be declined.
         """
         offers = super()._parseExtensionsHeader(header, removeQuotes)
-        return [each for each in offers if each[0] != PerMessageDeflateOffer.EXTENSION_NAME or _is_acceptable(each[1])]
+        deflate = PerMessageDeflateOffer.EXTENSION_NAME
+        return [(name, parameters) for name, parameters in offers if name != deflate or _is_acceptable(parameters)]
 
     # --- with an extension: Autobahn's events to the WebSocket, its frames to the transport -------------------------
 
@@ -106,6 +111,7 @@ class AutobahnProtocol(WebSocketServerProtocol):  # type: ignore[misc]  # autoba
                 else:
                     self.transport.write(websocket.server_frame(opcode, payload))
             return
+
         compress = self._compressor.frame
         frames = [
             compress(opcode, payload) if opcode < websocket.CLOSE else websocket.server_frame(opcode, payload)
@@ -193,7 +199,8 @@ class AutobahnProtocol(WebSocketServerProtocol):  # type: ignore[misc]  # autoba
         super().connectionLost(reason)
         # Autobahn's fired Deferreds refer to this object. Break the cycle so that it is freed without the GC.
         self.is_closed = self.is_open = self.transport = None
-        connection, self.websocket = self.websocket, None
+        connection = self.websocket
+        self.websocket = None
         if connection is not None:
             connection.connectionLost(reason)
         else:
@@ -225,13 +232,14 @@ class AutobahnFactory(WebSocketServerFactory):  # type: ignore[misc]  # autobahn
             closeHandshakeTimeout=0,
             allowNullOrigin=True,
             tcpNoDelay=listener_context.listener.nodelay,
-            perMessageCompressionAccept=_deflate if options.compression else _no_extension,
+            perMessageCompressionAccept=_accept_deflate if options.compression else _no_extension,
         )
+
         # Autobahn would copy these settings to each connection and format them for an unused log line, which takes 0.3
         # ms of a 0.5 ms handshake. Class attributes avoid that.
         settings = {name: getattr(self, name) for name in WebSocketServerProtocol.CONFIG_ATTRS}
-        plain = {name: staticmethod(value) if callable(value) else value for name, value in settings.items()}
-        self._protocol = type("Opening", (AutobahnProtocol,), {**plain, "CONFIG_ATTRS": ()})
+        class_attributes = {name: staticmethod(value) if callable(value) else value for name, value in settings.items()}
+        self._protocol = type("Opening", (AutobahnProtocol,), {**class_attributes, "CONFIG_ATTRS": ()})
 
     def opening(self, arrival: PendingConnection) -> AutobahnProtocol:
         """Create the protocol for a connection's handshake."""
@@ -240,7 +248,7 @@ class AutobahnFactory(WebSocketServerFactory):  # type: ignore[misc]  # autobahn
         return protocol
 
 
-def _deflate(offers: Iterable[Any]) -> Any:
+def _accept_deflate(offers: Iterable[Any]) -> Any:
     for offer in offers:
         if isinstance(offer, PerMessageDeflateOffer):
             return PerMessageDeflateOfferAccept(

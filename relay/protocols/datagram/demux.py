@@ -49,22 +49,27 @@ class DatagramDemux:
 
     def receive(self, batch: Batch) -> None:
         """Split a batch between the ports that claim its datagrams."""
-        members = [port for port, _ in self.members.values()]
-        if len(members) == 1:
-            members[0].receive(batch)
+        ports = [port for port, _ in self.members.values()]
+        if len(ports) == 1:
+            ports[0].receive(batch)
             return
+
         batches: dict[DemuxedPort, Batch] = {}
         for datagram, address in batch:
             if datagram:
-                port = next((each for each in members if each.claims(datagram, address)), None) or self._rest(datagram)
+                claimant = next((candidate for candidate in ports if candidate.claims(datagram, address)), None)
+                port = claimant or self._fallback_port(datagram)
                 batches.setdefault(port, []).append((datagram, address))
-        for port, own in batches.items():
-            port.receive(own)
 
-    def _rest(self, datagram: bytes) -> DemuxedPort:
+        for port, port_batch in batches.items():
+            port.receive(port_batch)
+
+    def _fallback_port(self, datagram: bytes) -> DemuxedPort:
+        """Return the port for a datagram that no port claims."""
         members = self.members
-        found = members.get("kcp") or members.get("quic" if datagram[0] & QUIC_BITS else "udp")
-        return (found or next(iter(members.values())))[0]
+        likely_transport = "quic" if datagram[0] & QUIC_BITS else "udp"
+        port, _ = members.get("kcp") or members.get(likely_transport) or next(iter(members.values()))
+        return port
 
 
 class DatagramDemuxRegistry:
@@ -83,10 +88,14 @@ class DatagramDemuxRegistry:
         """
         demux = self._demuxes.get(datagram_address(address))
         if inherited is None and demux is not None and transport not in demux.members:
-            sock = next(iter(demux.members.values()))[1].dup()
+            _, shared_socket = next(iter(demux.members.values()))
+            sock = shared_socket.dup()
         else:
-            sock, demux = inherited or bound_socket(address, reuse_port), DatagramDemux()
-            self._demuxes[datagram_address(address)[0], sock.getsockname()[1]] = demux
+            sock = inherited or bound_socket(address, reuse_port)
+            demux = DatagramDemux()
+            host, _ = datagram_address(address)
+            self._demuxes[host, sock.getsockname()[1]] = demux
+
         members = {**demux.members, transport: (port, sock)}
         demux.members.clear()
         demux.members.update({name: members[name] for name in ORDER if name in members})
@@ -94,9 +103,9 @@ class DatagramDemuxRegistry:
 
     def leave(self, port: DemuxedPort, demux: DatagramDemux) -> None:
         """Remove a port that is about to close its socket."""
-        for name in [name for name, (each, _) in demux.members.items() if each is port]:
+        for name in [name for name, (member, _) in demux.members.items() if member is port]:
             del demux.members[name]
-        self._demuxes = {address: each for address, each in self._demuxes.items() if each.members}
+        self._demuxes = {address: other for address, other in self._demuxes.items() if other.members}
 
     def ports(self, transport: str) -> list[DemuxedPort]:
         """Return all ports of one transport."""

@@ -75,19 +75,21 @@ def bound_socket(address: str, reuse_port: bool = False) -> socket.socket:
     """Return a bound, non-blocking UDP socket. Raise ``ConfigError`` for a bad address, or ``OSError`` from bind."""
     host, port = datagram_address(address)
     try:
-        family, _, _, _, peer_address = socket.getaddrinfo(
+        family, _, _, _, bind_address = socket.getaddrinfo(
             host, port, type=socket.SOCK_DGRAM, flags=socket.AI_NUMERICHOST | socket.AI_PASSIVE
         )[0]
     except OSError:
         if host != "localhost":
             raise ConfigError(f"{address}: expected an IP address, got {host!r}") from None
-        family, peer_address = socket.AF_INET, ("127.0.0.1", port)
+        family = socket.AF_INET
+        bind_address = ("127.0.0.1", port)
+
     sock = socket.socket(family, socket.SOCK_DGRAM)
     try:
         if reuse_port:
             sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, 1)
         sock.setblocking(False)
-        sock.bind(peer_address)
+        sock.bind(bind_address)
     except BaseException:
         sock.close()
         raise
@@ -104,12 +106,12 @@ def address_of(address: Address) -> IPv4Address | IPv6Address:
 class DatagramSender:
     """The sending half of a UDP socket. ``dropped`` counts the datagrams that the kernel rejected."""
 
-    __slots__ = ("_segmented", "_socket", "dropped")
+    __slots__ = ("_can_segment", "_socket", "dropped")
 
     def __init__(self, sock: socket.socket) -> None:
         self.dropped = 0
         self._socket = sock
-        self._segmented = _can(sock, _UDP_SEGMENT, 0)
+        self._can_segment = _try_udp_option(sock, _UDP_SEGMENT, 0)
 
     def send(self, datagrams: Sequence[bytes], address: Address) -> None:
         """Send datagrams to one address. Consecutive datagrams of the same size share one system call."""
@@ -117,22 +119,24 @@ class DatagramSender:
         if count == 1:
             self._send_one(datagrams[0], address)
             return
-        at = 0
-        while at < count:
-            size = len(datagrams[at])
-            end = at + 1
-            if self._segmented and count - at > 1 and size:
-                limit = min(count, at + SEGMENTS_MAX, at + SEGMENTED_BYTES_MAX // size)
+
+        start = 0
+        while start < count:
+            size = len(datagrams[start])
+            end = start + 1
+            if self._can_segment and count - start > 1 and size:
+                limit = min(count, start + SEGMENTS_MAX, start + SEGMENTED_BYTES_MAX // size)
                 while end < limit and len(datagrams[end]) == size:
                     end += 1
                 # The last datagram of a run may be shorter.
                 if end < limit and 0 < len(datagrams[end]) < size:
                     end += 1
-            if end - at == 1:
-                self._send_one(datagrams[at], address)
+
+            if end - start == 1:
+                self._send_one(datagrams[start], address)
             else:
-                self._send_run(datagrams[at:end], size, address)
-            at = end
+                self._send_run(datagrams[start:end], size, address)
+            start = end
 
     def _send_one(self, datagram: bytes, address: Address) -> None:
         try:
@@ -165,19 +169,20 @@ class DatagramSocket(DatagramSender):
         self._receive = receive
         self._buffer = bytearray(DATAGRAM_BYTES_MAX)
         self._view = memoryview(self._buffer)
-        for forced, plain in ((_SO_RCVBUFFORCE, socket.SO_RCVBUF), (_SO_SNDBUFFORCE, socket.SO_SNDBUF)):
+
+        for privileged_option, option in ((_SO_RCVBUFFORCE, socket.SO_RCVBUF), (_SO_SNDBUFFORCE, socket.SO_SNDBUF)):
             try:
-                sock.setsockopt(socket.SOL_SOCKET, forced, BUFFER_BYTES)
+                sock.setsockopt(socket.SOL_SOCKET, privileged_option, BUFFER_BYTES)
             except OSError:
                 with suppress(OSError):
-                    sock.setsockopt(socket.SOL_SOCKET, plain, BUFFER_BYTES)
-        _can(sock, _UDP_GRO, 1)
+                    sock.setsockopt(socket.SOL_SOCKET, option, BUFFER_BYTES)
+        _try_udp_option(sock, _UDP_GRO, 1)
 
     @property
     def local_address(self) -> Address:
         """The local address."""
-        found: Address = self._socket.getsockname()
-        return found
+        address: Address = self._socket.getsockname()
+        return address
 
     def start(self) -> None:
         """Start reading."""
@@ -197,22 +202,30 @@ class DatagramSocket(DatagramSender):
     def doRead(self) -> None:
         """Read the waiting datagrams, up to ``READS_MAX`` reads and ``READ_BYTES_MAX`` bytes."""
         batch: Batch = []
-        receive, buffer, view = self._socket.recvmsg_into, [self._buffer], self._view
-        reads, left = READS_MAX, READ_BYTES_MAX
-        while reads and left > 0:
-            reads -= 1
+        receive = self._socket.recvmsg_into
+        buffer = [self._buffer]
+        view = self._view
+        reads_left = READS_MAX
+        bytes_left = READ_BYTES_MAX
+        while reads_left and bytes_left > 0:
+            reads_left -= 1
             try:
                 size, ancillary, _, address = receive(buffer, _ANCILLARY_BYTES)
             except BlockingIOError:
                 break
             except OSError:
                 continue  # an ICMP error for a datagram sent earlier
-            left -= size
+
+            bytes_left -= size
             if not ancillary:
                 batch.append((bytes(view[:size]), address))
                 continue
-            step = int.from_bytes(ancillary[0][2], sys.byteorder) or size
-            batch += [(bytes(view[start : min(start + step, size)]), address) for start in range(0, size, step)]
+            segment_size = int.from_bytes(ancillary[0][2], sys.byteorder) or size
+            batch += [
+                (bytes(view[start : min(start + segment_size, size)]), address)
+                for start in range(0, size, segment_size)
+            ]
+
         if batch:
             try:
                 self._receive(batch)
@@ -227,7 +240,7 @@ class DatagramSocket(DatagramSender):
         return "udp"
 
 
-def _can(sock: socket.socket, option: int, value: int) -> bool:
+def _try_udp_option(sock: socket.socket, option: int, value: int) -> bool:
     try:
         sock.setsockopt(socket.IPPROTO_UDP, option, value)
     except OSError:

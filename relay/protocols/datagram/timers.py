@@ -60,15 +60,17 @@ class DeadlineHeap(Generic[D]):
             at = (at // grain + 1) * grain
         if entry.due and entry.due <= at:
             return
+
         entry.due = at
         bucket = self._buckets.get(at)
         if bucket is not None:
             bucket.append(entry)
             return
+
         self._buckets[at] = [entry]
         heapq.heappush(self._times, at)
         if self._call is None or at < self._call_at:
-            self._set()
+            self._schedule_timer()
 
     def stop(self) -> None:
         """Cancel all deadlines."""
@@ -78,27 +80,32 @@ class DeadlineHeap(Generic[D]):
             self._call.cancel()
         self._call = None
 
-    def _set(self) -> None:
+    def _schedule_timer(self) -> None:
         if self._call is not None:
             self._call.cancel()
         at = self._call_at = self._times[0]
-        self._call = self._clock.callLater(max(0.0, at - self._now()), self._due)
+        self._call = self._clock.callLater(max(0.0, at - self._now()), self._expire_due_entries)
 
-    def _due(self) -> None:
+    def _expire_due_entries(self) -> None:
         self._call = None
-        now, times = max(self._now(), self._call_at), self._times  # the reactor's clock may lag slightly
+        now = max(self._now(), self._call_at)  # the reactor's clock may lag slightly
+        times = self._times
+
         # Collect the entries first, so that those added by a callback expire in a later reactor iteration.
         expired = []
         while times and times[0] <= now:
-            at = heapq.heappop(times)
-            for entry in self._buckets.pop(at):
-                if entry.due == at:
+            deadline = heapq.heappop(times)
+            for entry in self._buckets.pop(deadline):
+                if entry.due == deadline:
                     entry.due = 0.0
                     expired.append(entry)
+
         for entry in expired:
             try:
                 self._expire(entry)
             except Exception:  # noqa: BLE001 - a bug in one connection must not affect the others
-                (log_of_rounded if self._grain else log).failure("unexpected error in a connection's timer")
+                logger = log_of_rounded if self._grain else log
+                logger.failure("unexpected error in a connection's timer")
+
         if times and self._call is None:
-            self._set()
+            self._schedule_timer()

@@ -81,8 +81,9 @@ class EventPayload(msgspec.Struct, omit_defaults=True):
 
 def json_line_of(message: Message) -> bytes:
     """Encode a publication or a direct message (push) as one line of JSON."""
-    get, sender = message.get, message.sender
-    found = EventPayload(
+    get = message.get
+    sender = message.sender
+    payload = EventPayload(
         offset=get(kinds.OFFSET, 0),
         at_ms=get(kinds.ACCEPTED_AT, 0),
         retained=bool(message.flags & kinds.RETAINED),
@@ -93,21 +94,25 @@ def json_line_of(message: Message) -> bytes:
         traceparent=get(kinds.TRACEPARENT, ""),
     )
     if message.kind == kinds.EVENT:
-        found.channel = message.name
+        payload.channel = message.name
     else:
-        found.push = message.name
-    body, codec = message.body, message.codec
+        payload.push = message.name
+
+    body = message.body
+    codec = message.codec
     try:
         if codec in (kinds.JSON, kinds.WAMP) and body:
             # Newlines separate events. Valid JSON has them only between tokens, so they can be replaced.
-            found.body = Raw(checked(body).replace(b"\n", b" ").replace(b"\r", b" "))
+            payload.body = Raw(checked(body).replace(b"\n", b" ").replace(b"\r", b" "))
         elif codec == kinds.TEXT:
-            found.text = body.decode()
+            payload.text = body.decode()
         elif body:
-            found.data, found.codec = body, kinds.CODECS.get(codec, str(codec))
+            payload.data = body
+            payload.codec = kinds.CODECS.get(codec, str(codec))
     except (errors.BadBody, UnicodeDecodeError):  # the body does not match its codec, so send it as bytes
-        found.data, found.codec = body, "raw"
-    return msgspec.json.encode(found)
+        payload.data = body
+        payload.codec = "raw"
+    return msgspec.json.encode(payload)
 
 
 class EncodedEvent(SharedEncoding):
@@ -218,7 +223,7 @@ class EventStreamProtocol(HttpStreamProtocol):
         self._request = request
         self._token = token
         self.identity = identity
-        self._start = start
+        self._response_head = start
         self.refusal = refusal
         self._format = FORMATS[request.format != EVENTS]
         self.heartbeat = self._format.heartbeat if request.format != POLL else b""
@@ -226,15 +231,18 @@ class EventStreamProtocol(HttpStreamProtocol):
             name: "" if since is None else f"{since.offset}-{since.epoch}"
             for name, since in zip(request.channels, request.since, strict=True)
         }
+
         self._unanswered = set(request.channels)
-        self._ponged = False
+        self._has_pong = False
         self._gaps: list[str] = []
         self._buffered: list[EncodedEvent] | None = []
         self._buffered_bytes = 0
         self._start_positions = dict(self._positions)
         """The positions that take effect when the response starts."""
-        patterns = [each for each in request.channels if names.is_pattern(each)]
-        self._overlapped = {name for name in request.channels if any(names.matches(each, name) for each in patterns)}
+        patterns = [name for name in request.channels if names.is_pattern(name)]
+        self._overlapped = {
+            name for name in request.channels if any(names.matches(pattern, name) for pattern in patterns)
+        }
         """The requested channels that also match a requested pattern.
 
         The pattern can deliver a new event on such a channel before the channel's older events have been replayed.
@@ -266,38 +274,37 @@ class EventStreamProtocol(HttpStreamProtocol):
             if self._buffered is not None:
                 self._buffered.append(shared)
                 self._buffered_bytes += len(shared.data)
-                self._begin()
-            elif self._tracks(shared):
+                self._start_response_if_ready()
+            elif self._has_position_for(shared):
                 self.line.write(self._advance_position(shared))  # never dropped for a slow client
             else:
                 self.line.write(self._framed(shared), b"", key, flags)
         elif kind == kinds.PONG:
-            self._ponged = True
-            self._begin()
+            self._has_pong = True
+            self._start_response_if_ready()
         elif kind == kinds.PING:
             self.line.ping()
         elif kind == kinds.REPLY:
-            self._joined(message)
+            self._handle_subscribe_reply(message)
         elif kind == kinds.ERROR and message.seq:
             name = self._request.channels[message.seq - 1]
-            self._refused(name, error_of(message))
-            self._answered(name)
+            self._handle_subscription_error(name, error_of(message))
+            self._mark_answered(name)
         elif kind == kinds.UNSUBSCRIBE:
-            self._refused(message.name, error_of(message))
+            self._handle_subscription_error(message.name, error_of(message))
         elif kind == kinds.GOODBYE:
-            self._end(read(message, Goodbye))
+            self._send_end_notice(read(message, Goodbye))
 
     def last(self, reason: int, text: str) -> bytes:
         """Return an HTTP error response if the stream never started."""
-        if self._buffered is None or not self._start:
+        if self._buffered is None or not self._response_head:
             return b""
+
         error = self.refused or self.error or errors.Unavailable(text)
         response = self.refusal(error)
         assert isinstance(response.body, bytes)
-        return (
-            head_of(response.status, response.headers, b"Content-Length: %d\r\n" % len(response.body), b"close")
-            + response.body
-        )
+        framing = b"Content-Length: %d\r\n" % len(response.body)
+        return head_of(response.status, response.headers, framing, b"close") + response.body
 
     def _framed(self, shared: EncodedEvent) -> bytes:
         number = self._format.number
@@ -306,88 +313,103 @@ class EventStreamProtocol(HttpStreamProtocol):
             frame = shared.frames[number] = shared.frame(number)
         return frame
 
-    def _tracks(self, shared: EncodedEvent) -> bool:
+    def _has_position_for(self, shared: EncodedEvent) -> bool:
         """Return whether the event ID has a position for this message's channel."""
         return bool(shared.event_id) and shared.message.name in self._positions
 
     def _advance_position(self, shared: EncodedEvent) -> bytes:
         """Advance the client's position past an event from a channel's history, and return the event with its ID."""
-        message, event = shared.message, self._framed(shared)
+        message = shared.message
+        event = self._framed(shared)
         name = message.name
         if name in self._unanswered:
             return event
+
         gap = b""
-        text, _, epoch = self._positions[name].partition("-")
-        offset, new = int(text or 0), message.get(kinds.OFFSET)
+        offset_text, _, epoch = self._positions[name].partition("-")
+        offset = int(offset_text or 0)
+        new_offset = message.get(kinds.OFFSET)
         if message.flags & kinds.RETAINED:
             advances = False  # A retained message repeats an earlier publication.
         elif epoch == message.get(kinds.EPOCH, "") or (not offset and epoch[:1] in ("", "-")):
             # An empty channel has a provisional epoch, and gets its real one with its first publication.
-            advances = new == offset + 1 or (new > offset and name not in self._overlapped)
+            advances = new_offset == offset + 1 or (new_offset > offset and name not in self._overlapped)
         else:
-            advances, gap = True, self._format.notice("gap", {"channel": name})
+            advances = True
+            gap = self._format.notice("gap", {"channel": name})
+
         if advances:
             self._positions[name] = shared.event_id
-        return gap + (event if self._unanswered else self._format.with_id(self.event_id, event))
+        if not self._unanswered:
+            event = self._format.with_id(self.event_id, event)
+        return gap + event
 
-    def _notice(self, name: str, retry_ms: int = 0, **details: object) -> None:
+    def _send_notice(self, name: str, retry_ms: int = 0, **details: object) -> None:
         self.line.write(self._format.notice(name, details, retry_ms))
 
-    def _joined(self, message: Message) -> None:
+    def _handle_subscribe_reply(self, message: Message) -> None:
         """Record the position in a subscribe reply. Report a gap if the missed events could not be recovered."""
-        at = message.seq - 1
-        name = self._request.channels[at]
+        index = message.seq - 1
+        name = self._request.channels[index]
         reply = read(message, Subscribed)
         positions = self._positions if self._buffered is None else self._start_positions
         positions[name] = "" if reply.offset is None else f"{reply.offset}-{reply.epoch}"
-        if reply.recovered is False and self._request.since[at] is not None:
+
+        if reply.recovered is False and self._request.since[index] is not None:
             if self._buffered is None:
-                self._notice("gap", channel=name)
+                self._send_notice("gap", channel=name)
             else:
                 self._gaps.append(name)
-        self._answered(name)
+        self._mark_answered(name)
 
-    def _answered(self, name: str) -> None:
+    def _mark_answered(self, name: str) -> None:
         """Record that the subscription to ``name`` was accepted or rejected.
 
         Once every subscription has been answered, send the client its position.
         """
         self._unanswered.discard(name)
         if self._buffered is not None:
-            self._begin()
-        elif not self._unanswered and self._start:
+            self._start_response_if_ready()
+        elif not self._unanswered and self._response_head:
             self.line.write(self._format.begin(self.event_id))
 
-    def _begin(self) -> None:
+    def _start_response_if_ready(self) -> None:
         """Start the response once all subscriptions have been accepted. Close the connection if one was rejected."""
-        if self._buffered is None or not self._ponged:
+        if self._buffered is None or not self._has_pong:
             return
         if self.error is not None:
-            self._ponged = False  # Close only once.
+            self._has_pong = False  # Close only once.
             self.line.leave()
             return
         if self._unanswered and self._buffered_bytes <= BUFFERED_BYTES_MAX:
             return
-        buffered, self._buffered, self._positions = self._buffered, None, self._start_positions
-        parts = [self._start, *(self._format.notice("gap", {"channel": name}) for name in self._gaps)]
-        if self._start:
+
+        buffered = self._buffered
+        self._buffered = None
+        self._positions = self._start_positions
+        parts = [self._response_head, *(self._format.notice("gap", {"channel": name}) for name in self._gaps)]
+        if self._response_head:
             parts.append(self._format.begin("" if self._unanswered else self.event_id))
-        parts += [self._advance_position(each) if self._tracks(each) else self._framed(each) for each in buffered]
+        parts += [
+            self._advance_position(event) if self._has_position_for(event) else self._framed(event)
+            for event in buffered
+        ]
         if any(parts):
             self.line.write(b"".join(parts))
+
         for name in self._request.channels:
             if not names.is_pattern(name):
                 self.ready[name] = self._format.number  # events with a history position still go through ``send``
 
-    def _refused(self, name: str, error: errors.RelayError) -> None:
+    def _handle_subscription_error(self, name: str, error: errors.RelayError) -> None:
         """Handle a subscription that was rejected or has been ended by the server."""
         self.ready.pop(name, None)
         if self._buffered is not None:
             self.error = self.error or error
         else:
-            self._notice("unsubscribed", channel=name, code=errors.number_of(error), text=str(error))
+            self._send_notice("unsubscribed", channel=name, code=errors.number_of(error), text=str(error))
 
-    def _end(self, goodbye: Goodbye) -> None:
+    def _send_end_notice(self, goodbye: Goodbye) -> None:
         if self._buffered is None:
             retry_ms = goodbye.reconnect_after_ms
-            self._notice("end", retry_ms, reason=goodbye.name, reconnect=goodbye.reconnect, text=goodbye.text)
+            self._send_notice("end", retry_ms, reason=goodbye.name, reconnect=goodbye.reconnect, text=goodbye.text)

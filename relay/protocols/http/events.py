@@ -79,26 +79,29 @@ class EventsEndpoint:
         """Return the endpoint's HTTP routes."""
         limits = RouteLimits(answer_s=None)
         return [
-            Route("GET", PATH, self._answer, limits, self._refused),
+            Route("GET", PATH, self._handle_request, limits, self._refused),
             Route("OPTIONS", PATH, preflight, limits, self._refused),
         ]
 
-    async def _answer(self, request: Request) -> Response:
+    async def _handle_request(self, request: Request) -> Response:
         headers = shared(request)
         try:
-            return await self._served(request, headers)
+            return await self._subscribe(request, headers)
         except HttpError as refused:
             # Without the CORS headers, a cross-origin page could not read the error.
             raise HttpError(refused.status, refused.message, [*refused.headers, *headers]) from None
 
-    async def _served(self, request: Request, headers: Headers) -> Response:
+    async def _subscribe(self, request: Request, headers: Headers) -> Response:
         listener_context = arrival_of(request).listener_context
-        options = parse_request(
-            request, listener_context.listener.http.event_channels_max, listener_context.listener.http.poll_s_max
-        )
-        found = self._identify(request)
-        credential = found if isinstance(found, Identity | str) else await found
-        token, identity = (credential, None) if isinstance(credential, str) else ("", credential)
+        settings = listener_context.listener.http
+        options = parse_request(request, settings.event_channels_max, settings.poll_s_max)
+
+        credential = self._identify(request)
+        if not isinstance(credential, Identity | str):
+            credential = await credential
+        token = credential if isinstance(credential, str) else ""
+        identity = None if isinstance(credential, str) else credential
+
         content_type = FORMATS[options.format != EVENTS].content_type
         if request.method == "HEAD":
             return Response(headers=[(b"Content-Type", content_type), NO_STORE, *headers])
@@ -110,7 +113,9 @@ class EventsEndpoint:
 
         start = b"" if options.format == POLL else head(content_type, headers)
         adapter = EventStreamProtocol(listener_context, options, token, identity, start, refusal)
-        return streaming_response(request, adapter) if start else await self._poll(request, adapter, options, headers)
+        if options.format == POLL:
+            return await self._poll(request, adapter, options, headers)
+        return streaming_response(request, adapter)
 
     async def _poll(
         self, request: Request, adapter: EventStreamProtocol, options: EventStreamRequest, headers: Headers
@@ -130,56 +135,66 @@ def parse_request(request: Request, channels_max: int, wait_s_max: float) -> Eve
         pairs = parse_qsl(request.query, keep_blank_values=True, errors="strict", max_num_fields=FIELDS_MAX)
     except ValueError as error:
         raise HttpError(HTTPStatus.BAD_REQUEST, f"the query cannot be read: {error}") from None
-    added_ids = [value for name, value in pairs if name in POLYFILL_IDS and value]
-    pairs = known_parameters([each for each in pairs if each[0] not in POLYFILL_IDS], FIELDS)
+
+    polyfill_ids = [value for name, value in pairs if name in POLYFILL_IDS and value]
+    pairs = known_parameters([(name, value) for name, value in pairs if name not in POLYFILL_IDS], FIELDS)
     channels = tuple(dict.fromkeys(value for name, value in pairs if name == "channel"))
-    others = [(name, value) for name, value in pairs if name not in REPEATED]
-    params = dict(others)
-    if len(params) < len(others):
+    single_valued = [(name, value) for name, value in pairs if name not in REPEATED]
+    params = dict(single_valued)
+    if len(params) < len(single_valued):
         raise _invalid("only channel and subscription_token may be given more than once")
     if not channels:
         raise _invalid("channel is required: /events?channel=news, or a pattern: /events?channel=room.*")
     if len(channels) > channels_max:
         raise _invalid(f"at most {channels_max} channels in one request (http.event_channels_max)")
+
     tokens = tuple(value for name, value in pairs if name == "subscription_token")
     if len(tokens) > len(channels):
         raise _invalid("give at most one subscription_token for each channel, in the same order")
+
     format_name = params.get("format") or (LINES if NDJSON in request.all(b"accept") else EVENTS)
     if format_name not in (EVENTS, LINES, POLL):
         raise _invalid(f"format must be events, lines or poll, not {format_name!r}")
-    last_id = request.all(LAST_ID).decode("latin-1") or (added_ids[-1] if added_ids else params.get("since", ""))
+
+    last_id = request.all(LAST_ID).decode("latin-1")
+    if not last_id:
+        last_id = polyfill_ids[-1] if polyfill_ids else params.get("since", "")
+
     retained = params.get("retained", "0").lower()
     if retained not in (*TRUE, *FALSE):
         raise _invalid(f"retained must be true or false, not {retained!r}")
+
     return EventStreamRequest(
         channels=channels,
         since=parse_event_id(last_id, len(channels)),
-        last=int(_number("last", params.get("last", "0"))),
+        last=int(_parse_number("last", params.get("last", "0"))),
         retained=retained in TRUE,
         format=format_name,
         tokens=tokens,
-        wait_s=min(_number("wait_s", params.get("wait_s", str(wait_s_max))), wait_s_max),
+        wait_s=min(_parse_number("wait_s", params.get("wait_s", str(wait_s_max))), wait_s_max),
     )
 
 
 def parse_event_id(last_id: str, count: int) -> tuple[Position | None, ...]:
     """Parse an event ID into a position for each of ``count`` channels. Raise ``HttpError`` if it is invalid."""
-    found: list[Position | None] = []
-    for word in last_id.split(",")[: count + 1] if last_id else ():
-        offset, dash, epoch = word.strip().partition("-")
+    positions: list[Position | None] = []
+    parts = last_id.split(",") if last_id else []
+    for part in parts[: count + 1]:
+        offset, dash, epoch = part.strip().partition("-")
         valid = offset.isdecimal() and dash and len(offset) < 17 and len(epoch) <= EPOCH_MAX and EPOCH.fullmatch(epoch)
-        if not word.strip():
-            found.append(None)
+        if not part.strip():
+            positions.append(None)
         elif valid and int(offset) <= WHOLE_MAX:
-            found.append(Position(int(offset), epoch))
+            positions.append(Position(int(offset), epoch))
         else:
-            raise _invalid(f"{word!r} is not a valid event id, such as 17-9f3a; omit it to start afresh")
-    if len(found) > count:
+            raise _invalid(f"{part!r} is not a valid event id, such as 17-9f3a; omit it to start afresh")
+
+    if len(positions) > count:
         raise _invalid("the id of the last event has more channels than the request: request the same channels")
-    return (*found, *[None] * (count - len(found)))
+    return (*positions, *[None] * (count - len(positions)))
 
 
-def _number(name: str, text: str) -> float:
+def _parse_number(name: str, text: str) -> float:
     try:
         number = float(text)
     except ValueError:

@@ -32,13 +32,13 @@ def error_response(code: int, text: str, headers: Iterable[tuple[str, str]] = ()
     """Encode a complete response that closes the connection, with ``text`` as its plain-text body."""
     body = text.encode() + b"\n"
     fields = list(headers)
-    upgrade = any(name.lower() == "upgrade" for name, _ in fields)
+    offers_upgrade = any(name.lower() == "upgrade" for name, _ in fields)
     lines = [
         f"HTTP/1.1 {int(code)} {HTTPStatus(code).phrase}",
         *(f"{name}: {value}" for name, value in fields),
         "Content-Type: text/plain; charset=utf-8",
         f"Content-Length: {len(body)}",
-        f"Connection: {'upgrade, ' if upgrade else ''}close",
+        f"Connection: {'upgrade, ' if offers_upgrade else ''}close",
     ]
     return "\r\n".join(lines).encode() + HEAD_END + body
 
@@ -56,7 +56,9 @@ class RequestHead(SetupProtocol):
             if len(self.data) > listener_context.listener.http.request_bytes_max:
                 self.refuse(error_response(HTTPStatus.REQUEST_HEADER_FIELDS_TOO_LARGE, "the request head is too large"))
             return
-        data, self.data = self.data, b""
+
+        data = self.data
+        self.data = b""
         websockets = listener_context.websockets
         if websockets is not None and (
             listener_context.http is None or (UPGRADE.search(data, 0, end) and not _is_routed(listener_context, data))
@@ -135,7 +137,7 @@ class HttpServer:
         self._listener_context = listener_context
         self._site = site
         self._upgrade = Route("", "", self._open_websocket)
-        self._factory = HttpFactory(self, listener_context.clock, listener_context.wheel, refused=self._refused)
+        self._factory = HttpFactory(self, listener_context.clock, listener_context.wheel, refused=self._count_rejection)
         self.configure()
 
     def divert(self, divert: Divert) -> None:
@@ -164,26 +166,28 @@ class HttpServer:
 
         If the request came through a trusted proxy, first check that the client may connect.
         """
-        known = request.known
-        if known.route is not None:
-            request.rest = known.rest
-            return known.route
+        cache = request.known
+        if cache.route is not None:
+            request.rest = cache.rest
+            return cache.route
+
         listener_context = self._listener_context
         if listener_context.locality.trusts(request.client.host):
             if not _is_admitted(listener_context, request):
                 return NOT_ADMITTED
-            return self._find(request)  # not cached, because admission must be checked for each request
-        known.route = self._find(request)
-        known.rest = request.rest
-        return known.route
+            return self._find_uncached(request)  # not cached, because admission must be checked for each request
 
-    def _find(self, request: Request) -> Route:
+        cache.route = self._find_uncached(request)
+        cache.rest = request.rest
+        return cache.route
+
+    def _find_uncached(self, request: Request) -> Route:
         listener_context = self._listener_context
         if listener_context.websockets is not None and request.path in listener_context.websockets.offers.paths:
             return self._upgrade
         return self._site.find(request)
 
-    def _refused(self) -> None:
+    def _count_rejection(self) -> None:
         self._listener_context.refused += 1
 
     async def _open_websocket(self, request: Request) -> Response:
@@ -191,6 +195,7 @@ class HttpServer:
         if b"websocket" not in request.all(b"upgrade").lower():
             text = "this path accepts WebSocket connections only"
             raise HttpError(HTTPStatus.UPGRADE_REQUIRED, text, [(b"Upgrade", b"websocket")])
+
         lines = [f"{request.method} {request.target} HTTP/1.1".encode("latin-1")]
         lines.extend(b"%b: %b" % header for header in request.headers)
         head = b"\r\n".join(lines) + HEAD_END

@@ -46,7 +46,7 @@ PREFLIGHT_S: Final = b"7200"
 class HttpStreamWriter(StreamOutput):
     """Writes each frame of a protocol adapter (dialect) as an event or a line of the response."""
 
-    __slots__ = ("answer", "later")
+    __slots__ = ("later", "protocol")
 
     machine: HttpStreamProtocol
 
@@ -54,7 +54,7 @@ class HttpStreamWriter(StreamOutput):
         self, adapter: DialectProtocol, outbox: Outbox, later: Callable[[Callable[[], object]], object]
     ) -> None:
         super().__init__(adapter, outbox)
-        self.answer: HttpStreamConnection | None = None
+        self.protocol: HttpStreamConnection | None = None
         self.later = later
 
     def framed(self, frame: bytes) -> bytes:
@@ -68,18 +68,18 @@ class HttpStreamWriter(StreamOutput):
         """Send a keepalive. The client cannot reply, so it is considered alive as long as writes succeed."""
         if self.machine.heartbeat:
             self.outbox.send(self.machine.heartbeat, None, CONTROL)
-        if self.answer is not None and self.answer.connection is not None:
-            self.answer.connection.heard = True
+        if self.protocol is not None and self.protocol.connection is not None:
+            self.protocol.connection.heard = True
 
     def feed(self, data: bytes) -> None:
         """Feed data from a follow-up request to the connection in the next reactor iteration."""
-        if self.answer is not None:
-            self.later(partial(self.answer.client_sent, data))
+        if self.protocol is not None:
+            self.later(partial(self.protocol.client_sent, data))
 
     def leave(self) -> None:
         """End the session normally in the next reactor iteration."""
-        if self.answer is not None:
-            self.later(partial(self.answer.receive, write(kinds.GOODBYE, Goodbye(kinds.NORMAL))))
+        if self.protocol is not None:
+            self.later(partial(self.protocol.receive, write(kinds.GOODBYE, Goodbye(kinds.NORMAL))))
 
 
 class HttpStreamPeer(Peer):
@@ -116,9 +116,9 @@ class HttpStreamConnection(DialectStreamProtocol):
         if head:
             self.transport.write(head)
         super().connectionMade()
-        line = self.peer.machine.line
-        assert isinstance(line, HttpStreamWriter)
-        line.answer = self
+        writer = self.peer.machine.line
+        assert isinstance(writer, HttpStreamWriter)
+        writer.protocol = self
 
     def client_sent(self, data: bytes) -> None:
         """Handle data that the client sent in a request."""
@@ -153,11 +153,11 @@ def streaming_response(request: Request, adapter: HttpStreamProtocol, data: byte
     if denial is not None:
         raise HttpError(*denial)
 
-    def take_over(transport: Any, read: bytes, lost: Callable[[], None]) -> None:
+    def take_over(transport: Any, unread: bytes, lost: Callable[[], None]) -> None:
         # The stream releases the connection count itself, so ``lost`` is not called.
-        answer = HttpStreamConnection(arrival, transport, adapter)
-        pass_on(transport, answer)
-        answer.client_sent(data)
+        protocol = HttpStreamConnection(arrival, transport, adapter)
+        pass_on(transport, protocol)
+        protocol.client_sent(data)
 
     return Response(status=TAKEN_OVER, tunnel=take_over)
 
@@ -179,16 +179,17 @@ def upgraded(request: Request, adapter: DialectProtocol) -> Response:
     ):
         required_headers = [(b"Upgrade", b"websocket"), (b"Sec-WebSocket-Version", b"13")]
         raise HttpError(HTTPStatus.UPGRADE_REQUIRED, "this path accepts WebSocket connections only", required_headers)
+
     arrival = arrival_of(request)
     denial = resolve_client_address(arrival, request.headers)
     if denial is not None:
         raise HttpError(*denial)
 
-    def take_over(transport: Any, read: bytes, lost: Callable[[], None]) -> None:
+    def take_over(transport: Any, unread: bytes, lost: Callable[[], None]) -> None:
         # The WebSocket releases the connection count itself, so ``lost`` is not called.
         transport.write(upgrade.response(upgrade.Request(request.path, "", "", [], key, False), ""))
-        row = DialectSpec(name=adapter.name, protocol=adapter.name, text=adapter.text, messages=lambda _: adapter)
-        pass_on(transport, connection_of(arrival, transport, row), read)
+        spec = DialectSpec(name=adapter.name, protocol=adapter.name, text=adapter.text, messages=lambda _: adapter)
+        pass_on(transport, connection_of(arrival, transport, spec), unread)
 
     return Response(status=TAKEN_OVER, tunnel=take_over)
 
@@ -234,10 +235,13 @@ async def long_poll(request: Request, adapter: HttpStreamProtocol, wait_s: float
     Raises:
         HttpError: If a client behind a proxy has too many connections.
     """
-    client, caller, listener_context = request.client, request.caller, arrival_of(request).listener_context
+    client = request.client
+    caller = request.caller
+    listener_context = arrival_of(request).listener_context
     if caller.address != arrival_of(request).host and listener_context.is_at_address_limit(caller.address):
         text = f"{caller.address} has reached its connection limit (limits.connections_per_address_max)"
         raise HttpError(HTTPStatus.TOO_MANY_REQUESTS, text)
+
     # Track this request separately, because a proxy may reuse the connection for another client.
     arrival = PendingConnection(
         listener_context, client.address, caller.address, secure=client.secure, certificate=client.certificate
@@ -255,16 +259,16 @@ async def long_poll(request: Request, adapter: HttpStreamProtocol, wait_s: float
         listener_context.clock.callLater(0, fire)
 
     transport = BufferingTransport(done)
-    answer = HttpStreamConnection(arrival, transport, adapter)
-    late = listener_context.wheel.after(wait_s, done)
+    protocol = HttpStreamConnection(arrival, transport, adapter)
+    timeout = listener_context.wheel.after(wait_s, done)
     try:
-        answer.makeConnection(transport)
-        answer.client_sent(b"")
+        protocol.makeConnection(transport)
+        protocol.client_sent(b"")
         await ready
-        answer.peer.outbox.flush()  # the dialect already considers these bytes sent
+        protocol.peer.outbox.flush()  # the dialect already considers these bytes sent
     finally:
-        late.cancel()
-        answer.connectionLost(Failure(ConnectionDone()))
+        timeout.cancel()
+        protocol.connectionLost(Failure(ConnectionDone()))
     return b"".join(transport.written)
 
 
@@ -273,18 +277,22 @@ async def long_poll(request: Request, adapter: HttpStreamProtocol, wait_s: float
 
 def shared(request: Request) -> Headers:
     """Return the CORS headers for a request. Raise ``HttpError`` if its origin is not in ``websocket.origins``."""
-    page = request.all(b"origin").decode("latin-1")
-    if not page:
+    page_origin = request.all(b"origin").decode("latin-1")
+    if not page_origin:
         return []
+
     arrival = arrival_of(request)
     listener_context = arrival.listener_context
-    if not origin.allows(listener_context.listener.websocket.origins, page, request.all(b"host").decode("latin-1")):
-        text = f"pages from {page} may not connect here; websocket.origins of the listener names those that may"
+    if not origin.allows(
+        listener_context.listener.websocket.origins, page_origin, request.all(b"host").decode("latin-1")
+    ):
+        text = f"pages from {page_origin} may not connect here; websocket.origins of the listener names those that may"
         if listener_context.on_refused is not None:
-            listener_context.on_refused(arrival.host, page, text)
+            listener_context.on_refused(arrival.host, page_origin, text)
         raise HttpError(HTTPStatus.FORBIDDEN, text)
+
     return [
-        (b"Access-Control-Allow-Origin", page.encode("latin-1")),
+        (b"Access-Control-Allow-Origin", page_origin.encode("latin-1")),
         (b"Access-Control-Allow-Credentials", b"true"),
         (b"Vary", b"Origin"),
     ]

@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 import time
 from socket import socket
-from typing import Any
 
 import msgspec
 
@@ -14,19 +13,20 @@ from relay.errors import ConfigError
 from relay.protocols.datagram.endpoint import DatagramEndpoint
 from relay.protocols.detection import ProtocolDetectorFactory
 from relay.protocols.kcp.port import KcpPort
+from relay.util.reactor_interface import IReactor
 from relay.wire.kcp.ciphers import KEYLESS, DatagramCipher, cipher_of, key_of
 from relay.wire.kcp.options import KcpOptions, options_for
 
 
 def options_of(settings: Kcp) -> KcpOptions:
     """Return the session options of the configured KCP profile, with any overrides applied. Raises ``ConfigError``."""
-    changed: dict[str, int] = {}
+    overrides: dict[str, int] = {}
     if settings.window:
-        changed |= {"send_window": settings.window, "receive_window": settings.window}
+        overrides |= {"send_window": settings.window, "receive_window": settings.window}
     if settings.rate_bytes_max:
-        changed["rate_bytes_max"] = settings.rate_bytes_max
-    found = options_for(settings.profile, settings.error_correction, settings.mtu)
-    return msgspec.structs.replace(found, **changed)
+        overrides["rate_bytes_max"] = settings.rate_bytes_max
+    profile_options = options_for(settings.profile, settings.error_correction, settings.mtu)
+    return msgspec.structs.replace(profile_options, **overrides)
 
 
 def cipher_for(settings: Kcp) -> DatagramCipher:
@@ -45,7 +45,7 @@ class KcpEndpoint(DatagramEndpoint):
     """
 
     def __init__(
-        self, reactor: Any, settings: Kcp, address: str, reuse_port: bool, inherited: socket | None = None
+        self, reactor: IReactor, settings: Kcp, address: str, reuse_port: bool, inherited: socket | None = None
     ) -> None:
         super().__init__(reactor, address, reuse_port, inherited)
         self._settings = settings

@@ -21,7 +21,7 @@ together every ``SWEEP_S`` seconds.
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any, Final
+from typing import Final
 
 from twisted.internet import error
 from twisted.internet.interfaces import IAddress, IProtocol
@@ -38,6 +38,7 @@ from relay.protocols.detection import ProtocolDetectorFactory
 from relay.protocols.kcp.smux import SmuxSession
 from relay.protocols.kcp.transport import KcpTransport
 from relay.protocols.listener_context import host_of
+from relay.util.reactor_interface import IReactor
 from relay.wire.kcp import segment, smux
 from relay.wire.kcp.ciphers import DatagramCipher
 from relay.wire.kcp.fec import DATA, FEC_BYTES
@@ -77,7 +78,7 @@ class KcpPort(ConnectionPort[KcpTransport]):
         settings: Kcp,
         options: KcpOptions,
         cipher: DatagramCipher,
-        reactor: Any,
+        reactor: IReactor,
         clock: Callable[[], float],
         random_bytes: Callable[[int], bytes],
     ) -> None:
@@ -90,91 +91,103 @@ class KcpPort(ConnectionPort[KcpTransport]):
         self._options = options
         self._cipher = cipher
         self._random_bytes = random_bytes
-        self._zero = int.from_bytes(random_bytes(4), "little")
+        self._clock_origin_ms = int.from_bytes(random_bytes(4), "little")
         self._convs: dict[int, KcpTransport] = {}
         self._unproven = 0
 
     def now(self) -> int:
         """Return the KCP time in milliseconds, counted from a random origin."""
-        return int(self.now_s() * 1000) + self._zero
+        return int(self.now_s() * 1000) + self._clock_origin_ms
 
     # --- in -------------------------------------------------------------------------------------------------------
 
     def receive(self, batch: Batch) -> None:
         now = self.now()
-        opened, sessions = self._cipher.open, self.sessions
+        decrypt = self._cipher.open
+        sessions = self.sessions
         touched: dict[KcpTransport, None] = {}
         conv_of = segment.conv_of
         unmatched = 0
         for datagram, address in batch:
-            payload = opened(datagram)
+            payload = decrypt(datagram)
             if not payload:
                 unmatched += 1
                 continue
+
             transport = sessions.get(address)
             # Fast path: the datagram belongs to this address's conversation. Parity packets do not name one.
-            if transport is None or (
-                conv_of(payload) != transport.session.kcp.conv
-                if len(payload) < 24 or payload[4] <= segment.TELL
-                else payload[4] == DATA and conv_of(payload, FEC_BYTES) != transport.session.kcp.conv
-            ):
-                transport = self._arrived(payload, address, transport, now)
+            if transport is None:
+                is_other_conversation = True
+            elif len(payload) < segment.HEADER_BYTES or payload[4] <= segment.TELL:
+                is_other_conversation = conv_of(payload) != transport.session.kcp.conv
+            else:
+                is_other_conversation = payload[4] == DATA and conv_of(payload, FEC_BYTES) != transport.session.kcp.conv
+            if transport is None or is_other_conversation:
+                transport = self._find_or_create_session(payload, address, transport, now)
                 if transport is None:
                     unmatched += 1
                     if self._cipher.authenticated:
                         self.forward_to_all_workers(datagram, address)
                     continue
+
             transport.last_received_at = now
             if transport.unproven:
                 transport.budget += len(datagram) * AMPLIFICATION_MAX
             transport.session.input(payload, now)
             touched[transport] = None
+
         self.undecided += unmatched
         self.factory.listener_context.unknown += unmatched
+
         for transport in touched:
             transport.marked = True
         for transport in touched:
             if transport.unproven and transport.session.kcp.proven:
-                self._prove(transport)
+                self._mark_validated(transport)
             transport.deliver()
         self._marked += touched
         if touched:
             # The deliveries above may have scheduled outbox flushes. Schedule this last, so that it sends their output.
             self._at_turn_end(self._flush)
 
-    def _arrived(self, payload: bytes, address: Address, known: KcpTransport | None, now: int) -> KcpTransport | None:
+    def _find_or_create_session(
+        self, payload: bytes, address: Address, existing: KcpTransport | None, now: int
+    ) -> KcpTransport | None:
         """Find or create the session for a payload, or return None.
 
         This is called when the payload's KCP conversation ID does not match a session at the sender's address.
         """
-        plain = first_payload(payload)
-        first = segment.first_of(plain)
-        if first is None:
+        segments = first_payload(payload)
+        header = segment.first_of(segments)
+        if header is None:
             return None
-        conv, cmd, sn, _ = first
+
+        conv, cmd, sn, _ = header
         authenticated = self._cipher.authenticated
         if authenticated:
             migrating = self._convs.get(conv)
-            if migrating is not None and migrating is not known:
-                return self._move(migrating, first, address, known)
-        if cmd != segment.PUSH or sn != 0 or len(plain) == segment.HEADER_BYTES:
-            return None
-        if known is not None:
-            if not authenticated and now - known.last_received_at < REPLACE_SILENCE_MS:
-                return None
-            known.lost(REPLACED)
-        return self._begin(conv, plain[segment.HEADER_BYTES], address, now)
+            if migrating is not None and migrating is not existing:
+                return self._migrate_session(migrating, header, address, existing)
 
-    def _move(
-        self, migrating: KcpTransport, first: tuple[int, int, int, int], address: Address, known: KcpTransport | None
+        if cmd != segment.PUSH or sn != 0 or len(segments) == segment.HEADER_BYTES:
+            return None
+        if existing is not None:
+            if not authenticated and now - existing.last_received_at < REPLACE_SILENCE_MS:
+                return None
+            existing.lost(REPLACED)
+        return self._create_session(conv, segments[segment.HEADER_BYTES], address, now)
+
+    def _migrate_session(
+        self, migrating: KcpTransport, first: tuple[int, int, int, int], address: Address, existing: KcpTransport | None
     ) -> KcpTransport | None:
         """Move the session ``migrating`` to ``address``, and return the session.
 
-        Return None instead if ``address`` already has a session (``known``), or if ``first``, the header of the first
+        Return None if ``address`` already has a session (``existing``), or if ``first``, the header of the first
         segment in the datagram from that address, could be a replay.
         """
-        if known is not None or not migrating.session.kcp.fresh(*first[1:]):
+        if existing is not None or not migrating.session.kcp.fresh(*first[1:]):
             return None
+
         self.sessions.pop(migrating.peer_address, None)
         migrating.peer_address = address
         self.sessions[address] = migrating
@@ -186,18 +199,21 @@ class KcpPort(ConnectionPort[KcpTransport]):
         migrating.session.kcp.proven = False
         return migrating
 
-    def _begin(self, conv: int, first: int, peer_address: Address, now: int) -> KcpTransport | None:
+    def _create_session(self, conv: int, first_byte: int, peer_address: Address, now: int) -> KcpTransport | None:
         if self.closing or self._unproven >= self._settings.unproven_max or conv in self._convs:
             return None
+
         address = address_of(peer_address)
         # Majula and smux version 2 both start with the byte 2, so a listener cannot offer both.
         with_smux = self._settings.smux and MAJULA not in self.factory.listener_context.listener.protocols
-        smux_version = first if with_smux and first in SMUX_VERSIONS else 0
-        protocol = (
-            self._build_smux_session(smux_version, address) if smux_version else self.factory.buildProtocol(address)
-        )
+        smux_version = first_byte if with_smux and first_byte in SMUX_VERSIONS else 0
+        if smux_version:
+            protocol = self._build_smux_session(smux_version, address)
+        else:
+            protocol = self.factory.buildProtocol(address)
         if protocol is None:
             return None
+
         session = KcpSession(conv, self._options, self._cipher, self._random_bytes)
         transport = KcpTransport(self, session, address, peer_address, now)
         self.sessions[peer_address] = transport
@@ -209,7 +225,8 @@ class KcpPort(ConnectionPort[KcpTransport]):
         return transport
 
     def _build_smux_session(self, version: int, address: IAddress) -> IProtocol | None:
-        host, listener_context = host_of(address), self.factory.listener_context
+        host = host_of(address)
+        listener_context = self.factory.listener_context
         if not self.factory.admits(host):
             listener_context.refused += 1
             return None
@@ -218,7 +235,7 @@ class KcpPort(ConnectionPort[KcpTransport]):
         session.on_end(lambda: listener_context.leave(host))
         return session
 
-    def _prove(self, transport: KcpTransport) -> None:
+    def _mark_validated(self, transport: KcpTransport) -> None:
         transport.unproven = False
         self._unproven -= 1
 
@@ -234,12 +251,13 @@ class KcpPort(ConnectionPort[KcpTransport]):
                 datagrams = transport.within_budget(datagrams)
             if datagrams and self._socket is not None:
                 self._socket.send(datagrams, transport.peer_address)
+
         if session.kcp.dead:
             self.soon(lambda: transport.lost(DEAD))
             return
         timer = session.kcp.next_timer()
         if timer is not None:
-            self._deadlines.add(transport, (max(timer, now + 1) - self._zero) / 1000)
+            self._deadlines.add(transport, (max(timer, now + 1) - self._clock_origin_ms) / 1000)
 
     def _service(self, transport: KcpTransport) -> None:
         if transport.protocol is None:
@@ -270,7 +288,7 @@ class KcpPort(ConnectionPort[KcpTransport]):
         if self._convs.get(conv) is transport:
             del self._convs[conv]
         if transport.unproven:
-            self._prove(transport)
+            self._mark_validated(transport)
         if self.closing and not self.sessions:
             self._close()
 

@@ -36,9 +36,9 @@ STREAM_WAITING_BYTES_MAX: Final = 262_144
 
 @implementer(IProtocol)
 class SmuxSession:
-    """Demultiplexes a KCP session into streams. ``build(address)`` returns a stream's protocol, or None to reject it."""
+    """Splits a KCP session into streams. ``build(address)`` returns a stream's protocol, or None to reject it."""
 
-    __slots__ = ("_address", "_build", "_marked", "_on_end", "mux", "silent", "streams", "transport")
+    __slots__ = ("_address", "_build_protocol", "_on_end", "mux", "silent", "streams", "transport")
 
     def __init__(self, version: int, address: IAddress, build: Callable[[IAddress], IProtocol | None]) -> None:
         self.mux = smux.Smux(False, version)
@@ -46,9 +46,8 @@ class SmuxSession:
         self.transport: Any = None
         self.silent = 0
         self._address = address
-        self._build = build
+        self._build_protocol = build
         self._on_end: Callable[[], object] | None = None
-        self._marked = False
 
     def on_end(self, function: Callable[[], object]) -> None:
         """Register a function to call when the session ends."""
@@ -75,7 +74,8 @@ class SmuxSession:
         """Write smux's pending output to the KCP session."""
         mux = self.mux
         if mux.output and self.transport is not None:
-            output, mux.output = mux.output, []
+            output = mux.output
+            mux.output = []
             self.transport.write(b"".join(output))
 
     def update_backpressure(self) -> None:
@@ -104,19 +104,21 @@ class SmuxSession:
         except RemoteProtocolError:
             self.transport.abortConnection()
             return
-        for kind, sid, piece in events:
-            stream = self.streams.get(sid)
+
+        for kind, stream_id, piece in events:
+            stream = self.streams.get(stream_id)
             if kind == smux.OPENED:
-                self._open(sid)
+                self._open_stream(stream_id)
             elif stream is None:
                 if kind == smux.DATA:
-                    mux.consumed(sid, len(piece))
+                    mux.consumed(stream_id, len(piece))
             elif kind == smux.DATA:
                 stream.received(piece)
             elif kind == smux.ENDED:
                 stream.ended()
             else:
                 stream.writable()
+
         self.update_backpressure()
         self.flush()
 
@@ -128,12 +130,12 @@ class SmuxSession:
         if self._on_end is not None:
             self._on_end()
 
-    def _open(self, sid: int) -> None:
-        protocol = self._build(self._address)
+    def _open_stream(self, stream_id: int) -> None:
+        protocol = self._build_protocol(self._address)
         if protocol is None:
-            self.mux.reset(sid)
+            self.mux.reset(stream_id)
             return
-        stream = self.streams[sid] = SmuxTransport(self, sid, protocol)
+        stream = self.streams[stream_id] = SmuxTransport(self, stream_id, protocol)
         protocol.makeConnection(stream)  # type: ignore[arg-type]  # implements enough of ITransport
 
     # --- IPushProducer: the session calls these -------------------------------------------------------------------
@@ -159,22 +161,22 @@ class SmuxTransport:
         "_buffered",
         "_closing",
         "_ended",
+        "_pause_reasons",
         "_paused",
         "_producer",
-        "_reasons",
         "_session",
-        "_sid",
+        "_stream_id",
         "nodelay",
         "protocol",
     )
 
-    def __init__(self, session: SmuxSession, sid: int, protocol: IProtocol) -> None:
+    def __init__(self, session: SmuxSession, stream_id: int, protocol: IProtocol) -> None:
         self.protocol: IProtocol | None = protocol
         self.nodelay = session.transport.nodelay
         self._session = session
-        self._sid = sid
+        self._stream_id = stream_id
         self._producer: Any = None
-        self._reasons: frozenset[str] = frozenset()  # why the producer is paused
+        self._pause_reasons: frozenset[str] = frozenset()  # why the producer is paused
         self._paused = False  # whether reading is paused
         self._buffered: deque[bytes] = deque()
         self._ended = False  # the peer's FIN follows the buffered data
@@ -190,7 +192,7 @@ class SmuxTransport:
             self._deliver(data)
 
     def _deliver(self, data: bytes) -> None:
-        self._session.mux.consumed(self._sid, len(data))
+        self._session.mux.consumed(self._stream_id, len(data))
         if self.protocol is not None:
             self.protocol.dataReceived(data)
 
@@ -199,32 +201,37 @@ class SmuxTransport:
         if self._buffered:
             self._ended = True  # deliver the buffered data first
             return
-        self._session.mux.finish(self._sid)
+        self._session.mux.finish(self._stream_id)
         self.lost(DONE)
 
     def writable(self) -> None:
         """Resume writing now that the stream's window has opened."""
-        self._pause("window", False)
+        self._set_pause_reason("window", False)
         if self._closing:
-            self._session.mux.finish(self._sid)
+            self._session.mux.finish(self._stream_id)
 
     def pause(self, paused: bool) -> None:
         """Pause the stream's producer if ``paused`` is true, and otherwise resume it.
 
         The session calls this when its send buffer fills up or drains.
         """
-        self._pause("session", paused)
+        self._set_pause_reason("session", paused)
 
     def lost(self, reason: Failure) -> None:
         """Remove the stream and notify its protocol. Later calls do nothing."""
-        protocol, self.protocol = self.protocol, None
+        protocol = self.protocol
+        self.protocol = None
         if protocol is None:
             return
+
         session = self._session
-        session.streams.pop(self._sid, None)
-        buffered, self._buffered = self._buffered, deque()
-        session.mux.consumed(self._sid, sum(map(len, buffered)))
-        producer, self._producer = self._producer, None
+        session.streams.pop(self._stream_id, None)
+        buffered = self._buffered
+        self._buffered = deque()
+        session.mux.consumed(self._stream_id, sum(map(len, buffered)))
+
+        producer = self._producer
+        self._producer = None
         try:
             if producer is not None:
                 producer.stopProducing()
@@ -233,10 +240,14 @@ class SmuxTransport:
             log.failure("unexpected error while closing a smux stream")
         session.update_backpressure()  # this stream's buffer may have paused the session
 
-    def _pause(self, reason: str, paused: bool) -> None:
-        before = bool(self._reasons)
-        self._reasons = self._reasons | {reason} if paused else self._reasons - {reason}
-        if self._producer is not None and bool(self._reasons) != before:
+    def _set_pause_reason(self, reason: str, paused: bool) -> None:
+        was_paused = bool(self._pause_reasons)
+        if paused:
+            self._pause_reasons |= {reason}
+        else:
+            self._pause_reasons -= {reason}
+
+        if self._producer is not None and bool(self._pause_reasons) != was_paused:
             if paused:
                 self._producer.pauseProducing()
             else:
@@ -248,15 +259,15 @@ class SmuxTransport:
         """Send as much as the window allows, and queue the rest."""
         if self.protocol is None or self._closing:
             return
-        waiting = self._session.mux.send(self._sid, data)
+        waiting = self._session.mux.send(self._stream_id, data)
         self._session.flush()
         if waiting > STREAM_WAITING_BYTES_MAX:
-            self._pause("window", True)
+            self._set_pause_reason("window", True)
 
     def loseWriteConnection(self) -> None:
         """Send FIN after the queued data."""
         self._closing = True
-        self._session.mux.finish(self._sid)
+        self._session.mux.finish(self._stream_id)
         self._session.flush()
 
     def loseConnection(self) -> None:
@@ -271,7 +282,7 @@ class SmuxTransport:
             session.soon(self._abort)
 
     def _abort(self) -> None:
-        self._session.mux.reset(self._sid)
+        self._session.mux.reset(self._stream_id)
         self.lost(ABORTED)
         self._session.flush()
 

@@ -10,7 +10,7 @@ import ssl
 import time
 from collections.abc import Collection
 from socket import socket
-from typing import TYPE_CHECKING, Any, TextIO
+from typing import TYPE_CHECKING, TextIO
 
 from cryptography.x509 import load_pem_x509_certificates
 from twisted.logger import Logger
@@ -24,6 +24,7 @@ from relay.protocols.datagram.port import DatagramPort
 from relay.protocols.detection import ProtocolDetectorFactory
 from relay.protocols.tls import TlsContexts, context_of
 from relay.util.extras import install_hint
+from relay.util.reactor_interface import IReactor
 
 if TYPE_CHECKING:
     from aioquic.quic.configuration import QuicConfiguration
@@ -55,9 +56,8 @@ def certificate_of(options: config.Tls) -> QuicConfiguration:
             with open(options.client_ca, "rb") as file:
                 configuration.cadata = file.read()
             load_pem_x509_certificates(configuration.cadata)
-        configuration.load_cert_chain(
-            options.certificate, options.key, str(options.key_password or "").encode() or None
-        )
+        password = str(options.key_password or "").encode() or None
+        configuration.load_cert_chain(options.certificate, options.key, password)
     except (ValueError, TypeError, IndexError, OSError) as error:
         raise ConfigError(f"{options.key}: not usable for QUIC ({error})") from None
     return configuration
@@ -68,7 +68,7 @@ class QuicEndpoint(DatagramEndpoint):
 
     def __init__(
         self,
-        reactor: Any,
+        reactor: IReactor,
         settings: Quic,
         contexts: TlsContexts,
         address: str,
@@ -82,12 +82,12 @@ class QuicEndpoint(DatagramEndpoint):
         self._protocols = protocols
         self._configuration: QuicConfiguration | None = None
         self._loaded: object = None
-        self._keys: TextIO | None = None
+        self._key_log_file: TextIO | None = None
 
     def build_port(self, factory: ProtocolDetectorFactory) -> DatagramPort:
         from relay.protocols.quic.port import QuicPort
 
-        self._keys = key_log(self._settings.key_log)
+        self._key_log_file = key_log(self._settings.key_log)
         return QuicPort(factory, self._settings, self.configuration, self._reactor, time.monotonic, os.urandom)
 
     def configuration(self) -> QuicConfiguration:
@@ -95,7 +95,7 @@ class QuicEndpoint(DatagramEndpoint):
         loaded = self._contexts.current
         if self._configuration is None or loaded is not self._loaded:
             self._loaded = loaded
-            self._configuration = server_configuration(loaded, self._settings, self._keys, self._protocols)
+            self._configuration = server_configuration(loaded, self._settings, self._key_log_file, self._protocols)
         return self._configuration
 
 
@@ -107,10 +107,10 @@ def server_configuration(
 
     from relay.wire.quic_connection import ALPN, ALPN_MQTT, CONNECTION_ID_BYTES, WINDOW_BYTES
 
-    names = [name for protocol, name in ((RELAY, ALPN), (MQTT, ALPN_MQTT)) if protocol in protocols]
+    alpn_names = [name for protocol, name in ((RELAY, ALPN), (MQTT, ALPN_MQTT)) if protocol in protocols]
     return QuicConfiguration(
         is_client=False,
-        alpn_protocols=[*names, *settings.alpn] or None,  # By default, Cable and erpc clients do not use ALPN.
+        alpn_protocols=[*alpn_names, *settings.alpn] or None,  # By default, Cable and erpc clients do not use ALPN.
         certificate=loaded.certificate,
         certificate_chain=loaded.certificate_chain,
         private_key=loaded.private_key,

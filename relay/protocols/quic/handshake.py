@@ -66,9 +66,9 @@ class QuicAcceptor:
         self._settings = settings
         self._configuration = configuration
         self._random_bytes = random_bytes
-        self._retry = QuicRetryTokenHandler()
-        self._wasted = 0
-        self._wasted_since = 0.0
+        self._retry_tokens = QuicRetryTokenHandler()
+        self._invalid_initials = 0
+        self._counting_since = 0.0
 
     def begin(self, datagram: bytes, address: Address, now: float) -> QuicTransport | None:
         """Create and return a connection for a client's first datagram.
@@ -81,6 +81,7 @@ class QuicAcceptor:
             header = pull_quic_header(Buffer(data=datagram), host_cid_length=CONNECTION_ID_BYTES)
         except ValueError:
             return None
+
         if header.version not in VERSIONS:
             if header.version and header.packet_type is not QuicPacketType.VERSION_NEGOTIATION:
                 ids = header.destination_cid, header.source_cid
@@ -90,46 +91,49 @@ class QuicAcceptor:
             return None
         if self._port.opening >= self._settings.opening_max:
             return None
+
         # Check the token even without load, because a client that was sent a Retry needs its original ID.
-        original = self._validate_retry_token(header, address, now)
-        if original is None and self._requires_retry(now):
+        original_cid = self._validate_retry_token(header, address, now)
+        if original_cid is None and self._requires_retry(now):
             # An expired token, or one from another server, is treated as absent (RFC 9000 section 8.1.3).
-            self._reject(header, address, now)
+            self._send_retry(header, address, now)
             return None
-        return self._accept(header, original, datagram, address, now)
+        return self._accept(header, original_cid, datagram, address, now)
 
     def _requires_retry(self, now: float) -> bool:
         settings = self._settings
         if settings.retry != "load":
             return settings.retry == "always"
         # Failing to decrypt a datagram costs twenty times as much as sending a Retry.
-        if now - self._wasted_since > WASTED_S:
-            self._wasted, self._wasted_since = 0, now
-        return self._port.opening + self._wasted >= settings.retry_from
+        if now - self._counting_since > WASTED_S:
+            self._invalid_initials = 0
+            self._counting_since = now
+        return self._port.opening + self._invalid_initials >= settings.retry_from
 
     def _validate_retry_token(self, header: QuicHeader, address: Address, now: float) -> bytes | None:
         """Return the original connection ID from a Retry token, or None if the token is missing or invalid."""
         if not header.token:
             return None
         try:
-            return self._retry.validate_token(
+            return self._retry_tokens.validate_token(
                 address=address, destination_cid=header.destination_cid, token=header.token, now=now
             )
         except ValueError:
             return None
 
-    def _reject(self, header: QuicHeader, address: Address, now: float) -> None:
-        name = self._random_bytes(CONNECTION_ID_BYTES)
-        token = self._retry.create_token(
+    def _send_retry(self, header: QuicHeader, address: Address, now: float) -> None:
+        retry_cid = self._random_bytes(CONNECTION_ID_BYTES)
+        token = self._retry_tokens.create_token(
             address=address,
             original_destination_connection_id=header.destination_cid,
-            retry_source_connection_id=name,
+            retry_source_connection_id=retry_cid,
             now=now,
         )
+
         assert header.version is not None
         retry = encode_quic_retry(
             version=header.version,
-            source_cid=name,
+            source_cid=retry_cid,
             destination_cid=header.source_cid,
             original_destination_cid=header.destination_cid,
             retry_token=token,
@@ -138,9 +142,10 @@ class QuicAcceptor:
         self._port.send([retry], address)
 
     def _accept(
-        self, header: QuicHeader, original: bytes | None, datagram: bytes, peer_address: Address, now: float
+        self, header: QuicHeader, original_cid: bytes | None, datagram: bytes, peer_address: Address, now: float
     ) -> QuicTransport | None:
-        settings, port = self._settings, self._port
+        settings = self._settings
+        port = self._port
         configuration = self._configuration()
         # Disable resumption with client certificates, because a resuming client does not present one.
         resumable = settings.tickets_max > 0 and not configuration.verify_mode
@@ -148,22 +153,25 @@ class QuicAcceptor:
             configuration,
             settings.streams_max,
             settings.stream_bytes_max,
-            original_destination_connection_id=original or header.destination_cid,
-            retry_source_connection_id=header.destination_cid if original else None,
+            original_destination_connection_id=original_cid or header.destination_cid,
+            retry_source_connection_id=header.destination_cid if original_cid else None,
             session_ticket_fetcher=port.tickets.pop if resumable else None,
             session_ticket_handler=port.tickets.add if resumable else None,
             named=port.with_worker_number,
         )
+
         address = address_of(peer_address)
         transport = QuicTransport(port, connection, address)
         if not port.deliver(transport, datagram, peer_address, now) or not connection.begun:
-            self._wasted += 1
+            self._invalid_initials += 1
             return None
+
         protocol = port.factory.buildProtocol(address)
         if protocol is None:
             return None
         if isinstance(protocol, ProtocolDetector):
             protocol.arrival.secure = True
+
         port.transports.add(transport)
         port.opening += 1
         port.set_connection_id(transport, header.destination_cid, True)

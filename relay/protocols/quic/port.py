@@ -14,7 +14,7 @@ intervals of tens of microseconds. With a coarse clock, the pacer keeps reschedu
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any, Final
+from typing import Final
 
 from aioquic.quic.configuration import QuicConfiguration
 from twisted.logger import Logger
@@ -27,6 +27,7 @@ from relay.protocols.detection import ProtocolDetectorFactory
 from relay.protocols.quic.handshake import LONG_HEADER, QuicAcceptor
 from relay.protocols.quic.tickets import Tickets
 from relay.protocols.quic.transport import QuicTransport
+from relay.util.reactor_interface import IReactor
 from relay.wire.quic_connection import CONNECTION_ID_BYTES, PACER_GRAIN_S, release
 
 log = Logger(namespace="relay.protocols.quic")
@@ -57,7 +58,7 @@ class QuicPort(ConnectionPort[QuicTransport]):
         factory: ProtocolDetectorFactory,
         settings: Quic,
         configuration: Callable[[], QuicConfiguration],
-        reactor: Any,
+        reactor: IReactor,
         clock: Callable[[], float],
         random_bytes: Callable[[int], bytes],
     ) -> None:
@@ -88,12 +89,10 @@ class QuicPort(ConnectionPort[QuicTransport]):
                 transport = connections.get(datagram[6 : 6 + datagram[5]]) if len(datagram) > 6 else None
             else:
                 transport = connections.get(datagram[1 : 1 + CONNECTION_ID_BYTES])
+
             if transport is None:
-                if (
-                    not datagram[0] & LONG_HEADER
-                    and len(datagram) > 1
-                    and self.forward_to_worker(datagram[1], datagram, address)
-                ):
+                has_short_header = not datagram[0] & LONG_HEADER and len(datagram) > 1
+                if has_short_header and self.forward_to_worker(datagram[1], datagram, address):
                     continue
                 transport = None if self.closing else self._openings.begin(datagram, address, now)
                 if transport is None:
@@ -102,6 +101,7 @@ class QuicPort(ConnectionPort[QuicTransport]):
             elif not self.deliver(transport, datagram, address, now):
                 continue
             touched[transport] = None
+
         for transport in touched:
             transport.link.connection.acknowledge_now()
             self._process_events(transport)
@@ -117,14 +117,15 @@ class QuicPort(ConnectionPort[QuicTransport]):
         connection = transport.link.connection
         if transport.opening:
             transport.budget += len(datagram) * AMPLIFICATION_MAX
-        before = connection.get_peer_address()
+
+        previous_address = connection.get_peer_address()
         try:
             connection.receive_datagram(datagram, address, now)
         except Exception:  # noqa: BLE001 - Input that makes aioquic fail must close only that connection.
             log.failure("unexpected error while handling a datagram")
             transport.lost(ABORTED)
             return False
-        if address != before and before is not None and connection.get_peer_address() == address:
+        if address != previous_address and previous_address is not None and connection.get_peer_address() == address:
             self.moved += 1
         return True
 
@@ -159,18 +160,21 @@ class QuicPort(ConnectionPort[QuicTransport]):
         """Remove a connection and tell the client that it is closed. Return False if it had already been removed."""
         if transport not in self.transports:
             return False
+
         connection = transport.link.connection
         # A client with an unvalidated address gets only what aioquic sends by itself, and nothing after a timeout.
         if not transport.opening:
             transport.link.close()
         if connection.over:
             self._send_due(transport, self.now_s())
+
         self.opening -= transport.opening
         self.transports.remove(transport)
-        for name in transport.ids:
-            if self.connections.get(name) is transport:
-                del self.connections[name]
+        for connection_id in transport.ids:
+            if self.connections.get(connection_id) is transport:
+                del self.connections[connection_id]
         transport.ids.clear()
+
         connection.paused = True
         self.soon(lambda: release(connection))
         if self.closing and not self.transports:
@@ -186,6 +190,7 @@ class QuicPort(ConnectionPort[QuicTransport]):
         self._send_due(transport, now)
         self._process_events(transport)
         transport.settle()
+
         if transport in self.transports:
             timer = transport.link.connection.get_timer()
             if timer is not None and timer - now < SWEEP_S:
@@ -193,19 +198,21 @@ class QuicPort(ConnectionPort[QuicTransport]):
                 self._deadlines.add(transport, max(timer, now + PACER_GRAIN_S))
 
     def _send_due(self, transport: QuicTransport, now: float) -> None:
-        sent = transport.link.connection.datagrams_to_send(now)
-        if not sent:
+        outgoing = transport.link.connection.datagrams_to_send(now)
+        if not outgoing:
             return
-        address = sent[0][1]
-        datagrams = [datagram for datagram, to in sent if to == address]
+
+        address = outgoing[0][1]
+        datagrams = [datagram for datagram, destination in outgoing if destination == address]
         if transport.opening and not transport.link.connection.proven:
             # aioquic applies the same limit. We enforce it too, rather than depend on that.
             datagrams = transport.within_budget(datagrams)
         self.send(datagrams, address)
+
         # Datagrams for another address are path probes, which are rare and come singly.
-        for datagram, to in sent:
-            if to != address:
-                self.send([datagram], to)
+        for datagram, destination in outgoing:
+            if destination != address:
+                self.send([datagram], destination)
 
     # --- time -------------------------------------------------------------------------------------------------------
 

@@ -32,7 +32,7 @@ class Tickets:
 
     def pop(self, label: bytes) -> SessionTicket | None:
         """Remove and return the ticket that a client presents, or return None if it is unknown."""
-        found = self._tickets.pop(label, None)
-        if found is None:
+        ticket = self._tickets.pop(label, None)
+        if ticket is None:
             self.refused += 1
-        return found
+        return ticket

@@ -47,7 +47,7 @@ class QuicTransport(DatagramTransport):
         ids: The connection IDs under which the port has registered this transport.
     """
 
-    __slots__ = ("_buffered", "_certificate", "_early", "_paused", "ids", "link", "opening")
+    __slots__ = ("_buffered", "_certificate", "_early_data", "_paused", "ids", "link", "opening")
     _port: QuicPort
     joins_writes = False  # One write per reactor iteration is cheaper, so let the outbox join them.
     unsent = property(lambda self: self.link.connection.queued_bytes(), doc="The number of unacknowledged bytes.")
@@ -60,7 +60,7 @@ class QuicTransport(DatagramTransport):
         """Whether the QUIC handshake is still in progress."""
         self._paused = False
         self._buffered: list[bytes | Message] = []
-        self._early: bytes | None = b""
+        self._early_data: bytes | None = b""
         """Undelivered 0-RTT data, or None once the hello has been delivered."""
         self._certificate: Any = None  # An OpenSSL X509 object.
         connection.paused = True
@@ -88,12 +88,15 @@ class QuicTransport(DatagramTransport):
             if self.protocol is not None and not self.link.connection.over:
                 self.protocol.dataReceived(data)
             return
+
         self._buffered.append(data)
-        if self.opening and self._early is not None:
-            self._early += data
-            size = first_frame_bytes(self._early)
-            if 0 < size <= len(self._early):
-                hello, rest, self._early = self._early[:size], self._early[size:], None
+        if self.opening and self._early_data is not None:
+            self._early_data += data
+            size = first_frame_bytes(self._early_data)
+            if 0 < size <= len(self._early_data):
+                hello = self._early_data[:size]
+                rest = self._early_data[size:]
+                self._early_data = None
                 self._buffered = [rest] if rest else []
                 if self.protocol is not None:
                     self.protocol.dataReceived(hello)
@@ -113,12 +116,13 @@ class QuicTransport(DatagramTransport):
     def confirmed(self, resumed: bool, early: bool) -> None:
         """Finish the handshake and deliver the buffered data, which is now known not to be a replay."""
         self.opening = False
-        self._early = None
+        self._early_data = None
         try:
             self._certificate = client_certificate(self.link.connection)
-        except CertificateRejected as refused:
-            self.link.connection.close(refused.code, CRYPTO_FRAME, str(refused))
+        except CertificateRejected as rejection:
+            self.link.connection.close(rejection.code, CRYPTO_FRAME, str(rejection))
             self._buffered = []
+
         self.link.connection.slim()
         self._port.confirmed(self, resumed, early)
         if not self._paused and not self.link.connection.over:
@@ -196,12 +200,14 @@ class QuicTransport(DatagramTransport):
         self._paused = False
         if self.opening:
             return
+
         while self._buffered and not self._paused and self.protocol is not None:
-            each = self._buffered.pop(0)
-            if isinstance(each, bytes):
-                self.protocol.dataReceived(each)
+            received = self._buffered.pop(0)
+            if isinstance(received, bytes):
+                self.protocol.dataReceived(received)
             elif type(self.protocol) is StreamProtocol:
-                self.protocol.apart(each)
+                self.protocol.apart(received)
+
         if not self._paused and self.protocol is not None:
             self.link.connection.paused = False
             self._port.mark(self)

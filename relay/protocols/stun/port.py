@@ -22,6 +22,7 @@ from relay.protocols.datagram.port import DatagramPort
 from relay.protocols.datagram.sockets import Address, Batch
 from relay.protocols.detection import ProtocolDetectorFactory
 from relay.util.addresses import is_loopback
+from relay.util.reactor_interface import IReactor
 
 if TYPE_CHECKING:
     from relay.nat.ice.turn.allocation import Allocation
@@ -33,7 +34,7 @@ WILDCARD_HOSTS: Final = ("0.0.0.0", "::")
 class StunPort(DatagramPort):
     """Implements ``relay.nat.ice.turn.allocation.ClientTransport``. ``ignored`` counts unhandled datagrams."""
 
-    def __init__(self, factory: ProtocolDetectorFactory, reactor: Any) -> None:
+    def __init__(self, factory: ProtocolDetectorFactory, reactor: IReactor) -> None:
         super().__init__(factory, reactor)
         self.ignored = 0
         self.allocations: dict[Any, Allocation] = {}
@@ -41,28 +42,28 @@ class StunPort(DatagramPort):
 
     def receive(self, batch: Batch) -> None:
         """Handle a batch of STUN messages and TURN channel data."""
-        allocations, listener_context = self.allocations, self.factory.listener_context
-        runs: dict[Allocation, list[bytes]] = {}
+        allocations = self.allocations
+        listener_context = self.factory.listener_context
+        channel_data: dict[Allocation, list[bytes]] = {}
         for datagram, address in batch:
             # Fast path: TURN channel data.
-            if (
-                len(datagram) >= 4
-                and 0x40 <= datagram[0] < 0x80
-                and (allocation := allocations.get(address)) is not None
-            ):
-                runs.setdefault(allocation, []).append(datagram)
+            is_channel_data = len(datagram) >= 4 and 0x40 <= datagram[0] < 0x80
+            allocation = allocations.get(address) if is_channel_data else None
+            if allocation is not None:
+                channel_data.setdefault(allocation, []).append(datagram)
             elif datagram.startswith(b"{") and SIGNALING in listener_context.listener.protocols:
-                self._reflect(datagram, address)
+                self._answer_address_query(datagram, address)
             elif not is_stun(datagram) or not (address in allocations or self._admits(address)):
                 self.ignored += 1
             elif datagram.startswith(BINDING_REQUEST):
-                self._answer(datagram, address)
+                self._answer_binding_request(datagram, address)
             elif (turn := listener_context.turn()) is not None:
                 turn.receive(self, datagram, address)
             else:
                 self.ignored += 1
-        for allocation, run in runs.items():
-            allocation.channel_data(run)
+
+        for allocation, datagrams in channel_data.items():
+            allocation.channel_data(datagrams)
 
     def claims(self, datagram: bytes, address: Address) -> bool:
         """Return whether a datagram is a STUN message or TURN channel data.
@@ -88,29 +89,29 @@ class StunPort(DatagramPort):
         listener_context = self.factory.listener_context
         return not self.closing and not listener_context.gate.admit(plain(address)[0], listener_context.name)
 
-    def _answer(self, datagram: bytes, address: Address) -> None:
+    def _answer_binding_request(self, datagram: bytes, address: Address) -> None:
         ports = {
-            each.local_address: each
-            for each in self.factory.listener_context.demuxes.ports("stun")
-            if isinstance(each, StunPort)
+            port.local_address: port
+            for port in self.factory.listener_context.demuxes.ports("stun")
+            if isinstance(port, StunPort)
         }
-        reply = answer_at(
-            datagram, address[:2], _alternate_addresses(self.local_address, ports) if len(ports) >= 4 else None
-        )
+        alternates = _alternate_addresses(self.local_address, ports) if len(ports) >= 4 else None
+        reply = answer_at(datagram, address[:2], alternates)
         if reply is None:
             self.ignored += 1
         else:
-            (self if reply.origin is None else ports[reply.origin]).send([reply.datagram], (*reply.to, *address[2:]))
+            sender = self if reply.origin is None else ports[reply.origin]
+            sender.send([reply.datagram], (*reply.to, *address[2:]))
 
-    def _reflect(self, datagram: bytes, address: Address) -> None:
+    def _answer_address_query(self, datagram: bytes, address: Address) -> None:
         """Answer an address query from a client of the Majula protocol.
 
         The source address may be forged in order to direct large responses at a victim. The size of the response is
         therefore limited, unless the address is a loopback address or already has a connection to this node.
         """
         host, port = plain(address)
-        known = is_loopback(host) or self.factory.listener_context.addresses.of(host)
-        reply = reflected(datagram, host, port, None if known else AMPLIFICATION_MAX * len(datagram))
+        is_verified = is_loopback(host) or self.factory.listener_context.addresses.of(host)
+        reply = reflected(datagram, host, port, None if is_verified else AMPLIFICATION_MAX * len(datagram))
         if reply is None or not self._admits(address):
             self.ignored += 1
         else:
@@ -129,10 +130,14 @@ def _alternate_addresses(own: HostPort, ports: dict[HostPort, StunPort]) -> Alte
     This needs four STUN sockets, one for each combination of two IP addresses and two port numbers. Return None if any
     of the four is missing.
     """
+    own_host, own_port = own
     for host, port in ports:
-        if host != own[0] and port != own[1] and (":" in host) == (":" in own[0]):
-            if (host, own[1]) in ports and (own[0], port) in ports and {host, own[0]}.isdisjoint(WILDCARD_HOSTS):
-                return AlternateAddresses(own, (host, port))
+        is_same_family = (":" in host) == (":" in own_host)
+        if host == own_host or port == own_port or not is_same_family:
+            continue
+        has_all_four = (host, own_port) in ports and (own_host, port) in ports
+        if has_all_four and {host, own_host}.isdisjoint(WILDCARD_HOSTS):
+            return AlternateAddresses(own, (host, port))
     return None
 
 
@@ -140,7 +145,7 @@ def _alternate_addresses(own: HostPort, ports: dict[HostPort, StunPort]) -> Alte
 class StunEndpoint:
     """A server endpoint that starts a ``StunPort``."""
 
-    def __init__(self, reactor: Any, address: str, reuse_port: bool) -> None:
+    def __init__(self, reactor: IReactor, address: str, reuse_port: bool) -> None:
         self._reactor = reactor
         self._address = address
         self._reuse_port = reuse_port

@@ -36,15 +36,21 @@ class StunStream(SetupProtocol):
 
     def step(self) -> None:
         """Handle all complete messages."""
-        data, at = self.data, 0
-        while len(data) - at >= 4 and not self.closing:
-            channel, size = data[at] >= 0x40, int.from_bytes(data[at + 2 : at + 4])
-            end = at + (4 + size + -size % 4 if channel else stun.HEADER.size + size)
+        data = self.data
+        offset = 0
+        while len(data) - offset >= 4 and not self.closing:
+            is_channel_data = data[offset] >= 0x40
+            size = int.from_bytes(data[offset + 2 : offset + 4])
+            if is_channel_data:
+                padding = -size % 4
+                end = offset + 4 + size + padding
+            else:
+                end = offset + stun.HEADER.size + size
             if end > len(data):
                 break
-            self._handle_message(data[at:end], channel)
-            at = end
-        self.data = b"" if self.closing else data[at:]
+            self._handle_message(data[offset:end], is_channel_data)
+            offset = end
+        self.data = b"" if self.closing else data[offset:]
 
     def send(self, datagrams: Sequence[bytes], address: object) -> None:
         """Send datagrams, or drop them if the send buffer is full."""
@@ -57,9 +63,10 @@ class StunStream(SetupProtocol):
             self.arrival.arrived()
             self.arrival.expect(self.transport)
 
-    def _handle_message(self, message: bytes, channel: bool) -> None:
-        allocation, turn = self.allocations.get(self._client), self.arrival.listener_context.turn()
-        if channel and allocation is not None:
+    def _handle_message(self, message: bytes, is_channel_data: bool) -> None:
+        allocation = self.allocations.get(self._client)
+        turn = self.arrival.listener_context.turn()
+        if is_channel_data and allocation is not None:
             allocation.channel_data([message])
         elif not stun.is_stun(message):
             self.transport.unregisterProducer()

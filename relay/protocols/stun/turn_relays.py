@@ -59,22 +59,22 @@ class RelayPortPool:
         self._selector.close()
 
     def open(self, host: str, ports: range, count: int) -> list[tuple[RelayedPort, int]]:
-        """Bind ``count`` consecutive ports, starting at a port in the range ``ports``. Return an empty list on failure."""
+        """Bind ``count`` consecutive ports, starting at one in ``ports``. Return an empty list on failure."""
         first = secrets.randbelow(len(ports) or 1)
         for index in range(min(len(ports), TRIES_MAX)):
             port = ports[(first + index) % len(ports)]
             sockets: list[socket.socket] = []
             try:
-                for each in range(port, port + count):
+                for number in range(port, port + count):
                     sockets.append(_socket(host))
-                    sockets[-1].bind((host, each))
+                    sockets[-1].bind((host, number))
             except OSError as error:
-                for opened in sockets:
-                    opened.close()
+                for sock in sockets:
+                    sock.close()
                 if error.errno != errno.EADDRINUSE:
                     break
             else:
-                return [(_Port(opened), port + at) for at, opened in enumerate(sockets)]
+                return [(_Port(sock), port + offset) for offset, sock in enumerate(sockets)]
         return []
 
     def serve(self, relay: RelayedPort, allocation: Allocation) -> None:
@@ -115,12 +115,14 @@ class RelayPortPool:
         batches: dict[Allocation, Batch] = {}
         for reads in (range(1), range(READS_MAX)):
             for key, _ in self._selector.select(0):
-                receive, batch = key.data.relay.socket.recvfrom, batches.setdefault(key.data, [])
+                receive = key.data.relay.socket.recvfrom
+                batch = batches.setdefault(key.data, [])
                 try:
                     for _ in reads:
                         batch.append(receive(DATAGRAM_BYTES_MAX))
                 except OSError:
                     pass  # no more datagrams
+
         try:
             for allocation, batch in batches.items():
                 is_ipv6 = batch and len(batch[0][1]) > 2

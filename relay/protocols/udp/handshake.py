@@ -48,74 +48,80 @@ class UdpAcceptor:
         self._settings = settings
         self._random_bytes = random_bytes
         self._cookies = packets.Cookies(random_bytes(32))
-        self._known: dict[tuple[Address, bytes], UdpTransport] = {}
+        self._transports_by_hello: dict[tuple[Address, bytes], UdpTransport] = {}
 
     def __len__(self) -> int:
-        return len(self._known)
+        return len(self._transports_by_hello)
 
     def receive(self, datagram: bytes, address: Address, now: float) -> bool:
         """Handle a handshake datagram. Return False if it was ignored."""
         if datagram[0] == packets.HELLO:
-            return self._hello(datagram, address, now)
-        return datagram[0] == packets.FINISH and self._finish(datagram, address, now)
+            return self._handle_hello(datagram, address, now)
+        return datagram[0] == packets.FINISH and self._handle_finish(datagram, address, now)
 
     def remove(self, transport: UdpTransport) -> None:
         """Remove a closed connection."""
-        del self._known[transport.opening]
+        del self._transports_by_hello[transport.opening]
         if transport.handshake is not None:
             self.in_handshake -= 1
             self._port.factory.listener_context.leave(host_of(transport.address))
             if transport.arrival is not None:
                 transport.arrival.arrived()
 
-    def _hello(self, datagram: bytes, address: Address, now: float) -> bool:
+    def _handle_hello(self, datagram: bytes, address: Address, now: float) -> bool:
         try:
             hello = packets.decode_hello(datagram)
         except RemoteProtocolError:
             return False
-        send = self._port.send
-        known = self._known.get((address, hello.nonce))
-        if known is not None:
-            send([known.accepted], address)
-            return True
-        name = repr(address[:2]).encode()
-        if not self._cookies.good(hello.cookie, name, hello.nonce, now):
-            send([packets.encode_retry(hello.nonce, self._cookies.make(name, hello.nonce, now))], address)
-            return True
-        return self._begin(hello, address)
 
-    def _begin(self, hello: packets.Hello, peer_address: Address) -> bool:
+        send = self._port.send
+        existing = self._transports_by_hello.get((address, hello.nonce))
+        if existing is not None:
+            send([existing.accepted], address)
+            return True
+
+        client_address = repr(address[:2]).encode()
+        if not self._cookies.good(hello.cookie, client_address, hello.nonce, now):
+            send([packets.encode_retry(hello.nonce, self._cookies.make(client_address, hello.nonce, now))], address)
+            return True
+        return self._accept(hello, address)
+
+    def _accept(self, hello: packets.Hello, peer_address: Address) -> bool:
         port = self._port
         listener_context = port.factory.listener_context
-        if port.closing or (listener_context.identity and not hello.secure and not listener_context.plain):
+        lacks_encryption = listener_context.identity and not hello.secure and not listener_context.plain
+        if port.closing or lacks_encryption:
             return False
+
         address = address_of(peer_address)
         host = host_of(address)
         if not port.factory.admits(host):  # check first, because the handshake's signatures are expensive
             listener_context.refused += 1
             return True
-        handshake, answer = None, b""
+
+        handshake = None
+        secure_reply = b""
         if hello.secure:
             if not listener_context.identity or self.in_handshake >= self._settings.opening_max:
                 return False
             handshake = ServerHandshake(listener_context.identity, self._random_bytes(32))
             try:
-                answer = handshake.receive(hello.secure)
+                secure_reply = handshake.receive(hello.secure)
             except RemoteProtocolError:
                 return False
+
         listener_context.arrive(host)
         overhead = packets.HEAD_BYTES + (OVERHEAD_BYTES if hello.secure else 0)
         link = UdpLink(self._settings.mtu_bytes - overhead, self._settings.window_max)
-        connection, opening = (
-            port.with_worker_number(self._random_bytes(packets.CONNECTION_BYTES)),
-            (peer_address, hello.nonce),
-        )
-        transport = UdpTransport(port, connection, link, address, peer_address, opening)
-        transport.accepted = packets.encode_accept(packets.Accept(hello.nonce, connection, answer))
-        port.connections[connection] = self._known[opening] = transport
+        connection_id = port.with_worker_number(self._random_bytes(packets.CONNECTION_BYTES))
+        hello_key = (peer_address, hello.nonce)
+        transport = UdpTransport(port, connection_id, link, address, peer_address, hello_key)
+        transport.accepted = packets.encode_accept(packets.Accept(hello.nonce, connection_id, secure_reply))
+        port.connections[connection_id] = self._transports_by_hello[hello_key] = transport
+
         arrival = PendingConnection(listener_context, address, host)
         if handshake is None:
-            _opened(transport, arrival)
+            _connect_to_core(transport, arrival)
         else:
             transport.handshake = handshake
             transport.arrival = arrival
@@ -124,7 +130,7 @@ class UdpAcceptor:
         port.send([transport.accepted], peer_address)
         return True
 
-    def _finish(self, datagram: bytes, address: Address, now: float) -> bool:
+    def _handle_finish(self, datagram: bytes, address: Address, now: float) -> bool:
         port = self._port
         transport = port.connections.get(datagram[1 : packets.HEAD_BYTES])
         if transport is None:
@@ -132,7 +138,9 @@ class UdpAcceptor:
             return False
         if address != transport.peer_address:
             return False
-        handshake, arrival = transport.handshake, transport.arrival
+
+        handshake = transport.handshake
+        arrival = transport.arrival
         if handshake is not None and arrival is not None:
             try:
                 keys = handshake.finish(datagram[packets.HEAD_BYTES :])
@@ -144,17 +152,19 @@ class UdpAcceptor:
             arrival.arrived()
             arrival.secure = arrival.channel = True
             arrival.key = b64encode(keys.peer).decode()
-            _opened(transport, arrival)
+            _connect_to_core(transport, arrival)
+
         # Acknowledge a repeated finish too, because it means that our acknowledgement was lost.
         transport.link.acknowledge_now(now)
         port.mark(transport)
         return True
 
 
-def _opened(transport: UdpTransport, arrival: PendingConnection) -> None:
+def _connect_to_core(transport: UdpTransport, arrival: PendingConnection) -> None:
     dialect = DatagramFrames()
     peer = Peer(arrival, transport, "udp", dialect)
-    peer.loose, peer.apart = transport.loosely, kinds.UNRELIABLE
+    peer.loose = transport.loosely
+    peer.apart = kinds.UNRELIABLE
     peer.fits = transport.link.frame_bytes_max
     transport.protocol = stream = StreamProtocol(arrival.listener_context, peer, dialect)
     stream.makeConnection(transport)

@@ -10,7 +10,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any, Final
+from typing import Final
 
 from twisted.internet import error
 from twisted.python.failure import Failure
@@ -26,6 +26,7 @@ from relay.protocols.datagram.transport import AMPLIFICATION_MAX, DONE
 from relay.protocols.detection import ProtocolDetectorFactory
 from relay.protocols.udp.handshake import UdpAcceptor
 from relay.protocols.udp.transport import UdpTransport, is_newer
+from relay.util.reactor_interface import IReactor
 from relay.wire import udp_packets as packets
 from relay.wire.udp_link import TOKEN_BYTES, is_lost
 
@@ -46,7 +47,7 @@ class UdpPort(ConnectionPort[UdpTransport]):
         self,
         factory: ProtocolDetectorFactory,
         settings: Udp,
-        reactor: Any,
+        reactor: IReactor,
         clock: Callable[[], float],
         random_bytes: Callable[[int], bytes],
     ) -> None:
@@ -68,7 +69,7 @@ class UdpPort(ConnectionPort[UdpTransport]):
             if datagram and datagram[0] == packets.PACKET:
                 transport = connections.get(datagram[1 : packets.HEAD_BYTES])
                 if transport is not None:
-                    self._packet(transport, datagram, address, now)
+                    self._handle_packet(transport, datagram, address, now)
                 elif len(datagram) < packets.HEAD_BYTES or not self.forward_to_worker(datagram[1], datagram, address):
                     self.ignored += 1
                     self.send_unknown_connection(datagram, address)
@@ -87,28 +88,31 @@ class UdpPort(ConnectionPort[UdpTransport]):
             return datagram[1 : packets.HEAD_BYTES] in self.connections
         return is_stun(datagram) or (datagram.startswith(HELLO) and len(datagram) >= packets.HELLO_BYTES_MIN)
 
-    def _packet(self, transport: UdpTransport, datagram: bytes, address: Address, now: float) -> None:
+    def _handle_packet(self, transport: UdpTransport, datagram: bytes, address: Address, now: float) -> None:
         content = None if transport.protocol is None else transport.open(datagram)
         if content is None:
             self.ignored += 1
             return
+
         if address != transport.peer_address:
             if not is_newer(transport.link, content):
                 self.ignored += 1
                 return
-            self._move(transport, address, now)
+            self._migrate_connection(transport, address, now)
         if transport.unproven:
             transport.budget += len(datagram) * AMPLIFICATION_MAX
             if now - transport.challenged_at > transport.link.round_trip.rto_s:
                 # The challenge or its response was lost.
                 transport.challenged_at = now
                 transport.link.challenge(transport.token)
+
         try:
             transport.deliver(content, now)
         except RemoteProtocolError:
             # Without the secure channel, anyone on the path can forge this, so it must not close the connection.
             self.ignored += 1
             return
+
         link = transport.link
         if transport.unproven and link.proved and link.proved == transport.token:
             transport.unproven = False
@@ -117,7 +121,7 @@ class UdpPort(ConnectionPort[UdpTransport]):
         else:
             self.mark(transport)
 
-    def _move(self, transport: UdpTransport, address: Address, now: float) -> None:
+    def _migrate_connection(self, transport: UdpTransport, address: Address, now: float) -> None:
         self.moved += 1
         transport.peer_address = address
         transport.unproven = True
@@ -141,10 +145,14 @@ class UdpPort(ConnectionPort[UdpTransport]):
         if link.ended:
             transport.lost(DONE)
             return
+
         datagrams = transport.datagrams(now)
         if datagrams:
-            self.send(transport.within_budget(datagrams) if transport.unproven else datagrams, transport.peer_address)
+            if transport.unproven:
+                datagrams = transport.within_budget(datagrams)
+            self.send(datagrams, transport.peer_address)
         transport.settle()
+
         timer = link.next_timer()
         if timer is not None:
             self._deadlines.add(transport, max(timer, now))

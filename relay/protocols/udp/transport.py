@@ -159,6 +159,7 @@ class UdpTransport(DatagramTransport):
             # processed, or the client would appear to be dead.
             self.link.acknowledged(content, now)
             return
+
         for frame, reliable in self.link.receive(content, now):
             if not reliable and not is_loose_frame(frame):
                 raise RemoteProtocolError("a frame that requires reliable delivery was sent unreliably")
@@ -170,7 +171,8 @@ class UdpTransport(DatagramTransport):
 
     def datagrams(self, now: float) -> list[bytes]:
         """Return the datagrams to send now."""
-        sealer, head = self._sealer, self._head
+        sealer = self._sealer
+        head = self._head
         if sealer is None:
             return [head + content for content in self.link.transmit(now)]
         if now >= self._rekey_at:
@@ -202,21 +204,29 @@ class UdpTransport(DatagramTransport):
         """Queue the frames in ``data``, to be sent at the end of the reactor iteration."""
         if self._closing or self.protocol is None:
             return
+
         link = self.link
-        at, end = 0, len(data)
-        while at < end:
-            start = at + LENGTH_BYTES
-            at = start + int.from_bytes(data[at:start])
+        offset = 0
+        end = len(data)
+        while offset < end:
+            start = offset + LENGTH_BYTES
+            offset = start + int.from_bytes(data[offset:start])
             try:
-                link.send(data[start:at])
+                link.send(data[start:offset])
             except FrameTooLarge as too_large:
-                self._port.dropped += not is_loose_frame(data[start:at])  # ``loosely`` counts unreliable frames.
-                replacement = replacement_for(data[start:at], too_large)
+                self._port.dropped += not is_loose_frame(data[start:offset])  # ``loosely`` counts unreliable frames.
+                replacement = replacement_for(data[start:offset], too_large)
                 if replacement:
                     link.send(replacement)
         self._port.mark(self)
-        limit = self.bufferSize
-        if not self._full and (link.waiting_bytes > limit if limit else len(link.in_flight) >= link.window):
+
+        if self._full:
+            return
+        if self.bufferSize:
+            is_over_limit = link.waiting_bytes > self.bufferSize
+        else:
+            is_over_limit = len(link.in_flight) >= link.window
+        if is_over_limit:
             self._buffer_filled()
 
     def loosely(self, frame: bytes, key: str | None) -> bool:
@@ -229,6 +239,7 @@ class UdpTransport(DatagramTransport):
         if self.link.waiting_bytes > self._port.queue_bytes_max:
             self._port.dropped += 1
             return True
+
         if key is None:
             self.link.send_once(frame[LENGTH_BYTES:])
         else:
@@ -256,11 +267,12 @@ class UdpTransport(DatagramTransport):
             self._port.soon(self._resume)
 
     def _resume(self) -> None:
-        buffered, self._paused = self._paused, None
+        buffered = self._paused or []
+        self._paused = None
         self._paused_bytes = 0
-        for at, frame in enumerate(buffered or ()):
+        for index, frame in enumerate(buffered):
             if self._paused is not None:  # The protocol paused reading again.
-                self._paused[:0] = (buffered or [])[at:]
+                self._paused[:0] = buffered[index:]
                 self._paused_bytes = sum(map(len, self._paused))
                 return
             if self.protocol is not None:
@@ -280,7 +292,8 @@ def replacement_for(frame: bytes, too_large: FrameTooLarge) -> bytes:
     message = decode_frame(frame)
     if message.kind in _KINDS_ANSWERING and message.seq:
         fields = {kinds.ERROR_CODE: FrameTooLarge.code, kinds.OUTCOME: "unknown"}
-        return encode_frame(Message(kinds.ERROR, "", str(too_large).encode(), kinds.TEXT, 0, message.seq, fields))
+        text = str(too_large).encode()
+        return encode_frame(Message(kinds.ERROR, body=text, codec=kinds.TEXT, seq=message.seq, fields=fields))
     if message.kind >= kinds.SESSION_KIND_MIN:
         return encode_frame(Message(kinds.PONG, fields={kinds.SKIPPED: 1}))
     return b""
