@@ -44,13 +44,13 @@ class RequestResponse:
 
     def is_call(self, name: str, properties: Properties) -> bool:
         """Return whether a publication to ``name`` is a call."""
-        return wire.RESPONSE_TOPIC in properties and any(names.matches(each, name) for each in self._patterns)
+        return wire.RESPONSE_TOPIC in properties and any(names.matches(pattern, name) for pattern in self._patterns)
 
     def start_call(self, seq: int, name: str, payload: bytes, codec: int, properties: Properties) -> Message:
         """Record a call and build its message. Raises ``BadName`` or ``Denied`` for an invalid response topic."""
         fields = fields_of(properties) or {}
-        answers = name_of(properties[wire.RESPONSE_TOPIC])
-        self._in_flight[seq] = answers, fields[kinds.METADATA].get(CORRELATION, "")
+        response_channel = name_of(properties[wire.RESPONSE_TOPIC])
+        self._in_flight[seq] = response_channel, fields[kinds.METADATA].get(CORRELATION, "")
         if kinds.TTL_MS in fields:
             fields[kinds.DEADLINE_MS] = fields.pop(kinds.TTL_MS)
         return Message(kinds.PULL, name, payload, codec, 0, seq, fields)
@@ -62,6 +62,7 @@ class RequestResponse:
             return None
         if not reply.flags & kinds.MORE:
             del self._in_flight[reply.seq]
+
         name, correlation = pending
         metadata = dict(reply.get(kinds.METADATA) or ())
         if correlation:

@@ -103,25 +103,27 @@ class Reader:
         size = self.length()
         if not size:
             return NONE
+
         inner = Reader(self.data, self.at, self.at + size)
         self.read_bytes(size)
-        found: Properties = {}
+        values: Properties = {}
         while inner.at < inner.end:
-            number = inner.length()
-            known = PROPERTIES.get(number)
-            if known is None:
-                raise MqttProtocolError(MALFORMED, f"property {number} is unknown")
-            read, allowed = known
-            if packet_letter not in allowed:
-                raise MqttProtocolError(PROTOCOL, f"property {number} is not allowed in this packet")
+            identifier = inner.length()
+            definition = PROPERTIES.get(identifier)
+            if definition is None:
+                raise MqttProtocolError(MALFORMED, f"property {identifier} is unknown")
+            read, allowed_packets = definition
+            if packet_letter not in allowed_packets:
+                raise MqttProtocolError(PROTOCOL, f"property {identifier} is not allowed in this packet")
+
             value = read(inner)
-            if number == PAIR:
-                found.setdefault(PAIR, []).append(value)
-            elif number in found:
-                raise MqttProtocolError(PROTOCOL, f"property {number} is repeated")
+            if identifier == PAIR:
+                values.setdefault(PAIR, []).append(value)
+            elif identifier in values:
+                raise MqttProtocolError(PROTOCOL, f"property {identifier} is repeated")
             else:
-                found[number] = value
-        return found
+                values[identifier] = value
+        return values
 
 
 def text_of(data: bytes) -> str:
@@ -135,14 +137,14 @@ def text_of(data: bytes) -> str:
     return text
 
 
-def _bit(reader: Reader) -> int:
+def _read_flag(reader: Reader) -> int:
     value = reader.number(1)
     if value > 1:
         raise MqttProtocolError(PROTOCOL, f"a property must be 0 or 1, not {value}")
     return value
 
 
-def _positive(size: int, reason: int = PROTOCOL) -> Callable[[Reader], int]:
+def _positive_integer_reader(size: int, reason: int = PROTOCOL) -> Callable[[Reader], int]:
     def read(reader: Reader) -> int:
         value = reader.number(size) if size else reader.length()
         if not value:
@@ -152,40 +154,40 @@ def _positive(size: int, reason: int = PROTOCOL) -> Callable[[Reader], int]:
     return read
 
 
-def _number(size: int) -> Callable[[Reader], int]:
+def _integer_reader(size: int) -> Callable[[Reader], int]:
     return lambda reader: reader.number(size)
 
 
-def _topic(reader: Reader) -> str:
+def _read_response_topic(reader: Reader) -> str:
     text = reader.text()
     if not text or "+" in text or "#" in text:
         raise MqttProtocolError(PROTOCOL, f"{text!r} is not a valid response topic")
     return text
 
 
-def _pair(reader: Reader) -> tuple[str, str]:
+def _read_user_property(reader: Reader) -> tuple[str, str]:
     return reader.text(), reader.text()
 
 
 PROPERTIES: Final[dict[int, tuple[Callable[[Reader], Any], str]]] = {
-    PAYLOAD_FORMAT: (_bit, "PW"),
-    EXPIRY: (_number(4), "PW"),
+    PAYLOAD_FORMAT: (_read_flag, "PW"),
+    EXPIRY: (_integer_reader(4), "PW"),
     CONTENT_TYPE: (Reader.text, "PW"),
-    RESPONSE_TOPIC: (_topic, "PW"),
+    RESPONSE_TOPIC: (_read_response_topic, "PW"),
     CORRELATION: (Reader.binary, "PW"),
-    SUBSCRIPTION: (_positive(0), "S"),
-    SESSION_EXPIRY: (_number(4), "CD"),
+    SUBSCRIPTION: (_positive_integer_reader(0), "S"),
+    SESSION_EXPIRY: (_integer_reader(4), "CD"),
     METHOD: (Reader.text, "CX"),
     DATA: (Reader.binary, "CX"),
-    PROBLEMS: (_bit, "C"),
-    WILL_DELAY: (_number(4), "W"),
-    REQUEST_RESPONSE_INFO: (_bit, "C"),
+    PROBLEMS: (_read_flag, "C"),
+    WILL_DELAY: (_integer_reader(4), "W"),
+    REQUEST_RESPONSE_INFO: (_read_flag, "C"),
     REASON: (Reader.text, "ADX"),
-    RECEIVE_MAX: (_positive(2), "C"),
-    ALIAS_MAX: (_number(2), "C"),
-    ALIAS: (_positive(2, BAD_ALIAS), "P"),
-    PAIR: (_pair, "CPWSUADX"),
-    PACKET_MAX: (_positive(4), "C"),
+    RECEIVE_MAX: (_positive_integer_reader(2), "C"),
+    ALIAS_MAX: (_integer_reader(2), "C"),
+    ALIAS: (_positive_integer_reader(2, BAD_ALIAS), "P"),
+    PAIR: (_read_user_property, "CPWSUADX"),
+    PACKET_MAX: (_positive_integer_reader(4), "C"),
     # Only a server sends these.
     **dict.fromkeys((ASSIGNED_ID, KEEP_ALIVE, RESPONSES, 28, 36, 37, 40, 41, 42), (Reader.rest, "")),
 }
@@ -221,12 +223,12 @@ def length(size: int) -> bytes:
         return SHORT[size]
     if size < 16_384:
         return bytes((size & 0x7F | 0x80, size >> 7))
-    found = bytearray()
+    encoded = bytearray()
     while size > 127:
-        found.append(size & 0x7F | 0x80)
+        encoded.append(size & 0x7F | 0x80)
         size >>= 7
-    found.append(size)
-    return bytes(found)
+    encoded.append(size)
+    return bytes(encoded)
 
 
 def packet(first: int, *parts: bytes) -> bytes:
@@ -256,17 +258,18 @@ def properties(values: Properties) -> bytes:
 
 def entries(values: Properties) -> bytes:
     """Encode a property list without its length prefix."""
-    found = []
-    for number, value in values.items():
-        if number == PAIR:
-            found += [b"\x26" + text(key) + text(each) for key, each in value]
+    parts = []
+    for identifier, value in values.items():
+        if identifier == PAIR:
+            parts += [b"\x26" + text(key) + text(item) for key, item in value]
             continue
-        size = _SIZES.get(number)
+
+        size = _SIZES.get(identifier)
         if size is not None:
-            written = value.to_bytes(size)
-        elif number == SUBSCRIPTION:
-            written = length(value)
+            encoded = value.to_bytes(size)
+        elif identifier == SUBSCRIPTION:
+            encoded = length(value)
         else:
-            written = text(value) if isinstance(value, str) else binary(value)
-        found.append(bytes((number,)) + written)
-    return b"".join(found)
+            encoded = text(value) if isinstance(value, str) else binary(value)
+        parts.append(bytes((identifier,)) + encoded)
+    return b"".join(parts)

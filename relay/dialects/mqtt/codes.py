@@ -73,10 +73,10 @@ OF_CLOSES: Final[dict[int, int]] = {
 }
 """The DISCONNECT reason code for each of relay's close reasons. The default is ``UNSPECIFIED``."""
 
-_BEFORE: Final[dict[int, int]] = {STOPPING: UNAVAILABLE, TOO_FAST: CONNECTIONS, BUSY: UNAVAILABLE}
+_CONNACK_REPLACEMENTS: Final[dict[int, int]] = {STOPPING: UNAVAILABLE, TOO_FAST: CONNECTIONS, BUSY: UNAVAILABLE}
 """Maps reason codes that relay does not send in CONNACK to the codes that it sends there instead."""
 
-_OLD: Final[dict[int, int]] = {
+_V311_RETURN_CODES: Final[dict[int, int]] = {
     LEVEL: 1,
     CLIENT_ID: 2,
     UNAVAILABLE: 3,
@@ -98,9 +98,9 @@ class MqttProtocolError(errors.RemoteProtocolError):
 
 def refusal(reason: int) -> int:
     """Convert a reason code to one that is valid in CONNACK."""
-    return _BEFORE.get(reason, reason)
+    return _CONNACK_REPLACEMENTS.get(reason, reason)
 
 
 def v311_refusal(reason: int) -> int | None:
     """Return the MQTT 3.1.1 return code for a rejected CONNECT, or None to close without a CONNACK."""
-    return _OLD.get(refusal(reason))
+    return _V311_RETURN_CODES.get(refusal(reason))

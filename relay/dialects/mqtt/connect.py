@@ -47,31 +47,34 @@ class ConnectResult:
 
     __slots__ = ("_options", "assigned", "challenge", "connect", "keep_alive_s", "method", "session_s")
 
-    def __init__(self, connect: Connect, options: Mqtt, unique: str) -> None:
+    def __init__(self, connect: Connect, options: Mqtt, generated_id: str) -> None:
         self.connect = connect
         self._options = options
-        client = connect.client
-        if len(client.encode()) > NAME_BYTES_MAX or _CONTROL.search(client):
+        client_id = connect.client
+        if len(client_id.encode()) > NAME_BYTES_MAX or _CONTROL.search(client_id):
             raise MqttProtocolError(
                 CLIENT_ID, f"a client id has at most {NAME_BYTES_MAX} bytes, and no control characters"
             )
-        if not client and connect.level != V5 and not connect.clean:
+        if not client_id and connect.level != V5 and not connect.clean:
             raise MqttProtocolError(CLIENT_ID, "a persistent session (Clean Session 0) needs a client id")
-        self.assigned = "" if client else unique
+        self.assigned = "" if client_id else generated_id
+
         self.method: str = connect.properties.get(wire.METHOD, "")
         if self.method not in ("", TOKEN, scram.METHOD):
             raise MqttProtocolError(BAD_METHOD, f"the method {self.method!r} is unknown; use {TOKEN} or {scram.METHOD}")
         self.challenge: AuthChallenge | None = None
+
         requested_s = NEVER_EXPIRES
         if connect.level == V5:
             requested_s = connect.properties.get(wire.SESSION_EXPIRY, 0)
         elif connect.clean:
             requested_s = 0
         self.session_s = self.capped(requested_s)
+
         self.keep_alive_s = connect.keep_alive_s
-        longest = int(options.keep_alive_s_max)
-        if connect.level == V5 and longest and not 0 < self.keep_alive_s <= longest:
-            self.keep_alive_s = longest
+        keep_alive_s_max = int(options.keep_alive_s_max)
+        if connect.level == V5 and keep_alive_s_max and not 0 < self.keep_alive_s <= keep_alive_s_max:
+            self.keep_alive_s = keep_alive_s_max
 
     def capped(self, requested_s: int) -> float:
         """Limit a requested session expiry interval to the configured maximum, in seconds."""
@@ -83,19 +86,22 @@ class ConnectResult:
         A password that looks like a JSON Web Token is treated as a token, regardless of the user name.
         """
         connect = self.connect
-        user, info = connect.user, None
+        user = connect.user
+        info = None
         password = text_or_none(connect.password or b"")
-        by_token = is_token(password)
+        uses_token = is_token(password)
         if self.method:
             data = text_or_none(connect.properties.get(wire.DATA, b""))
-            by_token = self.method == TOKEN
-            password = data if by_token else TO_BE_PROVED
-            if not by_token:
-                user, info = scram.user_of(data), {"wamp": {"method": self.method, "extra": {"first": data}}}
+            uses_token = self.method == TOKEN
+            password = data if uses_token else TO_BE_PROVED
+            if not uses_token:
+                user = scram.user_of(data)
+                info = {"wamp": {"method": self.method, "extra": {"first": data}}}
+
         return Login(
-            user="" if by_token else user,
-            password="" if by_token else password,
-            token=password if by_token else "",
+            user="" if uses_token else user,
+            password="" if uses_token else password,
+            token=password if uses_token else "",
             info=info,
             device=self.assigned or connect.client,
             go_on=not connect.clean,
@@ -103,33 +109,35 @@ class ConnectResult:
             client="MQTT 5" if connect.level == V5 else "MQTT 3.1.1",
         )
 
-    def accepted(self, present: bool, packet_bytes_max: int, answers: str) -> bytes:
+    def accepted(self, present: bool, packet_bytes_max: int, response_prefix: str) -> bytes:
         """Encode a successful CONNACK.
 
         Args:
             present: The Session Present flag.
-            answers: The prefix of the client's response topics (``MqttSessionState.response_prefix``).
+            response_prefix: The prefix of the client's response topics.
         """
         if self.connect.level != V5:
             return bytes((CONNACK, 2, present, 0))
+
         options = self._options
-        outgoing: Properties = {wire.RECEIVE_MAX: options.receive_max, wire.PACKET_MAX: packet_bytes_max}
+        properties: Properties = {wire.RECEIVE_MAX: options.receive_max, wire.PACKET_MAX: packet_bytes_max}
         if options.topic_aliases_max:
-            outgoing[wire.ALIAS_MAX] = options.topic_aliases_max
+            properties[wire.ALIAS_MAX] = options.topic_aliases_max
         requested_s = self.connect.properties.get(wire.SESSION_EXPIRY, 0)
         if requested_s and self.session_s != requested_s:
-            outgoing[wire.SESSION_EXPIRY] = int(self.session_s)
+            properties[wire.SESSION_EXPIRY] = int(self.session_s)
         if self.keep_alive_s != self.connect.keep_alive_s:
-            outgoing[wire.KEEP_ALIVE] = self.keep_alive_s
+            properties[wire.KEEP_ALIVE] = self.keep_alive_s
         if self.assigned:
-            outgoing[wire.ASSIGNED_ID] = self.assigned
-        if answers and self.connect.properties.get(wire.REQUEST_RESPONSE_INFO):
-            outgoing[wire.RESPONSES] = answers
+            properties[wire.ASSIGNED_ID] = self.assigned
+        if response_prefix and self.connect.properties.get(wire.REQUEST_RESPONSE_INFO):
+            properties[wire.RESPONSES] = response_prefix
+
         if self.method:
-            outgoing[wire.METHOD] = self.method
+            properties[wire.METHOD] = self.method
         if self.challenge is not None:
-            outgoing[wire.DATA] = self.challenge.welcome["data"].encode()
-        return wire.packet(CONNACK, bytes((present, 0)), wire.properties(outgoing))
+            properties[wire.DATA] = self.challenge.welcome["data"].encode()
+        return wire.packet(CONNACK, bytes((present, 0)), wire.properties(properties))
 
 
 class PreConnackBuffer:
@@ -182,10 +190,13 @@ def text_or_none(data: bytes) -> str:
 def will_of(will: Will, guess: bool) -> tuple[float, Message]:
     """Convert a will to its delay in seconds and its message. Raises ``BadName`` or ``Denied`` for a bad topic."""
     properties = will.properties
-    flags = (kinds.RETAINED if will.retain else 0) | (0 if will.qos else kinds.UNRELIABLE)
+    flags = kinds.RETAINED if will.retain else 0
+    if not will.qos:
+        flags |= kinds.UNRELIABLE
     fields = fields_of(properties) if properties else None
     if will.qos == 2:
         fields = (fields or {}) | {kinds.LEVEL: 2}
+
     codec = codec_of(will.payload, properties, guess)
     message = Message(kinds.PUBLISH, name_of(will.topic), will.payload, codec, flags, 0, fields)
     return float(properties.get(wire.WILL_DELAY, 0)), message

@@ -13,11 +13,11 @@ class PacketFramer:
     minimum number of bytes that the incomplete packet still needs.
     """
 
-    __slots__ = ("_at", "data", "missing", "pieces")
+    __slots__ = ("_offset", "data", "missing", "pieces")
 
     def __init__(self) -> None:
         self.data = b""
-        self._at = 0
+        self._offset = 0
         self.pieces: list[bytes] = []
         self.missing = 0
 
@@ -31,7 +31,7 @@ class PacketFramer:
             data = b"".join(self.pieces)
             self.pieces = []
         self.data = data
-        self._at = 0
+        self._offset = 0
 
     def next(self, bytes_max: int) -> tuple[int, int, int] | None:
         """Return the next packet, or None if it is incomplete.
@@ -43,19 +43,22 @@ class PacketFramer:
             MqttProtocolError: If the length is malformed or exceeds ``bytes_max``. This is raised as soon as the length
                 has been read.
         """
-        data, at = self.data, self._at
-        left = len(data) - at
-        if left < 2:
-            self._wait(2 - left)
+        data = self.data
+        offset = self._offset
+        available = len(data) - offset
+        if available < 2:
+            self._buffer_partial_packet(2 - available)
             return None
-        size = data[at + 1]
-        start = at + 2
+
+        # The length has seven bits per byte, lowest first. The top bit means that another byte follows.
+        size = data[offset + 1]
+        start = offset + 2
         if size > 127:
             size &= 127
             shift = 7
             while True:
                 if start == len(data):
-                    self._wait(1)
+                    self._buffer_partial_packet(1)
                     return None
                 byte = data[start]
                 start += 1
@@ -67,20 +70,21 @@ class PacketFramer:
                 shift += 7
                 if shift > 21:
                     raise MqttProtocolError(MALFORMED, "the length of a packet has more than four bytes")
+
         end = start + size
-        if end - at > bytes_max:
-            text = f"a packet has {end - at} bytes; at most {bytes_max} are allowed (limits.frame_bytes_max)"
+        if end - offset > bytes_max:
+            text = f"a packet has {end - offset} bytes; at most {bytes_max} are allowed (limits.frame_bytes_max)"
             raise MqttProtocolError(TOO_LARGE, text)
         if end > len(data):
-            self._wait(end - len(data))
+            self._buffer_partial_packet(end - len(data))
             return None
-        self._at = end
-        return data[at], start, end
+        self._offset = end
+        return data[offset], start, end
 
-    def _wait(self, missing: int) -> None:
+    def _buffer_partial_packet(self, missing: int) -> None:
         """Buffer the incomplete packet until ``missing`` more bytes have arrived."""
-        if self._at < len(self.data):
-            self.pieces = [self.data[self._at :]]
+        if self._offset < len(self.data):
+            self.pieces = [self.data[self._offset :]]
             self.missing = missing
         self.data = b""
-        self._at = 0
+        self._offset = 0

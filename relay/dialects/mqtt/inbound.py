@@ -60,7 +60,17 @@ CHANNELS_BY_TOPIC: Final[dict[bytes, str]] = {}
 class InboundPublishes:
     """Processes one client's publications. ``reasons`` is True if rejections should include a reason string."""
 
-    __slots__ = ("_aliases", "_asked", "_options", "_quick", "_reasons", "calls", "level", "output", "session_state")
+    __slots__ = (
+        "_aliases",
+        "_asked",
+        "_options",
+        "_quick",
+        "_sends_reasons",
+        "calls",
+        "level",
+        "output",
+        "session_state",
+    )
 
     def __init__(
         self, session_state: MqttSessionState, output: DialectOutput, level: int, options: Mqtt, reasons: bool
@@ -68,7 +78,7 @@ class InboundPublishes:
         self.session_state = session_state
         self.output = output
         self.level = level
-        self._reasons = reasons
+        self._sends_reasons = reasons
         self._options = options
         self._quick = options.guess_payload and options.levels_max >= QUICK_LEVELS
         self.calls = RequestResponse(options.procedures)
@@ -80,7 +90,7 @@ class InboundPublishes:
         answered. The packet then waits here until all earlier publications have been acknowledged.
         """
 
-    def plain(self, first: int, data: bytes, start: int, end: int) -> Message | None:
+    def plain(self, first_byte: int, data: bytes, start: int, end: int) -> Message | None:
         """Convert a PUBLISH on the fast path.
 
         This handles only packets with QoS 0 or 1, a cached topic and no properties.
@@ -90,25 +100,30 @@ class InboundPublishes:
         """
         if end - start < 3:
             return None
-        at = start + 2 + (data[start] << 8 | data[start + 1])
-        name = CHANNELS_BY_TOPIC.get(data[start + 2 : at])
-        if name is None or at > end or not self._quick:
+        offset = start + 2 + (data[start] << 8 | data[start + 1])
+        name = CHANNELS_BY_TOPIC.get(data[start + 2 : offset])
+        if name is None or offset > end or not self._quick:
             return None
-        id_, flags = 0, kinds.UNRELIABLE
-        if first != PUBLISH:
-            id_, flags = int.from_bytes(data[at : at + 2]), 0
-            at += 2
-            if not id_ or at > end:
+
+        packet_id = 0
+        flags = kinds.UNRELIABLE
+        if first_byte != PUBLISH:
+            packet_id = int.from_bytes(data[offset : offset + 2])
+            flags = 0
+            offset += 2
+            if not packet_id or offset > end:
                 return None
         if self.level == V5:
-            if at == end or data[at]:
+            if offset == end or data[offset]:
                 return None
-            at += 1
-        payload = data[at:end]
+            offset += 1
+
+        payload = data[offset:end]
         codec = kinds.TEXT
         if not payload.isascii() or payload[:1] in MAYBE_JSON or 0 in payload:
             codec = codec_of(payload, wire.NONE)
-        return Message(kinds.PUBLISH, name, payload, codec, flags, self._add_pending(1, id_) if id_ else 0)
+        seq = self._add_pending(1, packet_id) if packet_id else 0
+        return Message(kinds.PUBLISH, name, payload, codec, flags, seq)
 
     def publish(self, packet: Publish) -> Message | None:
         """Convert a PUBLISH to a message for the core, or None if there is nothing to forward.
@@ -116,17 +131,18 @@ class InboundPublishes:
         Raises ``MqttProtocolError`` for an invalid topic alias.
         """
         properties = packet.properties
-        topic = self._topic(packet) if wire.ALIAS in properties else packet.topic
+        topic = self._resolve_alias(packet) if wire.ALIAS in properties else packet.topic
         qos = packet.qos
         if qos == 2 and packet.id in self.session_state.inbound_qos2:
             self._handle_duplicate(packet.id)
             return None
+
         try:
             if topic.count("/") >= self._options.levels_max:
                 raise BadName(f"the topic has more than {self._options.levels_max} levels (mqtt.levels_max)")
             name = name_of(topic)
             if properties and self.calls.is_call(name, properties):
-                return self._call(name, packet)
+                return self._start_call(name, packet)
             if topic.count("/") < QUICK_LEVELS:
                 if len(CHANNELS_BY_TOPIC) >= TOPICS_KNOWN_MAX:
                     CHANNELS_BY_TOPIC.clear()
@@ -135,14 +151,16 @@ class InboundPublishes:
             self.output.rejected(error, kinds.PUBLISH, topic)
             if qos:
                 seq = self._add_pending(qos, packet.id)
-                self._settle(seq, codes.DENIED if isinstance(error, Denied) else BAD_TOPIC, str(error))
+                self._acknowledge_in_order(seq, codes.DENIED if isinstance(error, Denied) else BAD_TOPIC, str(error))
             return None
+
         payload = packet.payload
         flags = kinds.RETAINED if packet.retain else 0
         fields = fields_of(properties) if properties else None
         codec = codec_of(payload, properties, self._options.guess_payload)
         if not qos:
             return Message(kinds.PUBLISH, name, payload, codec, flags | kinds.UNRELIABLE, 0, fields)
+
         if qos == 2:
             fields = {kinds.LEVEL: 2} if fields is None else fields | {kinds.LEVEL: 2}
             key = self.session_state.publish_keys.key_for(packet.id, name, payload)
@@ -150,17 +168,17 @@ class InboundPublishes:
                 fields[kinds.IDEMPOTENCY_KEY] = key
         return Message(kinds.PUBLISH, name, payload, codec, flags, self._add_pending(qos, packet.id), fields)
 
-    def expect_reply(self, id_: int) -> int:
+    def expect_reply(self, packet_id: int) -> int:
         """Register a QoS 1 publication that the C fast path has delivered. Return the ``seq`` for its reply."""
-        return self._add_pending(1, id_)
+        return self._add_pending(1, packet_id)
 
-    def _call(self, name: str, packet: Publish) -> Message:
+    def _start_call(self, name: str, packet: Publish) -> Message:
         """Convert a PUBLISH to a call and acknowledge it immediately. The response reports the outcome."""
         codec = codec_of(packet.payload, packet.properties, self._options.guess_payload)
         call = self.calls.start_call(self.session_state.asked + 1, name, packet.payload, codec, packet.properties)
         self.session_state.asked += 1
         if packet.qos:
-            self._settle(self._add_pending(packet.qos, packet.id), SUCCESS)
+            self._acknowledge_in_order(self._add_pending(packet.qos, packet.id), SUCCESS)
         return call
 
     def answered(self, reply: Message) -> bool:
@@ -168,30 +186,33 @@ class InboundPublishes:
         seq = reply.seq
         if seq not in self._asked:
             # Sent on an earlier connection. The client will resend it, and gets the acknowledgement then.
-            for id_, pending_seq in self.session_state.inbound_qos2.items():
+            for packet_id, pending_seq in self.session_state.inbound_qos2.items():
                 if pending_seq == seq:
-                    self._record_qos2_result(id_, reply.kind != kinds.ERROR)
+                    self._record_qos2_result(packet_id, reply.kind != kinds.ERROR)
                     return True
             return False
+
         if reply.kind == kinds.ERROR:
             if self.level != V5 and (reply.get(kinds.TEMPORARY) or reply.get(kinds.OUTCOME) == "unknown"):
                 self._force_resend(seq, reply)
                 return True
             code = codes.OF_ERRORS.get(reply.get(kinds.ERROR_CODE), codes.UNSPECIFIED)
-            self._settle(seq, code, reply.body.decode(errors="replace") if reply.codec == kinds.TEXT else "")
+            self._acknowledge_in_order(
+                seq, code, reply.body.decode(errors="replace") if reply.codec == kinds.TEXT else ""
+            )
         else:
-            self._settle(seq, codes.NO_SUBSCRIBERS if reply.get(kinds.REACHED, 1) == 0 else SUCCESS)
+            self._acknowledge_in_order(seq, codes.NO_SUBSCRIBERS if reply.get(kinds.REACHED, 1) == 0 else SUCCESS)
         return True
 
-    def release(self, id_: int) -> None:
+    def release(self, packet_id: int) -> None:
         """Handle PUBREL, after which the client will not resend the message."""
-        known = self.session_state.inbound_qos2.pop(id_, None) is not None
-        if known:
-            self.session_state.publish_keys.released(id_)
+        was_pending = self.session_state.inbound_qos2.pop(packet_id, None) is not None
+        if was_pending:
+            self.session_state.publish_keys.released(packet_id)
         self.output.changed()
-        self.output.write(_ack(PUBCOMP, id_, SUCCESS if known or self.level != V5 else NO_SUCH_ID))
+        self.output.write(_encode_ack(PUBCOMP, packet_id, SUCCESS if was_pending or self.level != V5 else NO_SUCH_ID))
 
-    def _topic(self, packet: Publish) -> str:
+    def _resolve_alias(self, packet: Publish) -> str:
         """Resolve or define the packet's topic alias."""
         alias = packet.properties[wire.ALIAS]
         limit = self._options.topic_aliases_max
@@ -205,68 +226,70 @@ class InboundPublishes:
             raise MqttProtocolError(PROTOCOL, f"topic alias {alias} has no topic on this connection")
         return self._aliases[alias]
 
-    def _add_pending(self, qos: int, id_: int) -> int:
+    def _add_pending(self, qos: int, packet_id: int) -> int:
         self.session_state.asked += 1
         seq = self.session_state.asked
-        self._asked[seq] = (qos, id_, None)
+        self._asked[seq] = (qos, packet_id, None)
         if qos == 2:
-            self.session_state.inbound_qos2[id_] = seq
+            self.session_state.inbound_qos2[packet_id] = seq
         return seq
 
-    def _handle_duplicate(self, id_: int) -> None:
+    def _handle_duplicate(self, packet_id: int) -> None:
         """Handle a duplicate of a QoS 2 message."""
-        seq = self.session_state.inbound_qos2[id_]
+        seq = self.session_state.inbound_qos2[packet_id]
         if not seq:
-            self.output.write(_ack(PUBREC, id_, SUCCESS))
+            self.output.write(_encode_ack(PUBREC, packet_id, SUCCESS))
         elif seq not in self._asked:
-            self._asked[seq] = (2, id_, None)  # Sent on an earlier connection, and still pending in the core.
+            self._asked[seq] = (2, packet_id, None)  # Sent on an earlier connection, and still pending in the core.
 
     def _force_resend(self, seq: int, error: Message) -> None:
         """Disconnect an MQTT 3 client, so that it resends the message after reconnecting.
 
         The request stays pending. Acknowledgements are sent in order, so later packets are not acknowledged either.
         """
-        qos, id_, _ = self._asked[seq]
+        qos, packet_id, _ = self._asked[seq]
         if qos == 2:
-            self._record_qos2_result(id_, False)
+            self._record_qos2_result(packet_id, False)
         reason = kinds.RATE if error.get(kinds.ERROR_CODE) == RateExceeded.code else kinds.UNAVAILABLE
         self.output.disconnect(reason, f"the client must resend a publication: {error_text(error)}")
 
-    def _record_qos2_result(self, id_: int, accepted: bool) -> None:
+    def _record_qos2_result(self, packet_id: int, accepted: bool) -> None:
         self.output.changed()
         if accepted:
-            self.session_state.inbound_qos2[id_] = 0
+            self.session_state.inbound_qos2[packet_id] = 0
         else:
-            self.session_state.inbound_qos2.pop(id_, None)
+            self.session_state.inbound_qos2.pop(packet_id, None)
 
-    def _settle(self, seq: int, code: int, text: str = "") -> None:
+    def _acknowledge_in_order(self, seq: int, code: int, text: str = "") -> None:
         """Acknowledge request ``seq`` as soon as all earlier requests have been acknowledged."""
-        qos, id_, _ = self._asked[seq]
+        qos, packet_id, _ = self._asked[seq]
         if qos == 2:
             accepted = code < FAILURES_FROM or self.level != V5
-            self._record_qos2_result(id_, accepted)
+            self._record_qos2_result(packet_id, accepted)
             if not accepted:
-                self.session_state.publish_keys.released(id_)  # No PUBREL follows a failure.
+                self.session_state.publish_keys.released(packet_id)  # No PUBREL follows a failure.
+
         if self.level != V5:
             code = SUCCESS  # MQTT 3.1.1 has no rejections, and the client would resend forever.
-        ack = _ack(PUBACK if qos == 1 else PUBREC, id_, code, text if self._reasons else "")
+        ack = _encode_ack(PUBACK if qos == 1 else PUBREC, packet_id, code, text if self._sends_reasons else "")
         if next(iter(self._asked)) != seq:
-            self._asked[seq] = (qos, id_, ack)
+            self._asked[seq] = (qos, packet_id, ack)
             return
+
         # Fast path: usually no other acknowledgement is pending.
         del self._asked[seq]
         self.output.write(ack)
         while self._asked:
-            seq, (_, _, waiting) = next(iter(self._asked.items()))
-            if waiting is None:
+            seq, (_, _, next_ack) = next(iter(self._asked.items()))
+            if next_ack is None:
                 return
             del self._asked[seq]
-            self.output.write(waiting)
+            self.output.write(next_ack)
 
 
-def _ack(kind: int, id_: int, code: int, text: str = "") -> bytes:
+def _encode_ack(kind: int, packet_id: int, code: int, text: str = "") -> bytes:
     if not code:
-        return bytes((kind, 2)) + id_.to_bytes(2)
+        return bytes((kind, 2)) + packet_id.to_bytes(2)
     if not text:
-        return bytes((kind, 3)) + id_.to_bytes(2) + bytes((code,))
-    return wire.packet(kind, id_.to_bytes(2), bytes((code,)), wire.properties({wire.REASON: text}))
+        return bytes((kind, 3)) + packet_id.to_bytes(2) + bytes((code,))
+    return wire.packet(kind, packet_id.to_bytes(2), bytes((code,)), wire.properties({wire.REASON: text}))

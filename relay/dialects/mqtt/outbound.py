@@ -21,7 +21,7 @@ from typing import Final
 from relay.dialects.base import PACED, DialectOutput
 from relay.dialects.mqtt import codec
 from relay.dialects.mqtt.codes import FAILURES_FROM, NO_SUCH_ID
-from relay.dialects.mqtt.packets import DUP, PUBLISH, PUBREC, RETAIN, V5
+from relay.dialects.mqtt.packets import DUP, PUBLISH, PUBREC, PUBREL, RETAIN, V5
 from relay.dialects.mqtt.payload import EncodedPublish
 from relay.dialects.mqtt.session_state import MqttSessionState, Waiting
 from relay.dialects.mqtt.subscriptions import DeliveryOptions
@@ -34,6 +34,10 @@ HEAD_BYTES_MAX: Final = 5
 PACKET_BYTES_MAX: Final = codec.LENGTH_MAX + HEAD_BYTES_MAX
 QOS: Final = 0x06
 """The mask of the QoS bits in the first byte of PUBLISH."""
+QOS_1: Final = 1 << 1
+QOS_2: Final = 2 << 1
+PUBREL_HEADER: Final = bytes((PUBREL, 2))
+PUBREL_WITH_REASON_HEADER: Final = bytes((PUBREL, 3))
 BACKLOG_FULL: Final = "too many messages wait for the client to acknowledge (mqtt.waiting_max, mqtt.waiting_bytes_max)"
 
 
@@ -75,120 +79,141 @@ class OutboundPublishes:
         retain = 0
         if message.flags & kinds.RETAINED:
             retain = RETAIN
-            grant = session_state.subscriptions.grant_for(message.get(kinds.ASKED_BY, message.name), message.name)
+            options = session_state.subscriptions.grant_for(message.get(kinds.ASKED_BY, message.name), message.name)
         elif message.fields is not None and kinds.GROUP in message.fields:
-            grant = session_state.subscriptions.grant_for(message.fields[kinds.GROUP], message.name)
+            options = session_state.subscriptions.grant_for(message.fields[kinds.GROUP], message.name)
         else:
-            grant = session_state.subscriptions.grant(message.name)
-            if grant is not None:
-                if grant.others and self._is_own(message):
-                    grant = grant.own
-                if grant is not None and grant.as_published and message.get(kinds.KEPT):
+            options = session_state.subscriptions.grant(message.name)
+            if options is not None:
+                if options.others and self._is_own(message):
+                    options = options.own
+                if options is not None and options.as_published and message.get(kinds.KEPT):
                     retain = RETAIN
-        qos, numbers = (0, b"") if grant is None else (min(grant.qos, encoded.qos), grant.numbers)
+
+        qos = 0
+        subscription_ids = b""
+        if options is not None:
+            qos = min(options.qos, encoded.qos)
+            subscription_ids = options.numbers
         if not qos and self.counts and session_state.window.expected:
             qos = 1  # It was in flight when the client unsubscribed or switched to QoS 0.
-        elif grant is None:
+        elif options is None:
             session_state.window.unnumbered()
             return
+
         if qos:
-            waiting = (encoded, PUBLISH | qos << 1 | retain, numbers)
-            number, dup = session_state.window.number(waiting, len(message.body), flags & PACED != 0)
-            if number:
-                self._numbered(number, dup, waiting, flags & PACED)
+            delivery = (encoded, PUBLISH | qos << 1 | retain, subscription_ids)
+            packet_id, dup = session_state.window.number(delivery, len(message.body), flags & PACED != 0)
+            if packet_id:
+                self._send_with_packet_id(packet_id, dup, delivery, flags & PACED)
             elif session_state.window.full:
                 self.output.disconnect(kinds.SLOW_CONSUMER, BACKLOG_FULL)
         elif not self.counts or session_state.window.unnumbered():
-            if encoded.name and grant is not None and not grant.qos and self._can_share_packets(grant):
+            if encoded.name and options is not None and not options.qos and self._can_share_packets(options):
                 session_state.subscriptions.ready[message.name] = self.level  # Later events bypass this method.
-            self._plain(encoded, retain, numbers, key, flags)
+            self._send_qos0(encoded, retain, subscription_ids, key, flags)
 
     def result(self, encoded: EncodedPublish) -> None:
         """Deliver the result of a call, if the client subscribes to its response topic."""
-        grant = self.session_state.subscriptions.grant(encoded.message.name)
-        if grant is not None:
-            self._plain(encoded, 0, grant.numbers, None, 0)
+        options = self.session_state.subscriptions.grant(encoded.message.name)
+        if options is not None:
+            self._send_qos0(encoded, 0, options.numbers, None, 0)
 
     def _is_own(self, message: Message) -> bool:
         """Return whether this client is the sender, possibly in an earlier session."""
-        sender, get = message.sender, message.get
+        sender = message.sender
         if sender is None:  # The message was read from a store.
-            found = get(kinds.FROM_SESSION), get(kinds.FROM_USER, ""), get(kinds.FROM_DEVICE, "")
+            session = message.get(kinds.FROM_SESSION)
+            user = message.get(kinds.FROM_USER, "")
+            device = message.get(kinds.FROM_DEVICE, "")
         else:
-            found = sender.session, sender.user, sender.device
-        return found[0] == self.welcome.session or found[1:] == (self.welcome.user, self.welcome.device)
+            session = sender.session
+            user = sender.user
+            device = sender.device
 
-    def _can_share_packets(self, grant: DeliveryOptions) -> bool:
+        if session == self.welcome.session:
+            return True
+        return (user, device) == (self.welcome.user, self.welcome.device)
+
+    def _can_share_packets(self, options: DeliveryOptions) -> bool:
         """Return whether this client can be sent the same encoded packets as other clients.
 
-        That is possible if messages with the delivery options ``grant`` need no per-client encoding or bookkeeping.
+        That is possible if messages with these delivery options need no per-client encoding or bookkeeping.
         """
-        return not (self.counts or grant.numbers or grant.others) and self.bytes_max == PACKET_BYTES_MAX
+        return not (self.counts or options.numbers or options.others) and self.bytes_max == PACKET_BYTES_MAX
 
-    def _plain(self, encoded: EncodedPublish, retain: int, numbers: bytes, key: str | None, flags: int) -> None:
+    def _send_qos0(
+        self, encoded: EncodedPublish, retain: int, subscription_ids: bytes, key: str | None, flags: int
+    ) -> None:
         """Send with QoS 0."""
-        if retain or numbers or encoded.ends_ms:
-            left_s = self._left_s(encoded)
-            if left_s == 0:
+        if retain or subscription_ids or encoded.ends_ms:
+            remaining_s = self._remaining_s(encoded)
+            if remaining_s == 0:
                 return
-            frame = codec.packet(PUBLISH | retain, encoded.topic, encoded.tail(self.level, numbers, left_s))
+            frame = codec.packet(
+                PUBLISH | retain, encoded.topic, encoded.tail(self.level, subscription_ids, remaining_s)
+            )
         else:
             frame = encoded.frame(self.level)
+
         if len(frame) <= self.bytes_max:
             self.output.write(frame, b"", key, flags)
         else:
-            self._too_large(encoded)
+            self._report_too_large(encoded)
 
-    def _too_large(self, encoded: EncodedPublish) -> None:
+    def _report_too_large(self, encoded: EncodedPublish) -> None:
         error = LimitExceeded(f"a message was dropped, because the client accepts at most {self.bytes_max} bytes")
         self.output.rejected(error, kinds.EVENT, encoded.message.name)
 
-    def _numbered(self, number: int, dup: bool, waiting: Waiting, flags: int) -> None:
+    def _send_with_packet_id(self, packet_id: int, dup: bool, delivery: Waiting, flags: int) -> None:
         """Send with QoS 1 or 2, or resend PUBREL if the client has already sent PUBREC."""
-        encoded, first, numbers = waiting
-        exact = self.session_state.exact
-        left_s = self._left_s(encoded) if encoded.ends_ms else None
+        encoded, first_byte, subscription_ids = delivery
+        has_pubrec = self.session_state.exact
+        remaining_s = self._remaining_s(encoded) if encoded.ends_ms else None
         if dup:
-            if exact.get(number):
-                self.output.write(b"\x62\x02" + number.to_bytes(2))
+            if has_pubrec.get(packet_id):
+                self.output.write(PUBREL_HEADER + packet_id.to_bytes(2))
                 return
             # Keep the original QoS, even if the subscription has changed since.
-            first = first & ~QOS | (0x04 if number in exact else 0x02) | DUP
-        elif first & 0x04:
-            exact[number] = False
-        tail = encoded.tail(self.level, numbers, left_s)
+            first_byte = first_byte & ~QOS | (QOS_2 if packet_id in has_pubrec else QOS_1) | DUP
+        elif first_byte & QOS_2:
+            has_pubrec[packet_id] = False
+
+        tail = encoded.tail(self.level, subscription_ids, remaining_s)
         size = len(encoded.topic) + 2 + len(tail)
         too_large = size + HEAD_BYTES_MAX > self.bytes_max
-        if too_large or (left_s == 0 and not dup):
+        if too_large or (remaining_s == 0 and not dup):
             if too_large:
-                self._too_large(encoded)
-            self._done(number)
+                self._report_too_large(encoded)
+            self._release_packet_id(packet_id)
             return
+
         message = encoded.message
-        if message.fields is not None and kinds.GROUP in message.fields and not first & 0x04:
-            self.session_state.shared[number] = message
-        head = bytes((first,)) + codec.length(size) + encoded.topic + number.to_bytes(2)
+        if message.fields is not None and kinds.GROUP in message.fields and not first_byte & QOS_2:
+            self.session_state.shared[packet_id] = message
+        head = bytes((first_byte,)) + codec.length(size) + encoded.topic + packet_id.to_bytes(2)
         self.output.write(head, tail, None, flags)
 
-    def _left_s(self, encoded: EncodedPublish) -> int | None:
+    def _remaining_s(self, encoded: EncodedPublish) -> int | None:
         """Return the whole seconds until the message expires: 0 if it has expired, or None if it never does."""
         return max(0, math.ceil(encoded.ends_ms / 1000 - self._wall())) if encoded.ends_ms else None
 
-    def acknowledged(self, kind: int, number: int, code: int = 0) -> None:
+    def acknowledged(self, kind: int, packet_id: int, code: int = 0) -> None:
         """Handle PUBACK, PUBREC or PUBCOMP."""
         self.output.changed()
         if kind == PUBREC and code < FAILURES_FROM:
-            if number in self.session_state.exact:
-                self.session_state.exact[number] = True
-                self.output.write(b"\x62\x02" + number.to_bytes(2))
+            if packet_id in self.session_state.exact:
+                self.session_state.exact[packet_id] = True
+                self.output.write(PUBREL_HEADER + packet_id.to_bytes(2))
             elif self.level == V5:
-                self.output.write(b"\x62\x03" + number.to_bytes(2) + bytes((NO_SUCH_ID,)))
+                self.output.write(PUBREL_WITH_REASON_HEADER + packet_id.to_bytes(2) + bytes((NO_SUCH_ID,)))
             else:
-                self.output.write(b"\x62\x02" + number.to_bytes(2))
+                self.output.write(PUBREL_HEADER + packet_id.to_bytes(2))
             return
-        self._done(number)
-        for next_number, dup, waiting in self.session_state.window.released():
-            self._numbered(next_number, dup, waiting, PACED)
+
+        self._release_packet_id(packet_id)
+        for next_id, dup, delivery in self.session_state.window.released():
+            self._send_with_packet_id(next_id, dup, delivery, PACED)
 
     def unfinished(self) -> Iterator[Message]:
         """Yield the undelivered messages of shared subscriptions, so that another subscriber can get them.
@@ -200,7 +225,7 @@ class OutboundPublishes:
             if encoded.message.get(kinds.GROUP) is not None:
                 yield encoded.message
 
-    def _done(self, number: int) -> None:
-        self.session_state.shared.pop(number, None)
-        self.session_state.exact.pop(number, None)
-        self.session_state.window.acknowledge(number)
+    def _release_packet_id(self, packet_id: int) -> None:
+        self.session_state.shared.pop(packet_id, None)
+        self.session_state.exact.pop(packet_id, None)
+        self.session_state.window.acknowledge(packet_id)

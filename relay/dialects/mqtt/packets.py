@@ -33,6 +33,15 @@ AUTH: Final = 0xF0
 DUP: Final = 0x08
 RETAIN: Final = 0x01
 
+# The flags of CONNECT (MQTT 5 section 3.1.2.3).
+_RESERVED_FLAG: Final = 0x01
+_CLEAN_START: Final = 0x02
+_HAS_WILL: Final = 0x04
+_WILL_QOS: Final = 0x18
+_WILL_RETAIN: Final = 0x20
+_HAS_PASSWORD: Final = 0x40
+_HAS_USER: Final = 0x80
+
 V3: Final = 4
 V5: Final = 5
 NAMES: Final = {("MQTT", V3): V3, ("MQTT", V5): V5, ("MQIsdp", 3): V3}
@@ -162,10 +171,11 @@ def read(first: int, body: Reader, level: int) -> Packet:
     """
     if first & 0xF0 == PUBLISH:
         return publish(first, body, level)
+
     reader = _READERS.get(first)
     if reader is None or (first == AUTH and level != V5):
         raise MqttProtocolError(
-            PROTOCOL if first in _SERVERS else MALFORMED, f"invalid first byte {first:#04x} in a client packet"
+            PROTOCOL if first in _SERVER_PACKETS else MALFORMED, f"invalid first byte {first:#04x} in a client packet"
         )
     packet = reader(first, body, level)
     body.finish()
@@ -177,58 +187,76 @@ def publish(first: int, body: Reader, level: int) -> Publish:
     qos = first >> 1 & 3
     if qos == 3 or (first & DUP and not qos):
         raise MqttProtocolError(MALFORMED, "PUBLISH with QoS 3, or with QoS 0 and DUP")
+
     topic = body.text()
     if "+" in topic or "#" in topic:
         raise MqttProtocolError(PROTOCOL, f"the topic {topic!r} contains a wildcard")
-    id_ = _id(body) if qos else 0
+
+    packet_id = _read_packet_id(body) if qos else 0
     properties = body.properties("P") if level == V5 else NONE
     if not topic and codec.ALIAS not in properties:
         raise MqttProtocolError(PROTOCOL if level == V5 else BAD_TOPIC, "PUBLISH without a topic")
-    return Publish(topic, body.rest(), qos, bool(first & RETAIN), bool(first & DUP), id_, properties)
+    return Publish(topic, body.rest(), qos, bool(first & RETAIN), bool(first & DUP), packet_id, properties)
 
 
-def _id(body: Reader) -> int:
-    found = body.number(2)
-    if not found:
+def _read_packet_id(body: Reader) -> int:
+    packet_id = body.number(2)
+    if not packet_id:
         raise MqttProtocolError(PROTOCOL, "a packet id must not be 0")
-    return found
+    return packet_id
 
 
-def _filter(body: Reader) -> str:
-    found = body.text()
-    if not found:
+def _read_filter(body: Reader) -> str:
+    topic_filter = body.text()
+    if not topic_filter:
         raise MqttProtocolError(PROTOCOL, "a topic filter must not be empty")  # MQTT-4.7.3-1
-    return found
+    return topic_filter
 
 
-def _connect(first: int, body: Reader, level: int) -> Connect:
-    name, number = body.text(), body.number(1)
-    protocol_level, bridge = NAMES.get((name, number & ~BRIDGE)), bool(number & BRIDGE)
+def _read_connect(first: int, body: Reader, level: int) -> Connect:
+    name = body.text()
+    number = body.number(1)
+    protocol_level = NAMES.get((name, number & ~BRIDGE))
+    bridge = bool(number & BRIDGE)
     if protocol_level is None or (bridge and protocol_level == V5):
-        raise UnsupportedVersion(number) if name == "MQTT" else MqttProtocolError(None, f"{name!r} is not supported")
+        if name == "MQTT":
+            raise UnsupportedVersion(number)
+        raise MqttProtocolError(None, f"{name!r} is not supported")
+
     flags = body.number(1)
-    has_will, qos = flags & 0x04, flags >> 3 & 3
-    if flags & 0x01 or qos == 3 or (not has_will and flags & 0x38) or (protocol_level == V3 and flags & 0xC0 == 0x40):
-        raise MqttProtocolError(MALFORMED, f"CONNECT with the flags {flags:#04x}")
+    _check_connect_flags(flags, protocol_level)
     keep_alive_s = body.number(2)
     properties = body.properties("C") if protocol_level == V5 else NONE
     if codec.DATA in properties and codec.METHOD not in properties:
         raise MqttProtocolError(PROTOCOL, "authentication data without a method")
+
     client = body.text()
-    will = None
-    if has_will:
-        of_will = body.properties("W") if protocol_level == V5 else NONE
-        topic = body.text()
-        if not topic or "+" in topic or "#" in topic:
-            raise MqttProtocolError(BAD_TOPIC, f"{topic!r} is not a valid topic for the will")
-        will = Will(topic, body.binary(), qos, bool(flags & 0x20), of_will)
-    user = body.text() if flags & 0x80 else ""
-    password = body.binary() if flags & 0x40 else None
-    return Connect(protocol_level, bool(flags & 0x02), keep_alive_s, client, will, user, password, properties, bridge)
+    will = _read_will(body, flags, protocol_level) if flags & _HAS_WILL else None
+    user = body.text() if flags & _HAS_USER else ""
+    password = body.binary() if flags & _HAS_PASSWORD else None
+    clean = bool(flags & _CLEAN_START)
+    return Connect(protocol_level, clean, keep_alive_s, client, will, user, password, properties, bridge)
 
 
-def _ack(first: int, body: Reader, level: int) -> Ack:
-    id_ = _id(body)
+def _check_connect_flags(flags: int, level: int) -> None:
+    has_invalid_qos = flags & _WILL_QOS == _WILL_QOS
+    has_stray_will_flags = not flags & _HAS_WILL and flags & (_WILL_QOS | _WILL_RETAIN)
+    lacks_user = level == V3 and flags & _HAS_PASSWORD and not flags & _HAS_USER
+    if flags & _RESERVED_FLAG or has_invalid_qos or has_stray_will_flags or lacks_user:
+        raise MqttProtocolError(MALFORMED, f"CONNECT with the flags {flags:#04x}")
+
+
+def _read_will(body: Reader, flags: int, level: int) -> Will:
+    properties = body.properties("W") if level == V5 else NONE
+    topic = body.text()
+    if not topic or "+" in topic or "#" in topic:
+        raise MqttProtocolError(BAD_TOPIC, f"{topic!r} is not a valid topic for the will")
+    qos = (flags & _WILL_QOS) >> 3
+    return Will(topic, body.binary(), qos, retain=bool(flags & _WILL_RETAIN), properties=properties)
+
+
+def _read_ack(first: int, body: Reader, level: int) -> Ack:
+    packet_id = _read_packet_id(body)
     code = 0
     if level == V5 and body.at < body.end:
         code = body.number(1)
@@ -236,65 +264,72 @@ def _ack(first: int, body: Reader, level: int) -> Ack:
             raise MqttProtocolError(PROTOCOL, f"the reason code {code:#04x} is not defined for this acknowledgement")
         if body.at < body.end:
             body.properties("A")
-    return Ack(first, id_, code)
+    return Ack(first, packet_id, code)
 
 
-def _subscribe(first: int, body: Reader, level: int) -> Subscribe:
-    id_ = _id(body)
+def _read_subscribe(first: int, body: Reader, level: int) -> Subscribe:
+    packet_id = _read_packet_id(body)
     properties = body.properties("S") if level == V5 else NONE
     requests = []
     while body.at < body.end:
-        text, options = _filter(body), body.number(1)
-        handling = options >> 4 & 3
-        if options & 3 == 3 or handling == 3 or options & (0xC0 if level == V5 else 0xFC):
+        text = _read_filter(body)
+        options = body.number(1)
+        qos = options & 3
+        no_local = bool(options & 0x04)
+        as_published = bool(options & 0x08)
+        retain_handling = options >> 4 & 3
+        reserved_bits = 0xC0 if level == V5 else 0xFC
+        if qos == 3 or retain_handling == 3 or options & reserved_bits:
             raise MqttProtocolError(MALFORMED, f"SUBSCRIBE with the options {options:#04x}")
-        requests.append(SubscriptionRequest(text, options & 3, bool(options & 0x04), bool(options & 0x08), handling))
+        requests.append(SubscriptionRequest(text, qos, no_local, as_published, retain_handling))
     if not requests:
         raise MqttProtocolError(PROTOCOL, "SUBSCRIBE without a filter")
+
     token = next((value for key, value in properties.get(codec.PAIR, ()) if key == "token"), "")
-    return Subscribe(id_, requests, properties.get(codec.SUBSCRIPTION, 0), token)
+    return Subscribe(packet_id, requests, properties.get(codec.SUBSCRIPTION, 0), token)
 
 
-def _unsubscribe(first: int, body: Reader, level: int) -> Unsubscribe:
-    id_ = _id(body)
+def _read_unsubscribe(first: int, body: Reader, level: int) -> Unsubscribe:
+    packet_id = _read_packet_id(body)
     if level == V5:
         body.properties("U")
     filters = []
     while body.at < body.end:
-        filters.append(_filter(body))
+        filters.append(_read_filter(body))
     if not filters:
         raise MqttProtocolError(PROTOCOL, "UNSUBSCRIBE without a filter")
-    return Unsubscribe(id_, filters)
+    return Unsubscribe(packet_id, filters)
 
 
-def _ping(first: int, body: Reader, level: int) -> Ping:
+def _read_ping(first: int, body: Reader, level: int) -> Ping:
     return Ping()
 
 
-def _disconnect(first: int, body: Reader, level: int) -> Disconnect:
-    return Disconnect(*_coded(body, "D")) if level == V5 else Disconnect(0, NONE)
+def _read_disconnect(first: int, body: Reader, level: int) -> Disconnect:
+    return Disconnect(*_read_code_and_properties(body, "D")) if level == V5 else Disconnect(0, NONE)
 
 
-def _auth(first: int, body: Reader, level: int) -> Auth:
-    return Auth(*_coded(body, "X"))
+def _read_auth(first: int, body: Reader, level: int) -> Auth:
+    return Auth(*_read_code_and_properties(body, "X"))
 
 
-def _coded(body: Reader, packet_letter: str) -> tuple[int, Properties]:
+def _read_code_and_properties(body: Reader, packet_letter: str) -> tuple[int, Properties]:
     """Read an optional reason code, followed by optional properties."""
     code = body.number(1) if body.at < body.end else 0
-    return code, body.properties(packet_letter) if body.at < body.end else NONE
+    properties = body.properties(packet_letter) if body.at < body.end else NONE
+    return code, properties
 
 
 _READERS: Final[dict[int, Callable[[int, Reader, int], Packet]]] = {
-    CONNECT: _connect,
-    PUBACK: _ack,
-    PUBREC: _ack,
-    PUBREL: _ack,
-    PUBCOMP: _ack,
-    SUBSCRIBE: _subscribe,
-    UNSUBSCRIBE: _unsubscribe,
-    PINGREQ: _ping,
-    DISCONNECT: _disconnect,
-    AUTH: _auth,
+    CONNECT: _read_connect,
+    PUBACK: _read_ack,
+    PUBREC: _read_ack,
+    PUBREL: _read_ack,
+    PUBCOMP: _read_ack,
+    SUBSCRIBE: _read_subscribe,
+    UNSUBSCRIBE: _read_unsubscribe,
+    PINGREQ: _read_ping,
+    DISCONNECT: _read_disconnect,
+    AUTH: _read_auth,
 }
-_SERVERS: Final = frozenset((CONNACK, SUBACK, UNSUBACK, PINGRESP))
+_SERVER_PACKETS: Final = frozenset((CONNACK, SUBACK, UNSUBACK, PINGRESP))

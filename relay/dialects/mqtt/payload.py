@@ -45,9 +45,9 @@ STATE: Final = "tracestate"
 EXPIRY_S_MAX: Final = 0xFFFF_FFFF
 JSON_TYPE: Final = "application/json"
 
-_OF_ONE_CLIENT: Final = frozenset((kinds.GROUP, kinds.KEPT, kinds.ENDS_AT))
+_PER_CLIENT_FIELDS: Final = frozenset((kinds.GROUP, kinds.KEPT, kinds.ENDS_AT))
 """Fields that prevent an event from being encoded once for all clients."""
-_pairs: Final = msgspec.json.Decoder(list[tuple[str, str]]).decode
+_decode_pairs: Final = msgspec.json.Decoder(list[tuple[str, str]]).decode
 
 
 def codec_of(payload: bytes, properties: Properties, guess: bool = True) -> int:
@@ -65,11 +65,18 @@ def codec_of(payload: bytes, properties: Properties, guess: bool = True) -> int:
     """
     if not payload:
         return kinds.RAW
-    declared = properties.get(codec.CONTENT_TYPE)
-    if guess and payload[0] in b"{[" if declared is None else declared.partition(";")[0].strip().lower() == JSON_TYPE:
-        if is_json(payload):
-            return kinds.JSON
-    return text_or_raw(payload) if guess or properties.get(codec.PAYLOAD_FORMAT) else kinds.RAW
+
+    content_type = properties.get(codec.CONTENT_TYPE)
+    if content_type is None:
+        may_be_json = guess and payload[0] in b"{["
+    else:
+        may_be_json = content_type.partition(";")[0].strip().lower() == JSON_TYPE
+    if may_be_json and is_json(payload):
+        return kinds.JSON
+
+    if guess or properties.get(codec.PAYLOAD_FORMAT):
+        return text_or_raw(payload)
+    return kinds.RAW
 
 
 def fields_of(properties: Properties) -> Fields | None:
@@ -80,13 +87,15 @@ def fields_of(properties: Properties) -> Fields | None:
         metadata.update((key, value) for key, value in pairs if not key.startswith(RESERVED))
         if len(metadata) < len(pairs):
             metadata[PAIRS] = msgspec.json.encode(pairs).decode()
+
     if codec.PAYLOAD_FORMAT in properties:
         metadata[FORMAT] = str(properties[codec.PAYLOAD_FORMAT])
-    for key, number in TEXTS.items():
-        if number in properties:
-            metadata[key] = properties[number]
+    for key, identifier in TEXTS.items():
+        if identifier in properties:
+            metadata[key] = properties[identifier]
     if codec.CORRELATION in properties:
         metadata[CORRELATION] = base64.b64encode(properties[codec.CORRELATION]).decode()
+
     fields: Fields = trace_context.fields_of(metadata[PARENT], metadata.get(STATE, "")) if PARENT in metadata else {}
     if metadata:
         fields[kinds.METADATA] = metadata
@@ -100,23 +109,24 @@ def properties_of(metadata: dict[str, str]) -> Properties:
 
     Other clients may set metadata values that are not valid in MQTT. Such values are dropped.
     """
-    found: Properties = {}
+    properties: Properties = {}
     payload_format = metadata.get(FORMAT)
     if payload_format in ("0", "1"):
-        found[codec.PAYLOAD_FORMAT] = int(payload_format)
-    for key, number in TEXTS.items():
+        properties[codec.PAYLOAD_FORMAT] = int(payload_format)
+    for key, identifier in TEXTS.items():
         if key in metadata:
-            found[number] = metadata[key]
+            properties[identifier] = metadata[key]
     if CORRELATION in metadata:
         with contextlib.suppress(binascii.Error):
-            found[codec.CORRELATION] = base64.b64decode(metadata[CORRELATION], validate=True)
-    pairs: list[Any] = [each for each in metadata.items() if not each[0].startswith(RESERVED)]
+            properties[codec.CORRELATION] = base64.b64decode(metadata[CORRELATION], validate=True)
+
+    pairs: list[Any] = [pair for pair in metadata.items() if not pair[0].startswith(RESERVED)]
     if PAIRS in metadata:
         with contextlib.suppress(msgspec.DecodeError):
-            pairs = _pairs(metadata[PAIRS])
+            pairs = _decode_pairs(metadata[PAIRS])
     if pairs:
-        found[PAIR] = pairs
-    return found
+        properties[PAIR] = pairs
+    return properties
 
 
 class EncodedPublish(SharedEncoding):
@@ -131,7 +141,7 @@ class EncodedPublish(SharedEncoding):
         self.frames = {}
         fields = message.fields
         if message.kind == kinds.EVENT and not message.flags & kinds.RETAINED:
-            if fields is None or _OF_ONE_CLIENT.isdisjoint(fields):
+            if fields is None or _PER_CLIENT_FIELDS.isdisjoint(fields):
                 self.name = message.name
 
     @property
@@ -158,46 +168,47 @@ class EncodedPublish(SharedEncoding):
         size = len(topic) + len(tail)
         return b"\x30%b%b%b" % (codec.SHORT[size] if size < 128 else codec.length(size), topic, tail)
 
-    def tail(self, level: int, numbers: bytes = b"", left_s: int | None = None) -> bytes:
+    def tail(self, level: int, subscription_ids: bytes = b"", remaining_s: int | None = None) -> bytes:
         """Encode the properties and payload, which follow the packet ID.
 
         Args:
-            numbers: The encoded subscription identifiers.
-            left_s: The remaining lifetime, or None to use the original expiry interval.
+            subscription_ids: The encoded subscription identifiers.
+            remaining_s: The remaining lifetime, or None to use the original expiry interval.
         """
         if level != V5:
             return self.message.body
-        if left_s is not None:
-            return self._joined(self._entries(left_s) + numbers)
+        if remaining_s is not None:
+            return self._join_with_body(self._encode_common_properties(remaining_s) + subscription_ids)
+
         if self._properties is None:
             ttl_ms = self.message.get(kinds.TTL_MS)
-            self._properties = self._entries(None if ttl_ms is None else -(-ttl_ms // 1000))
-        if numbers:
-            return self._joined(self._properties + numbers)
+            self._properties = self._encode_common_properties(None if ttl_ms is None else -(-ttl_ms // 1000))
+        if subscription_ids:
+            return self._join_with_body(self._properties + subscription_ids)
         if self._tail is None:
-            self._tail = self._joined(self._properties)
+            self._tail = self._join_with_body(self._properties)
         return self._tail
 
-    def _joined(self, properties: bytes) -> bytes:
+    def _join_with_body(self, properties: bytes) -> bytes:
         return codec.length(len(properties)) + properties + self.message.body
 
-    def _entries(self, left_s: int | None) -> bytes:
+    def _encode_common_properties(self, remaining_s: int | None) -> bytes:
         """Encode the properties that are common to all recipients."""
         fields = self.message.fields
-        found = properties_of(fields[kinds.METADATA]) if fields and kinds.METADATA in fields else {}
+        properties = properties_of(fields[kinds.METADATA]) if fields and kinds.METADATA in fields else {}
         if fields and kinds.TRACEPARENT in fields:
-            found[PAIR] = _traced(found.get(PAIR, []), fields)
-        if left_s is not None:
-            found[codec.EXPIRY] = min(left_s, EXPIRY_S_MAX)
-        return codec.entries(found)
+            properties[PAIR] = _with_trace_context(properties.get(PAIR, []), fields)
+        if remaining_s is not None:
+            properties[codec.EXPIRY] = min(remaining_s, EXPIRY_S_MAX)
+        return codec.entries(properties)
 
 
-def _traced(pairs: list[Any], fields: Fields) -> list[Any]:
+def _with_trace_context(pairs: list[Any], fields: Fields) -> list[Any]:
     """Update user properties with the message's current trace context."""
     trace_headers = ((PARENT, kinds.TRACEPARENT), (STATE, kinds.TRACESTATE))
     trace = {name: fields[number] for name, number in trace_headers if number in fields}
-    known = [(key, trace.pop(key, value)) for key, value in pairs]
-    return [*known, *trace.items()]
+    updated = [(key, trace.pop(key, value)) for key, value in pairs]
+    return [*updated, *trace.items()]
 
 
 @lru_cache(TOPICS_KNOWN_MAX)

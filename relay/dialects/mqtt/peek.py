@@ -24,13 +24,13 @@ def needs_persistent_session(data: bytes) -> bool | None:
     A persistent session is needed if the client asks to resume an earlier session, or asks for its session to be kept
     after it disconnects.
     """
-    frames = PacketFramer()
-    frames.feed(data)
+    framer = PacketFramer()
+    framer.feed(data)
     try:
-        found = frames.next(codec.LENGTH_MAX)
-        if found is None:
+        bounds = framer.next(codec.LENGTH_MAX)
+        if bounds is None:
             return True if len(data) > PEEK_BYTES_MAX else None
-        first, start, end = found
+        first, start, end = bounds
         connect = read(first, Reader(data, start, end), 0)
     except MqttProtocolError:
         return False  # The protocol will report the error when it serves the connection.

@@ -35,6 +35,7 @@ from relay.dialects.mqtt.packets import (
     CONNACK,
     CONNECT,
     DISCONNECT,
+    PINGRESP,
     PUBACK,
     PUBLISH,
     PUBREL,
@@ -65,7 +66,8 @@ CHECKING: Final = 1
 OPEN: Final = 2
 CLOSED: Final = 3
 
-PLAIN: Final = (PUBLISH, PUBLISH | 0x02, PUBACK)
+PING_RESPONSE: Final = bytes((PINGRESP, 0))
+FAST_PATH_PACKETS: Final = (PUBLISH, PUBLISH | 0x02, PUBACK)
 PUBLICATIONS: Final = (PUBLISH, PUBLISH | 0x02)
 NOTHING: Final[tuple[Message, ...]] = ()
 REASONS_FIT: Final = 2048
@@ -90,7 +92,7 @@ class MqttProtocol(DialectProtocol):
         self.ready = self._session_state.subscriptions.ready
         self._will: tuple[float, Message] | None = None
         self._has_credentials = False
-        self._reasons = False
+        self._sends_reasons = False
         """Whether rejections include a reason string."""
         # Set when CONNECT arrives.
         self._negotiated: ConnectResult
@@ -104,39 +106,51 @@ class MqttProtocol(DialectProtocol):
         """Parse incoming bytes. On a WebSocket, packets need not be aligned with messages."""
         # Fast path: exactly one simple PUBLISH, which is how small ones usually arrive.
         if self.state == OPEN and not self.framer.pieces and len(data) > 3 and data[0] in PUBLICATIONS:
-            size, start = data[1], 2
+            size = data[1]
+            start = 2
             if size > 127:
-                size, start = (size & 127 | data[2] << 7, 3) if 0 < data[2] < 128 else (0, 0)
+                if not 0 < data[2] < 128:  # The length is malformed, or has more than two bytes.
+                    return self._receive_packets(data)
+                size = size & 127 | data[2] << 7
+                start = 3
             if start + size == len(data) <= self.frame_bytes_max:
                 message = self._inbound.plain(data[0], data, start, len(data))
                 if message is not None:
                     return (message,)
-        return self._packets(data)
+        return self._receive_packets(data)
 
-    def _packets(self, data: bytes) -> Iterator[Message]:
+    def _receive_packets(self, data: bytes) -> Iterator[Message]:
         """Handle every packet that ``data`` completes, and yield the resulting messages."""
-        frames = self.framer
-        frames.feed(data)
+        framer = self.framer
+        framer.feed(data)
         try:
-            while self.state != CLOSED and (found := frames.next(self.frame_bytes_max)) is not None:
-                first, start, end = found
+            while self.state != CLOSED:
+                bounds = framer.next(self.frame_bytes_max)
+                if bounds is None:
+                    return
+                first_byte, start, end = bounds
+
                 # Fast path: a plain publication, or PUBACK.
-                if first in PLAIN and self.state == OPEN:
-                    if first != PUBACK:
-                        message = self._inbound.plain(first, frames.data, start, end)
+                if first_byte in FAST_PATH_PACKETS and self.state == OPEN:
+                    if first_byte != PUBACK:
+                        message = self._inbound.plain(first_byte, framer.data, start, end)
                         if message is not None:
                             yield message
                             continue
-                    elif end - start == 2 and (number := int.from_bytes(frames.data[start:end])):
-                        self._outbound.acknowledged(first, number)
-                        continue
-                body = Reader(frames.data, start, end)
+                    elif end - start == 2:
+                        packet_id = int.from_bytes(framer.data[start:end])
+                        if packet_id:
+                            self._outbound.acknowledged(first_byte, packet_id)
+                            continue
+
+                body = Reader(framer.data, start, end)
                 if self.state == WAITING:
-                    if first != CONNECT:
+                    if first_byte != CONNECT:
                         raise MqttProtocolError(None, "CONNECT expected")
-                    yield self._connect(read(first, body, 0))
+                    yield self._handle_connect(read(first_byte, body, 0))
                     continue
-                packet = read(first, body, self.level)
+
+                packet = read(first_byte, body, self.level)
                 if self.state == CHECKING and self._negotiated.method and type(packet) not in (Auth, Disconnect):
                     raise MqttProtocolError(PROTOCOL, "only AUTH and DISCONNECT are allowed during authentication")
                 if type(packet) is Publish:
@@ -150,16 +164,18 @@ class MqttProtocol(DialectProtocol):
             if isinstance(error, UnsupportedVersion):
                 self.level = error.level
 
-    def _connect(self, packet: Any) -> Message:
+    def _handle_connect(self, packet: Any) -> Message:
         assert isinstance(packet, Connect)
         self.level = packet.level
         properties = packet.properties
         bytes_max = properties.get(codec.PACKET_MAX, PACKET_BYTES_MAX)
         self._has_credentials = packet.password is not None or codec.METHOD in properties
-        self._reasons = bool(properties.get(codec.PROBLEMS, 1)) and bytes_max >= REASONS_FIT
-        unique = f"mqtt-{self.setting.random_bytes(ID_BYTES).hex()}"
-        negotiated = self._negotiated = ConnectResult(packet, self._options, unique)
+        self._sends_reasons = bool(properties.get(codec.PROBLEMS, 1)) and bytes_max >= REASONS_FIT
+
+        generated_id = f"mqtt-{self.setting.random_bytes(ID_BYTES).hex()}"
+        negotiated = self._negotiated = ConnectResult(packet, self._options, generated_id)
         self.password_optional = not negotiated.method
+
         if packet.will is not None and packet.will.topic.startswith(BRIDGE_STATE):
             ignored = Denied("the will of a bridge is ignored, because $SYS is reserved for the server")
             self.line.rejected(ignored, kinds.WILL, packet.will.topic)
@@ -168,41 +184,45 @@ class MqttProtocol(DialectProtocol):
                 self._will = will_of(packet.will, self._options.guess_payload)
             except RelayError as error:
                 raise MqttProtocolError(codes.OF_ERRORS[error.code], f"the will: {error}") from None
+
         self.state = CHECKING
         self.window_s = negotiated.session_s
         in_flight_max = min(properties.get(codec.RECEIVE_MAX, self._options.in_flight_max), self._options.in_flight_max)
         window = self._session_state.window
-        window.under_way_max, window.waiting_max = in_flight_max, self._options.waiting_max
+        window.under_way_max = in_flight_max
+        window.waiting_max = self._options.waiting_max
         window.waiting_bytes_max = self._options.waiting_bytes_max
         window.in_flight_bytes_max = self._options.in_flight_bytes_max
         if properties.get(codec.REQUEST_RESPONSE_INFO):
             self._session_state.response_prefix = f"{ANSWERS}{self.setting.random_bytes(ID_BYTES).hex()}/"
-        early = PreConnackBuffer(self.line)
-        self._inbound = InboundPublishes(self._session_state, early, self.level, self._options, self._reasons)
-        self._outbound = OutboundPublishes(self._session_state, early, self.level, bytes_max, self.setting.wall)
+
+        buffer = PreConnackBuffer(self.line)
+        self._inbound = InboundPublishes(self._session_state, buffer, self.level, self._options, self._sends_reasons)
+        self._outbound = OutboundPublishes(self._session_state, buffer, self.level, bytes_max, self.setting.wall)
         subscriptions_max = self.setting.limits.subscriptions_max
         self._requests = SubscribeHandler(
-            self._session_state, early, self.level, self._options, subscriptions_max, packet.bridge
+            self._session_state, buffer, self.level, self._options, subscriptions_max, packet.bridge
         )
         return write(kinds.HELLO, negotiated.login())
 
-    def _ack(self, packet: Ack) -> Iterable[Message]:
+    def _handle_ack(self, packet: Ack) -> Iterable[Message]:
         if packet.kind == PUBREL:
             self._inbound.release(packet.id)
         else:
             self._outbound.acknowledged(packet.kind, packet.id, packet.code)
         return NOTHING
 
-    def _ping(self, packet: Ping) -> Iterable[Message]:
-        self._inbound.output.write(b"\xd0\0")
+    def _handle_ping(self, packet: Ping) -> Iterable[Message]:
+        self._inbound.output.write(PING_RESPONSE)
         return NOTHING
 
-    def _disconnect(self, packet: Disconnect) -> Iterable[Message]:
+    def _handle_disconnect(self, packet: Disconnect) -> Iterable[Message]:
         expiry_s = packet.properties.get(codec.SESSION_EXPIRY)
         if expiry_s is not None:
             if expiry_s and not self.window_s:
                 raise MqttProtocolError(PROTOCOL, "DISCONNECT cannot prolong a session that ends with its connection")
             self.window_s = self._negotiated.capped(expiry_s)
+
         if packet.code != WITH_WILL:
             self._will = None
         self.state = CLOSED
@@ -211,16 +231,18 @@ class MqttProtocol(DialectProtocol):
     def _reject_second_connect(self, packet: Connect) -> Iterable[Message]:
         raise MqttProtocolError(PROTOCOL, "CONNECT may be sent only once")
 
-    def _auth(self, packet: Auth) -> Iterable[Message]:
+    def _handle_auth(self, packet: Auth) -> Iterable[Message]:
         """Continue the authentication exchange, or refresh the token."""
         method = self._negotiated.method
         if not method or packet.properties.get(codec.METHOD) != method:
             raise MqttProtocolError(PROTOCOL, "AUTH must name the method that CONNECT named")
+
         data = text_or_none(packet.properties.get(codec.DATA, b""))
         if self.state == CHECKING:
             if packet.code != codes.CONTINUE or not self.line.answered(data):
                 raise MqttProtocolError(PROTOCOL, "AUTH is not expected now")
             return NOTHING
+
         if packet.code != codes.REAUTHENTICATE or method != TOKEN:
             raise MqttProtocolError(codes.BAD_METHOD, f"only the method {TOKEN} supports a new authentication")
         return self._requests.refresh(data)
@@ -236,83 +258,94 @@ class MqttProtocol(DialectProtocol):
         elif kind >= kinds.SESSION_KIND_MIN:
             if self._session_state.window.unnumbered() and kind in (kinds.REPLY, kinds.ERROR) and message.seq:
                 calls = self._inbound.calls
-                if calls and (result := calls.answered(message)) is not None:
+                result = calls.answered(message) if calls else None
+                if result is not None:
                     self._outbound.result(EncodedPublish(result))
                 elif not self._inbound.answered(message):
                     self._requests.answered(message)
         elif kind == kinds.WELCOME:
-            self._welcome(read_body(message, Welcome))
+            self._send_connack(read_body(message, Welcome))
         elif kind == kinds.GOODBYE:
             self._send_close(read_body(message, Goodbye))
 
     def challenge(self, question: AuthChallenge) -> None:
         self._negotiated.challenge = question
-        outgoing = {codec.METHOD: question.method, codec.DATA: question.extra["data"].encode()}
-        self.line.write(codec.packet(AUTH, bytes((codes.CONTINUE,)), codec.properties(outgoing)))
+        properties = {codec.METHOD: question.method, codec.DATA: question.extra["data"].encode()}
+        self.line.write(codec.packet(AUTH, bytes((codes.CONTINUE,)), codec.properties(properties)))
 
-    def _welcome(self, welcome: Welcome) -> None:
+    def _send_connack(self, welcome: Welcome) -> None:
         self.state = OPEN
         self._outbound.welcome = welcome
         self.line.write(
             self._negotiated.accepted(welcome.resumed, self.frame_bytes_max, self._session_state.response_prefix)
         )
-        early = self._inbound.output
-        assert isinstance(early, PreConnackBuffer)
-        for part in (self._inbound, self._outbound, self._requests):
-            part.output = self.line
-        for frame in early.frames:
+
+        buffer = self._inbound.output
+        assert isinstance(buffer, PreConnackBuffer)
+        for handler in (self._inbound, self._outbound, self._requests):
+            handler.output = self.line
+        for frame in buffer.frames:
             self.line.write(frame)
 
     def _send_close(self, goodbye: Goodbye) -> None:
         """Report the close reason in CONNACK or, for an open MQTT 5 connection, in DISCONNECT."""
-        state, self.state = self.state, CLOSED
+        previous_state = self.state
+        self.state = CLOSED
         reason = codes.OF_CLOSES.get(goodbye.reason, codes.UNSPECIFIED)
         if isinstance(self.failed, MqttProtocolError):
             if self.failed.reason is None:
                 return
             reason = self.failed.reason
-        if state == OPEN:
+
+        if previous_state == OPEN:
             if self._requests.refusal:
-                reason, goodbye = codes.DENIED, Goodbye(kinds.UNAUTHORIZED, text=self._requests.refusal)
+                reason = codes.DENIED
+                goodbye = Goodbye(kinds.UNAUTHORIZED, text=self._requests.refusal)
             if goodbye.reconnect_to:
                 reason = codes.OTHER_SERVER
             if self.level == V5:
-                self.line.write(codec.packet(DISCONNECT, bytes((reason,)), self._reason(goodbye)))
+                self.line.write(codec.packet(DISCONNECT, bytes((reason,)), self._encode_close_properties(goodbye)))
             return
-        if state == CLOSED or not self.level or goodbye.reason == kinds.HANDSHAKE_TIMEOUT:
+
+        if previous_state == CLOSED or not self.level or goodbye.reason == kinds.HANDSHAKE_TIMEOUT:
             return
         if self.refused is not None and not self.refused.temporary:
             reason = codes.OF_ERRORS.get(self.refused.code, reason)
             if isinstance(self.refused, Unauthenticated) and self._has_credentials:
                 reason = codes.BAD_LOGIN
-        old = codes.v311_refusal(reason)
-        if self.level == V5:
-            self.line.write(codec.packet(CONNACK, bytes((0, codes.refusal(reason))), self._reason(goodbye)))
-        elif old is not None:
-            self.line.write(bytes((CONNACK, 2, 0, old)))
 
-    def _reason(self, goodbye: Goodbye) -> bytes:
+        return_code = codes.v311_refusal(reason)
+        if self.level == V5:
+            self.line.write(
+                codec.packet(CONNACK, bytes((0, codes.refusal(reason))), self._encode_close_properties(goodbye))
+            )
+        elif return_code is not None:
+            self.line.write(bytes((CONNACK, 2, 0, return_code)))
+
+    def _encode_close_properties(self, goodbye: Goodbye) -> bytes:
         text = goodbye.text or goodbye.name
-        outgoing: Properties = {codec.REASON: text} if text and self._reasons else {}
+        properties: Properties = {codec.REASON: text} if text and self._sends_reasons else {}
         if goodbye.reconnect_to:
-            outgoing[codec.OTHER_SERVER] = goodbye.reconnect_to
-        return codec.properties(outgoing)
+            properties[codec.OTHER_SERVER] = goodbye.reconnect_to
+        return codec.properties(properties)
 
     # --- the session ----------------------------------------------------------------------------------------------
 
     def recall(self, memory: SessionState | None) -> SessionState | None:
         if isinstance(memory, MqttSessionState):
-            now, self._session_state = self._session_state, memory
-            memory.join(now)
-            memory.window.under_way_max = now.window.under_way_max
-            memory.window.waiting_max = now.window.waiting_max
-            memory.window.waiting_bytes_max = now.window.waiting_bytes_max
-            memory.window.in_flight_bytes_max = now.window.in_flight_bytes_max
+            new_state = self._session_state
+            self._session_state = memory
+            memory.join(new_state)
+            memory.window.under_way_max = new_state.window.under_way_max
+            memory.window.waiting_max = new_state.window.waiting_max
+            memory.window.waiting_bytes_max = new_state.window.waiting_bytes_max
+            memory.window.in_flight_bytes_max = new_state.window.in_flight_bytes_max
             memory.window.resumed()
-            for part in (self._inbound, self._outbound, self._requests):
-                part.session_state = memory
+            for handler in (self._inbound, self._outbound, self._requests):
+                handler.session_state = memory
         elif not self.window_s:
             return None
+
         self._outbound.counts = True
         keys = self._session_state.publish_keys
         keys.prefix = keys.prefix or f"mqtt-{self.setting.random_bytes(ID_BYTES).hex()}"
@@ -342,11 +375,11 @@ class MqttProtocol(DialectProtocol):
 
 
 _HANDLERS: Final[dict[type, Callable[[MqttProtocol, Any], Iterable[Message]]]] = {
-    Ack: MqttProtocol._ack,
-    Ping: MqttProtocol._ping,
+    Ack: MqttProtocol._handle_ack,
+    Ping: MqttProtocol._handle_ping,
     Subscribe: lambda mqtt, packet: mqtt._requests.subscribe(packet, mqtt.identity),
     Unsubscribe: lambda mqtt, packet: mqtt._requests.unsubscribe(packet),
-    Disconnect: MqttProtocol._disconnect,
+    Disconnect: MqttProtocol._handle_disconnect,
     Connect: MqttProtocol._reject_second_connect,
-    Auth: MqttProtocol._auth,
+    Auth: MqttProtocol._handle_auth,
 }

@@ -40,20 +40,21 @@ class PublishKeys:
         self._counts = list(_COUNTS.unpack(zlib.decompress(dumped))) if dumped else None
         self._dumped = dumped
 
-    def key_for(self, id_: int, name: str, payload: bytes) -> str:
+    def key_for(self, packet_id: int, name: str, payload: bytes) -> str:
         """Return the key for the current use of a packet ID, or "" if the session has no keys."""
         if not self.prefix:
             return ""
-        count = 0 if self._counts is None else self._counts[id_ % COUNTERS]
+        count = 0 if self._counts is None else self._counts[packet_id % COUNTERS]
         # The checksum keeps a different message from being rejected if a client has lost its own session state.
-        return f"{self.prefix}.{id_:x}.{count:x}.{zlib.crc32(payload, zlib.crc32(name.encode())):x}"
+        checksum = zlib.crc32(payload, zlib.crc32(name.encode()))
+        return f"{self.prefix}.{packet_id:x}.{count:x}.{checksum:x}"
 
-    def released(self, id_: int) -> None:
+    def released(self, packet_id: int) -> None:
         """Record that the client may now use the packet ID for another message."""
         if self.prefix:
             if self._counts is None:
                 self._counts = [0] * COUNTERS
-            self._counts[id_ % COUNTERS] = (self._counts[id_ % COUNTERS] + 1) & 0xFFFF_FFFF
+            self._counts[packet_id % COUNTERS] = (self._counts[packet_id % COUNTERS] + 1) & 0xFFFF_FFFF
             self._dumped = b""
 
     def dump(self) -> tuple[str, bytes]:

@@ -31,7 +31,9 @@ if TYPE_CHECKING:
 
 REFUSED: Final = 0x80
 """The only SUBACK failure code in MQTT 3.1.1."""
-WITH_LAST: Final = b'{"retained":true}'
+NEVER_SEND_RETAINED: Final = 2
+"""A value of the Retain Handling option (MQTT 5 section 3.8.3.1)."""
+RETAINED_OPTIONS: Final = b'{"retained":true}'
 
 
 class PendingAck:
@@ -39,9 +41,9 @@ class PendingAck:
 
     __slots__ = ("codes", "first", "id", "missing")
 
-    def __init__(self, first: int, id_: int) -> None:
+    def __init__(self, first: int, packet_id: int) -> None:
         self.first = first
-        self.id = id_
+        self.id = packet_id
         self.codes: list[int] = []
         self.missing = 0
 
@@ -51,16 +53,16 @@ class PendingRequest(msgspec.Struct, frozen=True):
 
     Attributes:
         name: The channel or pattern.
-        answer: The acknowledgement that the request contributes to.
+        ack: The acknowledgement that the request contributes to.
         code_index: The index of its reason code in that acknowledgement.
         filter: The topic filter that is rejected if this request fails, or "" if a failure affects no filter.
     """
 
     name: str
-    answer: PendingAck
+    ack: PendingAck
     code_index: int = 0
     filter: str = ""
-    last: bool = False
+    wants_retained: bool = False
     """Whether to send retained messages."""
 
 
@@ -78,7 +80,7 @@ class SubscribeHandler:
         "_bridge",
         "_options",
         "_pending",
-        "_refreshing",
+        "_refresh_seq",
         "_subscriptions_max",
         "level",
         "output",
@@ -101,7 +103,7 @@ class SubscribeHandler:
         self.output = output
         self.level = level
         self._options = options
-        self._refreshing = 0
+        self._refresh_seq = 0
         self.refusal = ""
         self._pending: dict[int, PendingRequest] = {}
         """The requests that an acknowledgement is waiting for, by sequence number."""
@@ -112,19 +114,20 @@ class SubscribeHandler:
         ``identity`` is the client's identity, or None if it has not been authenticated yet.
         """
         self.output.changed()
-        answer = PendingAck(SUBACK, packet.id)
-        requests = list(self._subscribe_requests(packet, answer, identity))
-        answer.missing = sum(bool(each.filter) for each in requests)
-        if not answer.missing:
-            self._send_ack(answer)
-        for each in requests:
-            if each.filter or answer.codes[each.code_index] < REFUSED:
-                body = WITH_LAST if each.last else b""
-                if packet.token:
-                    body = msgspec.json.encode({"retained": each.last, "token": packet.token})
-                yield self._request(kinds.SUBSCRIBE, each, bool(each.filter), body)
+        ack = PendingAck(SUBACK, packet.id)
+        requests = list(self._subscribe_requests(packet, ack, identity))
+        ack.missing = sum(bool(request.filter) for request in requests)
+        if not ack.missing:
+            self._send_ack(ack)
 
-    def _subscribe_requests(self, packet: Subscribe, answer: PendingAck, identity: Any) -> Iterator[PendingRequest]:
+        for request in requests:
+            if request.filter or ack.codes[request.code_index] < REFUSED:
+                body = RETAINED_OPTIONS if request.wants_retained else b""
+                if packet.token:
+                    body = msgspec.json.encode({"retained": request.wants_retained, "token": packet.token})
+                yield self._build_request(kinds.SUBSCRIBE, request, bool(request.filter), body)
+
+    def _subscribe_requests(self, packet: Subscribe, ack: PendingAck, identity: Any) -> Iterator[PendingRequest]:
         """Record the packet's subscriptions, and yield a request for each relay pattern that they map to.
 
         A topic filter can map to two patterns. For example, ``a/#`` maps to ``a.**`` and ``a``. Only the first pattern
@@ -132,99 +135,109 @@ class SubscribeHandler:
         """
         for index, request in enumerate(packet.requests):
             try:
-                found = self._filter(request.filter)
+                topic_filter = self._parse_filter(request.filter)
             except RelayError as error:
                 self.output.rejected(error, kinds.SUBSCRIBE, request.filter)
-                bad = isinstance(error, BadName)
-                answer.codes.append(codes.BAD_FILTER if bad else codes.OF_ERRORS.get(error.code, codes.UNSPECIFIED))
+                is_malformed = isinstance(error, BadName)
+                ack.codes.append(
+                    codes.BAD_FILTER if is_malformed else codes.OF_ERRORS.get(error.code, codes.UNSPECIFIED)
+                )
                 continue
-            if found.shared and request.no_local:
+
+            if topic_filter.shared and request.no_local:
                 raise MqttProtocolError(codes.PROTOCOL, "a shared subscription must not set No Local")
-            if self._bridge and not found.shared:
+            if self._bridge and not topic_filter.shared:
                 request = msgspec.structs.replace(request, no_local=True, as_published=True)
             if identity is not None and not packet.token:
-                found = _readable_part(found, identity)
-            answer.codes.append(request.qos)
-            last = self._should_send_retained(request, found)
-            self.session_state.subscriptions.add(MqttSubscription(found, request, packet.number))
-            for name in found.core_names:
-                yield PendingRequest(name, answer, index, request.filter if name is found.core_names[0] else "", last)
+                topic_filter = _readable_part(topic_filter, identity)
+
+            ack.codes.append(request.qos)
+            wants_retained = self._should_send_retained(request, topic_filter)
+            self.session_state.subscriptions.add(MqttSubscription(topic_filter, request, packet.number))
+            for name in topic_filter.core_names:
+                deciding_filter = request.filter if name is topic_filter.core_names[0] else ""
+                yield PendingRequest(name, ack, index, deciding_filter, wants_retained)
 
     def unsubscribe(self, packet: Unsubscribe) -> Iterator[Message]:
         """Yield the requests for an UNSUBSCRIBE packet."""
         self.output.changed()
-        answer = PendingAck(UNSUBACK, packet.id)
+        ack = PendingAck(UNSUBACK, packet.id)
         to_unsubscribe: list[str] = []
         for text in packet.filters:
             names = self.session_state.subscriptions.remove(text)
-            answer.codes.append(codes.NO_SUBSCRIPTION if names is None else codes.SUCCESS)
+            ack.codes.append(codes.NO_SUBSCRIPTION if names is None else codes.SUCCESS)
             to_unsubscribe += names or ()
-        answer.missing = len(to_unsubscribe)
+
+        ack.missing = len(to_unsubscribe)
         if not to_unsubscribe:
-            self._send_ack(answer)
+            self._send_ack(ack)
         for name in to_unsubscribe:
-            yield self._request(kinds.UNSUBSCRIBE, PendingRequest(name, answer), True)
+            yield self._build_request(kinds.UNSUBSCRIBE, PendingRequest(name, ack), awaited=True)
 
     def refresh(self, token: str) -> Iterator[Message]:
         """Yield the request to continue the session with a new token."""
         self.session_state.asked += 1
-        self._refreshing = self.session_state.asked
-        yield write(kinds.REFRESH, RefreshOptions(token), self._refreshing)
+        self._refresh_seq = self.session_state.asked
+        yield write(kinds.REFRESH, RefreshOptions(token), self._refresh_seq)
 
     def answered(self, reply: Message) -> None:
         """Handle the core's response to one of these requests."""
-        if reply.seq == self._refreshing:
-            self._refreshed(reply)
+        if reply.seq == self._refresh_seq:
+            self._handle_refresh_reply(reply)
             return
         pending = self._pending.pop(reply.seq, None)
         if pending is None:
             return
-        answer = pending.answer
-        if reply.kind == kinds.ERROR and pending.filter:
-            answer.codes[pending.code_index] = codes.OF_ERRORS.get(reply.get(kinds.ERROR_CODE), codes.UNSPECIFIED)
-            self.session_state.subscriptions.remove(pending.filter)
-        answer.missing -= 1
-        if not answer.missing:
-            self._send_ack(answer)
 
-    def _refreshed(self, reply: Message) -> None:
+        ack = pending.ack
+        if reply.kind == kinds.ERROR and pending.filter:
+            ack.codes[pending.code_index] = codes.OF_ERRORS.get(reply.get(kinds.ERROR_CODE), codes.UNSPECIFIED)
+            self.session_state.subscriptions.remove(pending.filter)
+        ack.missing -= 1
+        if not ack.missing:
+            self._send_ack(ack)
+
+    def _handle_refresh_reply(self, reply: Message) -> None:
         if reply.kind != kinds.ERROR:
             self.output.write(codec.packet(AUTH, b"\0", codec.properties({codec.METHOD: TOKEN})))
             return
         self.refusal = reply.body.decode(errors="replace")
         self.output.disconnect(kinds.UNAVAILABLE, f"the new token was rejected: {self.refusal}")
 
-    def _filter(self, text: str) -> TopicFilter:
+    def _parse_filter(self, text: str) -> TopicFilter:
         """Parse and check a topic filter. Raises ``BadName``, ``Denied`` or ``LimitExceeded``."""
         if text.count("/") >= self._options.levels_max:
             raise BadName(f"the filter has more than {self._options.levels_max} levels (mqtt.levels_max)")
-        subscriptions, answers = self.session_state.subscriptions, self.session_state.response_prefix
+        subscriptions = self.session_state.subscriptions
+        response_prefix = self.session_state.response_prefix
         # The core enforces this limit too, but it counts all $SYS filters as one subscription.
         if len(subscriptions) >= self._subscriptions_max and text not in subscriptions:
             raise LimitExceeded(f"at most {self._subscriptions_max} subscriptions (limits.subscriptions_max)")
-        if text.startswith(ANSWERS) and not (answers and text.startswith(answers)):
+        if text.startswith(ANSWERS) and not (response_prefix and text.startswith(response_prefix)):
             raise Denied("this response topic belongs to another client")
         return filter_of(text)
 
     def _should_send_retained(self, request: SubscriptionRequest, topic_filter: TopicFilter) -> bool:
         """Return whether retained messages should be sent for this subscription."""
-        if topic_filter.shared or request.handling == 2:
+        if topic_filter.shared or request.handling == NEVER_SEND_RETAINED:
             return False
         return not request.handling or request.filter not in self.session_state.subscriptions
 
-    def _request(self, kind: int, pending: PendingRequest, awaited: bool, body: bytes = b"") -> Message:
+    def _build_request(self, kind: int, pending: PendingRequest, awaited: bool, body: bytes = b"") -> Message:
         self.session_state.asked += 1
         if awaited:
             self._pending[self.session_state.asked] = pending
         return Message(kind, pending.name, body, kinds.JSON if body else kinds.RAW, 0, self.session_state.asked)
 
-    def _send_ack(self, answer: PendingAck) -> None:
-        reason_codes = bytes(answer.codes)
+    def _send_ack(self, ack: PendingAck) -> None:
+        reason_codes = bytes(ack.codes)
         if self.level == V5:
             reason_codes = b"\0" + reason_codes
+        elif ack.first == UNSUBACK:
+            reason_codes = b""
         else:
-            reason_codes = b"" if answer.first == UNSUBACK else bytes(min(code, REFUSED) for code in reason_codes)
-        self.output.write(codec.packet(answer.first, answer.id.to_bytes(2), reason_codes))
+            reason_codes = bytes(min(code, REFUSED) for code in reason_codes)
+        self.output.write(codec.packet(ack.first, ack.id.to_bytes(2), reason_codes))
 
 
 def _readable_part(topic_filter: TopicFilter, identity: Any) -> TopicFilter:
@@ -235,9 +248,9 @@ def _readable_part(topic_filter: TopicFilter, identity: Any) -> TopicFilter:
     """
     if topic_filter.shared or topic_filter.core_names[0].startswith(OWN):
         return topic_filter
-    parts = identity.permissions.narrow("subscribe", topic_filter.core_names)
-    if topic_filter.core_names[0] in parts:
+    readable = identity.permissions.narrow("subscribe", topic_filter.core_names)
+    if topic_filter.core_names[0] in readable:
         return topic_filter
     return topic_filter.narrowed_to(
-        tuple(each for each in parts if not (topic_filter.wild and each.startswith(HIDDEN)))
+        tuple(pattern for pattern in readable if not (topic_filter.wild and pattern.startswith(HIDDEN)))
     )

@@ -43,14 +43,15 @@ class ScramExchange:
     The constructor raises ``Unauthenticated`` if the client asks for channel binding.
     """
 
-    def __init__(self, first: str, known: SaltedPassword, nonce: str) -> None:
+    def __init__(self, first: str, password: SaltedPassword, nonce: str) -> None:
         if not first.startswith(HEADERS):
             raise Unauthenticated("SCRAM: a first message without channel binding expected")
-        self._header, self._bare = first[:3], first[3:]
-        self._nonce = fields_of(self._bare).get("r", "") + nonce
-        self._known = known
-        salt = base64.b64encode(known.salt.encode()).decode()
-        self.server_first = f"r={self._nonce},s={salt},i={known.iterations}"
+        self._header = first[:3]
+        self._client_first_bare = first[3:]
+        self._nonce = fields_of(self._client_first_bare).get("r", "") + nonce
+        self._password = password
+        salt = base64.b64encode(password.salt.encode()).decode()
+        self.server_first = f"r={self._nonce},s={salt},i={password.iterations}"
 
     def answer(self, final: str) -> str | None:
         """Verify the client-final message. Return the server-final message, or None if the proof is wrong."""
@@ -59,14 +60,17 @@ class ScramExchange:
         header = base64.b64encode(self._header.encode()).decode()
         if (fields.get("c"), fields.get("r")) != (header, self._nonce):
             return None
-        stored, server = scram_keys(base64.b64decode(self._known.key))
-        text = f"{self._bare},{self.server_first},{without_proof}".encode()
-        signature = hmac.digest(stored, text, "sha256")
+
+        stored_key, server_key = scram_keys(base64.b64decode(self._password.key))
+        auth_message = f"{self._client_first_bare},{self.server_first},{without_proof}".encode()
+        signature = hmac.digest(stored_key, auth_message, "sha256")
         try:
             client_proof = base64.b64decode(proof, validate=True)
         except binascii.Error:
             return None
-        client = bytes(one ^ other for one, other in zip(signature, client_proof, strict=False))
-        if len(client_proof) != KEY_BYTES or not hmac.compare_digest(hashlib.sha256(client).digest(), stored):
+        client_key = bytes(one ^ other for one, other in zip(signature, client_proof, strict=False))
+        if len(client_proof) != KEY_BYTES or not hmac.compare_digest(hashlib.sha256(client_key).digest(), stored_key):
             return None
-        return f"v={base64.b64encode(hmac.digest(server, text, 'sha256')).decode()}"
+
+        server_signature = hmac.digest(server_key, auth_message, "sha256")
+        return f"v={base64.b64encode(server_signature).decode()}"

@@ -37,9 +37,9 @@ PENDING: Final = "asked"
 
 _decode_subscriptions: Final = msgspec.msgpack.Decoder(list[tuple[SubscriptionRequest, int]]).decode
 _decode_pending: Final = msgspec.msgpack.Decoder(tuple[int, dict[int, int]]).decode
-_keys: Final = msgspec.msgpack.Decoder(tuple[str, bytes]).decode
-_narrowed: Final = msgspec.msgpack.Decoder(dict[str, tuple[str, ...]]).decode
-_packets: Final = msgspec.msgpack.Decoder(tuple[dict[int, bool], list[int]]).decode
+_decode_keys: Final = msgspec.msgpack.Decoder(tuple[str, bytes]).decode
+_decode_narrowed: Final = msgspec.msgpack.Decoder(dict[str, tuple[str, ...]]).decode
+_decode_packets: Final = msgspec.msgpack.Decoder(tuple[dict[int, bool], list[int]]).decode
 
 
 class MqttSessionState:
@@ -89,14 +89,14 @@ class MqttSessionState:
         """The number of session frames that were passed to this state."""
         return self.window.seen
 
-    def join(self, others: MqttSessionState) -> None:
-        """Merge ``others``, the state of a reconnecting client's new connection, into this resumed session.
+    def join(self, other: MqttSessionState) -> None:
+        """Merge ``other``, the state of a reconnecting client's new connection, into this resumed session.
 
         The connection may have recorded subscriptions and incoming QoS 2 packets before the session was found.
         """
-        self.subscriptions.join(others.subscriptions)
-        self.inbound_qos2.update(others.inbound_qos2)
-        self.response_prefix = self.response_prefix or others.response_prefix
+        self.subscriptions.join(other.subscriptions)
+        self.inbound_qos2.update(other.inbound_qos2)
+        self.response_prefix = self.response_prefix or other.response_prefix
 
     def expect(self, frames: int) -> None:
         """Allow a backlog of ``frames`` frames to be queued."""
@@ -106,16 +106,20 @@ class MqttSessionState:
         """Give up on the session frames up to ``position``, and count them as received."""
         self.window.skip(position)
         is_in_flight = self.window.is_in_flight
-        self.exact = {number: released for number, released in self.exact.items() if is_in_flight(number)}
+        self.exact = {packet_id: has_pubrec for packet_id, has_pubrec in self.exact.items() if is_in_flight(packet_id)}
 
     def dump(self) -> Mapping[str, bytes]:
         """Serialize the state for storage.
 
         Publications that the core has not answered are omitted. They were not acknowledged, so the client resends them.
         """
-        inbound_ids = [id_ for id_, pending_seq in self.inbound_qos2.items() if not pending_seq]
-        requests = [(each.request, each.number) for each in self.subscriptions]
-        narrowed = {each.filter.text: each.filter.core_names for each in self.subscriptions if each.filter.narrowed}
+        inbound_ids = [packet_id for packet_id, pending_seq in self.inbound_qos2.items() if not pending_seq]
+        requests = [(subscription.request, subscription.number) for subscription in self.subscriptions]
+        narrowed = {
+            subscription.filter.text: subscription.filter.core_names
+            for subscription in self.subscriptions
+            if subscription.filter.narrowed
+        }
         parts = {
             **self.window.dump(),
             SUBSCRIPTIONS: msgspec.msgpack.encode(requests),
@@ -135,13 +139,14 @@ def restored(parts: Mapping[str, bytes]) -> MqttSessionState:
     """Load the state from the result of ``MqttSessionState.dump`` or ``hand_over``."""
     session_state = MqttSessionState()
     session_state.window.restored(parts)
-    narrowed = _narrowed(parts[NARROWED]) if NARROWED in parts else {}
-    for request, number in _decode_subscriptions(parts[SUBSCRIPTIONS]):
-        found = filter_of(request.filter).narrowed_to(narrowed.get(request.filter, ()))
-        session_state.subscriptions.add(MqttSubscription(found, request, number))
+    narrowed = _decode_narrowed(parts[NARROWED]) if NARROWED in parts else {}
+    for request, subscription_id in _decode_subscriptions(parts[SUBSCRIPTIONS]):
+        topic_filter = filter_of(request.filter).narrowed_to(narrowed.get(request.filter, ()))
+        session_state.subscriptions.add(MqttSubscription(topic_filter, request, subscription_id))
+
     if KEYS in parts:
-        session_state.publish_keys = PublishKeys(*_keys(parts[KEYS]))
-    session_state.exact, inbound_ids = _packets(parts[PACKETS])
+        session_state.publish_keys = PublishKeys(*_decode_keys(parts[KEYS]))
+    session_state.exact, inbound_ids = _decode_packets(parts[PACKETS])
     session_state.inbound_qos2 = dict.fromkeys(inbound_ids, 0)
     if PENDING in parts:
         session_state.asked, session_state.inbound_qos2 = _decode_pending(parts[PENDING])

@@ -52,25 +52,31 @@ class DeliveryOptions(msgspec.Struct, frozen=True):
 
 
 @lru_cache(10_000)
-def _grant(
-    qos: int, numbers: tuple[int, ...], as_published: bool, others: bool, own: DeliveryOptions | None
+def _build_options(
+    qos: int, subscription_ids: tuple[int, ...], as_published: bool, has_no_local: bool, own: DeliveryOptions | None
 ) -> DeliveryOptions:
     """Build delivery options, cached so that sessions share equal instances."""
-    return DeliveryOptions(qos, b"".join(entries({SUBSCRIPTION: each}) for each in numbers), as_published, others, own)
+    return DeliveryOptions(
+        qos,
+        b"".join(entries({SUBSCRIPTION: identifier}) for identifier in subscription_ids),
+        as_published,
+        has_no_local,
+        own,
+    )
 
 
-def grant_of(found: list[MqttSubscription]) -> DeliveryOptions | None:
+def grant_of(subscriptions: list[MqttSubscription]) -> DeliveryOptions | None:
     """Combine the options of matching subscriptions. Return None if there are none."""
-    if not found:
+    if not subscriptions:
         return None
-    for_own = [each for each in found if not each.request.no_local]
-    others = len(for_own) < len(found)
-    return _grant(
-        max(each.request.qos for each in found),
-        tuple(sorted({each.number for each in found if each.number})),
-        any(each.request.as_published for each in found),
-        others,
-        grant_of(for_own) if others else None,
+    accepting_own = [subscription for subscription in subscriptions if not subscription.request.no_local]
+    has_no_local = len(accepting_own) < len(subscriptions)
+    return _build_options(
+        max(subscription.request.qos for subscription in subscriptions),
+        tuple(sorted({subscription.number for subscription in subscriptions if subscription.number})),
+        any(subscription.request.as_published for subscription in subscriptions),
+        has_no_local,
+        grant_of(accepting_own) if has_no_local else None,
     )
 
 
@@ -81,13 +87,13 @@ class Subscriptions:
     ``DialectProtocol.ready``). It is cleared together with the cache of delivery options.
     """
 
-    __slots__ = ("_by_core_name", "_entries", "_exact", "_grants", "_patterns", "_used", "ready")
+    __slots__ = ("_by_core_name", "_entries", "_exact", "_grants", "_patterns", "_use_counts", "ready")
 
     def __init__(self) -> None:
         self._entries: dict[str, MqttSubscription] = {}
         self._exact: dict[str, MqttSubscription] = {}
         self._patterns: PatternTable[MqttSubscription] | None = None
-        self._used: dict[str, int] = {}
+        self._use_counts: dict[str, int] = {}
         """The number of subscriptions that use each of the core's names and patterns."""
         self._by_core_name: dict[str, MqttSubscription] = {}
         """The most recent subscription for each of the core's names and patterns."""
@@ -108,10 +114,11 @@ class Subscriptions:
         self._drop(entry.filter.text)
         self._entries[entry.filter.text] = entry
         for name in entry.filter.core_names:
-            self._used[name] = self._used.get(name, 0) + 1
+            self._use_counts[name] = self._use_counts.get(name, 0) + 1
             self._by_core_name[name] = entry
         if entry.filter.shared:
             return
+
         if len(entry.filter.names) == 1 and not names.is_pattern(entry.filter.names[0]):
             self._exact[entry.filter.names[0]] = entry
         else:
@@ -127,13 +134,13 @@ class Subscriptions:
         Returns:
             The core's names and patterns that are no longer needed, or None if there was no such subscription.
         """
-        old = self._drop(text)
-        return None if old is None else [name for name in old.filter.core_names if name not in self._used]
+        removed = self._drop(text)
+        return None if removed is None else [name for name in removed.filter.core_names if name not in self._use_counts]
 
     def join(self, others: Subscriptions) -> None:
         """Add all subscriptions from ``others``."""
-        for each in others:
-            self.add(each)
+        for subscription in others:
+            self.add(subscription)
 
     def grant(self, name: str) -> DeliveryOptions | None:
         """Return the delivery options for the channel ``name``, or None if no subscription matches it."""
@@ -141,16 +148,18 @@ class Subscriptions:
             return self._grants[name]
         except KeyError:
             pass
-        found = list(self._patterns.match(name)) if self._patterns is not None else []
+
+        matching = list(self._patterns.match(name)) if self._patterns is not None else []
         if name.startswith(HIDDEN):
-            found = [each for each in found if not each.filter.wild]
+            matching = [entry for entry in matching if not entry.filter.wild]
         exact = self._exact.get(name)
         if exact is not None:
-            found.append(exact)
+            matching.append(exact)
+
         if len(self._grants) >= GRANTS_KNOWN_MAX:
             self._clear_cache()
-        grant = self._grants[name] = grant_of(found)
-        return grant
+        options = self._grants[name] = grant_of(matching)
+        return options
 
     def grant_for(self, core_name: str, name: str) -> DeliveryOptions | None:
         """Return the delivery options for a retained message or a message of a shared subscription.
@@ -166,11 +175,12 @@ class Subscriptions:
         entry = self._by_core_name.get(core_name)
         if entry is None or (entry.filter.wild and name.startswith(HIDDEN)):
             return None
+
         core_names = entry.filter.core_names
-        if entry.filter.narrowed and any(
-            names.matches(each, name) for each in core_names[: core_names.index(core_name)]
-        ):
-            return None  # The parts of a narrowed filter may overlap, and an earlier one delivers this message.
+        if entry.filter.narrowed:
+            earlier_parts = core_names[: core_names.index(core_name)]
+            if any(names.matches(part, name) for part in earlier_parts):
+                return None  # The parts of a narrowed filter may overlap, and an earlier one delivers this message.
         return grant_of([entry])
 
     def _clear_cache(self) -> None:
@@ -178,19 +188,22 @@ class Subscriptions:
         self.ready.clear()
 
     def _drop(self, text: str) -> MqttSubscription | None:
-        old = self._entries.pop(text, None)
-        if old is None:
+        removed = self._entries.pop(text, None)
+        if removed is None:
             return None
-        for name in old.filter.core_names:
-            self._used[name] -= 1
-            if not self._used[name]:
-                del self._used[name]
-            if self._by_core_name.get(name) is old:
+
+        for name in removed.filter.core_names:
+            self._use_counts[name] -= 1
+            if not self._use_counts[name]:
+                del self._use_counts[name]
+            if self._by_core_name.get(name) is removed:
                 del self._by_core_name[name]
-        for name in () if old.filter.shared else old.filter.names:
-            if self._exact.get(name) is old:
-                del self._exact[name]
-            elif self._patterns is not None:
-                self._patterns.remove(name, old)
+
+        if not removed.filter.shared:
+            for name in removed.filter.names:
+                if self._exact.get(name) is removed:
+                    del self._exact[name]
+                elif self._patterns is not None:
+                    self._patterns.remove(name, removed)
         self._clear_cache()
-        return old
+        return removed

@@ -80,26 +80,44 @@ class TopicFilter(msgspec.Struct, frozen=True):
 @names.cached_by_name
 def filter_of(text: str) -> TopicFilter:
     """Parse a topic filter. Raises ``BadName``, or ``Denied`` for reserved topics."""
-    group, plain = "", text
-    if text.startswith(SHARE):
-        group, slash, plain = text.removeprefix(SHARE).partition("/")
-        if not group or not slash or not plain or "+" in group or "#" in group:
-            raise BadName(f"{text!r}: $share/GROUP/FILTER expected")
-    levels = plain.split("/")
-    own = SYSTEM if levels[0] == SYSTEM and not group else ""
-    if plain.startswith(OWN) and not own and (group or not plain.startswith(ANSWERS)):
+    group, topic_filter = _split_share_group(text)
+    levels = topic_filter.split("/")
+    is_system = levels[0] == SYSTEM and not group
+    is_response = topic_filter.startswith(ANSWERS) and not group
+    if topic_filter.startswith(OWN) and not is_system and not is_response:
         raise Denied("topics that begin with $ are reserved for the server")
+    _check_wildcards(text, levels)
+
+    filters = [topic_filter]
+    parent = "/".join(levels[:-1])
+    if levels[-1] == "#" and parent:
+        filters.append(parent)
+
+    unescaped = SYSTEM if is_system else ""
+    patterns = tuple(unescaped + names.to_name(part.removeprefix(unescaped), "/", WILDCARDS) for part in filters)
+    for pattern in patterns:
+        names.check_pattern(pattern)
+
+    if group:
+        group = names.to_segment(group)
+        core_names = tuple(f"$group.{group}.{pattern}" for pattern in patterns)
+        return TopicFilter(text, patterns, core_names, shared=True)
+    return TopicFilter(text, patterns, core_names=(SYSTEM,) if is_system else patterns)
+
+
+def _split_share_group(text: str) -> tuple[str, str]:
+    """Return the group of a shared subscription ("" for an ordinary one), and the filter without it."""
+    if not text.startswith(SHARE):
+        return "", text
+    group, _, topic_filter = text.removeprefix(SHARE).partition("/")
+    if not group or not topic_filter or "+" in group or "#" in group:
+        raise BadName(f"{text!r}: $share/GROUP/FILTER expected")
+    return group, topic_filter
+
+
+def _check_wildcards(text: str, levels: list[str]) -> None:
     for position, level in enumerate(levels, 1):
         if len(level) > 1 and ("+" in level or "#" in level):
             raise BadName(f"{text!r}: a wildcard must be a whole level")
         if level == "#" and position < len(levels):
             raise BadName(f"{text!r}: # must be the last level")
-    parent = "/".join(levels[:-1])
-    found = [plain, parent] if levels[-1] == "#" and parent else [plain]
-    found = [own + names.to_name(each.removeprefix(own), "/", WILDCARDS) for each in found]
-    for name in found:
-        names.check_pattern(name)
-    if group:
-        group = names.to_segment(group)
-        return TopicFilter(text, tuple(found), tuple(f"$group.{group}.{name}" for name in found), True)
-    return TopicFilter(text, tuple(found), (SYSTEM,) if own else tuple(found))

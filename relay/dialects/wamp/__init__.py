@@ -10,6 +10,7 @@ requests            requests that are pending in the core
 session_procedures  testaments and event history
 session_state       the state of a resumable session
 messages            types of client messages
+codes               message type codes
 serializers         JSON, MessagePack and CBOR
 encoded_message     outgoing messages, encoded once for all clients
 payload             conversion between args and kwargs and a message body

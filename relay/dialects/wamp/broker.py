@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
-from relay.dialects.wamp import errors
+from relay.dialects.wamp import codes, errors
 from relay.dialects.wamp.match_table import MatchEntry, MatchTable, entry, prefix_of
 from relay.dialects.wamp.messages import ID_MAX, Publish, PublishOptions, Subscribe, Unsubscribe
 from relay.dialects.wamp.uris import EXACT, name_of, number
@@ -77,10 +77,12 @@ class Broker:
             if acknowledge:
                 wamp.refuse(Publish, message.request, errors.INVALID_URI, str(error))
             return NOTHING
+
         body, codec, original = wamp.serializer.body(message.args, message.kwargs, options.enc_algo is not None)
         core_message = self.build_publish(name, options, body, codec)
         if original:
             core_message.fields = wamp.with_original(core_message.fields, original)
+
         if acknowledge:
             publication = int.from_bytes(wamp.setting.random_bytes(7)) % ID_MAX or 1
             core_message.fields = (core_message.fields or {}) | {kinds.MESSAGE_ID: publication.to_bytes(7)}
@@ -98,6 +100,7 @@ class Broker:
             flags |= kinds.RETAINED
         if options is NO_OPTIONS:
             return Message(kinds.PUBLISH, name, body, codec, flags)
+
         fields: dict[int, Any] = {}
         if options.disclose_me or not options.ordinary:
             disclosure = {DISCLOSE: self.wamp.identity.known_as} if options.disclose_me else {}
@@ -112,52 +115,58 @@ class Broker:
         wamp = self.wamp
         options = message.options
         try:
-            new = entry(message.topic, options.match if options is not None else None, True)
-            self.topics.check_room(new, wamp.setting.limits.patterns_max)
+            subscription = entry(message.topic, options.match if options is not None else None, allow_reserved=True)
+            self.topics.check_room(subscription, wamp.setting.limits.patterns_max)
         except RelayError as error:
             wamp.refuse(Subscribe, message.request, errors.uri_for(error.code), str(error))
             return NOTHING
+
         body = b""
         if options is not None and options.get_retained:
             body = b'{"retained":true}'
-            self._retained[new.name] = new
+            self._retained[subscription.name] = subscription
         if options is not None and options.x_token:
             body = msgspec.json.encode({"retained": bool(options.get_retained), "token": options.x_token})
-        self.topics.expect(new)
-        seq = wamp.requests.add(Subscribe, message.request, new)
-        return (Message(kinds.SUBSCRIBE, new.name, body, kinds.JSON, 0, seq, prefix_of(new)),)
+
+        self.topics.expect(subscription)
+        seq = wamp.requests.add(Subscribe, message.request, subscription)
+        return (Message(kinds.SUBSCRIBE, subscription.name, body, kinds.JSON, 0, seq, prefix_of(subscription)),)
 
     def unsubscribe(self, message: Unsubscribe) -> Requested:
         """Handle UNSUBSCRIBE."""
         wamp = self.wamp
-        old = self.topics.remove(message.subscription)
-        if old is None:
+        subscription = self.topics.remove(message.subscription)
+        if subscription is None:
             wamp.refuse(Unsubscribe, message.request, errors.NO_SUCH_SUBSCRIPTION, "no such subscription")
             return NOTHING
-        self._lost(old)
-        if self._retained.get(old.name) is old:
-            del self._retained[old.name]
+
+        self._update_shared_topics(subscription)
+        if self._retained.get(subscription.name) is subscription:
+            del self._retained[subscription.name]
         seq = wamp.requests.add(Unsubscribe, message.request)
-        return (Message(kinds.UNSUBSCRIBE, old.name, seq=seq, fields=prefix_of(old)),)
+        return (Message(kinds.UNSUBSCRIBE, subscription.name, seq=seq, fields=prefix_of(subscription)),)
 
     # --- to the client --------------------------------------------------------------------------------------------
 
-    def subscribed(self, request: int, new: MatchEntry) -> None:
+    def subscribed(self, request: int, subscription: MatchEntry) -> None:
         """Activate a subscription that the core confirmed, and send SUBSCRIBED."""
-        self.topics.add(new)
-        if new.match != EXACT:
+        self.topics.add(subscription)
+        if subscription.match != EXACT:
             self.wamp.ready.clear()
         elif not self.topics.patterns:
-            self._share(new.name)
-        self.wamp.write_message(33, request, new.id)
+            self._share(subscription.name)
+        self.wamp.write_message(codes.SUBSCRIBED, request, subscription.id)
 
     def revoked(self, message: Message) -> None:
         """Remove a subscription that the core revoked, and notify the client if it supports that."""
-        old = self.topics.lose(message)
-        if old is not None:
-            self._lost(old)
-        if old is not None and self.revocable:
-            self.wamp.write_message(35, 0, {"subscription": old.id, "reason": errors.reason(message, "subscription")})
+        subscription = self.topics.lose(message)
+        if subscription is None:
+            return
+
+        self._update_shared_topics(subscription)
+        if self.revocable:
+            details = {"subscription": subscription.id, "reason": errors.reason(message, "subscription")}
+            self.wamp.write_message(codes.UNSUBSCRIBED, 0, details)
 
     def published(self, request: int, publication: int, reply: Message) -> None:
         """Send PUBLISHED.
@@ -167,7 +176,7 @@ class Broker:
         self._unanswered.pop(publication, None)
         if self._unshared and not self._unanswered:
             self._share_all()
-        self.wamp.write_message(17, request, history_id_of(reply) or publication)
+        self.wamp.write_message(codes.PUBLISHED, request, history_id_of(reply) or publication)
 
     def event(self, encoded: EncodedMessage, key: str | None, flags: int) -> None:
         """Send an EVENT for each subscription that matches."""
@@ -175,20 +184,23 @@ class Broker:
         if encoded.sealed and not wamp.supports_passthru(encoded.sealed):
             return
         if encoded.message.flags & kinds.RETAINED:
-            self._last_value(encoded, key, flags)
+            self._send_retained_event(encoded, key, flags)
             return
+
         if self._unanswered:
             seq = self._unanswered.pop(int.from_bytes(encoded.message.get(kinds.MESSAGE_ID, b"")), 0)
             pending = wamp.requests.pop(seq)
             if pending is not None:
-                wamp.write_message(17, pending[1], encoded.publication)
+                _, request, _ = pending
+                wamp.write_message(codes.PUBLISHED, request, encoded.publication)
             if not self._unanswered:
                 self._share_all()
-        for each in self.topics.all_for(encoded.message.name):
+
+        for subscription in self.topics.all_for(encoded.message.name):
             details = encoded.details("publisher")
-            if each.match != EXACT:
+            if subscription.match != EXACT:
                 details["topic"] = encoded.uri
-            wamp.write_with_payload((36, each.id, encoded.publication, details), encoded, key, flags)
+            wamp.write_with_payload((codes.EVENT, subscription.id, encoded.publication, details), encoded, key, flags)
 
     def _share(self, name: str) -> None:
         """Switch the topic ``name`` to shared, pre-encoded events if possible."""
@@ -202,24 +214,25 @@ class Broker:
             for name in self.topics.exact:
                 self._share(name)
 
-    def _lost(self, old: MatchEntry) -> None:
+    def _update_shared_topics(self, subscription: MatchEntry) -> None:
         """Update the shared topics after a subscription was removed."""
-        self.wamp.ready.pop(old.name, None)
-        if old.match != EXACT and not self.topics.patterns:
+        self.wamp.ready.pop(subscription.name, None)
+        if subscription.match != EXACT and not self.topics.patterns:
             if self._unanswered:
-                self._unshared.add(old.name)  # Retry once the pending publications are acknowledged.
+                self._unshared.add(subscription.name)  # Retry once the pending publications are acknowledged.
             else:
                 self._share_all()
 
-    def _last_value(self, encoded: EncodedMessage, key: str | None, flags: int) -> None:
+    def _send_retained_event(self, encoded: EncodedMessage, key: str | None, flags: int) -> None:
         """Send a retained event to the one subscription that requested it."""
         retained_for = self._retained.get(encoded.message.get(kinds.ASKED_BY, ""))
         if retained_for is None or not retained_for.matches(encoded.message.name):
             return
+
         details = encoded.details("publisher") | {"retained": True}
         if retained_for.match != EXACT:
             details["topic"] = encoded.uri
-        self.wamp.write_with_payload((36, retained_for.id, encoded.publication, details), encoded, key, flags)
+        self.wamp.write_with_payload((codes.EVENT, retained_for.id, encoded.publication, details), encoded, key, flags)
 
 
 def history_id_of(message: Message) -> int:
@@ -227,8 +240,11 @@ def history_id_of(message: Message) -> int:
 
     The ID holds the publication's offset. Its remaining bits come from a hash of the history's ID (epoch).
     """
-    offset = message.get(kinds.OFFSET, 0)
-    return (number(message.get(kinds.EPOCH, "")) % EPOCHS * OFFSETS + offset % OFFSETS) if offset else 0
+    offset: int = message.get(kinds.OFFSET, 0)
+    if not offset:
+        return 0
+    epoch_hash = number(message.get(kinds.EPOCH, "")) % EPOCHS
+    return epoch_hash * OFFSETS + offset % OFFSETS
 
 
 def audience_of(options: PublishOptions) -> Audience | None:
@@ -258,7 +274,7 @@ def _by_role(eligible: bool, roles: Iterable[str]) -> AudienceList:
     Nodes that run older versions of relay cannot filter by role. If ``roles`` contains only ``user`` and ``anonymous``,
     the list therefore uses the equivalent ``KNOWN`` filter, which checks whether a session is logged in.
     """
-    common = {USER: True, ANONYMOUS: False}
-    if common.keys() >= set(roles):
-        return AudienceList(KNOWN, eligible, frozenset(common[each] for each in roles))
+    is_logged_in = {USER: True, ANONYMOUS: False}
+    if is_logged_in.keys() >= set(roles):
+        return AudienceList(KNOWN, eligible, frozenset(is_logged_in[role] for role in roles))
     return AudienceList(ROLE, eligible, frozenset(roles))

@@ -44,7 +44,8 @@ def untagged(tagged: cbor2.CBORTag) -> Any:
 
     Raises ``ValueError`` for a reference.
     """
-    tag, content = tagged.tag, tagged.value
+    tag = tagged.tag
+    content = tagged.value
     if tag in REFERENCE_TAGS:
         raise ValueError(f"CBOR tag {tag} is not supported; turn off value sharing and string references")
     try:

@@ -7,10 +7,12 @@ from typing import TYPE_CHECKING, Any, Final
 import msgspec
 
 from relay import errors
-from relay.dialects.wamp import errors as failures
+from relay.dialects.wamp import codes
+from relay.dialects.wamp import errors as wamp_errors
 from relay.dialects.wamp.broker import NOTHING, Requested
 from relay.dialects.wamp.match_table import MatchEntry, MatchTable, entry, prefix_of
 from relay.dialects.wamp.messages import Call, CallOptions, Cancel, Error, Register, Unregister, Yield, YieldOptions
+from relay.dialects.wamp.messages import RegisterOptions as WampRegisterOptions
 from relay.dialects.wamp.uris import EXACT, OWN, name_of
 from relay.wire import kinds
 from relay.wire.contracts import DISCLOSE
@@ -27,7 +29,6 @@ PROGRESS: Final = "wamp.progress"
 """The metadata key that marks a call whose caller accepts progressive results."""
 SHORT_MS: Final = 100
 """A call timeout below this many milliseconds triggers a warning, because the client probably meant seconds."""
-INVOCATION: Final = 68
 KILL: Final = "kill"
 KILL_NO_WAIT: Final = "killnowait"
 MODES: Final = ("skip", KILL_NO_WAIT, KILL)
@@ -52,12 +53,12 @@ class Dealer:
         progressive_calls: Whether the client accepts progressive invocations.
         discards_cancelled: Whether the client forgets a call as soon as it cancels it, as autobahn-js does. Such a
             client treats a later response as a protocol violation.
-        _parts: Maps the request ID of each progressive call to its sequence number and procedure name. An entry
+        _progressive_requests: The sequence number and procedure name of each progressive call, by request ID. An entry
             remains until the last part arrives, so that late parts of a finished call can be dropped.
     """
 
     __slots__ = (
-        "_parts",
+        "_progressive_requests",
         "calls",
         "discards_cancelled",
         "interruptible",
@@ -73,7 +74,7 @@ class Dealer:
         self.calls: dict[int, int] = {}
         self.interruptible = False
         self.progressive_calls = False
-        self._parts: dict[int, tuple[int, str]] = {}
+        self._progressive_requests: dict[int, tuple[int, str]] = {}
         self.discards_cancelled = False
         self.revocable = False
 
@@ -84,50 +85,61 @@ class Dealer:
         wamp = self.wamp
         request = message.request
         options = message.options or NO_OPTIONS
-        if request in self._parts:
+        if request in self._progressive_requests:
             return self._continue_call(message, options)
-        own_name = message.procedure.startswith(OWN)
-        if own_name:
-            own = wamp.session_procedures.call(message)
-            if own is not None:
-                return own
+
+        is_meta_procedure = message.procedure.startswith(OWN)
+        if is_meta_procedure:
+            handled = wamp.session_procedures.call(message)
+            if handled is not None:
+                return handled
         try:
-            name = f"${message.procedure}" if own_name else name_of(message.procedure)
+            name = f"${message.procedure}" if is_meta_procedure else name_of(message.procedure)
         except errors.BadName as error:
-            wamp.refuse(Call, request, failures.INVALID_URI, str(error))
+            wamp.refuse(Call, request, wamp_errors.INVALID_URI, str(error))
             return NOTHING
+
         body, codec, original = wamp.serializer.body(message.args, message.kwargs, options.enc_algo is not None)
         timeout_ms = int(wamp.setting.limits.deadline_s_max * 1000)
         if options.timeout:
-            unit = 1000 if wamp.setting.listener.wamp.timeout_unit == "s" else 1
-            if unit == 1 and options.timeout < SHORT_MS:
+            unit_ms = 1000 if wamp.setting.listener.wamp.timeout_unit == "s" else 1
+            if unit_ms == 1 and options.timeout < SHORT_MS:
                 wamp.setting.warn(
                     "timeout",
                     f"a WAMP client calls {message.procedure!r} with a timeout of {options.timeout:g} ms; if it means "
                     "seconds, set wamp.timeout_unit of the listener to s",
                 )
-            timeout_ms = int(min(options.timeout * unit, timeout_ms)) or timeout_ms
+            timeout_ms = int(min(options.timeout * unit_ms, timeout_ms)) or timeout_ms
+
         fields: dict[int, Any] = {kinds.DEADLINE_MS: timeout_ms}
         if options.receive_progress or options.disclose_me or not options.ordinary:
             fields[kinds.METADATA] = self._metadata(options)
         if original:
             fields = wamp.with_original(fields, original)
+
         seq = self.calls[request] = wamp.requests.add(Call, request, options.receive_progress)
         if options.progress:
-            if len(self._parts) >= wamp.setting.limits.pending_pulls_max:
-                ended = (each for each, (its, _) in self._parts.items() if self.calls.get(each) != its)
-                self._parts.pop(next(ended, request), None)
-            self._parts[request] = seq, name
+            self._track_progressive_call(request, seq, name)
         return (Message(kinds.PULL, name, body, codec, kinds.MORE if options.progress else 0, seq, fields),)
+
+    def _track_progressive_call(self, request: int, seq: int, name: str) -> None:
+        """Remember a call whose further parts will follow. At the limit, evict the oldest call that has ended."""
+        if len(self._progressive_requests) >= self.wamp.setting.limits.pending_pulls_max:
+            for earlier_request, (earlier_seq, _) in self._progressive_requests.items():
+                if self.calls.get(earlier_request) != earlier_seq:
+                    del self._progressive_requests[earlier_request]
+                    break
+        self._progressive_requests[request] = (seq, name)
 
     def _continue_call(self, message: Call, options: CallOptions) -> Requested:
         """Forward the next part of a progressive call, or drop it if the call has ended."""
         request = message.request
-        seq, name = self._parts[request]
+        seq, name = self._progressive_requests[request]
         if not options.progress:
-            del self._parts[request]
+            del self._progressive_requests[request]
         if self.calls.get(request) != seq:
             return NOTHING
+
         body, codec, original = self.wamp.serializer.body(message.args, message.kwargs, options.enc_algo is not None)
         fields: Fields | None = None if options.ordinary else {kinds.METADATA: self._metadata(options)}
         if original:
@@ -136,22 +148,25 @@ class Dealer:
 
     def _metadata(self, options: CallOptions) -> dict[str, str]:
         """Convert call options to metadata for the callee."""
-        found = options.metadata()
+        metadata = options.metadata()
         if options.receive_progress:
-            found[PROGRESS] = "1"
+            metadata[PROGRESS] = "1"
         if options.disclose_me:
-            found[DISCLOSE] = self.wamp.identity.known_as
-        return found
+            metadata[DISCLOSE] = self.wamp.identity.known_as
+        return metadata
 
     def cancel(self, message: Cancel) -> Requested:
         """Handle CANCEL. Cancelling a call that has already completed is not an error."""
         wamp = self.wamp
         seq = self.calls.get(message.request)
-        mode = (message.options.mode if message.options is not None else None) or KILL_NO_WAIT
+        mode = KILL_NO_WAIT
+        if message.options is not None and message.options.mode:
+            mode = message.options.mode
         if seq is None:
             return NOTHING
         if mode not in MODES:
             raise errors.RemoteProtocolError(f"mode: one of {', '.join(MODES)}, not {mode!r}")
+
         if self.discards_cancelled and mode != KILL:
             del self.calls[message.request]
             wamp.requests.pop(seq)
@@ -162,36 +177,36 @@ class Dealer:
     def register(self, message: Register) -> Requested:
         """Handle REGISTER."""
         wamp = self.wamp
-        options = message.options
-        invoke = (options.invoke if options is not None else None) or SINGLE
+        options = message.options or WampRegisterOptions()
+        invoke = options.invoke or SINGLE
         try:
-            new = entry(message.procedure, options.match if options is not None else None)
+            registration = entry(message.procedure, options.match)
             if invoke not in POLICIES:
                 raise errors.BadBody(f"invoke: one of {', '.join(POLICIES)}, not {invoke!r}")
         except errors.RelayError as error:
-            wamp.refuse(Register, message.request, failures.URIS[error.code], str(error))
+            wamp.refuse(Register, message.request, wamp_errors.URIS[error.code], str(error))
             return NOTHING
-        if self.procedures.get(new.id) is not None:
-            wamp.write_message(65, message.request, new.id)
+        if self.procedures.get(registration.id) is not None:
+            wamp.write_message(codes.REGISTERED, message.request, registration.id)
             return NOTHING
-        concurrency = (options.concurrency if options is not None else None) or 0
-        registration_options = RegisterOptions(POLICIES[invoke], concurrency=concurrency)
+
+        registration_options = RegisterOptions(POLICIES[invoke], concurrency=options.concurrency or 0)
         body = b"" if registration_options == RegisterOptions() else msgspec.json.encode(registration_options)
-        self.procedures.expect(new)
-        seq = wamp.requests.add(Register, message.request, new)
-        fields = prefix_of(new)
-        if options is not None and options.force_reregister:
+        self.procedures.expect(registration)
+        seq = wamp.requests.add(Register, message.request, registration)
+        fields = prefix_of(registration)
+        if options.force_reregister:
             fields = (fields or {}) | {kinds.TAKE_OVER: True}
-        return (Message(kinds.REGISTER, new.name, body, kinds.JSON, 0, seq, fields),)
+        return (Message(kinds.REGISTER, registration.name, body, kinds.JSON, 0, seq, fields),)
 
     def unregister(self, message: Unregister) -> Requested:
         """Handle UNREGISTER."""
-        old = self.procedures.remove(message.registration)
-        if old is None:
-            self.wamp.refuse(Unregister, message.request, failures.NO_SUCH_REGISTRATION, "no such registration")
+        registration = self.procedures.remove(message.registration)
+        if registration is None:
+            self.wamp.refuse(Unregister, message.request, wamp_errors.NO_SUCH_REGISTRATION, "no such registration")
             return NOTHING
         seq = self.wamp.requests.add(Unregister, message.request)
-        return (Message(kinds.UNREGISTER, old.name, seq=seq, fields=prefix_of(old)),)
+        return (Message(kinds.UNREGISTER, registration.name, seq=seq, fields=prefix_of(registration)),)
 
     def result(self, message: Yield) -> Requested:
         """Handle YIELD, which carries a final or progressive result."""
@@ -204,15 +219,17 @@ class Dealer:
 
     def error(self, message: Error) -> Requested:
         """Handle an ERROR for a failed invocation."""
-        if message.request_type != INVOCATION:
+        if message.request_type != codes.INVOCATION:
             raise errors.RemoteProtocolError(f"ERROR for a message of type {message.request_type}")
+
         details = message.details or NO_YIELD_OPTIONS
         (args, kwargs), original = self.wamp.serializer.convert(message.args, message.kwargs)
         if details.enc_algo is not None:
             args = b"[%b]" % args
-        body, codec = failures.pack(message.error, (args, kwargs))
+        body, codec = wamp_errors.pack(message.error, (args, kwargs))
+
         fields: Fields = {kinds.ERROR_CODE: errors.APPLICATION_CODE_MIN}
-        if message.error == failures.UNAVAILABLE:
+        if message.error == wamp_errors.UNAVAILABLE:
             fields[kinds.BEYOND] = True
         if not details.ordinary:
             fields[kinds.METADATA] = details.metadata()
@@ -224,9 +241,10 @@ class Dealer:
         """Fail the call that ``message`` belongs to, because its payload cannot be converted."""
         if not isinstance(message, Call):
             fields: Fields = {kinds.ERROR_CODE: errors.APPLICATION_CODE_MIN}
-            body, codec = failures.pack(failures.uri_for(error.code), (msgspec.json.encode([str(error)]), b""))
+            body, codec = wamp_errors.pack(wamp_errors.uri_for(error.code), (msgspec.json.encode([str(error)]), b""))
             return (Message(kinds.ERROR, "", body, codec, 0, message.request, fields),)
-        self.wamp.refuse(Call, message.request, failures.uri_for(error.code), str(error))
+
+        self.wamp.refuse(Call, message.request, wamp_errors.uri_for(error.code), str(error))
         seq = self.calls.pop(message.request, None)
         if seq is None:
             return NOTHING
@@ -236,16 +254,20 @@ class Dealer:
 
     # --- to the client --------------------------------------------------------------------------------------------
 
-    def registered(self, request: int, new: MatchEntry) -> None:
+    def registered(self, request: int, registration: MatchEntry) -> None:
         """Activate a registration that the core confirmed, and send REGISTERED."""
-        self.procedures.add(new)
-        self.wamp.write_message(65, request, new.id)
+        self.procedures.add(registration)
+        self.wamp.write_message(codes.REGISTERED, request, registration.id)
 
     def revoked(self, message: Message) -> None:
         """Remove a registration that the core revoked, and notify the client if it supports that."""
-        old = self.procedures.lose(message)
-        if old is not None and self.revocable:
-            self.wamp.write_message(67, 0, {"registration": old.id, "reason": failures.reason(message, "registration")})
+        registration = self.procedures.lose(message)
+        if registration is not None and self.revocable:
+            self.wamp.write_message(
+                codes.UNREGISTERED,
+                0,
+                {"registration": registration.id, "reason": wamp_errors.reason(message, "registration")},
+            )
 
     def answered(self, request: int, encoded: EncodedMessage, receive_progress: bool | None) -> None:
         """Send a final or progressive RESULT."""
@@ -253,31 +275,32 @@ class Dealer:
             self.calls.pop(request, None)
             if encoded.sealed and not self.wamp.supports_passthru(encoded.sealed):
                 text = "the result uses a payload passthru mode that the client does not support"
-                self.wamp.refuse(Call, request, failures.URIS[errors.Unsupported.code], text)
-            elif not self.wamp.write_with_payload((50, request, dict(encoded.sealed)), encoded):
+                self.wamp.refuse(Call, request, wamp_errors.URIS[errors.Unsupported.code], text)
+            elif not self.wamp.write_with_payload((codes.RESULT, request, dict(encoded.sealed)), encoded):
                 text = "the result exceeds the client's maximum message size"
-                self.wamp.refuse(Call, request, failures.PAYLOAD_SIZE_EXCEEDED, text)
+                self.wamp.refuse(Call, request, wamp_errors.PAYLOAD_SIZE_EXCEEDED, text)
         elif receive_progress:
-            self.wamp.write_with_payload((50, request, {"progress": True, **encoded.sealed}), encoded)
+            self.wamp.write_with_payload((codes.RESULT, request, {"progress": True, **encoded.sealed}), encoded)
 
     def invocation(self, encoded: EncodedMessage) -> None:
         """Send an INVOCATION for a call to one of this client's procedures."""
         message = encoded.message
-        found = self.procedures.exact.get(message.name) or self.procedures.best_for(message.name)
-        if found is None:
+        registration = self.procedures.exact.get(message.name) or self.procedures.best_for(message.name)
+        if registration is None:
             return  # A direct push to the client, which WAMP cannot express.
+
         details: dict[str, Any] = {}
         if message.fields is not None and kinds.METADATA in message.fields:
             details = encoded.details("caller")
             if PROGRESS in message.fields[kinds.METADATA]:
                 details["receive_progress"] = True
-        if found.match != EXACT:
+        if registration.match != EXACT:
             details["procedure"] = encoded.uri
         if message.flags & kinds.MORE:
             details["progress"] = True
-        self.wamp.write_with_payload((INVOCATION, message.seq, found.id, details), encoded)
+        self.wamp.write_with_payload((codes.INVOCATION, message.seq, registration.id, details), encoded)
 
     def interrupt(self, seq: int) -> None:
         """Send INTERRUPT for a cancelled invocation, if the client supports it."""
         if self.interruptible:
-            self.wamp.write_message(69, seq, {"mode": KILL_NO_WAIT})
+            self.wamp.write_message(codes.INTERRUPT, seq, {"mode": KILL_NO_WAIT})

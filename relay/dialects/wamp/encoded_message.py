@@ -6,8 +6,8 @@ from itertools import count
 from typing import Any, ClassVar, Final
 
 from relay.dialects.base import SharedEncoding
+from relay.dialects.wamp import codes, originals, serializers
 from relay.dialects.wamp import messages as m
-from relay.dialects.wamp import originals, serializers
 from relay.dialects.wamp.broker import history_id_of
 from relay.dialects.wamp.passthru import BARE, NOT_SEALED, seal_of
 from relay.dialects.wamp.uris import EXACT, number, uri_of
@@ -64,11 +64,14 @@ class EncodedMessage(SharedEncoding):
     def __init__(self, message: Message) -> None:
         self.message = message
         self.frames = {}
-        fields, kind = message.fields, message.kind
+        fields = message.fields
+        kind = message.kind
         self.sealed = NOT_SEALED if fields is None or kinds.METADATA not in fields else seal_of(message)
         if kind == kinds.EVENT and not self.sealed and not message.flags & kinds.RETAINED:
             self.name = message.name
-        self.tail = serializers.NO_TAIL if kind < kinds.PUSH or kind == kinds.ERROR else self._tail(message)
+        self.tail = (
+            serializers.NO_TAIL if kind < kinds.PUSH or kind == kinds.ERROR else self._serialize_payload(message)
+        )
 
     @property
     def uri(self) -> str:
@@ -85,11 +88,11 @@ class EncodedMessage(SharedEncoding):
 
     def frame(self, number: int) -> bytes:
         """Encode the EVENT for exact-match subscribers, who all have the same subscription ID."""
-        event = (36, number_of(f"{EXACT} {self.uri}"), self.publication, self.details("publisher"))
+        event = (codes.EVENT, number_of(f"{EXACT} {self.uri}"), self.publication, self.details("publisher"))
         data = self.serializer.write(event, self.tail)
         return data if number == MESSAGE else len(data).to_bytes(4) + data
 
-    def _tail(self, message: Message) -> serializers.Tail:
+    def _serialize_payload(self, message: Message) -> serializers.Tail:
         original = None if message.fields is None else originals.tail_of(self.serializer, message)
         return original or serializers.tail_of(self.serializer, message, BARE in self.sealed)
 
@@ -98,10 +101,11 @@ class EncodedMessage(SharedEncoding):
         # Fast path: a message without metadata discloses no sender and has no passthru options.
         if kinds.METADATA not in (self.message.fields or ()):
             return {}
-        found: dict[str, Any] = dict(self.sealed)
+
+        details: dict[str, Any] = dict(self.sealed)
         sender = self.message.sender
-        known_as = self.message.get(kinds.METADATA, {}).get(DISCLOSE)
-        if sender is not None and known_as:
+        authrole = self.message.get(kinds.METADATA, {}).get(DISCLOSE)
+        if sender is not None and authrole:
             authid = authid_of(sender.user, sender.session)
-            found |= {role: number(sender.session), f"{role}_authid": authid, f"{role}_authrole": known_as}
-        return found
+            details |= {role: number(sender.session), f"{role}_authid": authid, f"{role}_authrole": authrole}
+        return details

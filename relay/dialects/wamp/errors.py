@@ -53,8 +53,8 @@ URIS: Final[dict[int, str]] = {
 
 def uri_for(code: int) -> str:
     """Return the error URI for a relay error code."""
-    known = errors.BY_CODE.get(code)
-    return URIS.get(code) or f"relay.error.{code if known is None else known.label}"
+    error_class = errors.BY_CODE.get(code)
+    return URIS.get(code) or f"relay.error.{code if error_class is None else error_class.label}"
 
 
 def reason(message: Message, description: str) -> str:
@@ -67,8 +67,8 @@ def split(text: str, default: str) -> tuple[str, str]:
 
     Clients require a URI, so ``default`` is used if the reason has none.
     """
-    uri, _, words = text.partition(": ")
-    return (uri, words) if "." in uri and is_uri(uri) else (default, text)
+    uri, _, message = text.partition(": ")
+    return (uri, message) if "." in uri and is_uri(uri) else (default, text)
 
 
 class ErrorData(msgspec.Struct, omit_defaults=True):
@@ -86,8 +86,8 @@ class ErrorBody(msgspec.Struct):
     data: Raw = Raw(b"null")
 
 
-_body: Final = msgspec.json.Decoder(ErrorBody).decode
-_detail: Final = msgspec.json.Decoder(ErrorData).decode
+_decode_body: Final = msgspec.json.Decoder(ErrorBody).decode
+_decode_data: Final = msgspec.json.Decoder(ErrorData).decode
 
 
 def pack(uri: str, parts: Parts) -> tuple[bytes, int]:
@@ -109,18 +109,21 @@ def unpack(message: Message) -> tuple[str, Parts]:
     data = b""
     if message.codec == kinds.JSON:
         try:
-            body = _body(checked(message.body))
+            body = _decode_body(checked(message.body))
         except (msgspec.DecodeError, errors.BadBody):
             pass  # Fall back to the body as plain text.
         else:
-            text, data = body.message, bytes(body.data)
+            text = body.message
+            data = bytes(body.data)
             try:
-                detail = _detail(data)
+                detail = _decode_data(data)
             except msgspec.DecodeError:
                 pass  # The data is in the application's own format.
             else:
-                args, kwargs = bytes(detail.args), bytes(detail.kwargs)
+                args = bytes(detail.args)
+                kwargs = bytes(detail.kwargs)
                 return detail.error, (b"" if args in NOTHING else args, b"" if kwargs in NOTHING else kwargs)
+
     uri = uri_for(code)
     if code == errors.Conflict.code and contracts.OTHER_POLICY in text:
         uri = OTHER_POLICY
@@ -128,5 +131,7 @@ def unpack(message: Message) -> tuple[str, Parts]:
         uri = ALL_BUSY
     elif code == errors.NoProvider.code and contracts.ALL_DECLINED in text:
         uri = NO_AVAILABLE_CALLEE
+
     args = msgspec.json.encode([written(text)])
-    return uri, (args, b'{"data":%b}' % data if data not in (b"", b"null") else b"")
+    kwargs = b"" if data in (b"", b"null") else b'{"data":%b}' % data
+    return uri, (args, kwargs)

@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 TICKET: Final = "ticket"
 SIGNED: Final = (WAMPCRA, CRYPTOSIGN, SCRAM)
 METHODS: Final = (ANONYMOUS, TICKET, *SIGNED)
-TUTORIALS: Final = "realm1"
+TUTORIAL_REALM: Final = "realm1"
 """The realm that every WAMP tutorial uses."""
 PROVIDER: Final = "relay"
 PASSED_THROUGH: Final = "payload_passthru_mode"
@@ -61,26 +61,32 @@ class ClientFeatures(msgspec.Struct, frozen=True):
 
 def features_of(details: HelloDetails) -> ClientFeatures:
     """Derive a client's features from its HELLO."""
-    known = _features(details, "callee")
-    interruptible = "call_canceling" in known
-    python = not details.agent and ENCRYPTED in known
+    callee = _announced_features(details, "callee")
+    caller = _announced_features(details, "caller")
+    subscriber = _announced_features(details, "subscriber")
+    agent = details.agent or ""
+
+    interruptible = "call_canceling" in callee
+    announces_progressive_calls = interruptible and "progressive_call_invocations" in callee
+    is_autobahn_python = not agent and ENCRYPTED in callee
     return ClientFeatures(
-        interruptible,
-        "registration_revocation" in known,
-        "subscription_revocation" in _features(details, "subscriber"),
-        (interruptible and "progressive_call_invocations" in known)
-        or (details.agent or "").startswith(PROGRESSIVE_CALLS_AGENT),
-        (known | _features(details, "subscriber") | _features(details, "caller")) & {PASSED_THROUGH, ENCRYPTED},
-        not (details.agent or python or interruptible),
-        python,
+        interruptible=interruptible,
+        revocable="registration_revocation" in callee,
+        revocable_topics="subscription_revocation" in subscriber,
+        progressive_calls=announces_progressive_calls or agent.startswith(PROGRESSIVE_CALLS_AGENT),
+        passthru_schemes=(callee | subscriber | caller) & {PASSED_THROUGH, ENCRYPTED},
+        autobahn_js=not (agent or is_autobahn_python or interruptible),
+        autobahn_python=is_autobahn_python,
     )
 
 
-def _features(details: HelloDetails, role: str) -> frozenset[str]:
+def _announced_features(details: HelloDetails, role: str) -> frozenset[str]:
     """Return the features that the client announced for ``role``."""
     announced = details.roles.get(role)
     features = announced.get("features") if isinstance(announced, dict) else None
-    return frozenset(key for key, has in features.items() if has is True) if isinstance(features, dict) else frozenset()
+    if not isinstance(features, dict):
+        return frozenset()
+    return frozenset(name for name, is_supported in features.items() if is_supported is True)
 
 
 class Handshake:
@@ -101,36 +107,42 @@ class Handshake:
         if not hello.details.roles:
             raise HandshakeAborted(errors.PROTOCOL_VIOLATION, "HELLO needs at least one role")
         offered = hello.details.authmethods or [ANONYMOUS]
-        self.method = next((each for each in offered if each in METHODS), "")
+        self.method = next((method for method in offered if method in METHODS), "")
         if not self.method:
             raise HandshakeAborted(
                 errors.NO_AUTH_METHOD, f"none of the methods {', '.join(offered)}; there are {', '.join(METHODS)}"
             )
+
         self.hello = hello
         self.client = features_of(hello.details)
-        self.realm = self._realm(hello.realm or "")
+        self.realm = self._check_realm(hello.realm or "")
         if self.method == TICKET:
             return None
+
         details = hello.details
         if self.method not in SIGNED:
-            return self._login()
+            return self._build_login()
         info = {"wamp": {"method": self.method, "extra": details.authextra or {}}}
-        return self._login(details.authid or "", TO_BE_PROVED, info=info)
+        return self._build_login(details.authid or "", TO_BE_PROVED, info=info)
 
     def answer(self, message: Authenticate) -> Login:
         """Build the login from the ticket in AUTHENTICATE."""
         assert self.hello is not None
         ticket = message.signature
         if is_token(ticket):
-            return self._login(token=ticket)
-        return self._login(self.hello.details.authid or "", ticket)
+            return self._build_login(token=ticket)
+        return self._build_login(self.hello.details.authid or "", ticket)
 
     def details(self, welcome: Welcome, identity: Any) -> dict[str, Any]:
         """Build the details of WELCOME."""
         extra = identity.extra if isinstance(identity.extra, dict) else {}
         if self.challenge is not None:
             extra = extra | self.challenge.welcome
-        return ({"authextra": extra} if extra or self.challenge is not None else {}) | {
+
+        details: dict[str, Any] = {}
+        if extra or self.challenge is not None:
+            details["authextra"] = extra
+        return details | {
             "realm": self.realm or welcome.realm,
             "authid": authid_of(welcome.user, welcome.session),
             "authrole": identity.known_as,
@@ -139,30 +151,31 @@ class Handshake:
             "roles": roles(),
         }
 
-    def _realm(self, requested: str) -> str:
+    def _check_realm(self, requested: str) -> str:
         """Return the requested realm. Raises ``HandshakeAborted`` if an anonymous client requests an unknown one.
 
         If the requested realm is empty, the realm comes from the listener or from the client's credentials.
         """
-        known = self._listener.wamp.realms or (self._listener.realm, TUTORIALS)
-        if requested and requested not in known and self.method == ANONYMOUS:
+        realms = self._listener.wamp.realms or (self._listener.realm, TUTORIAL_REALM)
+        if requested and requested not in realms and self.method == ANONYMOUS:
             raise HandshakeAborted(
-                errors.NO_SUCH_REALM, f"there is no realm {requested!r}; there are {', '.join(known)}"
+                errors.NO_SUCH_REALM, f"there is no realm {requested!r}; there are {', '.join(realms)}"
             )
         return requested
 
-    def _login(self, user: str = "", password: str = "", token: str = "", info: object = None) -> Login:
+    def _build_login(self, user: str = "", password: str = "", token: str = "", info: object = None) -> Login:
         listener = self._listener
-        details = self.hello.details if self.hello is not None else None
-        assert details is not None
+        assert self.hello is not None
+        details = self.hello.details
         resume = None
         if details.resume_token:
             session, _, secret = details.resume_token.partition(":")
             if number(session) == details.resume_session:
                 resume = Resume(session, secret)
-        alias = self.realm == TUTORIALS and not listener.wamp.realms
+
+        is_default_alias = self.realm == TUTORIAL_REALM and not listener.wamp.realms
         return Login(
-            realm="" if alias or self.realm == listener.realm else self.realm,
+            realm="" if is_default_alias or self.realm == listener.realm else self.realm,
             user=user,
             password=password,
             token=token,

@@ -49,16 +49,17 @@ class MatchEntry(msgspec.Struct, frozen=True):
         return names.matches(self.name, name)
 
 
-def entry(uri: str, match: str | None, own: bool = False) -> MatchEntry:
+def entry(uri: str, match: str | None, allow_reserved: bool = False) -> MatchEntry:
     """Build an entry for a URI and match policy. Raises ``BadName`` or ``BadBody`` if either is invalid.
 
     Args:
-        own: Whether to allow the reserved ``wamp.`` URIs.
+        allow_reserved: Whether to allow the reserved ``wamp.`` URIs.
     """
     match = match or EXACT
-    id_ = number(f"{match} {uri}")
+    entry_id = number(f"{match} {uri}")
     if match == EXACT:
-        return MatchEntry(id_, match, uri, f"${uri}" if own and uri.startswith(OWN) else name_of(uri))
+        return MatchEntry(entry_id, match, uri, f"${uri}" if allow_reserved and uri.startswith(OWN) else name_of(uri))
+
     if match not in (PREFIX, WILDCARD):
         raise BadBody(f"match: exact, prefix or wildcard, not {match!r}")
     if _PARTS.fullmatch(uri) is None or uri.startswith(OWN):
@@ -66,18 +67,19 @@ def entry(uri: str, match: str | None, own: bool = False) -> MatchEntry:
     if match == WILDCARD:
         if not uri:
             raise BadName("an empty URI")
-        return MatchEntry(id_, match, uri, names.to_name(uri, ".", _ANY))
+        return MatchEntry(entry_id, match, uri, names.to_name(uri, ".", _ANY))
+
     if not uri:
-        return MatchEntry(id_, match, uri, "**")
-    whole, dot, _ = uri.rpartition(".")
+        return MatchEntry(entry_id, match, uri, "**")
+    parent, dot, _ = uri.rpartition(".")
     prefix = names.to_name(uri)
     names.check_name(prefix)  # The core does not store the prefix, so it does not validate it.
-    return MatchEntry(id_, match, uri, names.to_name(whole) + ".**" if dot else "**", prefix)
+    return MatchEntry(entry_id, match, uri, names.to_name(parent) + ".**" if dot else "**", prefix)
 
 
-def prefix_of(each: MatchEntry) -> Fields | None:
+def prefix_of(match_entry: MatchEntry) -> Fields | None:
     """Return the message fields that pass an entry's prefix to the core."""
-    return {kinds.BEYOND: each.prefix} if each.prefix else None
+    return {kinds.BEYOND: match_entry.prefix} if match_entry.prefix else None
 
 
 class MatchTable:
@@ -98,57 +100,67 @@ class MatchTable:
     def __iter__(self) -> Iterator[MatchEntry]:
         return iter(self._ids.values())
 
-    def expect(self, new: MatchEntry) -> None:
+    def expect(self, new_entry: MatchEntry) -> None:
         """Record an entry that awaits confirmation from the core."""
-        self._expected.append(new)
+        self._expected.append(new_entry)
 
-    def check_room(self, new: MatchEntry, patterns_max: int) -> None:
-        """Raise ``LimitExceeded`` if ``new`` would exceed the pattern limit.
+    def check_room(self, new_entry: MatchEntry, patterns_max: int) -> None:
+        """Raise ``LimitExceeded`` if ``new_entry`` would exceed the pattern limit.
 
-        The core's own check is not enough: several WAMP patterns can map to one relay pattern, which the core counts
+        The core's check is not enough: several WAMP patterns can map to one relay pattern, which the core counts
         only once.
         """
-        expected = sum(each.match != EXACT for each in self._expected)
-        if new.match != EXACT and new.id not in self.patterns and len(self.patterns) + expected >= patterns_max:
+        pending_patterns = sum(pending.match != EXACT for pending in self._expected)
+        if (
+            new_entry.match != EXACT
+            and new_entry.id not in self.patterns
+            and len(self.patterns) + pending_patterns >= patterns_max
+        ):
             raise LimitExceeded(f"at most {patterns_max} patterns per session (limits.patterns_max)")
 
-    def refused(self, new: MatchEntry) -> None:
+    def refused(self, new_entry: MatchEntry) -> None:
         """Stop waiting for the confirmation of an entry."""
-        self._expected.remove(new)
+        self._expected.remove(new_entry)
 
-    def get(self, id_: int) -> MatchEntry | None:
+    def get(self, entry_id: int) -> MatchEntry | None:
         """Return the entry with this ID, or None."""
-        return self._ids.get(id_)
+        return self._ids.get(entry_id)
 
-    def add(self, new: MatchEntry) -> None:
+    def add(self, new_entry: MatchEntry) -> None:
         """Add an expected entry that the core has confirmed."""
-        self.refused(new)
-        self._ids[new.id] = new
-        if new.match == EXACT:
-            self.exact[new.name] = new
+        self.refused(new_entry)
+        self._ids[new_entry.id] = new_entry
+        if new_entry.match == EXACT:
+            self.exact[new_entry.name] = new_entry
         else:
-            self.patterns[new.id] = new
+            self.patterns[new_entry.id] = new_entry
 
-    def remove(self, id_: int) -> MatchEntry | None:
+    def remove(self, entry_id: int) -> MatchEntry | None:
         """Remove and return an entry, or return None if it does not exist."""
-        old = self._ids.pop(id_, None)
-        if old is not None:
-            self.exact.pop(old.name, None) if old.match == EXACT else self.patterns.pop(id_)
-        return old
+        removed = self._ids.pop(entry_id, None)
+        if removed is None:
+            return None
+        if removed.match == EXACT:
+            self.exact.pop(removed.name, None)
+        else:
+            del self.patterns[entry_id]
+        return removed
 
     def lose(self, message: Message) -> MatchEntry | None:
         """Remove and return the entry that the core revoked with ``message``, or return None."""
         key = message.name, message.get(kinds.BEYOND, "")
-        found = next((each for each in self if (each.name, each.prefix) == key), None)
-        return None if found is None else self.remove(found.id)
+        for candidate in self:
+            if (candidate.name, candidate.prefix) == key:
+                return self.remove(candidate.id)
+        return None
 
     def all_for(self, name: str) -> list[MatchEntry]:
         """Return all entries that match ``name``."""
         exact = self.exact.get(name)
-        found = [] if exact is None else [exact]
+        matching = [] if exact is None else [exact]
         if self.patterns:
-            found += [each for each in self.patterns.values() if each.matches(name)]
-        return found
+            matching += [pattern for pattern in self.patterns.values() if pattern.matches(name)]
+        return matching
 
     def best_for(self, name: str) -> MatchEntry | None:
         """Return the registration that best matches a call to ``name``, or None.
@@ -158,10 +170,11 @@ class MatchTable:
         exact = self.exact.get(name)
         if exact is not None or not self.patterns:
             return exact
-        found = [each for each in self.patterns.values() if each.matches(name)]
-        return max(found, key=_specificity, default=None)
+        matching = [pattern for pattern in self.patterns.values() if pattern.matches(name)]
+        return max(matching, key=_specificity, default=None)
 
 
-def _specificity(each: MatchEntry) -> tuple[int, int, list[bool]]:
-    literal = [component != "" for component in each.uri.split(".")]
-    return len(each.prefix) if each.match == PREFIX else -1, sum(literal), literal
+def _specificity(pattern: MatchEntry) -> tuple[int, int, list[bool]]:
+    prefix_length = len(pattern.prefix) if pattern.match == PREFIX else -1
+    is_literal = [component != "" for component in pattern.uri.split(".")]
+    return prefix_length, sum(is_literal), is_literal

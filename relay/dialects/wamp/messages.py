@@ -11,6 +11,7 @@ from typing import Annotated, Any, Final
 import msgspec
 from msgspec import Meta, Raw
 
+from relay.dialects.wamp import codes
 from relay.dialects.wamp.passthru import PassthruOptions
 
 ABSENT: Final = Raw(b"")
@@ -37,35 +38,35 @@ class HelloDetails(
     resume_token: str | None = None
 
 
-class Hello(msgspec.Struct, array_like=True, tag=1, frozen=True):
+class Hello(msgspec.Struct, array_like=True, tag=codes.HELLO, frozen=True):
     """Opens a session."""
 
     realm: str | None
     details: HelloDetails
 
 
-class Abort(msgspec.Struct, array_like=True, tag=3, frozen=True):
+class Abort(msgspec.Struct, array_like=True, tag=codes.ABORT, frozen=True):
     """Aborts the handshake."""
 
     details: dict[str, Any] | None = None
     reason: str = ""
 
 
-class Authenticate(msgspec.Struct, array_like=True, tag=5, frozen=True):
+class Authenticate(msgspec.Struct, array_like=True, tag=codes.AUTHENTICATE, frozen=True):
     """Responds to a challenge."""
 
     signature: str
     extra: dict[str, Any] | None = None
 
 
-class Goodbye(msgspec.Struct, array_like=True, tag=6, frozen=True):
+class Goodbye(msgspec.Struct, array_like=True, tag=codes.GOODBYE, frozen=True):
     """Ends a session."""
 
     details: dict[str, Any] | None = None
     reason: str = ""
 
 
-class Error(msgspec.Struct, array_like=True, tag=8, frozen=True):
+class Error(msgspec.Struct, array_like=True, tag=codes.ERROR, frozen=True):
     """Reports a failed invocation."""
 
     request_type: int
@@ -91,7 +92,7 @@ class PublishOptions(PassthruOptions, frozen=True):
     retain: bool | None = None
 
 
-class Publish(msgspec.Struct, array_like=True, tag=16, frozen=True):
+class Publish(msgspec.Struct, array_like=True, tag=codes.PUBLISH, frozen=True):
     """Publishes an event."""
 
     request: Id
@@ -109,7 +110,7 @@ class SubscribeOptions(msgspec.Struct, frozen=True):
     x_token: str | None = None
 
 
-class Subscribe(msgspec.Struct, array_like=True, tag=32, frozen=True):
+class Subscribe(msgspec.Struct, array_like=True, tag=codes.SUBSCRIBE, frozen=True):
     """Subscribes to a topic."""
 
     request: Id
@@ -117,7 +118,7 @@ class Subscribe(msgspec.Struct, array_like=True, tag=32, frozen=True):
     topic: str
 
 
-class Unsubscribe(msgspec.Struct, array_like=True, tag=34, frozen=True):
+class Unsubscribe(msgspec.Struct, array_like=True, tag=codes.UNSUBSCRIBE, frozen=True):
     """Ends a subscription."""
 
     request: Id
@@ -133,7 +134,7 @@ class CallOptions(PassthruOptions, frozen=True):
     disclose_me: bool | None = None
 
 
-class Call(msgspec.Struct, array_like=True, tag=48, frozen=True):
+class Call(msgspec.Struct, array_like=True, tag=codes.CALL, frozen=True):
     """Calls a procedure."""
 
     request: Id
@@ -149,7 +150,7 @@ class CancelOptions(msgspec.Struct, frozen=True):
     mode: str | None = None
 
 
-class Cancel(msgspec.Struct, array_like=True, tag=49, frozen=True):
+class Cancel(msgspec.Struct, array_like=True, tag=codes.CANCEL, frozen=True):
     """Cancels a call."""
 
     request: Id
@@ -165,7 +166,7 @@ class RegisterOptions(msgspec.Struct, frozen=True):
     force_reregister: bool | None = None
 
 
-class Register(msgspec.Struct, array_like=True, tag=64, frozen=True):
+class Register(msgspec.Struct, array_like=True, tag=codes.REGISTER, frozen=True):
     """Registers a procedure."""
 
     request: Id
@@ -173,7 +174,7 @@ class Register(msgspec.Struct, array_like=True, tag=64, frozen=True):
     procedure: str
 
 
-class Unregister(msgspec.Struct, array_like=True, tag=66, frozen=True):
+class Unregister(msgspec.Struct, array_like=True, tag=codes.UNREGISTER, frozen=True):
     """Ends a registration."""
 
     request: Id
@@ -186,7 +187,7 @@ class YieldOptions(PassthruOptions, frozen=True):
     progress: bool | None = None
 
 
-class Yield(msgspec.Struct, array_like=True, tag=70, frozen=True):
+class Yield(msgspec.Struct, array_like=True, tag=codes.YIELD, frozen=True):
     """Returns the result of an invocation."""
 
     request: Id

@@ -45,17 +45,21 @@ def tail_of(serializer: Serializer, message: Message, parts: payload.Parts | Non
     """
     if not isinstance(serializer, MsgPackSerializer):
         return None
-    name, local = serializer.name.encode(), message.get(kinds.ORIGINAL, b"")
-    text = message.get(kinds.METADATA, {}).get(OWN + serializer.name)
-    if not text and not local.startswith(name):
+
+    name = serializer.name.encode()
+    from_field = message.get(kinds.ORIGINAL, b"")
+    from_metadata = message.get(kinds.METADATA, {}).get(OWN + serializer.name)
+    if not from_metadata and not from_field.startswith(name):
         return None
+
     try:
-        elements = serializer.split(base64.b64decode(text) if text else local.removeprefix(name))
+        elements = serializer.split(base64.b64decode(from_metadata) if from_metadata else from_field.removeprefix(name))
         expected = (message.body, message.codec) if parts is None else payload.pack(*parts)
         body, codec, original = serializer.body(*elements)
     except (RelayError, *FAULTS):
         return None
     if not original or (body, codec) != expected:
         return None
+
     # In both formats, the low bits of a short list's first byte are its length.
     return original[0] & 0x0F, original[1:]

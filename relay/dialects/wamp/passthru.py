@@ -45,8 +45,8 @@ class PassthruOptions(msgspec.Struct, frozen=True):
 
     def metadata(self) -> dict[str, str]:
         """Convert the options that are set to metadata."""
-        found = ((key, getattr(self, key)) for key in PassthruOptions.__struct_fields__)
-        return {OWN + key: value for key, value in found if value is not None}
+        options = ((key, getattr(self, key)) for key in PassthruOptions.__struct_fields__)
+        return {OWN + key: value for key, value in options if value is not None}
 
 
 _KEYS: Final = {OWN + key: key for key in PassthruOptions.__struct_fields__}

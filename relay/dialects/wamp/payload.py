@@ -59,14 +59,14 @@ def pack(args: bytes, kwargs: bytes) -> tuple[bytes, int]:
         if args[:1] != b"[":
             raise msgspec.DecodeError("args: an array expected")
         try:
-            one = bytes(_decode_single(args)[0])
+            only_arg = bytes(_decode_single(args)[0])
         except msgspec.ValidationError:
             if args[1:-1].isspace():
                 return b"", kinds.RAW
             kwargs = b"{}"  # There are several args.
         else:
-            data = _bytes_of(one) if one.startswith(BYTES) else b""
-            return (data, kinds.RAW) if data else (one, kinds.JSON)
+            data = _decode_binary(only_arg) if only_arg.startswith(BYTES) else b""
+            return (data, kinds.RAW) if data else (only_arg, kinds.JSON)
     elif kwargs[:1] != b"{":
         raise msgspec.DecodeError("kwargs: expected an object")
     elif args in NOTHING:
@@ -78,24 +78,28 @@ def pack(args: bytes, kwargs: bytes) -> tuple[bytes, int]:
 
 def unpack(message: Message) -> Parts:
     """Convert any message's body to args and kwargs. Raises ``BadBody`` if it does not match its codec."""
-    body, codec = message.body, message.codec
+    body = message.body
+    codec = message.codec
     if codec == kinds.JSON:
         return (b"[%b]" % checked(body), b"") if body else (b"", b"")
+
     if codec == kinds.WAMP:
         try:
             args_kwargs = _decode_args_kwargs(checked(body))
         except (msgspec.DecodeError, RecursionError) as error:
             raise BadBody(f"wamp body: {error}") from None
-        args, kwargs = bytes(args_kwargs.args), bytes(args_kwargs.kwargs)
+        args = bytes(args_kwargs.args)
+        kwargs = bytes(args_kwargs.kwargs)
         if args[:1] != b"[" or kwargs[:1] != b"{":
             raise BadBody("wamp body: args has to be an array and kwargs an object")
         return args, b"" if kwargs in NOTHING else kwargs
+
     if codec in (kinds.TEXT, kinds.MSGPACK):
         try:
             return msgspec.json.encode([written(decode_body(body, codec))]), b""
         except (TypeError, ValueError, RecursionError) as error:
             raise BadBody(f"the body cannot be converted to JSON: {error}") from None
-    return (b"[%b]" % _written_bytes(body), b"") if body else (b"", b"")
+    return (b"[%b]" % _encode_binary(body), b"") if body else (b"", b"")
 
 
 def written(value: Any) -> Any:
@@ -109,9 +113,9 @@ def written(value: Any) -> Any:
     if isinstance(value, bytes):
         return "\0" + base64.b64encode(value).decode()
     if isinstance(value, list | tuple):
-        return [each if type(each) in NUMBERS else written(each) for each in value]
+        return [item if type(item) in NUMBERS else written(item) for item in value]
     if isinstance(value, Mapping):
-        return {_key(key): each if type(each) in NUMBERS else written(each) for key, each in value.items()}
+        return {_convert_key(key): item if type(item) in NUMBERS else written(item) for key, item in value.items()}
     if isinstance(value, cbor2.CBORTag):
         return written(untagged(value))
     if value is cbor2.undefined or isinstance(value, msgspec.msgpack.Ext | cbor2.CBORSimpleValue):
@@ -119,7 +123,7 @@ def written(value: Any) -> Any:
     return value
 
 
-def _key(key: Any) -> Any:
+def _convert_key(key: Any) -> Any:
     """Convert a map key of any type to one that msgspec writes as a string."""
     if type(key) in (str, int, bytes):
         return key
@@ -140,18 +144,18 @@ def restored(value: Any) -> Any:
                 pass  # An ordinary string that happens to start with U+0000.
         return value
     if isinstance(value, dict):
-        return {key: each if type(each) in NUMBERS else restored(each) for key, each in value.items()}
+        return {key: item if type(item) in NUMBERS else restored(item) for key, item in value.items()}
     if isinstance(value, list):
-        return [each if type(each) in NUMBERS else restored(each) for each in value]
+        return [item if type(item) in NUMBERS else restored(item) for item in value]
     return value
 
 
-def _bytes_of(text: bytes) -> bytes:
+def _decode_binary(text: bytes) -> bytes:
     try:
         return base64.b64decode(text[len(BYTES) : -1], validate=True)
     except binascii.Error:
         return b""
 
 
-def _written_bytes(body: bytes) -> bytes:
+def _encode_binary(body: bytes) -> bytes:
     return b'%b%b"' % (BYTES, base64.b64encode(body))

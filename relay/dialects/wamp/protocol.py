@@ -13,7 +13,7 @@ import msgspec
 
 from relay.dialects.base import DialectProtocol, ListenerSettings, SessionState, SharedEncoding
 from relay.dialects.challenge_auth import AuthChallenge
-from relay.dialects.wamp import errors, originals, serializers
+from relay.dialects.wamp import codes, errors, originals, serializers
 from relay.dialects.wamp import messages as m
 from relay.dialects.wamp.broker import NOTHING, Broker, Requested
 from relay.dialects.wamp.dealer import Dealer
@@ -43,7 +43,8 @@ CLOSE_URIS: Final[dict[int, str]] = {
     kinds.EXPIRED: errors.AUTHENTICATION_FAILED,
 }
 KILLED: Final = "wamp.close.killed"
-SILENCE: Final = "-"
+NO_GOODBYE: Final = "-"
+NORMAL_CLOSURE: Final = 1000
 GOING_AWAY: Final = 1001
 
 
@@ -89,7 +90,7 @@ class WampProtocol(DialectProtocol):
         self.dealer = Dealer(self)
         self.session_procedures = SessionProcedures(self)
         self._handshake = Handshake(setting.listener)
-        self._refusal = ""
+        self._abort_uri = ""
         self.requests = PendingRequests()
         self._resumable = False
 
@@ -132,27 +133,29 @@ class WampProtocol(DialectProtocol):
         """Handle a message that arrives while no session is open."""
         if self.state == CLOSED:
             return NOTHING
+
         try:
             if self.state == WAITING and isinstance(message, m.Hello):
                 login = self._handshake.begin(message)
                 if login is None:
                     self.state = CHALLENGED
-                    self.write_message(4, self._handshake.method, {})
+                    self.write_message(codes.CHALLENGE, self._handshake.method, {})
                     return NOTHING
-                return self._login(login)
+                return self._start_login(login)
             if self.state == CHALLENGED and isinstance(message, m.Authenticate):
-                return self._login(self._handshake.answer(message))
+                return self._start_login(self._handshake.answer(message))
             if self.state == CHECKING and isinstance(message, m.Authenticate) and self.line.answered(message.signature):
                 return NOTHING
         except HandshakeAborted as refused:
-            self._refusal = refused.uri
+            self._abort_uri = refused.uri
             raise RemoteProtocolError(str(refused)) from None
+
         if isinstance(message, m.Abort):
             self.suppress_goodbye()
             raise RemoteProtocolError(f"the client gave up: {message.reason}")
         raise RemoteProtocolError(f"{type(message).__name__.upper()} is not expected now")
 
-    def _login(self, login: Login) -> Requested:
+    def _start_login(self, login: Login) -> Requested:
         self.state = CHECKING
         client = self._handshake.client
         self.answers_cancel = self.dealer.interruptible = client.interruptible
@@ -160,17 +163,18 @@ class WampProtocol(DialectProtocol):
         self.broker.revocable = client.revocable_topics
         self.dealer.progressive_calls = client.progressive_calls
         self.passthru_schemes = client.passthru_schemes
-        answer = self.setting.listener.wamp.cancel_error
-        self.dealer.discards_cancelled = answer == "never" or (answer == "auto" and client.autobahn_js)
+        cancel_error = self.setting.listener.wamp.cancel_error
+        self.dealer.discards_cancelled = cancel_error == "never" or (cancel_error == "auto" and client.autobahn_js)
+
         self._resumable = bool(login.features)
         if self.own_pings and client.autobahn_python:
             self.pings = self._resumable = False
             login = msgspec.structs.replace(login, silence_s=0.0)
         return (write(kinds.HELLO, login),)
 
-    def _goodbye(self, message: m.Goodbye) -> Requested:
+    def _handle_goodbye(self, message: m.Goodbye) -> Requested:
         self.state = CLOSED
-        self.write_message(6, {}, "wamp.close.goodbye_and_out")
+        self.write_message(codes.GOODBYE, {}, "wamp.close.goodbye_and_out")
         return (write(kinds.GOODBYE, {"reason": kinds.NORMAL}),)
 
     # --- to the client --------------------------------------------------------------------------------------------
@@ -182,10 +186,11 @@ class WampProtocol(DialectProtocol):
         session_state = self.session_state if kind >= kinds.SESSION_KIND_MIN else None
         if session_state is not None and not session_state.count_frame(message):
             return
+
         if kind == kinds.EVENT:
             self.broker.event(shared, key, flags)
         elif kind == kinds.REPLY or kind == kinds.ERROR:
-            self._answer(shared)
+            self._send_response(shared)
         elif kind == kinds.PULL or kind == kinds.PUSH:
             self.dealer.invocation(shared)
         elif kind == kinds.CANCEL:
@@ -195,34 +200,33 @@ class WampProtocol(DialectProtocol):
         elif kind == kinds.UNSUBSCRIBE:
             self.broker.revoked(message)
         elif kind == kinds.WELCOME:
-            self._welcome(read(message, Welcome))
+            self._send_welcome(read(message, Welcome))
         elif kind == kinds.PING:
             self.ping()
         elif kind == kinds.PONG and self.session_state is not None:
             self.session_state.skip(message.get(kinds.SKIPPED, 0))
         elif kind == kinds.GOODBYE:
             self._send_close(read(message, Goodbye))
+
         if session_state is not None:
             self.ping()
 
-    def _welcome(self, welcome: Welcome) -> None:
+    def _send_welcome(self, welcome: Welcome) -> None:
         """Send WELCOME for a new or resumed session."""
         self.state = OPEN
         details = self._handshake.details(welcome, self.identity)
         if self.session_state is not None:
             self.session_state.token = self.session_state.token or f"{welcome.session}:{welcome.secret}"
             details |= {"resumable": True, "resumed": welcome.resumed, "resume_token": self.session_state.token}
-        self.write_message(2, number(welcome.session), details)
+        self.write_message(codes.WELCOME, number(welcome.session), details)
 
     def recall(self, memory: SessionState | None) -> SessionState | None:
         if isinstance(memory, WampSessionState):
             self.session_state = memory
-            self.broker, self.dealer, self.session_procedures, self.requests = (
-                memory.broker,
-                memory.dealer,
-                memory.session_procedures,
-                memory.requests,
-            )
+            self.broker = memory.broker
+            self.dealer = memory.dealer
+            self.session_procedures = memory.session_procedures
+            self.requests = memory.requests
             for part in (self.broker, self.dealer, self.session_procedures):
                 part.wamp = self
             memory.resumed()
@@ -239,41 +243,28 @@ class WampProtocol(DialectProtocol):
         A client that receives either message does not reconnect. If the client should reconnect, the connection is
         therefore closed without sending one.
         """
-        if goodbye.reconnect or self._refusal == SILENCE or self.state == CLOSED:
+        if goodbye.reconnect or self._abort_uri == NO_GOODBYE or self.state == CLOSED:
             return
+
         text = goodbye.text
-        uri = self._refusal or CLOSE_URIS.get(goodbye.reason, "")
+        uri = self._abort_uri or CLOSE_URIS.get(goodbye.reason, "")
         if not uri:
             uri, text = errors.split(text, KILLED)
         aborted = self.state != OPEN or uri == errors.PROTOCOL_VIOLATION
         self.state = CLOSED
-        self.write_message(3 if aborted else 6, {"message": text or goodbye.name}, uri)
+        self.write_message(codes.ABORT if aborted else codes.GOODBYE, {"message": text or goodbye.name}, uri)
 
-    def _answer(self, encoded: EncodedMessage) -> None:
+    def _send_response(self, encoded: EncodedMessage) -> None:
         """Send the core's response to one of the client's requests."""
         message = encoded.message
         more = message.flags & kinds.MORE
         pending = self.requests.get(message.seq) if more else self.requests.pop(message.seq)
         if pending is None:
             return
+
         request_type, request, detail = pending
         if message.kind == kinds.ERROR:
-            if request_type is m.Call:
-                self.dealer.calls.pop(request, None)
-            elif request_type is m.Subscribe:
-                self.broker.topics.refused(detail)
-            elif request_type is m.Register:
-                self.dealer.procedures.refused(detail)
-            uri, (args, kwargs) = errors.unpack(message)
-            if request_type is EventHistoryResult:
-                uri = errors.HISTORY_UNAVAILABLE
-            try:
-                parts = (args[1:-1], b"") if BARE in encoded.sealed else (args, kwargs)
-                tail = originals.tail_of(self.serializer, message, parts) or self.serializer.tail(parts)
-            except BadBody as error:
-                # The caller must still learn that its request failed.
-                tail = self.serializer.tail((msgspec.json.encode([str(error)]), b""))
-            self.write(self.serializer.write((8, CODES[request_type], request, dict(encoded.sealed), uri), tail))
+            self._send_error(request_type, request, detail, encoded)
         elif request_type is m.Call:
             self.dealer.answered(request, encoded, detail)
         elif request_type is m.Publish:
@@ -285,16 +276,39 @@ class WampProtocol(DialectProtocol):
         elif request_type is m.Register:
             self.dealer.registered(request, detail)
         else:
-            self.write_message(CODES[request_type] + 1, request)
+            code = codes.UNSUBSCRIBED if request_type is m.Unsubscribe else codes.UNREGISTERED
+            self.write_message(code, request)
+
+    def _send_error(self, request_type: type, request: int, detail: Any, encoded: EncodedMessage) -> None:
+        """Discard the state of a request that has failed in the core, and send ERROR."""
+        if request_type is m.Call:
+            self.dealer.calls.pop(request, None)
+        elif request_type is m.Subscribe:
+            self.broker.topics.refused(detail)
+        elif request_type is m.Register:
+            self.dealer.procedures.refused(detail)
+
+        uri, (args, kwargs) = errors.unpack(encoded.message)
+        if request_type is EventHistoryResult:
+            uri = errors.HISTORY_UNAVAILABLE
+        try:
+            parts = (args[1:-1], b"") if BARE in encoded.sealed else (args, kwargs)
+            tail = originals.tail_of(self.serializer, encoded.message, parts) or self.serializer.tail(parts)
+        except BadBody as error:
+            # The caller must still learn that its request failed.
+            tail = self.serializer.tail((msgspec.json.encode([str(error)]), b""))
+
+        elements = (codes.ERROR, CODES[request_type], request, dict(encoded.sealed), uri)
+        self.write(self.serializer.write(elements, tail))
 
     def suppress_goodbye(self) -> None:
         """Suppress the GOODBYE or ABORT when the connection closes."""
-        self._refusal = SILENCE
+        self._abort_uri = NO_GOODBYE
 
     def challenge(self, question: AuthChallenge) -> None:
         """Send CHALLENGE on behalf of an authenticator that has the client's secret or public key."""
         self._handshake.challenge = question
-        self.write_message(4, question.method, question.extra)
+        self.write_message(codes.CHALLENGE, question.method, question.extra)
 
     def unable(self, message: Message) -> str:
         if message.flags & kinds.MORE and not self.dealer.progressive_calls:
@@ -310,7 +324,8 @@ class WampProtocol(DialectProtocol):
 
         Clients reconnect automatically after code 1001.
         """
-        return GOING_AWAY if kinds.CLOSE_REASONS[reason][1] else 1000
+        _, should_reconnect = kinds.CLOSE_REASONS[reason]
+        return GOING_AWAY if should_reconnect else NORMAL_CLOSURE
 
     # --- writing ----------------------------------------------------------------------------------------------------
 
@@ -331,11 +346,14 @@ class WampProtocol(DialectProtocol):
 
     def refuse(self, request_type: type, request: int, uri: str, text: str) -> None:
         """Reject a request with an ERROR message, without passing it to the core."""
-        self.write_message(8, CODES[request_type], request, {}, uri, [text])
+        self.write_message(codes.ERROR, CODES[request_type], request, {}, uri, [text])
 
     def supports_passthru(self, seal: Mapping[str, str]) -> bool:
         """Return whether the client announced support for this kind of opaque payload."""
-        return not seal or (ENCRYPTED if BARE in seal else PASSED_THROUGH) in self.passthru_schemes
+        if not seal:
+            return True
+        feature = ENCRYPTED if BARE in seal else PASSED_THROUGH
+        return feature in self.passthru_schemes
 
     def ping(self) -> None:
         """Send a ping. The reply also confirms that everything before it has arrived."""
@@ -362,5 +380,5 @@ _HANDLERS: Final[dict[type, Callable[[WampProtocol, Any], Requested]]] = {
     m.Unregister: lambda wamp, message: wamp.dealer.unregister(message),
     m.Yield: lambda wamp, message: wamp.dealer.result(message),
     m.Error: lambda wamp, message: wamp.dealer.error(message),
-    m.Goodbye: WampProtocol._goodbye,
+    m.Goodbye: WampProtocol._handle_goodbye,
 }

@@ -8,20 +8,21 @@ from __future__ import annotations
 from collections import defaultdict
 from typing import Any
 
+from relay.dialects.wamp import codes
 from relay.dialects.wamp import messages as m
 
 PendingRequest = tuple[type, int, Any]
 """The message type, the client's request ID, and type-specific data for building the response."""
 
 CODES: defaultdict[type, int] = defaultdict(
-    lambda: 48,
+    lambda: codes.CALL,
     {
-        m.Publish: 16,
-        m.Subscribe: 32,
-        m.Unsubscribe: 34,
-        m.Call: 48,
-        m.Register: 64,
-        m.Unregister: 66,
+        m.Publish: codes.PUBLISH,
+        m.Subscribe: codes.SUBSCRIBE,
+        m.Unsubscribe: codes.UNSUBSCRIBE,
+        m.Call: codes.CALL,
+        m.Register: codes.REGISTER,
+        m.Unregister: codes.UNREGISTER,
     },
 )
 """The WAMP type code of each request. Any other request to the core is reported as a CALL."""
@@ -39,10 +40,10 @@ class PendingRequests:
         self._seq = 0
         self._pending: dict[int, PendingRequest] = {}
 
-    def add(self, request_type: type, request: int, more: Any = None) -> int:
+    def add(self, request_type: type, request: int, detail: Any = None) -> int:
         """Record a request and return its sequence number for the core."""
         self._seq += 1
-        self._pending[self._seq] = (request_type, request, more)
+        self._pending[self._seq] = (request_type, request, detail)
         return self._seq
 
     def get(self, seq: int) -> PendingRequest | None:

@@ -14,7 +14,7 @@ import msgspec
 from msgspec import Raw
 
 from relay.dialects.payloads import KNOWN
-from relay.dialects.wamp import cbor_values, payload
+from relay.dialects.wamp import cbor_values, codes, payload
 from relay.dialects.wamp.messages import ABSENT, ID_MAX, Incoming
 from relay.errors import BadBody, RemoteProtocolError
 from relay.wire import kinds
@@ -102,17 +102,18 @@ class JsonSerializer:
 
     def body(self, args: Raw, kwargs: Raw, bare: bool = False) -> tuple[bytes, int, bytes]:
         try:
-            one, more = b"[%b]" % args if bare else bytes(args), bytes(kwargs)
-            found = payload.pack(one, more)
-            body, codec = found
+            args_json = b"[%b]" % args if bare else bytes(args)
+            kwargs_json = bytes(kwargs)
+            body, codec = payload.pack(args_json, kwargs_json)
             if codec:
                 KNOWN.body = body
                 if not bare:
-                    NEWEST.body, NEWEST.codec = found
-                    if more in payload.NOTHING:
-                        NEWEST.tail = (1, b"," + one)
+                    NEWEST.body = body
+                    NEWEST.codec = codec
+                    if kwargs_json in payload.NOTHING:
+                        NEWEST.tail = (1, b"," + args_json)
                     else:
-                        NEWEST.tail = self.tail((b"" if one in payload.NOTHING else one, more))
+                        NEWEST.tail = self.tail((b"" if args_json in payload.NOTHING else args_json, kwargs_json))
             return body, codec, b""
         except FAULTS as error:
             raise RemoteProtocolError(f"args and kwargs: {error}") from None
@@ -135,7 +136,7 @@ JSON: Final = JsonSerializer()
 
 SCALARS: Final = frozenset((int, str, bool, type(None)))
 """Types that need no conversion. Skipping them speeds up large arrays."""
-PAYLOAD_INDEX: Final = {8: 5, 16: 4, 48: 4, 70: 3}
+PAYLOAD_INDEX: Final = {codes.ERROR: 5, codes.PUBLISH: 4, codes.CALL: 4, codes.YIELD: 3}
 """The index of args in ERROR, PUBLISH, CALL and YIELD."""
 FLOAT_IDS_FROM: Final = 2**32
 """wampy.js encodes integers from this value upwards as floats."""
@@ -154,6 +155,7 @@ def tail_of(serializer: Serializer, message: Message, bare: bool = False) -> Tai
     if message.codec == kinds.MSGPACK and serializer is MSGPACK and not bare:
         decode_body(message.body, message.codec)  # A malformed body would make the client disconnect.
         return 1, b"\x91" + message.body
+
     args, kwargs = payload.unpack(message)
     return serializer.tail((args[1:-1], b"") if bare else (args, kwargs))
 
@@ -168,7 +170,7 @@ class MsgPackSerializer:
     name = "msgpack"
     text = False
     _decode = staticmethod(msgspec.msgpack.Decoder(Incoming).decode)
-    _elements = staticmethod(msgspec.msgpack.Decoder(list[Raw]).decode)
+    _decode_elements = staticmethod(msgspec.msgpack.Decoder(list[Raw]).decode)
     _decode_ignoring_extensions = staticmethod(msgspec.msgpack.Decoder(ext_hook=lambda code, data: None).decode)
 
     def read(self, data: bytes) -> Any:
@@ -176,34 +178,42 @@ class MsgPackSerializer:
             try:
                 return self._decode(data)
             except msgspec.ValidationError:
-                elements = self._elements(data)
-                at = _payload_index(self._decode_ignoring_extensions(elements[0]) if elements else None, len(elements))
-                head = [_plain(self._decode_ignoring_extensions(each)) for each in elements[:at]]
-                return self._decode(msgspec.msgpack.encode(head + elements[at:]))
+                elements = self._decode_elements(data)
+                code = self._decode_ignoring_extensions(elements[0]) if elements else None
+                args_index = _payload_index(code, len(elements))
+                head = [
+                    _restore_integer_ids(self._decode_ignoring_extensions(element)) for element in elements[:args_index]
+                ]
+                return self._decode(msgspec.msgpack.encode(head + elements[args_index:]))
         except FAULTS as error:
             raise RemoteProtocolError(f"invalid WAMP message: {error}") from None
 
     def convert(self, args: Raw, kwargs: Raw) -> tuple[payload.Parts, bytes]:
         try:
-            (one, exact), (more, exact_too) = self._json(args), self._json(kwargs)
+            (args_json, are_args_exact) = self._convert_to_json(args)
+            (kwargs_json, are_kwargs_exact) = self._convert_to_json(kwargs)
             # Some clients send null or undefined for absent arguments, which other clients would reject.
-            no_args, no_kwargs = one in payload.NOTHING, more in payload.NOTHING
-            if (exact or no_args) and (exact_too or no_kwargs):
-                return (one, more), b""
-            elements = [self.encode([]) if no_args else bytes(args), *([] if no_kwargs else [bytes(kwargs)])]
-            return (one, more), self.write((), (len(elements), b"".join(elements)))
+            no_args = args_json in payload.NOTHING
+            no_kwargs = kwargs_json in payload.NOTHING
+            if (are_args_exact or no_args) and (are_kwargs_exact or no_kwargs):
+                return (args_json, kwargs_json), b""
+
+            elements = [self.encode([]) if no_args else bytes(args)]
+            if not no_kwargs:
+                elements.append(bytes(kwargs))
+            return (args_json, kwargs_json), self.write((), (len(elements), b"".join(elements)))
         except FAULTS as error:
             raise BadBody(f"args and kwargs cannot be converted: {error}") from None
 
     def split(self, original: bytes) -> tuple[Raw, Raw]:
         """Split an original payload, as returned by ``convert``, into args and kwargs."""
-        args, kwargs, *_ = *self._elements(original), ABSENT, ABSENT
+        args, kwargs, *_ = *self._decode_elements(original), ABSENT, ABSENT
         return args, kwargs
 
     def body(self, args: Raw, kwargs: Raw, bare: bool = False) -> tuple[bytes, int, bytes]:
-        (one, more), original = self.convert(args, kwargs)
+        (args_json, kwargs_json), original = self.convert(args, kwargs)
         try:
-            body, codec = payload.pack(b"[%b]" % one if bare else one, more)
+            body, codec = payload.pack(b"[%b]" % args_json if bare else args_json, kwargs_json)
         except FAULTS as error:
             raise RemoteProtocolError(f"args and kwargs: {error}") from None
         return body, codec, b"" if bare else original
@@ -213,28 +223,30 @@ class MsgPackSerializer:
         if not args and not kwargs:
             return NO_TAIL
         try:
-            found = [_values(args or b"[]")]
+            values = [_decode_json(args or b"[]")]
             if kwargs:
-                found.append(_values(kwargs))
-            return len(found), b"".join(map(self.encode, found))
+                values.append(_decode_json(kwargs))
+            return len(values), b"".join(map(self.encode, values))
         except FAULTS as error:
             raise BadBody(f"the body cannot be represented in this WAMP serializer: {error}") from None
 
     def write(self, elements: Sequence[object], tail: Tail = NO_TAIL) -> bytes:
         """Encode a message. An array of up to 15 elements starts with 0x90 plus its length."""
-        return bytes((0x90 + len(elements) + tail[0],)) + self.encode(elements)[1:] + tail[1]
+        tail_count, tail_bytes = tail
+        return bytes((0x90 + len(elements) + tail_count,)) + self.encode(elements)[1:] + tail_bytes
 
     def encode(self, value: object) -> bytes:
         """Encode a single value."""
         return msgspec.msgpack.encode(value)
 
-    def _json(self, raw: Raw) -> tuple[bytes, bool]:
+    def _convert_to_json(self, raw: Raw) -> tuple[bytes, bool]:
         """Return args or kwargs as JSON, and whether all values survived the conversion unchanged."""
         data = bytes(raw)
         if not data:
             return b"", True
         # These bytes mark binary values, which need converting. A false match inside a string is harmless.
-        return _to_json(msgspec.msgpack.decode(data), b"\xc4" in data or b"\xc5" in data or b"\xc6" in data)
+        may_have_binary = b"\xc4" in data or b"\xc5" in data or b"\xc6" in data
+        return _to_json(msgspec.msgpack.decode(data), may_have_binary)
 
 
 class _CborValue:
@@ -265,12 +277,13 @@ class CborSerializer(MsgPackSerializer):
             value = cbor_values.loads(data)
             if not isinstance(value, list | tuple) or not value:
                 raise ValueError("expected a non-empty array")
-            floats = b"\xfb" in data or b"\xfa" in data
-            at = _payload_index(value[0], len(value))
-            head = _plain(value[:at]) if floats else value[:at]
+
+            may_have_floats = b"\xfb" in data or b"\xfa" in data
+            args_index = _payload_index(value[0], len(value))
+            head = _restore_integer_ids(value[:args_index]) if may_have_floats else value[:args_index]
             message = self._decode(msgspec.msgpack.encode(head, enc_hook=_untagged))
-            pairs = zip(("args", "kwargs"), value[at:], strict=False)
-            return msgspec.structs.replace(message, **{name: _CborValue(each, floats) for name, each in pairs})
+            pairs = zip(("args", "kwargs"), value[args_index:], strict=False)
+            return msgspec.structs.replace(message, **{name: _CborValue(item, may_have_floats) for name, item in pairs})
         except (EOFError, *FAULTS) as error:
             raise RemoteProtocolError(f"invalid WAMP message: {error.__cause__ or error}") from None
 
@@ -278,17 +291,18 @@ class CborSerializer(MsgPackSerializer):
         args, kwargs, *_ = *map(_CborValue, cbor_values.loads(original)), ABSENT, ABSENT
         return args, kwargs
 
-    def _json(self, raw: Raw | _CborValue) -> tuple[bytes, bool]:
+    def _convert_to_json(self, raw: Raw | _CborValue) -> tuple[bytes, bool]:
         if not isinstance(raw, _CborValue):
             return b"", True
-        value = _plain(raw.value) if raw.floats else raw.value
+        value = _restore_integer_ids(raw.value) if raw.floats else raw.value
         text, exact = _to_json(value, False)
         # A float equals the integer that replaced it, so compare their encodings.
         return text, exact and (not raw.floats or msgspec.json.encode(value) == msgspec.json.encode(raw.value))
 
     def write(self, elements: Sequence[object], tail: Tail = NO_TAIL) -> bytes:
         """Encode a message. An array of up to 23 elements starts with 0x80 plus its length."""
-        return bytes((0x80 + len(elements) + tail[0],)) + self.encode(elements)[1:] + tail[1]
+        tail_count, tail_bytes = tail
+        return bytes((0x80 + len(elements) + tail_count,)) + self.encode(elements)[1:] + tail_bytes
 
     def encode(self, value: object) -> bytes:
         """Encode a single value."""
@@ -299,7 +313,7 @@ MSGPACK: Final = MsgPackSerializer()
 CBOR: Final = CborSerializer()
 
 
-def _values(data: bytes) -> Any:
+def _decode_json(data: bytes) -> Any:
     """Decode JSON, restoring the strings that represent bytes."""
     value = msgspec.json.decode(data)
     return payload.restored(value) if b"\\u0000" in data else value
@@ -320,7 +334,7 @@ def _to_json(value: Any, binary: bool) -> tuple[bytes, bool]:
             if b"\\u0000" not in text and msgspec.json.decode(text) == value:
                 return text, True
     text = msgspec.json.encode(payload.written(value))
-    return text, _values(text) == value
+    return text, _decode_json(text) == value
 
 
 def _payload_index(code: object, length: int) -> int:
@@ -328,12 +342,12 @@ def _payload_index(code: object, length: int) -> int:
     return PAYLOAD_INDEX.get(code, length) if type(code) is int else length
 
 
-def _plain(value: Any) -> Any:
+def _restore_integer_ids(value: Any) -> Any:
     """Convert large IDs that some clients send as floats back to integers."""
     if isinstance(value, dict):
-        return {key: each if type(each) in SCALARS else _plain(each) for key, each in value.items()}
+        return {key: item if type(item) in SCALARS else _restore_integer_ids(item) for key, item in value.items()}
     if isinstance(value, list):
-        return [each if type(each) in SCALARS else _plain(each) for each in value]
+        return [item if type(item) in SCALARS else _restore_integer_ids(item) for item in value]
     if isinstance(value, float) and value.is_integer() and FLOAT_IDS_FROM <= value <= ID_MAX:
         return int(value)
     return value

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, Final
 import msgspec
 from msgspec import Raw
 
-from relay.dialects.wamp import errors, payload
+from relay.dialects.wamp import codes, errors, payload
 from relay.dialects.wamp.broker import NO_OPTIONS, NOTHING, OFFSETS, Requested
 from relay.dialects.wamp.match_table import MatchEntry
 from relay.dialects.wamp.messages import Call, PublishOptions
@@ -82,7 +82,7 @@ class EventHistoryResult(msgspec.Struct):
     topic: str
     limit: int
     until_ms: float
-    found: list[Any] = msgspec.field(default_factory=list)
+    collected: list[Any] = msgspec.field(default_factory=list)
 
 
 class SessionProcedures:
@@ -102,12 +102,16 @@ class SessionProcedures:
 
     def call(self, message: Call) -> Requested | None:
         """Handle a call to one of these procedures. Return None for any other procedure."""
-        handle = {ADD_TESTAMENT: self._add, FLUSH_TESTAMENTS: self._flush, GET_EVENTS: self._events}
-        own = handle.get(message.procedure)
-        if own is None:
+        handlers = {
+            ADD_TESTAMENT: self._add_testament,
+            FLUSH_TESTAMENTS: self._flush_testaments,
+            GET_EVENTS: self._get_events,
+        }
+        handler = handlers.get(message.procedure)
+        if handler is None:
             return None
         try:
-            return own(message)
+            return handler(message)
         except (BadBody, BadName) as error:
             self.wamp.refuse(Call, message.request, errors.URIS[error.code], str(error))
             return NOTHING
@@ -116,8 +120,8 @@ class SessionProcedures:
         """Return each testament with its delay in seconds."""
         return [(SCOPES[scope], message) for scope, message in self.testaments]
 
-    def _add(self, message: Call) -> Requested:
-        arguments = self._parameters(message, Testament)
+    def _add_testament(self, message: Call) -> Requested:
+        arguments = self._bind_arguments(message, Testament)
         _check_scope(arguments.scope)
         limits = self.wamp.setting.listener.wamp
         if len(self.testaments) >= limits.testaments_max:
@@ -126,32 +130,33 @@ class SessionProcedures:
         if sum(self._sizes) + size > limits.testament_bytes_max:
             text = f"the testaments of a session have at most {limits.testament_bytes_max} bytes"
             raise BadBody(f"{text} (wamp.testament_bytes_max)")
+
         try:
             body, codec = payload.pack(bytes(arguments.args), bytes(arguments.kwargs))
         except msgspec.DecodeError as error:
             raise BadBody(f"{ADD_TESTAMENT}: {error}") from None
         options = arguments.publish_options or NO_OPTIONS
-        self.testaments.append(
-            (arguments.scope, self.wamp.broker.build_publish(name_of(arguments.topic), options, body, codec))
-        )
+        publication = self.wamp.broker.build_publish(name_of(arguments.topic), options, body, codec)
+
+        self.testaments.append((arguments.scope, publication))
         self._sizes.append(size)
         self.wamp.line.changed()
-        self.wamp.write_message(50, message.request, {})
+        self.wamp.write_message(codes.RESULT, message.request, {})
         return NOTHING
 
-    def _flush(self, message: Call) -> Requested:
-        scope = self._parameters(message, FlushTestaments).scope
+    def _flush_testaments(self, message: Call) -> Requested:
+        scope = self._bind_arguments(message, FlushTestaments).scope
         _check_scope(scope)
-        remaining = [index for index, (each, _) in enumerate(self.testaments) if each != scope]
+        remaining = [index for index, (testament_scope, _) in enumerate(self.testaments) if testament_scope != scope]
         count = len(self.testaments) - len(remaining)
         self.testaments = [self.testaments[index] for index in remaining]
         self._sizes = [self._sizes[index] for index in remaining]
         self.wamp.line.changed()
-        self.wamp.write_message(50, message.request, {}, [count])
+        self.wamp.write_message(codes.RESULT, message.request, {}, [count])
         return NOTHING
 
-    def _events(self, message: Call) -> Requested:
-        arguments = self._parameters(message, GetEvents)
+    def _get_events(self, message: Call) -> Requested:
+        arguments = self._bind_arguments(message, GetEvents)
         entry = self.wamp.broker.topics.get(arguments.subscription)
         if entry is None:
             self.wamp.refuse(Call, message.request, errors.NO_SUCH_SUBSCRIPTION, "no such subscription")
@@ -161,16 +166,13 @@ class SessionProcedures:
         name = name_of(arguments.topic) if arguments.topic else entry.name
         if not entry.matches(name):
             raise BadBody(f"topic: {arguments.topic!r} is not one of {entry.uri!r}")
+
         after = max(arguments.after_publication % OFFSETS, arguments.from_publication % OFFSETS - 1, 0)
-        before = min(
-            each
-            for each in (
-                arguments.before_publication % OFFSETS or OFFSETS,
-                (arguments.until_publication % OFFSETS or OFFSETS) + 1,
-            )
-        )
-        since = max(_ms(arguments.from_time, 0), _ms(arguments.after_time, -1) + 1)
-        until = min(_ms(arguments.until_time, math.inf), _ms(arguments.before_time, math.inf) - 1)
+        before_offset = arguments.before_publication % OFFSETS or OFFSETS
+        until_offset = arguments.until_publication % OFFSETS or OFFSETS
+        before = min(before_offset, until_offset + 1)
+        since = max(_to_unix_ms(arguments.from_time, 0), _to_unix_ms(arguments.after_time, -1) + 1)
+        until = min(_to_unix_ms(arguments.until_time, math.inf), _to_unix_ms(arguments.before_time, math.inf) - 1)
         limit = max(1, arguments.limit)
         options = HistoryOptions(
             after=after,
@@ -180,31 +182,31 @@ class SessionProcedures:
             limit=limit if until == math.inf else SCAN_MAX,
             fresh=True,  # WAMP has no way to mark a page as stale.
         )
+
         events = EventHistoryResult(message.request, entry, uri_of(name), limit, until)
-        return (
-            write(kinds.HISTORY, options, self.wamp.requests.add(EventHistoryResult, message.request, events), name),
-        )
+        seq = self.wamp.requests.add(EventHistoryResult, message.request, events)
+        return (write(kinds.HISTORY, options, seq, name),)
 
     def event(self, events: EventHistoryResult, encoded: EncodedMessage) -> None:
         """Collect one publication from a history response, or send the result when the response ends."""
         message = encoded.message
         if not message.flags & kinds.MORE:
-            text = msgspec.json.encode([events.found])
+            text = msgspec.json.encode([events.collected])
             try:
-                self.wamp.write(
-                    self.wamp.serializer.write((50, events.request, {}), self.wamp.serializer.tail((text, b"")))
-                )
+                tail = self.wamp.serializer.tail((text, b""))
+                self.wamp.write(self.wamp.serializer.write((codes.RESULT, events.request, {}), tail))
             except BadBody as error:
                 self.wamp.refuse(Call, events.request, errors.URIS[error.code], str(error))
             return
+
         accepted_at = message.get(kinds.ACCEPTED_AT, 0)
-        if len(events.found) >= events.limit or accepted_at > events.until_ms:
+        if len(events.collected) >= events.limit or accepted_at > events.until_ms:
             return
         try:
             args, kwargs = payload.unpack(message)
         except BadBody:
             return  # Skip a publication that has no JSON form, as a replay does.
-        events.found.append(
+        events.collected.append(
             {
                 "timestamp": iso(accepted_at),
                 "subscription": events.entry.id,
@@ -215,7 +217,7 @@ class SessionProcedures:
             }
         )
 
-    def _parameters(self, message: Call, type_: Any) -> Any:
+    def _bind_arguments(self, message: Call, type_: Any) -> Any:
         """Bind a call's positional and keyword arguments to the fields of ``type_``. Raises ``BadBody``."""
         (args, kwargs), _ = self.wamp.serializer.convert(message.args, message.kwargs)
         try:
@@ -232,11 +234,13 @@ def iso(unix_ms: float) -> str:
     return datetime.fromtimestamp(unix_ms / 1000, UTC).isoformat(timespec="milliseconds").replace("+00:00", "Z")
 
 
-def _ms(time: datetime | None, default: float) -> float:
+def _to_unix_ms(time: datetime | None, default: float) -> float:
     """Convert a time to Unix milliseconds, assuming UTC if it has no time zone."""
     if time is None:
         return default
-    return (time if time.tzinfo is not None else time.replace(tzinfo=UTC)).timestamp() * 1000
+    if time.tzinfo is None:
+        time = time.replace(tzinfo=UTC)
+    return time.timestamp() * 1000
 
 
 def _check_scope(scope: str) -> None:

@@ -49,10 +49,12 @@ class WampSessionState:
         "token",
     )
 
-    def __init__(self, broker: Broker, dealer: Dealer, own: SessionProcedures, requests: PendingRequests) -> None:
+    def __init__(
+        self, broker: Broker, dealer: Dealer, procedures: SessionProcedures, requests: PendingRequests
+    ) -> None:
         self.broker = broker
         self.dealer = dealer
-        self.session_procedures = own
+        self.session_procedures = procedures
         self.requests = requests
         self.token = ""
         self.position = 0
@@ -96,5 +98,6 @@ class WampSessionState:
     def answered(self) -> bool:
         """Record a pong. Return True if frames were sent after its ping, so that another ping is needed."""
         if self._ping_position is not None:
-            self._received, self._ping_position = self._ping_position, None
+            self._received = self._ping_position
+            self._ping_position = None
         return self.position > self._received

@@ -22,9 +22,9 @@ from relay.errors import FrameTooLarge, RemoteProtocolError
 from relay.wire.message import Message
 
 LENGTH_BYTES: Final = 4
-CANCEL: Final = b"\x18"
+AUTOBAHN_SEPARATOR: Final = b"\x18"
 """Autobahn's batch separator. The specification uses 0x1e. Neither byte can occur in JSON."""
-RECORD: Final = b"\x1e"
+STANDARD_SEPARATOR: Final = b"\x1e"
 
 BATCH_MAX: Final = 4000
 """The maximum number of messages in one batch.
@@ -43,7 +43,7 @@ WELCOME_FITS: Final = 1024
 MESSAGE: Final = 0
 PING: Final = 1
 PONG: Final = 2
-WHOLE: Final = 8
+MAX_LENGTH_FLAG: Final = 8
 """A flag in the frame type for a payload of exactly ``LONGEST`` bytes, which the 24-bit length cannot express."""
 
 
@@ -101,8 +101,8 @@ class Batched(WampProtocol):
             batch = list(self.split(data))
             if len(batch) > BATCH_MAX:
                 raise RemoteProtocolError(f"a batch of {len(batch)} messages; at most {BATCH_MAX} are allowed")
-            for each in batch:
-                yield from super().receive(each)
+            for serialized in batch:
+                yield from super().receive(serialized)
                 if self.failed is not None:
                     return
         except RemoteProtocolError as error:
@@ -112,13 +112,13 @@ class Batched(WampProtocol):
         """Split a frame into messages. Raises ``RemoteProtocolError`` if it is empty or truncated."""
         if not data:
             raise RemoteProtocolError("an empty batch")
-        at = 0
-        while at < len(data):
-            start = at + LENGTH_BYTES
-            at = start + int.from_bytes(data[at:start])
-            if start > len(data) or at > len(data):
+        offset = 0
+        while offset < len(data):
+            start = offset + LENGTH_BYTES
+            offset = start + int.from_bytes(data[offset:start])
+            if start > len(data) or offset > len(data):
                 raise RemoteProtocolError("the batch ends in the middle of a message")
-            yield data[start:at]
+            yield data[start:offset]
 
     def write(self, data: bytes, key: str | None = None, flags: int = 0) -> bool:
         """Send a message as a batch of one."""
@@ -132,14 +132,14 @@ class WampJsonBatched(Batched, WampJson):
 
     def __init__(self, setting: ListenerSettings) -> None:
         super().__init__(setting)
-        self._separator = CANCEL
+        self._separator = AUTOBAHN_SEPARATOR
 
     def split(self, data: bytes) -> Iterator[bytes]:
-        last = data[-1:]
-        if last not in (CANCEL, RECORD):
+        separator = data[-1:]
+        if separator not in (AUTOBAHN_SEPARATOR, STANDARD_SEPARATOR):
             raise RemoteProtocolError("the batch ends in the middle of a message")
-        self._separator = last
-        yield from data[:-1].split(last)
+        self._separator = separator
+        yield from data[:-1].split(separator)
 
     def write(self, data: bytes, key: str | None = None, flags: int = 0) -> bool:
         """Send a message as a batch of one."""
@@ -169,46 +169,52 @@ class RawSocket(WampProtocol):
         super().__init__(setting)
         self._data = bytearray()
         self._handshake_done = False
-        self._limit = 0
+        self._client_bytes_max = 0
 
     def receive(self, data: bytes) -> Iterator[Message]:
         """Handle the RawSocket handshake, and then every message that ``data`` completes."""
-        waiting = self._data
-        at, size = 0, len(data)
+        buffer = self._data
+        offset = 0
+        size = len(data)
         try:
             # Fast path: messages usually arrive complete.
-            while not waiting and self._handshake_done and size - at > 4 and not data[at]:
-                end = at + 4 + int.from_bytes(data[at + 1 : at + 4])
-                if end > size or end - at > self.frame_bytes_max:
+            while not buffer and self._handshake_done and size - offset > 4 and not data[offset]:
+                end = offset + 4 + int.from_bytes(data[offset + 1 : offset + 4])
+                if end > size or end - offset > self.frame_bytes_max:
                     break
-                yield from WampProtocol.receive(self, data[at + 4 : end])
+                yield from WampProtocol.receive(self, data[offset + 4 : end])
                 if self.failed is not None:
                     return
-                at = end
-            if at == size:
+                offset = end
+            if offset == size:
                 return
-            waiting += data[at:] if at else data
+
+            buffer += data[offset:] if offset else data
             if not self._handshake_done:
-                if len(waiting) < 4:
+                if len(buffer) < 4:
                     return
-                self._handle_raw_handshake(bytes(waiting[:4]))
-                del waiting[:4]
-            while len(waiting) >= 4 and self.failed is None:
-                type_, length = waiting[0], int.from_bytes(waiting[1:4])
-                if type_ & WHOLE and not length:
-                    type_, length = type_ & ~WHOLE, LONGEST
-                if type_ not in (MESSAGE, PING, PONG):
-                    raise RemoteProtocolError(f"a frame of type {type_}")
+                self._handle_raw_handshake(bytes(buffer[:4]))
+                del buffer[:4]
+
+            while len(buffer) >= 4 and self.failed is None:
+                frame_type = buffer[0]
+                length = int.from_bytes(buffer[1:4])
+                if frame_type & MAX_LENGTH_FLAG and not length:
+                    frame_type = frame_type & ~MAX_LENGTH_FLAG
+                    length = LONGEST
+                if frame_type not in (MESSAGE, PING, PONG):
+                    raise RemoteProtocolError(f"a frame of type {frame_type}")
                 if length > self.frame_bytes_max:
                     raise FrameTooLarge(f"the message has {length} bytes; at most {self.frame_bytes_max} are allowed")
-                if len(waiting) < 4 + length:
+                if len(buffer) < 4 + length:
                     return
-                payload = bytes(waiting[4 : 4 + length])
-                del waiting[: 4 + length]
-                if type_ == MESSAGE:
+
+                payload = bytes(buffer[4 : 4 + length])
+                del buffer[: 4 + length]
+                if frame_type == MESSAGE:
                     yield from super().receive(payload)
-                elif type_ == PING:
-                    self._frame(PONG, payload)
+                elif frame_type == PING:
+                    self._write_frame(PONG, payload)
                 else:
                     self.ponged()
         except RemoteProtocolError as error:
@@ -217,44 +223,48 @@ class RawSocket(WampProtocol):
     def write(self, data: bytes, key: str | None = None, flags: int = 0) -> bool:
         """Send a message. Return False instead if it exceeds the maximum size from the client's handshake."""
         size = len(data)
-        if size > self._limit:
+        if size > self._client_bytes_max:
             return False
         # Fast path: a message has type 0, so the header is just its length.
         if size < LONGEST:
             self.line.write(size.to_bytes(4), data, key, flags)
         else:
-            self._frame(MESSAGE, data, key, flags)
+            self._write_frame(MESSAGE, data, key, flags)
         return True
 
     def write_ping(self) -> None:
         """Send a RawSocket PING, unless the client is autobahn-python, which disconnects when it receives one."""
         if self.pings:
-            self._frame(PING, b"")
+            self._write_frame(PING, b"")
 
-    def _frame(self, type_: int, data: bytes, key: str | None = None, flags: int = 0) -> None:
+    def _write_frame(self, frame_type: int, data: bytes, key: str | None = None, flags: int = 0) -> None:
         size = len(data)
-        head = bytes((type_ | WHOLE, 0, 0, 0)) if size == LONGEST else type_.to_bytes(1) + size.to_bytes(3)
+        if size == LONGEST:
+            head = bytes((frame_type | MAX_LENGTH_FLAG, 0, 0, 0))
+        else:
+            head = frame_type.to_bytes(1) + size.to_bytes(3)
         self.line.write(head, data, key, flags)
 
     def _handle_raw_handshake(self, head: bytes) -> None:
         """Accept the RawSocket handshake, or reject it and raise ``RemoteProtocolError``."""
-        self._limit = 2 ** (9 + (head[1] >> 4))
+        self._client_bytes_max = 2 ** (9 + (head[1] >> 4))
         refusal = 0
         if head[2:] != b"\0\0":
             refusal = RESERVED
         elif not self.serializer_id:
             refusal = NOT_SUPPORTED
-        elif self._limit < WELCOME_FITS:
+        elif self._client_bytes_max < WELCOME_FITS:
             refusal = TOO_SMALL
         if refusal:
             self.suppress_goodbye()
             self.line.write(bytes((MAGIC, refusal << 4, 0, 0)))
             raise RemoteProtocolError(f"RawSocket handshake rejected with error code {refusal}")
+
         self._handshake_done = True
-        if self._limit == LONGEST and self.setting.limits.frame_bytes_max * 2 < LONGEST:
+        if self._client_bytes_max == LONGEST and self.setting.limits.frame_bytes_max * 2 < LONGEST:
             self.common = FRAME  # No message can exceed the client's limit.
-        limit = min(self.setting.limits.frame_bytes_max, LONGEST).bit_length() - 1
-        self.line.write(bytes((MAGIC, (limit - 9) << 4 | self.serializer_id, 0, 0)))
+        size_exponent = min(self.setting.limits.frame_bytes_max, LONGEST).bit_length() - 1
+        self.line.write(bytes((MAGIC, (size_exponent - 9) << 4 | self.serializer_id, 0, 0)))
 
 
 class RawJson(RawSocket, WampJson):
@@ -285,8 +295,8 @@ class RawUnsupported(RawSocket, WampJson):
 
 
 PROTOCOLS: Final[dict[str, type[WampProtocol]]] = {
-    each.name: each
-    for each in (
+    protocol_class.name: protocol_class
+    for protocol_class in (
         WampJson,
         WampMsgPack,
         WampCbor,
