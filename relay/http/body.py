@@ -42,7 +42,7 @@ class RequestBody:
         "_connection",
         "_framing",
         "_pieces",
-        "_total",
+        "_received_bytes",
         "_waiting",
         "bytes_max",
         "expected",
@@ -57,13 +57,13 @@ class RequestBody:
         self._connection = connection
         self.expected = expected
         self._pieces: list[bytes] = []
-        self._total = 0
+        self._received_bytes = 0
         self._waiting: Deferred[None] | None = None
         self.failure: HttpError | None = None
         self.held = 0
         self.whole = False
         if length > bytes_max:
-            self._too_large()
+            self._fail_as_too_large()
 
     # --- for the connection -----------------------------------------------------------------------------------------
 
@@ -77,12 +77,13 @@ class RequestBody:
         except BadFraming as error:
             self.failure = HttpError(HTTPStatus.BAD_REQUEST, f"the body cannot be read: {error}")
             return b""
+
         if piece:
             self._pieces.append(piece)
             self.held += len(piece)
-            self._total += len(piece)
-            if self._total > self.bytes_max:
-                self._too_large()
+            self._received_bytes += len(piece)
+            if self._received_bytes > self.bytes_max:
+                self._fail_as_too_large()
                 return b""
         self.whole = self._framing.done
         return rest
@@ -108,7 +109,8 @@ class RequestBody:
 
     def wake(self) -> None:
         """Resume the handler if it is waiting for data."""
-        waiting, self._waiting = self._waiting, None
+        waiting = self._waiting
+        self._waiting = None
         if waiting is not None:
             waiting.callback(None)
 
@@ -123,9 +125,9 @@ class RequestBody:
 
     async def read(self) -> bytes:
         """Read the entire body. Raises ``HttpError`` if it is too large, malformed or too slow."""
-        found = self.read_nowait()
-        if found is not None:
-            return found
+        body = self.read_nowait()
+        if body is not None:
+            return body
         return b"".join([piece async for piece in self.pieces()])
 
     async def pieces(self) -> AsyncGenerator[bytes, None]:
@@ -151,7 +153,7 @@ class RequestBody:
     def _cancelled(self, _: Deferred[None]) -> None:
         self._waiting = None
 
-    def _too_large(self) -> None:
+    def _fail_as_too_large(self) -> None:
         self._pieces.clear()
         self.held = 0
         self.failure = HttpError(

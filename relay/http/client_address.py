@@ -76,7 +76,7 @@ class ClientAddressResolver:
         self._trusted = NetworkFilter(allow=proxies.trusted) if proxies.trusted else None
         self._header = proxies.header.encode()
         self._hops_max = proxies.hops_max
-        self._pages = tuple(pages)
+        self._allowed_origins = tuple(pages)
 
     def client(self, address: str, headers: Headers, local: bool = True) -> ClientAddress:
         """Identify the sender of a request.
@@ -86,8 +86,10 @@ class ClientAddressResolver:
             headers: The request headers.
             local: Pass False if a PROXY protocol header has already shown that the client is remote.
         """
-        local = local and on_this_machine(address, headers, self._pages)
-        return ClientAddress(self._forwarded_client(address, headers) if self.trusts(address) else address, local)
+        local = local and on_this_machine(address, headers, self._allowed_origins)
+        if self.trusts(address):
+            address = self._forwarded_client(address, headers)
+        return ClientAddress(address, local)
 
     def trusts(self, address: str) -> bool:
         """Return whether ``address`` belongs to a trusted proxy."""
@@ -96,12 +98,12 @@ class ClientAddressResolver:
     def _forwarded_client(self, address: str, headers: Headers) -> str:
         """Return the client address that the trusted proxy reports. If it reports none, return the proxy's address."""
         combined = b",".join(value for name, value in headers if name == self._header)
-        read = _forwarded if self._header == b"forwarded" else _address
+        parse_entry = _parse_forwarded_element if self._header == b"forwarded" else _parse_address
         for entry in reversed(combined.split(b",")[-self._hops_max :]):
-            before = read(entry.decode("latin-1"))
-            if before is None:
+            previous_hop = parse_entry(entry.decode("latin-1"))
+            if previous_hop is None:
                 break
-            address = before
+            address = previous_hop
             if not self.trusts(address):
                 break
         return address
@@ -119,37 +121,44 @@ def on_this_machine(address: str, headers: Headers | None, pages: Iterable[str] 
         return False
     if headers is None:
         return True
+
     names = [name for name, _ in headers]
     # This runs for every request, so search all names at once. Header names never contain spaces.
     if not PROXY_HEADERS.isdisjoint(names) or b" " + X_FORWARDED in b" " + b" ".join(names):
         return False
+
     if names.count(b"host") != 1:
         return False
     host = headers[names.index(b"host")][1].decode("latin-1")
     if not names_this_machine(host):
         return False
+
     if b"origin" in names:
-        return all(_is_own(value.decode("latin-1"), host, pages) for name, value in headers if name == b"origin")
+        return all(
+            _is_local_origin(value.decode("latin-1"), host, pages) for name, value in headers if name == b"origin"
+        )
     return not _may_be_cross_site(dict(headers))
 
 
 def _may_be_cross_site(headers: dict[bytes, bytes]) -> bool:
     """Return whether a request without an Origin header may have come from a page of another origin."""
-    host, fetch_site, referer = headers[b"host"], headers.get(b"sec-fetch-site"), headers.get(b"referer", b"")
+    host = headers[b"host"]
+    fetch_site = headers.get(b"sec-fetch-site")
+    referer = headers.get(b"referer", b"")
     if fetch_site is not None or referer:
         return is_cross_origin(fetch_site, referer, host)
     # A page can suppress Referer and use a host that gets no Sec-Fetch-Site, but it cannot change the User-Agent.
     return headers.get(b"user-agent", b"").startswith(b"Mozilla/") and not gets_fetch_site(host)
 
 
-def _is_own(origin: str, host: str, pages: Iterable[str]) -> bool:
+def _is_local_origin(origin: str, host: str, pages: Iterable[str]) -> bool:
     """Return whether ``origin`` is the node's own, or a local origin that is allowed to connect."""
     if same_host(origin, host):
         return True
     return names_this_machine(origin.partition("://")[2]) and allows(pages, origin, host)
 
 
-def _address(entry: str) -> str | None:
+def _parse_address(entry: str) -> str | None:
     """Extract the IP address from one entry of a forwarding header. Return None if it is invalid.
 
     The accepted forms are ``192.0.2.7``, ``192.0.2.7:4711``, ``2001:db8::1`` and ``[2001:db8::1]:4711``.
@@ -159,26 +168,27 @@ def _address(entry: str) -> str | None:
         text = text[1:].partition("]")[0]
     elif text.count(":") == 1:
         text = text.partition(":")[0]
+
     try:
-        found = ipaddress.ip_address(text)
+        address = ipaddress.ip_address(text)
     except ValueError:
         return None
-    if isinstance(found, ipaddress.IPv6Address):
-        if found.scope_id is not None:
+    if isinstance(address, ipaddress.IPv6Address):
+        if address.scope_id is not None:
             return None
-        return str(found.ipv4_mapped or found)
-    return str(found)
+        return str(address.ipv4_mapped or address)
+    return str(address)
 
 
-def _forwarded(element: str) -> str | None:
+def _parse_forwarded_element(element: str) -> str | None:
     """Extract the IP from a ``Forwarded`` element (RFC 7239 section 4), such as ``for="[2001:db8::1]:4711"``.
 
     The caller splits the header at every comma, even inside quotes. That is safe because addresses contain no commas.
     If quotes were honored, a client could send an unclosed quote to hide the element that the proxy appends.
     """
-    found = [value for name, _, value in (pair.partition("=") for pair in element.split(";")) if _is_for(name)]
-    return _address(found[0].strip(" \t").strip('"')) if len(found) == 1 else None
-
-
-def _is_for(name: str) -> bool:
-    return name.strip(" \t").lower() == "for"
+    addresses = []
+    for pair in element.split(";"):
+        name, _, value = pair.partition("=")
+        if name.strip(" \t").lower() == "for":
+            addresses.append(value.strip(" \t").strip('"'))
+    return _parse_address(addresses[0]) if len(addresses) == 1 else None

@@ -143,10 +143,10 @@ class HttpConnection(TimerEntry):
     __slots__ = (
         "_data",
         "_discarded_bytes",
-        "_ending",
-        "_lost",
-        "_running",
-        "_skipped",
+        "_is_closing",
+        "_is_serving",
+        "_on_lost",
+        "_skipped_body",
         "_transport",
         "client",
         "exchange",
@@ -167,12 +167,12 @@ class HttpConnection(TimerEntry):
         self.reading = True
         self.write: Callable[[bytes], object] = _discard
         self.outlet = ResponseWriter(factory.later, self._on_blocked_changed)
-        self._lost = lost
+        self._on_lost = lost
         self._transport: Any = None
         self._data = b""
-        self._skipped: RequestBody | None = None
-        self._running = False
-        self._ending = False
+        self._skipped_body: RequestBody | None = None
+        self._is_serving = False
+        self._is_closing = False
         self._discarded_bytes = 0
 
     # --- for the exchange -------------------------------------------------------------------------------------------
@@ -184,23 +184,26 @@ class HttpConnection(TimerEntry):
 
     def finished(self, keep_alive: bool) -> None:
         """Finish a request whose response has been written. If ``keep_alive`` is true, wait for another one."""
-        exchange, self.exchange = self.exchange, None
-        if self._ending:
+        exchange = self.exchange
+        self.exchange = None
+        if self._is_closing:
             return
+
         body = None if exchange is None else exchange.body
         if body is not None and not body.whole:
             if not keep_alive or body.failure is not None:
-                self._end(True)
+                self._close(linger=True)
                 return
-            self._skipped = body
+            self._skipped_body = body
             body.skip(b"")
         elif not keep_alive:
-            self._end(False)
+            self._close(linger=False)
             return
+
         self.watch()
         self.pace()
         if self._data:
-            self._next()
+            self._serve_buffered_requests()
 
     def watch(self) -> None:
         """Restart the timer for the current phase."""
@@ -225,41 +228,45 @@ class HttpConnection(TimerEntry):
 
     def abort(self) -> None:
         """Abort the connection immediately."""
-        self._ending = True
+        self._is_closing = True
         if self._transport is not None:
             self._transport.abortConnection()
 
     def hand_over(self, tunnel: Tunnel) -> None:
         """Transfer the transport to ``tunnel``, along with any input that was already read."""
-        transport, self._transport = self._transport, None
-        data, self._data = self._data, b""
+        transport = self._transport
+        self._transport = None
+        data = self._data
+        self._data = b""
         self.exchange = None
-        self._ending = True
+        self._is_closing = True
         self.cancel()
+
         transport.unregisterProducer()
         if not self.reading:
             transport.resumeProducing()
-        tunnel(transport, data, self._lost)
+        tunnel(transport, data, self._on_lost)
 
     # --- requests ---------------------------------------------------------------------------------------------------
 
-    def _next(self) -> None:
+    def _serve_buffered_requests(self) -> None:
         """Serve buffered requests in order, stopping at the first one that does not complete synchronously."""
-        if self._running:
+        if self._is_serving:
             return
-        self._running = True
-        left = REQUESTS_PER_ITERATION_MAX
+
+        self._is_serving = True
+        requests_left = REQUESTS_PER_ITERATION_MAX
         try:
-            while self._data and self.exchange is None and not self._ending and not self.outlet.blocked:
-                if not left:
-                    self.factory.later(self._next)
+            while self._data and self.exchange is None and not self._is_closing and not self.outlet.blocked:
+                if not requests_left:
+                    self.factory.later(self._serve_buffered_requests)
                     break
-                left -= 1
+                requests_left -= 1
                 if not self._start_request():
                     break
         except Exception:  # noqa: BLE001 - logged; a bug must not propagate to the reactor
-            self._broken()
-        self._running = False
+            self._abort_after_bug()
+        self._is_serving = False
 
     def _start_request(self) -> bool:
         """Start the next request. Return False if its headers are incomplete or invalid."""
@@ -280,6 +287,7 @@ class HttpConnection(TimerEntry):
         except HttpError as refused:
             self._refuse(refused)
             return False
+
         exchange = self.exchange = self.factory.exchange(self, head)
         data = data[end:]
         if exchange.body is not None and data:
@@ -292,46 +300,47 @@ class HttpConnection(TimerEntry):
         """Discard the rest of a body whose request has already been answered."""
         data = body.skip(data)
         if body.failure is not None:
-            self._end(True)
+            self._close(linger=True)
         elif body.whole:
-            self._skipped = None
+            self._skipped_body = None
         return data
 
-    def _refuse(self, refused: HttpError) -> None:
+    def _refuse(self, error: HttpError) -> None:
         """Respond to a malformed request and close the connection."""
         self.factory.refused()
-        response = plain(refused)
+        response = plain(error)
         assert isinstance(response.body, bytes)
         framing = b"Content-Length: %d\r\n" % len(response.body)
         self.write(head_of(response.status, response.headers, framing, b"close") + response.body)
-        self._end(False)
+        self._close(linger=False)
 
-    def _end(self, unread: bool) -> None:
+    def _close(self, linger: bool) -> None:
         """Close the connection.
 
-        If ``unread`` is true, the client may still be sending. Only the server's half is closed at first, and further
+        If ``linger`` is true, the client may still be sending. Only the server's half is closed at first, and further
         input is discarded for a while.
         """
-        self._ending = True
+        self._is_closing = True
         self._data = b""
         transport = self._transport
         transport.unregisterProducer()
         if not self.reading:
             transport.resumeProducing()  # A disconnect is detected only while reading.
+
         self.factory.wheel.add(self, self.factory.options.idle_s)
-        lose_half = None if self.client.secure else getattr(transport, "loseWriteConnection", None)
-        if unread and lose_half is not None:
-            lose_half()
+        half_close = None if self.client.secure else getattr(transport, "loseWriteConnection", None)
+        if linger and half_close is not None:
+            half_close()
         else:
             transport.loseConnection()
 
-    def _broken(self) -> None:
+    def _abort_after_bug(self) -> None:
         log.failure("unexpected error on an HTTP connection from {host!r}", host=self.client.host)
         self.abort()
 
     def _on_blocked_changed(self) -> None:
         """Handle the transport becoming blocked or writable."""
-        if self._ending:
+        if self._is_closing:
             return
         self.watch()
         if self.outlet.blocked:
@@ -339,15 +348,15 @@ class HttpConnection(TimerEntry):
         if self.exchange is not None:
             self.exchange.unblocked()
         elif self._data:
-            self._next()
+            self._serve_buffered_requests()
 
     def expire(self) -> None:
         """Handle a timeout."""
         exchange = self.exchange
-        if self._ending or (self.outlet.blocked and exchange is not None):
+        if self._is_closing or (self.outlet.blocked and exchange is not None):
             self.abort()
         elif exchange is None:
-            self._end(False)
+            self._close(linger=False)
         elif exchange.expire():
             if self.exchange is exchange:
                 self.watch()
@@ -373,11 +382,12 @@ class HttpConnection(TimerEntry):
         """
         exchange = self.exchange
         body = None if exchange is None else exchange.body
-        if self._ending or (body is not None and body.failure is not None):
+        if self._is_closing or (body is not None and body.failure is not None):
             self._discarded_bytes += len(data)
             if self._discarded_bytes > LINGER_BYTES_MAX:
                 self.abort()
             return
+
         try:
             if exchange is not None and body is not None and not body.whole:
                 self._data = body.feed(data)
@@ -385,28 +395,32 @@ class HttpConnection(TimerEntry):
                 body.wake()
                 self.pace()
                 return
-            if self._skipped is not None:
-                data = self._skip(self._skipped, data)
+
+            if self._skipped_body is not None:
+                data = self._skip(self._skipped_body, data)
             self._data = self._data + data if self._data else data
             if exchange is None:
-                self._next()
+                self._serve_buffered_requests()
             if len(self._data) > AHEAD_BYTES_MAX:
                 self.pace()
         except Exception:  # noqa: BLE001 - logged; a bug must not propagate to the reactor
-            self._broken()
+            self._abort_after_bug()
 
     def connectionLost(self, reason: Failure) -> None:
         """Cancel the current request and release all resources."""
-        self._ending = True
+        self._is_closing = True
         self._transport = None
         self._data = b""
         self.write = _discard
         self.cancel()
         self.outlet.forget()
-        exchange, self.exchange = self.exchange, None
+
+        exchange = self.exchange
+        self.exchange = None
         if exchange is not None:
             exchange.lost()
-        lost, self._lost = self._lost, _noop
+        lost = self._on_lost
+        self._on_lost = _noop
         lost()
 
 

@@ -40,19 +40,32 @@ class HttpExchange:
         headers_sent: Whether the response headers have been written.
     """
 
-    __slots__ = ("_connection", "_head", "_heartbeat", "_late", "_request", "_route", "_work", "body", "headers_sent")
+    __slots__ = (
+        "_connection",
+        "_has_timed_out",
+        "_head",
+        "_heartbeat",
+        "_request",
+        "_route",
+        "_work",
+        "body",
+        "headers_sent",
+    )
 
     def __init__(self, connection: HttpConnection, head: ParsedHead) -> None:
         self._connection = connection
         self._head = head
         self._work: Deferred[Any] | None = None
         self._heartbeat: tuple[float, bytes] | None = None
-        self._late = False
+        self._has_timed_out = False
         self.headers_sent = False
-        known, options = connection.known, connection.factory.options
-        if known is None or known.headers is not head.headers or known.options is not options:
-            known = connection.known = HeadCache(head.headers, options)
-        request = self._request = Request(head, connection.client, known)
+
+        cache = connection.known
+        options = connection.factory.options
+        if cache is None or cache.headers is not head.headers or cache.options is not options:
+            cache = connection.known = HeadCache(head.headers, options)
+
+        request = self._request = Request(head, connection.client, cache)
         route = self._route = connection.factory.site.find(request)
         self.body = None
         if head.length:
@@ -62,24 +75,27 @@ class HttpExchange:
         """Run the handler."""
         body = self.body
         if body is not None and body.failure is not None:
-            self._refuse(body.failure)
+            self._send_error(body.failure)
             return
+
         try:
             result = run(self._route.handler(self._request))
         except Exception:  # noqa: BLE001 - a handler's exception is logged and becomes an error response
-            self._failed(Failure())
+            self._handle_failure(Failure())
             return
+
         if isinstance(result, Deferred):
             self._work = result
             self._connection.watch()
             # The callbacks may run synchronously.
-            result.addCallbacks(self._answer, self._failed)
+            result.addCallbacks(self._send_response, self._handle_failure)
         else:
-            self._answer(result)
+            self._send_response(result)
 
     def lost(self) -> None:
         """Cancel the work in progress, because the connection was lost."""
-        work, self._work = self._work, None
+        work = self._work
+        self._work = None
         if work is not None:
             work.cancel()
 
@@ -90,7 +106,7 @@ class HttpExchange:
         limits = self._route.limits
         if self.headers_sent:
             return None if self._heartbeat is None else self._heartbeat[0]
-        if self._late:
+        if self._has_timed_out:
             return self._connection.factory.options.idle_s
         if self.body is None or self.body.whole or self.body.failure is not None:
             return limits.answer_s
@@ -98,14 +114,15 @@ class HttpExchange:
 
     def expire(self) -> bool:
         """Handle a timeout, or send a keep-alive. Return False to abort the connection."""
-        body, work = self.body, self._work
+        body = self.body
+        work = self._work
         if self.headers_sent:
             assert self._heartbeat is not None
             self._connection.write(self._heartbeat[1])
-        elif self._late or work is None:
+        elif self._has_timed_out or work is None:
             return False
         elif body is None or body.whole or body.failure is not None:
-            self._late = True
+            self._has_timed_out = True
             work.cancel()
         elif self._route.limits.body_s is not None or self._connection.reading:
             body.fail(SLOW)
@@ -123,22 +140,22 @@ class HttpExchange:
 
     # --- the response -----------------------------------------------------------------------------------------------
 
-    def _failed(self, failure: Failure) -> None:
+    def _handle_failure(self, failure: Failure) -> None:
         """Send an error response for an exception from the handler."""
         if self._connection.detached:
             return  # The handler was cancelled.
         error = failure.value
-        if self._late:
+        if self._has_timed_out:
             error = LATE
         elif not isinstance(error, HttpError):
             log.failure("failed to answer {method} {path!r}", failure, method=self._head.method, path=self._head.path)
             error = FAILED
-        self._refuse(error)
+        self._send_error(error)
 
-    def _refuse(self, refused: HttpError) -> None:
-        self._answer(self._route.refusal(refused))
+    def _send_error(self, error: HttpError) -> None:
+        self._send_response(self._route.refusal(error))
 
-    def _answer(self, response: Response) -> None:
+    def _send_response(self, response: Response) -> None:
         """Write ``response``, or start streaming it."""
         connection = self._connection
         if connection.detached:
@@ -147,45 +164,61 @@ class HttpExchange:
         if response.tunnel is not None:
             self._hand_over(response)
             return
-        head, body, content = self._head, self.body, response.body
+
+        head = self._head
+        body = self.body
+        content = response.body
         bodiless = without_body(response.status)
         length = len(content) if isinstance(content, bytes) and response.length is None else response.length
         chunked = length is None and not head.old
         # Without a length or chunked encoding, closing the connection marks the end of the body.
         keep_alive = (
-            head.keep_alive and not self._late and not connection.factory.closing and (chunked or length is not None)
+            head.keep_alive
+            and not self._has_timed_out
+            and not connection.factory.closing
+            and (chunked or length is not None)
         )
         keep_alive = keep_alive and (body is None or body.whole or body.skippable())
-        framing = b"" if length is None or bodiless else b"Content-Length: %d\r\n" % length
-        if chunked and not bodiless:
-            framing = b"Transfer-Encoding: chunked\r\n"
-        connection_header = b"close" if not keep_alive else b"keep-alive" if head.old else b""
+
+        if bodiless:
+            framing = b""
+        elif length is not None:
+            framing = b"Content-Length: %d\r\n" % length
+        else:
+            framing = b"Transfer-Encoding: chunked\r\n" if chunked else b""
+        if keep_alive:
+            connection_header = b"keep-alive" if head.old else b""
+        else:
+            connection_header = b"close"
+
         try:
-            start = head_of(response.status, response.headers, framing, connection_header)
+            response_head = head_of(response.status, response.headers, framing, connection_header)
         except ValueError:
             abandon(response)
-            self._failed(Failure())
+            self._handle_failure(Failure())
             return
+
         self.headers_sent = True
         if body is not None:
             body.expected = False
         if head.method == "HEAD" or bodiless:
             abandon(response)
-            connection.write(start)
+            connection.write(response_head)
             connection.finished(keep_alive)
         elif isinstance(content, bytes) and len(content) <= PIECE_BYTES_MAX:
             # Fast path: one write.
-            connection.write(start + content)
+            connection.write(response_head + content)
             connection.finished(keep_alive)
         else:
-            connection.write(start)
-            if response.heartbeat is not None:
-                seconds, heartbeat = response.heartbeat
-                self._heartbeat = seconds, chunk(heartbeat) if chunked else heartbeat
-            self._stream(in_pieces(content) if isinstance(content, bytes) else content, length, chunked, keep_alive)
+            connection.write(response_head)
+            self._stream_body(response, length, chunked, keep_alive)
 
-    def _stream(self, source: Any, length: int | None, chunked: bool, keep_alive: bool) -> None:
+    def _stream_body(self, response: Response, length: int | None, chunked: bool, keep_alive: bool) -> None:
         connection = self._connection
+        source = in_pieces(response.body) if isinstance(response.body, bytes) else response.body
+        if response.heartbeat is not None:
+            interval_s, heartbeat = response.heartbeat
+            self._heartbeat = (interval_s, chunk(heartbeat) if chunked else heartbeat)
 
         def broken(failure: Failure) -> None:
             if connection.detached:

@@ -13,8 +13,8 @@ LINE_BYTES_MAX: Final = 256
 EXTENSION_BYTES_MAX: Final = 16_384
 """The maximum total size of one body's chunk extensions and trailers."""
 
-_SIZE: Final = re.compile(rb"([0-9A-Fa-f]{1,15})(?:;[\t -~\x80-\xff]*)?")
-_PLAIN: Final = re.compile(rb"([0-9A-Fa-f]{1,15})\r\n")
+_SIZE_LINE: Final = re.compile(rb"([0-9A-Fa-f]{1,15})(?:;[\t -~\x80-\xff]*)?")
+_PLAIN_SIZE_LINE: Final = re.compile(rb"([0-9A-Fa-f]{1,15})\r\n")
 _TRAILER: Final = re.compile(rb"[\w!#$%&'*+.^`|~-]+:[\t -~\x80-\xff]*", re.ASCII)
 
 
@@ -54,79 +54,82 @@ class ContentLengthFraming:
 class ChunkedFraming:
     """Decodes a chunked body. Extensions and trailers are discarded, so a trailer cannot be mistaken for a header."""
 
-    __slots__ = ("_left", "_other", "_partial_line", "_state", "done")
+    __slots__ = ("_chunk_bytes_left", "_extension_bytes", "_partial_line", "_state", "done")
 
     def __init__(self) -> None:
         self.done = False
-        self._state = self._size
+        self._state = self._read_size_line
         self._partial_line = b""
-        self._left = 0
-        self._other = 0
+        self._chunk_bytes_left = 0
+        self._extension_bytes = 0
 
     def split(self, data: bytes) -> tuple[bytes, bytes]:
         if self._partial_line:
             data = self._partial_line + data
             self._partial_line = b""
+
         pieces: list[bytes] = []
-        at = 0
-        if self._state == self._size and not self._left:
+        offset = 0
+        if self._state == self._read_size_line and not self._chunk_bytes_left:
             # Fast path: complete chunks without extensions. Many tiny chunks would otherwise stall the node.
             size = len(data)
-            match = _PLAIN.match(data)
+            match = _PLAIN_SIZE_LINE.match(data)
             while match is not None:
                 start = match.end()
                 end = start + int(match[1], 16)
                 if end == start or end + 2 > size or data[end : end + 2] != b"\r\n":
                     break
                 pieces.append(data[start:end])
-                at = end + 2
-                match = _PLAIN.match(data, at)
+                offset = end + 2
+                match = _PLAIN_SIZE_LINE.match(data, offset)
+
         while not self.done:
-            if self._left:
-                piece = data[at : at + self._left]
+            if self._chunk_bytes_left:
+                piece = data[offset : offset + self._chunk_bytes_left]
                 if not piece:
                     return b"".join(pieces), b""
                 pieces.append(piece)
-                at += len(piece)
-                self._left -= len(piece)
+                offset += len(piece)
+                self._chunk_bytes_left -= len(piece)
                 continue
-            end = data.find(b"\r\n", at)
-            if end < 0 or (end - at > LINE_BYTES_MAX and self._state != self._trailer):
-                self._wait(data[at:])
-                return b"".join(pieces), b""
-            self._state(data[at:end])
-            at = end + 2
-        return b"".join(pieces), data[at:]
 
-    def _wait(self, line: bytes) -> None:
+            end = data.find(b"\r\n", offset)
+            if end < 0 or (end - offset > LINE_BYTES_MAX and self._state != self._read_trailer):
+                self._buffer_partial_line(data[offset:])
+                return b"".join(pieces), b""
+            self._state(data[offset:end])
+            offset = end + 2
+        return b"".join(pieces), data[offset:]
+
+    def _buffer_partial_line(self, line: bytes) -> None:
         """Validate and buffer an incomplete line."""
-        if len(line) > (EXTENSION_BYTES_MAX if self._state == self._trailer else LINE_BYTES_MAX):
+        if len(line) > (EXTENSION_BYTES_MAX if self._state == self._read_trailer else LINE_BYTES_MAX):
             raise BadFraming("a line between chunks is too long")
         if b"\n" in line or line[:-1].find(b"\r") >= 0:
             raise BadFraming("lines between chunks must end with CR LF")
         self._partial_line = line
 
-    def _count(self, size: int) -> None:
-        self._other += size
-        if self._other > EXTENSION_BYTES_MAX:
+    def _count_extension_bytes(self, size: int) -> None:
+        self._extension_bytes += size
+        if self._extension_bytes > EXTENSION_BYTES_MAX:
             raise BadFraming(f"chunk extensions and trailers have more than {EXTENSION_BYTES_MAX} bytes")
 
-    def _size(self, line: bytes) -> None:
-        match = _SIZE.fullmatch(line)
+    def _read_size_line(self, line: bytes) -> None:
+        match = _SIZE_LINE.fullmatch(line)
         if match is None:
             raise BadFraming("a chunk does not begin with its size")
-        self._left = int(match[1], 16)
-        self._count(len(line) - len(match[1]))
-        self._state = self._end if self._left else self._trailer
+        self._chunk_bytes_left = int(match[1], 16)
+        self._count_extension_bytes(len(line) - len(match[1]))
+        self._state = self._read_chunk_end if self._chunk_bytes_left else self._read_trailer
 
-    def _end(self, line: bytes) -> None:
+    def _read_chunk_end(self, line: bytes) -> None:
         if line:
             raise BadFraming("a chunk is longer than its size")
-        self._state = self._size
+        self._state = self._read_size_line
 
-    def _trailer(self, line: bytes) -> None:
+    def _read_trailer(self, line: bytes) -> None:
         if not line:
             self.done = True
         elif _TRAILER.fullmatch(line) is None:
             raise BadFraming("a trailer is not a header line")
-        self._count(len(line))
+        self._count_extension_bytes(len(line))

@@ -88,8 +88,8 @@ def read(data: bytes) -> ParsedHead:
 
 
 def _read(data: bytes) -> ParsedHead:
-    found = _Collector()
-    parser = HttpRequestParser(found)
+    collector = _Collector()
+    parser = HttpRequestParser(collector)
     try:
         parser.feed_data(data)
     except HttpParserUpgrade:
@@ -97,52 +97,72 @@ def _read(data: bytes) -> ParsedHead:
     except HttpParserInvalidMethodError:
         raise HttpError(HTTPStatus.NOT_IMPLEMENTED, "unknown request method") from None
     except HttpParserError as error:
-        raise _bad(f"the request head cannot be read: {error}") from None
+        raise _bad_request(f"the request head cannot be read: {error}") from None
+
     version = parser.get_http_version()
     if version not in ("1.1", "1.0"):
         raise HttpError(HTTPStatus.HTTP_VERSION_NOT_SUPPORTED, "this server speaks HTTP/1.1 and HTTP/1.0 only")
-    if found.complete != 1:
-        raise _bad("the request head cannot be read")
-    old = version == "1.0"
-    length = hosts = codings = 0
-    keep_alive, expects = not old, False
-    for name, value in found.headers:
+    if collector.complete != 1:
+        raise _bad_request("the request head cannot be read")
+
+    head = ParsedHead(
+        method=parser.get_method().decode("ascii"),
+        target="",
+        path="",
+        query="",
+        headers=collector.headers,
+        length=0,
+        old=version == "1.0",
+        keep_alive=version != "1.0",
+        expects=False,
+    )
+    _apply_headers(head)
+
+    target = collector.target
+    if target[:1] != b"/" or head.method == "CONNECT":
+        target = _check_non_path_target(head.method, target, head.headers)
+    if b"#" in target:
+        raise _bad_request("the request's target has a fragment (#)")
+    head.target = target.decode("latin-1")
+    head.path, _, head.query = head.target.partition("?")
+    return head
+
+
+def _apply_headers(head: ParsedHead) -> None:
+    """Validate the headers that the server itself interprets, and set the body and connection options of ``head``."""
+    host_count = 0
+    is_chunked = False
+    for name, value in head.headers:
         if name not in _SPECIAL:
             continue
         if name == b"host":
-            hosts += 1
+            host_count += 1
             if not _is_authority(value):
-                raise _bad("the Host header is not host or host:port")
+                raise _bad_request("the Host header is not host or host:port")
         elif name == b"content-length":
             if not value.isdigit():
-                raise _bad("Content-Length is not a number")
-            length = int(value)
+                raise _bad_request("Content-Length is not a number")
+            head.length = int(value)
         elif name == b"transfer-encoding":
-            codings += 1
-            if value.lower() != b"chunked" or codings > 1:
+            if value.lower() != b"chunked" or is_chunked:
                 raise HttpError(HTTPStatus.NOT_IMPLEMENTED, "this server supports no Transfer-Encoding but chunked")
+            is_chunked = True
         elif name == b"connection":
-            options = [each.strip(b" \t") for each in value.lower().split(b",")]
-            keep_alive = b"close" not in options and (keep_alive or b"keep-alive" in options)
+            options = [option.strip(b" \t") for option in value.lower().split(b",")]
+            head.keep_alive = b"close" not in options and (head.keep_alive or b"keep-alive" in options)
         elif value.lower() != b"100-continue":
             raise HttpError(HTTPStatus.EXPECTATION_FAILED, "this server supports no Expect but 100-continue")
         else:
-            expects = not old
-    if hosts != 1 and not (old and hosts == 0):
-        raise _bad("a request needs exactly one Host header")
-    if codings:
-        if old:
-            raise _bad("Transfer-Encoding needs HTTP/1.1")
-        length = CHUNKED
-    method = parser.get_method().decode("ascii")
-    target = found.target
-    if target[:1] != b"/" or method == "CONNECT":
-        target = _check_non_path_target(method, target, found.headers)
-    if b"#" in target:
-        raise _bad("the request's target has a fragment (#)")
-    text = target.decode("latin-1")
-    path, _, query = text.partition("?")
-    return ParsedHead(method, text, path, query, found.headers, length, old, keep_alive, expects and length != 0)
+            head.expects = not head.old
+
+    if host_count != 1 and not (head.old and host_count == 0):
+        raise _bad_request("a request needs exactly one Host header")
+    if is_chunked:
+        if head.old:
+            raise _bad_request("Transfer-Encoding needs HTTP/1.1")
+        head.length = CHUNKED
+    if head.length == 0:
+        head.expects = False
 
 
 _remembered: Final = lru_cache(maxsize=256)(_read)
@@ -160,16 +180,19 @@ def _check_non_path_target(method: str, target: bytes, headers: Headers) -> byte
     """
     if method == "CONNECT":
         if not _is_authority(target) or b":" not in target:
-            raise _bad("CONNECT needs a target of the form host:port")
+            raise _bad_request("CONNECT needs a target of the form host:port")
         return target
     if target == b"*" and method == "OPTIONS":
         return target
     match = _ABSOLUTE.fullmatch(target)
     if match is None or not _is_authority(match[1]):
-        raise _bad("the request's target is neither a path nor a URL")
-    headers[:] = [(b"host", match[1]), *(each for each in headers if each[0] != b"host")]
-    return match[2] if match[2].startswith(b"/") else b"/" + match[2]
+        raise _bad_request("the request's target is neither a path nor a URL")
+
+    host, path = match.groups()
+    other_headers = [(name, value) for name, value in headers if name != b"host"]
+    headers[:] = [(b"host", host), *other_headers]
+    return path if path.startswith(b"/") else b"/" + path
 
 
-def _bad(reason: str) -> HttpError:
+def _bad_request(reason: str) -> HttpError:
     return HttpError(HTTPStatus.BAD_REQUEST, reason)

@@ -139,7 +139,7 @@ class Request:
 
     __slots__ = ("body", "client", "headers", "known", "method", "path", "query", "rest", "target")
 
-    def __init__(self, head: ParsedHead, client: HttpPeer, known: HeadCache) -> None:
+    def __init__(self, head: ParsedHead, client: HttpPeer, cache: HeadCache) -> None:
         self.body: RequestBody | None = None
         self.method = head.method
         self.target = head.target
@@ -148,42 +148,42 @@ class Request:
         self.headers = head.headers
         self.client = client
         self.rest = ""
-        self.known = known
+        self.known = cache
 
     @property
     def caller(self) -> client_address.ClientAddress:
         """The client's address, resolved through trusted proxies, and whether the client is local."""
-        known = self.known
-        if known.caller is None:
-            known.caller = self.client.caller(self.headers)
-        return known.caller
+        cache = self.known
+        if cache.caller is None:
+            cache.caller = self.client.caller(self.headers)
+        return cache.caller
 
     @property
     def media_type(self) -> bytes:
         """The body's content type in lower case, without parameters."""
-        known = self.known
-        if known.media_type is None:
-            known.media_type = (self.get(b"content-type") or b"").partition(b";")[0].strip().lower()
-        return known.media_type
+        cache = self.known
+        if cache.media_type is None:
+            cache.media_type = (self.get(b"content-type") or b"").partition(b";")[0].strip().lower()
+        return cache.media_type
 
     @property
     def coding(self) -> bytes:
         """The body's content coding in lower case, or b"" if it has none."""
-        known = self.known
-        if known.coding is None:
-            known.coding = self.all(b"content-encoding").strip().lower().removeprefix(b"identity")
-        return known.coding
+        cache = self.known
+        if cache.coding is None:
+            cache.coding = self.all(b"content-encoding").strip().lower().removeprefix(b"identity")
+        return cache.coding
 
     def get(self, name: bytes) -> bytes | None:
         """Return the first value of the header ``name``, which must be in lower case, or None."""
-        for each, value in self.headers:
-            if each == name:
+        for header_name, value in self.headers:
+            if header_name == name:
                 return value
         return None
 
     def all(self, name: bytes) -> bytes:
         """Return all values of the header ``name`` joined by commas (RFC 9110 section 5.3), or b"" if it is absent."""
-        return b", ".join([value for each, value in self.headers if each == name])
+        return b", ".join([value for header_name, value in self.headers if header_name == name])
 
     def __aiter__(self) -> AsyncGenerator[bytes, None]:
         if self.body is None:
@@ -194,7 +194,9 @@ class Request:
 
     def read_nowait(self) -> bytes | None:
         """Return the whole body if it is available without waiting. If this returns None, use ``read``."""
-        return b"" if self.body is None else None if self.coding else self.body.read_nowait()
+        if self.body is None:
+            return b""
+        return None if self.coding else self.body.read_nowait()
 
     async def read(self) -> bytes:
         """Read and decompress the whole body. Raises ``HttpError`` if it is too large, malformed or too slow."""
@@ -230,6 +232,7 @@ def _decompressed(data: bytes, bytes_max: int) -> bytes:
         data = stream.decompress(data, bytes_max + 1)
     except zlib.error as error:
         raise HttpError(HTTPStatus.BAD_REQUEST, f"the body does not match its Content-Encoding: {error}") from None
+
     if len(data) > bytes_max:
         message = f"the decompressed body is larger than {bytes_max} bytes, the limit here"
         raise HttpError(HTTPStatus.REQUEST_ENTITY_TOO_LARGE, message)

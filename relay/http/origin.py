@@ -25,11 +25,11 @@ def pattern_of(wildcard: str) -> re.Pattern[str]:
 
 def same_host(origin: str, host: str) -> bool:
     """Return whether ``origin`` (``scheme://host[:port]``) matches the Host header ``host``."""
-    scheme, found, authority = origin.lower().partition("://")
-    if not found or not authority:
+    scheme, separator, authority = origin.lower().partition("://")
+    if not separator or not authority:
         return False
-    default = DEFAULT_PORTS.get(scheme, "")
-    return authority.removesuffix(default) == host.lower().strip().removesuffix(default)
+    default_port = DEFAULT_PORTS.get(scheme, "")
+    return authority.removesuffix(default_port) == host.lower().strip().removesuffix(default_port)
 
 
 @lru_cache(maxsize=256)
@@ -55,7 +55,7 @@ def allows(origins: Iterable[str], origin: str, host: str) -> bool:
     """Return whether a request with this Origin header ("" if absent) may connect to ``host``."""
     if not origin or same_host(origin, host):
         return True
-    return any(pattern_of(each).fullmatch(origin) for each in origins)
+    return any(pattern_of(allowed).fullmatch(origin) for allowed in origins)
 
 
 def is_cross_origin(fetch_site: bytes | None, referer: bytes, host: bytes) -> bool:
@@ -67,8 +67,8 @@ def is_cross_origin(fetch_site: bytes | None, referer: bytes, host: bytes) -> bo
     """
     if fetch_site not in (None, b"same-origin", b"none"):
         return True
-    page = b"/".join(referer.split(b"/", 3)[:3])
-    return bool(page) and not same_host(page.decode("latin-1"), host.decode("latin-1"))
+    referer_origin = b"/".join(referer.split(b"/", 3)[:3])
+    return bool(referer_origin) and not same_host(referer_origin.decode("latin-1"), host.decode("latin-1"))
 
 
 def gets_fetch_site(host: bytes) -> bool:

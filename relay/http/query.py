@@ -18,20 +18,20 @@ NAME_CHARACTERS_MAX: Final = 40
 """The maximum length of a name that is checked for misspellings. This limits the CPU cost of a request."""
 
 
-def known_parameters(pairs: Iterable[tuple[str, str]], known: Collection[str]) -> list[tuple[str, str]]:
-    """Return the items of ``pairs`` whose names are in ``known``.
+def known_parameters(pairs: Iterable[tuple[str, str]], known_names: Collection[str]) -> list[tuple[str, str]]:
+    """Return the items of ``pairs`` whose names are in ``known_names``.
 
     Other parameters are ignored, because libraries, caches and links add their own, such as ``_=1700``. However, an
     unknown name that resembles a known one raises ``HttpError``. Such a name is probably misspelled, and ignoring it
     would hide the mistake from the caller.
     """
-    found = []
+    parameters = []
     for name, value in pairs:
-        if name in known:
-            found.append((name, value))
+        if name in known_names:
+            parameters.append((name, value))
         elif len(name) <= NAME_CHARACTERS_MAX:
-            close = difflib.get_close_matches(name.lower(), known, 1, SIMILARITY_MIN)
-            if close:
-                text = f"{name} is not a known parameter; did you mean {close[0]}?"
+            similar_names = difflib.get_close_matches(name.lower(), known_names, 1, SIMILARITY_MIN)
+            if similar_names:
+                text = f"{name} is not a known parameter; did you mean {similar_names[0]}?"
                 raise HttpError(HTTPStatus.UNPROCESSABLE_ENTITY, text)
-    return found
+    return parameters

@@ -88,7 +88,8 @@ class RouteResource(Resource):
             raise FAILED from None
 
     async def _respond(self, web_request: Any, response: Response) -> None:
-        body, bodiless = response.body, without_body(response.status)
+        body = response.body
+        bodiless = without_body(response.status)
         web_request.defaultContentType = None
         web_request.setResponseCode(int(response.status))
         for name, value in response.headers:
@@ -96,6 +97,7 @@ class RouteResource(Resource):
         length = len(body) if isinstance(body, bytes) and response.length is None else response.length
         if length is not None and not bodiless:
             web_request.setHeader(b"Content-Length", b"%d" % length)
+
         if isinstance(body, bytes):
             # Without backpressure, the responses to pipelined requests would pile up for a client that does not read.
             body = in_pieces(body)
@@ -106,29 +108,37 @@ class RouteResource(Resource):
 
     async def _stream(self, web_request: Any, body: AsyncGenerator[bytes, None], response: Response) -> None:
         """Write ``body`` as fast as the client reads it, and periodically send the response's keep-alive bytes."""
-        stall: IDelayedCall | None = None
+        stall_timer: IDelayedCall | None = None
 
-        def watch(blocked: bool) -> None:
-            nonlocal stall
-            if blocked and stall is None:
-                stall = self._clock.callLater(STALL_S, lambda: web_request.transport.abortConnection())
-            elif not blocked and stall is not None:
-                if stall.active():
-                    stall.cancel()
-                stall = None
+        def update_stall_timer(blocked: bool) -> None:
+            nonlocal stall_timer
+            if blocked and stall_timer is None:
+                stall_timer = self._clock.callLater(STALL_S, lambda: web_request.transport.abortConnection())
+            elif not blocked and stall_timer is not None:
+                if stall_timer.active():
+                    stall_timer.cancel()
+                stall_timer = None
 
-        writer = ResponseWriter(lambda function: self._clock.callLater(0, function), lambda: watch(writer.blocked))
+        writer = ResponseWriter(
+            lambda function: self._clock.callLater(0, function), lambda: update_stall_timer(writer.blocked)
+        )
         interval_s, heartbeat_bytes = response.heartbeat or (0.0, b"")
-        heartbeat = LoopingCall(lambda: writer.blocked or web_request.write(heartbeat_bytes))
+
+        def send_heartbeat() -> None:
+            if not writer.blocked:
+                web_request.write(heartbeat_bytes)
+
+        heartbeat = LoopingCall(send_heartbeat)
         heartbeat.clock = self._clock
         web_request.registerProducer(writer, True)
         if heartbeat_bytes:
             heartbeat.start(interval_s, now=False)
+
         try:
             await writer.send(web_request.write, body, response.length, chunked=False)  # twisted.web adds the chunks
         finally:
             writer.forget()
-            watch(False)
+            update_stall_timer(False)
             if heartbeat.running:
                 heartbeat.stop()
         web_request.unregisterProducer()
@@ -153,7 +163,8 @@ def _head_of(web_request: Any) -> ParsedHead:
     headers = [(name.lower(), value) for name, values in raw_headers for value in values]
     length = web_request.content.seek(0, io.SEEK_END)
     target = f"{path}?{query}" if query else path
-    return ParsedHead(web_request.method.decode("latin-1"), target, path, query, headers, length, False, True, False)
+    method = web_request.method.decode("latin-1")
+    return ParsedHead(method, target, path, query, headers, length, old=False, keep_alive=True, expects=False)
 
 
 def _body_of(web_request: Any, length: int, bytes_max: int) -> RequestBody:

@@ -28,7 +28,7 @@ PIECE_BYTES_MAX: Final = 65_536
 BYTES_PER_ITERATION_MAX: Final = 1_048_576
 """The number of bytes to write before yielding to the reactor, even if the client could accept more."""
 
-REASONS: Final = {int(each): each.phrase.encode() for each in HTTPStatus}
+REASONS: Final = {int(status): status.phrase.encode() for status in HTTPStatus}
 LAST_CHUNK: Final = b"0\r\n\r\n"
 
 _SERVER_HEADERS: Final = frozenset((b"content-length", b"transfer-encoding", b"connection", b"date", b"server"))
@@ -46,7 +46,8 @@ def date_line() -> bytes:
     """Return the ``Date`` header line for the current time."""
     now = int(time.time())
     if now != _Date.second:
-        _Date.second, _Date.line = now, b"Date: %b\r\n" % formatdate(now, usegmt=True).encode()
+        _Date.second = now
+        _Date.line = b"Date: %b\r\n" % formatdate(now, usegmt=True).encode()
     return _Date.line
 
 
@@ -60,12 +61,14 @@ def head_of(status: int, headers: Headers, framing: bytes, connection: bytes = b
     Raises:
         ValueError: A header contains a line break, or is one that this module writes itself.
     """
-    first, rest = _lines(status, tuple(headers), connection)
-    return b"".join((first, date_line(), rest, framing, b"\r\n"))
+    before_date, after_date = _encode_header_lines(status, tuple(headers), connection)
+    return b"".join((before_date, date_line(), after_date, framing, b"\r\n"))
 
 
 @lru_cache(maxsize=256)
-def _lines(status: int, headers: tuple[tuple[bytes, bytes], ...], connection: bytes) -> tuple[bytes, bytes]:
+def _encode_header_lines(
+    status: int, headers: tuple[tuple[bytes, bytes], ...], connection: bytes
+) -> tuple[bytes, bytes]:
     """Encode the lines before and after the Date header. Cached, because most responses repeat earlier headers."""
     lines = []
     for name, value in headers:
@@ -77,6 +80,7 @@ def _lines(status: int, headers: tuple[tuple[bytes, bytes], ...], connection: by
         lines.append(b"%b: %b\r\n" % (name, value))
     if connection:
         lines.append(b"Connection: %b\r\n" % connection)
+
     rest = b"".join(lines)
     # Check all headers for injected line breaks at once: each line must have exactly one ending.
     if rest.count(b"\n") != len(lines) or rest.count(b"\r") != len(lines) or b"\0" in rest:
@@ -119,25 +123,27 @@ class ResponseWriter:
 
         Exceptions from ``source`` propagate. Raises ``WrongLength`` if the total size differs from ``length``.
         """
-        left = length
+        bytes_left = length
         budget = BYTES_PER_ITERATION_MAX
         async with aclosing(source) as pieces:
             async for piece in pieces:
                 if not piece:
                     continue
-                if left is not None:
-                    left -= len(piece)
-                    if left < 0:
+                if bytes_left is not None:
+                    bytes_left -= len(piece)
+                    if bytes_left < 0:
                         raise WrongLength(f"more than the {length} bytes that were announced")
-                for at in range(0, len(piece), PIECE_BYTES_MAX):
-                    part = piece[at : at + PIECE_BYTES_MAX] if len(piece) > PIECE_BYTES_MAX else piece
+
+                for offset in range(0, len(piece), PIECE_BYTES_MAX):
+                    part = piece[offset : offset + PIECE_BYTES_MAX] if len(piece) > PIECE_BYTES_MAX else piece
                     write(chunk(part) if chunked else part)
                     budget -= len(part)
                     if self.blocked or budget < 0:
                         budget = BYTES_PER_ITERATION_MAX
                         await self._wait()
-        if left:
-            raise WrongLength(f"{left} bytes fewer than announced")
+
+        if bytes_left:
+            raise WrongLength(f"{bytes_left} bytes fewer than announced")
         if chunked:
             write(LAST_CHUNK)
 

@@ -17,9 +17,9 @@ import msgspec
 from relay.http.message import TEXT, Handler, HttpError, Request, Response, RouteLimits
 
 
-def plain(refused: HttpError) -> Response:
+def plain(error: HttpError) -> Response:
     """Render an error as a plain-text response."""
-    return Response(refused.message.encode() + b"\n", refused.status, [TEXT, *refused.headers])
+    return Response(error.message.encode() + b"\n", error.status, [TEXT, *error.headers])
 
 
 class Route(msgspec.Struct, frozen=True):
@@ -50,7 +50,7 @@ class Site:
 
     def __init__(self, routes: Iterable[Route] = ()) -> None:
         self._exact: dict[str, Methods] = {}
-        self._below: list[tuple[str, Methods]] = []
+        self._by_prefix: list[tuple[str, Methods]] = []
         for route in routes:
             self.add(route)
 
@@ -59,13 +59,14 @@ class Site:
         if not route.path.endswith("/*"):
             self._exact.setdefault(route.path, {})[route.method] = route
             return
+
         prefix = route.path[:-1]
-        for each, methods in self._below:
-            if each == prefix:
+        for existing_prefix, methods in self._by_prefix:
+            if existing_prefix == prefix:
                 methods[route.method] = route
                 return
-        self._below.append((prefix, {route.method: route}))
-        self._below.sort(key=lambda each: len(each[0]), reverse=True)
+        self._by_prefix.append((prefix, {route.method: route}))
+        self._by_prefix.sort(key=lambda entry: len(entry[0]), reverse=True)
 
     def find(self, request: Request) -> Route:
         """Return the matching route and set ``request.rest``. If none matches, return a route that rejects it."""
@@ -75,11 +76,11 @@ class Site:
         route = methods.get(request.method) or methods.get("")
         if route is None and request.method == "HEAD":
             route = methods.get("GET")
-        return route or _other_method(methods)
+        return route or _fallback_route(methods)
 
     def _search(self, request: Request) -> Methods | None:
         path = request.path
-        for prefix, methods in self._below:
+        for prefix, methods in self._by_prefix:
             if path.startswith(prefix):
                 rest = path[len(prefix) :]
                 try:
@@ -87,6 +88,7 @@ class Site:
                 except UnicodeDecodeError:
                     return BAD_PATH
                 return methods
+
         if path == "*":
             return ANY
         # Try the normalized path, for spellings such as %68ealthz or healthz/.
@@ -108,15 +110,18 @@ ANY: Methods = {}
 """The methods for ``OPTIONS *``, which refers to the server as a whole."""
 
 
-def _other_method(methods: Methods) -> Route:
+def _fallback_route(methods: Methods) -> Route:
     """Build the fallback route for methods without a handler. It answers OPTIONS and rejects others with 405."""
-    allowed = {"OPTIONS", *methods} | ({"HEAD"} if "GET" in methods else set())
-    allow = [(b"Allow", ", ".join(sorted(allowed)).encode())]
+    allowed = {"OPTIONS", *methods}
+    if "GET" in methods:
+        allowed.add("HEAD")
+    method_list = ", ".join(sorted(allowed))
+    allow = [(b"Allow", method_list.encode())]
 
     async def answer(request: Request) -> Response:
         if request.method == "OPTIONS":
             return Response(status=HTTPStatus.NO_CONTENT, headers=allow)
-        raise HttpError(HTTPStatus.METHOD_NOT_ALLOWED, f"this path accepts {allow[0][1].decode()} only", allow)
+        raise HttpError(HTTPStatus.METHOD_NOT_ALLOWED, f"this path accepts {method_list} only", allow)
 
-    refusal = next((each.refusal for each in methods.values()), plain)
+    refusal = next((route.refusal for route in methods.values()), plain)
     return Route("", "", answer, refusal=refusal)

@@ -57,7 +57,7 @@ def events(source: AsyncGenerator[ServerSentEvent, None], heartbeat_s: float = 1
 
 
 async def _encoded(source: AsyncGenerator[ServerSentEvent, None]) -> AsyncGenerator[bytes, None]:
-    async with aclosing(source) as found:
+    async with aclosing(source):
         yield HEARTBEAT  # Send something at once: browsers fire "open" only when the first bytes arrive.
-        async for event in found:
+        async for event in source:
             yield encode(event)

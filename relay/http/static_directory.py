@@ -30,22 +30,23 @@ def routes(directory: str) -> list[Route]:
     """Return a catch-all route for the directory, and a route for ``/`` if it has an index page."""
 
     async def serve(request: Request) -> Response:
-        return _answer(Path(directory), request)
+        return _serve_file(Path(directory), request)
 
     paths = ("/*", "/") if Path(directory, INDEX).is_file() else ("/*",)
     return [Route("GET", path, serve) for path in paths]
 
 
-def _answer(directory: Path, request: Request) -> Response:
-    segments = [each for each in request.rest.split("/") if each]
+def _serve_file(directory: Path, request: Request) -> Response:
+    segments = [segment for segment in request.rest.split("/") if segment]
     try:
         root = directory.resolve(strict=True)
         file = root.joinpath(*segments)
-        if any(each.startswith(".") for each in segments):
+        if any(segment.startswith(".") for segment in segments):
             raise FileNotFoundError
         if (file / INDEX).is_file():
             if not request.path.endswith("/"):
-                location = f"./{quote(segments[-1])}/{'?' if request.query else ''}{request.query}".encode("latin-1")
+                query = f"?{request.query}" if request.query else ""
+                location = f"./{quote(segments[-1])}/{query}".encode("latin-1")
                 return Response(b"", HTTPStatus.PERMANENT_REDIRECT, [(b"Location", location)])
             file /= INDEX
         if not file.resolve(strict=True).is_relative_to(root) or not file.is_file():
@@ -54,16 +55,21 @@ def _answer(directory: Path, request: Request) -> Response:
         status = file.stat()
     except (OSError, ValueError, RuntimeError):  # Also a NUL in the name, or a symlink loop.
         raise HttpError(HTTPStatus.NOT_FOUND, "there is no page at this path") from None
-    tag = b'"%x-%x"' % (status.st_mtime_ns, status.st_size)
-    headers: Headers = [(b"ETag", tag), (b"Cache-Control", b"no-cache"), (b"X-Content-Type-Options", b"nosniff")]
-    if etag_matches(request, tag):
+
+    etag = b'"%x-%x"' % (status.st_mtime_ns, status.st_size)
+    headers: Headers = [(b"ETag", etag), (b"Cache-Control", b"no-cache"), (b"X-Content-Type-Options", b"nosniff")]
+    if etag_matches(request, etag):
         return Response(status=HTTPStatus.NOT_MODIFIED, headers=headers)
-    kind = TYPES.get(file.suffix) or mimetypes.types_map.get(file.suffix.lower(), "application/octet-stream")
-    kind += "; charset=utf-8" if kind.startswith("text/") else ""
-    return Response(_content(file), headers=[(b"Content-Type", kind.encode()), *headers], length=status.st_size)
+
+    content_type = TYPES.get(file.suffix) or mimetypes.types_map.get(file.suffix.lower(), "application/octet-stream")
+    if content_type.startswith("text/"):
+        content_type += "; charset=utf-8"
+    return Response(
+        _read_file(file), headers=[(b"Content-Type", content_type.encode()), *headers], length=status.st_size
+    )
 
 
-async def _content(file: Path) -> AsyncGenerator[bytes, None]:
+async def _read_file(file: Path) -> AsyncGenerator[bytes, None]:
     with file.open("rb") as opened:
         while piece := opened.read(PIECE_BYTES_MAX):
             yield piece

@@ -13,22 +13,22 @@ def etag_matches(request: Request, tag: bytes) -> bool:
 
     The comparison is weak: a ``W/`` prefix is ignored.
     """
-    known = request.all(b"if-none-match")
-    if not known:
+    header = request.all(b"if-none-match")
+    if not header:
         return False
-    opaque = tag.removeprefix(b"W/")
-    return known == b"*" or opaque in [each.strip(b" \t").removeprefix(b"W/") for each in known.split(b",")]
+    cached_tags = [entry.strip(b" \t").removeprefix(b"W/") for entry in header.split(b",")]
+    return header == b"*" or tag.removeprefix(b"W/") in cached_tags
 
 
 def file(content: bytes, content_type: str, headers: Headers) -> Handler:
     """Return a handler that serves ``content``. Browsers must revalidate it on every use."""
     tag = b'"%b"' % sha256(content).hexdigest()[:20].encode()
-    common: Headers = [(b"ETag", tag), (b"Cache-Control", b"no-cache"), *headers]
-    whole: Headers = [(b"Content-Type", content_type.encode()), *common]
+    cache_headers: Headers = [(b"ETag", tag), (b"Cache-Control", b"no-cache"), *headers]
+    all_headers: Headers = [(b"Content-Type", content_type.encode()), *cache_headers]
 
     async def serve(request: Request) -> Response:
         if etag_matches(request, tag):
-            return Response(status=HTTPStatus.NOT_MODIFIED, headers=common)
-        return Response(content, headers=whole)
+            return Response(status=HTTPStatus.NOT_MODIFIED, headers=cache_headers)
+        return Response(content, headers=all_headers)
 
     return serve

@@ -51,8 +51,8 @@ class GrpcCall(TimerEntry):
     """The transport of one gRPC call. Its timer enforces the client's deadline and the receiver's read timeout."""
 
     __slots__ = (
+        "_buffered_input",
         "_connection",
-        "_held",
         "_paused",
         "_producer",
         "_producer_paused",
@@ -100,7 +100,7 @@ class GrpcCall(TimerEntry):
         self.timeout_s: float | None = None
         """The client's deadline, from ``grpc-timeout``."""
         self._started_at = connection.wheel.clock.seconds()
-        self._held: list[bytes] = []
+        self._buffered_input: list[bytes] = []
         self._paused = False
         self._producer: Any = None
         self._producer_paused = False
@@ -150,8 +150,8 @@ class GrpcCall(TimerEntry):
         If ``seconds`` is None, only the client's deadline applies.
         """
         elapsed_s = self._connection.wheel.clock.seconds() - self._started_at
-        left_s = None if self.timeout_s is None else max(0.0, self.timeout_s - elapsed_s)
-        limits = [each for each in (seconds, left_s) if each is not None]
+        remaining_s = None if self.timeout_s is None else max(0.0, self.timeout_s - elapsed_s)
+        limits = [limit for limit in (seconds, remaining_s) if limit is not None]
         if limits:
             self._connection.wheel.add(self, min(limits))
         else:
@@ -168,13 +168,14 @@ class GrpcCall(TimerEntry):
     def resumeProducing(self) -> None:
         """Deliver the buffered data, and resume normal delivery."""
         self._paused = False
-        held, self._held = self._held, []
-        for number, data in enumerate(held):
+        buffered = self._buffered_input
+        self._buffered_input = []
+        for index, data in enumerate(buffered):
             if self._paused:
-                self._held = held[number:] + self._held
+                self._buffered_input = buffered[index:] + self._buffered_input
                 return
             self._deliver(data)
-        if self.ended and held and self.receiver is not None:
+        if self.ended and buffered and self.receiver is not None:
             self.receiver.readConnectionLost()
 
     # --- for the connection ---------------------------------------------------------------------------------------
@@ -183,20 +184,20 @@ class GrpcCall(TimerEntry):
         """Handle request data that used ``size`` bytes of the flow-control window."""
         self.unread += size
         if self._paused:
-            self._held.append(data)
+            self._buffered_input.append(data)
         else:
             self._deliver(data)
 
     def _deliver(self, data: bytes) -> None:
         if self.receiver is not None:
             self.receiver.dataReceived(data)
-        if not self._paused and not self._held:
+        if not self._paused and not self._buffered_input:
             self._connection.read(self)
 
     def complete(self) -> None:
         """Handle the end of the request."""
         self.ended = True
-        if not self._held and self.receiver is not None:
+        if not self._buffered_input and self.receiver is not None:
             self.receiver.readConnectionLost()
 
     def update_producer(self) -> None:
@@ -217,9 +218,10 @@ class GrpcCall(TimerEntry):
         self.closed = True
         self.cancel()
         self.waiting.clear()
-        self._held = []
+        self._buffered_input = []
         self._producer = None
-        receiver, self.receiver = self.receiver, None
+        receiver = self.receiver
+        self.receiver = None
         if receiver is not None:
             receiver.connectionLost(Failure(ConnectionDone() if clean else ConnectionLost()))
 

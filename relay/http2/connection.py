@@ -69,18 +69,18 @@ class Http2Connection(TimerEntry):
 
     __slots__ = (
         "_bodies",
-        "_busy",
         "_calls",
         "_client",
         "_closing",
         "_flow",
-        "_freed",
+        "_frame_size_guard",
         "_h2",
+        "_has_freed_body_bytes",
+        "_head_cache",
         "_idle_checks",
-        "_known",
-        "_leaving",
-        "_lengths",
-        "_lost",
+        "_is_draining",
+        "_is_receiving",
+        "_on_lost",
         "_options",
         "_receiver_factory",
         "_transport",
@@ -100,18 +100,18 @@ class Http2Connection(TimerEntry):
         self._receiver_factory = receiver_factory
         self._client = client
         self._options = options
-        self._lost = lost
+        self._on_lost = lost
         self.wheel = wheel
         self._transport: Any = None
         self._calls: dict[int, GrpcCall] = {}
         self._unread = 0
         self._bodies: dict[GrpcCall, int] = {}
         """For each incomplete request, oldest first, the number of bytes it may send beyond its initial window."""
-        self._freed = False
-        self._busy = self._closing = self._leaving = False
+        self._has_freed_body_bytes = False
+        self._is_receiving = self._closing = self._is_draining = False
         self._idle_checks = 0
-        self._known: HeadCache | None = None
-        self._lengths = FrameSizeGuard()
+        self._head_cache: HeadCache | None = None
+        self._frame_size_guard = FrameSizeGuard()
         self._h2 = machine(options)
         self._flow = SendScheduler(self._h2, self._response_complete, self._flush)
 
@@ -128,7 +128,7 @@ class Http2Connection(TimerEntry):
         size = call.unread
         if size <= WINDOW_BYTES // 2 or call.ended or call.closed or self._closing:
             return
-        if call.long_lived or _has_room(self._bodies, call, size):
+        if call.long_lived or _reserve_body_bytes(self._bodies, call, size):
             call.unread = 0
             self._h2.increment_flow_control_window(size, call.number)
             self._flush()
@@ -137,18 +137,19 @@ class Http2Connection(TimerEntry):
         """End ``call`` at once."""
         if not self._closing:
             self._reset_stream(call.number, code)
-        self._forget(call)
+        self._remove_call(call)
         call.lost()
         self._flush()
 
     def close_gracefully(self) -> None:
         """Stop accepting calls, and close the connection after the last one ends."""
-        if self._closing or self._leaving:
+        if self._closing or self._is_draining:
             return
         if not self._calls:
             self._close()
             return
-        self._leaving = True
+
+        self._is_draining = True
         self._flush()
         # Bypass h2, which would refuse to send anything after a GOAWAY.
         assert self._transport is not None
@@ -169,24 +170,26 @@ class Http2Connection(TimerEntry):
         """Finish a call whose response is complete. If the client is still sending, tell it to stop."""
         if not call.ended:
             self._reset_stream(call.number, ErrorCodes.NO_ERROR)
-        self._forget(call)
+        self._remove_call(call)
         call.lost(clean=True)
 
-    def _forget(self, call: GrpcCall) -> None:
+    def _remove_call(self, call: GrpcCall) -> None:
         self._calls.pop(call.number, None)
         self._flow.waiting.pop(call, None)
-        self._freed |= self._bodies.pop(call, None) is not None
-        if self._leaving and not self._calls:
+        if self._bodies.pop(call, None) is not None:
+            self._has_freed_body_bytes = True
+        if self._is_draining and not self._calls:
             self.wheel.after(0.0, self._close)  # After the call's trailers have been written.
 
     def _flush(self) -> None:
         """Write h2's pending output. While input is being processed, this is deferred until the end."""
-        if self._busy or self._transport is None:
+        if self._is_receiving or self._transport is None:
             return
-        if self._freed and not self._closing:
-            self._freed = False
+        if self._has_freed_body_bytes and not self._closing:
+            self._has_freed_body_bytes = False
             for call in list(self._bodies):
                 self.read(call)
+
         data = self._h2.data_to_send()
         if data:
             self._transport.write(data)
@@ -196,7 +199,7 @@ class Http2Connection(TimerEntry):
         if self._transport is None or self._closing:
             return
         self._closing = True
-        self._busy = False
+        self._is_receiving = False
         with suppress(ProtocolError):  # h2 may have sent GOAWAY already.
             self._h2.close_connection(code, reason.encode() or None)
         self._flush()
@@ -205,57 +208,67 @@ class Http2Connection(TimerEntry):
 
     # --- incoming events ------------------------------------------------------------------------------------------
 
-    def _handle_events(self, found: list[events.Event]) -> None:
+    def _handle_events(self, batch: list[events.Event]) -> None:
         """Handle a batch of h2 events, starting with the stream resets.
 
         h2 processes all the frames in a batch before it returns their events. As a result, h2 rejects any output on a
         stream that was reset, even in response to an event that came before the reset. Handling the resets first avoids
         producing such output.
         """
-        ended: set[int] = set()
-        reset: list[GrpcCall] = []
-        goaway = False
-        for event in found:
+        reset_stream_ids: set[int] = set()
+        reset_calls: list[GrpcCall] = []
+        has_goaway = False
+        for event in batch:
             if type(event) is events.StreamReset:
-                ended.add(event.stream_id)
+                reset_stream_ids.add(event.stream_id)
                 self._flow.idle_frames += 1
-                if (call := self._calls.get(event.stream_id)) is not None:
-                    self._forget(call)
+                call = self._calls.get(event.stream_id)
+                if call is not None:
+                    self._remove_call(call)
                     call.closed = True  # The end of one call may make the node write to another.
-                    reset.append(call)
+                    reset_calls.append(call)
             elif type(event) is events.ConnectionTerminated:
-                goaway = True
+                has_goaway = True
                 if event.error_code != ErrorCodes.NO_ERROR:
                     self._close()
-        for call in reset:
+
+        for call in reset_calls:
             call.lost(clean=True)
         if self._closing:
             return
-        for event in found:
+
+        for event in batch:
             handle = self._HANDLERS.get(type(event))
             if handle is None:
                 self._flow.idle_frames += 1
-            elif not ended or getattr(event, "stream_id", 0) not in ended or type(event) is events.DataReceived:
+            elif (
+                not reset_stream_ids
+                or getattr(event, "stream_id", 0) not in reset_stream_ids
+                or type(event) is events.DataReceived
+            ):
                 handle(self, event)
+
         # A GOAWAY without an error only announces that no more calls follow (RFC 9113 section 6.8).
-        if goaway:
-            self._leaving = True
+        if has_goaway:
+            self._is_draining = True
             if not self._calls:
                 self._close()
 
     def _start_call(self, event: events.RequestReceived) -> None:
-        if self._leaving or len(self._calls) >= self._options.calls_max:
+        if self._is_draining or len(self._calls) >= self._options.calls_max:
             self._flow.idle_frames += 1
             self._reset_stream(event.stream_id, ErrorCodes.REFUSED_STREAM)
             return
-        request = _request(event.headers, self._client, self._known)
-        self._known = request.known
+
+        request = _build_request(event.headers, self._client, self._head_cache)
+        self._head_cache = request.known
         call = GrpcCall(self, event.stream_id, request)
         self._calls[call.number] = call
         if not (request.get(b"content-type") or b"").startswith(GRPC) or request.method != "POST":
             call.receiver = _NotGrpc(self, self._h2, call)
             call.within(BODY_S)
             return
+
         try:
             timeout = request.get(TIMEOUT)
             if timeout is not None:
@@ -267,25 +280,29 @@ class Http2Connection(TimerEntry):
         call.receiver = receiver
         receiver.makeConnection(call)
 
-    def _data(self, event: events.DataReceived) -> None:
+    def _handle_data(self, event: events.DataReceived) -> None:
         size = event.flow_controlled_length
         self._unread += size
         if self._unread > WINDOW_BYTES // 2:
             self._h2.increment_flow_control_window(self._unread)
             self._unread = 0
+
         if not event.data and event.stream_ended is None:
             self._flow.idle_frames += 1
         call = self._calls.get(event.stream_id)
         if call is not None:
             call.received(event.data, size)
 
-    def _opened(self, event: events.WindowUpdated | events.RemoteSettingsChanged) -> None:
+    def _handle_window_update(self, event: events.WindowUpdated | events.RemoteSettingsChanged) -> None:
         """Resume sending after the window of one call, or of the connection, has grown."""
         self._flow.idle_frames += 1
-        number = getattr(event, "stream_id", 0)
-        if not number:
+        stream_id = getattr(event, "stream_id", 0)
+        if not stream_id:
             self._flow.send_waiting()
-        elif (call := self._calls.get(number)) is not None and call in self._flow.waiting:
+            return
+
+        call = self._calls.get(stream_id)
+        if call is not None and call in self._flow.waiting:
             self._flow.send(call)
 
     def _report_alive(self, event: events.PingAckReceived) -> None:
@@ -295,16 +312,17 @@ class Http2Connection(TimerEntry):
             if call.long_lived:
                 call.receiver.note_activity()
 
-    def _complete(self, event: events.StreamEnded) -> None:
-        if (call := self._calls.get(event.stream_id)) is not None:
+    def _handle_request_end(self, event: events.StreamEnded) -> None:
+        call = self._calls.get(event.stream_id)
+        if call is not None:
             call.complete()
 
     _HANDLERS: Final[dict[type, Callable[[Any, Any], None]]] = {
         events.RequestReceived: _start_call,
-        events.DataReceived: _data,
-        events.StreamEnded: _complete,
-        events.WindowUpdated: _opened,
-        events.RemoteSettingsChanged: _opened,
+        events.DataReceived: _handle_data,
+        events.StreamEnded: _handle_request_end,
+        events.WindowUpdated: _handle_window_update,
+        events.RemoteSettingsChanged: _handle_window_update,
         events.PingAckReceived: _report_alive,
     }
 
@@ -327,13 +345,13 @@ class Http2Connection(TimerEntry):
         """Process incoming frames, and then send all resulting output in one write."""
         if self._closing:
             return
-        self._busy = True
+
+        self._is_receiving = True
         try:
-            self._lengths.check(data)
-            for at in range(0, len(data), PIECE_BYTES):
-                self._handle_events(
-                    self._h2.receive_data(data[at : at + PIECE_BYTES] if len(data) > PIECE_BYTES else data)
-                )
+            self._frame_size_guard.check(data)
+            for offset in range(0, len(data), PIECE_BYTES):
+                piece = data[offset : offset + PIECE_BYTES] if len(data) > PIECE_BYTES else data
+                self._handle_events(self._h2.receive_data(piece))
                 if self._flow.idle_frames > self._options.idle_frames_max:
                     self._close(ErrorCodes.ENHANCE_YOUR_CALM, "too many frames without a request or data")
                     return
@@ -347,7 +365,7 @@ class Http2Connection(TimerEntry):
             if self._transport is not None:
                 self._transport.abortConnection()
         finally:
-            self._busy = False
+            self._is_receiving = False
         self._flush()
 
     def connectionLost(self, reason: Failure) -> None:
@@ -355,13 +373,16 @@ class Http2Connection(TimerEntry):
         self._closing = True
         self._transport = self._flow.transport = None
         self.cancel()
-        calls, self._calls = self._calls, {}
+        calls = self._calls
+        self._calls = {}
         self._flow.waiting.clear()
         self._bodies.clear()
+
         clean = reason.check(ConnectionDone) is not None
         for call in calls.values():
             call.lost(clean)
-        lost, self._lost = self._lost, _noop
+        lost = self._on_lost
+        self._on_lost = _noop
         lost()
 
     # --- TimerEntry -----------------------------------------------------------------------------------------------
@@ -371,8 +392,9 @@ class Http2Connection(TimerEntry):
         if self._closing:
             self._transport.abortConnection()  # The client is not reading our GOAWAY.
             return
+
         self._flow.idle_frames = 0
-        self._known = None  # The trusted proxies may have changed.
+        self._head_cache = None  # The trusted proxies may have changed.
         idle_checks_max = max(1, round(self._options.idle_s / CHECK_INTERVAL_S))
         if self._flow.blocked or not self._calls:
             self._idle_checks += 1
@@ -385,11 +407,13 @@ class Http2Connection(TimerEntry):
                 return
         else:
             self._idle_checks = 0
+
         for call in list(self._flow.waiting):
             if call.moved or call.long_lived:
                 call.moved = False
             else:
                 self.reset(call, ErrorCodes.CANCEL)
+
         if self._calls:  # Otherwise the loss of a receive-only client would go unnoticed.
             self._h2.ping(PING)
             self._flush()
@@ -410,21 +434,23 @@ class _NotGrpc(Protocol):
         self._engine.send_headers(call.number, [(b":status", b"415"), (b"content-type", b"text/plain; charset=utf-8")])
         if call.request.method != "HEAD":
             call.waiting += b"HTTP/2 is for gRPC here; for pages and the HTTP API use HTTP/1.1\n"
-        call.receiver, call.headers_sent, call.ending = None, True, []
+        call.receiver = None
+        call.headers_sent = True
+        call.ending = []
         self._connection.pump(call)
 
 
-def _request(headers: Headers, client: HttpPeer, known: HeadCache | None) -> Request:
+def _build_request(headers: Headers, client: HttpPeer, cache: HeadCache | None) -> Request:
     """Build a ``Request``, with ``:authority`` as its Host header.
 
-    ``known`` caches values derived from the previous request's headers. It is reused if the headers are the same,
+    ``cache`` holds values derived from the previous request's headers. It is reused if the headers are the same,
     apart from the timeout.
     """
     method = path = authority = b""
-    found: Headers = []
+    regular_headers: Headers = []
     for name, value in headers:
         if name[:1] != b":":
-            found.append((name, value))
+            regular_headers.append((name, value))
         elif name == b":path":
             path = value
         elif name == b":method":
@@ -432,27 +458,40 @@ def _request(headers: Headers, client: HttpPeer, known: HeadCache | None) -> Req
         elif name == b":authority":
             authority = value
     if authority:
-        found = [(b"host", authority), *(each for each in found if each[0] != b"host")]
-    text = path.decode("latin-1")
+        regular_headers = [(b"host", authority), *(header for header in regular_headers if header[0] != b"host")]
+    target = path.decode("latin-1")
+
     # The timeout differs in every request and does not identify the client, so it is not part of the cache key.
-    cacheable = [each for each in found if each[0] != TIMEOUT]
-    if known is None or known.headers != cacheable:
-        known = HeadCache(cacheable, None)
-    return Request(ParsedHead(method.decode("latin-1"), text, text, "", found, 0, False, True, False), client, known)
+    cacheable = [header for header in regular_headers if header[0] != TIMEOUT]
+    if cache is None or cache.headers != cacheable:
+        cache = HeadCache(cacheable, None)
+
+    head = ParsedHead(
+        method.decode("latin-1"),
+        target,
+        target,
+        query="",
+        headers=regular_headers,
+        length=0,
+        old=False,
+        keep_alive=True,
+        expects=False,
+    )
+    return Request(head, client, cache)
 
 
 def _noop() -> None:
     """Do nothing. Replaces the callback once it has been called."""
 
 
-def _has_room(bodies: dict[GrpcCall, int], call: GrpcCall, size: int) -> bool:
+def _reserve_body_bytes(bodies: dict[GrpcCall, int], call: GrpcCall, size: int) -> bool:
     """Reserve ``size`` more bytes for a request, and return False if that would exceed the limit.
 
     The oldest request is exempt from the limit. Otherwise, incomplete requests could use up the whole limit, and none
     of them could ever finish.
     """
-    before = bodies.setdefault(call, 0)
+    reserved = bodies.setdefault(call, 0)
     if next(iter(bodies)) is not call and sum(bodies.values()) + size > BODIES_BYTES_MAX:
         return False
-    bodies[call] = before + size
+    bodies[call] = reserved + size
     return True

@@ -15,7 +15,7 @@ from zope.interface import implementer
 
 from relay.http2.call import HEAD, GrpcCall
 
-USEFUL: Final = 10
+OVERHEAD_FRAMES_PER_USEFUL_FRAME: Final = 10
 """How many overhead frames, such as pings and window updates, a client may send for each useful frame.
 
 A useful frame is one with which the server sends response data or completes a response.
@@ -35,12 +35,12 @@ class SendScheduler:
             whenever response data is sent or a response completes.
     """
 
-    __slots__ = ("_engine", "_flush", "_response_complete", "blocked", "idle_frames", "transport", "waiting")
+    __slots__ = ("_flush", "_h2", "_response_complete", "blocked", "idle_frames", "transport", "waiting")
 
     def __init__(
         self, engine: H2Connection, on_complete: Callable[[GrpcCall], None], flush: Callable[[], None]
     ) -> None:
-        self._engine = engine
+        self._h2 = engine
         self._response_complete = on_complete
         self._flush = flush
         self.transport: Any = None
@@ -50,45 +50,51 @@ class SendScheduler:
 
     def send(self, call: GrpcCall) -> None:
         """Send as much of the call's output as flow control allows. Once all of it is sent, send the trailers."""
-        engine, number, waiting, ending = self._engine, call.number, call.waiting, call.ending
+        h2 = self._h2
+        stream_id = call.number
+        output = call.waiting
+        trailers = call.ending
         if self.blocked:
             self.waiting[call] = None
             call.update_producer()
             return
-        if not call.headers_sent and (waiting or ending is not None):
+
+        if not call.headers_sent and (output or trailers is not None):
             call.headers_sent = True
-            if not waiting and ending is not None:
-                engine.send_headers(number, HEAD + ending, end_stream=True)
-                self._ended(call)
+            if not output and trailers is not None:
+                h2.send_headers(stream_id, HEAD + trailers, end_stream=True)
+                self._complete_call(call)
                 return
-            engine.send_headers(number, HEAD)
-        while waiting:
-            size = min(len(waiting), engine.local_flow_control_window(number), engine.max_outbound_frame_size)
+            h2.send_headers(stream_id, HEAD)
+
+        while output:
+            size = min(len(output), h2.local_flow_control_window(stream_id), h2.max_outbound_frame_size)
             if size <= 0:
                 self.waiting[call] = None
                 call.update_producer()
                 return
-            engine.send_data(number, bytes(waiting[:size]))
-            del waiting[:size]
+            h2.send_data(stream_id, bytes(output[:size]))
+            del output[:size]
             call.moved = True
             self.note_progress()
-        if ending is not None:
-            if ending:
-                engine.send_headers(number, ending, end_stream=True)
+
+        if trailers is not None:
+            if trailers:
+                h2.send_headers(stream_id, trailers, end_stream=True)
             else:
-                engine.end_stream(number)
-            self._ended(call)
+                h2.end_stream(stream_id)
+            self._complete_call(call)
         else:
             self.waiting.pop(call, None)
             call.update_producer()
 
-    def _ended(self, call: GrpcCall) -> None:
+    def _complete_call(self, call: GrpcCall) -> None:
         self.note_progress()
         self._response_complete(call)
 
     def note_progress(self) -> None:
         """Reduce the count of overhead frames (``idle_frames``), after sending data or completing a response."""
-        self.idle_frames = max(0, self.idle_frames - USEFUL)
+        self.idle_frames = max(0, self.idle_frames - OVERHEAD_FRAMES_PER_USEFUL_FRAME)
 
     def send_waiting(self) -> None:
         """Retry all calls that are waiting to send."""

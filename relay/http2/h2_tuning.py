@@ -44,26 +44,28 @@ class FrameSizeGuard:
     Without this check, h2 would first buffer the whole frame, which can be up to 16 MiB.
     """
 
-    __slots__ = ("_left", "_rest")
+    __slots__ = ("_bytes_to_next_frame", "_partial_length")
 
     def __init__(self) -> None:
-        self._left = len(PREFACE)
+        self._bytes_to_next_frame = len(PREFACE)
         """The number of bytes until the next frame header."""
-        self._rest = b""
+        self._partial_length = b""
 
     def check(self, data: bytes) -> None:
         """Scan received bytes. Raises ``FrameTooLargeError`` for an oversized frame."""
-        if self._rest:
-            data, self._rest = self._rest + data, b""
-        at, end = self._left, len(data)
-        while at <= end - LENGTH_BYTES:
-            size = int.from_bytes(data[at : at + LENGTH_BYTES])
+        if self._partial_length:
+            data = self._partial_length + data
+            self._partial_length = b""
+        offset = self._bytes_to_next_frame
+        end = len(data)
+        while offset <= end - LENGTH_BYTES:
+            size = int.from_bytes(data[offset : offset + LENGTH_BYTES])
             if size > FRAME_BYTES_MAX:
                 raise FrameTooLargeError(f"a frame of {size} bytes; at most {FRAME_BYTES_MAX} are allowed")
-            at += HEADER_BYTES + size
-        if at < end:
-            self._rest = data[at:]
-        self._left = max(0, at - end)
+            offset += HEADER_BYTES + size
+        if offset < end:
+            self._partial_length = data[offset:]
+        self._bytes_to_next_frame = max(0, offset - end)
 
 
 class CachingHeaderDecoder(Decoder):
@@ -79,7 +81,7 @@ class CachingHeaderDecoder(Decoder):
         super().__init__()
         self.max_header_list_size = bytes_max
         self._config = config
-        self._known: dict[bytes, Any] = {}
+        self._cache: dict[bytes, Any] = {}
 
     def decode(self, data: bytes, raw: bool = False) -> Any:
         """Decode a header block.
@@ -88,16 +90,16 @@ class CachingHeaderDecoder(Decoder):
         cache hit this method turns h2's validation off for that block.
         """
         block = bytes(data)
-        found = self._known.get(block)
-        self._config.validate_inbound_headers = self._config.normalize_inbound_headers = found is None
-        if found is not None:
-            return found
-        found = super().decode(block, raw)
+        headers = self._cache.get(block)
+        self._config.validate_inbound_headers = self._config.normalize_inbound_headers = headers is None
+        if headers is not None:
+            return headers
+        headers = super().decode(block, raw)
         if block.translate(None, _INDEXED):
-            self._known.clear()  # The block may have changed the table.
-        elif len(self._known) < HEADS_MAX:
-            self._known[block] = found
-        return found
+            self._cache.clear()  # The block may have changed the table.
+        elif len(self._cache) < HEADS_MAX:
+            self._cache[block] = headers
+        return headers
 
 
 _INDEXED: Final = bytes(range(0x81, 0xFF))

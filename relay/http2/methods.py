@@ -41,12 +41,12 @@ Admit = Callable[[Request], Coroutine[Any, Any, object]]
 class MessageReceiver:
     """Splits a request into gRPC messages of at most ``bytes_max`` bytes, and passes each to ``message``."""
 
-    __slots__ = ("_bytes_max", "_held", "call")
+    __slots__ = ("_buffer", "_bytes_max", "call")
 
     def __init__(self, call: GrpcCall, bytes_max: int) -> None:
         self.call = call
         self._bytes_max = bytes_max
-        self._held = bytearray()
+        self._buffer = bytearray()
 
     def message(self, data: bytes) -> None:
         """Handle one request message."""
@@ -79,9 +79,9 @@ class MessageReceiver:
 
     def dataReceived(self, data: bytes) -> None:
         """Buffer ``data`` and handle the messages that it completes."""
-        self._held += data
+        self._buffer += data
         try:
-            for message in taken(self._held, self._bytes_max):
+            for message in taken(self._buffer, self._bytes_max):
                 self.message(message)
                 if self.call.closed:
                     return
@@ -127,51 +127,54 @@ class UnaryMethod(MessageReceiver):
         super().dataReceived(data)
         self._received += len(data)
         if self._received > ANONYMOUS_BYTES_MAX and self._admit is not None and not self.call.closed:
-            admit, self._admit = self._admit, None
+            admit = self._admit
+            self._admit = None
             self._check_caller(admit)
 
     def _check_caller(self, admit: Admit) -> None:
         try:
-            found = run(admit(self.call.request))
+            result = run(admit(self.call.request))
         except Exception:  # noqa: BLE001 - fail() reports it to the client and logs bugs
             self.fail(Failure())
             return
-        if isinstance(found, Deferred):
-            self._work = found
+        if isinstance(result, Deferred):
+            self._work = result
             self.call.pauseProducing()
-            found.addCallbacks(lambda _: self.call.resumeProducing(), self.fail)
+            result.addCallbacks(lambda _: self.call.resumeProducing(), self.fail)
 
     def readConnectionLost(self) -> None:
         """Run the function, now that the request is complete."""
         call = self.call
         call.within(None)
-        if self._message is None or self._held:
+        if self._message is None or self._buffer:
             call.finish(status.INVALID_ARGUMENT, "the request ends before its message does")
             return
+
         try:
-            found = run(self.answer(call.request, self._message))
+            result = run(self.answer(call.request, self._message))
         except Exception:  # noqa: BLE001 - fail() reports it to the client and logs bugs
             self.fail(Failure())
             return
-        if isinstance(found, Deferred):
-            self._work = found
-            found.addCallbacks(self.done, self.fail)
+        if isinstance(result, Deferred):
+            self._work = result
+            result.addCallbacks(self.done, self.fail)
         else:
-            self.done(found)
+            self.done(result)
 
     def answer(self, request: Request, message: bytes) -> Coroutine[Any, Any, Any]:
         """Return the coroutine whose result is passed to ``done``."""
         return self._function(request, message)
 
-    def done(self, found: Any) -> None:
+    def done(self, result: Any) -> None:
         """Send the response and end the call."""
         call = self.call
         if not call.closed:
-            call.last(framed(found))
+            call.last(framed(result))
 
     def connectionLost(self, reason: Failure) -> None:
         """Cancel the function if it is still running."""
-        work, self._work = self._work, None
+        work = self._work
+        self._work = None
         if work is not None:
             work.cancel()
 
@@ -182,11 +185,11 @@ class ServerStreamingMethod(UnaryMethod):
     The responses come from an async generator, which is advanced only as fast as the client reads.
     """
 
-    __slots__ = ("_answers", "_blocked", "_drained")
+    __slots__ = ("_blocked", "_drained", "_generate_responses")
 
     def __init__(self, function: Answers, call: GrpcCall, bytes_max: int, admit: Admit | None = None) -> None:
         super().__init__(_empty_response, call, bytes_max, admit)
-        self._answers = function
+        self._generate_responses = function
         self._blocked = False
         self._drained: Deferred[None] | None = None
 
@@ -194,14 +197,14 @@ class ServerStreamingMethod(UnaryMethod):
         """Send each response, waiting whenever the client is not keeping up."""
         call = self.call
         call.registerProducer(self, True)
-        async with aclosing(self._answers(request, message)) as found:
-            async for each in found:
-                call.write(framed(each))
+        async with aclosing(self._generate_responses(request, message)) as responses:
+            async for response in responses:
+                call.write(framed(response))
                 if self._blocked:
                     self._drained = Deferred()
                     await self._drained
 
-    def done(self, found: Any) -> None:
+    def done(self, result: Any) -> None:
         """End the call after the last response."""
         self.call.finish()
 
@@ -214,7 +217,8 @@ class ServerStreamingMethod(UnaryMethod):
     def resumeProducing(self) -> None:
         """Resume the generator."""
         self._blocked = False
-        drained, self._drained = self._drained, None
+        drained = self._drained
+        self._drained = None
         if drained is not None and not drained.called:
             drained.callback(None)
 

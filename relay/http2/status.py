@@ -62,10 +62,10 @@ class GrpcError(Exception):
 
 def trailers(code: int, message: str = "", more: Trailers | None = None) -> Trailers:
     """Build the trailers that end a call."""
-    found = [(b"grpc-status", b"%d" % code)]
+    fields = [(b"grpc-status", b"%d" % code)]
     if message:
-        found.append((b"grpc-message", escaped(message)))
-    return [*found, *more] if more else found
+        fields.append((b"grpc-message", escaped(message)))
+    return [*fields, *more] if more else fields
 
 
 def escaped(message: str) -> bytes:
@@ -74,6 +74,6 @@ def escaped(message: str) -> bytes:
     if len(data) <= STATUS_MESSAGE_BYTES_MAX:
         return data
     # Do not cut inside an escape sequence.
-    cut = data[:STATUS_MESSAGE_BYTES_MAX]
-    at = cut.rfind(b"%", STATUS_MESSAGE_BYTES_MAX - 2)
-    return cut if at < 0 else cut[:at]
+    truncated = data[:STATUS_MESSAGE_BYTES_MAX]
+    escape_start = truncated.rfind(b"%", STATUS_MESSAGE_BYTES_MAX - 2)
+    return truncated if escape_start < 0 else truncated[:escape_start]

@@ -44,7 +44,7 @@ class Attempt:
         self.connector = connector
         self.reactor = reactor
         self.socket: socket.socket | None = None
-        self._watched = False
+        self._is_watching = False
 
     def prepare(self) -> None:
         """Create and bind the socket.
@@ -79,29 +79,30 @@ class Attempt:
         sock = self.socket
         if sock is None:
             return  # cancelled in the meantime
-        code = sock.connect_ex(address)
+
+        error_number = sock.connect_ex(address)
         loop = self.reactor.turn.loop
-        if code in (0, EISCONN):
+        if error_number in (0, EISCONN):
             self._connected(sock, address)
-        elif code == EINPROGRESS:
-            self._watched = True
-            loop.add_writer(sock.fileno(), self._writable, sock, address)
-        elif code == EAGAIN and sock.family == socket.AF_UNIX:
+        elif error_number == EINPROGRESS:
+            self._is_watching = True
+            loop.add_writer(sock.fileno(), self._on_writable, sock, address)
+        elif error_number == EAGAIN and sock.family == socket.AF_UNIX:
             loop.call_later(_UNIX_RETRY_INTERVAL_S, self.connect, address)
         else:
-            self.failIfNotConnected(getConnectError((code, os.strerror(code))))
+            self.failIfNotConnected(getConnectError((error_number, os.strerror(error_number))))
 
-    def _writable(self, sock: socket.socket, address: Any) -> None:
-        code = sock.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR)
-        if code:
-            self.failIfNotConnected(getConnectError((code, os.strerror(code))))
+    def _on_writable(self, sock: socket.socket, address: Any) -> None:
+        error_number = sock.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR)
+        if error_number:
+            self.failIfNotConnected(getConnectError((error_number, os.strerror(error_number))))
         else:
             self._unwatch(sock)
             self._connected(sock, address)
 
     def _unwatch(self, sock: socket.socket) -> None:
-        if self._watched:
-            self._watched = False
+        if self._is_watching:
+            self._is_watching = False
             self.reactor.turn.loop.remove_writer(sock.fileno())
 
     def _connected(self, sock: socket.socket, address: Any) -> None:
@@ -110,6 +111,7 @@ class Attempt:
         hand_over(stream, sock)
         self.connector = self.socket = None
         connector.transport = stream
+
         protocol = connector.buildProtocol(stream.getPeer())
         stream.open(protocol if protocol is not None else Protocol())
         if protocol is None:
@@ -119,10 +121,13 @@ class Attempt:
 
     def failIfNotConnected(self, reason: BaseException | Failure) -> None:
         """Fail with ``reason``, unless the attempt has already succeeded or failed."""
-        connector, self.connector = self.connector, None
+        connector = self.connector
+        self.connector = None
         if connector is None:
             return
-        sock, self.socket = self.socket, None
+
+        sock = self.socket
+        self.socket = None
         if sock is not None:
             self._unwatch(sock)
             sock.close()
@@ -166,7 +171,7 @@ class TcpAttempt(Attempt):
             address = _numeric_ipv6(self._host, self._port)
             host = socket.getnameinfo(address, socket.NI_NUMERICHOST | socket.NI_NUMERICSERV)[0]
             return (host, *address[1:])
-        return self.reactor.resolve(self._host).addCallback(lambda found: (found, self._port))
+        return self.reactor.resolve(self._host).addCallback(lambda host: (host, self._port))
 
     def make_stream(self, sock: socket.socket, address: Any) -> TcpClient:
         """Return a stream for the socket, which is connected to ``address``."""
@@ -227,13 +232,14 @@ def bind(sock: socket.socket, binding: Bind) -> None:
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
     if binding._reusePort:
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, 1)
-    host, port = binding._address, binding._port
+    host = binding._address
+    port = binding._port
     sock.bind(_numeric_ipv6(host, port) if isIPv6Address(host) else (host, port))
 
 
 def _numeric_ipv6(host: str, port: int) -> tuple[str, int, int, int]:
     # Only getaddrinfo can convert a zone name (RFC 4007 section 11) to a number. It would also wrap an out-of-range
     # port silently, so it is given a dummy port.
-    numeric = socket.AI_NUMERICHOST | socket.AI_NUMERICSERV
-    found = socket.getaddrinfo(host, 1, socket.AF_INET6, socket.SOCK_STREAM, 0, numeric)[0][4]
-    return (str(found[0]), port, int(found[2]), int(found[3]))  # type: ignore[misc]  # four parts for AF_INET6
+    flags = socket.AI_NUMERICHOST | socket.AI_NUMERICSERV
+    address = socket.getaddrinfo(host, 1, socket.AF_INET6, socket.SOCK_STREAM, 0, flags)[0][4]
+    return (str(address[0]), port, int(address[2]), int(address[3]))  # type: ignore[misc]  # four parts for AF_INET6

@@ -25,7 +25,7 @@ class NativeDatagrams:
 
     _receiver: Receiver | None = None
     _closing = False
-    _caught: tuple[tuple[bytes, Any], ...] = ()
+    _buffered_datagrams: tuple[tuple[bytes, Any], ...] = ()
 
     # Attributes of Twisted's untyped base classes:
     reactor: Any
@@ -47,13 +47,15 @@ class NativeDatagrams:
             self.reactor.opened(self)
             self._receiver = Receiver(self.reactor.turn, self)
             self._receiver.start(self.socket.dup())
-            caught, self._caught = self._caught, ()
-            for data, address in caught:
+            buffered = self._buffered_datagrams
+            self._buffered_datagrams = ()
+            for data, address in buffered:
                 self.reactor.turn.loop.call_soon(self.received, data, address)
 
     def stopReading(self) -> None:
         """Stop receiving, so that datagrams queue in the kernel."""
-        receiver, self._receiver = self._receiver, None
+        receiver = self._receiver
+        self._receiver = None
         if receiver is not None:
             receiver.stop()
 
@@ -62,6 +64,7 @@ class NativeDatagrams:
         # still be in use when the Deferred of stopListening fires.
         if not self.connected or self._closing:
             return
+
         self._closing = True
         receiver = self._receiver
         self.stopReading()
@@ -87,8 +90,9 @@ class NativeDatagrams:
         """
         if self._receiver is None:
             if self.connected and not self._closing:
-                self._caught += ((data, address),)
+                self._buffered_datagrams += ((data, address),)
             return
+
         turn: LoopIteration = self.reactor.turn
         turn.speaker = self  # type: ignore[assignment]  # Twisted's port, which follows in the MRO, has logPrefix
         try:
@@ -115,14 +119,14 @@ class Receiver(asyncio.DatagramProtocol):
 
     def start(self, sock: socket.socket) -> None:
         """Transfer ownership of ``sock`` to uvloop."""
-        steps = self._turn.loop.create_datagram_endpoint(lambda: self, sock=sock)
+        coroutine = self._turn.loop.create_datagram_endpoint(lambda: self, sock=sock)
 
-        def last(waiter: asyncio.Future[None]) -> None:
+        def finish_coroutine(waiter: asyncio.Future[None]) -> None:
             with suppress(StopIteration):
-                steps.send(None)
+                coroutine.send(None)
 
         # The coroutine waits only for its own connection_made, so it can be driven without a task.
-        steps.send(None).add_done_callback(last)
+        coroutine.send(None).add_done_callback(finish_coroutine)
 
     def stop(self) -> None:
         """Stop receiving. The descriptor is closed in the next reactor iteration."""

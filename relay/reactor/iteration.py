@@ -115,6 +115,7 @@ class LoopIteration:
                     function()
                 except Exception:  # noqa: BLE001 - logged; one callback must not cost the others their turn
                     _log.failure("callback at the end of the turn failed")
+
         dirty = iter(self.dirty)
         self.dirty = []
         self.scheduled = False
@@ -124,6 +125,7 @@ class LoopIteration:
                 stream.flush()
             except Exception:  # noqa: BLE001 - logged; the other streams must still be sent
                 _log.failure("sending at the end of the turn failed")
+
         if self._calls and not self.scheduled:
             self.schedule()
 

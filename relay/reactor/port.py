@@ -52,7 +52,7 @@ class NativePort:
     _stream_type: type[Stream]
     _server: asyncio.Server | None = None
     _accepted_at = 0.0  # seconds of time.monotonic
-    _check: asyncio.TimerHandle | None = None
+    _check_timer: asyncio.TimerHandle | None = None
 
     # Attributes of Twisted's untyped base classes:
     reactor: Any
@@ -71,23 +71,26 @@ class NativePort:
         """Start accepting connections in the next reactor iteration."""
         if self._server is not None or not self.connected:
             return
+
         turn: LoopIteration = self.reactor.turn
         self.reactor.opened(self)
         sock = self.socket.dup()
         backlog = self.backlog if self.backlog is not None else backlog_of(sock)
-        steps = turn.loop.create_server(self._build_stream, sock=sock, backlog=backlog)
+        coroutine = turn.loop.create_server(self._build_stream, sock=sock, backlog=backlog)
         try:
-            steps.send(None)  # does not wait for anything when it is given a socket
+            coroutine.send(None)  # does not wait for anything when it is given a socket
         except StopIteration as done:
             self._server = done.value
-        self._check = turn.loop.call_later(_CHECK_INTERVAL_S, self._check_server)
+
+        self._check_timer = turn.loop.call_later(_CHECK_INTERVAL_S, self._check_server)
 
     def stopReading(self) -> None:
         """Stop accepting. The port's own socket stays open, so new clients wait in the kernel's backlog."""
-        if self._check is not None:
-            self._check.cancel()
-            self._check = None
-        server, self._server = self._server, None
+        if self._check_timer is not None:
+            self._check_timer.cancel()
+            self._check_timer = None
+        server = self._server
+        self._server = None
         if server is not None:
             server.close()
 
@@ -100,7 +103,8 @@ class NativePort:
     def _build_stream(self) -> Stream:
         # uvloop has accepted a connection and asks for its protocol.
         now = time.monotonic()
-        elapsed_s, self._accepted_at = now - self._accepted_at, now
+        elapsed_s = now - self._accepted_at
+        self._accepted_at = now
         turn: LoopIteration = self.reactor.turn
         if elapsed_s > _LONG_TURN_S:
             turn.loop.call_soon(self._accept_more, min(int(elapsed_s * _ACCEPTS_PER_S), _ACCEPTS_PER_TURN_MAX))
@@ -114,6 +118,7 @@ class NativePort:
                 sock, _ = self.socket.accept()
             except OSError:
                 return  # none is pending; libuv will hit any other error on its next accept
+
             sock.setblocking(False)
             stream = self._stream_type(self.reactor.turn, PendingTransport(sock), self)
             protocol = self.accepted(stream)
@@ -130,12 +135,14 @@ class NativePort:
         """
         if not self.connected:
             return None  # stopped meanwhile
+
         stream.sessionno = self.sessionno
         self.sessionno += 1
         try:
             peer = cast(ITransport, stream).getPeer()
         except (OSError, TypeError):
             return None  # the peer has left already: its socket has no name, or uvloop has None for it
+
         try:
             protocol: Protocol | None = self.factory.buildProtocol(peer)
         except BaseException:  # noqa: BLE001 - logged; an error of the factory refuses the connection
@@ -145,7 +152,7 @@ class NativePort:
 
     def _check_server(self) -> None:
         server = self._server
-        self._check = None
+        self._check_timer = None
         if server is None:
             return
         if any(sock is None or sock.fileno() < 0 for sock in server.sockets):
@@ -153,7 +160,7 @@ class NativePort:
             self.stopReading()
             self.startReading()
         else:
-            self._check = self.reactor.turn.loop.call_later(_CHECK_INTERVAL_S, self._check_server)
+            self._check_timer = self.reactor.turn.loop.call_later(_CHECK_INTERVAL_S, self._check_server)
 
 
 class TcpPort(NativePort, tcp.Port):
@@ -178,7 +185,8 @@ class AdoptedUnixPort(UnixPort):
         """Start accepting connections."""
         log.msg(f"{self._getLogPrefix(self.factory)} starting on {os.fsdecode(self._bindPath)!r}")
         self.factory.doStart()
-        self.socket, self._preexistingSocket = self._preexistingSocket, None
+        self.socket = self._preexistingSocket
+        self._preexistingSocket = None
         self.backlog = socket.SOMAXCONN
         self.connected = True
         self.fileno = self.socket.fileno  # type: ignore[method-assign]  # as Twisted's ports do

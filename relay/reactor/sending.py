@@ -14,15 +14,17 @@ from typing import Any, Final
 VERSION: Final = 1
 
 
-def _compiled() -> Any:
+def _load_extension() -> Any:
     # Duplicates ``relay.wire.speedups.compiled``, because the reactor must not import the rest of relay.
     try:
         module = importlib.import_module("relay.reactor._sending")
     except ImportError:
         return None
-    return module if module.VERSION == VERSION and not os.environ.get("RELAY_PURE") else None
+    if module.VERSION != VERSION or os.environ.get("RELAY_PURE"):
+        return None
+    return module
 
 
-_module: Final = _compiled()
-prepare: Callable[[type, list[bytes]], None] | None = _module and _module.prepare
+_module: Final = _load_extension()
+prepare: Callable[[type, list[bytes]], None] | None = None if _module is None else _module.prepare
 next_unsent: Callable[..., Any] = next if _module is None else _module.next_unsent

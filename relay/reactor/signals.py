@@ -18,17 +18,17 @@ class Signals:
     """Installs Twisted's signal handlers, but uses its own handler for SIGCHLD.
 
     Args:
-        others: The Twisted object that installs and uninstalls the handlers for SIGINT, SIGTERM and SIGBREAK.
+        twisted_handlers: The Twisted object that installs and uninstalls the handlers for SIGINT, SIGTERM and SIGBREAK.
     """
 
-    def __init__(self, others: Any, loop: asyncio.AbstractEventLoop) -> None:
-        self._others = others
+    def __init__(self, twisted_handlers: Any, loop: asyncio.AbstractEventLoop) -> None:
+        self._twisted_handlers = twisted_handlers
         self._loop = loop
         self._installed = False
 
     def install(self) -> None:
         """Install all handlers, and reap any processes that have already exited."""
-        self._others.install()
+        self._twisted_handlers.install()
         signal.signal(signal.SIGCHLD, self._child_ended)
         signal.siginterrupt(signal.SIGCHLD, False)
         self._installed = True
@@ -38,7 +38,7 @@ class Signals:
         """Uninstall Twisted's handlers and restore the default for SIGCHLD."""
         if self._installed:
             self._installed = False
-            self._others.uninstall()
+            self._twisted_handlers.uninstall()
             signal.signal(signal.SIGCHLD, signal.SIG_DFL)
 
     def _child_ended(self, signum: int, frame: object) -> None:

@@ -77,8 +77,8 @@ class Stream(CoalescedOutput):
         "__weakref__",
         "_eof",
         "_held",
+        "_is_closing_write",
         "_reason",
-        "_write_ending",
         "disconnected",
         "disconnecting",
         "owner",
@@ -92,7 +92,7 @@ class Stream(CoalescedOutput):
         self.protocol: Protocol | None = None
         self.disconnected = False
         self.disconnecting = False
-        self._write_ending = False
+        self._is_closing_write = False
         self._reason: Failure | None = None  # why the connection is being ended, once that is decided
         self.owner = owner
         self.sessionno = 0
@@ -104,13 +104,15 @@ class Stream(CoalescedOutput):
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         """Store uvloop's transport and, for an accepted connection, get a protocol from the port."""
-        before, self.uv = self.uv, cast(asyncio.Transport, transport)
-        if before is UNOPENED:
+        placeholder = self.uv
+        self.uv = cast(asyncio.Transport, transport)
+        if placeholder is UNOPENED:
             protocol = self.owner.accepted(self)
             if protocol is not None:
                 self.open(protocol)
-        elif before.is_closing():
+        elif placeholder.is_closing():
             self.uv.abort()
+
         if self.protocol is None:
             self.uv.abort()  # the connection was rejected, or has already been lost
         else:
@@ -125,6 +127,7 @@ class Stream(CoalescedOutput):
             self._held = ReadBacklog(self, data)
             self._held.start()
             return
+
         turn = self.turn
         turn.speaker = self
         try:
@@ -141,13 +144,13 @@ class Stream(CoalescedOutput):
         """
         self._eof = True
         self.reading = False
-        half = IHalfCloseableProtocol(self.protocol, None)
-        if half is None:
+        half_closeable = IHalfCloseableProtocol(self.protocol, None)
+        if half_closeable is None:
             self._descriptor = -1
             self.uv.abort()
         else:
             try:
-                half.readConnectionLost()
+                half_closeable.readConnectionLost()
             except BaseException:  # noqa: BLE001 - any error of the application closes its connection
                 self.fail(Failure())
         return True
@@ -164,12 +167,14 @@ class Stream(CoalescedOutput):
         self.connected = self._writable = True
         turn = self.turn
         turn.reactor.opened(self)
-        current_stream, turn.speaker = turn.speaker, self
+
+        previous_stream = turn.speaker
+        turn.speaker = self
         try:
             protocol.makeConnection(self)
         except BaseException:  # noqa: BLE001 - any error of the application closes its connection
             self.fail(Failure())
-        turn.speaker = current_stream
+        turn.speaker = previous_stream
 
     def _ready(self) -> None:
         # uvloop now has the socket, so enable output. Preserve any pause requested in the meantime.
@@ -187,19 +192,25 @@ class Stream(CoalescedOutput):
         """Close the connection, then notify the producer and the protocol. Later calls do nothing."""
         if self.disconnected:
             return
+
         self.disconnected = True
         self.connected = self.reading = False
         self._drop()
         turn = self.turn
         turn.reactor.closed(self)
+
         if self._reason is None or not self._reason.check(ConnectionAborted):
             # Send FIN now. Unlike close, shutdown does so even if another process has a copy of the descriptor.
             self._shutdown(socket.SHUT_RDWR)
         self.uv.abort()
         self._held = None
-        producer, self.producer = self.producer, None
-        protocol, self.protocol = self.protocol, None
-        current_stream, turn.speaker = turn.speaker, self
+
+        producer = self.producer
+        self.producer = None
+        protocol = self.protocol
+        self.protocol = None
+        previous_stream = turn.speaker
+        turn.speaker = self
         try:
             if producer is not None:
                 producer.stopProducing()
@@ -207,7 +218,7 @@ class Stream(CoalescedOutput):
                 protocol.connectionLost(self._reason or reason)
         except BaseException:  # noqa: BLE001 - logged: there is no connection left to close
             log.err(None, "while a connection was being lost")
-        turn.speaker = current_stream
+        turn.speaker = previous_stream
 
     def abortConnection(self) -> None:
         """Reset the connection, dropping unsent data. The reason is ``ConnectionAborted``."""
@@ -255,6 +266,7 @@ class Stream(CoalescedOutput):
         """Resume reading, starting with any buffered data."""
         if not self.connected or self._eof or self.reading or self._reason is not None:
             return
+
         self.reading = True
         buffered = self._held
         if buffered is None:
@@ -279,7 +291,7 @@ class Stream(CoalescedOutput):
 
     def loseWriteConnection(self) -> None:
         """Close the write side once all data is sent, then call the protocol's ``writeConnectionLost``."""
-        self._write_ending = True
+        self._is_closing_write = True
         self._on_drain = True
         self._touch()
 
@@ -295,6 +307,7 @@ class Stream(CoalescedOutput):
         if self.disconnected:
             producer.stopProducing()
             return
+
         self.producer = producer
         self.streamingProducer = streaming
         self.producerPaused = False
@@ -317,10 +330,11 @@ class Stream(CoalescedOutput):
         producer = self.producer
         if self._reason is not None:
             return
+
         if producer is not None and (self.producerPaused or not self.streamingProducer):
             self.producerPaused = False
             # Skip the drain check in future flushes, unless something else needs it.
-            self._on_drain = self.disconnecting or self._write_ending or not self.streamingProducer
+            self._on_drain = self.disconnecting or self._is_closing_write or not self.streamingProducer
             try:
                 cast(IPullProducer, producer).resumeProducing()
             except BaseException:  # noqa: BLE001 - any error of the application closes its connection
@@ -328,16 +342,16 @@ class Stream(CoalescedOutput):
         elif self.disconnecting:
             self._writable = False
             self.uv.close()
-        elif self._write_ending and self._writable:
+        elif self._is_closing_write and self._writable:
             self._writable = False
             self._close_write()
 
     def _close_write(self) -> None:
         self._shutdown(socket.SHUT_WR)
-        half = IHalfCloseableProtocol(self.protocol, None)
-        if half is not None:
+        half_closeable = IHalfCloseableProtocol(self.protocol, None)
+        if half_closeable is not None:
             try:
-                half.writeConnectionLost()
+                half_closeable.writeConnectionLost()
             except BaseException:  # noqa: BLE001 - any error of the application closes its connection
                 self.fail(Failure())
 
@@ -397,56 +411,62 @@ class ReadBacklog:
     input cannot be reported before the data.
     """
 
-    __slots__ = ("_at", "_data", "_scheduled", "_stream")
+    __slots__ = ("_data", "_offset", "_scheduled", "_stream")
 
     def __init__(self, stream: Stream, data: bytes) -> None:
         self._stream = stream
         self._data = data
-        self._at = 0
+        self._offset = 0
         self._scheduled = False  # whether the next delivery is already scheduled
 
     def start(self) -> None:
         """Begin delivery, from within uvloop's read."""
         stream = self._stream
         self._deliver()
-        delivered = self._at >= len(self._data)
-        if delivered and len(self._data) < _FULL_READ_BYTES:
+        is_delivered = self._offset >= len(self._data)
+        if is_delivered and len(self._data) < _FULL_READ_BYTES:
             self._finish()  # after a short read, uvloop waits for the next poll anyway
             return
+
         stream.uv.pause_reading()
         self._scheduled = True
         loop = stream.turn.loop
-        if delivered:
-            loop.call_soon(self._next)  # runs after the iteration's flush, and before the next poll
+        if is_delivered:
+            loop.call_soon(self._continue_delivery)  # runs after the iteration's flush, and before the next poll
         else:
-            loop.call_soon(loop.call_soon, self._next)  # defer twice, so that the other sockets are polled first
+            loop.call_soon(
+                loop.call_soon, self._continue_delivery
+            )  # defer twice, so that the other sockets are polled first
 
     def release(self) -> None:
         """Resume delivery."""
         if not self._scheduled:
-            self._next()
+            self._continue_delivery()
 
-    def _next(self) -> None:
+    def _continue_delivery(self) -> None:
         self._scheduled = False
         if not self._may_deliver():
             return
-        if self._at >= len(self._data):
+        if self._offset >= len(self._data):
             self._finish()
             return
+
         self._deliver()
         # Even after the last portion, wait for its responses to be sent: an end of input would discard them.
         self._scheduled = True
-        self._stream.turn.loop.call_soon(self._next)
+        self._stream.turn.loop.call_soon(self._continue_delivery)
 
     def _may_deliver(self) -> bool:
         return self._stream._held is self and self._stream.reading
 
     def _deliver(self) -> None:
-        stream, data = self._stream, self._data
+        stream = self._stream
+        data = self._data
         deadline = stream.turn.read_deadline()
-        while self._at < len(data) and self._may_deliver():
-            begin, self._at = self._at, self._at + READ_BYTES
-            stream.data_received(data[begin : self._at])
+        while self._offset < len(data) and self._may_deliver():
+            begin = self._offset
+            self._offset = self._offset + READ_BYTES
+            stream.data_received(data[begin : self._offset])
             if time.monotonic() >= deadline:
                 break
 
@@ -515,6 +535,7 @@ class PausedProtocol(NativeProtocolProxy, asyncio.Protocol):
         stream = self._stream
         if stream._held is not self or not stream.reading:
             return
+
         self._detach()
         stream.uv.resume_reading()
         if self._data and self._eof:
@@ -591,10 +612,10 @@ def hand_over(stream: Stream, sock: socket.socket) -> None:
     uvloop calls ``connection_made`` in the next reactor iteration. Raises ``OSError`` if it cannot use the socket.
     """
     # The coroutine waits only for its own connection_made, so it can be driven without a task.
-    steps = stream.turn.loop.connect_accepted_socket(lambda: stream, sock)
+    coroutine = stream.turn.loop.connect_accepted_socket(lambda: stream, sock)
 
-    def last(waiter: asyncio.Future[None]) -> None:
+    def finish_coroutine(waiter: asyncio.Future[None]) -> None:
         with suppress(StopIteration):
-            steps.send(None)
+            coroutine.send(None)
 
-    steps.send(None).add_done_callback(last)
+    coroutine.send(None).add_done_callback(finish_coroutine)

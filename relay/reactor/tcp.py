@@ -105,7 +105,8 @@ class ClientSide(Stream):
 
     def connectionLost(self, reason: Failure) -> None:
         """Close the connection, notifying the protocol first and then the connector."""
-        connector, self.owner = self.owner, None  # break the reference cycle with the connector
+        connector = self.owner
+        self.owner = None  # break the reference cycle with the connector
         super().connectionLost(reason)
         if connector is not None:
             connector.connectionLost(self._reason or reason)

@@ -35,9 +35,11 @@ _tls_classes: dict[type, type[Stream]] = {}  # by plain class
 
 def start_tls(stream: Stream, context_factory: ContextFactory, is_client: bool) -> None:
     """Insert TLS between ``stream`` and its protocol, as either client or server."""
-    producer, streaming = stream.producer, stream.streamingProducer
+    producer = stream.producer
+    streaming = stream.streamingProducer
     if producer is not None:
         stream.unregisterProducer()
+
     no_factory = cast(Any, None)  # the protocol already exists
     factory = TLSMemoryBIOFactory(context_factory, is_client, no_factory, clock=IterationClock(stream.turn))
     tls = factory.protocol(factory, stream.protocol, False)
@@ -45,6 +47,7 @@ def start_tls(stream: Stream, context_factory: ContextFactory, is_client: bool) 
     stream.protocol = tls
     stream.__class__ = tls_class(type(stream))
     tls.makeConnection(bypass)
+
     if producer is not None:
         stream.registerProducer(producer, streaming)
 
@@ -95,12 +98,14 @@ class TlsMixin:
         return None if self.protocol is None else self.protocol.getPeerCertificate()
 
 
-def tls_class(plain: type[Stream]) -> type[Stream]:
-    """Return the TLS subclass of the stream class ``plain``. The two classes have the same memory layout."""
-    if plain not in _tls_classes:
-        subclass = type(f"{plain.__name__}OverTls", (TlsMixin, plain), {"__slots__": (), "__doc__": TlsMixin.__doc__})
-        _tls_classes[plain] = implementer(ISSLTransport)(subclass)
-    return _tls_classes[plain]
+def tls_class(plain_class: type[Stream]) -> type[Stream]:
+    """Return the TLS subclass of a stream class. The two classes have the same memory layout."""
+    if plain_class not in _tls_classes:
+        subclass = type(
+            f"{plain_class.__name__}OverTls", (TlsMixin, plain_class), {"__slots__": (), "__doc__": TlsMixin.__doc__}
+        )
+        _tls_classes[plain_class] = implementer(ISSLTransport)(subclass)
+    return _tls_classes[plain_class]
 
 
 class TlsBypass:

@@ -137,6 +137,7 @@ class UnixStream(Stream):
         if len(queue) > self._size:
             self._end(Failure(FileDescriptorOverrun()))
             return
+
         data = b"".join(self._out)
         sent = 0
         try:
@@ -145,23 +146,24 @@ class UnixStream(Stream):
                 handle.sendmsg([data[sent : sent + 1]], rights)
                 sent += 1
         except BlockingIOError:
-            self._await_room(handle)
+            self._wait_until_writable(handle)
         except OSError:
             self._end(Failure(main.CONNECTION_LOST))
             return
+
         del queue[:sent]
         self._out = [data[sent:]]
         self._size = len(data) - sent
 
-    def _await_room(self, handle: socket.socket) -> None:
+    def _wait_until_writable(self, handle: socket.socket) -> None:
         # uvloop refuses to poll a descriptor that a transport owns, so poll a duplicate.
         self._blocked = True
-        copy = os.dup(handle.fileno())
-        self.turn.loop.add_writer(copy, self._room, copy)
+        duplicate = os.dup(handle.fileno())
+        self.turn.loop.add_writer(duplicate, self._on_writable, duplicate)
 
-    def _room(self, copy: int) -> None:
-        self.turn.loop.remove_writer(copy)
-        os.close(copy)
+    def _on_writable(self, duplicate: int) -> None:
+        self.turn.loop.remove_writer(duplicate)
+        os.close(duplicate)
         self.resume_writing()
 
     def _hold(self) -> NativeProtocolProxy | None:
@@ -176,11 +178,11 @@ class UnixServer(UnixStream):
     @property
     def logstr(self) -> str:
         """The log prefix, which consists of the protocol's name, ``sessionno`` and the socket's path."""
-        return f"{log_prefix_of(self.protocol)},{self.sessionno},{_text(self.getHost())}"
+        return f"{log_prefix_of(self.protocol)},{self.sessionno},{_path_of(self.getHost())}"
 
     def __repr__(self) -> str:
         name = self.protocol.__class__.__name__
-        return f"<{name} #{self.sessionno} on {_text(self.getHost())}>"
+        return f"<{name} #{self.sessionno} on {_path_of(self.getHost())}>"
 
 
 class UnixClient(ClientSide, UnixStream):
@@ -206,30 +208,32 @@ class DescriptorReader(NativeProtocolProxy, asyncio.BufferedProtocol):
     """
 
     def __init__(self, stream: Stream) -> None:
-        self._room = bytearray(1)
+        self._read_buffer = bytearray(1)
         self._data = b""
         self._descriptors: list[int] = []
         super().__init__(stream)
-        stream.turn.loop.call_soon(self._begin)
+        stream.turn.loop.call_soon(self._apply_pause)
 
     def release(self) -> None:
         """Deliver any buffered data and resume reading. Called in a later reactor iteration."""
         stream = self._stream
         if stream.reading:
-            data, self._data = self._data, b""
+            data = self._data
+            self._data = b""
             if data:
                 self._deliver(data)
         if stream.reading:
             stream.uv.resume_reading()
 
-    def _begin(self) -> None:
+    def _apply_pause(self) -> None:
         # uvloop starts reading even if the stream is paused. Anything it has read so far is buffered.
         if not self._stream.reading:
             self._stream.uv.pause_reading()
 
     def _deliver(self, data: bytes) -> None:
         stream = self._stream
-        descriptors, self._descriptors = self._descriptors, []
+        descriptors = self._descriptors
+        self._descriptors = []
         try:
             for descriptor in descriptors:
                 receiver = cast(IFileDescriptorReceiver, stream.protocol)
@@ -244,24 +248,25 @@ class DescriptorReader(NativeProtocolProxy, asyncio.BufferedProtocol):
     def get_buffer(self, sizehint: int) -> bytearray:
         """Peek at the pending data, collect its descriptors, and return a buffer of exactly its size."""
         handle = borrowed(self._stream.uv)
-        seen = 0
+        peeked_bytes = 0
         try:
             if handle is not None:
                 data, ancillary, _, _ = handle.recvmsg(_PEEK_BYTES, _ANCILLARY_BYTES, _PEEK_FLAGS)
-                seen = len(data)
+                peeked_bytes = len(data)
                 for level, kind, content in ancillary:
                     if level == socket.SOL_SOCKET and kind == socket.SCM_RIGHTS:
                         received = array.array("i")
                         received.frombytes(content[: len(content) - len(content) % received.itemsize])
                         self._descriptors.extend(received)
         except OSError:
-            seen = 0  # the following read fails too, and uvloop handles the error
-        self._room = bytearray(seen or 1)  # with nothing seen, the read finds the end of input
-        return self._room
+            peeked_bytes = 0  # the following read fails too, and uvloop handles the error
+
+        self._read_buffer = bytearray(peeked_bytes or 1)  # with nothing seen, the read finds the end of input
+        return self._read_buffer
 
     def buffer_updated(self, nbytes: int) -> None:
         """Deliver the data, and pause so that the next peek and read happen in the next iteration."""
-        data = bytes(self._room[:nbytes])
+        data = bytes(self._read_buffer[:nbytes])
         stream = self._stream
         stream.uv.pause_reading()
         if stream.reading:
@@ -282,6 +287,6 @@ class DescriptorReader(NativeProtocolProxy, asyncio.BufferedProtocol):
         super().connection_lost(exc)
 
 
-def _text(address: UNIXAddress) -> str:
+def _path_of(address: UNIXAddress) -> str:
     name = address.name
     return os.fsdecode(name) if name is not None else "None"

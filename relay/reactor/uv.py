@@ -57,7 +57,7 @@ Native = Stream | NativePort | NativeDatagrams
 
 #: Reactor time is the Unix time at start-up plus elapsed monotonic time. It is unaffected by changes to the system
 #: clock, and does not advance while the host is suspended.
-_AHEAD_S = time.time() - time.monotonic()
+_MONOTONIC_TO_UNIX_S = time.time() - time.monotonic()
 
 #: Timers of the loop count whole milliseconds.
 _TICK_S = 0.001
@@ -184,6 +184,7 @@ class UvReactor(AsyncioSelectorReactor):
         """
         if addressFamily not in _STREAM_FAMILIES:
             raise UnsupportedAddressFamily(addressFamily)
+
         listening: Any  # Twisted's two ports have no typed base in common
         if addressFamily == socket.AF_UNIX:
             listening = AdoptedUnixPort._fromListeningDescriptor(self, fileDescriptor, factory)
@@ -198,6 +199,7 @@ class UvReactor(AsyncioSelectorReactor):
         """Serve an existing connected socket. Return its transport, or None if the factory rejects it."""
         if addressFamily not in _STREAM_FAMILIES:
             raise UnsupportedAddressFamily(addressFamily)
+
         sock = socket.fromfd(fileDescriptor, addressFamily, socket.SOCK_STREAM)
         sock.setblocking(False)
         stream: Any  # one of two classes, whose addresses differ
@@ -208,6 +210,7 @@ class UvReactor(AsyncioSelectorReactor):
             stream = TcpServer(self.turn, PendingTransport(sock), None)
             address = stream.getPeer()
             stream.sessionno = address.port
+
         protocol: Any = factory.buildProtocol(address)
         if protocol is None:
             sock.close()
@@ -264,7 +267,7 @@ class UvReactor(AsyncioSelectorReactor):
 
     def removeAll(self) -> list[Any]:
         """Remove and return all readers and writers."""
-        natives = [native for native in self._native if _watched(native)]
+        natives = [native for native in self._native if _is_active(native)]
         self._native.difference_update(natives)
         for native in natives:
             native.stopReading()
@@ -276,7 +279,7 @@ class UvReactor(AsyncioSelectorReactor):
 
     def getWriters(self) -> list[Any]:
         """Return all writers, including native transports with unsent output."""
-        return [*super().getWriters(), *filter(_waiting, self._native)]
+        return [*super().getWriters(), *filter(_has_unsent_output, self._native)]
 
     # IReactorCore
 
@@ -289,14 +292,14 @@ class UvReactor(AsyncioSelectorReactor):
 
     # IReactorTime. The base class reads the clock and sorts new calls every time, but only the earliest matters.
 
-    seconds = staticmethod(lambda: time.monotonic() + _AHEAD_S)
+    seconds = staticmethod(lambda: time.monotonic() + _MONOTONIC_TO_UNIX_S)
     monotonic = staticmethod(time.monotonic)  # for measuring intervals, at a third of the cost
 
     def callLater(self, delay: float, callable: Callable[..., Any], *args: object, **kw: object) -> DelayedCall:
         """Call ``callable`` after ``delay`` seconds. The timer has a resolution of one millisecond."""
         call = ReactorBase.callLater(self, delay, callable, *args, **kw)
         if call.time < self._wake_at:
-            self._wake(call.time)
+            self._set_timer(call.time)
         return call
 
     def _moveCallLaterSooner(self, delayedCall: DelayedCall) -> None:
@@ -304,7 +307,7 @@ class UvReactor(AsyncioSelectorReactor):
         if self._wake_at > 0:
             self._reschedule()
 
-    def _wake(self, when: float) -> None:
+    def _set_timer(self, when: float) -> None:
         if self._timer is not None:
             self._timer.cancel()
         self._wake_at = when
@@ -322,9 +325,9 @@ class UvReactor(AsyncioSelectorReactor):
             self._reschedule()
 
     def _reschedule(self) -> None:
-        wait = self.timeout()
-        if wait is not None:
-            self._wake(self.seconds() + wait)
+        delay_s = self.timeout()
+        if delay_s is not None:
+            self._set_timer(self.seconds() + delay_s)
 
     # IReactorFromThreads
 
@@ -343,12 +346,12 @@ class UvReactor(AsyncioSelectorReactor):
             loop.call_soon_threadsafe(_run_from_thread, callable, args, kwargs)
 
 
-def _waiting(native: Native) -> bool:
+def _has_unsent_output(native: Native) -> bool:
     return isinstance(native, Stream) and native.waiting
 
 
-def _watched(native: Native) -> bool:
-    return native.reading or _waiting(native)
+def _is_active(native: Native) -> bool:
+    return native.reading or _has_unsent_output(native)
 
 
 def _run_from_thread(function: Callable[..., Any], args: tuple[object, ...], kwargs: dict[str, object]) -> None:
@@ -358,11 +361,11 @@ def _run_from_thread(function: Callable[..., Any], args: tuple[object, ...], kwa
 
 def _log_loop_error(loop: asyncio.AbstractEventLoop, details: dict[str, Any]) -> None:
     message = details.get("message", "unhandled error")
-    failed = details.get("exception")
-    if failed is None:
+    exception = details.get("exception")
+    if exception is None:
         _log.error("uvloop: {message}", message=message)
     else:
-        _log.failure("uvloop: {message}", failure=Failure(failed), message=message)
+        _log.failure("uvloop: {message}", failure=Failure(exception), message=message)
 
 
 def install(loop: asyncio.AbstractEventLoop | None = None) -> None:

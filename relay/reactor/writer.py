@@ -86,6 +86,7 @@ class CoalescedOutput(asyncio.Protocol):
             raise TypeError("Data must be bytes")
         if not self._writable:
             return
+
         size = self._size
         if size:
             self._out.append(data)
@@ -95,6 +96,7 @@ class CoalescedOutput(asyncio.Protocol):
             turn.dirty.append(self)
             if not turn.scheduled:
                 turn.schedule()
+
         self._size = size = size + len(data)
         if size > self.bufferSize:
             self._overflow()
@@ -121,6 +123,7 @@ class CoalescedOutput(asyncio.Protocol):
         """
         if self._blocked:
             return
+
         size = self._size
         if size:
             out = self._out
@@ -131,6 +134,7 @@ class CoalescedOutput(asyncio.Protocol):
                 self.uv.write(out[0])
             else:
                 self._send()
+
         if self._on_drain and self.connected and not self._blocked:
             self._drained()
 
@@ -158,6 +162,7 @@ class CoalescedOutput(asyncio.Protocol):
         size = self._size
         self._out = _NOTHING
         self._size = 0
+
         if len(out) == 1:
             self.uv.write(out[0])
         elif size <= JOIN_BYTES_MAX or size < len(out) * _PIECE_BYTES_LARGE:
@@ -168,7 +173,12 @@ class CoalescedOutput(asyncio.Protocol):
     def _overflow(self) -> None:
         if self._size >= FLUSH_BYTES and not self._blocked:
             self._send()
-        if self.unsent > self.bufferSize if self.bufferSize else self._blocked:
+
+        if self.bufferSize:
+            is_full = self.unsent > self.bufferSize
+        else:
+            is_full = self._blocked
+        if is_full:
             self._pause_producer()
 
     def _pause_producer(self) -> None:
