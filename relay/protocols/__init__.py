@@ -11,8 +11,9 @@ Modules:
     listener, listener_context, systemd: A listener's service, its shared state, and socket activation.
     proxy_protocol, tls, tls_sni, secure: Optional layers between the socket and the client's protocol.
     detection, sniff, rejection: Protocol detection from the first bytes, and replies to rejected clients.
+    disabled_protocols: Reports clients that ask for a protocol that the listener does not enable.
     stream, mqtt_stream, websocket, http, grpc, grpc_disabled, tunnel: Protocols that run over a byte stream.
     peer, send_buffer, dialect_output: The object through which the core writes to a connection.
     datagram: The sockets, timers and base classes for transports over UDP.
-    udp, kcp, quic, stun, cable_udp: The transports over UDP.
+    udp, kcp, quic, stun: The transports over UDP.
 """

@@ -16,6 +16,7 @@ from zope.interface import implementer
 
 from relay.dialects.registry import GRPC, GRPC_FIRST, PROXY, ROWS
 from relay.protocols import sniff
+from relay.protocols.disabled_protocols import report_stream
 from relay.protocols.grpc_disabled import GrpcDisabledProtocol
 from relay.protocols.http.server import RequestHead
 from relay.protocols.listener_context import ListenerContext, PendingConnection, SetupProtocol, host_of, pass_on
@@ -131,6 +132,7 @@ class ProtocolDetector(SetupProtocol):
         gRPC and HTTP clients are sent an explanation before the connection is closed. If the bytes look like text typed
         by a person, for example in telnet, a line of help is sent and the person may try once more.
         """
+        report_stream(self.arrival, data)
         if data.startswith(GRPC_FIRST):
             pass_on(self.transport, GrpcDisabledProtocol(self.arrival), data)
             return

@@ -249,6 +249,13 @@ class ListenerContext:
                 others=and_others(suppressed),
             )
 
+    def report_disabled_protocol(self, host: str, remedy: str) -> None:
+        """Log and record that ``host`` asked for a protocol that is not enabled. ``remedy`` names the setting."""
+        text = f"the client's protocol is not enabled; {remedy}"
+        self.report(remedy, host, text)
+        if self.on_dropped is not None:
+            self.on_dropped("protocol", text, self.name, address=host, logged=True)
+
     def warn(self, cause: str, sentence: str) -> None:
         """Log a warning about a client's behaviour, at most once a minute for each ``cause``."""
         if self.on_dropped is not None:

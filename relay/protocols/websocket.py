@@ -22,7 +22,6 @@ from typing import TYPE_CHECKING, Any, Final
 
 from twisted.logger import Logger
 
-from relay.config.listener import Listener
 from relay.core.fastpath import extension
 from relay.core.sessions.outbox import CONTROL
 from relay.dialects.registry import DialectSpec, SubprotocolSelector, on_websocket
@@ -31,6 +30,7 @@ from relay.errors import RemoteProtocolError
 from relay.http import origin
 from relay.http.client_address import Headers
 from relay.protocols.dialect_output import StreamOutput, WebSocketOutput
+from relay.protocols.disabled_protocols import disabled_websocket_specs
 from relay.protocols.http.server import error_response
 from relay.protocols.listener_context import ListenerContext, PendingConnection, pass_on
 from relay.protocols.peer import Peer
@@ -192,19 +192,6 @@ class DialectWebSocket(WebSocket):
         super().handle_events(events)
 
 
-def _disabled_specs(listener: Listener) -> list[str]:
-    """Return the names of the WebSocket protocols that the listener's settings turn off."""
-    transports = listener.centrifuge.transports
-    enabled = {
-        "relay.binary": listener.websocket.native,
-        "relay.json": listener.websocket.native,
-        "centrifuge.json": "websocket" in transports,
-        "centrifuge.protobuf": "websocket" in transports,
-        "centrifuge.uni_websocket": "uni_websocket" in transports,
-    }
-    return [name for name, is_enabled in enabled.items() if not is_enabled]
-
-
 def denied(
     arrival: PendingConnection, path: str, page: str, host: str, subprotocols: Iterable[str] = ()
 ) -> tuple[int, str] | None:
@@ -261,7 +248,9 @@ class WebSocketAcceptor:
     def configure(self) -> None:
         """Apply the listener's current settings to future connections."""
         listener = self.listener_context.listener
-        self.offers = SubprotocolSelector(listener.protocols, listener.websocket.path, _disabled_specs(listener))
+        self.offers = SubprotocolSelector(
+            listener.protocols, listener.websocket.path, disabled_websocket_specs(listener)
+        )
         self._compression = listener.websocket.compression
         specs = on_websocket(listener.protocols)
         self._star_origin = any(spec.star_origin for spec in specs)

@@ -15,6 +15,7 @@ from twisted.python.failure import Failure
 
 from relay.dialects.registry import DialectSpec, SubprotocolSelector
 from relay.errors import FrameTooLarge, RemoteProtocolError
+from relay.protocols.disabled_protocols import report_upgrade
 from relay.protocols.http.server import error_response
 from relay.protocols.listener_context import ListenerContext, PendingConnection, pass_on
 from relay.protocols.websocket import WebSocket, connection_of, denied, frames_of, resolve_client_address
@@ -47,19 +48,23 @@ class AutobahnProtocol(WebSocketServerProtocol):  # type: ignore[misc]  # autoba
 
     def onConnect(self, request: Any) -> str | None:
         """Check the path, origin and subprotocols. Raise ``ConnectionDeny`` with an HTTP status to reject them."""
+        headers = [(name.encode(), value.encode("latin-1")) for name, value in request.headers.items()]
+        offers = self.factory.offers
+        query = [f"{name}={value}" for name, values in request.params.items() for value in values]
+        selection = offers.choose(request.path, request.protocols, query)
+        if selection is None:
+            client = self.listener_context.locality.client(self.arrival.host, headers)
+            report_upgrade(self.listener_context, client.address, request.path, request.protocols)
+
         denial = denied(self.arrival, request.path, request.origin, request.headers.get("host", ""), request.protocols)
         if denial is not None:
             if self.listener_context.on_refused is not None and denial[0] == HTTPStatus.FORBIDDEN:
                 self.listener_context.on_refused(self.arrival.host, request.origin or "", denial[1])
             raise ConnectionDeny(*denial)
 
-        offers = self.factory.offers
-        query = [f"{name}={value}" for name, values in request.params.items() for value in values]
-        selection = offers.choose(request.path, request.protocols, query)
         if selection is None:
             raise ConnectionDeny(400, f"the subprotocol must be one of {', '.join(offers.subprotocols)}")
 
-        headers = [(name.encode(), value.encode("latin-1")) for name, value in request.headers.items()]
         denial = resolve_client_address(self.arrival, headers)
         if denial is not None:
             raise ConnectionDeny(*denial)

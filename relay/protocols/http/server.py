@@ -21,7 +21,8 @@ from relay.http import client_address
 from relay.http.connection import HEAD_END, HttpConnection, HttpFactory, HttpOptions, RequestProcessor
 from relay.http.head import ParsedHead
 from relay.http.message import TAKEN_OVER, Headers, HttpError, HttpPeer, Request, Response
-from relay.http.site import Route, RouteFinder, refusing
+from relay.http.site import NOT_FOUND_ROUTE, Route, RouteFinder, refusing
+from relay.protocols.disabled_protocols import report_upgrade
 from relay.protocols.listener_context import ListenerContext, PendingConnection, SetupProtocol, pass_on
 
 NOT_ADMITTED: Final = refusing(HTTPStatus.FORBIDDEN, "this address may not connect (allow and deny of the listener)")
@@ -185,7 +186,22 @@ class HttpServer:
         listener_context = self._listener_context
         if listener_context.websockets is not None and request.path in listener_context.websockets.offers.paths:
             return self._upgrade
-        return self._site.find(request)
+
+        route = self._site.find(request)
+        upgrade = request.get(b"upgrade")
+        if upgrade is not None and b"websocket" in upgrade.lower():
+            self._report_unserved_upgrade(request, route)
+        return route
+
+    def _report_unserved_upgrade(self, request: Request, route: Route) -> None:
+        context = self._listener_context
+        has_upgrade_routes = not OWN_UPGRADES.isdisjoint(context.listener.protocols)
+        if has_upgrade_routes and route is not NOT_FOUND_ROUTE:
+            return
+
+        offered = request.all(b"sec-websocket-protocol").decode("latin-1")
+        subprotocols = [name.strip() for name in offered.split(",")]
+        report_upgrade(context, request.caller.address, request.path, subprotocols)
 
     def _count_rejection(self) -> None:
         self._listener_context.refused += 1
