@@ -55,11 +55,12 @@ class TcpIngress(protocol.ServerFactory):
         self.config = config
         self.addresses = AddressCounter()
         try:
-            self._listening_port: Any = reactor.listenTCP(port, self, BACKLOG, config().interface)
+            self._listening_port = reactor.listenTCP(port, self, BACKLOG, config().interface)
         except CannotListenError as error:
             raise error.socketError from None
         # Connections inherit keepalive, so a client that vanishes does not hold its stream forever.
-        self._listening_port.socket.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+        listening_socket = self._listening_port.socket  # type: ignore[attr-defined]  # every TCP port has one
+        listening_socket.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
 
     def changed(self) -> None:
         """Do nothing when the set of tunnels changes, because each new connection chooses its tunnel afresh."""
