@@ -79,3 +79,13 @@ class Redis(Section, frozen=True, kw_only=True):
         RedisUsers | None, Meta(description="read users' channels and passwords from Redis, in Cable's format")
     ] = None
     silent_s: Annotated[PositiveSeconds, Meta(description="relay reconnects after this long without an answer")] = 5.0
+    wait_replicas: Annotated[
+        int, Meta(ge=0, le=16, description="replicas that must have a write before relay acknowledges it")
+    ] = 0
+    wait_aof: Annotated[
+        bool,
+        Meta(
+            description="acknowledge a write only once the primary has synced its append-only file; needs Redis 7.2 "
+            "or Valkey"
+        ),
+    ] = False

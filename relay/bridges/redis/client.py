@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Sequence
-from typing import Any, NoReturn
+from typing import Any, Final, NoReturn
 
 import attrs
 from twisted.internet.defer import Deferred, gatherResults
@@ -14,7 +14,11 @@ from zope.interface import implementer
 
 from relay.bridges.redis.cluster import Address, EndpointFactory, RedisCluster, slot_of
 from relay.bridges.redis.connection import REPLICA, NotSent, OutageLog, RedisConnection, RedisCredentials, Word
+from relay.bridges.redis.sentinel import SentinelEndpoint
 from relay.config.addresses import written
+
+ID_LETTERS: Final = 8
+"""The number of characters that are used of a server's replication ID or run ID."""
 
 
 class RedisClient:
@@ -43,6 +47,7 @@ class RedisClient:
         connected: Callable[[], object] = lambda: None,
     ) -> None:
         self._entries = deque(entries)
+        self._sentinels = [entry for entry in entries if isinstance(entry, SentinelEndpoint)]
         self._endpoint = endpoint
         self._login = attrs.evolve(login, inspect=True)
         self._outages = OutageLog(label)
@@ -93,25 +98,47 @@ class RedisClient:
                 return dedicated.connection.error
         return ""
 
+    @property
+    def primaries(self) -> list[RedisConnection]:
+        """The connections that carry commands."""
+        return [self.entry] if self.cluster is None else self.cluster.primaries
+
+    def replication_id(self, key: str) -> str:
+        """Return the start of the replication ID of the primary that serves ``key``, or "" if it is not known.
+
+        The ID changes with every restart and promotion. This copy can be a second old, so scripts use it only where
+        they may not call INFO themselves.
+        """
+        info = self.entry.info if self.cluster is None else self.cluster.server_info(key)
+        return info.get("master_replid", info.get("run_id", ""))[:ID_LETTERS]
+
     def start(self) -> None:
         """Connect, and reconnect after every failure."""
+        for sentinel in self._sentinels:
+            sentinel.start()
         self.entry.start()
 
     def stop(self) -> Deferred[Any]:
         """Close the connections for commands. Dedicated connections are stopped by their owners."""
-        closing = [self.entry.stop()]
+        closing = [self.entry.stop(), *(sentinel.stop() for sentinel in self._sentinels)]
         if self.cluster is not None:
             closing.append(self.cluster.stop())
         return gatherResults(closing)
 
-    def execute(self, key: str, *words: Word) -> Deferred[Any]:
+    def execute(self, key: str, *words: Word, durable: bool = False) -> Deferred[Any]:
         """Send a command that uses ``key``. Any other keys in the command must have the same hash tag.
 
         Commands with the same ``key`` run in order. Failures are reported as txredisapi's ``RedisError``.
+
+        If ``durable`` is true, the reply is delayed until the configured ``Durability`` is reached, so the replies to
+        later commands can overtake it.
         """
         if self.cluster is not None:
-            return self.cluster.execute(key, *words)
-        return self.entry.execute(*words).addErrback(self._notice_demotion)
+            return self.cluster.execute(key, *words, durable=durable)
+        reply = self.entry.execute(*words)
+        if durable:
+            reply.addCallback(self.entry.confirm_write)
+        return reply.addErrback(self._notice_demotion)
 
     def connect(
         self,

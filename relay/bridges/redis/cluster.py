@@ -65,7 +65,10 @@ def slot_of(key: str | bytes) -> int:
 class _Command:
     """A command that has not finished. ``asking`` is the server to which an ASK redirection sent it."""
 
-    __slots__ = ("asking", "deadline", "rejections", "result", "words")
+    __slots__ = ("asking", "connection", "deadline", "rejections", "result", "words")
+
+    connection: RedisConnection
+    """The connection on which it was last sent."""
 
     def __init__(self, words: tuple[Word, ...], deadline: float) -> None:
         self.words = words
@@ -156,6 +159,18 @@ class RedisCluster:
         """Return the primary that serves ``slot``, if it is known."""
         return self._owners[slot]
 
+    def server_info(self, key: str) -> dict[str, str]:
+        """Return the reply to INFO of the primary that serves ``key``. It is empty before the first connection."""
+        address = self._owners[slot_of(key)]
+        if address is None or address not in self._connections:
+            return {}
+        return self._connections[address].info
+
+    @property
+    def primaries(self) -> list[RedisConnection]:
+        """The connections to the primaries."""
+        return list(self._connections.values())
+
     def start(self) -> None:
         """Load the slot map, and keep it up to date."""
         self._refresh()
@@ -175,8 +190,8 @@ class RedisCluster:
 
     # --- commands ---------------------------------------------------------------------------------------------------
 
-    def execute(self, key: str, *words: Word) -> Deferred[Any]:
-        """Send a command to the primary that serves ``key``. Failures are reported as ``RedisError``."""
+    def execute(self, key: str, *words: Word, durable: bool = False) -> Deferred[Any]:
+        """Send a command to the primary that serves ``key``. See ``RedisClient.execute``."""
         queue = self._queues.get(key)
         if queue is None:
             queue = self._queues[key] = _KeyQueue(key)
@@ -184,6 +199,8 @@ class RedisCluster:
             return fail(NotSent(f"too many commands are waiting for slot {queue.slot}; try again later"))
 
         command = _Command(words, self._clock.seconds() + self._timeout_s)
+        if durable:
+            command.result.addCallback(lambda reply: command.connection.confirm_write(reply))
         queue.waiting.append(command)
         self._send_waiting(queue)
         return command.result
@@ -242,6 +259,7 @@ class RedisCluster:
         if command.asking is not None:
             connection.execute("ASKING").addErrback(Failure.trap, RedisError)  # the command itself then fails too
         queue.in_flight += 1
+        command.connection = connection
         connection.execute(*words).addBoth(self._reply_received, queue, command, scripts, digest)
 
     def _reply_received(self, reply: Any, queue: _KeyQueue, command: _Command, scripts: set[str], digest: str) -> None:
@@ -402,6 +420,6 @@ def _resolve_address(host: str, port: int, own_host: str) -> Address:
     return own_host if host in ("", "?") else host, port
 
 
-@functools.lru_cache(maxsize=16)
+@functools.lru_cache(maxsize=64)
 def _digest(script: str) -> str:
     return hashlib.sha1(script.encode(), usedforsecurity=False).hexdigest()

@@ -25,6 +25,8 @@ from txredisapi import ConnectionError as NotConnected
 from txredisapi import RedisError, RedisFactory, RedisProtocol, ResponseError, SubscriberFactory, SubscriberProtocol
 from zope.interface import implementer
 
+from relay.bridges.redis.durability import Durability, WriteConfirmer
+
 log = Logger(namespace="relay.bridges.redis_connection")
 
 RETRY_S_MIN: Final = 0.05
@@ -51,6 +53,7 @@ class RedisCredentials:
         primary: Whether the server must be a primary. This is checked when connecting. Connections that are not
             subscribers repeat the check periodically. The setting is ignored in a Redis Cluster, where the slot map
             identifies the primaries.
+        durability: What ``RedisConnection.confirm_write`` waits for.
     """
 
     username: str = ""
@@ -59,6 +62,7 @@ class RedisCredentials:
     timeout_s: float = 5.0
     inspect: bool = False
     primary: bool = False
+    durability: Durability = attrs.Factory(Durability)
 
 
 class OutageLog:
@@ -120,6 +124,7 @@ class RedisConnection:
         self.error = ""
         self.info: dict[str, str] = {}
         self.unsubscribed: Callable[[bytes], object] = lambda channel: self.drop("a channel moved to another shard")
+        self._confirmer: WriteConfirmer | None = None
         self._stopped = False
         self._up = up
         self._down = down
@@ -165,6 +170,12 @@ class RedisConnection:
             return fail(NotSent(str(error)))
         return answer
 
+    def confirm_write(self, reply: object) -> Any:
+        """Pass on the reply to a write once that write is durable. Add this as the command's first callback."""
+        if self._confirmer is None:
+            return reply
+        return self._confirmer.confirm().addCallback(lambda _: reply)
+
     def drop(self, reason: str) -> None:
         """Log a failure and reconnect, unless the connection is already down."""
         if self.protocol is not None:
@@ -204,20 +215,25 @@ class RedisConnection:
             raise NotConnected("a Redis Cluster needs Redis 7.0 or later, or Valkey; upgrade its servers")
         if self._login.primary and not self.cluster and self.info.get("role") == "slave":
             raise NotConnected(REPLICA)
+        obstacle = self._login.durability.describe_obstacle(self.info)
+        if obstacle:
+            raise NotConnected(obstacle)
 
     def _logged_in(self, protocol: Any) -> None:
         protocol.begin()
         self.protocol = protocol
         self.error = ""
         self._outages.mark_healthy(self)
+        if self._login.durability.requires_waiting:
+            self._confirmer = WriteConfirmer(protocol, self._login.durability, self._login.timeout_s)
 
-        can_be_demoted = self._login.primary and self.info and not self.cluster
+        can_be_demoted = self._login.primary and self.info
         if can_be_demoted and self.message is None and not self._stopped:
             self._role_checks.start(CHECK_INTERVAL_S, now=False)
         self._up(protocol)
 
     def _check_role(self) -> None:
-        """Reconnect if the server has become a replica.
+        """Reconnect if the server has become a replica, and keep its replication ID in ``info`` up to date.
 
         This has to be polled, because Redis does not disconnect its clients when a primary is demoted.
         """
@@ -226,7 +242,9 @@ class RedisConnection:
             self._is_checking_role = False
             if isinstance(reply, Failure):
                 reply.trap(RedisError)  # a broken connection is reported by ``lost``
-            elif parse_info(reply).get("role") == "slave":
+                return
+            self.info.update(parse_info(reply))
+            if self.info.get("role") == "slave" and not self.cluster:
                 self.drop(REPLICA)
 
         if not self._is_checking_role:

@@ -6,7 +6,7 @@
                                                      │
     each node ◀── publications in offset order ──────┘
 
-When a publication is acknowledged, it is only certain to be in the memory of the Redis primary. It may be lost if Redis
+Unless the client waits for replicas or the append-only file, an acknowledged publication may be lost if Redis
 restarts or a replica is promoted, and clients must be able to detect that. A client's position in a history includes
 the epoch, which is the ID of the channel's log. The last part of the epoch changes whenever the channel gets a new
 primary. A client that resumes after such a change receives ``recovered: false``.
@@ -30,15 +30,15 @@ from twisted.python.failure import Failure
 from txredisapi import RedisError, ResponseError
 from zope.interface import implementer
 
-from relay.bridges.redis.client import RedisClient
+from relay.bridges.redis.client import ID_LETTERS, RedisClient
 from relay.bridges.redis.connection import NotSent, Word, log
+from relay.bridges.redis.durability import NotConfirmed
 from relay.bridges.redis.scripts import APPEND, PURGE, READ
 from relay.errors import Conflict, Full, RelayError, Unavailable
 from relay.interfaces import ISharedHistory
 from relay.interfaces.records import HistoryAppend, HistoryQuery, HistoryResult, Publication
 
 EPOCH_BYTES: Final = 6
-RUN_LETTERS: Final = 8
 READ_BYTES_MAX: Final = 8_388_608
 """Approximate size limit for a page when the query sets none."""
 EXPIRY_PERIOD_SHIFT: Final = 24
@@ -119,11 +119,12 @@ class RedisHistory:
 
     def _run_id(self) -> str:
         """Return the first characters of the server's ``run_id``, or "" if Redis is a cluster."""
-        return "" if self._client.cluster is not None else self._client.entry.info.get("run_id", "0")[:RUN_LETTERS]
+        return "" if self._client.cluster is not None else self._client.entry.info.get("run_id", "0")[:ID_LETTERS]
 
     def _evaluate(self, script: str, prefix: str, *arguments: Word) -> Deferred[Any]:
         key = f"{prefix}:lineage"
-        return self._client.execute(key, "EVAL", script, 2, key, f"{prefix}:forgotten", *arguments)
+        words = ("EVAL", script, 2, key, f"{prefix}:forgotten", *arguments, self._client.replication_id(key))
+        return self._client.execute(key, *words, durable=script is not READ)
 
     # --- IHistory ---------------------------------------------------------------------------------------------------
 
@@ -173,7 +174,7 @@ class RedisHistory:
     def _appended(self, pending: _PendingBatch, part: list[HistoryAppend], result: Any) -> None:
         try:
             if isinstance(result, Failure):
-                if result.check(ResponseError):
+                if result.check(ResponseError, NotConfirmed):
                     self._rejection = result.getErrorMessage().partition(" script: ")[0].rstrip(".")
                     self._rejected_at_ms = self._now_ms()
                 error = to_relay_error(result)
@@ -267,7 +268,8 @@ def decode_broadcast(content: bytes) -> list[tuple[str, str, str, Publication]]:
         realm = content[realm_start:channel_start].decode()
         channel = content[channel_start:epoch_start].decode()
         epoch = content[epoch_start:frame_start].decode()
-        publication = Publication(int(offset), int(at_ms), int(expires_ms), content[frame_start:position])
+        is_retained = at_ms % 1 != 0
+        publication = Publication(int(offset), int(at_ms), int(expires_ms), content[frame_start:position], is_retained)
         publications.append((realm, channel, epoch, publication))
     return publications
 

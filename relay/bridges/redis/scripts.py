@@ -12,7 +12,8 @@ The scripts use these keys, in which NUL stands for a zero byte:
   fields ``f`` (frame), ``t`` (time stored) and ``x`` (expiry).
 - The channel's key followed by ``NUL EPOCH NUL KEY`` holds the offset, digest and expiry for an idempotency key.
 - ``PREFIX:DATABASE:forgotten`` is a hash of 256 counters. Deleting a channel increments one of them, so that readers
-  can detect the deletion.
+  can detect the deletion. On a single server, its field ``primary`` holds the run ID, replication ID and epoch suffix
+  that the latest script saw.
 - ``PREFIX:DATABASE:lineage`` holds the replication ID that the Redis server had when these scripts first ran. A
   server gets a new replication ID whenever it restarts or is promoted to primary, so a mismatch reveals either event.
 
@@ -24,27 +25,49 @@ any command whose keys are not all present on one server. To trigger this check,
 ``lineage`` and the ``forgotten`` key. ``lineage`` is never created in a cluster, so it is always missing. Redis
 therefore rejects the script, and ``RedisCluster`` retries it until the migration has finished.
 
-Times are Unix time in milliseconds, supplied by the calling node.
+Times are Unix time in milliseconds, supplied by the calling node. The last argument of every script is the result of
+``RedisClient.replication_id``.
 """
 
 from __future__ import annotations
 
 from typing import Final
 
-COMMON: Final = """
+REPLICATION_ID: Final = """
+-- Return the start of the server's replication ID, or nil, and whether the server is known not to have been promoted.
+-- Some managed services do not let scripts call INFO, so the caller supplies the ID that it has last seen.
+local function replication_id()
+  local info = redis.pcall('INFO', 'replication')
+  if type(info) ~= 'string' then info = '' end
+  if string.find(info, 'role:slave', 1, true) then error({err = 'READONLY the server is a replica'}) end
+  local id = string.match(info, 'master_replid:(%x%x%x%x%x%x%x%x)') or string.match(ARGV[#ARGV], '.+')
+  return id, string.find(info, 'master_replid2:0000000000000000', 1, true) ~= nil
+end
+"""
+
+COMMON: Final = (
+    REPLICATION_ID
+    + """
 local deletions = KEYS[2]
 -- Return the epoch suffix that identifies this server's current term as primary. The replication ID changes with every
 -- restart and promotion. Earlier versions of relay use the run ID, so a single server keeps using that until its
 -- replication ID first changes, which lets both versions agree during an upgrade. `run` is empty in a cluster.
 local function lineage(run)
-  local info = redis.call('INFO', 'replication')
-  if string.find(info, 'role:slave', 1, true) then error({err = 'READONLY the server is a replica'}) end
-  local id = string.match(info, 'master_replid:(%x%x%x%x%x%x%x%x)')
+  local id, was_not_promoted = replication_id()
   if run == '' then return id or error({err = 'ERR INFO does not report master_replid'}) end
   if not id then return run end
-  local first = redis.call('GET', KEYS[1])
-  if not first then redis.pcall('SET', KEYS[1], id) end -- may fail when Redis is full, which must not prevent reading
-  return (not first or first == id) and run or id
+  local last_run, last_id, suffix = string.match(redis.call('HGET', deletions, 'primary') or '', '(%S+) (%S+) (%S+)')
+  if last_run == run and last_id == id then return suffix end
+
+  -- The ID also changes when Redis creates or frees its replication backlog, as for a backup. That loses nothing.
+  if not (last_run == run and was_not_promoted) then
+    local first = redis.call('GET', KEYS[1])
+    suffix = (not first or first == id) and run or id
+  end
+  -- These writes may fail when Redis is full, which must not prevent reading.
+  if suffix == run then redis.pcall('SET', KEYS[1], id) end
+  redis.pcall('HSET', deletions, 'primary', run .. ' ' .. id .. ' ' .. suffix)
+  return suffix
 end
 local function text(number) return string.format('%.0f', number) end
 local function number(text) return tonumber(text) or 0 end
@@ -89,6 +112,7 @@ local function find(name, now, idle, slot)
   return state
 end
 """
+)
 
 APPEND: Final = (
     COMMON
@@ -138,7 +162,8 @@ for index, entry in ipairs(batch) do
       if am > 0 then redis.call('PEXPIRE', channel_key, text(am + idle)) else redis.call('PERSIST', channel_key) end
     end
     answers[index] = {state.l, epoch, 0}
-    local record = struct.pack('>dddHHH', state.l, now, expires, #realm, #channel, #epoch)
+    -- Half a millisecond marks a last value. Earlier versions, whose format has no such flag, round it away.
+    local record = struct.pack('>dddHHH', state.l, retained and now + 0.5 or now, expires, #realm, #channel, #epoch)
       .. realm .. channel .. epoch .. frame
     broadcast[#broadcast + 1] = struct.pack('>I4', #record) .. record
   end

@@ -8,14 +8,18 @@ from collections.abc import Iterator
 from functools import partial
 from typing import Final
 
-from twisted.internet.endpoints import clientFromString
+from twisted.internet.abstract import isIPAddress, isIPv6Address
+from twisted.internet.endpoints import clientFromString, quoteStringArgument
 from twisted.internet.interfaces import IStreamClientEndpoint
+from twisted.logger import Logger
 
 from relay.bridges.redis.client import RedisClient
 from relay.bridges.redis.connection import RedisCredentials
+from relay.bridges.redis.durability import Durability
 from relay.bridges.redis.history import RedisHistory
 from relay.bridges.redis.presence import RedisPresence
 from relay.bridges.redis.sentinel import SentinelEndpoint
+from relay.bridges.redis.tls import FallbackTlsEndpoint
 from relay.config.addresses import host_and_port
 from relay.config.redis import Redis
 from relay.interfaces import IPresence
@@ -24,6 +28,8 @@ from relay.node.service import NodeService, NodeServices
 from relay.node.storage import StorageService
 from relay.protocols.listener import endpoint_words
 from relay.util.reactor_interface import IReactor
+
+log = Logger(namespace="relay.node.redis")
 
 TLS_KINDS: Final = ("tls", "ssl")
 
@@ -93,10 +99,23 @@ def client_for(config: Redis, reactor: IReactor, writes: bool = True) -> RedisCl
         client_endpoint: IStreamClientEndpoint = clientFromString(reactor, description)
         return client_endpoint
 
-    server = partial(endpoint, kind, options)
+    def server(host: str, port: int) -> IStreamClientEndpoint:
+        by_address = endpoint(kind, options, host, port)
+        if kind != "tls" or config.sentinels or not (isIPAddress(host) or isIPv6Address(host)):
+            return by_address
+        name = _host_argument(arguments)
+        if name == host:
+            return by_address
+        route = quoteStringArgument(f"tcp:{quoteStringArgument(host)}:{port}")
+        by_name = endpoint(kind, [*options, f"endpoint={route}"], name, port)
+        return FallbackTlsEndpoint(by_name, by_address, reactor, config.silent_s)
+
+    if kind == "ssl" and not any(option.startswith("hostname=") for option in options):
+        log.warn("redis.address: `ssl:` does not verify whose certificate the server presents; use `tls:` instead")
+
     entries: list[IStreamClientEndpoint]
     if config.sentinels:
-        sentinel = server
+        sentinel = partial(endpoint, kind, options)
         if config.sentinel_tls != (kind in TLS_KINDS):
             sentinel = partial(endpoint, "tls" if config.sentinel_tls else "tcp", [])
         sentinels = {address: sentinel(*host_and_port(address)) for address in config.sentinels}
@@ -116,8 +135,15 @@ def client_for(config: Redis, reactor: IReactor, writes: bool = True) -> RedisCl
         database=config.database,
         timeout_s=config.silent_s,
         primary=writes or bool(config.sentinels),
+        durability=Durability(replicas=config.wait_replicas, aof=config.wait_aof),
     )
     return RedisClient(entries, server, login, _describe_server(config), reactor)
+
+
+def _host_argument(arguments: list[str]) -> str:
+    """Return the host among the arguments of an endpoint description."""
+    hosts = (argument for argument in arguments if argument.startswith("host=") or "=" not in argument)
+    return next(hosts).removeprefix("host=").replace("\\:", ":")
 
 
 def _describe_server(config: Redis) -> str:

@@ -99,6 +99,8 @@ class SentinelTests(LinksTestCase):
 
         login = RedisCredentials()
         primary = SentinelEndpoint({"a": endpoint("127.0.0.1", sentinel.port)}, "main", endpoint, login, reactor)
+        primary.start()
+        self.addCleanup(primary.stop)
         (a, at_a), (_, at_b) = (self.node(number, endpoint=primary, silent_s=1.0) for number in (1, 2))
         yield self.until(lambda: at_a.up and at_b.up)
         yield self.until(lambda: b"slaves=1" in (sentinel.ask("INFO", "sentinel") or b""))
