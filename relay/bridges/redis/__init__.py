@@ -9,5 +9,8 @@ Modules:
     shard_subscriber     receives publications from the shards of a cluster
     history_subscriber   delivers publications once each, and fetches missed ones
     transport            links between nodes
+    durability           waits for replicas and the append-only file
+    tls                  verifies servers that a cluster announces by IP address
+    state                the other stores of ``store.kind: redis``
     presence, users      last-seen times; users' passwords and channels
 """

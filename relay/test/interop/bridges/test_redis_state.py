@@ -1,0 +1,262 @@
+"""Tests for the roster, keys, last values, sessions and outboxes in a real Redis, mostly when it loses writes."""
+
+from twisted.internet import reactor
+from twisted.internet.defer import Deferred, gatherResults
+from twisted.internet.task import deferLater
+
+from relay.bridges.redis.state import command_log, last_values
+from relay.bridges.redis.state.outboxes import RedisOutboxes
+from relay.bridges.redis.state.roster import Roster
+from relay.bridges.redis.state.session_partition import SessionPartition
+from relay.cluster.coordination.kv_client import KeyValueClient
+from relay.cluster.kv.commands import Campaign, Compare, Grant, Put, Txn
+from relay.cluster.kv.elections import leader_of
+from relay.cluster.kv.machine import KeyValueMachine
+from relay.errors import Full, Gone, Unsupported
+from relay.interfaces.records import ACKED, LastValue, QueuePut, QueueSettlement, SessionChange, StoredSession
+from relay.test.support.fixtures.redis import RedisTestCase, now_ms
+
+NAMES = "relay:0"
+OWNER = ("mqtt", "r", "ann", "phone")
+
+
+class StateTestCase(RedisTestCase):
+    async def setUp(self):
+        self.redis = self.server()
+        self.client = await self.connected(self.redis.address, silent_s=60)
+
+    async def join(self, node, client=None):
+        roster = Roster(client or self.client, NAMES, f"holder{node}", node, reactor)
+        roster.accepts_work = True
+        await roster.refresh()
+        return roster
+
+    def start(self, *pollers):
+        for poller in pollers:
+            poller.start()
+            self.addCleanup(poller.stop)
+
+
+class RosterTests(StateTestCase):
+    async def test_only_the_work_of_a_leaving_process_moves(self):
+        first, second, third = [await self.join(node) for node in (1, 2, 3)]
+        before = {tag: third.assignee(tag) for tag in map(str, range(64))}
+        self.assertEqual(set(before.values()), {1, 2, 3})
+
+        await second.leave()
+        await first.refresh()
+        for tag, node in before.items():
+            self.assertIn(first.assignee(tag), (1, 3) if node == 2 else (node,))
+
+    async def test_entries_expire_only_while_others_send_heartbeats(self):
+        client = await self.connected(self.redis.address, silent_s=1)
+        await self.join(1, client)
+        await deferLater(reactor, 1.1)
+        survivor = await self.join(2, client)
+        self.assertEqual(survivor.nodes, {1, 2})
+
+        self.start(survivor.poller)
+        await self.until(lambda: survivor.nodes == {2})
+
+    async def test_newer_format_is_refused(self):
+        self.redis.call("HSET", "relay:0:{roster}:state", "format", 2)
+        with self.assertRaises(Unsupported):
+            await self.join(1)
+        self.assertEqual(self.redis.call("DBSIZE"), 1)
+
+
+class CommandLogTests(StateTestCase):
+    async def replica(self, node):
+        machine = KeyValueMachine()
+        log = command_log.RedisCommandLog(self.client, NAMES, machine, await self.join(node), reactor)
+        self.start(log.poller)
+        keys = KeyValueClient(machine, log, reactor)
+        await keys.barrier()
+        return keys
+
+    async def elect(self, keys, candidate):
+        (lease,) = (await keys.execute(Grant(60_000))).ids
+        await keys.execute(Campaign("e", candidate, lease))
+        return leader_of(keys.state.keys, "e")
+
+    async def test_compare_and_swap_counts_exactly_across_snapshots(self):
+        self.patch(command_log, "SNAPSHOT_LOG_BYTES", 1000)
+        replicas = [await self.replica(node) for node in (1, 2, 3)]
+        await replicas[0].execute(Txn((Put("n", b"0"),)))
+
+        async def count_to_twenty(keys):
+            increments = 0
+            while increments < 20:
+                await keys.barrier()
+                old = keys.state.keys.get("n").value
+                result = await keys.execute(
+                    Txn((Put("n", b"%d" % (int(old) + 1)),), (Compare("n", "value", "=", old),))
+                )
+                increments += result.succeeded
+
+        await gatherResults([Deferred.fromCoroutine(count_to_twenty(keys)) for keys in replicas])
+        oldest = self.redis.call("XRANGE", "relay:0:{keys}:log", "-", "+", "COUNT", 1)[0][1]
+        self.assertNotEqual(oldest[:2], [b"previous", b"0"], "the log was never trimmed")
+        latecomer = await self.replica(4)
+        self.assertEqual(latecomer.state.keys.get("n").value, b"60")
+
+    async def test_tokens_and_revisions_do_not_go_back(self):
+        """That holds even if the next writer has never seen the lost entries."""
+        witness = await self.replica(1)
+        await witness.execute(Txn((Put("kept", b""),)))
+        self.redis.call("SAVE")
+        for _ in range(5):
+            await witness.execute(Txn((Put("lost", b""),)))
+        former = await self.elect(witness, "former")
+        watch = witness.watch("", 0)
+        witness.group.poller.stop()
+        await self.crash(self.redis, self.client)
+
+        newcomer = await self.replica(2)
+        current = await self.elect(newcomer, "current")
+        self.assertEqual(current.candidate, "current")
+        self.assertGreater(current.token, former.token)
+        self.assertGreater(newcomer.state.keys.revision, witness.state.keys.revision)
+
+        witness.group.poller.start()
+        await witness.barrier()
+        self.assertEqual(witness.state.keys.pairs(), newcomer.state.keys.pairs())
+        self.assertIsNotNone(witness.state.keys.get("kept"))
+        with self.assertRaises(Gone):
+            await watch.read(1)
+
+
+class LastValueTests(StateTestCase):
+    async def setUp(self):
+        await super().setUp()
+        self.cache = {}
+        self.store = last_values.RedisLastValues(self.client, NAMES, self.values_received, reactor, lambda: 1000)
+
+    def values_received(self, values):
+        self.cache.update((value.channel, value.frame) for value in values)
+
+    async def write(self, **frames):
+        await self.store.write([LastValue("r", channel, frame, 1) for channel, frame in frames.items()])
+
+    async def cached(self):
+        await self.store.read_changes()
+        return {channel: frame for channel, frame in self.cache.items() if frame}
+
+    async def test_reader_that_missed_tombstones_reloads(self):
+        self.patch(last_values, "TOMBSTONES_MAX", 1)
+        self.patch(last_values, "ROWS_MAX", 1)
+        await self.write(a=b"1", b=b"2", c=b"3", d=b"4")
+        self.assertEqual(len(await self.cached()), 4)
+        await self.write(a=b"", b=b"")
+        self.assertEqual(await self.cached(), {"c": b"3", "d": b"4"})
+
+    async def test_cache_follows_redis_after_lost_writes(self):
+        await self.write(a=b"old")
+        await self.cached()
+        self.redis.call("SAVE")
+        await self.write(a=b"lost", b=b"lost")
+        await self.cached()
+        await self.crash(self.redis, self.client)
+        await self.write(c=b"1", d=b"2")
+        self.assertEqual(await self.cached(), {"a": b"old", "c": b"1", "d": b"2"})
+
+    async def test_expiry_does_not_delete_a_newer_value(self):
+        await self.write(a=b"new")
+        await self.store.write([LastValue("r", "a", b"", 1, 999), LastValue("r", "b", b"expired", 1, 999)])
+        self.assertEqual(await self.cached(), {"a": b"new"})
+
+    async def test_highest_offset_of_a_history_wins(self):
+        await self.store.write([LastValue("r", "a", b"%d" % offset, 1, 0, offset, "e") for offset in (2, 1)])
+        self.assertEqual(await self.cached(), {"a": b"2"})
+
+    async def test_full_redis_accepts_only_deletions(self):
+        await self.write(a=b"1")
+        self.redis.call("CONFIG", "SET", "maxmemory", 1)
+        with self.assertRaises(Full):
+            await self.write(a=b"", b=b"2")
+        self.assertEqual(await self.cached(), {})
+
+
+class Holder:
+    def __init__(self, client, name):
+        self.adopted = []
+        self.lost = []
+        self.outdated = []
+        self.session_adopted = self.adopted.append
+        self.session_lost = self.lost.append
+        self.session_outdated = self.outdated.append
+        self.partition = SessionPartition(client, NAMES, 0, name, self)
+
+    async def write(self, number, *arguments, **fields):
+        self.partition.held.add(number)
+        await self.partition.write([SessionChange(number, *arguments, **fields)])
+
+
+class SessionTests(StateTestCase):
+    async def setUp(self):
+        await super().setUp()
+        self.first = Holder(self.client, "first")
+        self.second = Holder(self.client, "second")
+
+    async def test_adopted_session_has_all_changes(self):
+        number = 2**62 + 1
+        await self.first.write(number, OWNER, {"a": b"\xff", "b": b"2"}, [(1, b"x y"), (2, b"x y")])
+        await self.first.write(number, parts={"b": b""}, messages=[(10, b"\0")], done=1, ends_ms=99)
+        await self.second.partition.adopt_some("first")
+        expected = StoredSession(number, *OWNER, 99, {"a": b"\xff"}, [(2, b"x y"), (10, b"\0")])
+        self.assertEqual(self.second.adopted, [expected])
+
+    async def test_former_holder_cannot_overwrite_an_adopted_session(self):
+        await self.first.write(1, OWNER)
+        await self.second.partition.adopt("first", [1])
+        await self.first.write(1, OWNER)
+        self.assertEqual(self.first.lost, [1])
+        self.assertEqual((await self.first.partition.find(OWNER[1:])).holder, "second")
+
+    async def test_new_session_replaces_that_of_the_same_device(self):
+        await self.first.write(1, OWNER, {"a": b"1"}, [(1, b"x")])
+        await self.second.write(2, OWNER)
+        await self.first.partition.poll()
+        self.assertEqual(self.first.lost, [1])
+
+        await self.second.write(2, ended=True)
+        self.assertEqual(sorted(self.redis.call("KEYS", "*")), [b"relay:0:{s0}:holders", b"relay:0:{s0}:state"])
+
+    async def test_holder_is_told_to_rewrite_after_lost_writes(self):
+        await self.first.write(1, OWNER)
+        self.redis.call("SAVE")
+        await self.first.write(1, messages=[(1, b"lost")])
+        await self.crash(self.redis, self.client)
+        await self.first.partition.poll()
+        await self.first.partition.poll()
+        self.assertEqual((self.first.outdated, self.first.lost), ([1], []))
+
+
+class OutboxTests(StateTestCase):
+    async def test_undelivered_events_are_adopted_once_and_in_order(self):
+        roster = await self.join(1)
+        leaving = RedisOutboxes(self.client, NAMES, roster, reactor, now_ms)
+        frames = [b"%d" % number for number in range(450)]
+        leaving.put([QueuePut("r", "w", frame, 1, expires_ms=now_ms() + 600_000) for frame in frames], list)
+        await leaving.flush()
+        leaving.settle([QueueSettlement("r", "w", 1, ACKED)], None)
+        await leaving.flush()
+        await roster.leave()
+
+        adopted = []
+        capacity = 300
+
+        def adopt(event):
+            if len(adopted) == capacity:
+                return False
+            adopted.append(event.frame)
+            return True
+
+        successor = RedisOutboxes(self.client, NAMES, await self.join(2), reactor, now_ms)
+        successor.offer_orphans("r", "w", adopt)
+        self.start(*successor.pollers)
+        await self.until(lambda: len(adopted) == capacity)
+        capacity = 1000
+        await self.until(lambda: self.redis.call("ZRANGE", "relay:0:{outbox}:outboxes", 0, -1) == [b"holder2\0r\0w"])
+        self.assertEqual(adopted, frames[1:])
+        self.assertEqual(self.redis.call("ZCARD", "relay:0:{outbox}:events:holder2\0r\0w"), 449)
