@@ -4,16 +4,18 @@ from __future__ import annotations
 
 import base64
 import json
-import os.path
+import os
 import sqlite3
 from collections.abc import Iterator
+from contextlib import closing
+from pathlib import Path
 from typing import Any
 
 import attrs
 import click
 
 from relay.config.store import Store
-from relay.errors import ConfigError
+from relay.errors import ConfigError, RelayError
 from relay.node.data_layout import CLUSTER_DIRECTORY, has_replicated_data, slots_directory
 from relay.store.sqlite.errors import is_busy, is_interrupted
 from relay.store.sqlite.tools.backup import backup as backup_file
@@ -204,6 +206,43 @@ def import_(data: str) -> int:
         click.echo(f"{channels} histories and {queues} queues wait to be handed over; start the node")
     else:
         click.echo(f"{_path(data)} has no histories and no queues")
+    return 0
+
+
+@store.command(name="move-to-redis")
+@click.argument("directories", metavar="[DATA]...", nargs=-1, type=click.Path(exists=True, file_okay=False))
+@click.option("--config", "file", type=click.Path(), required=True, help="A configuration with `store.kind: redis`.")
+def move_to_redis(directories: tuple[str, ...], file: str) -> int:
+    """Move the data of stopped nodes into the Redis that they will share.
+
+    DATA is a node's data directory, by default the one in the configuration. Name those of all nodes in one command, so
+    that their copies of each history are merged in order. The old stores are kept under another name. If the command
+    fails, run it again.
+    """
+    from relay.config.loader.load import load
+    from relay.node.checks.redis import check_redis
+
+    config = load(file, os.environ)
+    if config.store.kind != "redis":
+        raise ConfigError(f"{file}: set `store.kind` to redis first")
+    for problem in check_redis(config):
+        raise ConfigError(f"{file}: {problem}")
+
+    # Imported only now, because they need the `redis` extra.
+    from relay.node.redis_store.local_data import LocalData
+    from relay.node.redis_store.move import run_move
+
+    with closing(LocalData()) as data:
+        for directory in directories or (config.data,):
+            data.read(Path(directory), config.store.file)
+        try:
+            counts = run_move(config, data)
+        except RelayError as error:
+            click.echo(f"the move is incomplete and can be repeated: {error}", err=True)
+            return 1
+        click.echo("moved to Redis: " + ", ".join(f"{count} {kind}" for kind, count in counts.items()))
+        for path in data.retire_files():
+            click.echo(f"the previous store is {path} now: remove it when you do not need it")
     return 0
 
 

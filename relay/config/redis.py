@@ -1,11 +1,11 @@
 """Settings for a Redis server or cluster that nodes share: the ``redis`` section."""
 
-from typing import Annotated
+from typing import Annotated, Literal
 
 from msgspec import Meta
 
 from relay.config.auth import EVERYTHING, Permit
-from relay.config.cluster import ClusterMessages
+from relay.config.cluster import ClusterKeys, ClusterMessages
 from relay.config.types import Name, PositiveSeconds, Secret, Section, Text
 
 
@@ -89,3 +89,8 @@ class Redis(Section, frozen=True, kw_only=True):
             "or Valkey"
         ),
     ] = False
+    keys: ClusterKeys = ClusterKeys()
+    api: Annotated[
+        Literal["local", "permitted"],
+        Meta(description="with `store.kind: redis`, who may use the key-value store; see `cluster.api`"),
+    ] = "local"

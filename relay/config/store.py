@@ -11,8 +11,11 @@ class Store(Section, frozen=True, kw_only=True):
     """The store for histories, queues and last-seen times, and its limits."""
 
     kind: Annotated[
-        Literal["sqlite", "memory"],
-        Meta(description="store of durable histories and queues; `memory`: they are lost when the node stops"),
+        Literal["sqlite", "memory", "redis"],
+        Meta(
+            description="store of durable histories and queues; `memory`: they are lost when the node stops; "
+            "`redis`: all state is in the server of the `redis` section, and nodes share it"
+        ),
     ] = "sqlite"
     file: Annotated[Text, Meta(description="file of the SQLite store, relative to `data`")] = "relay.db"
     file_bytes_max: Annotated[

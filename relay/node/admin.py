@@ -74,7 +74,7 @@ class AdminService(NodeService):
             lambda: () if cluster is None else cluster.members(),
             first_worker_node,
             lambda: 0 if cluster is None else cluster.leader(),
-            config.cluster is not None,
+            config.cluster is not None or config.store.kind == "redis",
         )
         dispatcher.join(self._fanout)
         self._remote_requests = RemoteRequestHandler(dispatcher, has_workers)

@@ -52,6 +52,10 @@ def service_classes(config: Config, worker: WorkerIdentity | None = None) -> Ite
 
         yield RedisService
     yield AuthService
+    if config.store.kind == "redis":
+        from relay.node.redis_store.service import RedisStateService
+
+        yield RedisStateService
     yield WebhookService
     yield from _networking_services(config, worker)
     yield HandlerService

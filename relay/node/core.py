@@ -94,27 +94,23 @@ class CoreService(NodeService):
             start = node.worker.start
         epoch_source = start if config.store.kind == "memory" else self.node_id
         has_workers = node.worker is not None
-        if is_replicated(config):
+        if is_replicated(config) or config.store.kind == "redis":
             # Epochs must be the same on all nodes.
             epoch_source = ""
             start = ""
             has_workers = True
-        redis_history, last_seen_store = _shared_stores(node)
 
         def histories(sequencer: FrameSequencer) -> HistoryManager:
-            return HistoryManager(
-                hub,
-                sequencer,
-                _memory_history_getter(node),
-                _durable_history_getter(node),
-                epoch_source,
-                start,
-                lambda: redis_history,
-                has_workers,
-            )
+            redis = _redis_history_getter(node)
+            if config.store.kind == "redis":
+                memory = durable = redis = _redis_state_history_getter(node)
+            else:
+                memory = _memory_history_getter(node)
+                durable = _durable_history_getter(node)
+            return HistoryManager(hub, sequencer, memory, durable, epoch_source, start, redis, has_workers)
 
         self._queue_store_getter = _queue_store_getter(node)
-        self.router = Router(hub, random.random, histories, last_seen_store)
+        self.router = Router(hub, random.random, histories, _last_seen_store(node))
         self.sessions = SessionManager(hub, self.router, self.node_id, prefix, os.urandom)
         self.dispatcher = AdminDispatcher(reactor)
 
@@ -239,7 +235,11 @@ def _durable_history_getter(node: NodeServices) -> Callable[[], IHistory]:
 
 
 def _queue_store_getter(node: NodeServices) -> Callable[[], IQueueStore]:
-    """Return a getter for the queue store: this node's or the cluster's."""
+    """Return a getter for the queue store: this node's, the cluster's or the one in Redis."""
+    if node.config.store.kind == "redis":
+        from relay.node.redis_store.service import RedisStateService
+
+        return lambda: node[RedisStateService].queues
     if not _runs_raft(node):
         return lambda: node[StorageService].queues
     from relay.node.cluster.service import ClusterNodeService
@@ -261,14 +261,29 @@ def _peak_memory_bytes() -> int:
     return max(peak_resident_bytes(), _memory_bytes())  # the kernel updates the peak less often
 
 
-def _shared_stores(node: NodeServices) -> tuple[IHistory | None, IPresence | None]:
-    """Return the Redis history store (if one is configured) and the store that records when users were last seen."""
+def _redis_history_getter(node: NodeServices) -> Callable[[], IHistory | None]:
+    """Return a getter for the store of histories with ``kind: redis``."""
     if node.config.redis is None:
-        return None, node[StorageService].presence
+        return lambda: None
     from relay.node.bridges.redis_stores import RedisStorageService
 
-    stores = node[RedisStorageService]
-    return stores.history, stores.presence
+    return lambda: node[RedisStorageService].history
+
+
+def _redis_state_history_getter(node: NodeServices) -> Callable[[], IHistory]:
+    """Return a getter for the store of all histories on a node with ``store.kind: redis``."""
+    from relay.node.redis_store.service import RedisStateService
+
+    return lambda: node[RedisStateService].history
+
+
+def _last_seen_store(node: NodeServices) -> IPresence | None:
+    """Return the store that records when users were last seen."""
+    if node.config.redis is None:
+        return node[StorageService].presence
+    from relay.node.bridges.redis_stores import RedisStorageService
+
+    return node[RedisStorageService].presence
 
 
 def node_id(data: Path) -> str:

@@ -39,7 +39,7 @@ def is_replicated(config: Config) -> bool:
 
 
 def check_data_directory(config: Config) -> None:
-    """Raise ``ConfigError`` if the data directory holds cluster data that the node would ignore."""
+    """Raise ``ConfigError`` if the data directory holds data that the node would ignore."""
     data = Path(config.data)
     if (data / RECOVERING_DIRECTORY).exists() and not (data / CLUSTER_DIRECTORY).exists():
         raise ConfigError(f"`relay cluster recover {data}` was interrupted; run it again")
@@ -48,4 +48,9 @@ def check_data_directory(config: Config) -> None:
             f"{data / CLUSTER_DIRECTORY} holds a cluster's histories and queues, but the configuration has no "
             f"`cluster` section. Add it; if the other nodes are lost, run `relay cluster recover {data}` first. To "
             "start without that data, move the directory away"
+        )
+    if config.store.kind == "redis" and (data / config.store.file).exists():
+        raise ConfigError(
+            f"store.kind is redis, but {data / config.store.file} may still hold data. Stop all nodes and run `relay "
+            "store move-to-redis`. To start without that data, move the file away"
         )

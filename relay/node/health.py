@@ -82,9 +82,9 @@ class HealthService(NodeService):
 
     def summary(self) -> NodeHealth:
         """Describe the node for ``cluster.status``."""
-        # Outside a cluster, the admin API shows each worker as a node of its own.
+        # Without a cluster or Redis, the admin API shows each worker as a node of its own.
         worker_reports = []
-        if self._workers is not None and self._node.config.cluster is not None:
+        if self._workers is not None and (self._node.config.cluster or self._node.config.redis) is not None:
             worker_reports = list(self._workers.reports.values())
 
         free, total = disk_space(self._node.config.data)

@@ -10,6 +10,7 @@ from typing import Final
 import msgspec
 from twisted.internet.defer import Deferred
 
+from relay.bridges.outbox.store import OutboxStore
 from relay.interfaces.problems import Problem
 from relay.interfaces.storage import IHistoryCatalog
 from relay.node.data_layout import check_data_directory
@@ -31,8 +32,9 @@ class StorageService(NodeService):
         config = node.config
         check_data_directory(config)
         store = config.store
-        if not node.owns_data:
-            store = msgspec.structs.replace(store, kind="memory")  # a placeholder: secondary workers do not use it
+        is_in_redis = store.kind == "redis"
+        if is_in_redis or not node.owns_data:
+            store = msgspec.structs.replace(store, kind="memory")  # a placeholder: the data is elsewhere
         self.stores = StoreFactory(store, config.data, node.reactor, time.time, steady_s=monotonic_with_suspend)
         if any(rule.history is not None and rule.history.kind == "durable" for rule in config.channels):
             _ = self.stores.history_durable
@@ -46,7 +48,7 @@ class StorageService(NodeService):
         self.presence = self.stores.presence
         self.sessions = self.stores.sessions
         self.last_values = self.stores.last_values if config.last_values.kind == "durable" else None
-        if not node.owns_data:
+        if not node.owns_data and not is_in_redis:
             self._use_remote_stores(node, config.last_values.kind == "durable")
 
     def _use_remote_stores(self, node: NodeServices, last_values: bool) -> None:
@@ -89,6 +91,15 @@ class StorageService(NodeService):
         """Flush pending writes and close the stores."""
         super().stopService()
         return self.stores.stop()
+
+
+def outbox_store(node: NodeServices) -> OutboxStore:
+    """Return the store for the undelivered events of webhooks and broker sinks."""
+    if node.config.store.kind != "redis":
+        return node[StorageService].queues
+    from relay.node.redis_store.service import RedisStateService
+
+    return node[RedisStateService].outboxes
 
 
 def disk_space(directory: str) -> tuple[int, int]:

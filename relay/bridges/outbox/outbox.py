@@ -26,10 +26,10 @@ from twisted.logger import Logger
 
 from relay.bridges.outbox.fair_share import FairShare
 from relay.bridges.outbox.partitions import OutboxBatch, OutboxEntry, OutboxPartitions
+from relay.bridges.outbox.store import ISharedOutboxStore, OutboxStore
 from relay.core.metrics import DeliveryCounts
 from relay.core.queues.registry import WEBHOOKS
 from relay.errors import NotFound, RelayError, RemoteProtocolError
-from relay.interfaces import IQueueStore
 from relay.interfaces.records import ACKED, RETRY, QueueItem, QueuePut, QueueSettlement, is_end
 from relay.util.backoff import backoff_s, equal_jitter
 from relay.util.timer_wheel import TimerWheel
@@ -130,7 +130,7 @@ class DurableOutbox:
     def __init__(
         self,
         config: Destination,
-        store: IQueueStore,
+        store: OutboxStore,
         wheel: TimerWheel,
         *,
         now_ms: Callable[[], int],
@@ -168,6 +168,21 @@ class DurableOutbox:
     def start(self) -> None:
         """Load the events left in the store by an earlier run."""
         self._load(0)
+        if ISharedOutboxStore.providedBy(self._store):
+            self._store.offer_orphans(self.config.realm, self._queue, self._adopt)
+
+    def _adopt(self, item: QueueItem) -> bool:
+        """Take over an event of a lost node. Return False if that is not possible now."""
+        entry = OutboxEntry(item.ordering_key, _event_of(item), item.at_ms, item.number, item.deliveries)
+        if self._stopped or not self._loaded or not self._usage.has_capacity_for(entry, self.config):
+            return False
+        self._usage.count(entry, 1)
+        if entry.event:
+            self._partitions.append(entry)
+            self._later(self._changed)
+        else:
+            self._settle([entry], "damaged")
+        return True
 
     def stop(self) -> None:
         """Stop sending, and submit any unsaved events to the store."""

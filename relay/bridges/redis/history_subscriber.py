@@ -133,6 +133,11 @@ class RedisHistorySubscriber:
         self._started_at_ms = now_ms()
         self._lost_at_ms: dict[int, int] = {}
 
+    @property
+    def is_live(self) -> bool:
+        """Whether no subscription is lost and no channel is catching up."""
+        return not self._lost_at_ms and not self._catching_up
+
     def publication_received(self, realm: str, channel: str, epoch: str, publication: Publication) -> None:
         """Handle a live publication. Redis sends them in offset order."""
         key = realm, channel

@@ -87,6 +87,11 @@ class ShardSubscriber:
                 return f"cluster primary {written(*address)}: {reason}"
         return ""
 
+    @property
+    def connections(self) -> list[RedisConnection]:
+        """The connections on which messages arrive."""
+        return [shard.connection for shard in self._shards.values()]
+
     def start(self) -> None:
         """Subscribe as soon as the client has found a cluster."""
         self._client.observers.append(self._check_soon)

@@ -22,6 +22,7 @@ serves the hash tag ``{links}``.
 
 from __future__ import annotations
 
+import time
 from collections.abc import Callable, Iterable, Mapping
 from functools import partial
 from struct import Struct
@@ -36,16 +37,18 @@ from twisted.python.failure import Failure
 from txredisapi import ConnectionError as NotConnected
 from zope.interface import implementer
 
-from relay.bridges.redis.connection import RedisConnection
+from relay.bridges.redis.connection import RETRY_S_MIN, RedisConnection
 from relay.errors import RemoteProtocolError
 from relay.interfaces import INodeTransport, IRaftReceiver
 from relay.util.log_throttle import LogThrottle
+from relay.wire.internode import node_of, worker_of
 
 log = Logger(namespace="relay.bridges.redis_links")
 
 POLL_INTERVAL_S: Final = 1.0
 VERSION: Final = 1
 INBOX_NAME_BYTES: Final = 9
+GENERATIONS: Final = 1 << 31
 _HEADER: Final = Struct(">QI")
 
 
@@ -62,15 +65,22 @@ class NodeAnnouncement(msgspec.Struct, array_like=True, frozen=True):
     inbox: str
 
 
+class StoreAnnouncement(NodeAnnouncement, frozen=True):
+    """The heartbeat of a node that also says whether it has ``store.kind: redis``."""
+
+    shares_store: bool = False
+
+
 class RedisPeer:
     """The state of the link to one peer node."""
 
-    __slots__ = ("inbox", "last_seen_at", "publisher_generation", "up")
+    __slots__ = ("inbox", "last_seen_at", "publisher_generation", "shares_store", "up")
 
     def __init__(self) -> None:
         self.inbox = ""
         self.last_seen_at = 0.0
         self.publisher_generation = 0
+        self.shares_store = False
         self.up = False
 
 
@@ -111,6 +121,8 @@ class RedisSubscription:
         if self.connection.cluster:
             prefix = cluster_prefix(self._names)
             # The server confirms each channel separately, so send one command for each.
+            for channel in self._extra_channels:
+                self.connection.execute("SUBSCRIBE", channel).addErrback(refused)
             self.connection.execute("SSUBSCRIBE", f"{prefix}:to:{name}").addErrback(refused)
             self.connection.execute("SSUBSCRIBE", f"{prefix}:nodes").addCallbacks(subscribed, refused)
         else:
@@ -127,11 +139,13 @@ class RedisTransport:
     """Implements ``INodeTransport`` with Redis pub/sub.
 
     Args:
-        node: A unique number, chosen at random for each run of the process.
+        node: A unique number, chosen at random for each run of the node, combined with the worker's number.
+            The workers of one node are not linked through Redis.
         connect: Creates a ``RedisConnection`` from ``(up, down, message)``.
         queue_bytes_max: The limit on bytes not yet acknowledged by Redis, for all peers together.
-        others: Additional channels to subscribe to on a single Redis, with their handlers.
+        others: Additional channels to subscribe to, with their handlers.
         on_subscribed: Called with True when the subscription starts, and with False when it is lost.
+        shares_store: Whether this node keeps all its state in Redis.
     """
 
     def __init__(
@@ -146,7 +160,9 @@ class RedisTransport:
         nodes_max: int = 64,
         others: Mapping[bytes, Callable[[bytes], object]] = MappingProxyType({}),
         on_subscribed: Callable[[bool], object] = lambda _: None,
+        shares_store: bool = False,
     ) -> None:
+        self._shares_store = shares_store
         self.node = node
         self._receiver: IRaftReceiver | None = None
         self.waiting = 0
@@ -166,7 +182,8 @@ class RedisTransport:
         self._silent_s = silent_s
         self._nodes_max = nodes_max
         self._peers: dict[int, RedisPeer] = {}
-        self._publisher_generation = 0
+        # A restarted worker has the number of its predecessor, so it must start with a higher generation.
+        self._publisher_generation = int(time.monotonic() / RETRY_S_MIN) % GENERATIONS if worker_of(node) else 0
         self._own_heartbeat_at = clock.seconds()
         self._stopped = False
         self._log_throttle = LogThrottle(clock, 60.0)
@@ -176,6 +193,16 @@ class RedisTransport:
     def use(self, receiver: IRaftReceiver) -> None:
         """Set the receiver of link events and frames. Call this before ``start``."""
         self._receiver = receiver
+
+    @property
+    def subscriber(self) -> RedisConnection:
+        """The connection on which messages arrive."""
+        return self._subscription.connection
+
+    def count_disagreeing_nodes(self) -> int:
+        """Return how many linked nodes differ from this one in whether they keep their state in Redis."""
+        peers = self._peers.items()
+        return len({node_of(node) for node, peer in peers if peer.up and peer.shares_store != self._shares_store})
 
     # --- lifecycle ------------------------------------------------------------------------------------------------
 
@@ -264,7 +291,7 @@ class RedisTransport:
         """Announce this node's number and inbox."""
         if self._publisher.protocol is not None and self._subscription.name:
             inbox = "" if self._stopped else self._subscription.name
-            content = msgspec.msgpack.encode(NodeAnnouncement(VERSION, self.node, inbox))
+            content = msgspec.msgpack.encode(StoreAnnouncement(VERSION, self.node, inbox, self._shares_store))
             self._publish("nodes", content).addErrback(partial(self._publish_failed, 0))
 
     # --- the subscriber connection ----------------------------------------------------------------------------------
@@ -299,7 +326,7 @@ class RedisTransport:
 
     def _on_announcement(self, content: bytes) -> None:
         try:
-            announcement = msgspec.msgpack.decode(content, type=NodeAnnouncement)
+            announcement = msgspec.msgpack.decode(content, type=StoreAnnouncement)
         except msgspec.DecodeError as error:
             if self._log_throttle.check("here") is not None:
                 name = f"{self._names}:nodes"
@@ -308,11 +335,13 @@ class RedisTransport:
 
         if announcement.node == self.node:
             self._own_heartbeat_at = self._clock.seconds()
+        if node_of(announcement.node) == node_of(self.node):
             return
 
         peer = self._touch_peer(announcement.node)
         if peer is None:
             return
+        peer.shares_store = announcement.shares_store
         if peer.inbox != announcement.inbox:
             self._unlink(announcement.node, peer.inbox)
             peer.inbox = announcement.inbox
@@ -326,7 +355,7 @@ class RedisTransport:
         """Find or create a peer and mark it as alive. Return None if there are too many."""
         peer = self._peers.get(node)
         if peer is None:
-            if len(self._peers) >= self._nodes_max:
+            if len({node_of(process) for process in (*self._peers, node)}) > self._nodes_max:
                 if self._log_throttle.check("many") is not None:
                     log.error(
                         "more than {most} other nodes share the redis (redis.nodes_max); this node ignores the others",

@@ -58,9 +58,23 @@ _SLOW_PATH_FLAGS: Final = kinds.NO_ECHO | kinds.RETAINED
 class HistoryPolicy:
     """The storage settings of a channel with history, precomputed from its rule."""
 
-    __slots__ = ("durable", "fast_append", "options", "retention", "rule", "runs", "shared", "store", "ttl_ms")
+    __slots__ = (
+        "durable",
+        "fast_append",
+        "is_in_redis",
+        "options",
+        "retention",
+        "rule",
+        "runs",
+        "shared",
+        "store",
+        "ttl_ms",
+    )
 
-    def __init__(self, rule: ChannelRule, options: ChannelHistory, out_of_process: bool = False) -> None:
+    def __init__(
+        self, rule: ChannelRule, options: ChannelHistory, out_of_process: bool = False, all_in_redis: bool = False
+    ) -> None:
+        self.is_in_redis = all_in_redis or options.kind == "redis"
         self.rule = rule
         self.options = options
         self.store: IHistory | None = None
@@ -84,7 +98,7 @@ class HistoryPolicy:
     @property
     def tracked(self) -> bool:
         """Whether ``Continuity`` tracks the positions of the channel's subscribers."""
-        return self.shared and self.options.kind != "redis"
+        return self.shared and not self.is_in_redis
 
 
 class PendingPublish:
@@ -151,6 +165,7 @@ class HistoryManager:
         self._empty_epochs = {"memory": f"-{start}", "durable": f"-{node}", "redis": "-"}
         self._sequencer = sequencer
         self._out_of_process = out_of_process
+        self._all_in_redis = hub.config.store.kind == "redis"
         self.waiting_bytes = 0
         self.batches = 0
         """The number of batches being written to durable stores."""
@@ -168,7 +183,7 @@ class HistoryManager:
                 return None
             if len(self._plans) >= PLANS_MAX:
                 self._plans.clear()
-            policy = self._plans[name] = HistoryPolicy(rule, rule.history, self._out_of_process)
+            policy = self._plans[name] = HistoryPolicy(rule, rule.history, self._out_of_process, self._all_in_redis)
         return policy
 
     def store(self, policy: HistoryPolicy) -> IHistory:
@@ -444,7 +459,8 @@ class HistoryManager:
         is_retained = publication.retained or rule.retained or (history is not None and history.retained)
         if not is_retained and (realm is None or not receivers(realm, channel)):
             return False
-        if history is not None and history.kind != "redis":  # the Redis store tracks its own positions
+        # The Redis store tracks its own positions.
+        if history is not None and history.kind != "redis" and not self._all_in_redis:
             local_channel = None if realm is None else realm.channels.get(channel)
             if not self.continuity.advance(realm_name, channel, local_channel, epoch, publication.offset):
                 return True

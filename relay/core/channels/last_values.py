@@ -197,7 +197,7 @@ class LastValueCache:
         is_from_history = value.epoch != ""
         if is_from_history != (history is not None):
             return
-        if history is not None and history.kind != "durable":
+        if history is not None and history.kind != "durable" and self._hub.config.store.kind != "redis":
             return
 
         has_expired = 0 < value.expires_ms <= now_ms

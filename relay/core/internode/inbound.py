@@ -137,6 +137,9 @@ class LocalNode:
         return self._forward(realm, target, message, node_masks[0]) or (0, 0)
 
     def _store_and_publish(self, realm: str, target: Target, message: Message) -> Outcome:
+        if self._hub.config.store.kind == "redis" and self._hub.rule(message.name).history is not None:
+            # The sender has a store of its own. If each receiver stored this in Redis, it would be there several times.
+            return self._publish_to_audience(realm, target, message)
         # A node-local history must store the publication even if it is late, because it may have been acknowledged.
         if self._fences.is_late(message) and self._hub.rule(message.name).history is None:
             return 0, 0

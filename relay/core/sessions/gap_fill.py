@@ -37,6 +37,8 @@ if TYPE_CHECKING:
 READS_MAX: Final = 16
 """The number of channels that are read at once for one session."""
 RETRY_S: Final = 0.25
+OVERLAP_MS: Final = 10_000
+"""How long before a session's last event to start reading if its offset is no longer valid. Nodes' clocks differ."""
 GIVE_UP_S: Final = 30.0
 """How long a history may be unreadable before the session continues without the missing publications."""
 
@@ -77,7 +79,10 @@ class GapFill:
         self._live_bytes = 0
         self._give_up_at_s = self._hub.clock.seconds() + GIVE_UP_S
 
-        gaps = {channel: _Gap(channel, position.epoch, position.offset) for channel, position in positions}
+        gaps = {
+            channel: _Gap(channel, position.epoch, position.offset, position.at_ms - OVERLAP_MS)
+            for channel, position in positions
+        }
         for name, since_ms in sorted(positions.start_times(), key=lambda name_and_time: name_and_time[1]):
             channels = histories.recent.find(session.realm.name, name, since_ms) if names.is_pattern(name) else [name]
             for channel in channels:
@@ -156,9 +161,11 @@ class GapFill:
             self._retry_or_give_up(gap, page.error)
             return
         if gap.offset and page.epoch != gap.epoch:
-            # The history was purged, so everything in the new one was missed.
+            # If the history was purged, everything in the new one was missed. A new Redis primary changes only the end
+            # of the epoch. It keeps the history, but may have reused the latest offsets.
+            has_new_primary = page.epoch.partition(".")[0] == gap.epoch.partition(".")[0]
             gap.epoch = page.epoch
-            gap.offset = 0
+            gap.offset = None if has_new_primary else 0
             if gap.newest is not None and gap.newest.get(kinds.EPOCH) != page.epoch:
                 gap.newest = None
             self._read(gap)

@@ -47,7 +47,7 @@ POLL_S: Final = 0.05
 """The poll interval while waiting for a session that is migrating between nodes."""
 WILLS: Final = ""
 """The protocol name that marks a stored record which contains only wills, rather than a whole session."""
-UNSTORED: Final = "the session cannot be stored, because this node cannot reach a majority of the cluster"
+UNSTORED: Final = "the session cannot be stored, because this node cannot reach a majority of the cluster, or its Redis"
 
 Device = tuple[str, str, str]
 LookupCallback = Callable[[RelayError | None], object]
@@ -213,6 +213,15 @@ class ReplicatedSessions:
         self._failed.update(dict.fromkeys(sessions))
         if self._failed and not is_scheduled:
             self._hub.wheel.after(RETRY_S, retry)
+
+    def rewrite(self, number: int) -> None:
+        """Store a session again in full, because the store has lost some of its changes."""
+        session = self._sessions_by_number.get(number)
+        if session is None:
+            return
+        if session in self._wills:
+            self._wills[session] = number, b""
+        self._retry([session.stored or session])
 
     def release(self, session: Session) -> None:
         """Stop updating the stored copy of a session that has left for another node, but do not delete it.

@@ -35,7 +35,7 @@ from relay.node.bridges.broker_metrics import BrokerCollector
 from relay.node.bridges.webhooks import WebhookService
 from relay.node.core import CoreService
 from relay.node.service import NodeService, NodeServices
-from relay.node.storage import StorageService
+from relay.node.storage import outbox_store
 from relay.wire.message import Message
 
 
@@ -112,7 +112,7 @@ class BridgeService(NodeService):
         else:
             outbox = DurableOutbox(
                 config,
-                node[StorageService].queues,
+                outbox_store(node),
                 core.hub.wheel,
                 now_ms=_now_ms,
                 random=random.random,

@@ -7,10 +7,11 @@ see ``redis_stores``.
 from __future__ import annotations
 
 import os
-import time
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from functools import partial
 from typing import Final
+
+from twisted.internet.defer import gatherResults
 
 from relay.admin.schema.cluster import ClusterShown, NodeSeen
 from relay.bridges.redis.history import decode_broadcast
@@ -22,16 +23,21 @@ from relay.cluster.routing.exchange import MessageExchange
 from relay.cluster.routing.peers import options_for
 from relay.core.channels.event_filters import receivers
 from relay.core.collaborators import HubCollaborators
+from relay.interfaces import INodeTransport
 from relay.interfaces.problems import Problem
-from relay.node.bridges.redis_stores import RedisStorageService
+from relay.node.bridges.redis_stores import RedisStorageService, now_ms
 from relay.node.cluster.exchange import NodeConnector
 from relay.node.cluster.metrics import MessageCollector
 from relay.node.cluster.status import LeaderlessStatus, describe_peers
 from relay.node.core import CoreService
 from relay.node.service import NodeService, NodeServices
+from relay.node.workers.redis_transport import RedisWorkerTransport
+from relay.wire.internode import node_of, process_of
 from relay.wire.names import is_pattern
 
 ACK_WAIT_S: Final = 0.2
+CATCH_UP_S: Final = 1.0
+NUMBER_BYTES: Final = 6
 FEATURE: Final = "nodes-by-redis"
 """The feature name that is announced to clients in the handshake response (welcome).
 
@@ -44,6 +50,9 @@ class RedisService(LeaderlessStatus, NodeService):
 
     Attributes:
         users: The Redis user directory, or None if ``redis.users`` is not set.
+        connector: The link between the core and the other nodes, or None if a cluster or mesh provides that.
+        worker_transport: The transport that the links between workers must join, or None without workers.
+        on_store_changed: Functions to call with the hash tag of stored state that any process has changed.
     """
 
     relation_phrase = "share a Redis"
@@ -54,15 +63,19 @@ class RedisService(LeaderlessStatus, NodeService):
         self._core = node[CoreService]
         self._stores = node[RedisStorageService]
         self._config = config
+        self._reactor = node.reactor
+        self._shares_store = node.config.store.kind == "redis"
+        self.worker_transport: RedisWorkerTransport | None = None
+        self.on_store_changed: list[Callable[[str], object]] = []
         self._links: RedisTransport | None = None
         self._shards: ShardSubscriber | None = None
         self._exchange: MessageExchange | None = None
-        self._connector: NodeConnector | None = None
+        self.connector: NodeConnector | None = None
         if node.config.cluster is None and node.config.mesh is None:
             self._links = self._create_transport(node)
-            self._connector = self._create_connector(self._links, node)
-            self._exchange = self._connector.exchange
-            self.collectors = (MessageCollector(self._exchange, self._connector.migrations),)
+            self.connector = self._create_connector(self._links, node)
+            self._exchange = self.connector.exchange
+            self.collectors = (MessageCollector(self._exchange, self.connector.migrations),)
         self.users: RedisUserDirectory | None = None
         if config.users is not None:
             memberships = self._core.sessions.memberships
@@ -71,7 +84,7 @@ class RedisService(LeaderlessStatus, NodeService):
             )
 
     def collaborators(self, found: HubCollaborators) -> HubCollaborators:
-        return found if self._connector is None else self._connector.extend(found)
+        return found if self.connector is None else self.connector.extend(found)
 
     def _create_transport(self, node: NodeServices) -> RedisTransport:
         """Create the transport to the other nodes.
@@ -84,12 +97,12 @@ class RedisService(LeaderlessStatus, NodeService):
         client = stores.client
         history = stores.history
         assert history is not None
-        subscriber = RedisHistorySubscriber(
+        subscriber = self._history_subscriber = RedisHistorySubscriber(
             history,
             self._core.router.histories.deliver_locally,
             self._followed_channels,
             node.reactor,
-            lambda: int(time.time() * 1000),
+            now_ms,
             history.partition,
             config.silent_s,
         )
@@ -108,7 +121,15 @@ class RedisService(LeaderlessStatus, NodeService):
         connect = partial(client.connect, cluster_prefix(stores.names))
         options = options_for(config.messages, ACK_WAIT_S, node.config.limits.frame_bytes_max)
         # The number is unique to this run of the process, so a copied data directory causes no conflict.
-        number = int.from_bytes(os.urandom(6), "big")
+        number = _random_number()
+        if node.worker is not None:
+            if node.owns_data:
+                node.worker.node = number
+            number = process_of(node.worker.node, node.worker.number)
+
+        channels: dict[bytes, Callable[[bytes], object]] = {history.broadcast_channel.encode(): received}
+        if self._shares_store:
+            channels[f"{stores.names}:changes".encode()] = self._store_changed
         return RedisTransport(
             number,
             connect,
@@ -118,9 +139,25 @@ class RedisService(LeaderlessStatus, NodeService):
             queue_bytes_max=options.send_buffer_bytes,
             silent_s=config.silent_s,
             nodes_max=config.nodes_max,
-            others={history.broadcast_channel.encode(): received},
+            others=channels,
+            shares_store=self._shares_store,
             on_subscribed=subscription_changed,
         )
+
+    def _store_changed(self, tag: bytes) -> None:
+        for callback in self.on_store_changed:
+            callback(tag.decode(errors="replace"))
+
+    def _catch_up(self, done: Callable[[bool], object]) -> None:
+        """Call ``done(True)`` once everything stored so far has been delivered here, or ``done(False)`` if in doubt.
+
+        Redis answers a PING only after the publications that it has queued for the same connection.
+        """
+        assert self._links is not None and self._shards is not None
+        connections = self._shards.connections or [self._links.subscriber]
+        replies = gatherResults([connection.execute("PING") for connection in connections], consumeErrors=True)
+        replies.addTimeout(CATCH_UP_S, self._reactor)
+        replies.addCallbacks(lambda _: done(self._history_subscriber.is_live), lambda failure: done(False))
 
     def _followed_channels(self, published: Iterable[ChannelKey]) -> Iterator[ChannelKey]:
         """Yield the realm and name of each channel that has a Redis history and local subscribers."""
@@ -129,7 +166,7 @@ class RedisService(LeaderlessStatus, NodeService):
             for channel in realm.channels:
                 if not is_pattern(channel) and not channel.startswith("$"):
                     history = hub.rule(channel).history
-                    if history is not None and history.kind == "redis":
+                    if history is not None and (self._shares_store or history.kind == "redis"):
                         yield realm_name, channel
         for realm_name, channel in published:
             if realm_name in hub.realms and receivers(hub.realms[realm_name], channel):
@@ -138,7 +175,12 @@ class RedisService(LeaderlessStatus, NodeService):
     def _create_connector(self, links: RedisTransport, node: NodeServices) -> NodeConnector:
         """Create the message exchange on top of ``links``."""
         options = options_for(self._config.messages, ACK_WAIT_S, node.config.limits.frame_bytes_max)
-        connector = NodeConnector(node, links.node, links.node, links, options, features=(FEATURE,))
+        transport: INodeTransport = links
+        if node.worker is not None:
+            transport = self.worker_transport = RedisWorkerTransport(node.worker.node, links)
+        connector = NodeConnector(node, links.node, _random_number(), transport, options, features=(FEATURE,))
+        if self._shares_store:
+            connector.migrations.share(self._catch_up)
         links.use(connector.exchange.peers)
         return connector
 
@@ -146,11 +188,20 @@ class RedisService(LeaderlessStatus, NodeService):
         """Return a description, for the admin API, of the nodes that share this Redis server."""
         if self._exchange is None or self._links is None:
             return ClusterShown(by="alone")
-        this_node = NodeSeen(node=str(self._links.node), up=self._stores.client.up, here=True)
+        this_node = NodeSeen(node=str(node_of(self._links.node)), up=self._stores.client.up, here=True)
         return ClusterShown(by="redis", name=self._config.prefix, nodes=(this_node, *describe_peers(self._exchange)))
 
     def problems(self) -> Iterator[Problem]:
-        """Report a problem if Redis answers commands but the node cannot subscribe, for example because of an ACL."""
+        """Report that nodes disagree about the store, or that this node cannot subscribe although Redis is up."""
+        count = 0 if self._links is None else self._links.count_disagreeing_nodes()
+        if count:
+            here, there = ("in Redis", "locally") if self._shares_store else ("locally", "in Redis")
+            yield Problem(
+                "redis",
+                f"this node keeps its state {here}, but {count} of the other nodes keep theirs {there}, so they do not "
+                "share queues, histories or revocations; give all nodes the same store.kind",
+            )
+
         if self._shards is None or not self._stores.client.up:
             return
         error = self._shards.error
@@ -185,3 +236,7 @@ class RedisService(LeaderlessStatus, NodeService):
             self._shards.stop()
         if self.users is not None:
             self.users.stop()
+
+
+def _random_number() -> int:
+    return int.from_bytes(os.urandom(NUMBER_BYTES), "big")

@@ -51,13 +51,13 @@ class RedisStorageService(NodeService):
         assert config.redis is not None
         shared = config.cluster is None and config.mesh is None
         self.client = client_for(config.redis, node.reactor, writes=shared)
-        self.names = f"{config.redis.prefix}:{config.redis.database}"
+        self.names = key_prefix(config.redis)
         self.history: RedisHistory | None = None
         self.presence: IPresence | None = local_presence
         if shared:
             self.presence = RedisPresence(self.client, self.names, config.store.users_max, local_presence)
             idle_ms = int(config.store.channel_idle_s * 1000)
-            self.history = RedisHistory(self.client, self.names, idle_ms, lambda: int(time.time() * 1000), os.urandom)
+            self.history = RedisHistory(self.client, self.names, idle_ms, now_ms, os.urandom)
 
     def problems(self) -> Iterator[Problem]:
         """Report that Redis is unreachable or rejects writes.
@@ -85,6 +85,16 @@ class RedisStorageService(NodeService):
         """Close the connections after flushing the commands already written."""
         super().stopService()
         self.client.stop()
+
+
+def key_prefix(config: Redis) -> str:
+    """Return the prefix of all Redis keys and pub/sub channels."""
+    return f"{config.prefix}:{config.database}"
+
+
+def now_ms() -> int:
+    """Return the Unix time in milliseconds."""
+    return int(time.time() * 1000)
 
 
 def client_for(config: Redis, reactor: IReactor, writes: bool = True) -> RedisClient:

@@ -15,7 +15,7 @@ from relay.config import Config
 from relay.core.lifecycle_events import LifecycleEvent
 from relay.node.core import CoreService
 from relay.node.service import NodeService, NodeServices
-from relay.node.storage import StorageService
+from relay.node.storage import outbox_store
 
 if TYPE_CHECKING:
     from relay.bridges.webhooks import WebhookDispatcher, WebhookSender
@@ -72,7 +72,7 @@ class WebhookService(NodeService):
 
             self.webhooks = WebhookDispatcher(
                 config.webhooks,
-                store=self._node[StorageService].queues,
+                store=outbox_store(self._node),
                 agent=core.http_client,
                 clock=self._node.reactor,
                 wheel=core.hub.wheel,

@@ -21,6 +21,8 @@ def check_redis(config: Config) -> Iterator[str]:
         for index, rule in enumerate(config.channels):
             if rule.history is not None and rule.history.kind == "redis":
                 yield f"channels[{index}].history.kind: redis needs the section redis, and neither cluster nor mesh"
+    if config.store.kind == "redis":
+        yield from _check_store(config)
     if redis is None:
         return
 
@@ -49,3 +51,13 @@ def check_redis(config: Config) -> Iterator[str]:
                 host_and_port(address)
             except ValueError as error:
                 yield f"redis.{setting}[{index}]: {error}"
+
+
+def _check_store(config: Config) -> Iterator[str]:
+    if config.redis is None:
+        yield "store.kind: redis needs the section redis"
+    for name in ("cluster", "mesh", "bus"):
+        if getattr(config, name) is not None:
+            yield f"store.kind: redis cannot be combined with the {name} section; remove that section"
+    if config.store.realm_bytes_max:
+        yield "store.realm_bytes_max: not supported with store.kind redis; limit each channel and queue instead"

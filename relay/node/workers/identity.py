@@ -24,7 +24,7 @@ class WorkerIdentity:
         socket_directory: The directory of the Unix sockets that link the workers.
         start: A token that is different for each start of the node.
         complete: Whether all workers have come up.
-        node: The node's number in its cluster, or 0 outside a cluster.
+        node: The node's number in its cluster or among the nodes that share its Redis, or else 0.
     """
 
     number: int
@@ -60,6 +60,8 @@ def problems(config: Config) -> Iterator[str]:
     """Yield a message for each setting that is incompatible with multiple workers."""
     if not can_share() and config.workers != "auto":
         yield "workers: this system does not spread the connections of a port over processes (Linux does); set it to 1"
-    for name in ("mesh", "redis", "bus"):
+    if config.redis is not None and config.store.kind != "redis" and count_of(config) > 1:
+        yield "workers: cannot be combined with the redis section unless store.kind is redis"
+    for name in ("mesh", "bus"):
         if getattr(config, name) is not None and count_of(config) > 1:
             yield f"workers: cannot be combined with the {name} section; run a separate node on each core"

@@ -58,6 +58,8 @@ class WorkerLinkService(NodeService):
 
         section = node.config.cluster
         messages = ClusterMessages() if section is None else section.messages
+        if node.config.redis is not None:
+            messages = node.config.redis.messages
         options = options_for(messages, ACK_WAIT_S, 2 * node.config.limits.frame_bytes_max + PAGES_BYTES)
         links = self._links = _Transport(
             node.reactor,
@@ -79,13 +81,15 @@ class WorkerLinkService(NodeService):
 
         table_sync = SharedTableSync(node[CoreService].hub, node[CoreService].sessions, node[AuthService].revocations)
         self.tables = WorkerTables(node.worker.number, node.worker.count, table_sync.tables, lambda: self.work)
-        self._owns_exchange = section is None or not node.owns_data
+        self._owns_exchange = node.config.redis is None and (section is None or not node.owns_data)
         """Whether this service created the message exchange.
 
-        It is False for worker 0 of a cluster node, which uses the cluster service's exchange instead.
+        It is False with Redis, and for worker 0 of a cluster node. They use the exchange of another service.
         """
         self._begin_sync: Callable[[], object] = _noop
-        if section is None:
+        if node.config.redis is not None:
+            self._join_redis(node)
+        elif section is None:
             self.connector = NodeConnector(node, self._node, self._boot, links, options, self.tables)
             self.exchange = self.connector.exchange
             self.work = InternalRpc(self.exchange)
@@ -104,7 +108,27 @@ class WorkerLinkService(NodeService):
             self.collectors = (MessageCollector(self.exchange, self.connector.migrations),)
 
     def collaborators(self, found: HubCollaborators) -> HubCollaborators:
-        return self.connector.extend(found)
+        return self.connector.extend(found) if self._owns_exchange else found
+
+    def _join_redis(self, node: NodeServices) -> None:
+        """Add the links to the exchange through which this worker reaches the other nodes."""
+        from relay.node.bridges.redis import RedisService
+
+        redis = node[RedisService]
+        assert redis.connector is not None and redis.worker_transport is not None
+        self.connector = redis.connector
+        self.exchange = self.connector.exchange
+        self._links.set_receiver(redis.worker_transport.join(self._links, self.exchange.peers))
+        self.work = self._create_node_rpc()
+
+    def _create_node_rpc(self) -> InternalRpc:
+        """Create the RPC between this node's workers, on an exchange that includes other nodes."""
+        node = self._worker.node
+        return InternalRpc(
+            self.exchange,
+            partial(process_of, node),
+            lambda process: worker_of(process) if node_of(process) == node else -1,
+        )
 
     def _join_cluster(self, node: NodeServices) -> None:
         """Set up routing in a cluster, where the workers of all nodes are peers."""
@@ -131,11 +155,7 @@ class WorkerLinkService(NodeService):
             worker.node = self.exchange.delivery.node
             self._links.set_receiver(node[ClusterNodeService].processes.join(self._links))
 
-        self.work = InternalRpc(
-            self.exchange,
-            partial(process_of, worker.node),
-            lambda process: worker_of(process) if node_of(process) == worker.node else -1,
-        )
+        self.work = self._create_node_rpc()
         if self._owns_exchange:
             self.tables.serve(self.work)
         else:

@@ -5,6 +5,8 @@
 - Every worker keeps the last values (retained messages) in memory. Worker 0 also persists them, and sends them to any
   worker that starts later.
 - Lifecycle events go to worker 0, which sends the webhooks.
+
+With ``store.kind: redis``, only the last point applies, because every worker uses Redis itself.
 """
 
 from __future__ import annotations
@@ -96,6 +98,9 @@ class SharedStateService(NodeService):
         self._flush_sessions: Callable[[], Deferred[None]] | None = None
         self._flush_histories: Callable[[Callable[[], object]], object] = _call_now
 
+        work.register("occurred", LifecycleEvent, self._lifecycle_event_received)
+        if node.config.store.kind == "redis":
+            return
         if self._number:
             self._follow_primary(work)
             links.follow(self._fanout.worker_lost, _noop)
@@ -205,7 +210,6 @@ class SharedStateService(NodeService):
 
     def _serve_workers(self, work: InternalRpc) -> None:
         storage = self._node[StorageService]
-        hub = self._core.hub
         stores = storage.stores
         own_stores = () if self._replicated else (stores.history_memory, stores.history_durable)
         for kind, store in zip(HISTORIES, own_stores, strict=False):
@@ -231,16 +235,15 @@ class SharedStateService(NodeService):
             else:
                 store.keep(batch, lambda error: answer(None, error))
 
-        def occurred(worker: int, lifecycle_event: LifecycleEvent, answer: Answer) -> None:
-            if hub.on_lifecycle_event is not None:
-                hub.on_lifecycle_event(lifecycle_event)
-
         work.register("told", None, lambda worker, _, answer: answer(None, None))
         work.register("seen", list[tuple[str, str, int]], seen)
         work.register("last seen", tuple[str, str], last_seen)
         work.register("keep values", list[LastValue], store_values)
-        work.register("occurred", LifecycleEvent, occurred)
         work.register("values", None, self._handle_initial_state)
+
+    def _lifecycle_event_received(self, worker: int, lifecycle_event: LifecycleEvent, answer: Answer) -> None:
+        if self._core.hub.on_lifecycle_event is not None:
+            self._core.hub.on_lifecycle_event(lifecycle_event)
 
     def _handle_initial_state(self, worker: int, _: None, answer: Answer) -> None:
         """Answer a worker's request for the initial state, but only once worker 0 has finished starting.
@@ -302,7 +305,9 @@ class SharedStateService(NodeService):
         """Request the current state from worker 0."""
         super().startService()
         self._on_started()
-        if self._number:
+        if self._node.config.store.kind == "redis":
+            self._exchange.delivery.meeting.after(partial(self.ready.callback, None))
+        elif self._number:
             self._request_initial_state()
 
     def _request_initial_state(self) -> None:

@@ -12,6 +12,7 @@ messages their sessions hold.
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
@@ -111,7 +112,15 @@ class RemoteSessionProxy:
 class QueueLeader:
     """Executes the queue requests that other nodes forward to this node because it is the queue's leader."""
 
-    def __init__(self, hub: Hub, nodes: IQueueRouting, queues: Queues) -> None:
+    def __init__(
+        self,
+        hub: Hub,
+        nodes: IQueueRouting,
+        queues: Queues,
+        describe_outage: Callable[[str, str], str] = lambda realm, queue: "",
+    ) -> None:
+        self._describe_outage = describe_outage
+        """Returns why this node cannot use the store of a queue, or "" if no such problem is known."""
         self._hub = hub
         self._nodes = nodes
         self._queues = queues
@@ -160,7 +169,7 @@ class QueueLeader:
 
     def _check_leadership(self, realm: str, queue: str) -> None:
         if not self._nodes.leads(realm, queue):
-            raise errors.Unavailable("this node does not lead the queue")
+            raise errors.Unavailable(self._describe_outage(realm, queue) or "this node does not lead the queue")
 
     def _consume(self, session: Any, node: NodeId, request: QueueRequest, message: Message) -> None:
         session.peer = None if request.away else CONNECTED

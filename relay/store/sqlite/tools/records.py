@@ -30,7 +30,7 @@ PART_BYTES: Final = 8192
 Records are small so that they fit in any Raft command.
 """
 LOCAL_QUEUES: Final = "$webhook."
-"""The name prefix of the queues that hold outgoing webhooks. They belong to one node and are not exported."""
+"""The name prefix of the queues that hold outgoing webhooks. They belong to one node, so backups omit them."""
 
 _CHANNELS: Final = (
     "SELECT r.name, n.name, c.realm, c.channel, c.epoch, c.last, c.used_ms, c.messages_max, c.bytes_max, c.age_ms_max"
@@ -68,7 +68,8 @@ class StoreRecords:
     store's WAL until ``close`` is called.
     """
 
-    def __init__(self, path: str, *, in_use: bool = True) -> None:
+    def __init__(self, path: str, *, in_use: bool = True, with_webhooks: bool = False) -> None:
+        self._with_webhooks = with_webhooks
         self.path = path
         self._connection = connect(path, CACHE_BYTES, readonly=True, without_log=not in_use)
         try:
@@ -121,7 +122,7 @@ class StoreRecords:
     def _read_queues(self) -> Iterator[SlotRecord]:
         execute = self._connection.execute
         for realm, name, realm_id, queue, last, paused, generation, dead_generation in execute(_QUEUES):
-            if name.startswith(LOCAL_QUEUES):
+            if name.startswith(LOCAL_QUEUES) and not self._with_webhooks:
                 continue
 
             waiting = self._read_verified("messages", f"{_MESSAGE}, NULL", _OF_QUEUE, realm_id, queue, generation)

@@ -1,0 +1,187 @@
+"""Runs three nodes with ``store.kind: redis`` on a Redis Cluster while nodes and primaries are killed and slots move.
+
+    python -m relay.test.campaigns.redis_store [--publications N] [--jobs N] [--replacements N] [--failovers N]
+
+The nodes wait for one replica. A killed node is replaced by one with an empty data directory. Each primary is cut off
+from its replica shortly before it is killed, so it really loses writes. Producers retry with idempotency keys, and
+continue until they have reached their totals and all faults are over.
+
+Every acknowledged publication must be stored once and in order, every job must be delivered, first deliveries must be
+in order for each ordering key, and a schedule that is due whenever a node starts must fire once.
+"""
+
+from __future__ import annotations
+
+import argparse
+import asyncio
+import contextlib
+import shutil
+import sys
+import time
+from collections import Counter, defaultdict
+
+from relay.client.aio import connect
+from relay.errors import RelayError
+from relay.test.campaigns.redis_cluster import stored_payloads
+from relay.test.support.polling import TIMEOUT_S, holds_within, until
+from relay.test.support.servers.node_process import NodeProcess, report
+from relay.test.support.servers.redis_cluster import RedisClusterProcesses
+
+NODES = 3
+CHANNELS = [f"kept.{number}" for number in range(60)]
+QUEUES = [f"jobs.{number}" for number in range(8)]
+ORDERING_KEYS = {f"{queue}/{number}": queue for queue in QUEUES for number in range(3)}
+PAUSE_S = 0.2
+"""The delay before a retry, and between the messages of a producer that has reached its total."""
+CUT_OFF_S = 0.5
+MUST_BE_ZERO = ("channels that differ", "jobs lost", "jobs out of order")
+
+
+class Load:
+    """Sends the numbers 0, 1, 2 and so on to each channel and ordering key, through all nodes in turn."""
+
+    def __init__(self, clients):
+        self.clients = clients
+        self.acknowledged = Counter()
+        self.delivered = defaultdict(list)
+        self.retries = 0
+        self.last_error = None
+        self.longest_wait_s = 0.0
+        self.faults_are_over = False
+
+    async def produce(self, name, total):
+        while self.acknowledged[name] < total or not self.faults_are_over:
+            started = time.monotonic()
+            while not await self._try_to_send(name, self.acknowledged[name]):
+                assert time.monotonic() < started + 2 * TIMEOUT_S, f"cannot send to {name}: {self.last_error}"
+                self.retries += 1
+                await asyncio.sleep(PAUSE_S)
+            self.longest_wait_s = max(self.longest_wait_s, time.monotonic() - started)
+            self.acknowledged[name] += 1
+            if self.acknowledged[name] >= total:
+                await asyncio.sleep(PAUSE_S)
+
+    async def _try_to_send(self, name, number):
+        ready = [client for client in self.clients if client.state == "ready"] or self.clients
+        client = ready[number % len(ready)]
+        key = f"{name} {number}"
+        try:
+            if name in ORDERING_KEYS:
+                await client.enqueue(ORDERING_KEYS[name], [name, number], ordering_key=name, idempotency_key=key)
+            else:
+                await client.publish(name, number, idempotency_key=key)
+        except RelayError as error:
+            self.last_error = error
+            return False
+        return True
+
+    def job_received(self, job):
+        name, number = job.value
+        self.delivered[name].append(number)
+
+    def count_missing_jobs(self):
+        return sum(len(set(range(self.acknowledged[name])) - set(self.delivered[name])) for name in ORDERING_KEYS)
+
+    async def wait_for_progress(self):
+        before = self.acknowledged.copy()
+        names = [*CHANNELS, *ORDERING_KEYS]
+        await until(lambda: all(self.acknowledged[name] > before[name] for name in names), "all producers")
+
+
+def replace(node):
+    node.kill()
+    shutil.rmtree(node.config["data"])
+    node.start()
+
+
+async def inject_faults(cluster, nodes, load, options):
+    for step in range(max(options.replacements, options.failovers)):
+        await load.wait_for_progress()
+        if step < options.replacements:
+            await asyncio.to_thread(replace, nodes[step % NODES])
+        if step < options.failovers:
+            shard = step % len(cluster.primaries)
+            cluster.cut_off_replica(shard)
+            await asyncio.sleep(CUT_OFF_S)
+            await asyncio.to_thread(cluster.fail_over, shard)
+
+    await load.wait_for_progress()
+    await asyncio.to_thread(cluster.reshard, 0, 1, options.slots)
+    await load.wait_for_progress()
+    load.faults_are_over = True
+
+
+async def exercise(cluster, nodes, options):
+    async with contextlib.AsyncExitStack() as stack:
+        clients = [await stack.enter_async_context(await connect(node.tcp, user="load")) for node in nodes]
+        load = Load(clients)
+        scheduled = set()
+        for client in clients:
+            await client.consume("cron", lambda job: scheduled.add(job.offset))
+            for queue in QUEUES:
+                await client.consume(queue, load.job_received)
+
+        await asyncio.gather(
+            inject_faults(cluster, nodes, load, options),
+            *(load.produce(name, options.publications / len(CHANNELS)) for name in CHANNELS),
+            *(load.produce(name, options.jobs / len(ORDERING_KEYS)) for name in ORDERING_KEYS),
+        )
+        await holds_within(TIMEOUT_S, lambda: not load.count_missing_jobs(), interval_s=PAUSE_S)
+
+        counts = Counter({"jobs lost": load.count_missing_jobs(), "schedule runs": len(scheduled)})
+        for name in CHANNELS:
+            counts["publications"] += load.acknowledged[name]
+            counts["channels that differ"] += await stored_payloads(clients[0], name) != [
+                *range(load.acknowledged[name])
+            ]
+        for name in ORDERING_KEYS:
+            first_deliveries = list(dict.fromkeys(load.delivered[name]))
+            counts["jobs"] += load.acknowledged[name]
+            counts["jobs out of order"] += sum(number != index for index, number in enumerate(first_deliveries))
+            counts["jobs delivered again"] += len(load.delivered[name]) - len(first_deliveries)
+
+    is_ok = len(scheduled) == 1 and not any(counts[name] for name in MUST_BE_ZERO)
+    return {**counts, "retries": load.retries, "longest wait, s": round(load.longest_wait_s, 1), "ok": is_ok}
+
+
+def campaign(options):
+    """Run the campaign with its own cluster and nodes, and return the figures."""
+    with contextlib.ExitStack() as stack:
+        cluster = stack.enter_context(contextlib.closing(RedisClusterProcesses(valkey=options.valkey))).start()
+        cron = time.strftime("%M %H * * *", time.gmtime())
+        config = {
+            "store": {"kind": "redis"},
+            "redis": {"address": cluster.primaries[0].address, "wait_replicas": options.wait_replicas},
+            "workers": options.workers,
+            "channels": [{"pattern": "kept.*", "history": {"kind": "durable", "messages_max": 0, "bytes_max": 0}}],
+            "schedules": [{"name": "once", "cron": cron, "queue": "cron", "missed_s": 36_000}],
+        }
+        nodes = [stack.enter_context(contextlib.closing(NodeProcess(config))).start() for _ in range(NODES)]
+        try:
+            figures = asyncio.run(exercise(cluster, nodes, options))
+        except AssertionError as error:
+            raise AssertionError(f"{error}\n{nodes[0].log[-4000:]}") from error
+        for node in nodes:
+            assert "Traceback" not in node.log, node.log[node.log.find("Traceback") :][:4000]
+        return figures
+
+
+def parse_options(arguments):
+    parser = argparse.ArgumentParser(
+        prog="python -m relay.test.campaigns.redis_store", description=__doc__.split("\n")[0]
+    )
+    parser.add_argument("--publications", type=int, default=500_000)
+    parser.add_argument("--jobs", type=int, default=100_000)
+    parser.add_argument("--replacements", type=int, default=30, help="nodes to kill and replace")
+    parser.add_argument("--failovers", type=int, default=5, help="primaries to kill")
+    parser.add_argument("--slots", type=int, default=2000, help="slots to move")
+    parser.add_argument("--workers", type=int, default=1)
+    parser.add_argument("--wait-replicas", type=int, default=1, help="with 0, the campaign should find losses")
+    parser.add_argument("--valkey", action="store_true", help="use Valkey from conda-forge instead of Redis")
+    parser.add_argument("--json", action="store_true")
+    return parser.parse_args(arguments)
+
+
+if __name__ == "__main__":
+    parsed = parse_options(sys.argv[1:])
+    sys.exit(report(campaign(parsed), parsed.json))

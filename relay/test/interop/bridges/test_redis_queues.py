@@ -1,0 +1,104 @@
+"""Tests for the queue store on real Redis and Valkey servers: the store contract, fencing and lost writes."""
+
+from types import SimpleNamespace
+
+from relay.bridges.redis.state.queues import RedisQueues
+from relay.config import Config
+from relay.config.redis import Redis
+from relay.config.store import Store
+from relay.errors import Full, NotFound, Unavailable
+from relay.interfaces.records import ACKED
+from relay.node.checks.redis import check_redis
+from relay.test.support.fixtures.redis import RedisTestCase
+from relay.test.support.models.store_contract_queues import QueueContract
+
+
+class RedisQueueTests(QueueContract, RedisTestCase):
+    valkey = False
+
+    async def setUp(self):
+        super().setUp()
+        self.redis = self.server(valkey=self.valkey)
+        self.client = await self.connected(self.redis.address, silent_s=60)
+
+    def store(self, **settings):
+        queues = RedisQueues(self.client, "test", Store(**settings), lambda: self.now_ms, partitions=1)
+        return SimpleNamespace(queues=queues, partition=queues.partitions[0], is_new=True)
+
+    async def ask(self, store, method, *arguments):
+        if store.is_new:
+            store.is_new = False
+            await store.partition.acquire()
+        return await super().ask(store, method, *arguments)
+
+    def settled(self, store):
+        return self.client.execute("", "PING")
+
+    async def trimmed(self, store):
+        await store.queues.trim(store.partition)
+
+    async def put_error(self, store):
+        (put,) = await self.ask(store, store.queues.put, [self.message()])
+        return put.error
+
+    def test_queues_and_histories_share_realm_limit(self):
+        """This store cannot enforce that limit, so the setting is refused."""
+        config = Config(store=Store(kind="redis", realm_bytes_max=1), redis=Redis())
+        self.assertIn("realm_bytes_max: not supported", " ".join(check_redis(config)))
+
+    async def test_former_owner_cannot_write(self):
+        former = self.store()
+        current = self.store()
+        await self.put(former, self.message())
+        await self.put(current, self.message())
+
+        error = (await self.settle(former, 1, ACKED)).error
+        self.assertEqual((type(error), error.outcome), (Unavailable, "not_done"))
+        self.assertFalse(former.partition.is_owned)
+        self.assertEqual(await self.numbers(current), [1, 2])
+
+    async def test_number_of_a_lost_message_is_not_reused(self):
+        """Otherwise its consumer's acknowledgement would delete the new message."""
+        store = self.store()
+        await self.put(store, self.message(b"kept"))
+        self.redis.call("SAVE")
+        (lost,) = await self.put(store, self.message(b"lost"))
+        await self.crash(self.redis, self.client)
+        self.assertIsInstance(await self.put_error(store), Unavailable)
+
+        successor = self.store()
+        await self.put(successor, self.message(b"new"))
+        self.assertIsInstance((await self.settle(successor, lost, ACKED)).error, NotFound)
+        items = await self.load(successor)
+        self.assertEqual([item.frame for item in items], [b"kept", b"new"])
+        self.assertIsNone((await self.settle(successor, items[1].number, ACKED)).error)
+
+    async def test_idle_owner_notices_that_redis_was_erased(self):
+        store = self.store()
+        await self.put(store, self.message())
+        self.redis.call("FLUSHALL")
+        with self.assertRaises(Unavailable):
+            await self.trimmed(store)
+        self.assertEqual(await store.partition.acquire(), [])
+        self.assertGreater(await self.put(store, self.message()), [1])
+
+    async def test_full_redis_can_be_drained(self):
+        await self.put(self.store(), self.message())
+        self.redis.call("CONFIG", "SET", "maxmemory", 1)
+
+        store = self.store()
+        error = await self.put_error(store)
+        self.assertEqual((type(error), error.temporary), (Full, True))
+        self.assertEqual(await self.numbers(store), [1])
+        self.assertIsNone((await self.settle(store, 1, ACKED)).error)
+        self.assertEqual(await self.numbers(store), [])
+
+    async def test_large_batches_and_pages_keep_their_order(self):
+        store = self.store()
+        expected = list(range(1, 1201))
+        self.assertEqual(await self.put(store, *[self.message() for _ in expected]), expected)
+        self.assertEqual(await self.numbers(store, limit=2000), expected)
+
+
+class ValkeyQueueTests(RedisQueueTests):
+    valkey = True

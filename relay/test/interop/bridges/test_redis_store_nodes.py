@@ -1,0 +1,239 @@
+"""Tests for node processes with ``store.kind: redis``, and for moving the data of existing nodes there."""
+
+import asyncio
+import json
+import re
+import shutil
+import subprocess
+import sys
+import threading
+import time
+import urllib.request
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+
+import jwt
+import msgspec
+from twisted.trial.unittest import SynchronousTestCase
+
+from relay.client.aio import connect
+from relay.config import Config
+from relay.errors import Unauthenticated, Unavailable
+from relay.node.checks.redis import check_redis
+from relay.test.support.fixtures import mqtt
+from relay.test.support.fixtures.mqtt_socket import MqttSocket
+from relay.test.support.paths import DOCS
+from relay.test.support.polling import until, when_available
+from relay.test.support.servers.node_process import NodeProcess, inherited
+from relay.test.support.servers.redis_process import RedisProcess, linked
+
+SECRET = "only-for-this-test-" + "x" * 32
+QUEUES = [f"jobs.{number}" for number in range(12)]
+"""Enough queues that every node runs some."""
+
+
+def token(user, **claims):
+    return jwt.encode({"sub": user, "exp": int(time.time()) + 3600, **claims}, SECRET, "HS256")
+
+
+def login(node, user="ann", **claims):
+    return connect(node.tcp, token=token(user, **claims))
+
+
+def device(node, name, **options):
+    return MqttSocket(node.stream, name, user=name, password=token(name).encode(), **options)
+
+
+def api(node, operation, **body):
+    with urllib.request.urlopen(f"{node.page}api/v1/{operation}", json.dumps(body).encode(), timeout=60) as response:
+        return json.load(response)
+
+
+async def receive_jobs(client, queues, count):
+    values = []
+    for queue in queues:
+        await client.consume(queue, lambda job: values.append(job.value))
+    await until(lambda: len(values) >= count)
+    return sorted(values)
+
+
+class WebhookHandler(BaseHTTPRequestHandler):
+    def do_POST(self):
+        events = json.loads(self.rfile.read(int(self.headers["Content-Length"])))["events"]
+        status = self.server.status
+        if status == 200:
+            self.server.users.update(event["user"] for event in events)
+        self.send_response(status)
+        self.end_headers()
+
+    def log_message(self, *arguments):
+        pass
+
+
+class NodeTests(SynchronousTestCase):
+    """The nodes have only the Redis permissions that the documentation lists."""
+
+    def setUp(self):
+        (acl,) = re.findall(r"^ACL SETUSER (relay .*)$", (DOCS / "integrations/redis.md").read_text(), re.MULTILINE)
+        self.redis = RedisProcess("--user", *acl.split())
+        self.addCleanup(self.redis.close)
+        self.redis.start()
+
+        self.webhook = ThreadingHTTPServer(("127.0.0.1", 0), WebhookHandler)
+        self.webhook.status = 503
+        self.webhook.users = set()
+        threading.Thread(target=self.webhook.serve_forever, args=(0.05,)).start()
+        self.addCleanup(self.webhook.server_close)
+        self.addCleanup(self.webhook.shutdown)
+        self.cron = time.strftime("%M %H * * *", time.gmtime())
+        self.nodes = []
+
+    def tearDown(self):
+        for node in self.nodes:
+            self.assertNotIn("Traceback", node.log)
+
+    def start_node(self, store="redis", **settings):
+        url = f"http://127.0.0.1:{self.webhook.server_port}/"
+        config = {
+            "store": {"kind": store},
+            "redis": {"address": self.redis.address, "username": "relay", "password": "PASSWORD", "silent_s": 3},
+            "auth": {"jwt": [{"algorithms": ["HS256"], "secret": SECRET}]},
+            "api": {"this_machine": "admin"},
+            "channels": [{"pattern": "kept.*", "history": {"kind": "durable"}}],
+            "schedules": [{"name": "once", "cron": self.cron, "queue": "cron", "missed_s": 1800}],
+            "webhooks": [{"name": "w", "url": url, "secret": SECRET, "events": ["session_started"], "retry_s_max": 1}],
+        }
+        node = NodeProcess(config | settings)
+        self.addCleanup(node.close)
+        self.nodes.append(node)
+        return node.start()
+
+    async def create_state(self, node):
+        with device(node, "sensor", clean=False) as sensor:
+            sensor.request(mqtt.subscribe(1, "kept/sensor", options=1))
+            sensor.disconnect()
+        async with await login(node, "author") as client:
+            await client.publish("kept.sensor", "offline")
+            await client.publish("kept.door", "closed", flags=["retained"])
+            await client.publish("plain.door", "open", flags=["retained"])
+            await client.push("note", "mail", user="ann", level=1)
+            for number, queue in enumerate(QUEUES):
+                await client.enqueue(queue, number)
+        api(node, "token.revoke", token="stolen")
+
+    async def assert_has_state(self, node):
+        with self.assertRaises(Unauthenticated):
+            await login(node, jti="stolen")
+        async with await login(node) as client:
+            self.assertEqual(await receive_jobs(client, QUEUES, len(QUEUES)), list(range(len(QUEUES))))
+            self.assertEqual(await receive_jobs(client, ["$inbox"], 1), ["mail"])
+            retained = set()
+            await client.subscribe("*.door", lambda event: retained.add(event.value), retained=True)
+            await until(lambda: retained == {"closed", "open"}, lambda: retained)
+        with device(node, "sensor", clean=False) as sensor:
+            self.assertTrue(sensor.session_present)
+            self.assertEqual(sensor.receive().payload, b"offline")
+        self.webhook.status = 200
+        await until(lambda: "author" in self.webhook.users)
+
+    def test_node_with_workers_and_an_empty_disk_replaces_a_killed_one(self):
+        async def scenario():
+            doomed = self.start_node()
+            await self.create_state(doomed)
+            async with await login(doomed) as client:
+                position = await client.publish("kept.chat", 1)
+                await client.publish("kept.chat", 2)
+                await client.call("$raft.put", {"key": "colour", "value": "blue"})
+            with device(doomed, "lamp", will=("kept/chat", b"gone", 0, False)):
+                successor = self.start_node(workers=2)
+                doomed.kill()
+
+            await self.assert_has_state(successor)
+            self.assertEqual(len(api(successor, "queue.peek", queue="cron")["messages"]), 1)
+            async with await login(successor) as client:
+                self.assertEqual((await client.call("$raft.get", {"key": "colour"})).value["value"], "blue")
+                events = []
+                await client.subscribe("kept.chat", events.append, since=(position.offset, position.epoch))
+                await until(lambda: len(events) == 2)
+                self.assertEqual([event.body for event in events], [b"2", b"gone"])
+
+        asyncio.run(scenario())
+
+    def test_revocations_and_sessions_outlive_an_erased_redis(self):
+        async def scenario():
+            node = self.start_node()
+            await self.create_state(node)
+            async with await login(node) as client:
+                await client.consume("later", lambda job: jobs.append(job.value))
+                self.redis.kill()
+                with self.assertRaisesRegex(Unavailable, "redis"):
+                    await client.publish("kept.chat", 1)
+                self.redis.start()
+                await when_available(lambda: client.enqueue("later", 1))
+                await until(lambda: jobs == [1])
+
+            await until(lambda: "stolen" in str(self.redis.call("XRANGE", "relay:0:{keys}:log", "-", "+")))
+            await until(lambda: self.redis.call("KEYS", "*:devices"))
+            node.stop()
+            successor = self.start_node()
+            with self.assertRaises(Unauthenticated):
+                await login(successor, jti="stolen")
+            with device(successor, "sensor", clean=False) as sensor:
+                self.assertEqual(sensor.receive().payload, b"offline")
+
+        jobs = []
+        asyncio.run(scenario())
+
+    def test_data_of_two_nodes_is_merged_and_moved(self):
+        async def publish(node, value):
+            async with await login(node) as client:
+                await client.publish("kept.chat", value)
+                await client.enqueue("both", value)
+
+        def move(node, *directories):
+            command = [sys.executable, "-m", "relay", "store", "move-to-redis", "--config", node.file, *directories]
+            return subprocess.run(command, capture_output=True, text=True, timeout=120, env=inherited())
+
+        async def scenario():
+            first = self.start_node("sqlite")
+            await self.create_state(first)
+            await publish(first, 1)
+            second = self.start_node("sqlite")
+            await until(lambda: linked(first) and linked(second))
+            await publish(first, 2)
+            first.stop()
+            await publish(second, 3)
+
+            first.config["store"] = {"kind": "redis"}
+            with self.assertRaisesRegex(Exception, "relay store move-to-redis"):
+                first.start()
+            directories = [first.config["data"], second.config["data"]]
+            self.assertIn("in use", move(first, *directories).stderr)
+            second.stop()
+
+            # Moving a copy afterwards is like repeating a move that was interrupted.
+            copy = shutil.copytree(directories[0], first.folder / "copy")
+            for result in (move(first, *directories), move(first, copy)):
+                self.assertEqual((result.returncode, result.stderr), (0, ""))
+
+            successor = self.start_node()
+            await self.assert_has_state(successor)
+            async with await login(successor) as client:
+                self.assertEqual([event.value for event in (await client.history("kept.chat")).events], [1, 2, 3])
+            self.assertEqual(len(api(successor, "queue.peek", queue="both")["messages"]), 3)
+            self.assertEqual(len(api(successor, "queue.peek", queue="cron")["messages"]), 2, "one from each old node")
+
+            second.start()
+            for node in (second, successor):
+                await until(lambda node=node: "same store.kind" in str(api(node, "cluster.status")))
+
+        asyncio.run(scenario())
+
+
+class ConfigurationTests(SynchronousTestCase):
+    def test_unsupported_combinations_are_refused(self):
+        for settings, message in (
+            ({"redis": None}, "needs the section redis"),
+            ({"mesh": {"secret": SECRET}}, "cannot be combined with the mesh section"),
+        ):
+            config = msgspec.convert({"store": {"kind": "redis"}, "redis": {}} | settings, Config)
+            self.assertIn(message, " ".join(check_redis(config)))
