@@ -33,11 +33,18 @@ from relay.test.support.fixtures.wamp import WampNode
 from relay.wire import kinds
 
 CONFIG = Config(channels=(ChannelRule(pattern="**", history=ChannelHistory(kind="durable")),))
-ACKNOWLEDGED, FAILED, CLOSED, SILENT = "acknowledged", "failed", "closed", "silent"
+ACKNOWLEDGED = "acknowledged"
+FAILED = "failed"
+CLOSED = "closed"
+SILENT = "silent"
 PUBLISH_TO_A = b"\xa2\x01\x01a"
 """The protobuf message ``Publish``, with only its field 20, ``channel``."""
 FAILURES = [
-    *(each() for each in errors.BY_CODE.values() if each.temporary or each.outcome == "unknown"),
+    *(
+        error_class()
+        for error_class in errors.BY_CODE.values()
+        if error_class.temporary or error_class.outcome == "unknown"
+    ),
     errors.Unavailable(outcome="unknown"),
     errors.LimitExceeded(outcome="unknown"),
     errors.Refused(temporary=True),
@@ -80,11 +87,11 @@ def mqtt(level, qos, clean):
         client = node.connected(level=level, clean=clean)
         client.raw(publish("a", b"1", qos, 1, level=level))
 
-        def told():
+        def client_outcome():
             answers = client.heard()
             return CLOSED if client.ended and not answers else verdict(answers, lambda answer: answer[2] < 0x80)
 
-        return node.core, told
+        return node.core, client_outcome
 
     return send
 
@@ -110,11 +117,11 @@ def teleport_call(case):
     frame = teleport.Frame(teleport.CALL, b"1", "/relay/publish", ord("j"), b"1", {"relay.channel": "a"})
     transport.feed(teleport.write(teleport.V6, frame))
 
-    def told():
+    def client_outcome():
         data = read()
         return verdict([teleport.read(teleport.V6, data, 10_000)] if data else [], lambda answer: not answer.status)
 
-    return core, told
+    return core, client_outcome
 
 
 def cable_message(case):
@@ -142,18 +149,19 @@ def fabrica_call(case):
     (call,) = provider.take(kinds.PULL)
     provider.send(kinds.PUBLISH, "a", b"1")
 
-    def told():
+    def client_outcome():
         for answer in provider.take():
             answer.seq = call.seq
             provider.connection.receive(answer)
         return verdict(list(filter(None, [read()])), bool)
 
-    return core, told
+    return core, client_outcome
 
 
 def majula(case):
     web = WebCase()
-    web.mktemp, web.addCleanup = case.mktemp, case.addCleanup
+    web.mktemp = case.mktemp
+    web.addCleanup = case.addCleanup
     web.use(channels=CONFIG.channels)
     return web
 
@@ -169,47 +177,47 @@ def majula_http(case):
     web = majula(case)
     transport = web.begin("/majula/pub?topic=a&msg=1")
 
-    def told():
+    def client_outcome():
         web.door.turn()
         return verdict(list(filter(None, [transport.take()])), lambda answer: answer.startswith(b"HTTP/1.1 200"))
 
-    return web.core, told
+    return web.core, client_outcome
 
 
 def api():
-    found = ApiCase()
-    found.make_core = lambda: Core(CONFIG)
-    found.setUp()
-    return found
+    api_case = ApiCase()
+    api_case.make_core = lambda: Core(CONFIG)
+    api_case.setUp()
+    return api_case
 
 
 def http(case):
-    found = api()
-    found.send("publish/a", b"1")
-    return found.core, lambda: verdict(found.talk.ask(b""), lambda answer: answer.status == 200)
+    api_case = api()
+    api_case.send("publish/a", b"1")
+    return api_case.core, lambda: verdict(api_case.talk.ask(b""), lambda answer: answer.status == 200)
 
 
 def grpc(case):
-    found = api()
-    keys = ApiKeyAuthenticator(Api(this_machine="publish"), found.core.hub.wheel)
+    api_case = api()
+    keys = ApiKeyAuthenticator(Api(this_machine="publish"), api_case.core.hub.wheel)
     if not _services:  # generating the message classes is slow
-        _services.append(GrpcAdminService(found.dispatcher, keys, 10_000, bool, found.core.hub.wheel, {}))
+        _services.append(GrpcAdminService(api_case.dispatcher, keys, 10_000, bool, api_case.core.hub.wheel, {}))
     (service,) = _services
-    service._dispatcher = found.dispatcher
+    service._dispatcher = api_case.dispatcher
     method = service.methods[schema.file().path("Publish")].args[0]
     parsed = Later()
-    found.talk = Talk(Route("POST", "/api/v1/x", parsed), client=HERE)
-    found.send("x")
+    api_case.talk = Talk(Route("POST", "/api/v1/x", parsed), client=HERE)
+    api_case.send("x")
     answers = []
     Deferred.fromCoroutine(method(parsed.requests[0], PUBLISH_TO_A)).addBoth(answers.append)
 
-    def told():
-        for each in answers:
-            if not isinstance(each, bytes):
-                each.trap(GrpcError)
+    def client_outcome():
+        for response in answers:
+            if not isinstance(response, bytes):
+                response.trap(GrpcError)
         return verdict(answers, lambda answer: isinstance(answer, bytes))
 
-    return found.core, told
+    return api_case.core, client_outcome
 
 
 _services = []
@@ -238,14 +246,14 @@ PROTOCOLS = {
 class AcknowledgementTests(SynchronousTestCase):
     def outcome(self, send, error):
         """Return what the client is told once the store has answered. Until then it must be told nothing."""
-        core, told = send(self)
+        core, client_outcome = send(self)
         core.durable.failing = error
         core.clock.advance(0)
-        self.assertEqual(told(), SILENT, send)
+        self.assertEqual(client_outcome(), SILENT, send)
         core.store()
         core.clock.advance(0)
         self.assertEqual(len(core.durable.appended), 1)
-        return told()
+        return client_outcome()
 
     def test_only_stored_publications_are_acknowledged(self):
         for name, (send, success, failure) in PROTOCOLS.items():

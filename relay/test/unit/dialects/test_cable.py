@@ -49,18 +49,14 @@ CONNECT_UDP = bytes.fromhex("000d 01 0131 0132 03746f6b 01 030132")
 
 
 class CableTests(FramedCase):
-    """One listener."""
-
     protocol = "cable"
 
     def client(self, user: str, client: str = "c") -> WireTransport:
-        """One that is accepted."""
-        found = self.door.connect()
-        self.assertEqual(self.said(found, connect(user, client)), ACCEPTED)
-        return found
+        transport = self.door.connect()
+        self.assertEqual(self.said(transport, connect(user, client)), ACCEPTED)
+        return transport
 
     def test_login_becomes_hello_and_refusals_are_reported(self) -> None:
-        """User, client and password are the hello; who is refused, or begins otherwise, is told before the end."""
         seen: list[Hello] = []
         identify = self.core.identify
 
@@ -73,62 +69,73 @@ class CableTests(FramedCase):
         self.core.identify = checked
         self.assertEqual(self.said(self.door.connect(), CONNECT, PING, CONNECT), ACCEPTED + PONG)
         self.assertEqual((seen[0].user, seen[0].device), ("1", "2"))
+
         for data, answer in ((connect("1"), AUTH_FAILED), (PING, INVALID), (CONNECT + b"\x80\0", ACCEPTED + INVALID)):
             client = self.door.connect()
             self.assertEqual((self.said(client, data), client.ended), (answer, "half"))
+
         self.door.listener_context.use(Listener(address="tcp:0", protocols=("cable",), cable=Cable(passwords=False)))
         self.said(self.door.connect(), CONNECT)
         self.assertEqual(seen[-1].password, "")
 
     def test_duplicate_login_closes_old_connection(self) -> None:
-        """The old connection is told and closed; the new one, and the user's other clients, get messages."""
-        old, other, new = self.client("u7"), self.client("u7", "d"), self.client("u7")
+        old = self.client("u7")
+        other = self.client("u7", "d")
+        new = self.client("u7")
         self.assertEqual((self.said(old), old.ended), (DUPLICATE, "half"))
         old.lose()
         self.said(self.client("ann"), TO_USER)
         self.assertEqual((self.said(new), self.said(other)), (TO_USER, TO_USER))
 
     def test_connection_close_and_idle_ping(self) -> None:
-        """A client leaves without an answer, hears why it is closed, and is pinged when it is silent."""
-        leaves, kicked = self.client("a"), self.client("b")
+        leaves = self.client("a")
+        kicked = self.client("b")
         self.core.sessions.close(self.core.hub.sessions[self.session()], kinds.KICKED)
         self.assertEqual((self.said(leaves, NORMAL), leaves.ended, self.said(kicked)), (b"", "half", KICKED))
+
         silent = self.client("c")
         self.core.pass_time(self.core.config.timing.heartbeat_s * 1.6)
         self.assertEqual(self.said(silent), PING)
 
     def test_message_is_routed_by_its_target(self) -> None:
-        """Without a table a message goes to its user, its channel, or its kind's procedure; others get it as it was."""
+        """Without a routing table, a message goes to its user, its channel, or the procedure for its kind."""
         self.provide("cable.0")
         self.native.send(kinds.SUBSCRIBE, "c1")
-        ann, u7 = self.client("ann"), self.client("u7")
+        ann = self.client("ann")
+        u7 = self.client("u7")
         self.core.node.subscribe(self.core.hub.sessions[self.session()], "c1")
+
         own = bytes.fromhex("200b 09 02 01027537 070178 6869")
         self.said(ann, TO_USER, TO_CHANNEL, own, HELLO, bytes.fromhex("24000d") + HELLO[2:], LARGE)
         self.assertEqual(self.said(u7), TO_USER + TO_CHANNEL + own)
-        got = [(each.name, each.body, each.get(kinds.FROM_USER)) for each in self.native.take(kinds.EVENT, kinds.PUSH)]
+        received = [
+            (message.name, message.body, message.get(kinds.FROM_USER))
+            for message in self.native.take(kinds.EVENT, kinds.PUSH)
+        ]
         pushed = [("cable.0", body, "ann") for body in (b"hello world", b"hello world", bytes(1022))]
-        self.assertEqual(got, [("c1", b"hi", "ann"), *pushed])
+        self.assertEqual(received, [("c1", b"hi", "ann"), *pushed])
+
         self.native.send(kinds.PUSH, "anything", b"hi", user="u7", metadata={"cable.1": "forged"})
         self.assertEqual(self.said(u7), TO_USER)
 
     def test_table_routes_messages_by_kind(self) -> None:
-        """With a table the kind decides, and other kinds are dropped."""
         self.use(cable=Cable(kinds=(CableKind(kind=0, to="all"), CableKind(kind=1, to="user"))))
-        ann, bob = self.client("ann"), self.client("bob")
+        ann = self.client("ann")
+        bob = self.client("bob")
         self.assertEqual(self.said(ann, HELLO, LARGE, TO_CHANNEL, b"\x20\x02\x05\0"), HELLO + LARGE)
         self.assertEqual(self.said(bob), HELLO + LARGE)
         self.assert_logged("dropped a message of kind 1 that names no user")
 
     def test_requests_work_both_ways(self) -> None:
-        """Both ways. Those with the same id get an answer each."""
         ann = self.client("ann")
         self.assertEqual(self.said(ann, REQUEST)[2:6], NOT_FOUND[2:])
+
         self.provide("test")
         ann.feed(REQUEST * 2)
-        for asked in self.native.take(kinds.PULL):
-            self.native.send(kinds.REPLY, seq=asked.seq)
+        for call in self.native.take(kinds.PULL):
+            self.native.send(kinds.REPLY, seq=call.seq)
         self.assertEqual(self.said(ann), OK * 2)
+
         for answer, kind in ((OK, kinds.REPLY), (NOT_FOUND, kinds.ERROR)):
             seq = self.native.send(kinds.PULL, "test", user="ann")
             request = self.said(ann)
@@ -137,11 +144,10 @@ class CableTests(FramedCase):
             self.assertEqual(self.native.answer(seq).kind, kind)
 
     def test_packets_may_span_websocket_messages(self) -> None:
-        """With its subprotocol; a packet may span messages."""
         self.use("websocket")
         client = self.door.connect()
         self.assertIn(b"protocol: cable", self.said(client, request_head("/", "cable")).lower())
-        parts = (client_frame(BINARY, each, MASK) for each in (CONNECT[:5], CONNECT[5:] + PING))
+        parts = (client_frame(BINARY, chunk, MASK) for chunk in (CONNECT[:5], CONNECT[5:] + PING))
         self.assertEqual(self.said(client, *parts), server_frame(BINARY, ACCEPTED) + server_frame(BINARY, PONG))
 
     def test_shared_password_is_required(self) -> None:
@@ -160,7 +166,7 @@ class CableTests(FramedCase):
         self.native.send(kinds.SUBSCRIBE, "copies.*")
         self.assertEqual(self.said(self.client("u7", "phone"), TO_USER, HELLO, TO_CHANNEL), TO_USER)
         self.assertEqual(
-            [(each.name, each.body, each.get(kinds.METADATA)) for each in self.native.take(kinds.EVENT)],
+            [(message.name, message.body, message.get(kinds.METADATA)) for message in self.native.take(kinds.EVENT)],
             [
                 ("copies.0", b"hi", {"toUser": "u7", "fromClient": "phone"}),
                 ("copies.1", b"hi", {"toChannel": "c1", "fromClient": "phone"}),
@@ -178,14 +184,11 @@ class CableTests(FramedCase):
             self.assertEqual(self.said(self.door.connect(), request_head("/", "cable", headers))[9:12], status)
 
     def test_udp_client_is_identified_by_address(self) -> None:
-        """A client is its address; each packet is a datagram; the port closes after the last client."""
         sent: list[tuple[bytes, int]] = []
 
         class Socket:
-            """Keeps what is sent."""
-
             def send(self, datagrams: list[bytes], place: tuple[str, int]) -> None:
-                sent.extend((each, place[1]) for each in datagrams)
+                sent.extend((datagram, place[1]) for datagram in datagrams)
 
             def close(self) -> None:
                 sent.append((b"closed", 0))
@@ -195,7 +198,7 @@ class CableTests(FramedCase):
 
         def said(number: int, *datagrams: bytes) -> list[tuple[bytes, int]]:
             sent.clear()
-            port.receive([(each, ("192.0.2.7", number)) for each in datagrams])
+            port.receive([(datagram, ("192.0.2.7", number)) for datagram in datagrams])
             self.door.turn()
             return sent
 
@@ -203,11 +206,13 @@ class CableTests(FramedCase):
         self.assertEqual((said(2, PING_UDP), port.ignored), ([], 3))
         self.assertEqual(said(1, CONNECT_UDP), [(ACCEPTED, 1)])
         self.assertEqual(sorted(said(2, CONNECT_UDP)), [(ACCEPTED, 2), (DUPLICATE, 1)])
+
         with capturedLogs() as logged:
             for body in (bytes(1018), bytes(70_000), bytes(1017)):
                 self.native.send(kinds.PUSH, "x", body, user="1")
-            self.assertEqual([len(each) for each, _ in said(2)], [1024])
+            self.assertEqual([len(datagram) for datagram, _ in said(2)], [1024])
         self.assertIn("a packet of 1025 bytes is dropped", "".join(map(formatEvent, logged)))
+
         port.stopListening()
         self.assertEqual((said(3, connect("x"))[:], said(2, NORMAL)), ([], [(b"closed", 0)]))
         self.assertEqual(self.door.listener_context.open, 0)
@@ -215,13 +220,11 @@ class CableTests(FramedCase):
     @given(st.integers(0, 7), st.integers(0, 2**34 - 1) | st.sampled_from((1023, 1024, 2**18 - 1, 2**18, 2**26)))
     @runs(200)
     def test_shortest_header_is_used(self, type_: int, size: int) -> None:
-        """The shortest that has room."""
         head = packets.head(type_, size)
         self.assertEqual((head[0] >> 4, packets.size_of(head, 0)), (type_, len(head) + size))
         self.assertEqual(len(head), 2 + sum(size >= 2**bits for bits in (10, 18, 26)))
 
     def test_parser_handles_chunking_and_corruption(self) -> None:
-        """See ``assert_parses``."""
         self.assert_parses(lambda: (CONNECT, PING, TO_USER, TO_CHANNEL, REQUEST, OK, NORMAL), b"\x0f\xff\xff\xff\xff")
 
 
@@ -229,19 +232,21 @@ class TlsTests(TlsCase):
     """Cable's client reads a packet's body with one call, which returns at most one TLS record."""
 
     def test_no_body_spans_two_records(self) -> None:
-        """This holds for a burst of small packets, and for a body that fills a record."""
-        core, door = Core(), self.door("cable")
+        core = Core()
+        door = self.door("cable")
         door.listener_context.gate = core.gate
         client = TlsClient(door.connect(), spoken=())
         client.send(connect("ann"))
         door.turn()
         client.pump()
         self.assertEqual(client.received, ACCEPTED)
+
         payloads = [bytes(100)] * 400 + [bytes(16_377), bytes(5000), bytes(100)]
         sender = core.guest("bob")
         for payload in payloads:
             sender.send(kinds.PUSH, "cable.0", payload, user="ann")
         door.turn()
+
         client.tls.bio_write(client.transport.take())
         for payload in payloads:
             body = b"\0" + packets.properties({packets.USER: "ann"}) + payload
@@ -250,19 +255,20 @@ class TlsTests(TlsCase):
 
 
 class FastPaths(SynchronousTestCase):
-    """Beside their plain twins."""
+    """Compares the optimized parser with the general one."""
 
     @given(st.integers(0, 255), st.text(max_size=4), st.sampled_from((b"", b"hi", bytes(1024))), st.data())
     @runs(300)
     def test_to_user(self, kind: int, user: str, payload: bytes, more: st.DataObject) -> None:
-        """A message to a user is read alike; an injured one, too, or it is left to the twin."""
         data = bytearray(
             packets.packet(packets.MESSAGE, bytes((kind,)) + packets.properties({packets.USER: user}) + payload)
         )
         self.assertEqual(packets.size_of(bytes(data), 0), len(data))
         self.assertEqual(packets.to_user(bytes(data)), (kind, user, payload))
+
         data[more.draw(st.integers(0, min(len(data) - 1, 8)))] = more.draw(st.integers(0, 255))
-        found, body = packets.to_user(bytes(data)), packets.Reader(bytes(data))
-        if found is not None:
-            wanted = packets.MESSAGE, found[0], {packets.USER: found[1]}, found[2]
-            self.assertEqual((body.type, body.byte(), body.properties(), body.rest()), wanted)
+        parsed = packets.to_user(bytes(data))
+        body = packets.Reader(bytes(data))
+        if parsed is not None:
+            expected = packets.MESSAGE, parsed[0], {packets.USER: parsed[1]}, parsed[2]
+            self.assertEqual((body.type, body.byte(), body.properties(), body.rest()), expected)

@@ -34,13 +34,11 @@ class RequestTests(SynchronousTestCase):
             send.assert_called_with(*expected)
 
     def test_json_keys_are_case_insensitive(self):
-        """The names of channels keep their case."""
         request = SimpleNamespace(path="/joinChannel", query="")
         self.successResultOf(api._dispatch(self.methods, request, b'{"UID": "u1", "Channels": {"Room": ""}}'))
         self.methods.join.assert_called_once_with("u1", {"Room": ""})
 
     def test_missing_uid_is_named(self):
-        """The error names the parameter."""
         request = SimpleNamespace(path="/isOnline", query="")
         failure = self.failureResultOf(api._dispatch(self.methods, request, b""), BadBody)
         self.assertIn("uid is required", failure.getErrorMessage())

@@ -51,8 +51,6 @@ ROW = registry.DialectSpec(
 
 
 class ToyTests(SynchronousTestCase):
-    """Everything that a dialect does, through listener, core and back."""
-
     def setUp(self) -> None:
         registry.ROWS[ROW.name] = ROW
         self.addCleanup(registry.ROWS.pop, ROW.name)
@@ -61,126 +59,131 @@ class ToyTests(SynchronousTestCase):
         self.door.listener_context.gate = self.core.gate
 
     def client(self, name: str = "phone", user: str = "ann") -> WireTransport:
-        """A connection after its hello."""
         transport = self.door.connect()
         transport.feed(f"hello {name} {user}\n".encode())
         return transport
 
     def websocket(self) -> WireTransport:
-        """The same over WebSocket."""
         transport = self.door.connect()
         transport.feed(request_head("/toy", "") + client_frame(TEXT, b"hello tab bob\n", MASK))
         return transport
 
-    def said(self, transport: WireTransport) -> list[str]:
-        """The lines that came."""
+    def receive_lines(self, transport: WireTransport) -> list[str]:
         self.door.turn()
         return transport.take().decode().splitlines()
 
-    def asked(self, transport: WireTransport, *lines: str) -> list[str]:
-        """What came after these lines."""
+    def exchange(self, transport: WireTransport, *lines: str) -> list[str]:
         transport.feed("".join(f"{line}\n" for line in lines).encode())
-        return self.said(transport)
+        return self.receive_lines(transport)
 
     def test_publish_and_subscribe(self) -> None:
-        """With an answer to each, by pattern, to clients of both protocols; one bad line closes its connection."""
-        ann, bob = self.client(), self.client("pad", "bob")
+        ann = self.client()
+        bob = self.client("pad", "bob")
         native = self.core.guest("eve")
         native.send(kinds.SUBSCRIBE, "news.**")
         native.take()
-        self.assertEqual(self.asked(ann, "subscribe 1 news/+"), ["hello new", "ok 1"])
-        answers = self.asked(bob, "publish 7 news/a.b hi there", "publish 8 $x hi")
+
+        self.assertEqual(self.exchange(ann, "subscribe 1 news/+"), ["hello new", "ok 1"])
+        answers = self.exchange(bob, "publish 7 news/a.b hi there", "publish 8 $x hi")
         self.assertEqual(answers, ["hello new", "ok 7", "ok 8"])
-        self.assertEqual(self.said(ann), ["event 1 news/a.b hi there"])
+        self.assertEqual(self.receive_lines(ann), ["event 1 news/a.b hi there"])
         (event,) = native.take(kinds.EVENT)
         self.assertEqual((event.name, event.body, event.get(kinds.FROM_USER)), ("news.a%2Eb", b"hi there", "bob"))
+
         native.send(kinds.PUBLISH, "news.c/d", b"from afar")
-        self.assertEqual(self.said(ann), ["event 2 news/c%2Fd from afar"])
-        self.assertEqual(self.asked(bob, "publish 9 " + "n" * 300), ["no 9 13"])
+        self.assertEqual(self.receive_lines(ann), ["event 2 news/c%2Fd from afar"])
+
+        self.assertEqual(self.exchange(bob, "publish 9 " + "n" * 300), ["no 9 13"])
         bob.feed(b"nonsense\n")
         self.assertEqual(bob.ended, "half")
-        self.assertEqual(self.asked(ann, "subscribe 2 #"), ["ok 2"])
+        self.assertEqual(self.exchange(ann, "subscribe 2 #"), ["ok 2"])
 
     def test_unacknowledged_events_are_resent(self) -> None:
-        """Events are numbered for each receiver, and come again after a reconnect until they are acknowledged."""
-        ann, bob = self.client(), self.client("pad", "bob")
-        for each in (ann, bob):
-            self.asked(each, "subscribe 1 news/#")
+        ann = self.client()
+        bob = self.client("pad", "bob")
+        for client in (ann, bob):
+            self.exchange(client, "subscribe 1 news/#")
         publisher = self.core.guest("eve")
         for text in (b"one", b"two", b"three"):
             publisher.send(kinds.PUBLISH, "news.x", text)
-        self.assertEqual(self.said(bob)[-1], "event 3 news/x three")
-        self.assertEqual(self.asked(ann, "ack 1", "ack 3")[0], "event 1 news/x one")
+        self.assertEqual(self.receive_lines(bob)[-1], "event 3 news/x three")
+        self.assertEqual(self.exchange(ann, "ack 1", "ack 3")[0], "event 1 news/x one")
+
         session = next(iter(self.core.hub.realms["default"].users["ann"]))
         ann.lose()
         publisher.send(kinds.PUBLISH, "news.x", b"four")
         ann = self.client()
-        self.assertEqual(self.said(ann), ["hello known", "event 2 news/x two", "event 4 news/x four"])
-        self.assertEqual(self.asked(ann, "ack 2", "ack 4"), [])
+        self.assertEqual(self.receive_lines(ann), ["hello known", "event 2 news/x two", "event 4 news/x four"])
+        self.assertEqual(self.exchange(ann, "ack 2", "ack 4"), [])
+
         # Another connection of the same client takes over, also from one that is still there.
         again = self.client()
-        self.assertEqual(self.said(again), ["hello known"])
+        self.assertEqual(self.receive_lines(again), ["hello known"])
         self.assertEqual((ann.ended, session.peer is not None, list(session.unacked or ())), ("half", True, []))
+
         again.lose()
         self.core.pass_time(31)
-        self.assertEqual(self.said(self.client()), ["hello new"])
+        self.assertEqual(self.receive_lines(self.client()), ["hello new"])
 
     def test_client_id_is_unique_among_anonymous_clients(self) -> None:
-        """A client id is one session's also where nobody says who they are; devices of relay's own clients are not."""
-        first, native = self.client(user=""), Guest(self.core)
+        """A native client with the same device name is not affected."""
+        first = self.client(user="")
+        native = Guest(self.core)
         native.hello(device="phone")
-        self.asked(first, "subscribe 1 x")
-        self.assertEqual(self.said(self.client(user="")), ["hello known"])
+        self.exchange(first, "subscribe 1 x")
+        self.assertEqual(self.receive_lines(self.client(user="")), ["hello known"])
         self.assertEqual((first.ended, native.peer.closed), ("half", None))
         self.assertEqual(len(self.core.hub.sessions), 2)
 
     def test_unacknowledged_events_are_limited(self) -> None:
-        """At most so many events are unacknowledged; others wait for their turn. Too many end the connection, and the
-        session goes on with the next one."""
-        ann, publisher = self.client(), self.core.guest("eve")
-        self.asked(ann, "subscribe 1 x")
+        """Further events wait. If too many wait, the connection closes but the session survives."""
+        ann = self.client()
+        publisher = self.core.guest("eve")
+        self.exchange(ann, "subscribe 1 x")
 
         def publish(*texts: str) -> list[str]:
             for text in texts:
                 publisher.send(kinds.PUBLISH, "x", text.encode())
-            return self.said(ann)
+            return self.receive_lines(ann)
 
         self.assertEqual(publish(*"abcd"), ["event 1 x a", "event 2 x b", "event 3 x c"])
-        self.assertEqual(self.asked(ann, "ack 2", "ack 3"), ["event 4 x d"])
+        self.assertEqual(self.exchange(ann, "ack 2", "ack 3"), ["event 4 x d"])
         self.assertEqual(publish(*"efghij"), ["event 5 x e"])
         self.assertEqual(ann.ended, "")
+
         publish("k")
         self.core.pass_time(0.1)
         self.assertEqual(ann.ended, "half")
+
         ann.lose()
         ann = self.client()
-        self.assertEqual(self.said(ann), ["hello known", "event 1 x a", "event 4 x d", "event 5 x e"])
-        found = []
+        self.assertEqual(self.receive_lines(ann), ["hello known", "event 1 x a", "event 4 x d", "event 5 x e"])
+        lines = []
         for number in (1, 4, 5, 6, 7, 8):
-            found += self.asked(ann, f"ack {number}")
-        self.assertEqual([line[-1] for line in found], list("fghijk"))
+            lines += self.exchange(ann, f"ack {number}")
+        self.assertEqual([line[-1] for line in lines], list("fghijk"))
 
     def test_session_resumes_by_secret(self) -> None:
-        """As clients of relay's own protocol do; but those cannot take up this session, nor this dialect theirs."""
+        """A session can be resumed only with the protocol that created it."""
         native = Guest(self.core)
         theirs = native.hello(user="eve", features=["resume"])
         native.vanish()
         ann = self.client()
-        self.asked(ann, "subscribe 1 news/#")
+        self.exchange(ann, "subscribe 1 news/#")
         (session,) = self.core.hub.realms["default"].users["ann"]
         assert session.peer is not None and isinstance(session.peer.machine, Toy)
         own = session.peer.machine.welcome
         ann.lose()
         self.core.guest("bob").send(kinds.PUBLISH, "news.x", b"one")
-        wanted = {"session": own.session, "secret": own.secret, "received": 0}
-        self.assertFalse(Guest(self.core).hello(resume=wanted).resumed)
-        for welcome, said in ((theirs, ["hello new"]), (own, ["hello known", "event 1 news/x one"])):
+
+        resume = {"session": own.session, "secret": own.secret, "received": 0}
+        self.assertFalse(Guest(self.core).hello(resume=resume).resumed)
+        for welcome, expected in ((theirs, ["hello new"]), (own, ["hello known", "event 1 news/x one"])):
             transport = self.door.connect()
-            self.assertEqual(self.asked(transport, f"resume {welcome.session} {welcome.secret}"), said)
+            self.assertEqual(self.exchange(transport, f"resume {welcome.session} {welcome.secret}"), expected)
         self.assertEqual(session.peer.key, "proved")
 
     def test_authenticator_can_challenge_client(self) -> None:
-        """An authenticator may ask the client while it is identified; what it sends behind its answer waits."""
 
         async def identify(hello: Hello, peer: IPeer) -> Identity:
             if await peer.challenge("1+2") != "3":
@@ -189,71 +192,77 @@ class ToyTests(SynchronousTestCase):
 
         self.core.identify = identify
         ann = self.client()
-        self.assertEqual(self.said(ann), ["prove 1+2"])
-        self.assertEqual(self.asked(ann, "proof 3", "subscribe 1 x"), ["hello new", "ok 1"])
-        self.asked(ann, "proof 3")
+        self.assertEqual(self.receive_lines(ann), ["prove 1+2"])
+        self.assertEqual(self.exchange(ann, "proof 3", "subscribe 1 x"), ["hello new", "ok 1"])
+        self.exchange(ann, "proof 3")
+
         eve = self.client("pad", "eve")
-        self.asked(eve, "proof 4")
+        self.exchange(eve, "proof 4")
         self.assertEqual((ann.ended, eve.ended), ("half", "half"))
-        # Who never answers is cut off by the handshake time-out.
+
+        # The handshake timeout disconnects a client that never responds.
         bob = self.client("tab", "bob")
         self.core.pass_time(11)
         self.assertEqual(bob.ended, "half")
         self.assertEqual(self.core.hub.sessions, {})
 
     def test_will_is_published_only_when_client_is_lost(self) -> None:
-        """Published when the client is lost, at once or when it was not back in time; never after it said bye."""
         native = self.core.guest("eve")
         native.send(kinds.SUBSCRIBE, "gone")
 
         def wills(delay: float, *then: str) -> list[bytes]:
             native.take()
             transport = self.client()
-            self.asked(transport, f"will {delay} gone ann is", *then)
+            self.exchange(transport, f"will {delay} gone ann is", *then)
             if then:
                 self.assertEqual(transport.ended, "half")
             transport.lose()
-            return [each.body for each in native.take(kinds.EVENT)]
+            return [event.body for event in native.take(kinds.EVENT)]
 
         self.assertEqual(wills(0), [b"ann is"])
         self.assertEqual(wills(0, "bye"), [])
+
         self.assertEqual(wills(5), [])
         self.core.pass_time(6)
         self.assertEqual(len(native.take(kinds.EVENT)), 1)
+
         self.assertEqual(wills(5), [])
         back = self.client()  # in time
         self.core.pass_time(6)
         self.assertEqual(native.take(kinds.EVENT), [])
         back.lose()
+
         self.assertEqual(wills(math.inf), [])
         self.core.pass_time(31)  # the end of the session
         self.assertEqual(len(native.take(kinds.EVENT)), 1)
+
         # Another connection of the same client takes the place of the first.
-        self.asked(self.client(), "will 0 gone ann was here")
+        self.exchange(self.client(), "will 0 gone ann was here")
         self.client()
-        self.assertEqual([each.body for each in native.take(kinds.EVENT)], [b"ann was here"])
+        self.assertEqual([event.body for event in native.take(kinds.EVENT)], [b"ann was here"])
+
         # Closed by the server.
-        self.asked(self.client(), "will 0 gone ann was kicked")
+        self.exchange(self.client(), "will 0 gone ann was kicked")
         (session,) = self.core.hub.realms["default"].users["ann"]
         self.core.sessions.close(session, kinds.KICKED)
-        self.assertEqual([each.body for each in native.take(kinds.EVENT)], [b"ann was kicked"])
+        self.assertEqual([event.body for event in native.take(kinds.EVENT)], [b"ann was kicked"])
         self.assertEqual(len(self.core.sessions.wills), 0)
 
     def test_calls_work_across_protocols(self) -> None:
-        """A call reaches its provider and the reply its caller, in either protocol."""
-        ann, bob = self.client(), self.client("pad", "bob")
-        self.assertEqual(self.asked(ann, "offer 1 math/add"), ["hello new", "ok 1"])
-        self.assertEqual(self.asked(bob, "call 5 math/add 1 2", "call 6 math/sub 1 2"), ["hello new", "no 6 31"])
-        self.assertEqual(self.said(ann), ["asked 1 math/add 1 2"])
-        self.assertEqual(self.asked(ann, "answer 1 3"), [])
-        self.assertEqual(self.said(bob), ["result 5 3"])
+        ann = self.client()
+        bob = self.client("pad", "bob")
+        self.assertEqual(self.exchange(ann, "offer 1 math/add"), ["hello new", "ok 1"])
+        self.assertEqual(self.exchange(bob, "call 5 math/add 1 2", "call 6 math/sub 1 2"), ["hello new", "no 6 31"])
+        self.assertEqual(self.receive_lines(ann), ["asked 1 math/add 1 2"])
+        self.assertEqual(self.exchange(ann, "answer 1 3"), [])
+        self.assertEqual(self.receive_lines(bob), ["result 5 3"])
+
         native = self.core.guest("eve")
         seq = native.send(kinds.PULL, "math.add", b"2 2")
-        self.assertEqual(self.asked(ann, "answer 2 4"), ["asked 2 math/add 2 2"])
+        self.assertEqual(self.exchange(ann, "answer 2 4"), ["asked 2 math/add 2 2"])
         self.assertEqual(native.answer(seq).body, b"4")
 
     def test_dialect_works_over_websocket(self) -> None:
-        """By its subprotocol on the listener's path, or on its own path without one; each line is a message."""
         for path, subprotocol in (("/ws", "toy.1"), ("/toy", ""), ("/toy", "toy.1")):
             transport = self.door.connect()
             transport.feed(request_head(path, subprotocol))
@@ -263,12 +272,12 @@ class ToyTests(SynchronousTestCase):
             transport.feed(client_frame(TEXT, b"hello tab ann\n", MASK))
             self.door.turn()
             self.assertIn(transport.take(), (b"\x81\x0ahello new\n", b"\x81\x0chello known\n"))
+
         refused = self.door.connect()
         refused.feed(request_head("/ws", "toy.2"))
         self.assertIn(b"toy.1", refused.take())
 
     def test_dialect_works_over_kcp(self) -> None:
-        """Whatever carries a stream carries it."""
         world = World()
         world.listener_context.use(msgspec.structs.replace(world.listener_context.listener, protocols=("toy",)))
         world.listener_context.gate = self.core.gate
@@ -279,7 +288,6 @@ class ToyTests(SynchronousTestCase):
         self.assertEqual(client.got, b"hello new\nok 1\nevent 1 x " + b"y" * 5000 + b"\n")
 
     def test_any_input_resets_idle_timeout(self) -> None:
-        """A client lives as long as it says anything, also what the core never hears of; else it is lost in time."""
         for connect in (self.client, self.websocket):
             transport = connect()
             for _ in range(5):
@@ -290,7 +298,6 @@ class ToyTests(SynchronousTestCase):
             self.assertNotEqual(transport.ended, "")
 
     def test_dialect_sets_its_own_timeouts(self) -> None:
-        """A dialect says how long a silence is one, and how long a session waits; both may differ from relay's own."""
         self.patch(Toy, "silence_s", 200.0)
         self.patch(Toy, "window_s", 500.0)
         transport = self.client()
@@ -298,17 +305,17 @@ class ToyTests(SynchronousTestCase):
         self.assertEqual(transport.ended, "")
         self.core.pass_time(60)
         self.assertEqual(transport.ended, "half")
+
         self.core.pass_time(490)
         self.patch(Toy, "silence_s", 0.0)
         transport = self.client()
-        self.assertEqual(self.said(transport), ["hello known"])
+        self.assertEqual(self.receive_lines(transport), ["hello known"])
         self.core.pass_time(1000)
         self.assertEqual(transport.ended, "")
 
     def test_dialect_is_known_to_config_and_metrics(self) -> None:
-        """Configuration and metrics know it by its row."""
         self.client()
-        self.assertEqual([each.peer.dialect for each in self.core.gate.connections], ["toy"])
+        self.assertEqual([connection.peer.dialect for connection in self.core.gate.connections], ["toy"])
         self.assertIn("toy", registry.protocols())
         listener = read_config(None, {"RELAY_LISTENERS": '[{"address": "tcp:0", "protocols": ["toy"]}]'}).listeners[0]
         self.assertEqual(listener.protocols, ("toy",))

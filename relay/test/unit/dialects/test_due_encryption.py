@@ -71,8 +71,8 @@ class EncryptorTests(SynchronousTestCase):
             data = b64decode(ciphertext)
             # OpenSSL answers a bad PKCS #1 block with arbitrary bytes, so that errors reveal nothing about the key.
             changed = [] if (options.kind, options.padding) == ("rsa", "pkcs1") else [data[:-1] + b"?"]
-            for each in (data[:1], data[:65], data[:-1], *changed):
-                self.assertRaises(RemoteProtocolError, encryptor_of(options).decrypt, each)
+            for damaged in (data[:1], data[:65], data[:-1], *changed):
+                self.assertRaises(RemoteProtocolError, encryptor_of(options).decrypt, damaged)
 
     def test_payload_size_is_limited(self):
         with self.assertRaisesRegex(RemoteProtocolError, "payload_bytes_max"):
@@ -81,7 +81,8 @@ class EncryptorTests(SynchronousTestCase):
     def test_clients_can_have_their_own_key(self):
         key = ec.generate_private_key(ec.SECP384R1())
         public = key.public_key().public_bytes(Encoding.PEM, PublicFormat.SubjectPublicKeyInfo).decode()
-        server, client = encryptor_of(replace(ECC, public_key=public)), encryptor_of(replace(ECC, private_key=pem(key)))
+        server = encryptor_of(replace(ECC, public_key=public))
+        client = encryptor_of(replace(ECC, private_key=pem(key)))
         self.assertEqual(client.decrypt(server.for_client(Message(kinds.PUSH, "", b"hi"), urandom)), b"hi")
         self.assertEqual(server.decrypt(server.for_node(b"hi", urandom)), b"hi")
 
@@ -95,9 +96,9 @@ class EncryptorTests(SynchronousTestCase):
             due = Due(encryptor=replace(ECC, **changes))
             listener = Listener(address="tcp:3553:interface=127.0.0.1", protocols=("due",), due=due)
             cluster = DueCluster(role="node", address="127.0.0.1:4000", clients=due)
-            found = "\n".join(problems(Config(listeners=(listener,), due_cluster=cluster)))
-            self.assertIn(f"listeners[0].due.encryptor: {words}", found)
-            self.assertIn(f"due_cluster.clients.encryptor: {words}", found)
+            reported = "\n".join(problems(Config(listeners=(listener,), due_cluster=cluster)))
+            self.assertIn(f"listeners[0].due.encryptor: {words}", reported)
+            self.assertIn(f"due_cluster.clients.encryptor: {words}", reported)
 
 
 class ListenerTests(FramedCase):

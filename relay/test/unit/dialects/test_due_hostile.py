@@ -9,16 +9,15 @@ from relay.test.support.scenarios.due_links import HI, LinkedCase
 
 
 class NodeTests(LinkedCase):
-    """Gates of due before relay."""
+    """relay runs as a node behind due's gates."""
 
     role = "node"
 
     def test_oversized_frame_is_dropped(self) -> None:
-        """It is dropped, in whichever pieces it comes, and the next one is served."""
         self.join(Limits(frame_bytes_max=2000))
         self.provide("due.1")
         large = (3005).to_bytes(4) + HI[4:9] + bytes(3000)
-        data = b"".join(link.write(Request(link.DELIVER, target=3, frame=each)) for each in (large, HI))
+        data = b"".join(link.write(Request(link.DELIVER, target=3, frame=frame)) for frame in (large, HI))
         for step in (1, 1000, len(data)):
             for at in range(0, len(data), step):
                 self.theirs.feed(data[at : at + step])
@@ -26,7 +25,7 @@ class NodeTests(LinkedCase):
         self.assert_logged("limits.frame_bytes_max")
 
     def test_reused_cid_gets_new_session(self) -> None:
-        """After a gate's restart a new client does not get the session of the one that had its cid."""
+        """A gate reuses connection IDs after it restarts."""
         self.ask(link.TRIGGER, link.CONNECTED, 3)
         old = self.core.hub.sessions[self.session()]
         self.core.node.bind(old, "ann")
@@ -35,12 +34,11 @@ class NodeTests(LinkedCase):
 
 
 class GateTests(LinkedCase):
-    """Nodes of due behind relay."""
+    """relay runs as a gate in front of due's nodes."""
 
     role = "gate"
 
     def test_link_to_removed_node_ends_even_if_unread(self) -> None:
-        """The link to one that has left the registry ends, also when it does not take the last bytes."""
         self.door.connect()
         self.heard()
         self.patch(self.ours[0], "loseConnection", lambda: None)

@@ -21,6 +21,6 @@ class KeyTests(SynchronousTestCase):
             redis = Mock(**{"execute.side_effect": lambda *_: succeed([])})
             self.patch(locator, "RedisClient", Mock(return_value=redis))
             self.assertTrue(self.successResultOf(locator.Locator(section, "g", Mock(), Clock(), self.fail).bind(7)))
-            bind, read = (each.args for each in redis.execute.call_args_list)
+            bind, read = (call.args for call in redis.execute.call_args_list)
             self.assertEqual((bind[0], read[0]), ("due:locate:locate:user:7:gate", "due:locate:locate:user:7:node"))
             self.assertIn("due:locate:locate:cluster:gate:event", bind)

@@ -51,12 +51,9 @@ ANSWER = bytes.fromhex(
 
 
 class FabricaTests(FramedCase):
-    """Plain packs."""
-
     protocol = "fabrica"
 
     def test_example_login_echo_and_push_work(self) -> None:
-        """Login and echo are calls of their modules, with the object as key; pushes go by name."""
         self.provide("fabrica.**")
         client = self.door.connect()
         client.feed(example(1, 0, b"Hi! 100"))
@@ -65,23 +62,26 @@ class FabricaTests(FramedCase):
         self.assertEqual((call.name, call.body, call.get(kinds.ORDERING_KEY)), ("fabrica.1.0", b"Hi! 100", "player:1"))
         self.assertEqual(self.said(client, example(2, 5, b"Hello Alice!")), example(1, 0, b"auth success"))
         self.assertEqual(self.reply(b"Hello Bob!").get(kinds.METADATA), {"obj": "1", "index": "5"})
+
         for name in ("fabrica.2.0", "other"):
             self.native.send(kinds.PUSH, name, b"news", session=self.session(), metadata={"obj": "1"})
         self.assertEqual(self.said(client), example(2, 5, b"Hello Bob!") + example(2, 0, b"news"))
         self.assert_logged("'other' is not a packet name")
 
     def test_failed_or_skipped_login_closes_connection(self) -> None:
-        """An error ends the connection, and so does a pack that does not wait for the answer."""
         self.provide("fabrica.**")
-        refused, hasty = self.door.connect(), self.door.connect()
+        refused = self.door.connect()
+        hasty = self.door.connect()
         refused.feed(example(1, 0, b"wrong"))
         self.reply(b"no", kinds.ERROR, error=errors.Denied.code)
         self.assertEqual((self.said(refused), refused.ended), (b"", "half"))
+
         self.said(hasty, example(1, 0, b"") + example(2, 0, b""))
-        self.assertEqual(([each.name for each in self.native.take(kinds.PULL)], hasty.ended), (["fabrica.1.0"], "half"))
+        self.assertEqual(
+            ([packet.name for packet in self.native.take(kinds.PULL)], hasty.ended), (["fabrica.1.0"], "half")
+        )
 
     def test_raw_packs_pass_through(self) -> None:
-        """Packs as they are; those that no client takes are not sent; who is silent for a minute is closed."""
         self.use(fabrica=Fabrica(packets="raw"))
         self.provide("fabrica.*")
         client = self.door.connect()
@@ -90,6 +90,7 @@ class FabricaTests(FramedCase):
             self.assertEqual(self.reply(answer).name, name)
         self.assertEqual(self.said(client), framed(b"yes"))
         self.assert_logged("a pack of 16385 bytes was dropped")
+
         self.core.pass_time(59)
         self.assertEqual(client.ended, "")
         self.core.pass_time(14)
@@ -98,7 +99,6 @@ class FabricaTests(FramedCase):
     @given(st.builds(Packet, *[NUMBERS] * 4, st.binary() | st.just(bytes(11_000)), ver=NUMBERS))
     @runs(100)
     def test_round_trip(self, packet: Packet) -> None:
-        """Of both forms of a packet, and of its name."""
         self.assertEqual(packets.from_protobuf(packets.to_protobuf(packet), 11_000), packet)
         self.assertEqual(packets.from_json(msgspec.json.encode(packet)), packet)
         self.assertEqual(
@@ -106,56 +106,48 @@ class FabricaTests(FramedCase):
         )
 
     def test_parser_handles_chunking_and_corruption(self) -> None:
-        """See ``assert_parses``."""
         self.assert_parses(lambda: (example(1, 0, b"Hi! 100"),), (16_385).to_bytes(4))
 
 
 class JanusTests(FramedCase):
-    """The gateway's handshake, and sealed packets."""
-
     protocol = "janus"
 
     def options(self) -> dict[str, Any]:
-        """The keys of the vectors."""
         return {"janus": KEYS}
 
     def use(self, *more: str, config: Config | None = None, **options: Any) -> None:
-        """With the time, the server's key and the tokens of the vectors."""
+        """Use the time, server key and tokens of the test vectors."""
         super().use(*more, config=config, **options)
         self.core.ahead = NOW - self.core.hub.wall()
         self.patch(ListenerContext, "random_bytes", lambda _, size: b"\x02" * size)
         tokens = JanusAuthenticator(JanusTokens(key=TOKEN_KEY), self.core.hub.wall)
 
         def identify(hello: Hello, peer: Any) -> Identity:
-            found = tokens.authenticate(hello, peer)
-            if found is None:
+            identity = tokens.authenticate(hello, peer)
+            if identity is None:
                 raise errors.Unauthenticated
-            return Identity(found.user, "default", found.permissions, found.method)
+            return Identity(identity.user, "default", identity.permissions, identity.method)
 
         self.core.identify = identify
 
     def client(self) -> WireTransport:
-        """One behind its handshake."""
-        found = self.door.connect()
-        self.assertEqual(self.said(found, HANDSHAKE), ANSWER)
-        return found
+        transport = self.door.connect()
+        self.assertEqual(self.said(transport, HANDSHAKE), ANSWER)
+        return transport
 
     def packets(self, client: WireTransport, *data: bytes) -> Iterator[Packet]:
-        """Those that have come."""
-        said = self.said(client, *data)
-        while said:
-            end = 4 + int.from_bytes(said[:4])
-            yield packets.from_protobuf(unsealed(SHARED, said[4:end]) or b"", 10**6)
-            said = said[end:]
+        unread = self.said(client, *data)
+        while unread:
+            end = 4 + int.from_bytes(unread[:4])
+            yield packets.from_protobuf(unsealed(SHARED, unread[4:end]) or b"", 10**6)
+            unread = unread[end:]
 
     def test_heartbeat_is_answered_and_replay_closes(self) -> None:
-        """It is answered here where no application does; sent again, its index ends the connection."""
         client = self.client()
         self.assertEqual(list(self.packets(client, HEARTBEAT)), [Packet(1, 2, 42, 1, flat((1, NOW), (2, 1)), ver=0)])
-        self.assertEqual(([each.seq for each in self.packets(client, HEARTBEAT)], client.ended), ([4], "half"))
+        self.assertEqual(([packet.seq for packet in self.packets(client, HEARTBEAT)], client.ended), ([4], "half"))
 
     def test_calls_errors_and_pushes_become_packets(self) -> None:
-        """For the account, or for a room; large data are compressed; an error, a push and the end are packets."""
         self.provide("janus.3.*", "janus.6.*")
         client = self.client()
         for index, (mod, obj, key) in enumerate(((3, 0, "player:42"), (6, 9, "room:9")), 1):
@@ -163,14 +155,15 @@ class JanusTests(FramedCase):
             call = self.reply(bytes(40_000))
             self.assertEqual((call.get(kinds.ORDERING_KEY), len(call.body)), (key, 30_000))
             self.assertEqual(list(self.packets(client)), [Packet(mod, 1, obj or 42, index, bytes(40_000), ver=0)])
+
         client.feed(secret(Packet(5, 1, 0, 3)))
         self.native.send(kinds.PUSH, "janus.3.9", b"news", user="42")
         self.core.sessions.close(self.core.hub.sessions[self.session()], kinds.KICKED)
-        got = [(each.mod, each.seq, each.data) for each in self.packets(client)]
-        self.assertEqual(got, [(1, 3, b""), (3, 9, b"news"), (1, 4, b"\x08\x04")])
+        received = [(packet.mod, packet.seq, packet.data) for packet in self.packets(client)]
+        self.assertEqual(received, [(1, 3, b""), (3, 9, b"news"), (1, 4, b"\x08\x04")])
 
     def test_invalid_handshake_closes_silently(self) -> None:
-        """A wrong signature, token or clock, and a token that has expired: the end, without an answer."""
+        """The cases are a bad signature, a bad token, clock skew, an expired token, and no handshake."""
         for data, ahead_s in (
             (HANDSHAKE.replace(b"\x1e\x05", b"\x1e\x06"), 0),
             (HANDSHAKE.replace(b"8Uzi", b"9Uzi"), 0),
@@ -184,21 +177,21 @@ class JanusTests(FramedCase):
             self.assertEqual((self.said(client, data), client.ended), (b"", "half"))
 
     def test_unencrypted_mode_skips_keys_and_limits_size(self) -> None:
-        """Without encryption keys and indexes are not looked at; what unpacks to too much ends the connection."""
         self.use(janus=Janus(encrypted=False))
         client = self.door.connect()
         answer = FlatMessage(packets.from_protobuf(self.said(client, HANDSHAKE)[4:], 0).data or b"")
         self.assertEqual((answer.data(1), answer.data(2)), (bytes(32), b""))
         self.assertEqual(packets.from_protobuf(self.said(client, framed(flat((4, 1), (5, 2))))[4:], 0).seq, 2)
+
         self.said(client, framed(flat((1, zlib.compress(bytes(2**21))), (20, 1))))
         self.assertEqual(client.ended, "half")
 
     def test_pem_keys_are_accepted_and_validated(self) -> None:
-        """They may be in PEM; what is none is a mistake of the configuration."""
         client = CLIENT_SIGNS.public_key().public_bytes(Encoding.PEM, PublicFormat.SubjectPublicKeyInfo).decode()
         server = SERVER_SIGNS.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption()).decode()
-        found = keys_of(Janus(client_key=client, server_key=server))
-        self.assertEqual((found.client, found.server.private_bytes_raw()), (keys_of(KEYS).client, b"\x04" * 32))
+        keys = keys_of(Janus(client_key=client, server_key=server))
+        self.assertEqual((keys.client, keys.server.private_bytes_raw()), (keys_of(KEYS).client, b"\x04" * 32))
+
         for options, words in (
             (Janus(), "are needed"),
             (Janus(client_key="x", server_key=server), "client_key: expected"),
@@ -209,5 +202,4 @@ class JanusTests(FramedCase):
         self.assertRaises(errors.ConfigError, JanusAuthenticator, JanusTokens(key="short"), self.core.hub.wall)
 
     def test_parser_handles_chunking_and_corruption(self) -> None:
-        """See ``assert_parses``."""
         self.assert_parses(lambda: (HANDSHAKE,), b"\xff" * 4)

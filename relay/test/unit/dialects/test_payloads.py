@@ -21,6 +21,7 @@ from relay.test.support.fixtures.events import EventsNode
 from relay.test.support.fixtures.listener import Door
 from relay.test.support.fixtures.payloads import DUMP, Socket
 from relay.test.support.fixtures.wamp import ROLES, WampNode
+from relay.test.support.samples.wamp_codes import CALL, ERROR, HELLO, INVOCATION, PUBLISH, REGISTER, SUBSCRIBE, YIELD
 from relay.test.support.strategies import runs
 from relay.wire import kinds
 from relay.wire.lenient_json import repaired
@@ -33,13 +34,13 @@ ODD = {
     "cbor": [
         *SHARED,
         2**70,
-        cbor2.CBORTag(64, b"ab"),
+        cbor2.CBORTag(REGISTER, b"ab"),
         cbor2.undefined,
         decimal.Decimal("1.50"),
         uuid.UUID(int=1),
         {1},
         cbor2.CBORSimpleValue(9),
-        cbor2.CBORTag(64, bytes(50_000)),
+        cbor2.CBORTag(REGISTER, bytes(50_000)),
     ],
 }
 UNCONVERTIBLE = {"msgpack": msgspec.Raw(b"\xa1\xff"), "cbor": cbor2.CBORTag(29, 0)}
@@ -67,23 +68,23 @@ class PayloadTests(SynchronousTestCase):
 
     def wamp(self, form, *request):
         client = Socket(self.door, "/ws", f"wamp.2.{form}", form)
-        client.say([1, "realm1", {"roles": ROLES}])
+        client.say([HELLO, "realm1", {"roles": ROLES}])
         if request:
             client.say(request)
         self.core.clock.advance(0)
         client.first = client.heard()[2:]
         return client
 
-    def everybody(self, name):
+    def subscribe_with_every_protocol(self, name):
         """Return a subscriber of ``name`` for each protocol, with those that convert bodies first."""
-        clients = {form: self.wamp(form, 32, 1, {}, name) for form in ("msgpack", "cbor", "json")}
+        clients = {form: self.wamp(form, SUBSCRIBE, 1, {}, name) for form in ("msgpack", "cbor", "json")}
         clients["centrifuge"] = client = Socket(self.door, "/connection/websocket", "")
         client.say({"id": 1, "connect": {}})
         client.say({"id": 2, "subscribe": {"channel": name.replace(".", ":")}})
         clients["relay"] = client = Socket(self.door, "/ws", kinds.SUBPROTOCOL_JSON)
         client.say({"kind": "hello", "body": {}})
         client.say({"kind": "subscribe", "name": name, "seq": 1})
-        transports = {key: each.transport for key, each in clients.items()}
+        transports = {key: socket.transport for key, socket in clients.items()}
         transports["mqtt"] = self.door.connect()
         transports["mqtt"].feed(mqtt.connect("c") + mqtt.subscribe(1, name.replace(".", "/")))
         transports["events"] = self.node.ask(f"?channel={name}").transport
@@ -92,23 +93,24 @@ class PayloadTests(SynchronousTestCase):
     def take(self, transports):
         self.node.turn()
         self.door.turn()
-        return {key: each.take() for key, each in transports.items()}
+        return {key: transport.take() for key, transport in transports.items()}
 
     @runs(40)
     @given(st.lists(PAYLOADS, min_size=1, max_size=6), st.sampled_from(("news.a", "kept.a")))
-    @example([(form, each) for form in ODD for each in ODD[form]], "news.a")
-    @example([(form, each) for form in ("centrifuge", "relay") for each in ODD["json"]], "news.a")
-    @example([(codec, each) for codec in ("mqtt", *kinds.CODECS) for each in ODD_BYTES], "kept.a")
+    @example([(form, value) for form in ODD for value in ODD[form]], "news.a")
+    @example([(form, value) for form in ("centrifuge", "relay") for value in ODD["json"]], "news.a")
+    @example([(codec, value) for codec in ("mqtt", *kinds.CODECS) for value in ODD_BYTES], "kept.a")
     def test_any_payload_from_any_protocol_to_all_protocols(self, payloads, name):
         self.setUp()
-        clients, transports = self.everybody(name)
+        clients, transports = self.subscribe_with_every_protocol(name)
         native = self.core.guest("native")
         native.send(kinds.SUBSCRIBE, name)
+
         for sender, value in payloads:
             self.take(transports)
             native.take()
             if sender in DUMP:
-                clients[sender].say([16, 2, {"acknowledge": True, "exclude_me": False}, name, [value]])
+                clients[sender].say([PUBLISH, 2, {"acknowledge": True, "exclude_me": False}, name, [value]])
             elif sender == "centrifuge":
                 clients[sender].say({"id": 3, "publish": {"channel": name.replace(".", ":"), "data": value}})
             elif sender == "relay":
@@ -117,58 +119,67 @@ class PayloadTests(SynchronousTestCase):
                 transports[sender].feed(mqtt.publish(name.replace(".", "/"), value))
             else:
                 native.send(kinds.PUBLISH, name, value, codec=sender)
-            got = self.take(transports)
+
+            received = self.take(transports)
             if sender in UNCONVERTIBLE and DUMP[sender](UNCONVERTIBLE[sender]) in DUMP[sender](value):
-                self.assertTrue(got[sender])
+                self.assertTrue(received[sender])
             else:
-                self.assertEqual(len([each for each in native.take() if each.kind == kinds.EVENT]), 1)
-                self.assertEqual([key for key in ("relay", "mqtt", "events") if not got[key]], [])
+                self.assertEqual(len([message for message in native.take() if message.kind == kinds.EVENT]), 1)
+                self.assertEqual([key for key in ("relay", "mqtt", "events") if not received[key]], [])
+
             native.send(kinds.PUBLISH, name, "marker")
             self.assertEqual([key for key, data in self.take(transports).items() if b"marker" not in data], [])
 
     def test_same_serializer_gets_the_same_event(self):
         for form in ("msgpack", "cbor"):
-            sender, receiver = self.wamp(form), self.wamp(form, 32, 1, {}, "news.a")
+            sender = self.wamp(form)
+            receiver = self.wamp(form, SUBSCRIBE, 1, {}, "news.a")
             for value in ODD[form]:
-                sender.say([16, 1, {}, "news.a", [value], {"k": value}])
+                sender.say([PUBLISH, 1, {}, "news.a", [value], {"k": value}])
                 (frame,) = receiver.frames()
                 self.assertTrue(frame.endswith(DUMP[form]([[value], {"k": value}])[1:]), value)
 
     def test_undefined_arguments_are_not_forwarded(self):
-        sender, receiver = self.wamp("cbor"), self.wamp("cbor", 32, 1, {}, "news.a")
-        sender.say([16, 1, {}, "news.a", cbor2.undefined, {1: 2}])
-        sender.say([16, 1, {}, "news.a", [{1: 2}], cbor2.undefined])
-        self.assertEqual([each[4:] for each in receiver.heard()], [[[], {1: 2}], [[{1: 2}]]])
+        sender = self.wamp("cbor")
+        receiver = self.wamp("cbor", SUBSCRIBE, 1, {}, "news.a")
+        sender.say([PUBLISH, 1, {}, "news.a", cbor2.undefined, {1: 2}])
+        sender.say([PUBLISH, 1, {}, "news.a", [{1: 2}], cbor2.undefined])
+        self.assertEqual([message[4:] for message in receiver.heard()], [[[], {1: 2}], [[{1: 2}]]])
 
     def test_same_serializer_gets_the_same_call_result_and_error(self):
         self.core = WampNode().core
         self.door.listener_context.gate = self.core.gate
         value = {1: math.inf}
         for form in ("msgpack", "cbor"):
-            caller, callee = self.wamp(form), self.wamp(form, 64, 1, {}, form)
-            for head in ([70], [8, 68]):
-                caller.say([48, 1, {}, form, [value]])
+            caller = self.wamp(form)
+            callee = self.wamp(form, REGISTER, 1, {}, form)
+            for head in ([YIELD], [ERROR, INVOCATION]):
+                caller.say([CALL, 1, {}, form, [value]])
                 (invocation,) = callee.heard()
-                callee.say([*head, invocation[1], {}, *["app.failed"] * (head[0] == 8), [value]])
+                error_uri = ["app.failed"] if head[0] == ERROR else []
+                callee.say([*head, invocation[1], {}, *error_uri, [value]])
                 self.assertEqual((invocation[-1], caller.heard()[0][-1]), ([value], [value]))
 
     def test_unconvertible_payload_fails_its_call(self):
         self.core = WampNode().core
         self.door.listener_context.gate = self.core.gate
         for form, value in UNCONVERTIBLE.items():
-            caller, callee = self.wamp(form), self.wamp(form, 64, 1, {}, form)
-            caller.say([48, 1, {}, form, [value]])
-            caller.say([48, 2, {}, form])
-            callee.say([70, callee.heard()[0][1], {}, [value]])
-            self.assertEqual([each[:3] for each in caller.heard()], [[8, 48, 1], [8, 48, 2]])
-        caller, callee = self.wamp("msgpack"), self.wamp("json", 64, 1, {}, "large")
-        caller.say([48, 1, {}, "large"])
-        callee.say([70, callee.heard()[0][1], {}, [2**70]])
-        self.assertEqual([each[:3] for each in caller.heard()], [[8, 48, 1]])
+            caller = self.wamp(form)
+            callee = self.wamp(form, REGISTER, 1, {}, form)
+            caller.say([CALL, 1, {}, form, [value]])
+            caller.say([CALL, 2, {}, form])
+            callee.say([YIELD, callee.heard()[0][1], {}, [value]])
+            self.assertEqual([message[:3] for message in caller.heard()], [[ERROR, CALL, 1], [ERROR, CALL, 2]])
+
+        caller = self.wamp("msgpack")
+        callee = self.wamp("json", REGISTER, 1, {}, "large")
+        caller.say([CALL, 1, {}, "large"])
+        callee.say([YIELD, callee.heard()[0][1], {}, [2**70]])
+        self.assertEqual([message[:3] for message in caller.heard()], [[ERROR, CALL, 1]])
 
     def test_original_is_retained_but_cannot_be_forged(self):
-        self.wamp("cbor", 16, 1, {"retain": True}, "kept.a", [{1: math.inf}])
-        receiver = self.wamp("cbor", 32, 1, {"get_retained": True}, "kept.a")
+        self.wamp("cbor", PUBLISH, 1, {"retain": True}, "kept.a", [{1: math.inf}])
+        receiver = self.wamp("cbor", SUBSCRIBE, 1, {"get_retained": True}, "kept.a")
         self.assertEqual(receiver.first[0][-1], [{1: math.inf}])
         self.core.guest().send(kinds.PUBLISH, "kept.a", 1, metadata={"wamp.cbor": "gYH3"})
         self.assertEqual(receiver.heard()[0][-1], [1])
@@ -178,29 +189,33 @@ class PayloadTests(SynchronousTestCase):
         publisher.send(kinds.PUBLISH, "room.1", b"[89490200001234567890]", codec=kinds.JSON, flags=kinds.RETAINED)
         publisher.send(kinds.PUBLISH, "room.2", "other", flags=kinds.RETAINED)
         for _ in range(self.core.config.history.recoveries_max + 1):
-            client = self.wamp("msgpack", 32, 1, {"match": "prefix", "get_retained": True}, "room.")
-            self.assertEqual([each[-1] for each in client.first], [["other"]])
+            client = self.wamp("msgpack", SUBSCRIBE, 1, {"match": "prefix", "get_retained": True}, "room.")
+            self.assertEqual([message[-1] for message in client.first], [["other"]])
             client.transport.lose()
 
     def rejections(self):
         log = RejectionLog(lambda: 0, 10)
-        self.core.hub.on_refused, self.door.listener_context.on_dropped = log.request, log.message
+        self.core.hub.on_refused = log.request
+        self.door.listener_context.on_dropped = log.message
         return log
 
     def test_every_skipped_delivery_is_recorded(self):
-        log, publisher, body = self.rejections(), self.core.guest(), b"[89490200001234567890]"
+        log = self.rejections()
+        publisher = self.core.guest()
+        body = b"[89490200001234567890]"
         publisher.send(kinds.SUBSCRIBE, "news.a")
-        self.wamp("msgpack", 32, 1, {}, "news.a")
+        self.wamp("msgpack", SUBSCRIBE, 1, {}, "news.a")
         publisher.send(kinds.PUBLISH, "news.a", body, codec=kinds.JSON)
-        self.assertEqual([each.name for each in log], ["news.a"])
+        self.assertEqual([rejection.name for rejection in log], ["news.a"])
         for name, topic, match in (("room.1", "room.", "prefix"), ("kept.a", "kept.a", "exact")):
             log = self.rejections()
             publisher.send(kinds.PUBLISH, name, body, codec=kinds.JSON, flags=kinds.RETAINED)
-            self.wamp("msgpack", 32, 1, {"match": match, "get_retained": True}, topic)
-            self.assertEqual([each.name for each in log], [name])
+            self.wamp("msgpack", SUBSCRIBE, 1, {"match": match, "get_retained": True}, topic)
+            self.assertEqual([rejection.name for rejection in log], [name])
 
     def test_centrifuge_records_a_skipped_history_entry(self):
-        log, publisher = self.rejections(), self.core.guest()
+        log = self.rejections()
+        publisher = self.core.guest()
         for body in (b"{", b"1"):
             publisher.send(kinds.PUBLISH, "kept.a", body, codec=kinds.JSON)
         client = Socket(self.door, "/connection/websocket", "")
@@ -208,8 +223,8 @@ class PayloadTests(SynchronousTestCase):
         client.heard()
         client.say({"id": 2, "history": {"channel": "kept:a", "limit": -1}})
         self.core.clock.advance(0)
-        self.assertEqual([each["data"] for each in client.heard()[0]["history"]["publications"]], [1])
-        self.assertEqual([(each.kind, each.name) for each in log], [("history", "kept.a")])
+        self.assertEqual([message["data"] for message in client.heard()[0]["history"]["publications"]], [1])
+        self.assertEqual([(rejection.kind, rejection.name) for rejection in log], [("history", "kept.a")])
 
     def test_surrogate_in_a_name_fails_only_its_request(self):
         client = Socket(self.door, "/ws", kinds.SUBPROTOCOL_JSON)
@@ -217,10 +232,12 @@ class PayloadTests(SynchronousTestCase):
         client.heard()
         client.say({"kind": "publish", "seq": 1, "name": "news.\ud83d", "body": 1})
         client.say({"kind": "publish", "seq": 2, "name": "news.\ufffd", "body": math.nan})
-        self.assertEqual([(each["kind"], each.get("seq")) for each in client.heard()], [("error", 1), ("reply", 2)])
+        self.assertEqual(
+            [(message["kind"], message.get("seq")) for message in client.heard()], [("error", 1), ("reply", 2)]
+        )
 
     def test_bug_in_an_encoder_affects_only_its_protocol(self):
-        _, transports = self.everybody("news.a")
+        _, transports = self.subscribe_with_every_protocol("news.a")
         self.take(transports)
         self.patch(serializers.MsgPackSerializer, "tail", lambda self, parts: 1 / 0)
         self.core.guest().send(kinds.PUBLISH, "news.a", "marker")
@@ -228,12 +245,12 @@ class PayloadTests(SynchronousTestCase):
         self.assertTrue(self.flushLoggedErrors(ZeroDivisionError))
 
     def test_leading_zero_byte_arrives_as_bytes(self):
-        clients, transports = self.everybody("news.a")
+        clients, transports = self.subscribe_with_every_protocol("news.a")
         self.take(transports)
         transports["mqtt"].feed(mqtt.publish("news/a", b"\0\0\0d"))
         self.core.guest().send(kinds.PUBLISH, "news.a", b"\0\0\0d", codec=kinds.TEXT)
-        self.assertEqual([each[-1] for each in clients["json"].heard()], [["\0AAAAZA=="]] * 2)
-        self.assertEqual([each[-1] for each in clients["cbor"].heard()], [[b"\0\0\0d"]] * 2)
+        self.assertEqual([message[-1] for message in clients["json"].heard()], [["\0AAAAZA=="]] * 2)
+        self.assertEqual([message[-1] for message in clients["cbor"].heard()], [[b"\0\0\0d"]] * 2)
 
     def test_repair_changes_only_invalid_values(self):
         value = ["\ud83d", "😀", "\\ud83d", 'a "NaN', math.nan, -math.inf]
@@ -241,12 +258,13 @@ class PayloadTests(SynchronousTestCase):
 
     def test_anonymous_authid_is_the_same_everywhere(self):
         node = WampNode()
-        one, other = node.client(), node.client()
+        one = node.client()
+        other = node.client()
         authid = one.welcome["authid"]
-        self.assertEqual(other.ask(48, {}, "wamp.session.get", [one.session])[3][0]["authid"], authid)
+        self.assertEqual(other.ask(CALL, {}, "wamp.session.get", [one.session])[3][0]["authid"], authid)
         one.subscribe("a")
         for option, count in (("eligible_authid", 1), ("exclude_authid", 0)):
-            other.say(16, 9, {option: [authid]}, "a")
+            other.say(PUBLISH, 9, {option: [authid]}, "a")
             self.assertEqual(len(one.heard()), count)
 
     def test_large_tag_filter_is_rejected(self):

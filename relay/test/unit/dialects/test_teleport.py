@@ -43,7 +43,6 @@ BYTES_MAX = 100_000
 
 
 def read(data: bytes, version: Version = V6) -> Frame:
-    """One frame."""
     return frames.read(version, data, BYTES_MAX)
 
 
@@ -59,17 +58,14 @@ JSON_CALL = json_frame(
 
 
 class Frames(FramedCase):
-    """The bytes."""
-
     protocol = "teleport"
 
     def test_captured_frames_round_trip(self) -> None:
-        """Each is of its version, and is written again as it was."""
-        for version, some in (
+        for version, samples in (
             (V3, (PULL_3, REPLY_3, NOT_FOUND_3, PUSH_3)),
             (V6, (ADD, STATUS, NOT_FOUND, BAD, AUTH, PASS, HEARTBEAT, SAY)),
         ):
-            for data in some:
+            for data in samples:
                 self.assertIs(frames.version_of(data, BYTES_MAX), version)
                 self.assertEqual(frames.write(version, read(data, version)), data)
         self.assertEqual(read(BAD).status, Status(400, "Bad Message", "unexpected EOF"))
@@ -88,124 +84,126 @@ class Frames(FramedCase):
     def test_round_trip(
         self, version: Version, seq: int, route: str, body: bytes, meta: dict[str, str], pipe: bytes, status: Any
     ) -> None:
-        """What is written is read, and its version is recognized."""
         frame = Frame(REPLY, version.seq_of(seq), route, JSON, body, meta or None, status, pipe)
         data = frames.write(version, frame)
         self.assertEqual((read(data, version), frames.version_of(data, BYTES_MAX)), (frame, version))
         self.assertEqual(int(V6.seq_of(seq), 36), seq)
 
     def test_transfer_filters_are_validated(self) -> None:
-        """A gzip without its end is taken; one that unpacks to too much, a wrong MD5 and other filters are not."""
+        """A gzip stream without a trailer is accepted. Oversized output, a bad MD5 and unknown filters are not."""
 
         def piped(ids: bytes, data: bytes) -> bytes:
             return (6 + len(ids) + len(data)).to_bytes(4) + b"f%c%b%b" % (len(ids), ids, data)
 
         packing = zlib.compressobj(5, wbits=31)
-        endless = packing.compress(PULL_3[6:]) + packing.flush(zlib.Z_SYNC_FLUSH)
+        unterminated = packing.compress(PULL_3[6:]) + packing.flush(zlib.Z_SYNC_FLUSH)
         summed = PULL_3[6:] + hashlib.md5(PULL_3[6:]).digest()
-        for ids, data in ((b"g", endless), (b"m", summed)):
+        for ids, data in ((b"g", unterminated), (b"m", summed)):
             self.assertEqual(read(piped(ids, data), V3).body, b"\x08\x0a\x10\x02")
         self.assertRaises(errors.FrameTooLarge, read, piped(b"g", zlib.compress(bytes(BYTES_MAX + 1), wbits=31)), V3)
-        for ids, data in ((b"m", summed + b"x"), (b"x", PULL_3[6:]), (b"g", b"no gzip"), (b"ggggg", endless)):
+        for ids, data in ((b"m", summed + b"x"), (b"x", PULL_3[6:]), (b"g", b"no gzip"), (b"ggggg", unterminated)):
             self.assertRaises(errors.RemoteProtocolError, read, piped(ids, data), V3)
 
     @given(st.sampled_from(("http", "rpc")), st.text("/.a%*$2E", max_size=20))
     @runs(300)
     def test_route_names_are_unique(self, naming: Naming, text: str) -> None:
-        """No two routes of one naming have the same name."""
         route = f"/{text}" if naming == "http" else text.lstrip("/")
         self.assertEqual(route_of(name_of(route), naming), route)
 
     def test_parser_handles_chunking_and_corruption(self) -> None:
-        """See ``assert_parses``."""
         packed = frames.write(V6, Frame(CALL, b"2", "/a", JSON, b"[]", pipe=b"mg"))
         self.assert_parses(lambda: (ADD, STATUS, HEARTBEAT, packed, BAD, AUTH), b"\xff" * 4)
         self.assert_parses(lambda: (PULL_3, PUSH_3, NOT_FOUND_3), b"\x01\0\0\0")
 
 
 class FastPaths(SynchronousTestCase):
-    """Beside their plain twins."""
+    """Compares the optimized codec with the general one."""
 
     @given(st.binary(max_size=3), st.text(max_size=3), st.integers(0, 255), st.binary(max_size=3), st.data())
     @runs(300)
     def test_fast_codec_agrees(self, seq: bytes, route: str, codec: int, body: bytes, more: st.DataObject) -> None:
-        """Plain frames are read and written alike; an injured one is read alike, or left to the twin."""
         reply = frames.write(V6, Frame(REPLY, seq, "", codec, body))
         self.assertEqual(frames.plain_reply(seq, codec, len(body)) + body, reply)
+
         call = Frame(CALL, seq, route, codec, body)
         data = bytearray(frames.write(V6, call))
         self.assertEqual(frames.read_plain(bytes(data)), call)
+
         data[more.draw(st.integers(4, len(data) - 1))] = more.draw(st.integers(0, 255))
-        injured = bytes(data[: more.draw(st.just(len(data)) | st.integers(5, len(data)))])
-        found = frames.read_plain(injured)
-        self.assertTrue(found is None or found == frames.read(V6, injured, 1000))
+        corrupted = bytes(data[: more.draw(st.just(len(data)) | st.integers(5, len(data)))])
+        parsed = frames.read_plain(corrupted)
+        self.assertTrue(parsed is None or parsed == frames.read(V6, corrupted, 1000))
 
 
 class Peers(FramedCase):
-    """What they do."""
-
     protocol = "teleport"
 
     def test_call_is_answered_in_its_own_version(self) -> None:
-        """A call reaches its procedure with codec and metadata, and is answered in its own version."""
         self.provide("group.home.test", "math.add", "Hello.Say")
-        old, new = self.door.connect(), self.door.connect()
+        old = self.door.connect()
+        new = self.door.connect()
         old.feed(PULL_3)
-        asked = self.reply(b"\x08\x0c\x10\x08")
-        self.assertEqual((asked.codec, asked.get(kinds.METADATA)), (kinds.PROTOBUF, {"a": "b"}))
+        request = self.reply(b"\x08\x0c\x10\x08")
+        self.assertEqual((request.codec, request.get(kinds.METADATA)), (kinds.PROTOBUF, {"a": "b"}))
         self.assertEqual(self.said(old), REPLY_3)
+
         new.feed(ADD)
         self.assertEqual(self.reply(15, metadata={"x": "y"}).body, b"[1,2,3,4,5]")
         self.assertEqual(read(self.said(new)), Frame(REPLY, b"1", "", JSON, b"15", {"x": "y"}))
+
         new.feed(SAY)
         self.assertEqual(len(self.reply(b"\x91\x01", codec=kinds.MSGPACK).body), 581)
         self.assertEqual(read(self.said(new)), Frame(REPLY, b"1", "", JSON, b"[1]"))
 
     def test_errors_use_each_versions_format(self) -> None:
-        """Each version is told in its own way, through the pipe of the call; applications keep their numbers."""
         for name, version in VERSIONS.items():
             self.use(teleport=Teleport(version=name))  # type: ignore[arg-type]  # they are those of the setting
             frame = Frame(CALL, version.seq_of(7), "/no/such", JSON, pipe=b"gm")
             reply = read(self.said(self.door.connect(), frames.write(version, frame)), version)
-            wanted = Status(404, "Not Found", "no provider is registered for procedure no.such")
-            self.assertEqual((reply.seq, reply.status, reply.pipe), (frame.seq, wanted, b"gm"))
+            expected = Status(404, "Not Found", "no provider is registered for procedure no.such")
+            self.assertEqual((reply.seq, reply.status, reply.pipe), (frame.seq, expected, b"gm"))
+
         self.provide("math.add")
         client = self.door.connect()
         client.feed(ADD)
         self.reply({"message": "too many", "data": 1}, kinds.ERROR, error=1404)
         self.assertEqual(read(self.said(client)).status, Status(1404, "too many"))
+
         self.said(client, PULL_3)
         self.assertNotEqual(client.ended, "")
 
     def test_pushes_work_both_ways(self) -> None:
-        """Both ways; the query of a route is metadata. A heartbeat is answered, and nobody is closed for silence."""
         self.provide("push.*")
-        old, new = self.door.connect(), self.door.connect()
+        old = self.door.connect()
+        new = self.door.connect()
         self.said(old, PUSH_3)
         self.assertEqual(read(self.said(new, STATUS, HEARTBEAT)), Frame(REPLY, b"2", "", JSON, b"null"))
-        got = [(each.name, each.get(kinds.METADATA)) for each in self.native.take(kinds.PUSH)]
-        self.assertEqual(got, [("push.test", {"tag": "from home-test"}), ("push.status", None)])
+        received = [(push.name, push.get(kinds.METADATA)) for push in self.native.take(kinds.PUSH)]
+        self.assertEqual(received, [("push.test", {"tag": "from home-test"}), ("push.status", None)])
+
         self.core.pass_time(300)
         self.core.guest("bob").send(kinds.PUSH, "push.status", "x", session=list(self.core.hub.sessions)[-2])
         self.assertEqual(self.said(new), STATUS)
 
     def test_decompression_bomb_fails_only_its_message(self) -> None:
-        """A small frame does not make the node unpack a large one. Only that message fails."""
         large = b"a" * 500_000
         for options, version in ((Teleport(), V3), (Teleport(), V6), (Teleport(protocol="json"), frames.JSON)):
             self.use(teleport=replace(options, provides=("math.add",)))
             self.provide("note")
-            client, seq = self.door.connect(), version.seq_of(1)
+            client = self.door.connect()
+            seq = version.seq_of(1)
             for pipe in (b"g", b"gm", b"mg"):
                 data = frames.write(version, Frame(CALL, seq, "/note", JSON, large, pipe=pipe))
                 reply = read(self.said(client, data), version)
                 self.assertEqual((reply.seq, reply.status.code), (seq, 400))
                 self.assertIn("limits.inflate_ratio_max", reply.status.cause)
+
             push = Frame(PUSH, seq, "/note", JSON, large, pipe=b"g")
             self.assertEqual((self.said(client, frames.write(version, push)), self.native.take()), (b"", []))
+
             pending = self.native.send(kinds.PULL, "math.add", [1])
-            asked = read(self.said(client), version)
-            client.feed(frames.write(version, Frame(REPLY, asked.seq, "", JSON, large, pipe=b"g")))
+            request = read(self.said(client), version)
+            client.feed(frames.write(version, Frame(REPLY, request.seq, "", JSON, large, pipe=b"g")))
             self.assertEqual(self.native.answer(pending).get(kinds.ERROR_CODE), errors.BadBody.code)
             self.assertEqual(client.ended, "")
 
@@ -221,8 +219,8 @@ class Peers(FramedCase):
         self.provide("math.echo")
         client = self.door.connect()
         client.feed(JSON_CALL)
-        asked = self.reply(b'"a\\"\n"\xff', codec=kinds.RAW)
-        self.assertEqual((asked.body, asked.get(kinds.METADATA)), (b'"a\\"b\\n"', {"k": "v w"}))
+        request = self.reply(b'"a\\"\n"\xff', codec=kinds.RAW)
+        self.assertEqual((request.body, request.get(kinds.METADATA)), (b'"a\\"b\\n"', {"k": "v w"}))
         header = b'{"seq":12,"mtype":2,"serviceMethod":"","status":"code=0","meta":"","bodyCodec":106,'
         self.assertEqual(self.said(client), json_frame(header + b'"body":"\\"a\\\\\\"\\u000a\\"\xff"}'))
 
@@ -232,30 +230,28 @@ class Peers(FramedCase):
         self.assert_parses(lambda: (JSON_CALL, packed), b"\xff" * 4)
 
     def test_routes_and_metadata_address_channels_and_users(self) -> None:
-        """By routes and metadata of relay's own."""
         client = self.door.connect()
         self.assertIsNone(read(self.said(client, call("/relay/subscribe", b"null", channel="room.*"))).status)
         event = read(self.said(client, call("/relay/publish", b"[1]", PUSH, channel="room.1")))
         self.assertEqual((event.type, event.route, event.body), (PUSH, "/room/1", b"[1]"))
         self.said(client, call("/note", b"[2]", PUSH, user="eve"))
-        self.assertEqual([(each.name, each.body) for each in self.native.take(kinds.PUSH)], [("note", b"[2]")])
+        self.assertEqual([(push.name, push.body) for push in self.native.take(kinds.PUSH)], [("note", b"[2]")])
 
     def test_peers_can_provide_procedures(self) -> None:
-        """A procedure that the listener names is called at its peers; their errors are relay's."""
         self.use(teleport=Teleport(provides=("Math.*",), naming="rpc"))
         client = self.door.connect()
         for status, code in ((None, None), (Status(404), errors.NotFound.code), (Status(1200, "no", "why"), 1200)):
             seq = self.native.send(kinds.PULL, "Math.Add", [1, 2])
-            asked = read(self.said(client))
-            self.assertEqual((asked.type, asked.route, asked.body), (CALL, "Math.Add", b"[1,2]"))
-            client.feed(frames.write(V6, Frame(REPLY, asked.seq, "", JSON, b"3", None, status)))
+            request = read(self.said(client))
+            self.assertEqual((request.type, request.route, request.body), (CALL, "Math.Add", b"[1,2]"))
+            client.feed(frames.write(V6, Frame(REPLY, request.seq, "", JSON, b"3", None, status)))
             self.assertEqual(self.native.answer(seq).get(kinds.ERROR_CODE), code)
         self.assertEqual(self.native.answer(seq).body, b"no: why")
+
         seq = self.native.send(kinds.PULL, "Math.Add", b"\xc1", codec=kinds.MSGPACK)
         self.assertEqual((self.said(client), self.native.answer(seq).kind), (b"", kinds.ERROR))
 
     def test_auth_call_is_always_answered(self) -> None:
-        """AUTH_CALL brings a token or a password, where the listener wants it; it is always answered."""
         self.assertEqual(read(self.said(self.door.connect(), AUTH)).status.code, 401)  # type: ignore[union-attr]
         self.use(teleport=Teleport(auth=True))
         identify = self.core.identify
@@ -270,6 +266,7 @@ class Peers(FramedCase):
         login = frames.write(V6, Frame(frames.AUTH_CALL, b"1", "", JSON, b'"ann:se:cret"'))
         self.assertEqual(read(self.said(self.door.connect(), login)).codec, PLAIN)
         self.assertIn("ann", self.core.hub.realms["default"].users)
+
         for data, cause in ((AUTH[:-1] + b"6", "wrong"), (ADD, "AUTH_CALL is expected first (teleport.auth)")):
             client = self.door.connect()
             reply = read(self.said(client, data))

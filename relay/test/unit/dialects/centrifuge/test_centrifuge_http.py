@@ -21,6 +21,14 @@ from relay.test.support.fixtures.centrifuge import Json
 from relay.test.support.fixtures.core import Core
 from relay.test.support.fixtures.http import Answer, answers
 from relay.test.support.fixtures.listener import MASK, Door, request_head
+from relay.test.support.samples.centrifuge_codes import (
+    CLOSE_BAD_REQUEST,
+    CLOSE_EXPIRED,
+    CLOSE_FORCED,
+    CLOSE_INVALID_TOKEN,
+    CLOSE_NO_PONG,
+    TOKEN_EXPIRED,
+)
 from relay.test.support.strategies import runs
 from relay.wire import kinds
 from relay.wire.protobuf_fields import read_fields, sized, varint
@@ -30,8 +38,6 @@ CONFIG = Config(timing=Timing(resume_window_s=30), channels=(ChannelRule(pattern
 
 
 class Node:
-    """Core and listener."""
-
     def __init__(self, core: Core | None = None, **options: Any) -> None:
         self.core = core or Core(CONFIG)
         site = Site(http_transports.routes(self.core.hub))
@@ -39,13 +45,11 @@ class Node:
         self.door.listener_context.gate = self.core.gate
 
     def turn(self) -> None:
-        """The end of a turn of both."""
         self.core.pass_time(0.1)
         self.door.turn()
         self.door.turn()
 
     def ask(self, path: str, body: bytes = b"", method: str = "POST", **headers: str) -> Any:
-        """Send a request."""
         transport = self.door.connect()
         fields = {"Host": "x", "Content-Length": str(len(body)), **headers}
         lines = "".join(f"{name.replace('_', '-')}: {value}\r\n" for name, value in fields.items())
@@ -54,34 +58,31 @@ class Node:
         return transport
 
     def answer(self, path: str, body: bytes = b"", method: str = "POST", **headers: str) -> Answer:
-        """The response, which is whole."""
         (answer,) = answers(self.ask(path, body, method, **headers).take())
         return answer
 
 
 class Stream:
-    """A response that goes on, as JSON."""
+    """A streaming HTTP response that carries JSON messages."""
 
-    def __init__(self, node: Node, path: str, *said: Json, method: str = "POST", query: str = "") -> None:
+    def __init__(self, node: Node, path: str, *commands: Json, method: str = "POST", query: str = "") -> None:
         self.node = node
-        body = b"\n".join(json.dumps(each).encode() for each in said)
+        body = b"\n".join(json.dumps(message).encode() for message in commands)
         self.transport = node.ask(path + query, body, method)
         self.head, _, rest = self.transport.take().partition(b"\r\n\r\n")
-        self.first = self.read(rest)
+        self.first_messages = self.read(rest)
 
     def read(self, data: bytes) -> list[Json]:
-        """Its parts."""
         return [json.loads(line.removeprefix(b"data: ")) for line in data.splitlines() if line]
 
-    def heard(self) -> list[Json]:
-        """What came since."""
+    def receive(self) -> list[Json]:
         self.node.turn()
         return self.read(self.transport.take())
 
-    def say(self, *said: Json, node: Node | None = None) -> int:
-        """Send commands by another request; its status."""
-        connect = next(each["connect"] for each in self.first if "connect" in each)
-        data = "\n".join(json.dumps(each) for each in said)
+    def send(self, *commands: Json, node: Node | None = None) -> int:
+        """Send commands to the emulation endpoint, and return the HTTP status."""
+        connect = next(message["connect"] for message in self.first_messages if "connect" in message)
+        data = "\n".join(json.dumps(message) for message in commands)
         body = {"session": connect["session"], "node": connect["node"], "data": data}
         return (node or self.node).answer("/emulation", json.dumps(body).encode()).status
 
@@ -90,35 +91,34 @@ CONNECT: Json = {"id": 1, "connect": {"name": "test"}}
 
 
 class TwoWays(SynchronousTestCase):
-    """A stream, and commands beside it."""
-
     def setUp(self) -> None:
         self.node = Node()
 
     def test_clients_interoperate_over_streaming_and_sse(self) -> None:
-        """Connect, subscribe, publish and call, over lines and server-sent events; clients of both hear each other."""
         lines = Stream(self.node, "/connection/http_stream", CONNECT, {"id": 2, "subscribe": {"channel": "news:a"}})
         self.assertIn(b"200 OK", lines.head)
-        self.assertEqual([each["id"] for each in lines.first], [1, 2])
+        self.assertEqual([message["id"] for message in lines.first_messages], [1, 2])
+
         query = "?cf_connect=" + json.dumps(CONNECT).replace(" ", "")
         events = Stream(self.node, "/connection/sse", method="GET", query=query)
         self.assertIn(b"Content-Type: text/event-stream", events.head)
-        self.assertEqual(events.say({"id": 2, "subscribe": {"channel": "news:a"}}), 204)
-        self.assertEqual(events.heard(), [{"id": 2, "subscribe": {}}])
-        self.assertEqual(lines.say({"id": 3, "publish": {"channel": "news:a", "data": {"a": 1}}}), 204)
-        pub, reply = lines.heard()
+        self.assertEqual(events.send({"id": 2, "subscribe": {"channel": "news:a"}}), 204)
+        self.assertEqual(events.receive(), [{"id": 2, "subscribe": {}}])
+
+        self.assertEqual(lines.send({"id": 3, "publish": {"channel": "news:a", "data": {"a": 1}}}), 204)
+        pub, reply = lines.receive()
         self.assertEqual((pub["push"]["pub"]["data"], reply), ({"a": 1}, {"id": 3, "publish": {}}))
-        self.assertEqual(events.heard(), [pub])
+        self.assertEqual(events.receive(), [pub])
 
     def test_protobuf_streams_are_length_prefixed(self) -> None:
-        """The same with lengths."""
         connect = sized(b"\x08\x01\x22\x00")
         kind = "application/octet-stream"
         transport = self.node.ask("/connection/http_stream", connect, Content_Type=kind)
         head, _, reply = transport.take().partition(b"\r\n\r\n")
         self.assertIn(b"Content-Type: application/octet-stream", head)
-        found: Any = dict(read_fields(dict(read_fields(reply[1:]))[5]))  # type: ignore[arg-type]
-        body = varint(2 << 3 | 2) + sized(found[9])
+        connect_result: Any = dict(read_fields(dict(read_fields(reply[1:]))[5]))  # type: ignore[arg-type]
+
+        body = varint(2 << 3 | 2) + sized(connect_result[9])
         subscribe = sized(b"\x08\x02\x2a\x03\x0a\x01a")
         body += varint(3 << 3 | 2) + sized(subscribe)
         self.assertEqual(self.node.answer("/emulation", body, Content_Type=kind).status, 204)
@@ -126,17 +126,16 @@ class TwoWays(SynchronousTestCase):
         self.assertEqual(transport.take(), sized(b"\x08\x02\x32\x00"))
 
     def test_sending_needs_session_secret(self) -> None:
-        """Only who knows the secret of a session can send for it; other clients' sessions take nothing."""
         stream = Stream(self.node, "/connection/http_stream", CONNECT)
-        secret, session, realm = stream.first[0]["connect"]["session"].split("/")
+        secret, session, realm = stream.first_messages[0]["connect"]["session"].split("/")
         guest = self.node.core.guest("ann")
-        mine = guest.connection.session.id
+        native_session = guest.connection.session.id
         command = json.dumps({"id": 2, "publish": {"channel": "a", "data": 1}})
         for address in (
             f"x/{session}/{realm}",
             f"/{session}/{realm}",
             f"{secret}/{session}/other",
-            f"{secret}/{mine}/{realm}",
+            f"{secret}/{native_session}/{realm}",
             f"{secret}/s-77/{realm}",
             session,
             "",
@@ -144,133 +143,139 @@ class TwoWays(SynchronousTestCase):
         ):
             body = json.dumps({"session": address, "data": command}).encode()
             self.assertEqual(self.node.answer("/emulation", body).status, 404, address)
-        self.assertEqual((stream.heard(), guest.got), ([], []))
+        self.assertEqual((stream.receive(), guest.got), ([], []))
+
         for body in (b"", b"{}", b"[1]", b'{"session":1}', b'{"session":"a","data":{}}', b"\xff\xff"):
             self.assertEqual(self.node.answer("/emulation", body).status, 400, body)
         self.assertEqual(self.node.answer("/emulation", b"{" + b" " * 70_000).status, 413)
+
         stream.transport.lose()
-        self.assertEqual(stream.say({"id": 2, "publish": {"channel": "a", "data": 1}}), 404)
+        self.assertEqual(stream.send({"id": 2, "publish": {"channel": "a", "data": 1}}), 404)
 
     @given(st.binary(max_size=80) | st.integers(0, 2**32))
     @runs(200)
     def test_garbage_causes_no_internal_error(self, body: bytes | int) -> None:
-        """Whatever is sent for a session, or to begin one, is answered without an error of our own."""
         node = Node()
         stream = Stream(node, "/connection/http_stream", CONNECT)
         if isinstance(body, int):
-            known = {"session": stream.first[0]["connect"]["session"], "data": '{"id":2,"subscribe":{"channel":"a"}}'}
-            body = mutated(json.dumps(known).encode(), random.Random(body))
+            valid_body = {
+                "session": stream.first_messages[0]["connect"]["session"],
+                "data": '{"id":2,"subscribe":{"channel":"a"}}',
+            }
+            body = mutated(json.dumps(valid_body).encode(), random.Random(body))
         self.assertIn(node.answer("/emulation", body).status, (204, 400, 404))
         node.ask("/connection/http_stream", body)
         node.ask("/connection/uni_sse", body)
         self.assertEqual(self.flushLoggedErrors(), [])
 
     def test_commands_may_reach_any_node(self) -> None:
-        """Commands may reach any node of a cluster."""
         cluster = MessageCluster(2, CONFIG)
         one, two = (Node(core) for core in cluster.cores.values())
         stream = Stream(one, "/connection/http_stream", CONNECT)
-        connect = stream.first[0]["connect"]
+        connect = stream.first_messages[0]["connect"]
         body = json.dumps({"session": connect["session"], "data": '{"id":2,"subscribe":{"channel":"a"}}'}).encode()
+
         transport = two.ask("/emulation", body)
         cluster.settle()
         self.assertTrue(transport.take().startswith(b"HTTP/1.1 204 "))
         one.door.turn()
         cluster.settle()
-        self.assertEqual(stream.heard(), [{"id": 2, "subscribe": {}}])
+        self.assertEqual(stream.receive(), [{"id": 2, "subscribe": {}}])
 
     def test_close_code_arrives_as_push(self) -> None:
-        """What is a close code on a WebSocket comes as a push; a token that has expired is an error before."""
         stream = Stream(self.node, "/connection/http_stream", CONNECT)
         (session,) = self.node.core.hub.sessions.values()
         session.close(kinds.KICKED, "enough")
-        self.assertEqual(stream.heard(), [{"push": {"disconnect": {"code": 3503, "reason": "enough"}}}])
+        self.assertEqual(stream.receive(), [{"push": {"disconnect": {"code": CLOSE_FORCED, "reason": "enough"}}}])
+
         stream = Stream(self.node, "/connection/http_stream", {"id": 1, "publish": {"channel": "a", "data": 1}})
-        self.assertEqual(stream.first[-1]["push"]["disconnect"]["code"], 3501)
-        for error, codes in ((Expired("it has"), [109, 3005]), (Unauthenticated("no"), [3500])):
+        self.assertEqual(stream.first_messages[-1]["push"]["disconnect"]["code"], CLOSE_BAD_REQUEST)
+
+        for error, codes in (
+            (Expired("it has"), [TOKEN_EXPIRED, CLOSE_EXPIRED]),
+            (Unauthenticated("no"), [CLOSE_INVALID_TOKEN]),
+        ):
             self.node.core.identify = _raising(error)
             stream = Stream(self.node, "/connection/sse", method="GET", query="?cf_connect=" + _text(CONNECT))
-            found = [each.get("error") or each["push"]["disconnect"] for each in stream.first]
-            self.assertEqual([each["code"] for each in found], codes)
+            failures = [message.get("error") or message["push"]["disconnect"] for message in stream.first_messages]
+            self.assertEqual([message["code"] for message in failures], codes)
 
     def test_unanswered_ping_closes_session(self) -> None:
-        """Who does not answer pings by another request is gone."""
         stream = Stream(self.node, "/connection/http_stream", CONNECT)
         for _ in range(5):
             self.node.core.pass_time(40)
-            self.assertIn({}, stream.heard())
-            self.assertEqual(stream.say({}), 204)
+            self.assertIn({}, stream.receive())
+            self.assertEqual(stream.send({}), 204)
         self.node.core.pass_time(100)
-        self.assertEqual(stream.heard()[-1]["push"]["disconnect"]["code"], 3012)
+        self.assertEqual(stream.receive()[-1]["push"]["disconnect"]["code"], CLOSE_NO_PONG)
 
     def test_allowed_origins_may_connect(self) -> None:
-        """Pages that may open a WebSocket may do this."""
         page = "https://shop.example"
         self.assertEqual(self.node.answer("/connection/http_stream", b"{}", Origin=page).status, 403)
         self.assertEqual(self.node.answer("/emulation", b"{}", Origin=page).status, 403)
+
         self.node = Node(websocket=WebSocket(origins=(page,)))
         answer = self.node.answer("/emulation", b"", "OPTIONS", Origin=page)
         self.assertEqual((answer.status, answer.headers[b"access-control-allow-origin"]), (204, page.encode()))
 
 
 class OneWay(SynchronousTestCase):
-    """Clients that connect and listen."""
-
     def setUp(self) -> None:
         self.node = Node()
         claims = "e30.eyJjaGFubmVscyI6WyJrZXB0OmEiXX0.x"  # {"channels": ["kept:a"]}
         self.request: Json = {"token": claims, "subs": {"news:a": {}}}
 
-    def expected(self, first: list[Json]) -> Json:
-        """The reply to connect."""
+    def assert_connect_reply(self, first: list[Json]) -> Json:
         (reply,) = first
         self.assertEqual(set(reply), {"connect"})
         self.assertEqual(set(reply["connect"]["subs"]), {"kept:a", "news:a"})
         self.assertNotIn("pong", reply["connect"])
-        found: Json = reply["connect"]
-        return found
+        connect_result: Json = reply["connect"]
+        return connect_result
 
     def test_one_way_http_delivers_unwrapped_pushes(self) -> None:
-        """Pushes without a wrapper, in the server's subscriptions; pings need no answer."""
         for path in ("uni_http_stream", "uni_sse"):
             stream = Stream(self.node, f"/connection/{path}", self.request)
-            self.expected(stream.first)
+            self.assert_connect_reply(stream.first_messages)
             self.node.core.guest("ann").send(kinds.PUBLISH, "news.a", 1)
-            (push,) = stream.heard()
+            (push,) = stream.receive()
             self.assertEqual((push["channel"], push["pub"]["data"]), ("news:a", 1))
+
             self.node.core.pass_time(200)
-            self.assertEqual({json.dumps(each) for each in stream.heard()}, {"{}"})
+            self.assertEqual({json.dumps(message) for message in stream.receive()}, {"{}"})
+
             next(iter(self.node.core.hub.sessions.values())).close(kinds.KICKED, "enough")
-            self.assertEqual(stream.heard(), [{"disconnect": {"code": 3503, "reason": "enough"}}])
+            self.assertEqual(stream.receive(), [{"disconnect": {"code": CLOSE_FORCED, "reason": "enough"}}])
         query = "?cf_connect=" + _text(self.request)
-        self.expected(Stream(self.node, "/connection/uni_sse", method="GET", query=query).first)
+        self.assert_connect_reply(Stream(self.node, "/connection/uni_sse", method="GET", query=query).first_messages)
 
     def test_filters_are_given_at_connect(self) -> None:
-        """What a client wants of a channel it says when it connects; a filter that cannot be is a broken command."""
-        wish = {"tf": {"key": "t", "cmp": "eq", "val": "a"}}
-        stream = Stream(self.node, "/connection/uni_sse", {"subs": {"news:a": wish}})
+        options = {"tf": {"key": "t", "cmp": "eq", "val": "a"}}
+        stream = Stream(self.node, "/connection/uni_sse", {"subs": {"news:a": options}})
         for number, tag in enumerate("ab"):
             self.node.core.guest("ann").send(kinds.PUBLISH, "news.a", number, tags={"t": tag})
-        self.assertEqual([each["pub"]["data"] for each in stream.heard()], [0])
+        self.assertEqual([message["pub"]["data"] for message in stream.receive()], [0])
+
         stream = Stream(self.node, "/connection/uni_sse", {"subs": {"news:a": {"tf": {"op": "xor"}}}})
-        (last,) = stream.first
-        self.assertEqual(last["disconnect"]["code"], 3501)
+        (last,) = stream.first_messages
+        self.assertEqual(last["disconnect"]["code"], CLOSE_BAD_REQUEST)
         self.assertIn("news:a: a filter's op", last["disconnect"]["reason"])
 
     def test_one_way_websocket_delivers_messages(self) -> None:
-        """The same as messages."""
         transport = self.node.door.connect()
         transport.feed(request_head("/connection/uni_websocket", ""))
         self.assertTrue(transport.take().startswith(b"HTTP/1.1 101 "))
         transport.feed(client_frame(TEXT, json.dumps(self.request).encode(), MASK))
         self.node.turn()
         self.assertIn(b'{"connect":{', transport.take())
+
         self.node.core.guest("ann").send(kinds.PUBLISH, "news.a", 1)
         self.node.turn()
         self.assertIn(b'{"channel":"news:a","pub":{"data":1', transport.take())
+
         transport.feed(client_frame(TEXT, b"{}", MASK))
         self.node.turn()
-        self.assertIn((3501).to_bytes(2), transport.take())
+        self.assertIn((CLOSE_BAD_REQUEST).to_bytes(2), transport.take())
 
 
 def _text(value: Json) -> str:

@@ -49,39 +49,35 @@ REPLIES: tuple[Json, ...] = (
 
 
 class Parsing(SynchronousTestCase):
-    """Frames."""
-
     @given(st.lists(st.sampled_from(SEEDS), max_size=6))
     @runs(100)
-    def test_commands_match_json_meaning(self, said: list[Json]) -> None:
-        """They mean what they mean in JSON."""
-        found = list(protobuf.read(b"".join(map(encoded, said)), 10))
-        plain = [json.loads(json.dumps(each), object_hook=_with_bytes) for each in said]
-        wanted = list(commands.read(lines(*plain).replace(b'"MQ=="', b"1"), 10))
-        self.assertEqual(msgspec.json.encode(found), msgspec.json.encode(wanted))
+    def test_commands_match_json_meaning(self, sent: list[Json]) -> None:
+        decoded = list(protobuf.read(b"".join(map(encoded, sent)), 10))
+        plain = [json.loads(json.dumps(message), object_hook=_with_bytes) for message in sent]
+        expected = list(commands.read(lines(*plain).replace(b'"MQ=="', b"1"), 10))
+        self.assertEqual(msgspec.json.encode(decoded), msgspec.json.encode(expected))
 
     def test_json_values_are_carried_as_bytes(self) -> None:
-        """What is JSON for applications is bytes here."""
-        said = {"id": 1, "connect": {"subs": {"a": {"data": [1]}}}, "presence": {"presence": {"c": {"chan_info": 2}}}}
-        reply = pb.Reply.FromString(protobuf.write(said)[1:])
-        found = reply.connect.subs["a"].data, reply.presence.presence["c"].chan_info
-        self.assertEqual(found, (b"[1]", b"2"))
+        sent = {"id": 1, "connect": {"subs": {"a": {"data": [1]}}}, "presence": {"presence": {"c": {"chan_info": 2}}}}
+        reply = pb.Reply.FromString(protobuf.write(sent)[1:])
+        decoded = reply.connect.subs["a"].data, reply.presence.presence["c"].chan_info
+        self.assertEqual(decoded, (b"[1]", b"2"))
 
     def test_replies_parse_with_sdk_schema(self) -> None:
-        """SDKs read what was meant; data is bytes."""
-        for said in REPLIES:
-            data = protobuf.write(said)
+        for sent in REPLIES:
+            data = protobuf.write(sent)
             size, start = read_varint(data, 0)
             self.assertEqual(size, len(data) - start)
-            self.assertEqual(pb.Reply.FromString(data[start:]), ParseDict(said, pb.Reply()))
+            self.assertEqual(pb.Reply.FromString(data[start:]), ParseDict(sent, pb.Reply()))
+
         push = protobuf.write({"push": {"channel": "a", "pub": {"data": Raw(b"\xff"), "info": {"conn_info": [1]}}}})
-        found = pb.Reply.FromString(push[1:]).push.pub
-        self.assertEqual((found.data, found.info.conn_info), (b"\xff", b"[1]"))
+        decoded = pb.Reply.FromString(push[1:]).push.pub
+        self.assertEqual((decoded.data, decoded.info.conn_info), (b"\xff", b"[1]"))
 
     @given(st.one_of(st.binary(max_size=60), st.integers(0, 2**32)))
     @runs(300)
     def test_garbage_parses_or_raises_protocol_error(self, data: bytes | int) -> None:
-        """Commands, or one kind of error; an int is the seed of a mutation."""
+        """An integer is the seed for mutating valid commands."""
         if isinstance(data, int):
             rng = random.Random(data)
             data = mutated(b"".join(map(encoded, rng.sample(SEEDS, 2))), rng)
@@ -92,23 +88,21 @@ class Parsing(SynchronousTestCase):
 
 
 class Listening(SynchronousTestCase):
-    """Whole connections."""
-
     def test_mutated_commands_do_not_affect_others(self) -> None:
-        """Broken commands behind a good login, in both forms: others go on, nothing is logged as our mistake."""
         node = CentrifugeNode()
         witness = node.client()
         witness.ask(subscribe={"channel": "fine"})
         rng = random.Random(5)
         ended = 0
+
         for number in range(400):
             binary = bool(number % 2)
             transport = node.door.connect()
             transport.feed(request_head(PATH, "centrifuge-protobuf" if binary else ""))
-            for place in range(12):
-                said = rng.choice(SEEDS[1:]) if place else {"id": 1, "connect": {}}
-                data = encoded(said) if binary else lines(said)
-                if place and rng.random() < 0.7:
+            for position in range(12):
+                sent = rng.choice(SEEDS[1:]) if position else {"id": 1, "connect": {}}
+                data = encoded(sent) if binary else lines(sent)
+                if position and rng.random() < 0.7:
                     data = mutated(data, rng)
                 if binary:
                     transport.feed(client_frame(BINARY, data, MASK))
@@ -118,12 +112,12 @@ class Listening(SynchronousTestCase):
             node.door.turn()
             ended += bool(transport.ended)
             transport.lose()
+
         self.assertGreater(ended, 100)
         node.client().ask(publish={"channel": "fine", "data": "still"})
-        self.assertEqual([each["push"]["pub"]["data"] for each in witness.heard()], ["still"])
+        self.assertEqual([message["push"]["pub"]["data"] for message in witness.heard()], ["still"])
 
     def test_url_can_select_protobuf(self) -> None:
-        """Some have no subprotocol."""
         node = CentrifugeNode()
         for address in (f"{PATH}?format=protobuf", f"{PATH}?x=1&cf_protocol=protobuf"):
             transport = node.door.connect()

@@ -13,7 +13,8 @@ class CallTests(WebCase):
 
     def setUp(self):
         super().setUp()
-        self.ann, self.bob = self.socket("/majula/ws/ann"), self.socket("/majula/ws/bob")
+        self.ann = self.socket("/majula/ws/ann")
+        self.bob = self.socket("/majula/ws/bob")
         self.ann.send({"method": "REGISTER_RPC", "fun": "f"})
 
     def call(self, node):
@@ -56,7 +57,6 @@ class LoggingTests(WebCase):
     """The SDK ignores ``ERROR`` responses, so only the log shows them."""
 
     def test_rejected_method_is_logged(self):
-        """The warning names the method and the client."""
         socket = self.socket("/majula/ws/ann")
         with capturedLogs() as logged:
             (response,) = socket.send({"method": "REGISTER_NGINX_FRP_AND_RUN"})

@@ -15,7 +15,7 @@ DEEP = "[" * 100_000
 
 
 class SharedLink(MajulaCase):
-    """After each test the link and the session of ``n1`` are those of before."""
+    """Each test must leave the link and the session of ``n1`` intact."""
 
     def setUp(self) -> None:
         super().setUp()
@@ -27,40 +27,40 @@ class SharedLink(MajulaCase):
         self.assertIs(self.relay.network.members["n1"], self.member)
 
     def test_deep_json_becomes_text_or_is_refused(self) -> None:
-        """From a node it is text; from a client it is refused."""
         self.eve.send(kinds.SUBSCRIBE, "t")
         self.n1.send(frames.PUBLISH, f"t|{DEEP}")
-        self.assertEqual([each.codec for each in self.eve.take(kinds.EVENT)], [kinds.TEXT])
+        self.assertEqual([message.codec for message in self.eve.take(kinds.EVENT)], [kinds.TEXT])
+
         self.eve.send(kinds.PUSH, "bob", DEEP.encode(), codec=kinds.JSON, user="majula:n1")
         self.assertEqual(self.n1.take(frames.P2P), [])
 
     def test_nodes_with_invalid_ids_are_skipped(self) -> None:
-        """Nodes whose ids cannot be users are left out of heartbeats and bundles, and their messages are dropped."""
-        odd = "x" * 61, "a\0b", ""
-        self.n1.send(frames.HEARTBEAT, link_set(*(("n1", each, 1, 1) for each in (*odd, "far"))))
+        invalid_ids = "x" * 61, "a\0b", ""
+        self.n1.send(frames.HEARTBEAT, link_set(*(("n1", node_id, 1, 1) for node_id in (*invalid_ids, "far"))))
         self.eve.send(kinds.SUBSCRIBE, "t")
-        for each in odd:
-            self.n1.send(frames.PUBLISH, "t|1", source=each)
-        self.n1.send(frames.PUBLISH, "t|2", bundle_to=[*odd, "relay"])
-        self.assertEqual([each.body for each in self.eve.take(kinds.EVENT)], [b"2"])
+        for node_id in invalid_ids:
+            self.n1.send(frames.PUBLISH, "t|1", source=node_id)
+        self.n1.send(frames.PUBLISH, "t|2", bundle_to=[*invalid_ids, "relay"])
+        self.assertEqual([message.body for message in self.eve.take(kinds.EVENT)], [b"2"])
         self.assertEqual(self.relay.nodes(), ["majula:far", "majula:n1"])
 
     def test_message_too_large_after_escaping_is_not_sent(self) -> None:
-        """Events, pushes, calls and results that would not fit into a message are not sent."""
         text = "\1" * 200_000
         self.n1.send(frames.TOPIC_INIT, "t")
         self.eve.send(kinds.PUBLISH, "t", text.encode(), codec=kinds.TEXT)
         self.eve.send(kinds.PUSH, "bob", text.encode(), codec=kinds.TEXT, user="majula:n1")
         self.eve.send(kinds.PULL, "echo", {"a": '"' * 300_000}, user="majula:n1")
-        self.assertEqual([self.n1.take(each) for each in (frames.PUBLISH, frames.P2P, frames.REQUEST)], [[]] * 3)
+        self.assertEqual(
+            [self.n1.take(frame_type) for frame_type in (frames.PUBLISH, frames.P2P, frames.REQUEST)], [[]] * 3
+        )
         self.assertIn(b"limits.frame_bytes_max", self.eve.take(kinds.ERROR)[0].body)
+
         self.eve.send(kinds.REGISTER, "calc.add")
         self.n1.call("calc", "add")
         self.eve.send(kinds.REPLY, "", text.encode(), codec=kinds.TEXT, seq=self.eve.take(kinds.PULL)[0].seq)
         self.assertIn("limits.frame_bytes_max", self.n1.data(frames.RESPONSE)[0]["Error"])
 
     def test_unanswered_call_expires_at_deadline(self) -> None:
-        """A call that the node never answers is forgotten at its deadline."""
         self.eve.send(kinds.PULL, "echo", user="majula:n1", deadline_ms=500)
         self.assertEqual(len(self.member._seq_by_invoke_id), 1)
         self.relay.second()
@@ -68,29 +68,25 @@ class SharedLink(MajulaCase):
 
 
 class Bounds(MajulaCase):
-    """Of what a node has relay keep."""
-
     def test_overlong_topic_is_not_stored(self) -> None:
-        """A topic that cannot be a channel is not kept."""
         self.use(topics_max=1)
-        for each in ("x" * 256, "t"):
-            self.n1.send(frames.TOPIC_INIT, each)
+        for topic in ("x" * 256, "t"):
+            self.n1.send(frames.TOPIC_INIT, topic)
         self.eve.send(kinds.PUBLISH, "t", 1)
-        self.assertEqual([each.data for each in self.n1.take(frames.PUBLISH)], ["t|1"])
+        self.assertEqual([message.data for message in self.n1.take(frames.PUBLISH)], ["t|1"])
         self.assert_logged("with more than 255 bytes are ignored")
 
     def test_stream_closed_while_opening_still_counts(self) -> None:
-        """Such a stream counts until the disk has answered."""
+        """The stream counts against the limit until the file has been opened."""
         self.use(streams_max=2, files=MajulaFiles(folder=str(Path(self.mktemp()))))
         self.patch(self.relay.home.folder, "_in_thread", lambda *_: Deferred())
-        wanted = {"stub_id": "s", "filename": "a", "mode": "r"}
+        params = {"stub_id": "s", "filename": "a", "mode": "r"}
         for _ in range(2):
-            self.n1.call("init", "_open_file_dynamic", wanted)
-        self.assertIn("majula.streams_max", self.n1.result("init", "_open_file_dynamic", wanted)["error"])
-        self.assertTrue(self.n1.result("init", "_close_file", wanted)["ok"])
+            self.n1.call("init", "_open_file_dynamic", params)
+        self.assertIn("majula.streams_max", self.n1.result("init", "_open_file_dynamic", params)["error"])
+        self.assertTrue(self.n1.result("init", "_close_file", params)["ok"])
 
     def test_unknown_functions_share_one_log_line(self) -> None:
-        """Functions that do not exist share one line."""
         for number in range(5):
             self.n1.result("init", f"_{number}")
-        self.assertEqual(sum("has failed" in each for each in self.logged), 1)
+        self.assertEqual(sum("has failed" in line for line in self.logged), 1)

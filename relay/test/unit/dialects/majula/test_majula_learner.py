@@ -28,13 +28,14 @@ class LearnerTests(MajulaCase):
 
     def use(self, **options):
         super().use(idle_timeout_s=5, **options)
-        self.n2, core = Neighbour(self.relay, "n2"), self.relay.core
-        for each in (self.n1, self.n2):
-            each.send(frames.RAFT_GROUPS, {"node_id": each.node, "raft_groups": ["g"]})
+        self.n2 = Neighbour(self.relay, "n2")
+        core = self.relay.core
+        for node in (self.n1, self.n2):
+            node.send(frames.RAFT_GROUPS, {"node_id": node.node, "raft_groups": ["g"]})
 
         async def pull(message):
-            found = RouterRequester(core.hub).request(Caller(name="test"), core.router.procedures.pull, message)
-            return found if isinstance(found, Message) else await found
+            response = RouterRequester(core.hub).request(Caller(name="test"), core.router.procedures.pull, message)
+            return response if isinstance(response, Message) else await response
 
         self.learners = Learners(self.relay.network, core.clock, pull, lambda work, what: Deferred.fromCoroutine(work))
 
@@ -49,7 +50,7 @@ class LearnerTests(MajulaCase):
     def append(self, previous, commit, *commands, term=1, leader=None):
         """Send AppendEntries, and return the responses."""
         leader = leader or self.n2
-        entries = [{"Index": previous + at, "Term": term, "Command": each} for at, each in enumerate(commands, 1)]
+        entries = [{"Index": previous + at, "Term": term, "Command": command} for at, command in enumerate(commands, 1)]
         message = {"Type": 2, "Group": "g", "Term": term, "PrevLogIndex": previous, "LeaderCommit": commit}
         leader.send(frames.RAFT, message | {"Entries": entries or None, "InvokeId": 9})
         return leader.data(frames.RAFT)
@@ -70,18 +71,19 @@ class LearnerTests(MajulaCase):
 
     def seconds(self, count):
         for _ in range(count):
-            for each in (self.n1, self.n2):
-                each.send(frames.HEARTBEAT, {})
+            for node in (self.n1, self.n2):
+                node.send(frames.HEARTBEAT, {})
             self.relay.second()
             self.learners.tick()
 
     def test_join_returns_once_log_has_arrived(self):
         joining = self.begin_join()
         (rejection,) = self.append(2, 2)
-        wanted = {"Type": 3, "Group": "g", "Term": 1, "Success": False, "ConflictTerm": -1, "ConflictIndex": 1}
-        self.assertEqual(rejection, rejection | wanted)
+        expected = {"Type": 3, "Group": "g", "Term": 1, "Success": False, "ConflictTerm": -1, "ConflictIndex": 1}
+        self.assertEqual(rejection, rejection | expected)
         self.assertEqual(self.append(2, 2), [], "the log is requested once a second")
         self.assertNoResult(joining)
+
         (accepted,) = self.append(0, 2, put("a", {"n": 1}), ADD_LEARNER)
         self.assertEqual(accepted, accepted | {"Success": True, "CommitIndex": 2, "InvokeId": 9})
         self.successResultOf(joining)
@@ -149,6 +151,7 @@ class LearnerTests(MajulaCase):
         self.serve(self.n1, "removeLearner", success=True)
         self.successResultOf(leaving)
         self.assertEqual((self.append(2, 3, put("a", 2)), self.learners.joined), ([], {}))
+
         self.join()
         self.learners.stop()
         self.serve(self.n2, "removeLearner", success=True)
@@ -162,7 +165,8 @@ class LearnerTests(MajulaCase):
         self.serve(self.n2, "removeLearner", success=True)
 
     def test_api_uses_joined_group_without_a_cluster(self):
-        core, service = self.relay.core, SimpleNamespace(learners=self.learners)
+        core = self.relay.core
+        service = SimpleNamespace(learners=self.learners)
         api = MajulaOperations(core.hub, core.router, AdminDispatcher(core.clock), self.fail, lambda: service)
 
         def request(path, group="g"):
@@ -175,6 +179,7 @@ class LearnerTests(MajulaCase):
         self.assertEqual(self.successResultOf(joining)["method"], "fast_sync")
         self.assertEqual(self.successResultOf(request("raft/get"))["result"], {"success": True, "value": 1})
         self.failureResultOf(request("raft/get", "other"), errors.Unsupported)
+
         leaving = request("leave_raft_learner")
         self.serve(self.n1, "removeLearner", success=True)
         self.assertEqual(self.successResultOf(leaving), {"status": "ok", "group": "g"})
@@ -187,6 +192,7 @@ class LearnerTests(MajulaCase):
             self.append(index, index + 1, put("a", "x" * 100))
         self.seconds(1)
         self.assertEqual(self.values(), {"a": "x" * 100})
+
         self.append(20, 20, put("b", "x" * 1000))
         self.seconds(1)
         self.assert_logged("majula.learner_bytes_max")

@@ -24,41 +24,39 @@ MS = 1_000_000
 
 
 class Routing(MajulaCase):
-    """Between neighbours ``n1`` and ``n2``, and the nodes behind them."""
+    """relay is linked to the peers ``n1`` and ``n2``."""
 
     def setUp(self) -> None:
         super().setUp()
         self.n2 = Neighbour(self.relay, "n2")
 
     def hops(self) -> dict[str, str]:
-        """relay's."""
         return self.relay.network.routes.hops
 
     def test_cheapest_route_is_used(self) -> None:
-        """Two quick hops are taken before a slow one, until the costs change."""
-        for each, delay_s in ((self.n2, 0.01), (self.n1, 0.2)):
+        for peer, delay_s in ((self.n2, 0.01), (self.n1, 0.2)):
             self.relay.door.clock.advance(delay_s)
-            each.send(frames.COST_ACK, each.take(frames.COST_REQUEST)[0].data)
+            peer.send(frames.COST_ACK, peer.take(frames.COST_REQUEST)[0].data)
         self.n2.send(frames.HEARTBEAT, link_set(("n2", "n1", 150 * MS, 1)))
         self.assertEqual(self.hops(), {"n2": "n2", "n1": "n2"})
+
         self.n2.send(frames.HEARTBEAT, link_set(("n2", "n1", 250 * MS, 2)))
         self.assertEqual(self.hops(), {"n2": "n2", "n1": "n1"})
 
     def test_unreachable_nodes_and_negative_cycles_are_harmless(self) -> None:
-        """Nodes that are known without a way to them, and rings that cost less than nothing, do no harm."""
         ring = ("n1", "a", -5, 1), ("a", "b", -5, 1), ("b", "n1", -5, 1)
         self.n1.send(frames.HEARTBEAT, link_set(("x", "y", 1, 1), ("relay", "x", 1, 1), *ring))
         self.assertEqual(self.relay.nodes(), ["majula:a", "majula:b", "majula:n1", "majula:n2"])
 
     def test_stale_link_revives_only_with_higher_version(self) -> None:
-        """A link that is repeated with the same version dies, is not learned anew, and lives again by a higher one."""
         self.n1.send(frames.HEARTBEAT, link_set(("n1", "relay", 1, 1)))
         for second in range(25):
             self.n1.send(frames.HEARTBEAT, link_set(("n1", "a", 1, 7), ("a", "n1", 1, 7), ("n1", "b", 1, second)))
             self.relay.second()
             self.assertEqual("a" in self.hops(), second < 10)
-        told = self.n1.data(frames.HEARTBEAT)[-1]
-        self.assertEqual({key: list(each) for key, each in told.items()}, {"relay": ["n1"], "n1": ["b"]})
+        heartbeat = self.n1.data(frames.HEARTBEAT)[-1]
+        self.assertEqual({key: list(links) for key, links in heartbeat.items()}, {"relay": ["n1"], "n1": ["b"]})
+
         self.n1.send(frames.HEARTBEAT, link_set(("n1", "a", 1, 8)))
         self.assertEqual(self.relay.nodes(), ["majula:a", "majula:n1"])
 
@@ -67,22 +65,23 @@ class Routing(MajulaCase):
         self.relay.second()
         self.n2.send(frames.COST_REQUEST, "1")
         self.relay.network.tick()
-        self.assertEqual([each.data(frames.HEARTBEAT) for each in (self.n1, self.n2)], [[{}] * 3] * 2)
+        self.assertEqual([peer.data(frames.HEARTBEAT) for peer in (self.n1, self.n2)], [[{}] * 3] * 2)
+
         self.n1.send(frames.HEARTBEAT, link_set(("n1", "relay", 1, 1)))
         self.relay.second()
-        for each in (self.n1, self.n2):
-            self.assertEqual(list(each.data(frames.HEARTBEAT)[0]["relay"]), ["n1", "n2"])
+        for peer in (self.n1, self.n2):
+            self.assertEqual(list(peer.data(frames.HEARTBEAT)[0]["relay"]), ["n1", "n2"])
 
     def test_heartbeat_names_only_reachable_nodes(self) -> None:
-        """When a neighbour leaves, its links and those behind it disappear from the same heartbeat."""
         self.n1.send(frames.HEARTBEAT, link_set(("n1", "relay", 1, 1), ("x", "y", 1, 1)))
         self.n2.send(frames.HEARTBEAT, link_set(("n2", "relay", 1, 1), ("n2", "a", 1, 1), ("a", "n2", 1, 1)))
         self.relay.second()
         self.assertEqual(set(self.n1.data(frames.HEARTBEAT)[-1]), {"relay", "n1", "n2", "a"})
+
         self.n2.transport.lose()
         self.relay.second()
-        told = self.n1.data(frames.HEARTBEAT)[-1]
-        self.assertEqual({key: list(each) for key, each in told.items()}, {"relay": ["n1"], "n1": ["relay"]})
+        heartbeat = self.n1.data(frames.HEARTBEAT)[-1]
+        self.assertEqual({key: list(links) for key, links in heartbeat.items()}, {"relay": ["n1"], "n1": ["relay"]})
 
     def test_restarted_neighbour_may_reset_versions(self) -> None:
         """A neighbour may count from 0 again; a distant node's link is used while its other direction lives."""
@@ -97,77 +96,90 @@ class Routing(MajulaCase):
         self.assertEqual(list(routes.hops), ["n", "a", "b"])
 
     def test_message_is_forwarded_once_with_lower_ttl(self) -> None:
-        """Once, with one hop less, and only when relay is the next hop and hops are left."""
         sent = self.n1.send(23, "raft", to="n2", ttl=5, last_sender="forged")
         self.n1.write(sent)
         self.n1.send(23, "spent", to="n2", ttl=1)
         self.n1.send(23, "another's", to="n2", route="x")
         self.n1.send(23, "no route", to="x")
         self.n1.send(23, "back again", to="n2", source="relay")
-        (got,) = self.n2.take(23)
+
+        (received,) = self.n2.take(23)
         self.assertEqual(
-            (got.data, got.source, got.version_seq, got.to, got.route, got.last_sender, got.ttl),
+            (
+                received.data,
+                received.source,
+                received.version_seq,
+                received.to,
+                received.route,
+                received.last_sender,
+                received.ttl,
+            ),
             ("raft", "n1", sent.version_seq, "n2", "n2", "relay", 4),
         )
 
     def test_bundle_is_split_by_next_hop(self) -> None:
-        """relay takes its own share, and sends one message for each next hop."""
         n3 = Neighbour(self.relay, "n3")
         self.n2.send(frames.HEARTBEAT, link_set(("n2", "a", 1, 1)))
         self.eve.send(kinds.SUBSCRIBE, "t")
         self.n1.send(frames.PUBLISH, "t|1", bundle_to=["relay", "n2", "a", "n3", "x"], ttl=1)
         self.n1.send(frames.PUBLISH, "t|2", bundle_to=["a"], ttl=1)
-        got = [(each.data, each.to, each.bundle_to) for by in (self.n2, n3) for each in by.take(frames.PUBLISH)]
-        self.assertEqual(got, [("t|1", "n2", ["n2", "a"]), ("t|2", "a", None), ("t|1", "n3", None)])
-        self.assertEqual([each.body for each in self.eve.take(kinds.EVENT)], [b"1"])
+        received = [
+            (message.data, message.to, message.bundle_to)
+            for node in (self.n2, n3)
+            for message in node.take(frames.PUBLISH)
+        ]
+        self.assertEqual(received, [("t|1", "n2", ["n2", "a"]), ("t|2", "a", None), ("t|1", "n3", None)])
+        self.assertEqual([message.body for message in self.eve.take(kinds.EVENT)], [b"1"])
 
     def test_duplicate_links_deliver_once(self) -> None:
-        """What comes on both counts once; the newest is written to, and the other when that has ended."""
+        """relay writes to the newest link, and falls back to the older one."""
         again = Neighbour(self.relay, "n1")
         again.write(self.n1.send(frames.REQUEST, {"Fun": "whoami"}, entity="init"))
-        self.assertEqual([len(each.take(frames.RESPONSE)) for each in (self.n1, again)], [0, 1])
+        self.assertEqual([len(peer.take(frames.RESPONSE)) for peer in (self.n1, again)], [0, 1])
+
         again.transport.lose()
         self.assertEqual(self.n1.result("init", "whoami"), {"id": "relay"})
 
     def test_unknown_node_is_answered_on_its_link(self) -> None:
-        """A node that is not known yet is answered the way it came, and forgotten when it falls silent."""
         self.n1.send(frames.REQUEST, {"Fun": "whoami"}, entity="init", source="far")
-        self.assertEqual([(each.to, each.route) for each in self.n1.take(frames.RESPONSE)], [("far", "n1")])
+        self.assertEqual([(message.to, message.route) for message in self.n1.take(frames.RESPONSE)], [("far", "n1")])
         for _ in range(11):
             self.n1.send(frames.HEARTBEAT, {})
             self.relay.second()
         self.assertNotIn("majula:far", self.relay.nodes())
 
     def test_links_and_nodes_are_limited(self) -> None:
-        """Of links and nodes."""
         self.use(links_max=3, nodes_max=2)
-        self.n1.send(frames.HEARTBEAT, link_set(*(("n1", each, 1, 1) for each in "abcd")))
+        self.n1.send(frames.HEARTBEAT, link_set(*(("n1", node_id, 1, 1) for node_id in "abcd")))
         self.assertEqual((list(self.hops()), self.relay.nodes()), (["n1", *"abc"], ["majula:a", "majula:n1"]))
         self.assert_logged("majula.links_max")
         self.assert_logged("majula.nodes_max")
 
     def test_ring_delivers_once_and_reroutes(self) -> None:
-        """Five relays: each event comes once, also round the other way after a cut; a dead node is forgotten."""
         mesh = Mesh("ab", "bc", "cd", "de", "ea")
-        a, c = mesh.relays["a"], mesh.relays["c"]
-        for each in mesh.relays.values():
-            each.eve.send(kinds.SUBSCRIBE, "t")
+        a = mesh.relays["a"]
+        c = mesh.relays["c"]
+        for relay in mesh.relays.values():
+            relay.eve.send(kinds.SUBSCRIBE, "t")
         c.eve.send(kinds.REGISTER, "calc.add")
         mesh.seconds(4)
+
         for hop in ("b", "e"):
             self.assertEqual(a.network.routes.hops["c"], hop)
             a.eve.send(kinds.PUBLISH, "t", hop)
             a.eve.send(kinds.PULL, "calc.add", {"by": hop})
             mesh.carry()
-            got = [[m.kind for m in each.eve.take(kinds.EVENT, kinds.PULL)] for each in mesh.relays.values()]
-            self.assertEqual(got, [[kinds.EVENT]] * 2 + [[kinds.EVENT, kinds.PULL]] + [[kinds.EVENT]] * 2)
+            received = [
+                [frame.kind for frame in relay.eve.take(kinds.EVENT, kinds.PULL)] for relay in mesh.relays.values()
+            ]
+            self.assertEqual(received, [[kinds.EVENT]] * 2 + [[kinds.EVENT, kinds.PULL]] + [[kinds.EVENT]] * 2)
             mesh.cut("bc" if hop == "b" else "cd")
             mesh.seconds(1 if hop == "b" else 13)
         self.assertEqual((a.nodes(), c.nodes()), (["majula:b", "majula:d", "majula:e"], []))
 
 
-class Nowhere(TwistedRuntime):
-    """No attempt gets an answer. ``attempts``: when each began."""
+class UnreachableRuntime(TwistedRuntime):
+    """A runtime whose connection attempts never finish. ``attempts`` holds their start times."""
 
     def __init__(self, clock: Clock) -> None:
         super().__init__(clock, ClientOptions())
@@ -179,46 +191,41 @@ class Nowhere(TwistedRuntime):
 
 
 class Dialling(MajulaCase):
-    """Of ``majula.peers``."""
-
     def test_dialling_times_out_and_backs_off(self) -> None:
-        """An attempt is given up after the time-out; pauses double up to it, and end with the node."""
         clock = self.relay.door.clock
-        runtime = Nowhere(clock)
+        runtime = UnreachableRuntime(clock)
         dialler = PeerDialer(self.relay.door.listener_context, runtime, "tcp://127.0.0.1:1", 0.5)
         dialler.dial()
         for seconds in (0.5, 0.1, 0.5, 0.2, 0.5, 0.4, 0.5, 0.5):
             clock.advance(seconds + 1e-9)
         dialler.stop()
         clock.pump([1] * 5)
-        self.assertEqual([round(each, 1) for each in runtime.attempts], [0, 0.6, 1.3, 2.2, 3.2])
+        self.assertEqual([round(started_at, 1) for started_at in runtime.attempts], [0, 0.6, 1.3, 2.2, 3.2])
         self.assert_logged("no link to tcp://127.0.0.1:1, dialling again: no connection in time")
 
 
 class Topics(MajulaCase):
-    """They are channels."""
-
     def announced(self) -> list[str]:
-        """relay's topics after a second."""
+        """Advance one second, and return the topics that relay announces."""
         self.n1.take(frames.TOPICS)
         self.relay.second()
-        return [topic for each in self.n1.data(frames.TOPICS) for topic in each["topics"]]
+        return [topic for message in self.n1.data(frames.TOPICS) for topic in message["topics"]]
 
     def test_node_publications_reach_relay_clients(self) -> None:
-        """relay subscribes while a client is in the channel; a payload is JSON or text."""
         self.eve.send(kinds.SUBSCRIBE, "news.%2A")
         self.assertEqual((self.announced(), self.n1.take(frames.TOPIC_INIT)[0].data), (["news.*"], "news.*"))
+
         for payload in ('{"a":1}', "a|b"):
             self.n1.send(frames.PUBLISH, f"news.*|{payload}")
         self.assertEqual(
-            [(each.body, each.codec, each.get(kinds.FROM_USER)) for each in self.eve.take(kinds.EVENT)],
+            [(message.body, message.codec, message.get(kinds.FROM_USER)) for message in self.eve.take(kinds.EVENT)],
             [(b'{"a":1}', kinds.JSON, "majula:n1"), (b"a|b", kinds.TEXT, "majula:n1")],
         )
+
         self.eve.send(kinds.UNSUBSCRIBE, "news.%2A")
         self.assertEqual((self.announced(), self.n1.take(frames.TOPIC_EXIT)[0].data), ([], "news.*"))
 
     def test_relay_publications_reach_subscribed_nodes(self) -> None:
-        """A node gets events from TopicInit or its flood on, until TopicExit or a flood without the topic."""
         for type_, data, expected in (
             (frames.TOPIC_INIT, "t", ["t|hi"]),
             (frames.TOPIC_EXIT, "t", []),
@@ -227,56 +234,58 @@ class Topics(MajulaCase):
         ):
             self.n1.send(type_, data)
             self.eve.send(kinds.PUBLISH, "t", b"hi", codec=kinds.TEXT)
-            self.assertEqual([each.data for each in self.n1.take(frames.PUBLISH)], expected)
+            self.assertEqual([message.data for message in self.n1.take(frames.PUBLISH)], expected)
 
     def test_bodies_are_converted_to_json(self) -> None:
-        """MessagePack arrives as JSON; bytes that are no text cannot."""
         self.n1.send(frames.TOPIC_INIT, "t")
         self.eve.send(kinds.PUBLISH, "t", b"\x91\x01", codec=kinds.MSGPACK)
         self.eve.send(kinds.PUBLISH, "t", b"\xff", codec=kinds.RAW)
-        self.assertEqual([each.data for each in self.n1.take(frames.PUBLISH)], ["t|[1]"])
+        self.assertEqual([message.data for message in self.n1.take(frames.PUBLISH)], ["t|[1]"])
         self.assert_logged("must be UTF-8")
 
     def test_floods_are_forwarded_between_nodes(self) -> None:
-        """Floods are passed on; relay neither subscribes for other nodes nor repeats their events."""
         n2 = Neighbour(self.relay, "n2")
         n2.send(frames.TOPIC_INIT, "t")
-        self.assertEqual([[m.source for m in each.take(frames.TOPIC_INIT)] for each in (self.n1, n2)], [["n2"], []])
+        self.assertEqual(
+            [[frame.source for frame in peer.take(frames.TOPIC_INIT)] for peer in (self.n1, n2)], [["n2"], []]
+        )
         self.assertEqual(self.announced(), [])
+
         self.eve.send(kinds.SUBSCRIBE, "*")
         self.assertEqual(self.announced(), ["t"])
         self.n1.send(frames.PUBLISH, "t|1")
         self.assertEqual((len(self.eve.take(kinds.EVENT)), n2.take(frames.PUBLISH)), (1, []))
 
     def test_denied_topics_are_not_forwarded(self) -> None:
-        """What nodes may not use is neither announced nor passed."""
         self.use(permissions=Permit(publish=("open",), subscribe=("open",)), topics=("always",))
-        for each in ("open", "secret"):
-            self.eve.send(kinds.SUBSCRIBE, each)
+        for topic in ("open", "secret"):
+            self.eve.send(kinds.SUBSCRIBE, topic)
         self.eve.send(kinds.REGISTER, "calc.add")
         self.assertEqual(self.announced(), ["always", "open"])
         self.assertEqual(self.n1.data(frames.SERVICES)[-1]["functions"], {})
+
         self.n1.send(frames.PUBLISH, "secret|1")
         self.assertEqual(self.eve.take(kinds.EVENT), [])
         self.assert_logged("a message of 'n1' is refused")
+
         self.n1.send(frames.TOPIC_INIT, "secret")
         self.eve.send(kinds.PUBLISH, "secret", 2)
         self.assertEqual(self.n1.take(frames.PUBLISH), [])
         self.assertIn("no permission `call`", self.n1.result("calc", "add"))
 
     def test_topics_are_limited_in_both_directions(self) -> None:
-        """In both directions."""
         self.use(topics_max=2)
         self.n1.send(frames.TOPICS, {"topics": list("abc")})
-        for each in "abc":
-            self.eve.send(kinds.SUBSCRIBE, each)
-            self.eve.send(kinds.PUBLISH, each, 1)
-        self.assertEqual(([each.data for each in self.n1.take(9)], self.announced()), (["a|1", "b|1"], ["a", "b"]))
+        for topic in "abc":
+            self.eve.send(kinds.SUBSCRIBE, topic)
+            self.eve.send(kinds.PUBLISH, topic, 1)
+        self.assertEqual(
+            ([message.data for message in self.n1.take(9)], self.announced()), (["a|1", "b|1"], ["a", "b"])
+        )
         self.assert_logged("of 'n1' beyond 2")
         self.assert_logged("relay's topics beyond 2")
 
     def test_node_gets_new_session_after_kick(self) -> None:
-        """When an operator ends a node's session, it gets a new one."""
         (session,) = self.relay.core.hub.realms["default"].users["majula:n1"]
         session.close(kinds.KICKED, "")
         self.assertEqual(self.relay.nodes(), [])
@@ -285,35 +294,33 @@ class Topics(MajulaCase):
 
 
 class Functions(MajulaCase):
-    """They are procedures."""
-
     def test_relay_procedures_are_announced_and_answered(self) -> None:
-        """They are announced, listed and answered."""
         self.eve.send(kinds.REGISTER, "calc.add")
         self.relay.second()
         self.assertEqual(self.n1.data(frames.SERVICES)[-1], {"node_id": "relay", "functions": {"add": "calc"}})
         self.assertEqual(self.n1.result("init", "allrpcs", {"rpc_provider": "calc"}), [{"name": "add", "note": ""}])
+
         number = self.n1.call("calc", "add", {"a": 5})
         (call,) = self.eve.take(kinds.PULL)
         self.assertEqual((call.name, json.loads(call.body)), ("calc.add", {"a": 5}))
+
         self.eve.send(kinds.REPLY, "", b"five", codec=kinds.TEXT, seq=call.seq)
-        (got,) = self.n1.take(frames.RESPONSE)
-        self.assertEqual((got.invoke_id, got.data), (number, '{"Fun":"add","Result":"five","Error":""}'))
+        (received,) = self.n1.take(frames.RESPONSE)
+        self.assertEqual((received.invoke_id, received.data), (number, '{"Fun":"add","Result":"five","Error":""}'))
 
     def test_relay_call_errors_are_reported(self) -> None:
-        """No such function, a deadline, and a request that is sent again."""
         self.assertEqual(self.n1.result("calc", "add"), NOT_FOUND)
+
         self.eve.send(kinds.REGISTER, "calc.add")
         for _ in range(2):
             self.n1.send(frames.REQUEST, {"Fun": "add"}, entity="calc", invoke_id=-7)
-        self.assertEqual([each.body for each in self.eve.take(kinds.PULL)], [b"{}"])
+        self.assertEqual([message.body for message in self.eve.take(kinds.PULL)], [b"{}"])
         self.relay.door.pass_time(6.2)
-        again, late = (each["Error"] for each in self.n1.data(frames.RESPONSE))
+        again, late = (message["Error"] for message in self.n1.data(frames.RESPONSE))
         self.assertEqual(again, "duplicate invokeId: -7")
         self.assertIn("deadline", late)
 
     def test_init_functions_exist_unless_overridden(self) -> None:
-        """Those of ``init``, unless relay has a procedure of that name."""
         for function, params, expected in (
             ("add", {"a": 5, "b": 6}, {"sum": 11}),
             ("echo", {"a": 1}, {"echo": {"a": 1}}),
@@ -326,44 +333,50 @@ class Functions(MajulaCase):
         self.assertIn(self.n1.result("init", "randint", {"min": 4, "max": 3})["value"], (3, 4))
         self.assertEqual(self.n1.result("init", "add", {"a": 5}), {"sum": 5})
         self.assertIsInstance(self.n1.result("init", "add", {"a": []}), str)
+
         self.eve.send(kinds.REGISTER, "add")
         self.n1.call("init", "add")
         self.assertEqual((len(self.eve.take(kinds.PULL)), self.n1.take(frames.RESPONSE)), (1, []))
 
     def test_node_functions_are_called_in_turn(self) -> None:
-        """Nodes take turns; only the one that was asked can answer; errors keep their text."""
+        """Only the node that was called can respond."""
         n2 = Neighbour(self.relay, "n2")
-        for each in (self.n1, n2):
-            each.send(frames.SERVICES, {"functions": {"add": "calc", "echo": "init"}})
+        for peer in (self.n1, n2):
+            peer.send(frames.SERVICES, {"functions": {"add": "calc", "echo": "init"}})
         self.assertEqual(list(self.relay.core.hub.realms["default"].procedures), ["calc.add"])
-        for by, other, answer, expected in (
+
+        for node, other, answer, expected in (
             (n2, self.n1, {"Result": {"sum": 11}}, (kinds.REPLY, b'{"sum": 11}')),
             (self.n1, n2, {"Error": "no"}, (kinds.ERROR, b"no")),
             (n2, self.n1, {"Result": {"error": "why"}}, (kinds.ERROR, b"why")),
         ):
             self.eve.send(kinds.PULL, "calc.add", {"a": 5})
-            (request,) = by.take(frames.REQUEST)
+            (request,) = node.take(frames.REQUEST)
             self.assertEqual((request.entity, request.data), ("calc", '{"Fun":"add","Params":{"a":5}}'))
             other.send(frames.RESPONSE, {"Result": "forged"}, invoke_id=request.invoke_id)
-            by.send(frames.RESPONSE, answer, invoke_id=request.invoke_id)
-            self.assertEqual([(each.kind, each.body) for each in self.eve.take()], [expected])
+            node.send(frames.RESPONSE, answer, invoke_id=request.invoke_id)
+            self.assertEqual([(message.kind, message.body) for message in self.eve.take()], [expected])
 
     def test_one_node_is_called_through_its_user(self) -> None:
-        """By its user; parameters are an object; a node that is lost fails its calls and has no functions."""
         self.n1.send(frames.SERVICES, {"functions": {"add": "calc"}})
         self.eve.send(kinds.PULL, "whoami", [1], user="majula:n1")
         self.eve.send(kinds.PULL, "whoami", user="majula:n1")
-        self.assertEqual([(m.entity, m.data) for m in self.n1.take(11)], [("init", '{"Fun":"whoami","Params":{}}')])
+        self.assertEqual(
+            [(frame.entity, frame.data) for frame in self.n1.take(11)], [("init", '{"Fun":"whoami","Params":{}}')]
+        )
         self.assertIn(b"must be a JSON object", self.eve.take(kinds.ERROR)[0].body)
+
         self.n1.transport.lose()
         self.relay.door.turn()
         self.eve.send(kinds.PULL, "calc.add")
-        self.assertEqual([each.get(kinds.ERROR_NAME) for each in self.eve.take()], ["provider_lost", "no_provider"])
+        self.assertEqual(
+            [message.get(kinds.ERROR_NAME) for message in self.eve.take()], ["provider_lost", "no_provider"]
+        )
 
     def test_p2p_pushes_work_both_ways(self) -> None:
-        """Pushes to users, both ways."""
         self.n1.send(frames.P2P, {"target_client": "eve", "payload": [1]})
         (push,) = self.eve.take(kinds.PUSH)
         self.assertEqual((push.name, push.body, push.get(kinds.FROM_USER)), ("majula.private", b"[1]", "majula:n1"))
+
         self.eve.send(kinds.PUSH, "bob", b"hi", codec=kinds.TEXT, user="majula:n1")
         self.assertEqual(self.n1.data(frames.P2P), [{"target_client": "bob", "payload": "hi"}])

@@ -23,65 +23,65 @@ from relay.test.support.fixtures.majula_signaling import REQUEST, RESPONSE, Sign
 from relay.test.support.strategies import runs
 from relay.wire import kinds
 
-QUESTION = b'{"node_id":"node1","port":4000}'
+ADDRESS_REQUEST = b'{"node_id":"node1","port":4000}'
 
 
-def calls_of(hub: Hub) -> int:
-    """How many calls for a direct path the node has."""
+def pending_calls(hub: Hub) -> int:
     assert isinstance(hub.calls, SignalingService)
     return len(hub.calls)
 
 
 class Requests(SignalingCase):
-    """For a connection."""
-
     def test_response_reaches_requesting_node(self) -> None:
-        """The response goes to the node that has asked, and the call is over then."""
-        a, b = self.node("a"), self.node("b")
+        a = self.node("a")
+        b = self.node("b")
         self.assertEqual(a.send(request("b")), [])
         data = {"from_node_id": "a", "to_node_id": "b", "invoke_id": "i1"}
         self.assertEqual(b.take(), [frame(REQUEST, "a", "b", data)])
         self.assertEqual(self.node("c").send(response("a", "forged")), [])
         self.assertEqual(b.send(response("a")), [])
         self.assertEqual(a.take(), [frame(RESPONSE, "b", "a", response("a")["data"])])
-        self.assertEqual((b.send(response("a")), a.take(), calls_of(self.core.hub)), ([], [], 0))
+        self.assertEqual((b.send(response("a")), a.take(), pending_calls(self.core.hub)), ([], [], 0))
 
     def test_same_invoke_id_does_not_mix_responses(self) -> None:
-        """Two nodes that use one id get each its own response."""
-        a, b, c = self.node("a"), self.node("b"), self.node("c")
+        a = self.node("a")
+        b = self.node("b")
+        c = self.node("c")
         a.send(request("b"))
         c.send(request("b"))
         b.send(response("c", "for c"))
         b.send(response("a", "for a"))
-        self.assertEqual([each.take()[0]["data"]["public_addr"] for each in (a, c)], ["for a", "for c"])
+        self.assertEqual([node.take()[0]["data"]["public_addr"] for node in (a, c)], ["for a", "for c"])
 
     def test_missing_response_is_reported(self) -> None:
-        """A node that is not there, says nothing or leaves: the one that has asked hears of it."""
         self.use(direct=Direct(ring_s=1, calls_per_session_max=1))
-        a, b = self.node("a"), self.node("b")
-        why = "target node not found"
-        expected = {"error": why, "error_msg": why, "invoke_id": "i1", "from_node_id": "a", "to_node_id": "x"}
+        a = self.node("a")
+        b = self.node("b")
+        reason = "target node not found"
+        expected = {"error": reason, "error_msg": reason, "invoke_id": "i1", "from_node_id": "a", "to_node_id": "x"}
         self.assertEqual(a.send(request("x"))[0]["data"], expected | {"public_addr": "", "success": False})
+
         a.send(request("b"))
         self.assert_fails(a.send(request("b", "i2")), "direct.calls_per_session_max")
         self.pass_time(1.5)
         self.assert_fails(a.take(), "in time")
+
         a.send(request("b"))
         b.transport.lose()
         self.assert_fails(a.take(), "")
-        self.assertEqual(calls_of(self.core.hub), 0)
+        self.assertEqual(pending_calls(self.core.hub), 0)
 
     def test_request_needs_direct_permission(self) -> None:
-        """A node needs the permission ``direct``."""
         self.use(auth=Auth(anonymous=Anonymous(permissions=Permit())))
         self.node("b")
         self.assert_fails(self.node("a").send(request("b")), "no permission `direct`")
 
     def test_relay_client_can_request_addresses(self) -> None:
-        """By ``$direct.call``, if it names the way."""
-        b, eve = self.node("b"), self.core.guest("eve")
+        b = self.node("b")
+        eve = self.core.guest("eve")
         seq = eve.send(kinds.PULL, "$direct.call", {"user": "b"})
         self.assertEqual((b.take(), eve.answer(seq).kind), ([], kinds.ERROR))
+
         eve.send(kinds.PULL, "$direct.call", {"user": "b", "ways": ["majula"], "info": {"invoke_id": "i1"}})
         self.assertEqual(b.take()[0]["from"], "eve")
         b.send(response("eve"))
@@ -90,26 +90,25 @@ class Requests(SignalingCase):
         self.assertEqual(json.loads(signal.body.partition(b" ")[2]), response("eve")["data"])
 
     def test_accepted_call_without_address_expires(self) -> None:
-        """A client of relay that accepts and names no address keeps no call for ever."""
-        a, eve = self.node("a"), self.core.guest("eve", device=NAME)
+        a = self.node("a")
+        eve = self.core.guest("eve", device=NAME)
         a.send(request("eve"))
         eve.send(kinds.REPLY, seq=eve.take(kinds.PULL)[0].seq)
         self.pass_time(self.core.config.timing.handshake_timeout_s + 1)
         self.assert_fails(a.take(), "timing.handshake_timeout_s")
-        self.assertEqual(calls_of(self.core.hub), 0)
+        self.assertEqual(pending_calls(self.core.hub), 0)
 
 
 class Nodes(SignalingCase):
-    """Who is there."""
-
     def test_node_list_is_bounded_and_shows_offline_nodes(self) -> None:
-        """Nodes are online, then offline for a while; only so many are remembered."""
         self.use({"majula_signaling": MajulaSignaling(nodes_max=2, offline_s=3)})
         self.assertEqual(self.ask("/api/nodes"), (200, {"nodes": None, "count": 0}))
         self.node("old").send({"type": "disconnect"})
-        a, b = self.node("a"), self.node("b")
+        a = self.node("a")
+        b = self.node("b")
         beat = frame("heartbeat_response", "server", "a", {"timestamp": 10**9})
         self.assertEqual(a.send({"type": "heartbeat"}), [beat])
+
         b.send({"type": "disconnect"})
         listed = [
             {"id": name, "name": name.upper(), "status": status, "last_seen": "2001-09-09T01:46:40Z"}
@@ -118,11 +117,11 @@ class Nodes(SignalingCase):
         self.assertEqual(self.ask("/api/nodes"), (200, {"nodes": listed, "count": 2}))
         health = {"status": "healthy", "total_nodes": 2, "online_nodes": 1, "timestamp": 10**9}
         self.assertEqual(self.ask("/api/health", far=True), (200, health))
+
         self.pass_time(4)
         self.assertEqual(self.ask("/api/nodes")[1]["nodes"], listed[:1])
 
     def test_remote_hosts_need_a_key(self) -> None:
-        """Other machines need one; a second register with an id replaces the first."""
         self.assertEqual([self.said(self.upgrade("/ws", True))[0], self.ask("/api/nodes", far=True)[0]], [401, 401])
         first = self.node("a")
         self.node("a", "/ws?api_key=operate", far=True)
@@ -130,8 +129,7 @@ class Nodes(SignalingCase):
         self.assertEqual(self.ask("/api/nodes?api_key=read", far=True)[1]["count"], 1)
 
     def test_refused_register_closes_connection(self) -> None:
-        """A register that is refused is answered with the cause, and the connection ends."""
-        for target, said, words in (
+        for target, message, words in (
             ("/ws", {"type": "heartbeat"}, "register is expected first"),
             ("/ws", {"type": "register", "data": {"node_id": "x" * 129}}, "at most 128"),
             ("/ws", {"type": "register", "data": {"node_id": "majula:n1"}}, "linked nodes"),
@@ -139,11 +137,10 @@ class Nodes(SignalingCase):
             ("/ws?api_key=publish", {"type": "register", "data": {"node_id": "a"}}, "role operate"),
         ):
             socket = self.socket(target)
-            self.assertIn(words, socket.send(said)[0]["data"]["error"])
+            self.assertIn(words, socket.send(message)[0]["data"]["error"])
             self.assertIsNotNone(socket.closed)
 
     def test_garbage_closes_only_its_connection(self) -> None:
-        """It costs its own connection at most."""
         values = st.none() | st.booleans() | st.integers() | st.sampled_from(["", "a", "b", "i1", "*", "\0", "x" * 300])
         data = st.dictionaries(st.sampled_from([*response("a")["data"], "node_id", "name"]), values) | values
         types = st.sampled_from(["register", "heartbeat", REQUEST, RESPONSE, "other"])
@@ -153,8 +150,8 @@ class Nodes(SignalingCase):
         @runs(60)
         def sent(frames: list[object]) -> None:
             a = self.node("a")
-            for each in frames:
-                a.send(each)
+            for message in frames:
+                a.send(message)
             a.transport.lose()
             self.assertEqual(self.flushLoggedErrors(), [])
 
@@ -162,17 +159,13 @@ class Nodes(SignalingCase):
         self.assertEqual(len(b.send({"type": "heartbeat"})), 1)
 
     def test_listener_needs_http_and_path(self) -> None:
-        """The listener needs HTTP, and the path."""
         for protocols, words in (((NAME,), "add http"), ((NAME, "http", "websocket"), "/ws is used by")):
             listener = Listener(address="tcp:8080:interface=127.0.0.1", protocols=protocols)
             self.assertIn(words, "".join(problems(Config(listeners=(listener,)))))
 
 
 class Addresses(SignalingCase):
-    """Over UDP."""
-
-    def told(self, question: bytes, host: str) -> list[Any]:
-        """What the port answers."""
+    def udp_replies(self, question: bytes, host: str) -> list[Any]:
         port = StunPort(self.door.factory, self.door.clock)
         sent: list[Any] = []
         port.send = lambda datagrams, place: sent.extend(datagrams)  # type: ignore[method-assign]  # it has no socket
@@ -180,10 +173,11 @@ class Addresses(SignalingCase):
         return sent
 
     def test_reply_to_unverified_address_is_limited(self) -> None:
-        """An address with a connection gets all of it; a stranger, who may be forged, at most three times as much."""
-        (short,) = self.told(QUESTION, "192.0.2.7")
-        self.assertLessEqual(len(short), 3 * len(QUESTION))
+        """The source address may be spoofed, so the reply is at most three times as large as the request."""
+        (short,) = self.udp_replies(ADDRESS_REQUEST, "192.0.2.7")
+        self.assertLessEqual(len(short), 3 * len(ADDRESS_REQUEST))
         self.assertEqual(json.loads(short)["public_addr"], "192.0.2.7:5000")
+
         self.node("a", "/ws?api_key=operate", far=True)
         whole = {
             "node_id": "node1",
@@ -194,11 +188,11 @@ class Addresses(SignalingCase):
             "success": True,
             "error_message": "",
         }
-        self.assertEqual([*map(json.loads, self.told(QUESTION, "::ffff:192.0.2.7"))], [whole])
-        self.assertIn(b'"[2001:db8::1]:1"', reflected(QUESTION, "2001:db8::1", 1, None) or b"")
+        self.assertEqual([*map(json.loads, self.udp_replies(ADDRESS_REQUEST, "::ffff:192.0.2.7"))], [whole])
+        self.assertIn(b'"[2001:db8::1]:1"', reflected(ADDRESS_REQUEST, "2001:db8::1", 1, None) or b"")
 
     def test_garbage_and_responses_get_no_reply(self) -> None:
-        """It gets no answer; nor does an answer, or two servers could be made to talk for ever."""
-        (answer,) = self.told(QUESTION, "127.0.0.1")
-        for each in (b"{", b"{}", b'{"node_id":1}', b'{"node_id":"\xff"}', QUESTION + b" " * 1024, answer):
-            self.assertEqual(self.told(each, "127.0.0.1"), [], each)
+        """Replying to a response could make two servers loop forever."""
+        (answer,) = self.udp_replies(ADDRESS_REQUEST, "127.0.0.1")
+        for message in (b"{", b"{}", b'{"node_id":1}', b'{"node_id":"\xff"}', ADDRESS_REQUEST + b" " * 1024, answer):
+            self.assertEqual(self.udp_replies(message, "127.0.0.1"), [], message)

@@ -16,64 +16,58 @@ from relay.test.support.fixtures.majula import MajulaCase, Neighbour
 from relay.wire import kinds
 
 
-class Kept:
-    """An ``End`` that takes notes. ``why``: None while it is open."""
+class RecordingEnd:
+    """A stream endpoint that records its callbacks. ``close_reason`` is None while it is open."""
 
     def __init__(self) -> None:
-        self.got = b""
-        self.room = True
-        self.why: str | None = None
+        self.received = b""
+        self.is_writable = True
+        self.close_reason: str | None = None
 
     def data(self, data: bytes) -> None:
-        """Keep it."""
-        self.got += data
+        self.received += data
 
     def writable(self, yes: bool) -> None:
-        """Keep it."""
-        self.room = yes
+        self.is_writable = yes
 
     def closed(self, why: str) -> None:
-        """Keep it."""
-        assert self.why is None
-        self.why = why
+        assert self.close_reason is None
+        self.close_reason = why
 
 
 class StreamCase(MajulaCase):
-    """``n1`` has the stub ``stub-1``."""
+    """``n1``'s end of the stream has the ID ``stub-1``."""
 
-    def piece(self, to: str, seq: int, data: bytes) -> None:
-        """``n1`` sends it."""
+    def send_chunk(self, to: str, seq: int, data: bytes) -> None:
         self.n1.send(frames.DATA, {"stub_id": to, "seq": seq, "data": b64encode(data).decode()})
 
-    def pieces(self) -> list[tuple[int, bytes]]:
-        """Those that ``n1`` has got."""
-        return [(each["seq"], b64decode(each["data"])) for each in self.n1.data(frames.DATA)]
+    def received_chunks(self) -> list[tuple[int, bytes]]:
+        return [(message["seq"], b64decode(message["data"])) for message in self.n1.data(frames.DATA)]
 
     def seconds(self, count: int) -> None:
-        """So many pass while the link lives."""
         for _ in range(count):
             self.n1.send(frames.HEARTBEAT, {})
             self.relay.second()
 
 
 class Streams(StreamCase):
-    """With an ``End`` that takes notes."""
-
-    def accept(self, peer: str = "stub-1") -> tuple[Stub, Kept]:
-        """A stream with ``n1``."""
-        end = Kept()
+    def accept(self, peer: str = "stub-1") -> tuple[Stub, RecordingEnd]:
+        end = RecordingEnd()
         return self.relay.network.streams.accept("n1", peer, end), end
 
     def test_data_is_delivered_in_order(self) -> None:
-        """Gaps are asked for, copies and other nodes' messages dropped, and a close waits for what came before it."""
+        """relay requests missing chunks, drops duplicates and forgeries, and delays a close until the gaps are
+        filled.
+        """
         stub, end = self.accept()
         Neighbour(self.relay, "n2").send(frames.DATA, {"stub_id": stub.id, "seq": 1, "data": "eA=="})
         for seq in (1, 3, 1, 10_000):
-            self.piece(stub.id, seq, b"%d" % seq)
+            self.send_chunk(stub.id, seq, b"%d" % seq)
         self.n1.send(frames.CLOSE, stub.id)
-        self.assertEqual((self.n1.data(frames.RESEND), end.why), ([{"stub_id": "stub-1", "seq": 2}], None))
-        self.piece(stub.id, 2, b"2")
-        self.assertEqual((end.got, end.why), (b"123", ""))
+        self.assertEqual((self.n1.data(frames.RESEND), end.close_reason), ([{"stub_id": "stub-1", "seq": 2}], None))
+
+        self.send_chunk(stub.id, 2, b"2")
+        self.assertEqual((end.received, end.close_reason), (b"123", ""))
         self.assertEqual(self.n1.data(frames.ACK)[-1], {"stub_id": "stub-1", "ack": 3})
 
     def test_close_of_earlier_connection_does_not_interrupt_traffic(self) -> None:
@@ -82,81 +76,86 @@ class Streams(StreamCase):
         for seq in (1, 2, 3):
             self.n1.send(frames.CLOSE, "stub-1")
             self.seconds(4)
-            self.piece(stub.id, seq, b"?")
+            self.send_chunk(stub.id, seq, b"?")
             stub.write(b"!")
-            self.assertEqual((self.pieces(), end.why), ([(seq, b"!")], None))
+            self.assertEqual((self.received_chunks(), end.close_reason), ([(seq, b"!")], None))
             self.n1.send(frames.ACK, {"stub_id": stub.id, "ack": seq})
         self.seconds(6)
-        self.assertEqual((end.got, end.why), (b"???", ""))
+        self.assertEqual((end.received, end.close_reason), (b"???", ""))
 
     def test_slow_reader_loses_nothing_within_window(self) -> None:
-        """A sender that minds no window loses nothing, in any order, and relay keeps no more than its window."""
         self.use(stream_window_bytes=4000)
         stub, end = self.accept()
         sent = {seq: bytes([seq]) * 1000 for seq in range(1, 41)}
         stub.pause()
         for seq in Random(1).sample(list(sent), 40):
-            self.piece(stub.id, seq, sent[seq])
-        self.assertEqual((end.got, {each["ack"] for each in self.n1.data(frames.ACK)}), (b"", {0}))
+            self.send_chunk(stub.id, seq, sent[seq])
+        self.assertEqual((end.received, {message["ack"] for message in self.n1.data(frames.ACK)}), (b"", {0}))
+
         stub.resume()
-        self.assertEqual(len(end.got), 3000)
-        while asked := self.n1.data(frames.RESEND):
-            for each in reversed(asked):
-                self.piece(stub.id, each["seq"], sent[each["seq"]])
-        self.assertEqual(end.got, b"".join(sent.values()))
+        self.assertEqual(len(end.received), 3000)
+        while resend_requests := self.n1.data(frames.RESEND):
+            for message in reversed(resend_requests):
+                self.send_chunk(stub.id, message["seq"], sent[message["seq"]])
+        self.assertEqual(end.received, b"".join(sent.values()))
 
     def test_sending_respects_window(self) -> None:
-        """relay sends a window, the rest as it is acknowledged, and its close after all; the last is sent again."""
         self.use(stream_window_bytes=2 * CHUNK_BYTES)
         stub, end = self.accept()
         stub.write(bytes(2 * CHUNK_BYTES) + b"end")
-        self.assertEqual(([seq for seq, _ in self.pieces()], end.room), ([1, 2], False))
+        self.assertEqual(([seq for seq, _ in self.received_chunks()], end.is_writable), ([1, 2], False))
+
         self.n1.send(frames.RESEND, {"stub_id": stub.id, "seq": 1})
         self.n1.send(frames.ACK, {"stub_id": stub.id, "ack": 2})
-        self.assertEqual(([seq for seq, _ in self.pieces()], end.room), ([1, 3], True))
+        self.assertEqual(([seq for seq, _ in self.received_chunks()], end.is_writable), ([1, 3], True))
+
         stub.close()
         self.seconds(2)
-        self.assertEqual((self.pieces(), self.n1.take(frames.CLOSE)), ([(3, b"end")], []))
+        self.assertEqual((self.received_chunks(), self.n1.take(frames.CLOSE)), ([(3, b"end")], []))
+
         self.n1.send(frames.ACK, {"stub_id": stub.id, "ack": 3})
-        self.assertEqual([each.data for each in self.n1.take(frames.CLOSE)], ["stub-1"])
+        self.assertEqual([message.data for message in self.n1.take(frames.CLOSE)], ["stub-1"])
         self.assertEqual(self.relay.network.streams.stubs, {})
 
     def test_slow_link_pauses_or_drops_without_closing(self) -> None:
-        """Own streams wait for it, and those of other nodes lose data, rather than that it ends."""
-        n2, producer = Neighbour(self.relay, "n2"), self.n1.transport.producer
+        """relay's own streams pause, and forwarded streams lose data."""
+        n2 = Neighbour(self.relay, "n2")
+        producer = self.n1.transport.producer
         producer.pauseProducing()
         for number in range(8):
             self.accept(f"stub-{number}")[0].write(bytes(8 * CHUNK_BYTES))
         for _ in range(20):
             n2.send(frames.DATA, "x" * 80_000, to="n1")
+
         producer.resumeProducing()
-        got = self.n1.take(frames.DATA)
-        self.assertEqual((self.n1.transport.ended, {each.source for each in got}), ("", {"relay", "n2"}))
-        self.assertLess(len(got), 12)
+        received = self.n1.take(frames.DATA)
+        self.assertEqual((self.n1.transport.ended, {message.source for message in received}), ("", {"relay", "n2"}))
+        self.assertLess(len(received), 12)
         self.seconds(1)
-        self.assertEqual(len({each["stub_id"] for each in self.n1.data(frames.DATA)}), 8)
+        self.assertEqual(len({message["stub_id"] for message in self.n1.data(frames.DATA)}), 8)
 
     def test_opening_acks_and_idle_streams_time_out(self) -> None:
-        """Of the call that opens it, of acknowledgements, and of a stream without traffic."""
         self.use(stream_idle_s=12)
-        opening, (unanswered, owed), (_, idle) = Kept(), self.accept(), self.accept("stub-2")
+        opening = RecordingEnd()
+        (unanswered, owed) = self.accept()
+        (_, idle) = self.accept("stub-2")
         self.relay.network.streams.connect("n1", "_frp_connect", {}, opening)
         unanswered.write(b"x")
         for seconds, end, words in ((6, opening, "call_timeout_s"), (3, owed, "idle_timeout_s"), (1, idle, "stream_")):
             self.seconds(seconds)
-            self.assertIsNone(end.why)
+            self.assertIsNone(end.close_reason)
             self.seconds(1)
-            self.assertIn(words, end.why)
+            self.assertIn(words, end.close_reason)
 
     def test_same_id_replaces_first_connection(self) -> None:
-        """A second connection with a stub's id ends the first, without a close that would hit the second."""
+        """relay sends no close, because it would end the second connection."""
         self.use(streams_max=1)
-        (_, first), (_, second) = self.accept(), self.accept()
-        self.assertEqual((bool(first.why), second.why, self.n1.take(frames.CLOSE)), (True, None, []))
+        (_, first) = self.accept()
+        (_, second) = self.accept()
+        self.assertEqual((bool(first.close_reason), second.close_reason, self.n1.take(frames.CLOSE)), (True, None, []))
         self.assertIn("majula.streams_max", str(self.assertRaises(Full, self.accept, "stub-2")))
 
     def test_unconfigured_targets_are_refused(self) -> None:
-        """Nothing is dialled or opened that is not configured, here or at other nodes."""
         self.use(targets=(MajulaTarget(address="tunnel:demo"),))
         for function, params, words in (
             ("_frp_dynamic_connect", {"tcp_target": "tunnel:other"}, "majula.targets"),
@@ -169,12 +168,12 @@ class Streams(StreamCase):
             self.assertIn(words, self.n1.result("init", function, {"stub_id": "s", **params})["error"])
         self.eve.send(kinds.PULL, "_open_file_dynamic", {}, user="majula:n1")
         self.relay.door.turn()
-        self.assertEqual([each.get(kinds.ERROR_CODE) for each in self.eve.take()], [Denied.code])
+        self.assertEqual([message.get(kinds.ERROR_CODE) for message in self.eve.take()], [Denied.code])
         self.assertEqual((self.n1.take(frames.REQUEST), self.relay.network.streams.stubs), ([], {}))
 
 
 class Files(StreamCase):
-    """In ``folder``, which has ``there``."""
+    """The shared directory contains one file, named ``there``."""
 
     def setUp(self) -> None:
         super().setUp()
@@ -184,19 +183,16 @@ class Files(StreamCase):
         self.use(files=MajulaFiles(folder=str(self.folder), write=True, bytes_max=10_000))
 
     def open(self, filename: str, mode: str) -> Any:
-        """The result."""
         return self.n1.result("init", "_open_file_dynamic", {"stub_id": "stub-1", "filename": filename, "mode": mode})
 
     def names(self) -> list[str]:
-        """Of the folder's files."""
-        return sorted(each.name for each in self.folder.iterdir())
+        return sorted(path.name for path in self.folder.iterdir())
 
     def test_upload_gets_its_name_on_close(self) -> None:
-        """It has its name when it is closed, in either way."""
         for name in ("a", f"{self.folder}/b"):
             stub = self.open(name, "w")["peer_stub_id"]
-            self.piece(stub, 2, b"lo")
-            self.piece(stub, 1, b"hel")
+            self.send_chunk(stub, 2, b"lo")
+            self.send_chunk(stub, 1, b"hel")
             self.assertFalse((self.folder / name).exists())
             if name == "a":
                 self.n1.send(frames.CLOSE, "stub-1")
@@ -212,7 +208,7 @@ class Files(StreamCase):
         stub = self.open("a", "w")["peer_stub_id"]
         self.n1.send(frames.CLOSE, "stub-1")
         for seq in (1, 2, 4, 3):
-            self.piece(stub, seq, b"%d" % seq)
+            self.send_chunk(stub, seq, b"%d" % seq)
             self.seconds(5)
             self.assertNotIn("a", self.names())
         self.seconds(1)
@@ -220,7 +216,7 @@ class Files(StreamCase):
 
     def test_upload_is_deleted_if_link_is_lost_after_close(self) -> None:
         """More data may have been in flight."""
-        self.piece(self.open("a", "w")["peer_stub_id"], 1, b"half")
+        self.send_chunk(self.open("a", "w")["peer_stub_id"], 1, b"half")
         self.n1.send(frames.CLOSE, "stub-1")
         self.n1.transport.lose()
         for _ in range(11):
@@ -228,33 +224,33 @@ class Files(StreamCase):
         self.assertEqual(self.names(), ["there"])
 
     def test_download_larger_than_window_completes(self) -> None:
-        """Larger than the window."""
-        content, got = Random(1).randbytes(600_000), b""
+        content = Random(1).randbytes(600_000)
+        received = b""
         (self.folder / "large").write_bytes(content)
         stub = self.open("large", "r")["peer_stub_id"]
-        while pieces := self.pieces():
-            got += b"".join(data for _, data in pieces)
+        while pieces := self.received_chunks():
+            received += b"".join(data for _, data in pieces)
             self.assertEqual(self.n1.take(frames.CLOSE), [])
             self.n1.send(frames.ACK, {"stub_id": stub, "ack": pieces[-1][0]})
-        self.assertEqual((got, len(self.n1.take(frames.CLOSE))), (content, 1))
+        self.assertEqual((received, len(self.n1.take(frames.CLOSE))), (content, 1))
 
     def test_aborted_upload_leaves_nothing(self) -> None:
-        """Nothing stays of an upload that is too large, whose node is lost, or that a crash has left."""
-        self.piece(self.open("a", "w")["peer_stub_id"], 1, bytes(2000))
+        self.send_chunk(self.open("a", "w")["peer_stub_id"], 1, bytes(2000))
         self.assert_logged("majula.files.bytes_max")
         self.assertEqual((len(self.n1.take(frames.CLOSE)), self.names()), (1, ["there"]))
-        self.piece(self.open("a", "w")["peer_stub_id"], 1, b"half")
+
+        self.send_chunk(self.open("a", "w")["peer_stub_id"], 1, b"half")
         self.n1.transport.lose()
         for _ in range(11):
             self.relay.second()
         self.assertEqual(self.names(), ["there"])
+
         (self.folder / ".relay-1.part").touch()
         assert self.relay.home.folder is not None
         self.relay.home.folder.prepare()
         self.assertEqual(self.names(), ["there"])
 
     def test_unsafe_paths_are_refused(self) -> None:
-        """Nothing outside of the folder, no link or pipe, and will not be replaced."""
         outside = self.folder.parent / "outside"
         outside.write_bytes(b"secret")
         (self.folder / "link").symlink_to(outside)
@@ -264,5 +260,6 @@ class Files(StreamCase):
         self.assertIn("will not be replaced", self.open("there", "w")["error"])
         self.assertIn("No such file", self.open("missing", "r")["error"])
         self.assertEqual((self.relay.network.streams.stubs, self.names()), ({}, ["link", "pipe", "there"]))
+
         self.use(files=MajulaFiles(folder=str(self.folder)))
         self.assertIn("majula.files.write", self.open("a", "w")["error"])

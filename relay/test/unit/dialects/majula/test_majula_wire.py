@@ -28,7 +28,7 @@ REGISTER = bytes.fromhex("020000c3") + (
     b'{"Type":5,"Data":"py1|1700000000|42|c92d8d688dd8b442e6527c622db6645e","BundleTo":null,"Entity":"","From":"py1",'
     b'"To":"","Route":"","TTL":0,"Lost":false,"VersionSeq":0,"LastSender":"","InvokeId":0}'
 )
-"""As Majula's own node takes it."""
+"""A register frame that Majula's own node accepts."""
 TEXTS = st.lists(st.sampled_from([*"a.%*$|\né", "init", "%2E", "%24", "2E", "**"]), max_size=4).map("".join)
 JSON = st.recursive(
     st.none() | st.integers() | st.floats(allow_nan=False, allow_infinity=False) | TEXTS,
@@ -47,7 +47,6 @@ class Names(SynchronousTestCase):
     """The mapping is a bijection between Majula's names and those of relay that have one."""
 
     def test_names_match_manual_examples(self) -> None:
-        """As the manual has them."""
         self.assertEqual(
             [names.channel_of("news.eu"), names.procedure_of("calc", "add"), names.procedure_of("init", "add")],
             ["news.eu", "calc.add", "add"],
@@ -57,20 +56,20 @@ class Names(SynchronousTestCase):
     @given(TEXTS, TEXTS)
     @runs(200)
     def test_majula_names_round_trip(self, one: str, other: str) -> None:
-        """What Majula names comes back exactly, and is never a pattern or a name of the server's own."""
-        procedure, channel = names.procedure_of(one, other), names.channel_of(one)
+        procedure = names.procedure_of(one, other)
+        channel = names.channel_of(one)
         self.assertEqual(names.service_of(procedure), (one, other))
         self.assertEqual(names.topic_of(channel), None if "|" in one else one)
         self.assertEqual((names.node_of(names.user_of(one)), names.client_of(names.push_of(one))), (one, one))
-        for each in filter(None, (procedure, channel)):
-            check_name(each)
-            self.assertFalse(each.startswith("$"))
+        for name in filter(None, (procedure, channel)):
+            check_name(name)
+            self.assertFalse(name.startswith("$"))
 
     @given(TEXTS)
     @runs(200)
     def test_relay_names_round_trip(self, name: str) -> None:
-        """A name of relay that has one in Majula is the only one with it."""
-        service, topic = names.service_of(name), names.topic_of(name)
+        service = names.service_of(name)
+        topic = names.topic_of(name)
         self.assertEqual(name if service is None else names.procedure_of(*service), name)
         self.assertEqual(name if topic is None else names.channel_of(topic), name)
         if name.startswith("$") or name == "**":
@@ -79,32 +78,29 @@ class Names(SynchronousTestCase):
             self.assertEqual(topic, name)
 
     def test_empty_topic_is_not_a_channel(self) -> None:
-        """The empty topic is no channel."""
         self.assertRaises(BadName, check_name, names.channel_of(""))
 
 
 class Frames(MajulaCase):
-    """Bytes and messages."""
-
     def test_captured_frames_round_trip(self) -> None:
-        """Captured registers are read, and written byte for byte."""
         self.assertEqual(frames.write(frames.register("py1", TOKEN, 1_700_000_000, 42), 4096), REGISTER)
         self.assertEqual(frames.registered(frames.read(REGISTER[4:]), TOKEN), 1_700_000_000)
         signed = frames.register("node1", TOKEN, 1795215436, 2257028639889691942).data
         self.assertEqual(signed.rpartition("|")[2], "b1547afd58df35c64273bb2826706db8")
 
     def test_relay_reproduces_captured_handshake(self) -> None:
-        """relay in the place of node1: it registers, echoes the cost request, and repeats node2's link."""
         relay = Relay("node1")
         node2 = Neighbour(relay, "node2")
         (register,) = node2.take(frames.REGISTER)
         self.assertEqual((register.source, frames.registered(register, TOKEN)), ("node1", 10**9))
+
         node2.send(frames.COST_REQUEST, "1795215437535121226")
         (ack,) = node2.take(frames.COST_ACK)
         self.assertEqual(
             (ack.data, ack.source, ack.last_sender, ack.to, ack.route),
             ("1795215437535121226", "node1", "node1", "node2", "node2"),
         )
+
         node2.send(frames.HEARTBEAT, HEARTBEAT)
         relay.second()
         expected = json.loads(HEARTBEAT)["node2"]["node1"] | {"LastUpdateTime": "2001-09-09T01:46:41Z"}
@@ -113,41 +109,39 @@ class Frames(MajulaCase):
     @given(st.integers(0, 30), st.text(), st.none() | st.lists(TEXTS), st.integers(0, 2**64 - 1), st.integers(64, 300))
     @runs(50)
     def test_round_trip(self, type_: int, data: str, bundle: list[str] | None, number: int, size: int) -> None:
-        """In fragments of any size."""
         frame = Frame(type_, data, bundle, version_seq=number)
         written = frames.write(frame, size)
         self.assertEqual((unframed(written), int.from_bytes(written[1:4]) + 4), ([frame], min(size, len(written))))
 
     def test_json_is_parsed_as_in_go(self) -> None:
-        """Keys in any case, unknown ones, escapes, and an empty message."""
+        """Keys are case-insensitive, and unknown keys and empty messages are ignored."""
         self.eve.send(kinds.SUBSCRIBE, "t")
-        said = b'{"type":9,"DATA":"t|\\u003c","from":"n1","to":"relay","entity":null,"new":1}'
-        self.n1.transport.feed(b"\2\0\0\0\2\0\0%c%b" % (len(said), said))
-        self.assertEqual([each.body for each in self.eve.take(kinds.EVENT)], [b"<"])
+        sent = b'{"type":9,"DATA":"t|\\u003c","from":"n1","to":"relay","entity":null,"new":1}'
+        self.n1.transport.feed(b"\2\0\0\0\2\0\0%c%b" % (len(sent), sent))
+        self.assertEqual([event.body for event in self.eve.take(kinds.EVENT)], [b"<"])
 
     def test_frames_are_independent_of_chunking(self) -> None:
-        """However the bytes come, they mean the same."""
         self.eve.send(kinds.SUBSCRIBE, "t")
         numbers = iter(range(10**6))
 
         @given(st.lists(st.integers(0, 500)))
         @runs(50)
-        def cut(places: list[int]) -> None:
-            said = (Frame(9, f"t|{each}", source="n1", to="relay", version_seq=next(numbers)) for each in "é2")
-            data = b"".join(frames.write(each, 64) for each in said)
+        def send_in_chunks(places: list[int]) -> None:
+            sent = (Frame(9, f"t|{text}", source="n1", to="relay", version_seq=next(numbers)) for text in "é2")
+            data = b"".join(frames.write(frame, 64) for frame in sent)
             for start, end in pairwise(sorted({0, *places, 500})):
                 self.n1.transport.feed(data[start:end])
-            self.assertEqual([each.body.decode() for each in self.eve.take(kinds.EVENT)], ["é", "2"])
+            self.assertEqual([event.body.decode() for event in self.eve.take(kinds.EVENT)], ["é", "2"])
 
-        cut()
+        send_in_chunks()
 
     def test_garbage_at_most_closes_link(self) -> None:
-        """Injured bytes cost their link at most; any ``Data`` of any type costs not even that."""
+        """Corrupt framing may close the link, but invalid ``Data`` must not."""
         data = frames.write(Frame(frames.HEARTBEAT, HEARTBEAT, source="n2"), 64)
 
         @given(st.lists(st.tuples(st.integers(0, len(data) - 1), st.integers(0, 255)), min_size=1), st.binary())
         @runs(50)
-        def injured(changes: list[tuple[int, int]], more: bytes) -> None:
+        def send_corrupt_bytes(changes: list[tuple[int, int]], more: bytes) -> None:
             changed = bytearray(data)
             for place, byte in changes:
                 changed[place] = byte
@@ -157,17 +151,17 @@ class Frames(MajulaCase):
 
         @given(st.integers(-1, 25), JSON, TEXTS)
         @runs(200)
-        def meaningless(type_: int, value: Any, entity: str) -> None:
+        def send_invalid_data(type_: int, value: Any, entity: str) -> None:
             self.n1.send(type_, value, entity=entity)
             self.assertEqual(self.n1.transport.ended, "")
 
-        injured()
-        meaningless()
+        send_corrupt_bytes()
+        send_invalid_data()
         self.n1.take(frames.RESPONSE)  # A generated message may happen to be a valid request.
         self.assertEqual((self.flushLoggedErrors(), self.n1.result("init", "whoami")), ([], {"id": "relay"}))
 
     def test_oversized_fragments_are_refused(self) -> None:
-        """A fragment is refused by its head, and fragments count together; before the register, less is allowed."""
+        """Fragments count together against the limit, which is lower before registration."""
         self.relay.door.listener_context.limits = Limits(frame_bytes_max=2000)
         self.eve.send(kinds.SUBSCRIBE, "t")
         n2 = Neighbour(self.relay, "n2")
@@ -175,21 +169,21 @@ class Frames(MajulaCase):
             frame = Frame(frames.PUBLISH, "t|", source="n2", to="relay")
             frame.data += "x" * (size + 4 - len(frames.write(frame, 4096)))
             n2.transport.feed(frames.write(frame, 64))
-        self.assertEqual([each.body.decode() for each in self.eve.take(kinds.EVENT)], [frame.data[2:]])
+        self.assertEqual([event.body.decode() for event in self.eve.take(kinds.EVENT)], [frame.data[2:]])
         self.assert_logged("is dropped: a message of more than 2000 bytes")
+
         n2.transport.feed(b"\2\0\7\xd1")
         self.assertEqual(n2.transport.ended, "half")
-        for said in (b"\4\xff\xff\xff", (b"\4\0\4\0" + bytes(1024)) * 65):
+
+        for sent in (b"\4\xff\xff\xff", (b"\4\0\4\0" + bytes(1024)) * 65):
             early = self.relay.door.connect()
-            early.feed(said)
+            early.feed(sent)
             self.assertEqual(early.ended, "half")
 
 
 class Registers(MajulaCase):
-    """Who gets a link."""
-
     def refusal(self, frame: Frame, certificate: str = "") -> str:
-        """Why a connection that begins so is closed; '' when it is not."""
+        """Open a link with ``frame``, and return why it was closed, or "" if it stays open."""
         transport: WireTransport = self.relay.door.connect()
         link = transport.protocol.dialect
         link.certificate = certificate
@@ -198,7 +192,6 @@ class Registers(MajulaCase):
         return str(link.failed or "")
 
     def test_each_refusal_has_its_cause(self) -> None:
-        """Each with its cause."""
         now = 10**9
         good = frames.register("n2", TOKEN, now - 300, -1)
         self.assertEqual(self.refusal(good, "n2"), "")
@@ -215,53 +208,54 @@ class Registers(MajulaCase):
         self.assertIn("certificate", self.refusal(frames.register("n3", TOKEN, now, 1), "n2"))
 
     def test_strangers_get_no_register(self) -> None:
-        """They could link to another node with it."""
+        """A stranger could replay relay's register frame to another node."""
         stranger = self.relay.door.connect()
         stranger.feed(frames.write(frames.register("n2", "guessed", 10**9, 1), 4096))
         self.relay.door.turn()
         self.assertEqual(stranger.take(), b"")
 
     def test_links_are_limited(self) -> None:
-        """One that has ended makes room."""
         self.use(links_max=1)
         self.assertIn("majula.links_max", self.refusal(frames.register("n2", TOKEN, 10**9, -1)))
         self.n1.transport.lose()
         self.assertEqual(self.refusal(frames.register("n2", TOKEN, 10**9, -2)), "")
 
     def test_no_links_without_token(self) -> None:
-        """There are no links."""
         self.relay.door.listener_context.common.clear()
         self.assertIn("majula.token is not set", self.refusal(frames.register("n2", "None", 10**9, 1)))
 
     def test_silent_or_unregistered_link_is_closed(self) -> None:
-        """A silent link is closed, as is one that never registers; heartbeats keep it."""
-        n2, mute = Neighbour(self.relay, "n2"), self.relay.door.connect()
+        n2 = Neighbour(self.relay, "n2")
+        mute = self.relay.door.connect()
         for _ in range(14):
             self.relay.second()
             n2.send(frames.HEARTBEAT, {})
-        self.assertEqual([bool(each.ended) for each in (self.n1.transport, n2.transport, mute)], [True, False, True])
+        self.assertEqual(
+            [bool(transport.ended) for transport in (self.n1.transport, n2.transport, mute)], [True, False, True]
+        )
         self.assertEqual((self.relay.nodes(), mute.take()), (["majula:n2"], b""))
 
     def test_seen_cache_is_bounded(self) -> None:
-        """What is remembered is bounded in time and in number."""
         seen = DuplicateFilter(5, 4)
         self.assertEqual([seen.is_duplicate("a", at) for at in (0, 4, 9, 20)], [False, True, True, False])
-        self.assertEqual([seen.is_duplicate(each, 20) for each in "bcdea"], [False] * 5)
+        self.assertEqual([seen.is_duplicate(key, 20) for key in "bcdea"], [False] * 5)
 
     def test_conflicting_settings_are_reported(self) -> None:
-        """Mistakes across settings."""
         listeners = (Listener(address="tcp:0:interface=127.0.0.1", protocols=("majula",)),)
-        found = problems(Config(listeners=listeners, majula=Majula(peers=("ws://localhost:1",), topics=("a|b",))))
+        reported = problems(Config(listeners=listeners, majula=Majula(peers=("ws://localhost:1",), topics=("a|b",))))
         self.assertEqual(
-            [each.partition(":")[0] for each in found],
+            [problem.partition(":")[0] for problem in reported],
             ["majula.peers[0]", "majula.topics[0]", "majula.peers", "listeners[0].protocols"],
         )
-        forwards, targets = (MajulaForward(listen="2222", node="n1"),), (MajulaTarget(address="db"),)
-        found = problems(Config(listeners=listeners, majula=Majula(token="t", forwards=forwards, targets=targets)))
+
+        forwards = (MajulaForward(listen="2222", node="n1"),)
+        targets = (MajulaTarget(address="db"),)
+        reported = problems(Config(listeners=listeners, majula=Majula(token="t", forwards=forwards, targets=targets)))
         self.assertEqual(
-            [each.partition(":")[0] for each in found],
+            [problem.partition(":")[0] for problem in reported],
             ["majula.targets[0].address", "majula.forwards[0].listen", "majula.forwards[0]"],
         )
+
         public = (Listener(address="tcp:9001", protocols=("majula",)),)
         self.assertEqual(problems(Config(listeners=public, majula=Majula(token="t"))), [])
         self.assertIn("workers: 1", problems(Config(listeners=listeners, workers=2, majula=Majula(token="t")))[-1])

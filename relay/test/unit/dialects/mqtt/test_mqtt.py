@@ -13,21 +13,41 @@ from relay.core.system_topics import SystemTopics
 from relay.dialects.mqtt import codec as wire
 from relay.test.support.fixtures.listener import MASK, request_head
 from relay.test.support.fixtures.mqtt import V3, V5, MqttNode, Published, ack, connect, publish, subscribe, unsubscribe
+from relay.test.support.samples.mqtt_codes import (
+    CONNACK,
+    DISCONNECT,
+    DISCONNECT_PACKET,
+    NO_MATCHING_SUBSCRIBERS,
+    NOT_AUTHORIZED,
+    PACKET_ID_NOT_FOUND,
+    PACKET_TOO_LARGE,
+    PROTOCOL_ERROR,
+    PUBACK,
+    PUBCOMP,
+    PUBREC,
+    PUBREL,
+    SUBACK,
+    SUBSCRIBE,
+    TOPIC_ALIAS_INVALID,
+    TOPIC_FILTER_INVALID,
+    TOPIC_NAME_INVALID,
+    UNSPECIFIED_ERROR,
+    UNSUBACK,
+)
 from relay.wire import kinds
 from relay.wire.websocket import BINARY, TEXT, WebSocketMachine, client_frame
 
 
 class Publishing(SynchronousTestCase):
-    """Messages and subscriptions."""
-
     def setUp(self) -> None:
         self.node = MqttNode()
 
     def test_wildcards_match_whole_levels(self) -> None:
-        """Wildcards stand for whole levels, ``#`` also for the level above; topics with ``$`` are not for them."""
-        client, publisher = self.node.connected("a"), self.node.connected("b")
+        """``#`` also matches its parent level. No wildcard matches a topic that starts with ``$``."""
+        client = self.node.connected("a")
+        publisher = self.node.connected("b")
         topics = ("a", "a/b", "a/b/c", "/a", "a/", "x.y/z*", "%24x")
-        for filter_, wanted in (
+        for filter_, expected in (
             ("a", ("a",)),
             ("a/#", ("a", "a/b", "a/b/c", "a/")),
             ("+", ("a", "%24x")),
@@ -41,94 +61,103 @@ class Publishing(SynchronousTestCase):
             client.subscribe(filter_)
             for topic in topics:
                 publisher.publish(topic, b"1")
-            self.assertEqual([each.topic for each in client.heard()], list(wanted), filter_)
-            self.assertEqual(client.asked(unsubscribe(9, filter_)), [(0xB0, 9)])
+            self.assertEqual([packet.topic for packet in client.heard()], list(expected), filter_)
+            self.assertEqual(client.asked(unsubscribe(9, filter_)), [(UNSUBACK, 9)])
         publisher.publish("a")
         self.assertEqual(client.heard(), [])
+
         self.node.core.guest("eve").send(kinds.PUBLISH, "%24hidden", b"1")
         client.subscribe("#")
         self.node.core.guest("eve").send(kinds.PUBLISH, "%24hidden", b"1")
         self.assertEqual(client.heard(), [])
 
     def test_bad_filters_are_refused_individually(self) -> None:
-        """They are refused one by one, and cost nothing else."""
         bad = ("a#", "a/#/b", "+a", "$share//x", "$share/g", "$share/+/x", "n" * 300, "/" * 64)
-        for level, code in ((V3, 0x80), (V5, 0x8F)):
+        for level, code in ((V3, UNSPECIFIED_ERROR), (V5, TOPIC_FILTER_INVALID)):
             client = self.node.connected("a", level)
-            found = client.asked(subscribe(5, "ok", *bad, level=level))
-            self.assertEqual(found, [(0x90, 5, 0, *[code] * len(bad))])
+            packets = client.asked(subscribe(5, "ok", *bad, level=level))
+            self.assertEqual(packets, [(SUBACK, 5, 0, *[code] * len(bad))])
 
     def test_delivery_uses_lower_qos(self) -> None:
-        """A message arrives with the lower QoS of those published and granted, and is acknowledged on both sides."""
         for level in (V3, V5):
-            receiver, sender = self.node.connected("a", level), self.node.connected("b", level)
+            receiver = self.node.connected("a", level)
+            sender = self.node.connected("b", level)
             for granted in (0, 1, 2):
                 receiver.subscribe("t", options=granted)
-                for qos, answers in ((0, []), (1, [0x40]), (2, [0x50])):
-                    found = sender.publish("t", b"%d" % qos, qos)
-                    self.assertEqual([each[:3] for each in found], [(each, sender.id, 0) for each in answers])
+                for qos, answers in ((0, []), (1, [PUBACK]), (2, [PUBREC])):
+                    packets = sender.publish("t", b"%d" % qos, qos)
+                    self.assertEqual(
+                        [packet_type[:3] for packet_type in packets],
+                        [(packet_type, sender.id, 0) for packet_type in answers],
+                    )
                     if qos == 2:
-                        self.assertEqual(sender.asked(ack(0x62, sender.id)), [(0x70, sender.id, 0)])
-                    (got,) = receiver.heard()
-                    self.assertEqual((got.payload, got.qos, got.again), (b"%d" % qos, min(qos, granted), False))
-                    if got.qos == 1:
-                        self.assertEqual(receiver.asked(ack(0x40, got.id)), [])
-                    elif got.qos == 2:
-                        self.assertEqual(receiver.asked(ack(0x50, got.id)), [(0x62, got.id, 0)])
-                        self.assertEqual(receiver.asked(ack(0x70, got.id)), [])
+                        self.assertEqual(sender.asked(ack(PUBREL, sender.id)), [(PUBCOMP, sender.id, 0)])
+                    (delivery,) = receiver.heard()
+                    self.assertEqual(
+                        (delivery.payload, delivery.qos, delivery.again), (b"%d" % qos, min(qos, granted), False)
+                    )
+                    if delivery.qos == 1:
+                        self.assertEqual(receiver.asked(ack(PUBACK, delivery.id)), [])
+                    elif delivery.qos == 2:
+                        self.assertEqual(receiver.asked(ack(PUBREC, delivery.id)), [(PUBREL, delivery.id, 0)])
+                        self.assertEqual(receiver.asked(ack(PUBCOMP, delivery.id)), [])
 
     def test_qos2_duplicate_is_not_delivered(self) -> None:
-        """A PUBLISH with a packet id that is not released yet is acknowledged and not delivered again."""
-        receiver, sender = self.node.connected("a"), self.node.connected("b", V5)
+        receiver = self.node.connected("a")
+        sender = self.node.connected("b", V5)
         receiver.subscribe("t")
         one = publish("t", b"x", 2, 7, level=V5)
-        self.assertEqual(sender.asked(one, publish("t", b"y", 2, 7, again=True, level=V5)), [(0x50, 7, 0)] * 2)
-        self.assertEqual([each.payload for each in receiver.heard()], [b"x"])
-        self.assertEqual(sender.asked(ack(0x62, 7), ack(0x62, 7)), [(0x70, 7, 0), (0x70, 7, 0x92)])
+        self.assertEqual(sender.asked(one, publish("t", b"y", 2, 7, again=True, level=V5)), [(PUBREC, 7, 0)] * 2)
+        self.assertEqual([packet.payload for packet in receiver.heard()], [b"x"])
+
+        self.assertEqual(
+            sender.asked(ack(PUBREL, 7), ack(PUBREL, 7)), [(PUBCOMP, 7, 0), (PUBCOMP, 7, PACKET_ID_NOT_FOUND)]
+        )
         sender.raw(one)
-        self.assertEqual([each.payload for each in receiver.heard()], [b"x"])
+        self.assertEqual([packet.payload for packet in receiver.heard()], [b"x"])
 
     def test_mqtt5_reports_no_subscribers(self) -> None:
-        """MQTT 5 says so to the publisher."""
-        self.assertEqual(self.node.connected("a", V5).publish("t", b"x", 1), [(0x40, 1, 0x10)])
-        self.assertEqual(self.node.connected("a", V3).publish("t", b"x", 1), [(0x40, 1, 0)])
+        self.assertEqual(self.node.connected("a", V5).publish("t", b"x", 1), [(PUBACK, 1, NO_MATCHING_SUBSCRIBERS)])
+        self.assertEqual(self.node.connected("a", V3).publish("t", b"x", 1), [(PUBACK, 1, 0)])
 
     def test_denied_publish_gets_reason_code(self) -> None:
-        """What is not allowed, or has no name in relay, is acknowledged with a code; 3.1.1 has none."""
+        """MQTT 3.1.1 has no reason codes, so it gets a plain acknowledgement."""
         permit = Permit(publish=("mine.**",), subscribe=("mine.**",))
         self.node.core.identify = lambda hello, peer: Identity("", "default", permissions_for(permit, ""), "test")
-        for level, codes in ((V5, (0x87, 0x87, 0x90, 0x90)), (V3, (0, 0, 0, 0))):
+        for level, codes in (
+            (V5, (NOT_AUTHORIZED, NOT_AUTHORIZED, TOPIC_NAME_INVALID, TOPIC_NAME_INVALID)),
+            (V3, (0, 0, 0, 0)),
+        ):
             client = self.node.connected("a", level)
             for topic, code in zip(("theirs", "$SYS/x", "n" * 300, "/" * 64), codes, strict=True):
-                self.assertEqual(client.publish(topic, b"x", 1), [(0x40, client.id, code)])
+                self.assertEqual(client.publish(topic, b"x", 1), [(PUBACK, client.id, code)])
                 self.assertEqual(client.publish(topic, b"x"), [])
-            denied = 0x87 if level == V5 else 0x80
-            found = client.asked(subscribe(9, "mine/#", "theirs", "mine/+", level=level))
-            self.assertEqual(found, [(0x90, 9, 0, denied, 0)])
+            denied = NOT_AUTHORIZED if level == V5 else UNSPECIFIED_ERROR
+            packets = client.asked(subscribe(9, "mine/#", "theirs", "mine/+", level=level))
+            self.assertEqual(packets, [(SUBACK, 9, 0, denied, 0)])
 
     def test_overlapping_subscriptions_deliver_once(self) -> None:
-        """Where several subscriptions match, a message comes once: with the highest QoS and all identifiers."""
+        """The one delivery has the highest QoS and all subscription identifiers."""
         client = self.node.connected("a", V5)
         client.subscribe("t/+", options=1, number=300)
         client.subscribe("t/#", options=2, number=2)
         client.subscribe("t/a", options=0)
         self.node.connected("b", V5).publish("t/a", b"x", 2)
-        (got,) = client.heard()
-        self.assertEqual((got.qos, got.properties), (2, {wire.SUBSCRIPTION: [2, 300]}))
+        (delivery,) = client.heard()
+        self.assertEqual((delivery.qos, delivery.properties), (2, {wire.SUBSCRIPTION: [2, 300]}))
 
     def test_no_local_skips_own_publications(self) -> None:
-        """What a client has published itself is not sent for a subscription with No Local."""
         client = self.node.connected("a", V5)
         client.subscribe("t", options=4, number=1)
         other = self.node.connected("b", V5)
         other.publish("t", b"theirs")
-        self.assertEqual([each.payload for each in client.publish("t", b"mine")], [b"theirs"])
+        self.assertEqual([packet.payload for packet in client.publish("t", b"mine")], [b"theirs"])
+
         client.subscribe("#", number=2)
-        (got,) = client.publish("t", b"mine")
-        self.assertEqual(got.properties, {wire.SUBSCRIPTION: [2]})
+        (delivery,) = client.publish("t", b"mine")
+        self.assertEqual(delivery.properties, {wire.SUBSCRIPTION: [2]})
 
     def test_packets_may_span_websocket_messages(self) -> None:
-        """Packets may begin and end anywhere in binary messages; a text message closes the connection."""
         web = self.node.door.connect()
         web.feed(request_head("/mqtt", "mqtt"))
         self.assertIn(b"101", web.take())
@@ -136,64 +165,72 @@ class Publishing(SynchronousTestCase):
         for at in range(0, len(data), 5):
             web.feed(client_frame(BINARY, data[at : at + 5], MASK))
         self.node.turn()
-        found = WebSocketMachine(False, 1000).receive(web.take())
-        self.assertEqual([payload for _, payload in found], [b"\x20\2\0\0", b"\x90\3\0\1\0", publish("t", b"hi")])
+        packets = WebSocketMachine(False, 1000).receive(web.take())
+        self.assertEqual([payload for _, payload in packets], [b"\x20\2\0\0", b"\x90\3\0\1\0", publish("t", b"hi")])
+
         web.feed(client_frame(TEXT, b"\xc0\0"[1:], MASK))
         self.assertTrue(web.ended)
 
     def test_qos0_event_is_encoded_once(self) -> None:
-        """Events with QoS 0 are written once for all who get the same; who wants something of their own still does."""
-        plain, other, new = self.node.connected("a"), self.node.connected("b"), self.node.connected("c", V5)
+        plain = self.node.connected("a")
+        other = self.node.connected("b")
+        new = self.node.connected("c", V5)
         web = self.node.door.connect()
         web.feed(request_head("/mqtt", "mqtt") + client_frame(BINARY, connect("d") + subscribe(1, "t"), MASK))
-        for each in (plain, other, new):
-            each.subscribe("t")
+        for subscriber in (plain, other, new):
+            subscriber.subscribe("t")
         sender = self.node.connected("s")
         self.node.door.turn()
         web.take()
+
         for number in range(3):
             for payload in (b"1", b"2" * 200):
                 sender.publish("t", payload, number and 1)
-                for each in (plain, other, new):
-                    self.assertEqual(each.heard(), [Published("t", payload)])
+                for subscriber in (plain, other, new):
+                    self.assertEqual(subscriber.heard(), [Published("t", payload)])
                 self.node.door.turn()
                 ((_, data),) = WebSocketMachine(False, 1000).receive(web.take())
                 self.assertEqual(data, publish("t", payload))
+
         new.subscribe("t", number=7)
         plain.raw(unsubscribe(5, "t"))
         sender.publish("t", b"x")
-        found = [each.heard()[-1] for each in (plain, other, new)]
-        self.assertEqual(found, [(0xB0, 5), Published("t", b"x"), Published("t", b"x", properties={11: [7]})])
+        packets = [subscriber.heard()[-1] for subscriber in (plain, other, new)]
+        self.assertEqual(packets, [(UNSUBACK, 5), Published("t", b"x"), Published("t", b"x", properties={11: [7]})])
 
     def test_trace_context_properties_become_fields(self) -> None:
-        """The user properties of W3C Trace Context are fields of the message; a bad one is a property like others."""
         parent, other = (f"00-{digit * 32}-{digit * 16}-00" for digit in "12")
-        sender, receiver = self.node.connected("s", V5), self.node.connected("r", V5)
+        sender = self.node.connected("s", V5)
+        receiver = self.node.connected("r", V5)
         receiver.subscribe("t")
         ann = self.node.core.guest("ann")
         ann.send(kinds.SUBSCRIBE, "t")
         ann.take()
+
         pairs = [("a", "1"), ("traceparent", parent), ("tracestate", "b=2")]
         sender.publish("t", b"x", properties={wire.PAIR: pairs})
-        (got,) = receiver.heard()
+        (delivery,) = receiver.heard()
         (event,) = ann.take(kinds.EVENT)
-        self.assertEqual(got.properties, {wire.PAIR: pairs})
+        self.assertEqual(delivery.properties, {wire.PAIR: pairs})
         self.assertEqual((event.get(kinds.TRACEPARENT), event.get(kinds.TRACESTATE)), (parent, "b=2"))
+
         ann.send(kinds.PUBLISH, "t", b"x", traceparent=other, metadata={"traceparent": parent, "a": "1"})
         ann.send(kinds.PUBLISH, "t", b"x", traceparent=other)
         first, second = receiver.heard()
         self.assertEqual(first.properties, {wire.PAIR: [("traceparent", other), ("a", "1")]})
         self.assertEqual(second.properties, {wire.PAIR: [("traceparent", other)]})
+
         ann.take()
         sender.publish("t", b"x", properties={wire.PAIR: [("traceparent", "x")]})
         (event,) = ann.take(kinds.EVENT)
         self.assertEqual((event.get(kinds.TRACEPARENT), event.get(kinds.METADATA)), (None, {"traceparent": "x"}))
 
     def test_publish_properties_arrive_unchanged(self) -> None:
-        """Those of a PUBLISH arrive unaltered and in order; subscribers without MQTT 5 get the payload."""
-        new, old, sender = self.node.connected("a", V5), self.node.connected("b"), self.node.connected("c", V5)
-        for each in (new, old):
-            each.subscribe("t", options=1)
+        new = self.node.connected("a", V5)
+        old = self.node.connected("b")
+        sender = self.node.connected("c", V5)
+        for subscriber in (new, old):
+            subscriber.subscribe("t", options=1)
         for properties in (
             {wire.PAYLOAD_FORMAT: 1, wire.CONTENT_TYPE: "a/b", wire.RESPONSE_TOPIC: "r/1", wire.CORRELATION: b"\0\xff"},
             {wire.PAIR: [("b", "1"), ("a", "2")]},
@@ -202,76 +239,92 @@ class Publishing(SynchronousTestCase):
             {wire.PAYLOAD_FORMAT: 0},
         ):
             sender.publish("t", b"x", properties=properties)
-            (got,), (plain,) = new.heard(), old.heard()
-            self.assertEqual((got.properties, plain.payload), (properties, b"x"))
+            (delivery,) = new.heard()
+            (plain,) = old.heard()
+            self.assertEqual((delivery.properties, plain.payload), (properties, b"x"))
 
     def test_response_topics_are_private(self) -> None:
-        """A client that asks for it has topics for answers, to which nobody else may subscribe."""
         client = self.node.connected("a", V5, properties={wire.REQUEST_RESPONSE_INFO: 1})
         topic = client.welcome[3][wire.RESPONSES]
         client.subscribe(f"{topic}#")
+
         other = self.node.connected("b", V5)
         self.assertNotIn(wire.RESPONSES, other.welcome[3])
-        for text, code in ((f"{topic}#", 0x87), ("$answer/#", 0x87), ("$answer/+/x", 0x87), ("#", 0)):
-            self.assertEqual(other.asked(subscribe(1, text, level=V5)), [(0x90, 1, code)])
+        for text, code in (
+            (f"{topic}#", NOT_AUTHORIZED),
+            ("$answer/#", NOT_AUTHORIZED),
+            ("$answer/+/x", NOT_AUTHORIZED),
+            ("#", 0),
+        ):
+            self.assertEqual(other.asked(subscribe(1, text, level=V5)), [(SUBACK, 1, code)])
         self.assertEqual(other.publish(f"{topic}x", b"42"), [])
         self.assertEqual(client.heard(), [Published(f"{topic}x", b"42")])
 
     def test_publish_with_response_topic_calls_procedure(self) -> None:
-        """What is published to a procedure with a response topic is a call; its result, or what went wrong, comes to
-        that topic, to the caller alone."""
         node = MqttNode(procedures=("com.**",))
-        provider, client, other = node.core.guest("eve"), node.connected("a", V5), node.connected("b", V5)
+        provider = node.core.guest("eve")
+        client = node.connected("a", V5)
+        other = node.connected("b", V5)
         provider.send(kinds.REGISTER, "com.sum", seq=1)
         provider.take()
-        for each in (client, other):
-            each.subscribe("me/#", options=1, number=4)
-        asks = {wire.RESPONSE_TOPIC: "me/answers", wire.CORRELATION: b"7"}
-        for qos, acks in ((0, []), (1, [(0x40, 2, 0)]), (2, [(0x50, 3, 0)])):
-            self.assertEqual(client.publish("com/sum", b"[1, 2]", qos, properties=asks), acks)
-            (asked,) = provider.take(kinds.PULL)
-            self.assertEqual((asked.name, asked.body, asked.codec), ("com.sum", b"[1, 2]", kinds.JSON))
-            provider.send(kinds.REPLY, "", b"3", seq=asked.seq)
-            (got,) = client.heard()
-            self.assertEqual((got.topic, got.payload, got.qos), ("me/answers", b"3", 0))
-            self.assertEqual(got.properties, {wire.CORRELATION: b"7", wire.SUBSCRIPTION: [4]})
-        (got,) = client.publish("com/none", b"", properties=asks)
-        self.assertEqual((got.topic, got.properties[wire.PAIR]), ("me/answers", [("error", "no_provider")]))
+        for subscriber in (client, other):
+            subscriber.subscribe("me/#", options=1, number=4)
+
+        call_properties = {wire.RESPONSE_TOPIC: "me/answers", wire.CORRELATION: b"7"}
+        for qos, acks in ((0, []), (1, [(PUBACK, 2, 0)]), (2, [(PUBREC, 3, 0)])):
+            self.assertEqual(client.publish("com/sum", b"[1, 2]", qos, properties=call_properties), acks)
+            (call,) = provider.take(kinds.PULL)
+            self.assertEqual((call.name, call.body, call.codec), ("com.sum", b"[1, 2]", kinds.JSON))
+            provider.send(kinds.REPLY, "", b"3", seq=call.seq)
+            (delivery,) = client.heard()
+            self.assertEqual((delivery.topic, delivery.payload, delivery.qos), ("me/answers", b"3", 0))
+            self.assertEqual(delivery.properties, {wire.CORRELATION: b"7", wire.SUBSCRIPTION: [4]})
+
+        (delivery,) = client.publish("com/none", b"", properties=call_properties)
+        self.assertEqual((delivery.topic, delivery.properties[wire.PAIR]), ("me/answers", [("error", "no_provider")]))
+
         client.publish("com/sum", b"just a message")
-        client.publish("other", b"", properties=asks)
+        client.publish("other", b"", properties=call_properties)
         self.assertEqual((provider.take(kinds.PULL), other.heard()), ([], []))
 
     def test_topic_aliases_are_per_connection(self) -> None:
-        """A topic alias stands for the topic that it last came with, on its connection."""
-        receiver, sender = self.node.connected("a"), self.node.connected("b", V5)
+        receiver = self.node.connected("a")
+        sender = self.node.connected("b", V5)
         receiver.subscribe("#")
         for topic, alias in (("one", 1), ("two", 100), ("", 1), ("three", 1), ("", 1)):
             sender.publish(topic, properties={wire.ALIAS: alias})
-        self.assertEqual([each.topic for each in receiver.heard()], ["one", "two", "one", "three", "three"])
-        for topic, alias, code in (("", 2, 0x82), ("x", 101, 0x94), ("x", 0, 0x94)):
+        self.assertEqual([packet.topic for packet in receiver.heard()], ["one", "two", "one", "three", "three"])
+
+        for topic, alias, code in (
+            ("", 2, PROTOCOL_ERROR),
+            ("x", 101, TOPIC_ALIAS_INVALID),
+            ("x", 0, TOPIC_ALIAS_INVALID),
+        ):
             sender = self.node.connected("b", V5)
-            ((_, found, _),) = sender.publish(topic, properties={wire.ALIAS: alias})
-            self.assertEqual((found, sender.ended), (code, True))
+            ((_, reason, _),) = sender.publish(topic, properties={wire.ALIAS: alias})
+            self.assertEqual((reason, sender.ended), (code, True))
 
     def test_receive_maximum_limits_messages_in_flight(self) -> None:
-        """No more messages are sent than the client takes without an acknowledgement; PUBREC is none. QoS 0 passes."""
+        """PUBREC does not free a slot, and QoS 0 needs none."""
         client = self.node.connected("a", V5, properties={wire.RECEIVE_MAX: 2})
         client.subscribe("t", options=2)
         sender = self.node.connected("b")
         for number in range(4):
             sender.publish("t", b"%d" % number, 2)
         first, second = client.heard()
-        self.assertEqual(client.asked(ack(0x50, first.id)), [(0x62, first.id, 0)])
+        self.assertEqual(client.asked(ack(PUBREC, first.id)), [(PUBREL, first.id, 0)])
+
         sender.publish("t", b"quick")
-        self.assertEqual([each.payload for each in client.heard()], [b"quick"])
-        (third,) = client.asked(ack(0x70, first.id))
+        self.assertEqual([packet.payload for packet in client.heard()], [b"quick"])
+
+        (third,) = client.asked(ack(PUBCOMP, first.id))
         self.assertEqual(third.payload, b"2")
-        # Refused by the client: that is the end of it, too.
+
+        # A rejection by the client also frees the slot.
         (fourth,) = client.asked(b"\x50\x03" + second.id.to_bytes(2) + b"\x80")
         self.assertEqual(fourth.payload, b"3")
 
     def test_slow_reader_drops_qos0_or_is_disconnected(self) -> None:
-        """Who reads too slowly misses messages with QoS 0; others cost it the connection, and its session waits."""
         sender = self.node.connected("b")
         for qos, ended in ((0, ""), (1, "half")):
             client = self.node.connected("a", clean=False)
@@ -281,6 +334,7 @@ class Publishing(SynchronousTestCase):
                 sender.publish("t", bytes((number,)) * 200_000, qos)
             self.node.core.pass_time(0.1)
             self.assertEqual(client.transport.ended, ended)
+
         client = self.node.connected("c")
         client.subscribe("t")
         outbox = client.transport.protocol.peer.outbox
@@ -290,10 +344,9 @@ class Publishing(SynchronousTestCase):
                 client.heard()
                 outbox.pauseProducing()
         outbox.resumeProducing()
-        self.assertEqual([each.payload[0] for each in client.heard()], [7, 8, 9, 10, 11])
+        self.assertEqual([packet.payload[0] for packet in client.heard()], [7, 8, 9, 10, 11])
 
     def test_too_many_queued_messages_disconnect_client(self) -> None:
-        """A client that acknowledges nothing is sent away when too much waits for it; its session goes on."""
         self.node = MqttNode(waiting_max=3, in_flight_max=2)
         client = self.node.connected("a", clean=False)
         client.subscribe("t", options=1)
@@ -302,12 +355,12 @@ class Publishing(SynchronousTestCase):
             sender.publish("t", b"%d" % number, 1)
         self.node.core.pass_time(0.1)
         self.assertTrue(client.ended)
+
         client.lose()
-        welcome, *found = self.node.client("a", clean=False).heard()
-        self.assertEqual((welcome, [each.payload for each in found]), ((0x20, 1, 0), [b"0", b"1"]))
+        welcome, *packets = self.node.client("a", clean=False).heard()
+        self.assertEqual((welcome, [packet.payload for packet in packets]), ((CONNACK, 1, 0), [b"0", b"1"]))
 
     def test_too_many_queued_bytes_disconnect_client(self) -> None:
-        """Likewise when it is much in bytes."""
         self.node = MqttNode(waiting_bytes_max=10, in_flight_max=1)
         client = self.node.connected("a")
         client.subscribe("t", options=1)
@@ -318,30 +371,30 @@ class Publishing(SynchronousTestCase):
             self.assertEqual(bool(client.ended), ended)
 
     def test_system_topics_count_as_separate_subscriptions(self) -> None:
-        """All topics of the server's own are one for the core, and count each."""
-        self.node.core.hub.topics["$SYS"] = lambda session, wanted: None
+        """The core sees them as one subscription, so the adapter has to count them."""
+        self.node.core.hub.topics["$SYS"] = lambda session, expected: None
         self.node.door.listener_context.limits = CoreLimits(subscriptions_max=2)
         client = self.node.connected("a")
-        for topic, code in (("$SYS/a", 0), ("$SYS/b", 0), ("$SYS/c", 0x80), ("$SYS/a", 0)):
-            client.raw(wire.packet(0x82, b"\0\7", wire.text(topic), b"\0"))
-            self.assertIn((0x90, 7, code), client.heard(), topic)
+        for topic, code in (("$SYS/a", 0), ("$SYS/b", 0), ("$SYS/c", UNSPECIFIED_ERROR), ("$SYS/a", 0)):
+            client.raw(wire.packet(SUBSCRIBE, b"\0\7", wire.text(topic), b"\0"))
+            self.assertIn((SUBACK, 7, code), client.heard(), topic)
 
     def test_message_over_client_limit_is_skipped(self) -> None:
-        """A message that is larger than the client takes is left out; it hears of the next."""
         client = self.node.connected("a", V5, properties={wire.PACKET_MAX: 60})
         client.subscribe("t/#", options=1)
         sender = self.node.connected("b")
         for qos in (0, 1, 2):
             sender.publish("t/a", b"x" * 80, qos)
             sender.publish("t/a", b"x" * 30, qos)
-        self.assertEqual([len(each.payload) for each in client.heard()], [30, 30, 30])
+        self.assertEqual([len(packet.payload) for packet in client.heard()], [30, 30, 30])
+
         too_large = self.node.connected("c", V5)
         too_large.raw(b"\x30\xff\xff\x7f")
-        self.assertEqual(too_large.heard()[0][:2], (0xE0, 0x95))
+        self.assertEqual(too_large.heard()[0][:2], (DISCONNECT, PACKET_TOO_LARGE))
 
     def test_channels_are_shared_with_native_clients(self) -> None:
-        """Clients of relay's own protocol are in the same channels, with names, texts and JSON of their own."""
-        client, native = self.node.connected("a"), self.node.core.guest("eve")
+        client = self.node.connected("a")
+        native = self.node.core.guest("eve")
         client.subscribe("home/+/temp", options=1)
         native.send(kinds.SUBSCRIBE, "home.**")
         native.take()
@@ -350,37 +403,36 @@ class Publishing(SynchronousTestCase):
             client.publish("home/a.b/temp", payload)
             (event,) = native.take(kinds.EVENT)
             self.assertEqual((event.name, event.body, event.codec), ("home.a%2Eb.temp", payload, codec))
+
         sensor = self.node.connected("s", V5)
-        for said, codec in (
+        for properties, codec in (
             ({wire.EXPIRY: 9}, kinds.JSON),
             ({wire.PAIR: [("a", "b")]}, kinds.JSON),
             ({wire.CONTENT_TYPE: "text/plain"}, kinds.TEXT),
             ({wire.CONTENT_TYPE: "application/json; charset=utf-8"}, kinds.JSON),
         ):
-            sensor.publish("home/a/temp", b'{"a": 1}', properties=said)
-            self.assertEqual([each.codec for each in native.take(kinds.EVENT)], [codec], said)
+            sensor.publish("home/a/temp", b'{"a": 1}', properties=properties)
+            self.assertEqual([packet.codec for packet in native.take(kinds.EVENT)], [codec], properties)
+
         client.heard()
         native.send(kinds.PUBLISH, "home.x.temp", b"7")
-        (got,) = client.heard()
-        self.assertEqual((got.topic, got.payload, got.qos), ("home/x/temp", b"7", 1))
+        (delivery,) = client.heard()
+        self.assertEqual((delivery.topic, delivery.payload, delivery.qos), ("home/x/temp", b"7", 1))
 
 
 class Wills(SynchronousTestCase):
-    """What is published for a client that is lost."""
-
     def setUp(self) -> None:
         self.node = MqttNode()
         self.witness = self.node.connected("w", V5)
         self.witness.subscribe("gone", options=2)
 
     def test_will_is_published_only_on_abnormal_close(self) -> None:
-        """Published when the connection closes without DISCONNECT, or with code 4; not after a normal one."""
         will = ("gone", b"a", 1, False)
-        for level, leaving, wanted in (
+        for level, leaving, expected in (
             (V3, b"", 1),
             (V5, b"", 1),
-            (V3, b"\xe0\0", 0),
-            (V5, b"\xe0\0", 0),
+            (V3, DISCONNECT_PACKET, 0),
+            (V5, DISCONNECT_PACKET, 0),
             (V5, b"\xe0\x01\x04", 1),
             (V5, b"\xff\0", 1),
             (V3, connect("a"), 1),
@@ -389,174 +441,174 @@ class Wills(SynchronousTestCase):
             if leaving:
                 client.raw(leaving)
             client.lose()
-            found = self.witness.heard()
-            self.assertEqual([(each.payload, each.qos) for each in found], [(b"a", 1)] * wanted, (level, leaving))
+            packets = self.witness.heard()
+            self.assertEqual(
+                [(packet.payload, packet.qos) for packet in packets], [(b"a", 1)] * expected, (level, leaving)
+            )
+
         self.node.connected("a", will=will)
         self.node.connected("a")
         self.assertEqual(len(self.witness.heard()), 1)
 
     def test_will_delay_is_capped_by_session_expiry(self) -> None:
-        """With a delay it waits for the client, but not longer than the session."""
         more = {"properties": {wire.SESSION_EXPIRY: 30}, "clean": False, "will": ("gone", b"a", 0, False)}
-        for delay_s, away_s, wanted in ((10, 9, 0), (10, 11, 1), (100, 29, 0), (100, 31, 1)):
+        for delay_s, away_s, expected in ((10, 9, 0), (10, 11, 1), (100, 29, 0), (100, 31, 1)):
             client = self.node.connected("a", V5, will_properties={wire.WILL_DELAY: delay_s}, **more)
             client.lose()
             self.assertEqual(self.witness.heard(), [])
             self.node.core.pass_time(away_s)
-            self.assertEqual(len(self.witness.heard()), wanted, (delay_s, away_s))
-            self.node.connected("a", V5).raw(b"\xe0\0")
+            self.assertEqual(len(self.witness.heard()), expected, (delay_s, away_s))
+            self.node.connected("a", V5).raw(DISCONNECT_PACKET)
             self.witness.heard()
 
     def test_invalid_will_is_refused_at_connect(self) -> None:
-        """One that could never be published is refused with CONNECT."""
         permit = Permit(publish=("mine.**",))
         self.node.core.identify = lambda hello, peer: Identity("", "default", permissions_for(permit, ""), "test")
-        for level, code in ((V3, 5), (V5, 0x87)):
-            self.assertEqual(self.node.client("a", level, will=("x", b"", 0, False)).heard()[0][:3], (0x20, 0, code))
+        for level, code in ((V3, 5), (V5, NOT_AUTHORIZED)):
+            self.assertEqual(self.node.client("a", level, will=("x", b"", 0, False)).heard()[0][:3], (CONNACK, 0, code))
             self.node.connected("a", level, will=("mine/x", b"", 0, False))
-        self.assertEqual(self.node.client("a", V5, will=("$SYS/x", b"", 0, False)).heard()[0][:3], (0x20, 0, 0x87))
-        self.assertEqual(self.node.client("a", V5, will=("n" * 300, b"", 0, False)).heard()[0][:3], (0x20, 0, 0x90))
+        self.assertEqual(
+            self.node.client("a", V5, will=("$SYS/x", b"", 0, False)).heard()[0][:3], (CONNACK, 0, NOT_AUTHORIZED)
+        )
+        self.assertEqual(
+            self.node.client("a", V5, will=("n" * 300, b"", 0, False)).heard()[0][:3], (CONNACK, 0, TOPIC_NAME_INVALID)
+        )
 
 
 class LastValues(SynchronousTestCase):
-    """Retained messages."""
-
     def setUp(self) -> None:
         self.node = MqttNode()
         self.sender = self.node.connected("s", V5)
         self.client = self.node.connected("a", V5)
 
     def test_retained_message_reaches_new_subscribers(self) -> None:
-        """The last message with RETAIN is a topic's: whoever subscribes gets it, with the lower QoS and all it had."""
         self.sender.publish("home/a", b"old", retain=True)
         self.sender.publish("home/a", b"new", 2, retain=True, properties={wire.CONTENT_TYPE: "x"})
         self.sender.publish("home/a", b"passing", 1)
         self.sender.publish("home/b/c", b"b", retain=True)
-        for filter_, wanted in (("home/a", [b"new"]), ("home/#", [b"new", b"b"]), ("+/a", [b"new"]), ("x/#", [])):
-            found = self.client.subscribe(filter_, options=1, number=3)
-            self.assertEqual(sorted(each.payload for each in found), sorted(wanted), filter_)
-            for each in found:
-                self.assertEqual((each.retain, each.qos), (True, min(1, each.payload == b"new")))
-                more = {wire.CONTENT_TYPE: "x"} if each.payload == b"new" else {}
-                self.assertEqual(each.properties, {wire.SUBSCRIPTION: [3], **more})
-                self.client.raw(ack(0x40, each.id)) if each.qos else None
+        for filter_, expected in (("home/a", [b"new"]), ("home/#", [b"new", b"b"]), ("+/a", [b"new"]), ("x/#", [])):
+            packets = self.client.subscribe(filter_, options=1, number=3)
+            self.assertEqual(sorted(packet.payload for packet in packets), sorted(expected), filter_)
+            for packet in packets:
+                self.assertEqual((packet.retain, packet.qos), (True, min(1, packet.payload == b"new")))
+                more = {wire.CONTENT_TYPE: "x"} if packet.payload == b"new" else {}
+                self.assertEqual(packet.properties, {wire.SUBSCRIPTION: [3], **more})
+                if packet.qos:
+                    self.client.raw(ack(PUBACK, packet.id))
             self.client.asked(unsubscribe(9, filter_, level=V5))
 
     def test_empty_payload_clears_retained_message(self) -> None:
-        """An empty one takes it away, and is delivered like others."""
         self.sender.publish("t", b"x", retain=True)
         self.client.subscribe("t")
         self.sender.publish("t", b"", retain=True)
-        self.assertEqual([(each.payload, each.retain) for each in self.client.heard()], [(b"", False)])
+        self.assertEqual([(packet.payload, packet.retain) for packet in self.client.heard()], [(b"", False)])
         self.assertEqual(self.node.connected("b").subscribe("t"), [])
 
     def test_retain_handling_option_is_honoured(self) -> None:
-        """Each time the filter is subscribed, only the first time, or never; as the subscriber wishes."""
         self.sender.publish("t", b"x", retain=True)
         for handling, counts in ((0, (1, 1)), (1, (1, 0)), (2, (0, 0))):
-            found = tuple(len(self.client.subscribe("t", options=handling << 4)) for _ in counts)
-            self.assertEqual(found, counts, handling)
+            received_counts = tuple(len(self.client.subscribe("t", options=handling << 4)) for _ in counts)
+            self.assertEqual(received_counts, counts, handling)
             self.client.asked(unsubscribe(9, "t", level=V5))
         self.assertEqual(self.client.subscribe("$share/g/t"), [])
 
     def test_retain_as_published_is_honoured(self) -> None:
-        """The flag of a live message is off, unless the subscriber wants it as it was."""
         self.client.subscribe("t")
         other = self.node.connected("b", V5)
         other.subscribe("t", options=8)
         for retain in (True, False):
             self.sender.publish("t", b"x", retain=retain)
-            self.assertEqual([each.heard()[0].retain for each in (self.client, other)], [False, retain])
+            self.assertEqual([subscriber.heard()[0].retain for subscriber in (self.client, other)], [False, retain])
 
     def test_resume_does_not_resend_retained_messages(self) -> None:
-        """Only SUBSCRIBE brings them, not the return of a session."""
         self.sender.publish("t", b"x", retain=True)
         lasting = self.node.connected("l", clean=False)
         self.assertEqual(len(lasting.subscribe("t")), 1)
         lasting.lose()
-        self.assertEqual(self.node.client("l", clean=False).heard(), [(0x20, 1, 0)])
+        self.assertEqual(self.node.client("l", clean=False).heard(), [(CONNACK, 1, 0)])
 
     def test_will_can_be_retained(self) -> None:
-        """A will may be one."""
         self.node.connected("w", will=("gone", b"bye", 1, True)).lose()
-        self.assertEqual([each.payload for each in self.client.subscribe("gone")], [b"bye"])
+        self.assertEqual([packet.payload for packet in self.client.subscribe("gone")], [b"bye"])
 
 
 class Shared(SynchronousTestCase):
-    """``$share``."""
-
     def setUp(self) -> None:
         self.node = MqttNode()
 
     def test_shared_subscription_delivers_round_robin(self) -> None:
-        """One member gets each message, in turns; others with plain subscriptions get all. Members have QoS of their
-        own, and may speak 3.1.1."""
-        one, two, all_ = self.node.connected("1"), self.node.connected("2", V5), self.node.connected("3")
+        one = self.node.connected("1")
+        two = self.node.connected("2", V5)
+        plain = self.node.connected("3")
         one.subscribe("$share/g/t/#", options=1)
         two.subscribe("$share/g/t/#", options=0, number=5)
-        all_.subscribe("t/#")
+        plain.subscribe("t/#")
         sender = self.node.connected("s")
         for number in range(6):
             sender.publish("t/x", b"%d" % number, 1)
+
         shares = [one.heard(), two.heard()]
-        self.assertEqual([len(each) for each in shares], [3, 3])
-        self.assertEqual([{each.qos for each in share} for share in shares], [{1}, {0}])
+        self.assertEqual([len(share) for share in shares], [3, 3])
+        self.assertEqual([{packet.qos for packet in share} for share in shares], [{1}, {0}])
         self.assertEqual(shares[1][0].properties, {wire.SUBSCRIPTION: [5]})
-        self.assertEqual(sorted(int(each.payload) for share in shares for each in share), list(range(6)))
-        self.assertEqual(len(all_.heard()), 6)
+        self.assertEqual(sorted(int(packet.payload) for share in shares for packet in share), list(range(6)))
+        self.assertEqual(len(plain.heard()), 6)
+
         one.asked(unsubscribe(9, "$share/g/t/#"))
         sender.publish("t/x", b"x")
         self.assertEqual((len(one.heard()), len(two.heard())), (0, 1))
 
     def test_leaving_members_messages_go_to_others(self) -> None:
-        """What it has not acknowledged goes to another, but what was begun with QoS 2. Who has no room is passed by."""
+        """A QoS 2 message that is already in flight is not redelivered."""
         one = self.node.connected("1", V5, properties={wire.RECEIVE_MAX: 2})
         two = self.node.connected("2")
         sender = self.node.connected("s")
         one.subscribe("$share/g/t", options=2)
         for number, qos in enumerate((1, 2, 1, 1)):
             sender.publish("t", b"%d" % number, qos)
-        self.assertEqual([each.payload for each in one.heard()], [b"0", b"1"])
+        self.assertEqual([packet.payload for packet in one.heard()], [b"0", b"1"])
+
         two.subscribe("$share/g/t", options=1)
         for number in (4, 5):
             sender.publish("t", b"%d" % number, 1)
-        self.assertEqual([each.payload for each in two.heard()], [b"4", b"5"])
+        self.assertEqual([packet.payload for packet in two.heard()], [b"4", b"5"])
+
         one.lose()
-        found = [(each.payload, each.again) for each in two.heard()]
-        self.assertEqual(found, [(b"0", False), (b"2", False), (b"3", False)])
+        packets = [(packet.payload, packet.again) for packet in two.heard()]
+        self.assertEqual(packets, [(b"0", False), (b"2", False), (b"3", False)])
 
     def test_no_local_is_protocol_error(self) -> None:
-        """It is a protocol error to ask for No Local."""
         client = self.node.connected("a", V5)
-        self.assertEqual(client.asked(subscribe(1, "$share/g/t", options=4, level=V5))[0][:2], (0xE0, 0x82))
+        self.assertEqual(
+            client.asked(subscribe(1, "$share/g/t", options=4, level=V5))[0][:2], (DISCONNECT, PROTOCOL_ERROR)
+        )
 
 
 class System(SynchronousTestCase):
-    """``$SYS``."""
-
     def setUp(self) -> None:
         self.node = MqttNode()
         hub = self.node.core.hub
         hub.topics[SYSTEM] = SystemTopics(hub, lambda: "1.2", {"heap/current": lambda: 5000}).subscribe
 
     def test_statistics_are_published_periodically(self) -> None:
-        """At once as last values, then every ten seconds; only what was subscribed to."""
         self.node.core.identify = lambda hello, peer: Identity(
             "", "default", permissions_for(Permit(subscribe=("$SYS.**",)), ""), "test"
         )
         client = self.node.connected("a")
         values = client.subscribe("$SYS/broker/uptime", "$SYS/broker/clients/+")
-        found = {each.topic: (each.payload, each.retain) for each in values}
-        self.assertEqual(found["$SYS/broker/uptime"], (b"0 seconds", True))
-        self.assertEqual(found["$SYS/broker/clients/connected"], (b"1", True))
-        self.assertEqual({each.split("/")[2] for each in found}, {"uptime", "clients"})
+        statistics = {packet.topic: (packet.payload, packet.retain) for packet in values}
+        self.assertEqual(statistics["$SYS/broker/uptime"], (b"0 seconds", True))
+        self.assertEqual(statistics["$SYS/broker/clients/connected"], (b"1", True))
+        self.assertEqual({topic.split("/")[2] for topic in statistics}, {"uptime", "clients"})
+
         self.node.core.pass_time(10.2)
         self.assertIn(Published("$SYS/broker/uptime", b"10 seconds"), client.heard())
-        topics = {each.topic for each in client.subscribe("$SYS/#")}
+
+        topics = {packet.topic for packet in client.subscribe("$SYS/#")}
         self.assertLessEqual(
             {
-                f"$SYS/broker/{each}"
-                for each in (
+                f"$SYS/broker/{topic}"
+                for topic in (
                     "version",
                     "messages/received",
                     "load/messages/sent/5min",
@@ -565,10 +617,12 @@ class System(SynchronousTestCase):
             },
             topics,
         )
+
         client.asked(unsubscribe(9, "$SYS/#", "$SYS/broker/uptime", "$SYS/broker/clients/+"))
         self.node.core.pass_time(20)
         self.assertEqual(client.heard(), [])
 
     def test_remote_clients_need_explicit_permission(self) -> None:
-        """Who is not on this machine needs a permission that names it."""
-        self.assertEqual(self.node.connected("a", V5).asked(subscribe(1, "$SYS/#", level=V5)), [(0x90, 1, 0x87)])
+        self.assertEqual(
+            self.node.connected("a", V5).asked(subscribe(1, "$SYS/#", level=V5)), [(SUBACK, 1, NOT_AUTHORIZED)]
+        )

@@ -28,6 +28,21 @@ from relay.test.support.fixtures.mqtt import (
     unsubscribe,
 )
 from relay.test.support.fixtures.session_store import Disk
+from relay.test.support.samples.mqtt_codes import (
+    CLIENT_ID_NOT_VALID,
+    CONNACK,
+    DISCONNECT,
+    NO_MATCHING_SUBSCRIBERS,
+    PACKET_ID_NOT_FOUND,
+    PROTOCOL_ERROR,
+    PUBACK,
+    PUBCOMP,
+    PUBREC,
+    PUBREL,
+    SUBACK,
+    UNSPECIFIED_ERROR,
+    UNSUBACK,
+)
 from relay.wire import kinds, names
 from relay.wire.handshake import Hello
 
@@ -42,19 +57,20 @@ class BridgeTests(SynchronousTestCase):
     def test_bridge_gets_no_echo_and_keeps_the_retain_flag(self):
         node = MqttNode()
         bridge = self.bridge(node, 0x84)
-        self.assertEqual(bridge.heard(), [(0x20, 0, 0)])
+        self.assertEqual(bridge.heard(), [(CONNACK, 0, 0)])
         bridge.subscribe("#")
         self.assertEqual(bridge.publish("up", b"1"), [])
         node.connected("b").publish("down", b"2", retain=True)
         self.assertEqual(bridge.heard(), [Published("down", b"2", retain=True)])
 
     def test_unknown_bridge_level_is_rejected_so_that_the_bridge_can_fall_back(self):
-        self.assertEqual(self.bridge(MqttNode(), 0x85).heard(), [(0x20, 0, 1)])
+        self.assertEqual(self.bridge(MqttNode(), CLIENT_ID_NOT_VALID).heard(), [(CONNACK, 0, 1)])
 
 
 class FactoryPasswordTests(SynchronousTestCase):
     def node(self, has_credentials):
-        node, anonymous = MqttNode(), AnonymousAuthenticator(Anonymous(), True, (), (), has_credentials)
+        node = MqttNode()
+        anonymous = AnonymousAuthenticator(Anonymous(), True, (), (), has_credentials)
 
         def identify(hello, peer):
             identity = anonymous.authenticate(hello, peer)
@@ -68,12 +84,12 @@ class FactoryPasswordTests(SynchronousTestCase):
     def test_ignored_only_if_the_node_has_no_credentials(self):
         for has_credentials, code in ((False, 0), (True, 4)):
             client = self.node(has_credentials).client(user="DVES_USER", password=b"DVES_PASS")
-            self.assertEqual(client.heard(), [(0x20, 0, code)])
+            self.assertEqual(client.heard(), [(CONNACK, 0, code)])
 
     def test_scram_is_never_anonymous(self):
         properties = {codec.METHOD: "SCRAM-SHA-256", codec.DATA: b"n,,n=ann,r=abcdefgh"}
         (connack,) = self.node(False).client(level=V5, properties=properties).heard()
-        self.assertGreaterEqual(connack[2], 0x80)
+        self.assertGreaterEqual(connack[2], UNSPECIFIED_ERROR)
 
     def test_other_protocols_are_told_why(self):
         anonymous = AnonymousAuthenticator(Anonymous(), True, ())
@@ -96,24 +112,25 @@ class FilterTests(SynchronousTestCase):
         for topic in ("home/hall/temp", "secret/key"):
             sender.publish(topic, b"kept", retain=True)
         client = node.connected("a", clean=False)
-        self.assertEqual([each.topic for each in client.subscribe("#")], ["home/hall/temp"])
+        self.assertEqual([packet.topic for packet in client.subscribe("#")], ["home/hall/temp"])
         for topic in ("home/door", "secret/key", "pump/status", "pump/power"):
             sender.publish(topic, b"live")
-        self.assertEqual([each.topic for each in client.heard()], ["home/door", "pump/status"])
-        self.assertEqual(client.asked(subscribe(9, "secret/a/#")), [(0x90, 9, 0x80)])
+        self.assertEqual([packet.topic for packet in client.heard()], ["home/door", "pump/status"])
+        self.assertEqual(client.asked(subscribe(9, "secret/a/#")), [(SUBACK, 9, UNSPECIFIED_ERROR)])
 
         restarted = MqttNode(disk, core=Core(CONFIG, self.PERMIT))
         client = restarted.connected("a", clean=False)
-        self.assertEqual(client.asked(unsubscribe(2, "#")), [(0xB0, 2)])
+        self.assertEqual(client.asked(unsubscribe(2, "#")), [(UNSUBACK, 2)])
         (session,) = restarted.core.hub.sessions.values()
         self.assertEqual(session.subscriptions, {})
 
     def test_overlapping_permissions_do_not_repeat_a_retained_message(self):
         node = MqttNode(core=Core(CONFIG, self.PERMIT))
-        sender, topics = node.connected("b"), ["home/door", "home/status", "pump/status"]
+        sender = node.connected("b")
+        topics = ["home/door", "home/status", "pump/status"]
         for topic in topics:
             sender.publish(topic, b"kept", retain=True)
-        self.assertEqual(sorted(each.topic for each in node.connected("a").subscribe("#")), topics)
+        self.assertEqual(sorted(packet.topic for packet in node.connected("a").subscribe("#")), topics)
 
     SEGMENTS = st.lists(st.sampled_from(("a", "b", "*")), max_size=3)
     PATTERNS = st.tuples(SEGMENTS, st.sampled_from(("a", "b", "*", "**"))).map(lambda p: ".".join([*p[0], p[1]]))
@@ -128,19 +145,25 @@ class FilterTests(SynchronousTestCase):
 class ProtocolErrorTests(SynchronousTestCase):
     def test_empty_filters_and_undefined_reason_codes(self):
         packets = [subscribe(1, "", level=V5), unsubscribe(1, "", level=V5)]
-        packets += [bytes((first, 3, 0, 1, code)) for first in (0x40, 0x50) for code in (0x01, 0x92)]
-        packets += [bytes((first, 3, 0, 1, code)) for first in (0x62, 0x70) for code in (0x10, 0x80)]
+        packets += [bytes((first, 3, 0, 1, code)) for first in (PUBACK, PUBREC) for code in (0x01, PACKET_ID_NOT_FOUND)]
+        packets += [
+            bytes((first, 3, 0, 1, code))
+            for first in (PUBREL, PUBCOMP)
+            for code in (NO_MATCHING_SUBSCRIBERS, UNSPECIFIED_ERROR)
+        ]
         for packet in packets:
             client = MqttNode().connected(level=V5)
             (disconnect,) = client.asked(packet)
-            self.assertEqual((disconnect[:2], client.ended), ((0xE0, 0x82), True), packet)
+            self.assertEqual((disconnect[:2], client.ended), ((DISCONNECT, PROTOCOL_ERROR), True), packet)
 
 
 class WebSocketPathTests(SynchronousTestCase):
     def test_any_path_with_the_mqtt_subprotocol(self):
         offers = SubprotocolSelector(("relay", "websocket", "mqtt"), "/ws")
         self.assertEqual(offers.choose("/", ["mqtt"])[0].name, "mqtt")
-        self.assertEqual([offers.serves("/", each) for each in (["mqtt"], ["relay.json"], [])], [True, False, False])
+        self.assertEqual(
+            [offers.serves("/", offered) for offered in (["mqtt"], ["relay.json"], [])], [True, False, False]
+        )
         self.assertFalse(SubprotocolSelector(("relay", "websocket"), "/ws").serves("/", ["mqtt"]))
 
 
@@ -150,7 +173,8 @@ class TraceTests(SynchronousTestCase):
     def setUp(self):
         self.node = node = MqttNode(Disk(), in_flight_max=1, waiting_max=2)
         self.rejections = RejectionLog(node.core.hub.wall, 100, node.core.clock)
-        node.core.hub.on_refused, node.core.gate.on_closed = self.rejections.request, self.rejections.connection
+        node.core.hub.on_refused = self.rejections.request
+        node.core.gate.on_closed = self.rejections.connection
         node.door.listener_context.on_dropped = self.rejections.message
 
     def assert_traced(self, action, error, words):
@@ -158,8 +182,8 @@ class TraceTests(SynchronousTestCase):
         with capturedLogs() as events:
             action()
             self.node.turn()
-        self.assertTrue([each for each in self.rejections if each.error == error and words in each.text])
-        self.assertTrue([each for each in events if words in formatEvent(each)])
+        self.assertTrue([row for row in self.rejections if row.error == error and words in row.text])
+        self.assertTrue([event for event in events if words in formatEvent(event)])
 
     def test_publications_that_mqtt_3_cannot_reject(self):
         client = self.node.connected(user="ann")

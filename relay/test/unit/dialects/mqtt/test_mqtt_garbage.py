@@ -19,6 +19,7 @@ from relay.dialects.mqtt.packets import Packet
 from relay.dialects.mqtt.session_state import MqttSessionState
 from relay.test.campaigns import mqtt_garbage
 from relay.test.support.fixtures.mqtt import V3, V5, MqttClient, MqttNode, Published, connect, publish
+from relay.test.support.samples.mqtt_codes import DISCONNECT, MALFORMED_PACKET, PROTOCOL_ERROR
 from relay.test.support.strategies import runs
 
 U16 = st.integers(1, 65_535)
@@ -39,51 +40,46 @@ PROPERTIES = st.fixed_dictionaries(
 )
 
 
-class Nowhere:
-    """A line that nobody reads."""
-
+class NullOutput:
     gate: Any = None
     session: Any = None
 
     def write(self, head: bytes, body: bytes = b"", key: str | None = None, flags: int = 0) -> None:
-        """Forget it."""
+        pass
 
     def ping(self) -> None:
-        """Nothing."""
+        pass
 
     def changed(self) -> None:
-        """Nothing."""
+        pass
 
     def answered(self, answer: object) -> bool:
-        """Nobody has asked."""
         return False
 
     def overflow(self) -> None:
-        """Nothing."""
+        pass
 
     def disconnect(self, reason: int, text: str) -> None:
-        """Do nothing."""
+        pass
 
     def rejected(self, error: Exception, kind: int, name: str = "") -> None:
-        """Do nothing."""
+        pass
 
 
-def all_of(data: bytes, level: int, step: int = 0, bytes_max: int = 10_000) -> list[Packet]:
-    """The packets in ``data``, which comes in pieces of ``step`` bytes. Raises ``MqttProtocolError``."""
+def parse_packets(data: bytes, level: int, step: int = 0, bytes_max: int = 10_000) -> list[Packet]:
+    """Parse ``data``, fed in chunks of ``step`` bytes."""
     frames = PacketFramer()
-    found = []
+    parsed = []
     step = step or len(data) or 1
     for at in range(0, len(data), step):
         frames.feed(data[at : at + step])
-        while (each := frames.next(bytes_max)) is not None:
-            first, start, end = each
-            found.append(packets.read(first, Reader(frames.data, start, end), level))
-    return found
+        while (bounds := frames.next(bytes_max)) is not None:
+            first, start, end = bounds
+            parsed.append(packets.read(first, Reader(frames.data, start, end), level))
+    return parsed
 
 
 class Parsing(SynchronousTestCase):
-    """Bytes to packets."""
-
     @given(
         TOPICS, st.binary(max_size=300), st.integers(0, 2), U16, st.booleans(), PROPERTIES, LEVELS, st.integers(1, 9)
     )
@@ -91,9 +87,8 @@ class Parsing(SynchronousTestCase):
     def test_publish_round_trips(
         self, topic: str, payload: bytes, qos: int, id_: int, retain: bool, properties: Any, level: int, step: int
     ) -> None:
-        """A PUBLISH is read as it was written, whole or in pieces."""
         data = publish(topic, payload, qos, id_, retain, level=level, properties=properties)
-        wanted = packets.Publish(
+        expected = packets.Publish(
             topic,
             payload,
             qos,
@@ -102,7 +97,7 @@ class Parsing(SynchronousTestCase):
             id_ if qos else 0,
             properties if level == V5 else {},
         )
-        self.assertEqual(all_of(data * 2, level, step), [wanted] * 2)
+        self.assertEqual(parse_packets(data * 2, level, step), [expected] * 2)
 
     @given(
         st.sampled_from(("a", "a/b.c", "é/*", "x" * 200)),
@@ -112,16 +107,16 @@ class Parsing(SynchronousTestCase):
     )
     @runs(200)
     def test_publish_shortcut_matches_general_parser(self, topic: str, payload: bytes, qos: int, level: int) -> None:
-        """They are read on a way of their own, and come to the same."""
-        inbound = InboundPublishes(MqttSessionState(), Nowhere(), level, Mqtt(), True)
+        inbound = InboundPublishes(MqttSessionState(), NullOutput(), level, Mqtt(), True)
         data = publish(topic, payload, qos, 5, level=level)
         frames = PacketFramer()
         frames.feed(data)
-        found = frames.next(1000)
-        assert found is not None
-        first, start, end = found
+        parsed = frames.next(1000)
+        assert parsed is not None
+        first, start, end = parsed
         packet = packets.read(first, Reader(data, start, end), level)
         assert isinstance(packet, packets.Publish)
+
         slow = inbound.publish(packet)
         fast = inbound.plain(first, data, start, end)
         assert slow is not None and fast is not None
@@ -151,35 +146,32 @@ class Parsing(SynchronousTestCase):
         password: bytes | None,
         step: int,
     ) -> None:
-        """Likewise CONNECT."""
-        left = None if will is None else (*will, 1, True)
-        data = connect(client, level, clean, keep_alive, user, password, left)
-        kept = None if will is None else packets.Will(*will, 1, True, {})
-        wanted = packets.Connect(level, clean, keep_alive, client, kept, user, password, {})
-        self.assertEqual(all_of(data, level, step), [wanted])
+        sent_will = None if will is None else (*will, 1, True)
+        data = connect(client, level, clean, keep_alive, user, password, sent_will)
+        parsed_will = None if will is None else packets.Will(*will, 1, True, {})
+        expected = packets.Connect(level, clean, keep_alive, client, parsed_will, user, password, {})
+        self.assertEqual(parse_packets(data, level, step), [expected])
 
     @given(st.lists(st.integers(0, 16), max_size=8), st.integers(1, 20))
     @runs(200)
     def test_packets_are_independent_of_chunking(self, numbers: list[int], step: int) -> None:
-        """Any pieces give the same packets."""
         seeds = mqtt_garbage.seeds(V5)
         data = b"".join(seeds[number] for number in numbers)
-        self.assertEqual(all_of(data, V5, step), all_of(data, V5))
+        self.assertEqual(parse_packets(data, V5, step), parse_packets(data, V5))
 
     @given(st.one_of(st.binary(max_size=60), st.integers(0, 2**32)), LEVELS, st.integers(1, 60))
     @runs(400)
     def test_garbage_parses_or_raises_protocol_error(self, data: bytes | int, level: int, step: int) -> None:
-        """Packets, or one kind of error; an int is the seed of mutations."""
+        """An integer is the seed for mutating valid packets."""
         if isinstance(data, int):
             data = b"".join(mqtt_garbage.units(level, random.Random(data), 3))
         try:
-            all_of(data, level, step, 500)
+            parse_packets(data, level, step, 500)
         except MqttProtocolError as error:
             self.assertTrue(str(error))
 
     def test_invalid_lengths_are_refused(self) -> None:
-        """A packet that is too large is refused by its length alone; lengths have at most four bytes, and no zeros
-        behind."""
+        """A length must be within the limit, at most four bytes long, and minimally encoded."""
         for data in (b"\x30\xff\x7f", b"\x30\x80\x80\x80\x80\x01", b"\x30\x80\x00", b"\x30\xff\xff\xff\xff"):
             frames = PacketFramer()
             frames.feed(data)
@@ -189,15 +181,13 @@ class Parsing(SynchronousTestCase):
 
 
 class Behind(SynchronousTestCase):
-    """A valid login."""
-
     def test_mutated_packets_do_not_affect_others(self) -> None:
-        """Others go on, and nothing is logged as a mistake of ours."""
         node = MqttNode()
         witness = node.connected("witness", V5)
         witness.subscribe("fine", options=1)
         rng = random.Random(11)
         ended = 0
+
         for number in range(300):
             level = mqtt_garbage.LEVELS[number % 2]
             client = MqttClient(node, level)
@@ -206,6 +196,7 @@ class Behind(SynchronousTestCase):
                 client.raw(unit)
             ended += client.ended
             client.lose()
+
         self.assertGreater(ended, 130)
         node.connected("last").publish("fine", b"still", 1)
         self.assertEqual(witness.heard(), [Published("fine", b"still", 1, id=1)])
@@ -214,46 +205,43 @@ class Behind(SynchronousTestCase):
 
 
 class Broken5(SynchronousTestCase):
-    """What MQTT 5 has a code for."""
-
     def test_only_mqtt5_clients_get_reason_codes(self) -> None:
-        """The client hears what was wrong before its connection ends; one of 3.1.1 hears nothing."""
         node = MqttNode()
         for data, code in (
-            (connect("a", V5), 0x82),
-            (b"\x20\x02\0\0", 0x82),
-            (b"\xf0\0", 0x82),
-            (b"\x00\0", 0x81),
-            (b"\x80\x02\0\1", 0x81),
-            (b"\x36\x03\0\1a", 0x81),
-            (b"\x38\x04\0\1a\0", 0x81),
-            (publish("a", b"", 1, 0, level=V5), 0x82),
-            (b"\x82\x03\0\1\0", 0x82),
-            (b"\xa2\x03\0\1\0", 0x82),
-            (publish("", b"", level=V5), 0x82),
-            (publish("a/+", b"", level=V5), 0x82),
-            (publish("a", level=V5, properties={codec.RESPONSE_TOPIC: "#"}), 0x82),
-            (publish("a", level=V5, properties={codec.SUBSCRIPTION: 1}), 0x82),
-            (b"\x30\x05\0\3a\0b\0", 0x81),
-            (b"\x30\x04\0\2\xff\xfe", 0x81),
-            (b"\x30\x07\0\1a\x03\x01\1\1", 0x81),
-            (b"\xc0\x01a", 0x81),
-            (b"\x30\x08\0\1a\x04\x01\1\x01\1", 0x82),
-            (b"\x82\x07\0\1\0\0\1a\x30", 0x81),
-            (b"\x82\x07\0\1\0\0\1a\x40", 0x81),
-            (b"\x62\0", 0x81),
-            (b"\x60\2\0\1", 0x81),
+            (connect("a", V5), PROTOCOL_ERROR),
+            (b"\x20\x02\0\0", PROTOCOL_ERROR),
+            (b"\xf0\0", PROTOCOL_ERROR),
+            (b"\x00\0", MALFORMED_PACKET),
+            (b"\x80\x02\0\1", MALFORMED_PACKET),
+            (b"\x36\x03\0\1a", MALFORMED_PACKET),
+            (b"\x38\x04\0\1a\0", MALFORMED_PACKET),
+            (publish("a", b"", 1, 0, level=V5), PROTOCOL_ERROR),
+            (b"\x82\x03\0\1\0", PROTOCOL_ERROR),
+            (b"\xa2\x03\0\1\0", PROTOCOL_ERROR),
+            (publish("", b"", level=V5), PROTOCOL_ERROR),
+            (publish("a/+", b"", level=V5), PROTOCOL_ERROR),
+            (publish("a", level=V5, properties={codec.RESPONSE_TOPIC: "#"}), PROTOCOL_ERROR),
+            (publish("a", level=V5, properties={codec.SUBSCRIPTION: 1}), PROTOCOL_ERROR),
+            (b"\x30\x05\0\3a\0b\0", MALFORMED_PACKET),
+            (b"\x30\x04\0\2\xff\xfe", MALFORMED_PACKET),
+            (b"\x30\x07\0\1a\x03\x01\1\1", MALFORMED_PACKET),
+            (b"\xc0\x01a", MALFORMED_PACKET),
+            (b"\x30\x08\0\1a\x04\x01\1\x01\1", PROTOCOL_ERROR),
+            (b"\x82\x07\0\1\0\0\1a\x30", MALFORMED_PACKET),
+            (b"\x82\x07\0\1\0\0\1a\x40", MALFORMED_PACKET),
+            (b"\x62\0", MALFORMED_PACKET),
+            (b"\x60\2\0\1", MALFORMED_PACKET),
         ):
             client = node.connected("a", V5)
-            said = client.asked(data)[-1]
-            assert isinstance(said, tuple)
-            self.assertEqual((said[:2], client.ended), ((0xE0, code), True), data)
-            self.assertTrue(said[2][codec.REASON])
+            disconnect = client.asked(data)[-1]
+            assert isinstance(disconnect, tuple)
+            self.assertEqual((disconnect[:2], client.ended), ((DISCONNECT, code), True), data)
+            self.assertTrue(disconnect[2][codec.REASON])
+
         old = node.connected("b")
         self.assertEqual((old.asked(b"\x00\0"), old.ended), ([], True))
 
     def test_contradictory_connect_flags_close_connection(self) -> None:
-        """A CONNECT with flags that contradict each other is closed, in either version."""
         node = MqttNode()
         for level in (V3, V5):
             for flags in (0x03, 0x0A, 0x22, 0x1E, *((0x42,) if level == V3 else ())):

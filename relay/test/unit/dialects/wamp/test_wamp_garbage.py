@@ -14,6 +14,7 @@ from relay.errors import BadBody, RemoteProtocolError
 from relay.test.campaigns import wamp_garbage
 from relay.test.campaigns.garbage_inputs import mutated
 from relay.test.support.fixtures.wamp import WampNode
+from relay.test.support.samples.wamp_codes import EVENT, PUBLISH
 from relay.test.support.strategies import runs
 from relay.wire import kinds
 from relay.wire.message import Message
@@ -37,29 +38,26 @@ FORMS = st.sampled_from(list(wamp_garbage.FORMS.values()))
 
 
 class Parsing(SynchronousTestCase):
-    """The forms."""
-
     @given(st.lists(VALUES, max_size=3), st.dictionaries(st.text(max_size=4), VALUES, max_size=2), FORMS, FORMS)
     @runs(400)
     def test_round_trip(
         self, args: list[object], kwargs: dict[str, object], one: serializers.Serializer, other: serializers.Serializer
     ) -> None:
-        """args and kwargs are the same at the other side, whatever form each side has."""
         parts = msgspec.json.encode(payload.written(args)), msgspec.json.encode(payload.written(kwargs))
-        sent = one.write([16, 1, {}, "x"], one.tail(parts))
+        sent = one.write([PUBLISH, 1, {}, "x"], one.tail(parts))
         read = one.read(sent)
         message = Message(kinds.EVENT, "x", *one.body(read.args, read.kwargs)[:2])
-        got = other.read(other.write([16, 1, {}, "x"], serializers.tail_of(other, message)))
-        found = [
-            payload.restored(msgspec.json.decode(each)) if each else None
-            for each in other.convert(got.args, got.kwargs)[0]
+        received = other.read(other.write([PUBLISH, 1, {}, "x"], serializers.tail_of(other, message)))
+        decoded = [
+            payload.restored(msgspec.json.decode(part)) if part else None
+            for part in other.convert(received.args, received.kwargs)[0]
         ]
-        self.assertEqual((found[0] or [], found[1] or {}), (args, kwargs))
+        self.assertEqual((decoded[0] or [], decoded[1] or {}), (args, kwargs))
 
     @given(FORMS, st.one_of(st.binary(max_size=60), st.integers(0, 2**32)))
     @runs(600)
     def test_garbage_parses_or_raises_protocol_error(self, form: serializers.Serializer, data: bytes | int) -> None:
-        """A message, or one kind of error; an int is the seed of a mutation."""
+        """An integer is the seed for mutating a valid message."""
         if isinstance(data, int):
             rng = random.Random(data)
             data = mutated(form.write(rng.choice(wamp_garbage.SEEDS)), rng)
@@ -72,10 +70,8 @@ class Parsing(SynchronousTestCase):
 
 
 class Again(SynchronousTestCase):
-    """What has just come is written as it came."""
-
     def test_arguments_are_rebuilt_from_body(self) -> None:
-        """Later it is made of the body, and says the same."""
+        """The serializer caches the latest arguments. The output must be the same once they are evicted."""
         for args, kwargs in (
             (b"[1]", b""),
             (b'["\\u0000eA=="]', b"{}"),
@@ -87,15 +83,13 @@ class Again(SynchronousTestCase):
             (b"", b""),
         ):
             message = Message(kinds.EVENT, "x", *serializers.JSON.body(msgspec.Raw(args), msgspec.Raw(kwargs))[:2])
-            at_once = serializers.JSON.write([36], serializers.tail_of(serializers.JSON, message))
+            cached = serializers.JSON.write([EVENT], serializers.tail_of(serializers.JSON, message))
             serializers.JSON.body(msgspec.Raw(b"[2]"), msgspec.Raw(b""))
-            later = serializers.JSON.write([36], serializers.tail_of(serializers.JSON, message))
-            self.assertEqual(msgspec.json.decode(at_once), msgspec.json.decode(later))
+            rebuilt = serializers.JSON.write([EVENT], serializers.tail_of(serializers.JSON, message))
+            self.assertEqual(msgspec.json.decode(cached), msgspec.json.decode(rebuilt))
 
 
 class Keys(SynchronousTestCase):
-    """What JSON cannot say."""
-
     def test_non_string_map_keys_become_json_text(self) -> None:
         """JSON receivers get such a key as text, and the original is kept for MessagePack receivers."""
         args = msgspec.msgpack.encode([{(1, 2): 3}])
@@ -104,15 +98,13 @@ class Keys(SynchronousTestCase):
 
 
 class Behind(SynchronousTestCase):
-    """A valid login."""
-
     def test_mutated_messages_do_not_affect_others(self) -> None:
-        """Others go on, and nothing is logged as a mistake of ours."""
         node = WampNode()
         witness = node.client()
-        id_ = witness.subscribe("fine")
+        subscription_id = witness.subscribe("fine")
         rng = random.Random(11)
         ended = 0
+
         for number in range(600):
             form = number % 3 + 1
             transport = node.door.connect()
@@ -122,7 +114,8 @@ class Behind(SynchronousTestCase):
             node.door.turn()
             ended += bool(transport.ended)
             transport.lose()
+
         self.assertGreater(ended, 300)
-        node.client().say(16, 1, {}, "fine", ["still"])
-        self.assertEqual([event[4] for event in witness.heard() if event[1] == id_], [["still"]])
+        node.client().say(PUBLISH, 1, {}, "fine", ["still"])
+        self.assertEqual([event[4] for event in witness.heard() if event[1] == subscription_id], [["still"]])
         self.assertEqual(len(node.core.hub.sessions), 2)

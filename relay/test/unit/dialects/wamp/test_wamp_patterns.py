@@ -5,46 +5,57 @@ from __future__ import annotations
 from twisted.trial.unittest import SynchronousTestCase
 
 from relay.test.support.fixtures.wamp import ROLES, WampNode
+from relay.test.support.samples.wamp_codes import (
+    CALL,
+    CANCEL,
+    ERROR,
+    INTERRUPT,
+    INVOCATION,
+    PUBLISH,
+    REGISTER,
+    RESULT,
+    SUBSCRIBE,
+    UNREGISTER,
+    UNREGISTERED,
+    UNSUBSCRIBE,
+    YIELD,
+)
 from relay.wire import kinds
 
 
 class Topics(SynchronousTestCase):
-    """Patterns of topics."""
-
     def setUp(self) -> None:
         self.node = WampNode()
-        self.one, self.two = self.node.client(), self.node.client()
+        self.one = self.node.client()
+        self.two = self.node.client()
 
     def topics(self, *uris: str) -> list[str]:
-        """Those of ``uris`` of which the first client hears."""
-        found = []
+        """Publish to each URI, and return the topics that the first client receives."""
+        received = []
         for uri in uris:
-            self.two.say(16, 1, {}, uri)
-            found += [event[3]["topic"] for event in self.one.heard()]
-        return found
+            self.two.say(PUBLISH, 1, {}, uri)
+            received += [event[3]["topic"] for event in self.one.heard()]
+        return received
 
     def test_prefix_matches_by_character(self) -> None:
-        """By characters; the last component may be empty, the whole, too."""
-        for prefix, wanted in (
+        for prefix, expected in (
             ("a.fo", ["a.fo", "a.foo", "a.fo.x"]),
             ("a.", ["a.f", "a.fo", "a.foo", "a.fo.x"]),
             ("a.foo.", []),
             ("", ["a", "b", "a.f", "a.fo", "a.foo", "a.fo.x"]),
             ("a", ["a", "a.f", "a.fo", "a.foo", "a.fo.x"]),
         ):
-            id_ = self.one.subscribe(prefix, match="prefix")
-            self.assertEqual(self.topics("a", "b", "a.f", "a.fo", "a.foo", "a.fo.x"), wanted, prefix)
-            self.one.ask(34, id_)
+            subscription_id = self.one.subscribe(prefix, match="prefix")
+            self.assertEqual(self.topics("a", "b", "a.f", "a.fo", "a.foo", "a.fo.x"), expected, prefix)
+            self.one.ask(UNSUBSCRIBE, subscription_id)
 
     def test_empty_component_matches_any(self) -> None:
-        """An empty component is any one."""
-        for pattern, wanted in (("a..c", ["a.b.c", "a.x.c"]), ("a.", ["a.b"]), ("..", ["a.b.c", "a.x.c", "b.b.c"])):
-            id_ = self.one.subscribe(pattern, match="wildcard")
-            self.assertEqual(self.topics("a", "a.b", "a.b.c", "a.x.c", "b.b.c", "a.b.c.d"), wanted, pattern)
-            self.one.ask(34, id_)
+        for pattern, expected in (("a..c", ["a.b.c", "a.x.c"]), ("a.", ["a.b"]), ("..", ["a.b.c", "a.x.c", "b.b.c"])):
+            subscription_id = self.one.subscribe(pattern, match="wildcard")
+            self.assertEqual(self.topics("a", "a.b", "a.b.c", "a.x.c", "b.b.c", "a.b.c.d"), expected, pattern)
+            self.one.ask(UNSUBSCRIBE, subscription_id)
 
     def test_each_matching_subscription_gets_event(self) -> None:
-        """An event for each, all with one id; what others share in the core stays when one goes."""
         ids = [
             self.one.subscribe("a.b"),
             self.one.subscribe("a.", match="prefix"),
@@ -52,47 +63,45 @@ class Topics(SynchronousTestCase):
             self.one.subscribe("a.", match="wildcard"),
         ]
         self.assertEqual(len(set(ids)), 4)
-        self.two.say(16, 1, {}, "a.b")
+
+        self.two.say(PUBLISH, 1, {}, "a.b")
         events = self.one.heard()
         self.assertEqual([event[1] for event in events], ids)
         self.assertEqual(len({event[2] for event in events}), 1)
-        self.one.ask(34, ids[1])
+        self.one.ask(UNSUBSCRIBE, ids[1])
         self.assertEqual(self.topics("a.bc"), ["a.bc", "a.bc"])
 
     def test_invalid_pattern_gets_error(self) -> None:
-        """Answered."""
         for uri, match, error in (
             ("a b", "prefix", "invalid_uri"),
             ("", "wildcard", "invalid_uri"),
             ("wamp.", "prefix", "invalid_uri"),
             ("a", "regex", "invalid_argument"),
         ):
-            for code in (32, 64):
+            for code in (SUBSCRIBE, REGISTER):
                 self.assertEqual(self.one.ask(code, {"match": match}, uri)[4], f"wamp.error.{error}")
 
     def test_prefix_subscriptions_are_limited(self) -> None:
-        """Prefixes that are one pattern in the core count each, as the node has to keep them; a long one is no URI."""
-        most = self.node.core.config.limits.patterns_max
-        ids = [self.one.subscribe(f"a.{number}", match="prefix") for number in range(most)]
-        answer = self.one.ask(32, {"match": "prefix"}, "a.x")
+        """Prefixes that share one pattern in the core still count separately, because each uses memory."""
+        limit = self.node.core.config.limits.patterns_max
+        ids = [self.one.subscribe(f"a.{number}", match="prefix") for number in range(limit)]
+        answer = self.one.ask(SUBSCRIBE, {"match": "prefix"}, "a.x")
         self.assertIn("patterns_max", answer[5][0])
         self.one.subscribe("a.0", match="prefix")
         self.one.subscribe("a.x")
-        self.one.ask(34, ids[1])
+        self.one.ask(UNSUBSCRIBE, ids[1])
         self.one.subscribe("a.x", match="prefix")
-        for code in (32, 64):
+        for code in (SUBSCRIBE, REGISTER):
             self.assertEqual(self.two.ask(code, {"match": "prefix"}, "a." + "b" * 1000)[4], "wamp.error.invalid_uri")
 
 
 class Procedures(SynchronousTestCase):
-    """Patterns and sharing of procedures."""
-
     def setUp(self) -> None:
         self.node = WampNode()
         self.caller = self.node.client(agent="test")
 
     def test_narrowest_registration_wins(self) -> None:
-        """Exact, the longest prefix, the wildcard with the first literal."""
+        """An exact match wins, then the longest prefix, then the wildcard with the earliest literal."""
         offers = [
             ("a1.b2.c3.d4.e55", "exact"),
             ("a1.b2.c3", "prefix"),
@@ -107,8 +116,9 @@ class Procedures(SynchronousTestCase):
             self.caller = node.client(agent="test")
             shared = node.client()
             callees = [shared if together else node.client() for _ in offers]
-            ids = [each.register(uri, match=match) for each, (uri, match) in zip(callees, offers, strict=True)]
-            for uri, wanted in (
+            ids = [callee.register(uri, match=match) for callee, (uri, match) in zip(callees, offers, strict=True)]
+
+            for uri, expected in (
                 ("a1.b2.c3.d4.e55", 0),
                 ("a1.b2.c3.d98.e74", 1),
                 ("a1.b2.c3.d4.e325", 2),
@@ -116,112 +126,119 @@ class Procedures(SynchronousTestCase):
                 ("a1.b2.x33.d4.e5", 4),
                 ("a1.b2.c88.d4.e5.f6.g7", 5),
             ):
-                self.caller.say(48, 1, {}, uri)
-                ((code, request, id_, details),) = callees[wanted].heard()
-                self.assertEqual((code, id_), (68, ids[wanted]), uri)
-                self.assertEqual(details, {"procedure": uri} if wanted else {})
-                callees[wanted].say(70, request)
-                self.assertEqual(self.caller.heard(), [[50, 1, {}]])
-            answer = self.caller.ask(48, {}, "a2.b2.c2.d2.e2")
+                self.caller.say(CALL, 1, {}, uri)
+                ((code, request, registration_id, details),) = callees[expected].heard()
+                self.assertEqual((code, registration_id), (INVOCATION, ids[expected]), uri)
+                self.assertEqual(details, {"procedure": uri} if expected else {})
+                callees[expected].say(YIELD, request)
+                self.assertEqual(self.caller.heard(), [[RESULT, 1, {}]])
+            answer = self.caller.ask(CALL, {}, "a2.b2.c2.d2.e2")
             self.assertEqual(answer[4], "wamp.error.no_such_procedure")
 
     def test_similar_prefixes_are_separate_procedures(self) -> None:
-        """Two with the same whole components are two procedures; each goes alone."""
-        one, two = self.node.client(), self.node.client()
-        first, _ = one.register("a.fo", match="prefix"), two.register("a.ba", match="prefix")
-        self.assertEqual(two.ask(64, {"match": "prefix"}, "a.fo")[4], "wamp.error.procedure_already_exists")
-        self.assertEqual(one.ask(66, first)[0], 67)
-        self.assertEqual(self.caller.ask(48, {}, "a.foo")[4], "wamp.error.no_such_procedure")
-        self.caller.say(48, 7, {}, "a.bar")
-        self.assertEqual([each[0] for each in two.heard()], [68])
+        one = self.node.client()
+        two = self.node.client()
+        first = one.register("a.fo", match="prefix")
+        _ = two.register("a.ba", match="prefix")
+        self.assertEqual(two.ask(REGISTER, {"match": "prefix"}, "a.fo")[4], "wamp.error.procedure_already_exists")
+        self.assertEqual(one.ask(UNREGISTER, first)[0], UNREGISTERED)
+        self.assertEqual(self.caller.ask(CALL, {}, "a.foo")[4], "wamp.error.no_such_procedure")
+        self.caller.say(CALL, 7, {}, "a.bar")
+        self.assertEqual([message[0] for message in two.heard()], [INVOCATION])
 
     def test_shared_registration_uses_first_callees_policy(self) -> None:
-        """By the policy of the first callee; the same session twice has one registration."""
-        for policy, wanted in (("first", [0, 0, 0]), ("last", [2, 2, 2]), ("roundrobin", [1, 2, 0])):
+        for policy, expected in (("first", [0, 0, 0]), ("last", [2, 2, 2]), ("roundrobin", [1, 2, 0])):
             callees = [self.node.client() for _ in range(3)]
-            ids = {each.register(policy, invoke=policy) for each in callees}
+            ids = {callee.register(policy, invoke=policy) for callee in callees}
             self.assertEqual({callees[0].register(policy, invoke=policy)}, ids)
-            found = []
+
+            received = []
             for _ in range(3):
-                self.caller.say(48, 1, {}, policy)
-                for number, each in enumerate(callees):
-                    for message in each.heard():
-                        found.append(number)
-                        each.say(70, message[1])
+                self.caller.say(CALL, 1, {}, policy)
+                for number, callee in enumerate(callees):
+                    for message in callee.heard():
+                        received.append(number)
+                        callee.say(YIELD, message[1])
                 self.caller.heard()
-            self.assertEqual(found, wanted, policy)
-            answer = self.node.client().ask(64, {"invoke": "random"}, policy)
+            self.assertEqual(received, expected, policy)
+
+            answer = self.node.client().ask(REGISTER, {"invoke": "random"}, policy)
             self.assertEqual(answer[4], "wamp.error.procedure_exists_with_different_invocation_policy")
-        self.assertEqual(self.caller.ask(64, {"invoke": "x"}, "p")[4], "wamp.error.invalid_argument")
+        self.assertEqual(self.caller.ask(REGISTER, {"invoke": "x"}, "p")[4], "wamp.error.invalid_argument")
 
     def test_concurrency_limits_calls_per_callee(self) -> None:
-        """Who answers as many calls as it takes gets no further one until then."""
         callees = [self.node.client() for _ in range(2)]
-        for each in callees:
-            each.register("p", invoke="first", concurrency=2)
+        for callee in callees:
+            callee.register("p", invoke="first", concurrency=2)
         for request in range(1, 6):
-            self.caller.say(48, request, {}, "p")
-        asked = [each.heard() for each in callees]
-        self.assertEqual([len(each) for each in asked], [2, 2])
-        self.assertEqual([each[2:5:2] for each in self.caller.heard()], [[5, "crossbar.error.max_concurrency_reached"]])
-        callees[1].say(70, asked[1][0][1])
-        self.caller.say(48, 6, {}, "p")
-        self.assertEqual([len(each.heard()) for each in callees], [0, 1])
+            self.caller.say(CALL, request, {}, "p")
+        invocations = [callee.heard() for callee in callees]
+        self.assertEqual([len(messages) for messages in invocations], [2, 2])
+        self.assertEqual(
+            [message[2:5:2] for message in self.caller.heard()], [[5, "crossbar.error.max_concurrency_reached"]]
+        )
+
+        callees[1].say(YIELD, invocations[1][0][1])
+        self.caller.say(CALL, 6, {}, "p")
+        self.assertEqual([len(callee.heard()) for callee in callees], [0, 1])
 
     def test_forced_registration_replaces_callee(self) -> None:
-        """By force: the old callee hears so, if it can; one of relay's own clients keeps what it provides."""
-        able = {"callee": {"features": {"registration_revocation": True}}}
+        """Only a callee that supports revocation is notified. A native provider cannot be replaced."""
+        roles = {"callee": {"features": {"registration_revocation": True}}}
         for match in ("exact", "prefix"):
-            old, deaf, new = self.node.client(able), self.node.client(), self.node.client()
-            id_ = old.register(f"p.{match}", match=match)
-            self.assertEqual(deaf.register(f"p.{match}", match=match, force_reregister=True), id_)
+            old = self.node.client(roles)
+            without_revocation = self.node.client()
+            new = self.node.client()
+            registration_id = old.register(f"p.{match}", match=match)
+            self.assertEqual(
+                without_revocation.register(f"p.{match}", match=match, force_reregister=True), registration_id
+            )
             ((code, request, details),) = old.heard()
-            self.assertEqual((code, request, details["registration"]), (67, 0, id_))
+            self.assertEqual((code, request, details["registration"]), (UNREGISTERED, 0, registration_id))
+
             new.register(f"p.{match}", match=match, force_reregister=True)
-            self.assertEqual(deaf.heard(), [])
-            self.assertEqual(deaf.ask(66, id_)[4], "wamp.error.no_such_registration")
-            self.caller.say(48, 1, {}, f"p.{match}")
-            self.assertEqual([each[0] for each in new.heard()], [68])
+            self.assertEqual(without_revocation.heard(), [])
+            self.assertEqual(without_revocation.ask(UNREGISTER, registration_id)[4], "wamp.error.no_such_registration")
+            self.caller.say(CALL, 1, {}, f"p.{match}")
+            self.assertEqual([message[0] for message in new.heard()], [INVOCATION])
+
         self.node.core.guest("eve").send(kinds.REGISTER, "n")
-        answer = self.caller.ask(64, {"force_reregister": True}, "n")
+        answer = self.caller.ask(REGISTER, {"force_reregister": True}, "n")
         self.assertEqual(answer[4], "wamp.error.procedure_already_exists")
 
 
 class Cancelling(SynchronousTestCase):
-    """Who hears what, by mode."""
-
     def test_cancel_works_without_callee_support(self) -> None:
-        """A callee that takes no INTERRUPT is left alone; its caller is answered all the same."""
         node = WampNode()
         caller = node.client(agent="test")
         plain = {"callee": {"features": {"payload_transparency": True}}}
-        canceled = [[8, 48, 1, {}, "wamp.error.canceled", ["cancelled"]]]
+        canceled = [[ERROR, CALL, 1, {}, "wamp.error.canceled", ["cancelled"]]]
         for number, (roles, mode, interrupted, at_once) in enumerate(
             (
                 (ROLES, "skip", [], canceled),
-                (ROLES, "killnowait", [69], canceled),
-                (ROLES, None, [69], canceled),
-                (ROLES, "kill", [69], []),
+                (ROLES, "killnowait", [INTERRUPT], canceled),
+                (ROLES, None, [INTERRUPT], canceled),
+                (ROLES, "kill", [INTERRUPT], []),
                 (plain, "kill", [], canceled),
                 (plain, "killnowait", [], canceled),
             )
         ):
             callee = node.client(roles)
             callee.register(f"p{number}")
-            caller.say(48, 1, {}, f"p{number}")
+            caller.say(CALL, 1, {}, f"p{number}")
             ((_, request, *_),) = callee.heard()
-            caller.say(49, 1, {"mode": mode} if mode else {})
-            self.assertEqual([each[0] for each in callee.heard()], interrupted, mode)
+            caller.say(CANCEL, 1, {"mode": mode} if mode else {})
+            self.assertEqual([message[0] for message in callee.heard()], interrupted, mode)
             self.assertEqual(caller.heard(), at_once, mode)
-            callee.say(8, 68, request, {}, "com.stopped")
-            self.assertEqual(caller.heard(), [] if at_once else [[8, 48, 1, {}, "com.stopped"]])
+            callee.say(ERROR, INVOCATION, request, {}, "com.stopped")
+            self.assertEqual(caller.heard(), [] if at_once else [[ERROR, CALL, 1, {}, "com.stopped"]])
 
     def test_cancel_reaches_native_provider(self) -> None:
-        """A client of relay's own is told to stop, and its caller answered."""
         node = WampNode()
-        caller, native = node.client(agent="test"), node.core.guest("eve")
+        caller = node.client(agent="test")
+        native = node.core.guest("eve")
         native.send(kinds.REGISTER, "n")
-        caller.say(48, 1, {}, "n")
-        caller.say(49, 1, {"mode": "kill"})
+        caller.say(CALL, 1, {}, "n")
+        caller.say(CANCEL, 1, {"mode": "kill"})
         self.assertEqual(len(native.take(kinds.CANCEL)), 1)
         self.assertEqual(caller.heard()[0][4], "wamp.error.canceled")

@@ -7,70 +7,71 @@ from typing import Any
 from twisted.trial.unittest import SynchronousTestCase
 
 from relay.test.support.fixtures.wamp import ROLES, WampClient, WampNode
+from relay.test.support.samples.wamp_codes import CALL, HELLO, INVOCATION, PUBLISH, RESULT, WELCOME, YIELD
 
 
 class Resuming(SynchronousTestCase):
-    """One client that loses its connection, and others."""
-
     def setUp(self) -> None:
         self.node = WampNode()
-        self.one, self.two = self.node.client(resumable=True), self.node.client(agent="test")
+        self.one = self.node.client(resumable=True)
+        self.two = self.node.client(agent="test")
 
-    def again(self, **changed: Any) -> WampClient:
-        """The first client on a new connection."""
+    def reconnect(self, **changed: Any) -> WampClient:
         details = {
             "resumable": True,
             "resume-session": self.one.session,
             "resume-token": self.one.welcome["resume_token"],
         }
         client = WampClient(self.node)
-        client.say(1, "realm1", {"roles": ROLES, **details, **changed})
+        client.say(HELLO, "realm1", {"roles": ROLES, **details, **changed})
         client.heard_first = client.heard()
         ((code, client.session, client.welcome), *_) = client.heard_first
-        self.assertEqual(code, 2)
+        self.assertEqual(code, WELCOME)
         return client
 
     def test_nothing_is_missed(self) -> None:
-        """Events of the meantime come behind the welcome, and those again that may not have arrived, with their ids;
-        subscriptions and registrations go on."""
+        """Missed and unconfirmed events follow the WELCOME. Subscriptions and registrations survive."""
         self.assertEqual((self.one.welcome["resumable"], self.one.welcome["resumed"]), (True, False))
         self.assertNotIn("resumable", self.two.welcome)
-        topic, procedure = self.one.subscribe("x"), self.one.register("p")
-        self.two.say(16, 1, {}, "x", [1])
-        self.assertEqual([each[4] for each in self.one.pong()], [[1]])
-        self.two.say(16, 1, {}, "x", [2])
+        topic = self.one.subscribe("x")
+        procedure = self.one.register("p")
+        self.two.say(PUBLISH, 1, {}, "x", [1])
+        self.assertEqual([message[4] for message in self.one.pong()], [[1]])
+        self.two.say(PUBLISH, 1, {}, "x", [2])
         (sent,) = self.one.heard()
+
         self.one.transport.lose()
-        self.two.say(16, 1, {}, "x", [3])
-        again = self.again()
-        self.assertEqual((again.session, again.welcome["resumed"]), (self.one.session, True))
-        _, second, third = again.heard_first
+        self.two.say(PUBLISH, 1, {}, "x", [3])
+        resumed = self.reconnect()
+        self.assertEqual((resumed.session, resumed.welcome["resumed"]), (self.one.session, True))
+        _, second, third = resumed.heard_first
         self.assertEqual((second, third[1], third[4]), (sent, topic, [3]))
-        self.two.say(48, 9, {}, "p")
-        ((_, request, id_, _),) = again.heard()
-        self.assertEqual(id_, procedure)
-        again.say(70, request, {}, ["back"])
-        self.assertEqual(self.two.heard(), [[50, 9, {}, ["back"]]])
-        again.pong()
-        again.transport.lose()
-        self.assertEqual(len(self.again().heard_first), 1)
+
+        self.two.say(CALL, 9, {}, "p")
+        ((_, request, registration_id, _),) = resumed.heard()
+        self.assertEqual(registration_id, procedure)
+        resumed.say(YIELD, request, {}, ["back"])
+        self.assertEqual(self.two.heard(), [[RESULT, 9, {}, ["back"]]])
+
+        resumed.pong()
+        resumed.transport.lose()
+        self.assertEqual(len(self.reconnect().heard_first), 1)
 
     def test_replies_and_calls_are_not_repeated(self) -> None:
-        """An answer, or a call, that comes twice would be a violation."""
+        """Clients treat a duplicate as a protocol violation."""
         self.one.register("p")
-        self.one.say(48, 5, {}, "wamp.session.count")
-        self.two.say(48, 9, {}, "p")
-        self.assertEqual([each[0] for each in self.one.heard()], [50, 68])
+        self.one.say(CALL, 5, {}, "wamp.session.count")
+        self.two.say(CALL, 9, {}, "p")
+        self.assertEqual([message[0] for message in self.one.heard()], [RESULT, INVOCATION])
         self.one.transport.lose()
         self.assertEqual(self.two.heard()[0][4], "wamp.error.canceled")
-        self.assertEqual(self.again().heard_first[1:], [])
+        self.assertEqual(self.reconnect().heard_first[1:], [])
 
     def test_invalid_resume_token_starts_new_session(self) -> None:
-        """A wrong token, or one that is over, begins a session of its own."""
         self.one.transport.lose()
         for changed in ({"resume-token": "x:y"}, {"resume-session": 1}, {"resumable": False}):
-            client = self.again(**changed)
+            client = self.reconnect(**changed)
             self.assertNotEqual(client.session, self.one.session)
             self.assertFalse(client.welcome.get("resumed", False))
         self.node.core.pass_time(31)
-        self.assertFalse(self.again().welcome["resumed"])
+        self.assertFalse(self.reconnect().welcome["resumed"])
