@@ -10,20 +10,20 @@ from relay.http.site import Route
 from relay.test.support.fixtures.http import Talk
 
 
-async def whole(request):
+async def echo_buffered(request):
     data = request.read_nowait()
     return Response(await request.read() if data is None else data)
 
 
-async def streamed(request):
+async def echo_streamed(request):
     return Response(b"".join([piece async for piece in request]))
 
 
 class ContentEncodingTests(SynchronousTestCase):
-    def post(self, coding, body, handler=whole):
-        talk = Talk(Route("POST", "/", handler, RouteLimits(1000)))
+    def post(self, coding, body, handler=echo_buffered):
+        conversation = Talk(Route("POST", "/", handler, RouteLimits(1000)))
         head = f"POST / HTTP/1.1\r\nHost: h\r\nContent-Encoding: {coding}\r\nContent-Length: {len(body)}\r\n\r\n"
-        (answer,) = talk.ask(head.encode() + body)
+        (answer,) = conversation.ask(head.encode() + body)
         return answer
 
     def test_body_is_decompressed(self):
@@ -39,4 +39,4 @@ class ContentEncodingTests(SynchronousTestCase):
 
     def test_compressed_data_is_never_passed_on(self):
         self.assertEqual(self.post("br", b"x").status, 415)
-        self.assertEqual(self.post("gzip", gzip.compress(b"x"), streamed).status, 415)
+        self.assertEqual(self.post("gzip", gzip.compress(b"x"), echo_streamed).status, 415)

@@ -15,10 +15,7 @@ from relay.test.support.fixtures.http import Talk
 
 
 class EventTests(SynchronousTestCase):
-    """An answer that goes on."""
-
     def test_text_cannot_inject_event_fields(self):
-        """Users' text stays text: each of its lines is data, however it ends; ids and names have one line."""
         self.assertEqual(encode(ServerSentEvent("one")), b"data: one\n\n")
         self.assertEqual(
             encode(ServerSentEvent("a\nid: 9\r\n\rb", "7", "news", 250)),
@@ -28,44 +25,44 @@ class EventTests(SynchronousTestCase):
             self.assertRaises(ValueError, encode, event)
 
     def test_events_are_flushed_immediately(self):
-        """The head and each event leave at once; in silence a comment goes out; the source ends with the client."""
-        news: list[Deferred[str]] = []
+        pending: list[Deferred[str]] = []
         closed: list[bool] = []
 
         async def source() -> AsyncGenerator[ServerSentEvent, None]:
             try:
                 while True:
-                    news.append(Deferred())
-                    yield ServerSentEvent(await news[-1])
+                    pending.append(Deferred())
+                    yield ServerSentEvent(await pending[-1])
             finally:
                 closed.append(True)
 
         async def follow(request: Request) -> Response:
             return events(source(), heartbeat_s=3.0)
 
-        talk = Talk(Route("GET", "/", follow), idle_s=1.0)
-        talk.transport.feed(b"GET / HTTP/1.1\r\nHost: x\r\n\r\n")
-        head = talk.transport.take()
+        conversation = Talk(Route("GET", "/", follow), idle_s=1.0)
+        conversation.transport.feed(b"GET / HTTP/1.1\r\nHost: x\r\n\r\n")
+        head = conversation.transport.take()
         self.assertIn(b"Content-Type: text/event-stream\r\n", head)
-        news[-1].callback("one")
-        self.assertEqual(talk.transport.take(), b"b\r\ndata: one\n\n\r\n")
-        talk.pass_time(6.5)
-        self.assertEqual(talk.transport.take(), b"%x\r\n%b\r\n" % (len(HEARTBEAT), HEARTBEAT) * 2)
-        talk.transport.lose()
+
+        pending[-1].callback("one")
+        self.assertEqual(conversation.transport.take(), b"b\r\ndata: one\n\n\r\n")
+
+        conversation.pass_time(6.5)
+        self.assertEqual(conversation.transport.take(), b"%x\r\n%b\r\n" % (len(HEARTBEAT), HEARTBEAT) * 2)
+
+        conversation.transport.lose()
         self.assertEqual((closed, self.flushLoggedErrors()), ([True], []))
 
 
 class FileTests(SynchronousTestCase):
-    """Files kept in memory."""
-
     def test_current_version_gets_no_body(self):
-        """Who has the version that there is gets no body; another version, or none, is sent whole."""
-        talk = Talk(Route("GET", "/", file(b"text", "text/plain", [(b"X-A", b"b")])))
+        conversation = Talk(Route("GET", "/", file(b"text", "text/plain", [(b"X-A", b"b")])))
         get = b"GET / HTTP/1.1\r\nHost: x\r\n%b\r\n"
-        (answer,) = talk.ask(get % b"")
+        (answer,) = conversation.ask(get % b"")
         tag = answer.headers[b"etag"]
         self.assertEqual((answer.status, answer.body, answer.headers[b"x-a"]), (200, b"text", b"b"))
-        for known, status in (
+
+        for if_none_match, status in (
             (tag, 304),
             (b'"other", ' + tag, 304),
             (b"W/" + tag, 304),
@@ -73,6 +70,6 @@ class FileTests(SynchronousTestCase):
             (b'"other"', 200),
             (tag[1:-1], 200),
         ):
-            (answer,) = talk.ask(get % (b"If-None-Match: %b\r\n" % known))
-            self.assertEqual((answer.status, answer.headers[b"etag"]), (status, tag), known)
+            (answer,) = conversation.ask(get % (b"If-None-Match: %b\r\n" % if_none_match))
+            self.assertEqual((answer.status, answer.headers[b"etag"]), (status, tag), if_none_match)
             self.assertEqual(answer.body, b"text" if status == 200 else b"")

@@ -15,8 +15,6 @@ from relay.util.timer_wheel import TimerWheel
 
 
 class FolderTests(SynchronousTestCase):
-    """A directory, and beside it a secret."""
-
     def setUp(self) -> None:
         self.root = Path(self.mktemp()).absolute() / "public"
         for name in ("index.html", "a b.js", "sub/index.html", "plain/x.png", ".git/config", "../secret"):
@@ -26,8 +24,8 @@ class FolderTests(SynchronousTestCase):
         (self.root / "loop").symlink_to("loop")
 
     def get(self, path: str, line: str = "Accept: */*") -> str:
-        """The whole answer."""
-        clock, transport = Clock(), StringTransport()
+        clock = Clock()
+        transport = StringTransport()
         connection = HttpFactory(Site(static_directory.routes(str(self.root))), clock, TimerWheel(clock)).buildProtocol(
             None
         )
@@ -36,30 +34,27 @@ class FolderTests(SynchronousTestCase):
         return str(transport.value().decode())
 
     def test_files_and_index_pages_are_served(self):
-        """With their types; a directory by its page."""
-        for path, wanted in (
+        for path, pattern in (
             ("/", "text/html.*\nindex.html"),
             ("/a%20b.js", "text/javascript.*\na b.js"),
             ("/sub/", "\nsub/index.html"),
             ("/plain/x.png", "image/png\r"),
             ("//sub?a", r" 308 .*Location: \./sub/\?a\r"),
         ):
-            self.assertRegex(self.get(path), "(?s)" + wanted)
+            self.assertRegex(self.get(path), "(?s)" + pattern)
 
     def test_file_is_not_modified_until_it_changes(self):
-        """Who has a file is told so, until it changes."""
-        known = "If-None-Match: " + self.get("/").partition("ETag: ")[2].partition("\r")[0]
-        self.assertIn(" 304 ", self.get("/", known))
+        condition = "If-None-Match: " + self.get("/").partition("ETag: ")[2].partition("\r")[0]
+        self.assertIn(" 304 ", self.get("/", condition))
         (self.root / "index.html").write_text("new")
-        self.assertTrue(self.get("/", known).endswith("\nnew"))
+        self.assertTrue(self.get("/", condition).endswith("\nnew"))
 
     def test_hidden_and_outside_files_are_not_served(self):
-        """Nothing outside, nothing hidden, no list."""
-        beside = f"/{self.root.parent}/secret"
+        outside = f"/{self.root.parent}/secret"
         for path in (
             "/../secret",
             "/%2e%2e%2fsecret",
-            beside,
+            outside,
             "/out",
             "/loop",
             "/.git/config",

@@ -18,30 +18,30 @@ from relay.http.framing import (
     Framing,
 )
 
-NEXT = b"GET /next HTTP/1.1\r\n\r\n"
+NEXT_REQUEST = b"GET /next HTTP/1.1\r\n\r\n"
 
 
-def taken(framing: Framing, data: bytes, cuts: list[int]) -> tuple[bytes, bytes]:
-    """The body and the rest of ``data``, which comes in pieces."""
-    body, rest = [], []
-    places = [0, *sorted(cut % (len(data) + 1) for cut in cuts), len(data)]
-    for start, end in itertools.pairwise(places):
+def split_body(framing: Framing, data: bytes, cuts: list[int]) -> tuple[bytes, bytes]:
+    """Feed ``data`` split at ``cuts``, and return the body and the bytes after it."""
+    body = []
+    rest = []
+    offsets = [0, *sorted(cut % (len(data) + 1) for cut in cuts), len(data)]
+    for start, end in itertools.pairwise(offsets):
         piece = data[start:end]
         if not framing.done:
-            found, piece = framing.split(piece)
-            body.append(found)
+            content, piece = framing.split(piece)
+            body.append(content)
         rest.append(piece)
     return b"".join(body), b"".join(rest)
 
 
-def encoded(pieces: list[bytes], extension: bytes = b"", trailers: bytes = b"") -> bytes:
-    """A body in chunks."""
+def encode_chunks(pieces: list[bytes], extension: bytes = b"", trailers: bytes = b"") -> bytes:
     chunks = [b"%x%b\r\n%b\r\n" % (len(piece), extension, piece) for piece in pieces]
     return b"".join(chunks) + b"0\r\n" + trailers + b"\r\n"
 
 
-class Reader:
-    """What httptools reads of a request with a body in chunks: the plain twin."""
+class ReferenceParser:
+    """Parses a chunked body with httptools, as the reference implementation."""
 
     def __init__(self) -> None:
         self.body = b""
@@ -50,11 +50,9 @@ class Reader:
         self.parser.feed_data(b"POST / HTTP/1.1\r\nTransfer-Encoding: chunked\r\n\r\n")
 
     def on_body(self, data: bytes) -> None:
-        """Keep it."""
         self.body += data
 
     def on_message_complete(self) -> None:
-        """The end."""
         self.done = True
 
 
@@ -62,13 +60,10 @@ CUTS = st.lists(st.integers(0, 10_000), max_size=8)
 
 
 class FramingTests(SynchronousTestCase):
-    """Both framings."""
-
     @settings(deadline=None)
     @given(st.binary(max_size=50), CUTS)
     def test_sized_body_is_independent_of_chunking(self, body, cuts):
-        """A body of a length, however it is cut; what follows is not taken."""
-        self.assertEqual(taken(ContentLengthFraming(len(body)), body + NEXT, cuts), (body, NEXT))
+        self.assertEqual(split_body(ContentLengthFraming(len(body)), body + NEXT_REQUEST, cuts), (body, NEXT_REQUEST))
 
     @settings(max_examples=300, deadline=None)
     @given(
@@ -78,9 +73,8 @@ class FramingTests(SynchronousTestCase):
         CUTS,
     )
     def test_chunked_body_skips_extensions_and_trailers(self, pieces, extension, trailers, cuts):
-        """A body in chunks, however it is cut; extensions and trailers are read over."""
-        data = encoded(pieces, extension, trailers)
-        self.assertEqual(taken(ChunkedFraming(), data + NEXT, cuts), (b"".join(pieces), NEXT))
+        data = encode_chunks(pieces, extension, trailers)
+        self.assertEqual(split_body(ChunkedFraming(), data + NEXT_REQUEST, cuts), (b"".join(pieces), NEXT_REQUEST))
 
     @settings(max_examples=500, deadline=None)
     @given(
@@ -117,19 +111,19 @@ class FramingTests(SynchronousTestCase):
     @example(b"5\r\nhello\r\n0\r\n\r\n", [])
     @example(b"1\n\nx\r\n0\r\n\r\n", [])
     def test_accepted_bodies_match_llhttp(self, data, cuts):
-        """Whatever is taken for a whole body here is the same body for llhttp: no request hides in the difference."""
+        """Any difference would allow request smuggling."""
         framing = ChunkedFraming()
         try:
-            body, rest = taken(framing, data, cuts)
+            body, rest = split_body(framing, data, cuts)
         except BadFraming:
             return
         if framing.done:
-            twin = Reader()
-            twin.parser.feed_data(data[: len(data) - len(rest)])
-            self.assertEqual((twin.done, twin.body), (True, body))
+            reference = ReferenceParser()
+            reference.parser.feed_data(data[: len(data) - len(rest)])
+            self.assertEqual((reference.done, reference.body), (True, body))
 
     def test_malformed_chunk_lines_are_refused(self):
-        """The lines that deceived other servers."""
+        """Other servers have accepted these lines."""
         for data in (
             b"0x5\r\nhello\r\n",
             b"+5\r\nhello\r\n",
@@ -150,7 +144,7 @@ class FramingTests(SynchronousTestCase):
         ):
             for cuts in ([], list(range(len(data)))):
                 with self.assertRaises(BadFraming, msg=str(data)):
-                    taken(ChunkedFraming(), data, cuts)
+                    split_body(ChunkedFraming(), data, cuts)
 
     def test_extensions_and_trailers_are_limited(self):
         """Extensions and trailers have limits, on one line and together (CVE-2023-39326)."""

@@ -28,25 +28,26 @@ MIRROR = Route("", "/mirror", mirror)
 
 
 def chunked(*pieces: bytes) -> bytes:
-    """The length of a body in chunks, and the body."""
-    return b"Transfer-Encoding: chunked\r\n\r\n%b0\r\n\r\n" % b"".join(b"%x\r\n%b\r\n" % (len(p), p) for p in pieces)
+    """Return the Transfer-Encoding header and a chunked body."""
+    return b"Transfer-Encoding: chunked\r\n\r\n%b0\r\n\r\n" % b"".join(
+        b"%x\r\n%b\r\n" % (len(piece), piece) for piece in pieces
+    )
 
 
 class Source:
-    """An answer's body that counts how much of it was asked for, and knows when it was closed."""
+    """A response body that counts the pieces read from it, and records when it is closed."""
 
     def __init__(self, pieces: int, size: int = PIECE_BYTES_MAX, wait: Deferred[None] | None = None) -> None:
         self.pieces = pieces
         self.size = size
         self.wait = wait
-        self.asked = 0
+        self.pieces_read = 0
         self.closed = False
 
     async def give(self) -> AsyncGenerator[bytes, None]:
-        """The pieces; then ``wait``."""
         try:
             for _ in range(self.pieces):
-                self.asked += 1
+                self.pieces_read += 1
                 yield b"x" * self.size
             if self.wait is not None:
                 await self.wait
@@ -55,14 +56,11 @@ class Source:
 
 
 class RequestTests(SynchronousTestCase):
-    """What comes in."""
-
     def test_objects_provide_twisted_interfaces(self):
-        """The objects are what Twisted expects of them."""
-        talk = Talk()
-        self.assertTrue(verifyObject(IProtocol, talk.connection))
-        self.assertTrue(verifyObject(IProtocolFactory, talk.factory))
-        self.assertTrue(verifyObject(IPushProducer, talk.connection.outlet))
+        conversation = Talk()
+        self.assertTrue(verifyObject(IProtocol, conversation.connection))
+        self.assertTrue(verifyObject(IProtocolFactory, conversation.factory))
+        self.assertTrue(verifyObject(IPushProducer, conversation.connection.outlet))
 
     CONVERSATION = b"".join(
         [
@@ -80,18 +78,18 @@ class RequestTests(SynchronousTestCase):
     @settings(max_examples=200, deadline=None)
     @given(st.lists(st.integers(0, len(CONVERSATION)), max_size=10))
     def test_requests_are_independent_of_chunking(self, cuts):
-        """However the bytes are cut, the same requests are answered, in order."""
-        talk = Talk(MIRROR, Route("GET", "/", saying(b"page")))
-        places = [0, *sorted(cuts), len(self.CONVERSATION)]
+        conversation = Talk(MIRROR, Route("GET", "/", saying(b"page")))
+        offsets = [0, *sorted(cuts), len(self.CONVERSATION)]
         data = b""
-        for start, end in itertools.pairwise(places):
-            talk.transport.feed(self.CONVERSATION[start:end])
-            data += talk.transport.take()
-        found = answers(
+        for start, end in itertools.pairwise(offsets):
+            conversation.transport.feed(self.CONVERSATION[start:end])
+            data += conversation.transport.take()
+
+        responses = answers(
             data.replace(b"HTTP/1.1 100 Continue\r\n\r\n", b""), ["POST", "GET", "POST", "HEAD", "GET", "POST", "GET"]
         )
         self.assertEqual(
-            [(each.status, each.body) for each in found],
+            [(response.status, response.body) for response in responses],
             [
                 (200, b"POST /mirror  x hello"),
                 (200, b"page"),
@@ -102,7 +100,7 @@ class RequestTests(SynchronousTestCase):
                 (200, b"page"),
             ],
         )
-        self.assertEqual(found[3].headers[b"content-length"], b"%d" % len(b"HEAD /mirror x y "))
+        self.assertEqual(responses[3].headers[b"content-length"], b"%d" % len(b"HEAD /mirror x y "))
 
     @settings(max_examples=300, deadline=None)
     @given(
@@ -130,57 +128,51 @@ class RequestTests(SynchronousTestCase):
         )
     )
     def test_garbage_raises_nothing(self, pieces):
-        """Anything is answered by whole responses or waited for; nothing is raised, logged or kept without bound."""
-        talk = Talk(MIRROR, Route("GET", "/", mirror))
+        conversation = Talk(MIRROR, Route("GET", "/", mirror))
         for piece in pieces:
-            talk.ask(piece)
+            conversation.ask(piece)
         self.assertEqual(self.flushLoggedErrors(), [])
-        self.assertNotEqual(talk.transport.ended, "aborted")
+        self.assertNotEqual(conversation.transport.ended, "aborted")
 
     def test_bare_line_feeds_are_rejected(self):
-        """Who ends lines with LF alone is told so, and does not wait for ever."""
         (answer,) = Talk().ask(b"GET / HTTP/1.1\nHost: x\n\n")
         self.assertEqual((answer.status, answer.body), (400, b"request lines must end with CR LF\n"))
 
     def test_continue_is_sent_when_body_is_read(self):
-        """ "100 Continue" is sent once the function wants the body, and not for one that is refused anyway."""
-        talk = Talk(MIRROR, Route("POST", "/", saying(b"no need")))
-        talk.transport.feed(POST + b"Expect: 100-continue\r\nContent-Length: 5\r\n\r\n")
-        self.assertEqual(talk.transport.take(), b"HTTP/1.1 100 Continue\r\n\r\n")
-        self.assertEqual(talk.ask(b"hello")[0].body, b"POST /mirror  x hello")
+        conversation = Talk(MIRROR, Route("POST", "/", saying(b"no need")))
+        conversation.transport.feed(POST + b"Expect: 100-continue\r\nContent-Length: 5\r\n\r\n")
+        self.assertEqual(conversation.transport.take(), b"HTTP/1.1 100 Continue\r\n\r\n")
+        self.assertEqual(conversation.ask(b"hello")[0].body, b"POST /mirror  x hello")
+
         for path, length, status in ((b"/mirror", 70_000, 413), (b"/", 5, 200), (b"/nothing", 5, 404)):
-            talk = Talk(MIRROR, Route("POST", "/", saying(b"no need")))
+            conversation = Talk(MIRROR, Route("POST", "/", saying(b"no need")))
             head = b"POST %b HTTP/1.1\r\nHost: x\r\nExpect: 100-continue\r\nContent-Length: %d\r\n\r\n"
-            (answer,) = talk.ask(head % (path, length))
+            (answer,) = conversation.ask(head % (path, length))
             self.assertEqual((answer.status, answer.headers[b"connection"]), (status, b"close"))
 
     def test_oversized_chunked_body_is_refused(self):
-        """A body whose length nobody announced is refused as soon as it is too large."""
-        talk = Talk(Route("POST", "/mirror", mirror, RouteLimits(body_bytes_max=1000)))
-        (answer,) = talk.ask(POST + chunked(b"x" * 600, b"y" * 401))
+        conversation = Talk(Route("POST", "/mirror", mirror, RouteLimits(body_bytes_max=1000)))
+        (answer,) = conversation.ask(POST + chunked(b"x" * 600, b"y" * 401))
         self.assertEqual(answer.status, 413)
         self.assertIn(b"1000", answer.body)
 
     def test_malformed_chunks_are_refused(self):
-        """A body that breaks the rules half-way is refused, and what follows is no request."""
-        talk = Talk(MIRROR)
-        talk.ask(POST + b"Transfer-Encoding: chunked\r\n\r\n5\r\nhel")
-        (answer,) = talk.ask(b"lo!!\r\n0\r\n\r\n" + GET)
+        conversation = Talk(MIRROR)
+        conversation.ask(POST + b"Transfer-Encoding: chunked\r\n\r\n5\r\nhel")
+        (answer,) = conversation.ask(b"lo!!\r\n0\r\n\r\n" + GET)
         self.assertEqual((answer.status, answer.headers[b"connection"]), (400, b"close"))
 
     def test_response_arrives_despite_unread_body(self):
-        """A function may answer without the body; when that is still coming, the client reads the answer all the
-        same: our half is closed, and the rest is forgotten, up to a limit."""
-        talk = Talk(Route("POST", "/", saying(b"done"), RouteLimits(body_bytes_max=10**9)))
-        (answer,) = talk.ask(b"POST / HTTP/1.1\r\nHost: x\r\nContent-Length: 10000000\r\n\r\nxx")
-        self.assertEqual((answer.headers[b"connection"], talk.transport.ended), (b"close", "half"))
-        talk.transport.feed(b"x" * LINGER_BYTES_MAX)
-        self.assertEqual(talk.transport.ended, "half")
-        talk.transport.feed(b"x")
-        self.assertEqual(talk.transport.ended, "aborted")
+        """The server half-closes, and discards the rest of the body up to a limit."""
+        conversation = Talk(Route("POST", "/", saying(b"done"), RouteLimits(body_bytes_max=10**9)))
+        (answer,) = conversation.ask(b"POST / HTTP/1.1\r\nHost: x\r\nContent-Length: 10000000\r\n\r\nxx")
+        self.assertEqual((answer.headers[b"connection"], conversation.transport.ended), (b"close", "half"))
+        conversation.transport.feed(b"x" * LINGER_BYTES_MAX)
+        self.assertEqual(conversation.transport.ended, "half")
+        conversation.transport.feed(b"x")
+        self.assertEqual(conversation.transport.ended, "aborted")
 
     def test_request_body_is_streamed_with_backpressure(self):
-        """A body larger than memory would like comes in pieces, and no faster than it is taken."""
         steps: list[Deferred[None]] = []
         sizes: list[int] = []
 
@@ -191,21 +183,21 @@ class RequestTests(SynchronousTestCase):
                 await steps[-1]
             return Response(b"%d" % sum(sizes))
 
-        talk = Talk(Route("PUT", "/", take, RouteLimits(body_bytes_max=10**9, body_s=None)))
-        talk.transport.feed(b"PUT / HTTP/1.1\r\nHost: x\r\nContent-Length: 1000000\r\n\r\n")
+        conversation = Talk(Route("PUT", "/", take, RouteLimits(body_bytes_max=10**9, body_s=None)))
+        conversation.transport.feed(b"PUT / HTTP/1.1\r\nHost: x\r\nContent-Length: 1000000\r\n\r\n")
         sent = 0
         while sent < 1_000_000:
-            while talk.transport.producerState == "producing" and sent < 1_000_000:
-                talk.transport.feed(b"x" * 10_000)
+            while conversation.transport.producerState == "producing" and sent < 1_000_000:
+                conversation.transport.feed(b"x" * 10_000)
                 sent += 10_000
             self.assertLessEqual(sent - sum(sizes), HELD_BYTES_MAX + 10_000)
             steps[-1].callback(None)
-        while not talk.transport.value():
+
+        while not conversation.transport.value():
             steps[-1].callback(None)
-        self.assertEqual(talk.ask(b"")[0].body, b"1000000")
+        self.assertEqual(conversation.ask(b"")[0].body, b"1000000")
 
     def test_invalid_json_body_gives_400_or_422(self):
-        """A body as a struct: what is no JSON is 400, what is another type 422 with its place."""
 
         async def double(request: Request) -> Response:
             return Response(b"%d" % (2 * (await request.value(dict[str, int]))["n"]))
@@ -224,29 +216,27 @@ class RequestTests(SynchronousTestCase):
 
 
 class AnswerTests(SynchronousTestCase):
-    """What goes out."""
-
     def test_response_is_streamed_with_backpressure(self):
-        """An answer is asked for only while the client takes it; others have their turn, too."""
         source = Source(200)
 
         async def give(request: Request) -> Response:
             return Response(source.give())
 
-        talk = Talk(Route("GET", "/", give))
-        talk.transport.feed(GET)
-        self.assertEqual(source.asked, BYTES_PER_ITERATION_MAX // PIECE_BYTES_MAX + 1)
-        talk.transport.producer.pauseProducing()
-        talk.clock.advance(0)
-        self.assertEqual(source.asked, BYTES_PER_ITERATION_MAX // PIECE_BYTES_MAX + 1)
-        talk.transport.producer.resumeProducing()
-        talk.pass_time(1)
-        (answer,) = talk.ask(b"")
+        conversation = Talk(Route("GET", "/", give))
+        conversation.transport.feed(GET)
+        self.assertEqual(source.pieces_read, BYTES_PER_ITERATION_MAX // PIECE_BYTES_MAX + 1)
+
+        conversation.transport.producer.pauseProducing()
+        conversation.clock.advance(0)
+        self.assertEqual(source.pieces_read, BYTES_PER_ITERATION_MAX // PIECE_BYTES_MAX + 1)
+
+        conversation.transport.producer.resumeProducing()
+        conversation.pass_time(1)
+        (answer,) = conversation.ask(b"")
         self.assertEqual((len(answer.body), source.closed), (200 * PIECE_BYTES_MAX, True))
-        self.assertEqual(talk.ask(b"GET /no HTTP/1.1\r\nHost: x\r\n\r\n")[0].status, 404)
+        self.assertEqual(conversation.ask(b"GET /no HTTP/1.1\r\nHost: x\r\n\r\n")[0].status, 404)
 
     def test_body_framing_follows_length_and_version(self):
-        """A known length is told; HTTP/1.0 has no chunks, and reads until the end."""
 
         async def give(request: Request) -> Response:
             return Response(Source(2, 5).give(), length=int(request.query) if request.query else None)
@@ -259,15 +249,16 @@ class AnswerTests(SynchronousTestCase):
         ):
             (answer,) = Talk(Route("GET", "/", give)).ask(head + b"\r\nHost: x\r\n\r\n")
             self.assertEqual(answer.body, b"x" * 10)
-            found = answer.headers.get
-            self.assertEqual((found(b"content-length"), found(b"connection")), (length, connection))
+            header = answer.headers.get
+            self.assertEqual((header(b"content-length"), header(b"connection")), (length, connection))
+
         for query in (b"9", b"11"):
-            talk = Talk(Route("GET", "/", give))
-            talk.transport.feed(b"GET /?%b HTTP/1.1\r\nHost: x\r\n\r\n" % query)
-            self.assertEqual((talk.transport.ended, len(self.flushLoggedErrors())), ("aborted", 1))
+            conversation = Talk(Route("GET", "/", give))
+            conversation.transport.feed(b"GET /?%b HTTP/1.1\r\nHost: x\r\n\r\n" % query)
+            self.assertEqual((conversation.transport.ended, len(self.flushLoggedErrors())), ("aborted", 1))
 
     def test_error_during_response_aborts_connection(self):
-        """A mistake in the middle of an answer cuts the client off: it must not take a part for the whole."""
+        """The client must not mistake a partial response for a complete one."""
 
         async def give() -> AsyncGenerator[bytes, None]:
             yield b"first"
@@ -276,27 +267,25 @@ class AnswerTests(SynchronousTestCase):
         async def serve(request: Request) -> Response:
             return Response(give())
 
-        talk = Talk(Route("GET", "/", serve))
-        talk.transport.feed(GET)
-        self.assertEqual((talk.transport.ended, len(self.flushLoggedErrors(ZeroDivisionError))), ("aborted", 1))
-        self.assertFalse(talk.transport.value().endswith(b"0\r\n\r\n"))
+        conversation = Talk(Route("GET", "/", serve))
+        conversation.transport.feed(GET)
+        self.assertEqual((conversation.transport.ended, len(self.flushLoggedErrors(ZeroDivisionError))), ("aborted", 1))
+        self.assertFalse(conversation.transport.value().endswith(b"0\r\n\r\n"))
 
     def test_head_response_has_no_body(self):
-        """HEAD has the headers of GET and no body, also where that would go on for ever."""
         source = Source(10)
 
         async def give(request: Request) -> Response:
             return Response(source.give())
 
-        talk = Talk(Route("GET", "/", saying(b"page")), Route("GET", "/long", give))
-        first, second = talk.ask(
+        conversation = Talk(Route("GET", "/", saying(b"page")), Route("GET", "/long", give))
+        first, second = conversation.ask(
             b"HEAD / HTTP/1.1\r\nHost: x\r\n\r\nHEAD /long HTTP/1.1\r\nHost: x\r\n\r\n", "HEAD", "HEAD"
         )
-        self.assertEqual((first.headers[b"content-length"], source.asked), (b"4", 0))
+        self.assertEqual((first.headers[b"content-length"], source.pieces_read), (b"4", 0))
         self.assertEqual(second.headers[b"transfer-encoding"], b"chunked")
 
     def test_line_break_cannot_inject_header(self):
-        """A value with a line break is our mistake, and never another header."""
 
         async def split(request: Request) -> Response:
             return Response(headers=[(b"X-Name", b"ann\r\nSet-Cookie: a=b")])
@@ -304,28 +293,28 @@ class AnswerTests(SynchronousTestCase):
         async def twice(request: Request) -> Response:
             return Response(headers=[(b"content-length", b"5")])
 
-        for function in (split, twice):
-            (answer,) = Talk(Route("GET", "/", function)).ask(GET)
+        for handler in (split, twice):
+            (answer,) = Talk(Route("GET", "/", handler)).ask(GET)
             self.assertEqual((answer.status, len(self.flushLoggedErrors(ValueError))), (500, 1))
             self.assertNotIn(b"set-cookie", answer.headers)
 
     def test_options_lists_allowed_methods(self):
-        """OPTIONS tells the methods; a load balancer takes that for a living server, as HTTP/1.0 without Host."""
-        talk = Talk(Route("GET", "/", saying(b"")), Route("POST", "/", saying(b"")))
+        """Load balancers send OPTIONS as a health check, in HTTP/1.0 and without Host."""
+        conversation = Talk(Route("GET", "/", saying(b"")), Route("POST", "/", saying(b"")))
         for head in (b"OPTIONS * HTTP/1.1\r\nHost: x", b"OPTIONS / HTTP/1.1\r\nHost: x", b"OPTIONS / HTTP/1.0"):
-            (answer,) = talk.ask(head + b"\r\n\r\n")
+            (answer,) = conversation.ask(head + b"\r\n\r\n")
             self.assertEqual(answer.status, 204)
         self.assertEqual(answer.headers[b"allow"], b"GET, HEAD, OPTIONS, POST")
+
         (answer,) = Talk(Route("GET", "/", saying(b""))).ask(b"DELETE / HTTP/1.1\r\nHost: x\r\n\r\n")
         self.assertEqual((answer.status, answer.headers[b"allow"]), (405, b"GET, HEAD, OPTIONS"))
 
     def test_longest_path_matches(self):
-        """The longest path counts; what stands below one is decoded; other ways to write a path are understood."""
 
         async def rest(request: Request) -> Response:
             return Response(request.rest.encode())
 
-        talk = Talk(
+        conversation = Talk(
             Route("GET", "/a/*", rest), Route("GET", "/a/b/*", saying(b"b")), Route("GET", "/a/b", saying(b"exact"))
         )
         for path, status, body in (
@@ -336,80 +325,77 @@ class AnswerTests(SynchronousTestCase):
             (b"/a/%FF", 400, b"the path is not UTF-8\n"),
             (b"/a", 404, None),
         ):
-            (answer,) = talk.ask(b"GET %b HTTP/1.1\r\nHost: x\r\n\r\n" % path)
+            (answer,) = conversation.ask(b"GET %b HTTP/1.1\r\nHost: x\r\n\r\n" % path)
             self.assertEqual((answer.status, answer.body if body else None), (status, body), path)
 
     def test_refusals_of_a_route(self):
-        """A route says what its errors look like, those of the server about its requests included."""
+        """A route's error format also applies to the errors that the server generates for it."""
 
         def short(refused: HttpError) -> Response:
             return Response(b"no", refused.status)
 
-        talk = Talk(Route("POST", "/mirror", mirror, RouteLimits(body_bytes_max=3), short))
+        conversation = Talk(Route("POST", "/mirror", mirror, RouteLimits(body_bytes_max=3), short))
         for request, status in ((b"Content-Length: 4\r\n\r\nabcd", 413), (chunked(b"abcd"), 413)):
-            talk = Talk(Route("POST", "/mirror", mirror, RouteLimits(body_bytes_max=3), short))
-            (answer,) = talk.ask(POST + request)
+            conversation = Talk(Route("POST", "/mirror", mirror, RouteLimits(body_bytes_max=3), short))
+            (answer,) = conversation.ask(POST + request)
             self.assertEqual((answer.status, answer.body), (status, b"no"))
-        talk = Talk(Route("POST", "/mirror", mirror, refusal=short))
-        (answer,) = talk.ask(b"PUT /mirror HTTP/1.1\r\nHost: x\r\n\r\n")
+
+        conversation = Talk(Route("POST", "/mirror", mirror, refusal=short))
+        (answer,) = conversation.ask(b"PUT /mirror HTTP/1.1\r\nHost: x\r\n\r\n")
         self.assertEqual((answer.status, answer.body), (405, b"no"))
 
     def test_handler_can_take_over_connection(self):
-        """A function may take the connection over, with what was read already."""
         taken: list[Any] = []
 
         async def connect(request: Request) -> Response:
-            return Response(status=101, headers=[(b"Upgrade", b"chess")], tunnel=lambda *given: taken.append(given))
+            return Response(status=101, headers=[(b"Upgrade", b"chess")], tunnel=lambda *args: taken.append(args))
 
-        talk = Talk(Route("GET", "/", connect))
-        talk.transport.feed(GET + b"e4")
+        conversation = Talk(Route("GET", "/", connect))
+        conversation.transport.feed(GET + b"e4")
         transport, data, lost = taken[0]
-        head = talk.transport.take()
+        head = conversation.transport.take()
         self.assertIn(b"\r\nUpgrade: chess\r\nConnection: upgrade\r\n\r\n", head)
         self.assertNotIn(b"Content-Length", head)
-        self.assertEqual((transport, data, talk.ends, transport.producer), (talk.transport, b"e4", 0, None))
+        self.assertEqual(
+            (transport, data, conversation.ends, transport.producer), (conversation.transport, b"e4", 0, None)
+        )
         lost()
-        self.assertEqual(talk.ends, 1)
+        self.assertEqual(conversation.ends, 1)
 
 
 class TimeTests(SynchronousTestCase):
-    """Everything that is waited for has an end."""
-
     def test_slow_body_gives_408(self):
-        """A body that is not complete in time is answered with 408; bytes alone do not prolong it."""
-        talk = Talk(Route("POST", "/mirror", mirror, RouteLimits(body_s=3.0)))
-        talk.transport.feed(POST + b"Content-Length: 100\r\n\r\n")
+        conversation = Talk(Route("POST", "/mirror", mirror, RouteLimits(body_s=3.0)))
+        conversation.transport.feed(POST + b"Content-Length: 100\r\n\r\n")
         for _ in range(12):
-            talk.transport.feed(b"x")
-            talk.pass_time(0.3)
-        (answer,) = talk.ask(b"")
+            conversation.transport.feed(b"x")
+            conversation.pass_time(0.3)
+        (answer,) = conversation.ask(b"")
         self.assertEqual(answer.status, 408)
 
     def test_steady_body_may_exceed_timeout(self):
-        """Where a path wants it, a body may take as long as bytes keep coming."""
-        talk = Talk(Route("POST", "/mirror", mirror, RouteLimits(body_s=None)), idle_s=3.0)
-        talk.transport.feed(POST + b"Content-Length: 100\r\n\r\n")
+        conversation = Talk(Route("POST", "/mirror", mirror, RouteLimits(body_s=None)), idle_s=3.0)
+        conversation.transport.feed(POST + b"Content-Length: 100\r\n\r\n")
         for _ in range(99):
-            talk.transport.feed(b"x")
-            talk.pass_time(0.3)
-        self.assertEqual(talk.transport.value(), b"")
-        talk.pass_time(3)
-        self.assertEqual(talk.ask(b"")[0].status, 408)
+            conversation.transport.feed(b"x")
+            conversation.pass_time(0.3)
+        self.assertEqual(conversation.transport.value(), b"")
+        conversation.pass_time(3)
+        self.assertEqual(conversation.ask(b"")[0].status, 408)
 
     def test_slow_handler_is_cancelled(self):
-        """A function that takes too long is cancelled, and the client is told."""
         later = Later()
-        talk = Talk(Route("GET", "/", later, RouteLimits(answer_s=3.0)))
-        talk.transport.feed(GET)
-        talk.pass_time(2.5)
-        self.assertEqual(talk.transport.value(), b"")
-        talk.pass_time(1)
-        (answer,) = talk.ask(b"")
+        conversation = Talk(Route("GET", "/", later, RouteLimits(answer_s=3.0)))
+        conversation.transport.feed(GET)
+        conversation.pass_time(2.5)
+        self.assertEqual(conversation.transport.value(), b"")
+
+        conversation.pass_time(1)
+        (answer,) = conversation.ask(b"")
         self.assertEqual((answer.status, answer.headers[b"connection"]), (503, b"close"))
         self.assertIsInstance(later.answers[0].result, type(None))
 
     def test_disconnect_cancels_handler(self):
-        """When the client leaves, its function and its answer's source end; nothing is logged, and nothing is left."""
         source = Source(1, wait=Deferred())
         cancelled: list[bool] = []
 
@@ -424,57 +410,58 @@ class TimeTests(SynchronousTestCase):
         async def give(request: Request) -> Response:
             return Response(source.give())
 
-        for function in (wait, give):
-            talk = Talk(Route("GET", "/", function))
-            talk.transport.feed(GET)
-            talk.transport.lose()
-            self.assertEqual((talk.ends, len(talk.wheel)), (1, 0))
+        for handler in (wait, give):
+            conversation = Talk(Route("GET", "/", handler))
+            conversation.transport.feed(GET)
+            conversation.transport.lose()
+            self.assertEqual((conversation.ends, len(conversation.wheel)), (1, 0))
         self.assertEqual((cancelled, source.closed, self.flushLoggedErrors()), ([True], True, []))
 
     def test_closed_connection_has_no_reference_cycles(self):
-        """A connection that has ended, and each request of it, is gone without the collector's help."""
 
-        def alive() -> int:
+        def count_live_objects() -> int:
             return sum(
-                isinstance(each, HttpConnection | HttpExchange | Request | RequestBody) for each in gc.get_objects()
+                isinstance(obj, HttpConnection | HttpExchange | Request | RequestBody) for obj in gc.get_objects()
             )
 
         gc.collect()
         gc.disable()
         self.addCleanup(gc.enable)
-        before = alive()
-        talk = Talk(MIRROR)
-        talk.ask(POST + b"Content-Length: 5\r\n\r\n")
-        self.assertEqual(talk.ask(b"hello" + GET)[0].status, 200)
-        self.assertEqual(alive(), before + 1)
-        talk.transport.lose()
-        # The fixture's own circle.
-        talk.transport.protocol = None
-        del talk.connection
-        self.assertEqual(alive(), before)
+        before = count_live_objects()
+
+        conversation = Talk(MIRROR)
+        conversation.ask(POST + b"Content-Length: 5\r\n\r\n")
+        self.assertEqual(conversation.ask(b"hello" + GET)[0].status, 200)
+        self.assertEqual(count_live_objects(), before + 1)
+
+        conversation.transport.lose()
+        # Break the fixture's own reference cycle.
+        conversation.transport.protocol = None
+        del conversation.connection
+        self.assertEqual(count_live_objects(), before)
 
     def test_client_that_takes_nothing(self):
-        """A client that stops reading in the middle of an answer is cut off; one that goes on slowly is not."""
+        """A client that stops reading is disconnected, but a slow reader is not."""
 
         async def give(request: Request) -> Response:
             return Response(Source(300).give())
 
-        talk = Talk(Route("GET", "/", give), idle_s=3.0)
-        talk.transport.feed(GET)
+        conversation = Talk(Route("GET", "/", give), idle_s=3.0)
+        conversation.transport.feed(GET)
         for _ in range(5):
-            talk.transport.producer.pauseProducing()
-            talk.pass_time(2.5)
-            talk.transport.producer.resumeProducing()
-        self.assertEqual(talk.transport.ended, "")
-        talk.transport.producer.pauseProducing()
-        talk.pass_time(3.5)
-        self.assertEqual((talk.transport.ended, talk.ends), ("aborted", 1))
+            conversation.transport.producer.pauseProducing()
+            conversation.pass_time(2.5)
+            conversation.transport.producer.resumeProducing()
+        self.assertEqual(conversation.transport.ended, "")
+
+        conversation.transport.producer.pauseProducing()
+        conversation.pass_time(3.5)
+        self.assertEqual((conversation.transport.ended, conversation.ends), ("aborted", 1))
 
     def test_rejected_client_that_stays_is_aborted(self):
-        """One that was refused and does not let the connection close is cut off."""
-        talk = Talk(idle_s=3.0)
-        self.assertEqual(talk.status(b"nonsense\r\n\r\n"), 501)
-        self.assertEqual((talk.transport.ended, talk.refused), ("lost", 1))
+        conversation = Talk(idle_s=3.0)
+        self.assertEqual(conversation.status(b"nonsense\r\n\r\n"), 501)
+        self.assertEqual((conversation.transport.ended, conversation.refused), ("lost", 1))
         for _ in range(80):
-            talk.clock.advance(0.05)
-        self.assertEqual(talk.transport.ended, "aborted")
+            conversation.clock.advance(0.05)
+        self.assertEqual(conversation.transport.ended, "aborted")

@@ -21,25 +21,21 @@ from relay.test.support.fixtures.listener import Door, request_head
 from relay.wire import kinds
 
 HOST = (b"host", b"localhost:8080")
-HERE = IPv4Address("TCP", "127.0.0.1", 5)
+LOOPBACK = IPv4Address("TCP", "127.0.0.1", 5)
 CHAIN = Proxies(trusted=("127.0.0.1", "10.0.0.0/8"), hops_max=3)
 
 
-def behind(proxies: Proxies, *values: str, address: str = "127.0.0.1") -> str:
-    """The address of a client whose request came with these lines of the proxies' header."""
-    headers = [HOST, *((proxies.header.encode(), each.encode("latin-1")) for each in values)]
+def resolve_client(proxies: Proxies, *values: str, address: str = "127.0.0.1") -> str:
+    """Return the client address for a request that has these values of the forwarding header."""
+    headers = [HOST, *((proxies.header.encode(), value.encode("latin-1")) for value in values)]
     return ClientAddressResolver(proxies).client(address, headers).address
 
 
 class MachineTests(SynchronousTestCase):
-    """On this machine is who is so by address, Host, Origin, and without a proxy."""
-
     def assert_local(self, local: bool, *headers: tuple[bytes, bytes], address: str = "127.0.0.1") -> None:
-        """Whether a request with these headers is from this machine."""
         self.assertIs(on_this_machine(address, headers), local, (address, headers))
 
     def test_loopback_and_unix_sockets_are_local(self):
-        """Loopback addresses and Unix sockets; also without HTTP."""
         for address, local in (
             ("127.0.0.1", True),
             ("127.8.8.8", True),
@@ -54,7 +50,6 @@ class MachineTests(SynchronousTestCase):
             self.assertIs(on_this_machine(address, None), local)
 
     def test_host_header_must_name_this_host(self):
-        """Host names this machine, once; the address of another one came through something on this one."""
         for host, local in (
             (b"localhost", True),
             (b"127.0.0.1:8080", True),
@@ -70,7 +65,6 @@ class MachineTests(SynchronousTestCase):
         self.assert_local(False, HOST, HOST)
 
     def test_any_proxy_header_makes_request_remote(self):
-        """Whatever a proxy has left says that there is one, also when it is empty or names this machine."""
         for name in (*PROXY_HEADERS, b"x-forwarded-for", b"x-forwarded-host", b"x-forwarded-proto", b"x-forwarded"):
             for value in (b"", b"127.0.0.1"):
                 self.assert_local(False, HOST, (name, value))
@@ -83,13 +77,13 @@ class MachineTests(SynchronousTestCase):
         self.assert_local(True, HOST, (b"referer", b"http://localhost:8080/console/"))
 
     def test_browser_is_not_local_on_a_host_that_gets_no_fetch_metadata(self):
-        host, browser = (b"host", b"0.0.0.0:8080"), (b"user-agent", b"Mozilla/5.0")
+        host = (b"host", b"0.0.0.0:8080")
+        browser = (b"user-agent", b"Mozilla/5.0")
         self.assert_local(False, host, browser)
         self.assert_local(True, host, browser, (b"referer", b"http://0.0.0.0:8080/console/"))
         self.assert_local(True, host, (b"user-agent", b"curl/8"))
 
     def test_origin_must_be_local(self):
-        """The node's own page, or one on this machine that is listed; a listed site is somewhere else."""
         pages = ("http://localhost:3000", "https://chat.example.org", "null")
         for origin, local, listed in (
             (b"http://localhost:8080", True, True),
@@ -104,15 +98,12 @@ class MachineTests(SynchronousTestCase):
 
 
 class ProxiesTests(SynchronousTestCase):
-    """The address of a client behind trusted proxies."""
-
     def test_no_proxy_is_trusted_by_default(self):
-        """Without configuration a client's word for its address is worth nothing."""
-        self.assertEqual(behind(Proxies(), "192.0.2.7"), "127.0.0.1")
-        self.assertEqual(behind(CHAIN, "192.0.2.7", address="198.51.100.1"), "198.51.100.1")
+        self.assertEqual(resolve_client(Proxies(), "192.0.2.7"), "127.0.0.1")
+        self.assertEqual(resolve_client(CHAIN, "192.0.2.7", address="198.51.100.1"), "198.51.100.1")
 
     def test_last_untrusted_address_is_the_client(self):
-        """The last address that is no proxy's; what a client wrote before it is not believed."""
+        """Earlier addresses came from the client, and may be forged."""
         for values, address in (
             (("192.0.2.7",), "192.0.2.7"),
             (("6.6.6.6, 192.0.2.7",), "192.0.2.7"),
@@ -123,26 +114,23 @@ class ProxiesTests(SynchronousTestCase):
             (("[2001:db8::1]:4711",), "2001:db8::1"),
             (("::ffff:192.0.2.7",), "192.0.2.7"),
         ):
-            self.assertEqual(behind(CHAIN, *values), address, values)
+            self.assertEqual(resolve_client(CHAIN, *values), address, values)
 
     def test_unix_socket_proxy_is_trusted_like_loopback(self):
-        """A proxy that comes over a Unix socket is trusted as 127.0.0.1 is."""
-        self.assertEqual(behind(CHAIN, "192.0.2.7", address=""), "192.0.2.7")
-        self.assertEqual(behind(Proxies(trusted=("10.0.0.0/8",)), "192.0.2.7", address=""), "")
+        self.assertEqual(resolve_client(CHAIN, "192.0.2.7", address=""), "192.0.2.7")
+        self.assertEqual(resolve_client(Proxies(trusted=("10.0.0.0/8",)), "192.0.2.7", address=""), "")
 
     def test_unreadable_address_falls_back_to_proxy(self):
-        """The nearest proxy that is known holds, when it says nothing that can be read."""
         for values in ((), ("",), ("unknown",), ("192.0.2.7, ",), ("192.0.2.7, _hidden",), ("fe80::1%eth0",)):
-            self.assertEqual(behind(CHAIN, *values), "127.0.0.1", values)
-        self.assertEqual(behind(CHAIN, "unknown, 10.0.0.9"), "10.0.0.9")
+            self.assertEqual(resolve_client(CHAIN, *values), "127.0.0.1", values)
+        self.assertEqual(resolve_client(CHAIN, "unknown, 10.0.0.9"), "10.0.0.9")
 
     def test_proxy_hops_are_limited(self):
-        """No more proxies are followed than the limit says."""
-        self.assertEqual(behind(CHAIN, "192.0.2.7, 10.0.0.2, 10.0.0.1"), "192.0.2.7")
-        self.assertEqual(behind(CHAIN, "192.0.2.7, 10.0.0.3, 10.0.0.2, 10.0.0.1"), "10.0.0.3")
+        self.assertEqual(resolve_client(CHAIN, "192.0.2.7, 10.0.0.2, 10.0.0.1"), "192.0.2.7")
+        self.assertEqual(resolve_client(CHAIN, "192.0.2.7, 10.0.0.3, 10.0.0.2, 10.0.0.1"), "10.0.0.3")
 
     def test_forwarded_header_is_parsed_safely(self):
-        """RFC 7239, where that is what the proxies write; a quote that a client opened swallows nothing."""
+        """An unclosed quotation mark from the client must not hide the proxy's entry (RFC 7239)."""
         rule = Proxies(trusted=("127.0.0.1",), header="forwarded")
         for values, address in (
             (("for=192.0.2.7;proto=https;by=10.0.0.1",), "192.0.2.7"),
@@ -153,10 +141,9 @@ class ProxiesTests(SynchronousTestCase):
             (("proto=https",), "127.0.0.1"),
             (("for=192.0.2.7;for=192.0.2.8",), "127.0.0.1"),
         ):
-            self.assertEqual(behind(rule, *values), address, values)
+            self.assertEqual(resolve_client(rule, *values), address, values)
 
     def test_unconfigured_header_is_not_trusted(self):
-        """What the proxies do not write is the client's own."""
         headers = (HOST, (b"forwarded", b"for=6.6.6.6"), (b"x-forwarded-for", b"192.0.2.7"))
         self.assertEqual(ClientAddressResolver(CHAIN).client("127.0.0.1", headers), ClientAddress("192.0.2.7", False))
 
@@ -166,36 +153,30 @@ class ProxiesTests(SynchronousTestCase):
         st.sampled_from(("x-forwarded-for", "forwarded")),
     )
     def test_the_nearest_proxy_counts(self, values, header):
-        """Whatever a client sends along: the address is the one that the proxy appended."""
         rule = Proxies(trusted=("127.0.0.1",), header=header)
-        own = "for=192.0.2.7" if header == "forwarded" else "192.0.2.7"
-        self.assertEqual(behind(rule, *values, own), "192.0.2.7")
-        self.assertEqual(behind(rule, ", ".join([*values, own])), "192.0.2.7")
+        proxy_entry = "for=192.0.2.7" if header == "forwarded" else "192.0.2.7"
+        self.assertEqual(resolve_client(rule, *values, proxy_entry), "192.0.2.7")
+        self.assertEqual(resolve_client(rule, ", ".join([*values, proxy_entry])), "192.0.2.7")
 
 
 class ListenerTests(SynchronousTestCase):
-    """A listener asks, for WebSockets and for pages."""
-
     def door(self, trusted: tuple[str, ...] = ("127.0.0.1",), **options: Any) -> Door:
-        """A listener with both, behind a proxy on this machine."""
         site = Site([Route("GET", "/metrics", metrics_handler(Http(), None, saying(b"relay_sessions 1\n")))])
         return Door("http", "websocket", site=site, proxies=Proxies(trusted=trusted), **options)
 
-    def opened(self, door: Door, headers: Mapping[str, str], at: IAddress = HERE) -> WireTransport:
-        """The transport after a WebSocket's handshake with these headers."""
+    def open_websocket(self, door: Door, headers: Mapping[str, str], at: IAddress = LOOPBACK) -> WireTransport:
         transport = door.connect(at)
         transport.feed(request_head(headers={"Host": "localhost:8080", **headers}))
         return transport
 
-    def get(self, door: Door, headers: Headers) -> bytes:
-        """The status line of ``/metrics``."""
-        transport = door.connect(HERE)
-        transport.feed(b"GET /metrics HTTP/1.1\r\n" + b"".join(b"%b: %b\r\n" % each for each in headers) + b"\r\n")
+    def metrics_status(self, door: Door, headers: Headers) -> bytes:
+        transport = door.connect(LOOPBACK)
+        transport.feed(b"GET /metrics HTTP/1.1\r\n" + b"".join(b"%b: %b\r\n" % header for header in headers) + b"\r\n")
         return transport.take().partition(b"\r\n")[0]
 
     def test_websocket_peer_gets_client_address(self):
-        """The peer has the client's address; it is local only when nothing speaks against it. Autobahn's way, too."""
-        for more in ({}, {"X-Odd": "\xe9"}):
+        """The non-ASCII header makes Autobahn handle the handshake."""
+        for extra_headers in ({}, {"X-Odd": "\xe9"}):
             for headers, address, local in (
                 ({}, "127.0.0.1", True),
                 ({"Host": "chat.example.org"}, "127.0.0.1", False),
@@ -205,7 +186,7 @@ class ListenerTests(SynchronousTestCase):
                 ({"Origin": "http://localhost:8080"}, "127.0.0.1", True),
             ):
                 door = self.door()
-                transport = self.opened(door, {**headers, **more})
+                transport = self.open_websocket(door, {**headers, **extra_headers})
                 self.assertIn(b" 101 ", transport.take(), headers)
                 transport.feed(b"\x81\x80\x00\x00\x00\x00")
                 peer = transport.protocol.peer
@@ -214,26 +195,26 @@ class ListenerTests(SynchronousTestCase):
                 self.assertEqual((door.listener_context.open, door.listener_context.addresses.counts), (0, {}))
 
     def test_proxy_on_unix_socket_is_not_local(self):
-        """A proxy's Unix socket makes nobody local."""
-        transport = self.opened(self.door(), {"X-Forwarded-For": "203.0.113.7"}, UNIXAddress(None))
+        transport = self.open_websocket(self.door(), {"X-Forwarded-For": "203.0.113.7"}, UNIXAddress(None))
         self.assertEqual((transport.protocol.peer.address, transport.protocol.peer.local), ("203.0.113.7", False))
 
     def test_limits_apply_to_client_not_proxy(self):
-        """Connections are counted for the client, not for the proxy; networks are those of the client, too."""
-        for more in ({}, {"X-Odd": "\xe9"}):
+        for extra_headers in ({}, {"X-Odd": "\xe9"}):
             door = self.door(trusted=("10.0.0.1",), limits=Limits(connections_per_address_max=2))
             door.gate.refuse["203.0.113.9"] = kinds.UNAUTHORIZED
             proxy = IPv4Address("TCP", "10.0.0.1", 5)
             for address, status in (("1", 101), ("1", 101), ("1", 403), ("2", 101), ("3", 101), ("9", 403)):
-                transport = self.opened(door, {"X-Forwarded-For": f"203.0.113.{address}", **more}, proxy)
+                transport = self.open_websocket(
+                    door, {"X-Forwarded-For": f"203.0.113.{address}", **extra_headers}, proxy
+                )
                 self.assertIn(b" %d " % status, transport.take()[:20], address)
             self.assertEqual(door.listener_context.refused, 2)
+
             for transport in door.transports:
                 transport.lose()
             self.assertEqual((door.listener_context.open, door.listener_context.addresses.counts), (0, {}))
 
     def test_metrics_are_local_only(self):
-        """``/metrics`` is for this machine: not through nginx's defaults, X-Real-IP alone, or a foreign Host."""
         for headers, status in (
             ([(b"Host", b"localhost")], 200),
             ([(b"Host", b"chat.example.org")], 403),
@@ -242,28 +223,29 @@ class ListenerTests(SynchronousTestCase):
             ([(b"Host", b"localhost"), (b"Via", b"1.1 proxy")], 403),
             ([(b"Host", b"localhost"), (b"Origin", b"https://evil.example")], 403),
         ):
-            self.assertEqual(self.get(self.door(), headers).split()[1], b"%d" % status, headers)
+            self.assertEqual(self.metrics_status(self.door(), headers).split()[1], b"%d" % status, headers)
 
     def test_denied_client_gets_no_page_through_proxy(self):
-        """A client that may not connect gets no page through a trusted proxy, on a connection of others either."""
         door = self.door()
         door.gate.refuse["203.0.113.9"] = kinds.UNAUTHORIZED
-        transport = door.connect(HERE)
+        transport = door.connect(LOOPBACK)
         for address, status in ((b"203.0.113.8", b"404"), (b"203.0.113.9", b"403"), (b"203.0.113.8", b"404")):
             transport.feed(b"GET /x HTTP/1.1\r\nHost: a\r\nX-Forwarded-For: " + address + b"\r\n\r\n")
             self.assertEqual(transport.take().split()[1], status)
 
     def test_reload_changes_trusted_proxies(self):
-        """Other proxies are trusted for connections to come."""
         door = self.door(trusted=())
-        self.assertEqual(self.opened(door, {"X-Forwarded-For": "203.0.113.7"}).protocol.peer.address, "127.0.0.1")
+        self.assertEqual(
+            self.open_websocket(door, {"X-Forwarded-For": "203.0.113.7"}).protocol.peer.address, "127.0.0.1"
+        )
         trusting = self.door().listener_context.listener
         door.listener_context.use(trusting)
-        self.assertEqual(self.opened(door, {"X-Forwarded-For": "203.0.113.7"}).protocol.peer.address, "203.0.113.7")
+        self.assertEqual(
+            self.open_websocket(door, {"X-Forwarded-For": "203.0.113.7"}).protocol.peer.address, "203.0.113.7"
+        )
 
     def test_listed_origin_is_not_local(self):
-        """A site in ``websocket.origins`` may connect; that does not put it on this machine."""
         listed = WebSocket(origins=("https://chat.example.org", "http://localhost:3000"))
         for origin, local in (("https://chat.example.org", False), ("http://localhost:3000", True)):
-            transport = self.opened(self.door(websocket=listed), {"Origin": origin})
+            transport = self.open_websocket(self.door(websocket=listed), {"Origin": origin})
             self.assertIs(transport.protocol.peer.local, local)

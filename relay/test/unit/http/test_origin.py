@@ -10,15 +10,12 @@ from relay.http.origin import allows, names_this_machine, same_host
 
 
 class OriginTests(SynchronousTestCase):
-    """The Origin header against the Host header or a list."""
-
     def test_missing_origin_is_allowed(self):
-        """Clients that are no browsers send none, and are let in whatever the list."""
+        """Only browsers send an Origin header."""
         self.assertTrue(allows((), "", "relay.example"))
         self.assertTrue(allows(("https://other.example",), "", "relay.example"))
 
     def test_origin_must_match_host_by_default(self):
-        """Without a list: host and port have to be those of the request; a scheme's default port may be left out."""
         for origin, host, expected in (
             ("http://relay.example:8080", "relay.example:8080", True),
             ("http://Relay.Example:8080", "relay.example:8080", True),
@@ -38,7 +35,6 @@ class OriginTests(SynchronousTestCase):
             self.assertEqual(allows((), origin, host), expected, (origin, host))
 
     def test_listed_origins_are_allowed(self):
-        """A list lets in what it names beside the node's own page; ``*`` stands for any characters."""
         listed = ("https://*.example.org", "http://localhost:*", "null")
         for origin, expected in (
             ("https://a.example.org", True),
@@ -55,11 +51,10 @@ class OriginTests(SynchronousTestCase):
             self.assertEqual(allows(listed, origin, "relay.example"), expected, origin)
 
     def test_single_star_allows_any_origin(self):
-        """A single ``*`` lets every page in."""
         self.assertTrue(allows(("*",), "https://evil.example", "relay.example"))
 
     def test_only_localhost_and_literal_addresses_are_local(self):
-        """Only localhost and literal addresses: a name of a site may have been made to resolve to this machine."""
+        """Any other name could be a DNS rebinding attack."""
         for host, expected in (
             ("localhost:8080", True),
             ("LOCALHOST", True),
@@ -79,7 +74,6 @@ class OriginTests(SynchronousTestCase):
     @settings(max_examples=200, deadline=None)
     @given(st.text(max_size=30), st.text(max_size=30))
     def test_any_origin_text_gets_a_verdict(self, origin, host):
-        """Any text has an answer, and an origin is the same host only when it ends with it."""
         if same_host(origin, host):
             self.assertTrue(
                 origin.lower()

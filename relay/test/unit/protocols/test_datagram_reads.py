@@ -9,18 +9,17 @@ from twisted.trial.unittest import SynchronousTestCase
 from relay.protocols.datagram.sockets import DATAGRAM_BYTES_MAX, READ_BYTES_MAX, READS_MAX, Batch, DatagramSocket
 
 
-class Kernel:
-    """Stands for a socket with ``left`` datagrams of ``size`` bytes."""
+class FakeSocket:
+    """A socket that holds ``left`` datagrams of ``size`` bytes."""
 
     def __init__(self, size: int, left: int) -> None:
         self.size = size
         self.left = left
 
     def setsockopt(self, *_: object) -> None:
-        """Everything is granted."""
+        pass
 
     def recvmsg_into(self, buffers: Any, _: int) -> tuple[int, list[Any], int, tuple[str, int]]:
-        """The next one."""
         if not self.left:
             raise BlockingIOError
         self.left -= 1
@@ -28,22 +27,19 @@ class Kernel:
 
 
 class Reading(SynchronousTestCase):
-    """One wake-up."""
-
     def read(self, size: int, left: int) -> list[int]:
-        """The sizes of what one wake-up brings."""
+        """Return the sizes of the datagrams that one ``doRead`` delivers."""
         batches: list[Batch] = []
-        made: Any = Kernel(size, left)
+        socket: Any = FakeSocket(size, left)
         reactor: Any = None
-        DatagramSocket(made, reactor, batches.append).doRead()
+        DatagramSocket(socket, reactor, batches.append).doRead()
         (batch,) = batches
         return [len(datagram) for datagram, _ in batch]
 
     def test_bytes_per_iteration_are_limited(self) -> None:
-        """One client that sends without a pause gets no more than one over TCP."""
+        """A UDP client must not get a larger share of an iteration than a TCP client."""
         self.assertLessEqual(sum(self.read(60_000, 10_000)), READ_BYTES_MAX + DATAGRAM_BYTES_MAX)
 
     def test_many_small_clients_are_read_together(self) -> None:
-        """Many clients with a little each are all heard in one turn; and there is an end to it."""
         self.assertEqual(len(self.read(100, 500)), 500)
         self.assertEqual(len(self.read(100, 10_000)), READS_MAX)

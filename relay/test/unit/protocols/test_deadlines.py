@@ -11,32 +11,30 @@ from relay.protocols.datagram.timers import GRAIN_S, DeadlineHeap
 
 
 class DeadlineTests(SynchronousTestCase):
-    """Many on one timer."""
-
     def test_rounded_deadlines_fire_in_time(self):
-        """Each comes in time, the earlier one counts, and there is no timer when nothing is waited for."""
         clock = Clock()
 
         class Entry:
             due = 0.0
 
-        at: list[tuple[Any, float]] = []
+        fired: list[tuple[Any, float]] = []
         deadlines: DeadlineHeap[Entry] = DeadlineHeap(
-            clock, clock.seconds, lambda entry: at.append((entry, clock.seconds())), GRAIN_S
+            clock, clock.seconds, lambda entry: fired.append((entry, clock.seconds())), GRAIN_S
         )
-        one, two = Entry(), Entry()
+        one = Entry()
+        two = Entry()
         deadlines.add(one, 0.1)
         deadlines.add(two, 0.5)
         deadlines.add(one, 0.05)
         deadlines.add(two, 0.7)
+
         clock.pump([0.001] * 600)
-        self.assertEqual([entry for entry, _ in at], [one, two])
-        for (_, when), due in zip(at, (0.05, 0.5), strict=True):
+        self.assertEqual([entry for entry, _ in fired], [one, two])
+        for (_, when), due in zip(fired, (0.05, 0.5), strict=True):
             self.assertTrue(due <= when <= due + GRAIN_S + 0.002, when)
         self.assertEqual(clock.getDelayedCalls(), [])
 
     def test_earliest_deadline_fires_once(self):
-        """The earliest counts, an entry that is moved earlier is called once, and nothing is set for nobody."""
         clock = Clock()
 
         class Entry:
@@ -44,19 +42,22 @@ class DeadlineTests(SynchronousTestCase):
 
         called: list[Any] = []
         deadlines: DeadlineHeap[Any] = DeadlineHeap(clock, clock.seconds, lambda entry: called.append(entry))
-        first, second = Entry(), Entry()
+        first = Entry()
+        second = Entry()
         now = clock.seconds()
         deadlines.add(first, now + 2)
         deadlines.add(second, now + 1)
         deadlines.add(first, now + 0.5)
         deadlines.add(first, now + 3)
         self.assertEqual(len(clock.getDelayedCalls()), 1)
+
         clock.advance(0.6)
         self.assertEqual(called, [first])
         clock.advance(0.5)
         self.assertEqual(called, [first, second])
         clock.advance(5)
         self.assertEqual((called, len(deadlines)), ([first, second], 0))
+
         deadlines.add(first, clock.seconds() + 1)
         deadlines.stop()
         clock.advance(5)

@@ -16,10 +16,10 @@ from relay.wire import kinds
 CHANNELS = ("kept.a", "durable.a", "kept.b", "durable.b")
 
 
-def parsed(stream):
+def parse_events(stream):
     """Return the name, ID and data of each event. Like event-source-polyfill, ignore blocks that have no data."""
-    blocks = [dict(line.split(": ", 1) for line in each.splitlines() if line != ":") for each in stream.split("\n\n")]
-    return [(each.get("event", ""), each.get("id"), json.loads(each["data"])) for each in blocks if "data" in each]
+    blocks = [dict(line.split(": ", 1) for line in block.splitlines() if line != ":") for block in stream.split("\n\n")]
+    return [(block.get("event", ""), block.get("id"), json.loads(block["data"])) for block in blocks if "data" in block]
 
 
 class EventIdTests(SynchronousTestCase):
@@ -36,7 +36,7 @@ class EventIdTests(SynchronousTestCase):
         for _ in range(3):
             self.node.core.store()
             self.node.turn()
-        return parsed(listener.heard().decode())
+        return parse_events(listener.heard().decode())
 
     @runs(25)
     @given(
@@ -50,27 +50,36 @@ class EventIdTests(SynchronousTestCase):
         for name in before:
             self.publish(name)
         self.node.core.store()
+
         query = "?" + "&".join(f"channel={name}" for name in channels + ["kept.*"] * overlapping) + "&last=100"
         listener = self.node.ask(query)
         for step in steps:
-            self.node.core.store(1) if step == "store" else self.publish(step)
+            if step == "store":
+                self.node.core.store(1)
+            else:
+                self.publish(step)
         events = self.read(listener)
         self.assertEqual(events[0][0], "position")
+
         for name in channels:
             self.publish(name)
         self.node.core.store()
-        wanted = {(name, number + 1) for name in channels for number in range(self.counts[name])}
-        seen, last = [], ""
+        expected = {(name, number + 1) for name in channels for number in range(self.counts[name])}
+
+        seen = []
+        last_id = ""
         for name, id_, data in events:
-            last = id_ or last
-            seen += [] if name else [(data["channel"], data["body"])]
-            self.assertEqual([bool(each) for each in last.split(",")], [True] * len(channels))
-            rest = self.read(self.node.ask(f"{query}&lastEventId={quote(last)}"))
+            last_id = id_ or last_id
+            if not name:
+                seen.append((data["channel"], data["body"]))
+            self.assertEqual([bool(position) for position in last_id.split(",")], [True] * len(channels))
+
+            rest = self.read(self.node.ask(f"{query}&lastEventId={quote(last_id)}"))
             self.assertNotIn("gap", [name for name, _, _ in rest])
-            found = seen + [(data["channel"], data["body"]) for name, _, data in rest if not name]
-            self.assertEqual({each for each in found if each[0] in channels}, wanted)
+            received = seen + [(data["channel"], data["body"]) for name, _, data in rest if not name]
+            self.assertEqual({publication for publication in received if publication[0] in channels}, expected)
             if not overlapping:
-                self.assertEqual(len(found), len(wanted))
+                self.assertEqual(len(received), len(expected))
 
     def test_gap_comes_before_the_id_that_passes_it(self):
         self.start()
@@ -93,7 +102,7 @@ class EventIdTests(SynchronousTestCase):
         listener = self.node.ask("?channel=kept.a&channel=durable.a")
         for _ in range(11):
             self.publisher.send(kinds.PUBLISH, "kept.a", "x" * 100_000)
-        self.assertEqual([id_ for _, id_, _ in parsed(listener.heard().decode())], [None] * 11)
+        self.assertEqual([id_ for _, id_, _ in parse_events(listener.heard().decode())], [None] * 11)
         ((name, id_, _),) = self.read(listener)
         self.assertEqual((name, id_[:3], id_.count(",")), ("position", "11-", 1))
 

@@ -19,13 +19,10 @@ BODY_BYTES_MAX = 65_536
 
 
 async def broken(request: Request) -> Response:
-    """A page that makes a mistake."""
     raise ZeroDivisionError("the secret of the page")
 
 
 class HttpCase(SynchronousTestCase):
-    """A listener with some pages."""
-
     def setUp(self) -> None:
         self.later = Later()
         self.site = Site(
@@ -39,22 +36,17 @@ class HttpCase(SynchronousTestCase):
         self.door = self.listener()
 
     def listener(self, *protocols: str, **options: Any) -> Door:
-        """A listener with HTTP."""
         options.setdefault("http", Http(idle_timeout_s=5.0, request_bytes_max=2000))
         options.setdefault("timing", Timing(handshake_timeout_s=3.0))
         return Door(*(protocols or ("http", "websocket")), site=self.site, **options)
 
     def get(self, transport: WireTransport, path: bytes = b"/") -> bytes:
-        """The response to one request."""
         transport.feed(GET % path)
         return transport.take()
 
 
 class HttpTests(HttpCase):
-    """What is served, and what is refused."""
-
     def test_response_does_not_reveal_server_software(self):
-        """A request is answered, and the response does not tell the software."""
         response = self.get(self.door.connect())
         self.assertTrue(
             response.startswith(b"HTTP/1.1 200 OK\r\n") and response.endswith(b"\r\n\r\nthe page"), response
@@ -62,13 +54,11 @@ class HttpTests(HttpCase):
         self.assertIn(b"Server: relay\r\n", response)
 
     def test_request_may_arrive_byte_by_byte(self):
-        """A request may come byte by byte."""
         transport = self.door.connect()
         transport.feed(GET % b"/", step=1)
         self.assertIn(b"the page", transport.take())
 
     def test_connection_serves_several_requests(self):
-        """Several requests on one connection, also in one read."""
         transport = self.door.connect()
         for _ in range(3):
             self.assertIn(b"the page", self.get(transport))
@@ -77,7 +67,6 @@ class HttpTests(HttpCase):
         self.assertEqual(self.door.listener_context.open, 1)
 
     def test_missing_page_is_404_and_failure_is_500(self):
-        """What is not there is 404; what fails is 500, logged here and not told there."""
         transport = self.door.connect()
         self.assertIn(b" 404 ", self.get(transport, b"/nothing"))
         response = self.get(transport, b"/broken")
@@ -86,8 +75,6 @@ class HttpTests(HttpCase):
         self.assertEqual(len(self.flushLoggedErrors(ZeroDivisionError)), 1)
 
     def test_closed_connection_is_not_counted(self):
-        """A connection that ends is not counted any more, and the time-out of the handshake does not touch one that
-        goes on."""
         transport = self.door.connect()
         self.get(transport)
         self.door.pass_time(4.0)
@@ -96,18 +83,17 @@ class HttpTests(HttpCase):
         self.assertEqual(self.door.listener_context.open, 0)
 
     def test_idle_connection_is_closed(self):
-        """A connection without a request for ``idle_timeout_s`` is closed."""
         transport = self.door.connect()
         self.get(transport)
         self.door.pass_time(4.0)
         self.get(transport)
         self.door.pass_time(4.5)
         self.assertEqual(transport.ended, "")
+
         self.door.pass_time(1.0)
         self.assertEqual((transport.ended, self.door.listener_context.open), ("lost", 0))
 
     def test_slow_second_request_times_out(self):
-        """A further request byte by byte does not prolong the time."""
         transport = self.door.connect()
         self.get(transport)
         for byte in GET % b"/":
@@ -116,7 +102,7 @@ class HttpTests(HttpCase):
         self.assertEqual((transport.ended, transport.value()), ("lost", b""))
 
     def test_slow_response_does_not_time_out(self):
-        """A page that takes longer than that to answer is waited for."""
+        """The idle timeout does not apply while a handler is running."""
         transport = self.door.connect()
         self.get(transport, b"/later")
         self.door.pass_time(20)
@@ -124,19 +110,17 @@ class HttpTests(HttpCase):
         self.assertIn(b"at last", transport.take())
 
     def test_oversized_headers_are_refused(self):
-        """A head over ``request_bytes_max`` is refused, the first and every later one."""
         large = b"GET / HTTP/1.1\r\nX: " + b"x" * 3000 + b"\r\n\r\n"
         transport = self.door.connect()
         transport.feed(large)
         self.assertEqual((transport.take()[:13], transport.ended), (b"HTTP/1.1 431 ", "lost"))
+
         transport = self.door.connect()
         self.get(transport)
         transport.feed(large)
         self.assertEqual(transport.ended, "lost")
 
     def test_unread_body_is_skipped_or_refused(self):
-        """A small body is read over, in chunks, too; one over the limit, or whose end cannot be known, is refused
-        before it is kept, and nothing after it is a request."""
         for fields, status in (
             (b"Content-Length: 5\r\n\r\nhello", b"405"),
             (b"Transfer-Encoding: chunked\r\n\r\n5\r\nhello\r\n0\r\n\r\n", b"405"),
@@ -148,13 +132,13 @@ class HttpTests(HttpCase):
             transport = self.door.connect()
             transport.feed(b"POST /who HTTP/1.1\r\nHost: x\r\n" + fields)
             self.assertEqual(transport.take()[9:12], status, fields)
-            # Half: the client may still be sending, and is to read the refusal.
+            # A 413 half-closes the connection, so that a client that is still sending can read the response.
             self.assertEqual(transport.ended, {b"405": "", b"413": "half", b"400": "lost"}[status])
             transport.feed(GET % b"/")
             self.assertEqual(b"the page" in transport.take(), status == b"405")
 
     def test_input_after_refused_body_is_ignored(self):
-        """What comes after a refused body is not looked at: TLS delivers until the other side has closed."""
+        """TLS keeps delivering data until the peer has closed too."""
         transport = self.door.connect()
         protocol = transport.protocol
         transport.feed(b"POST /who HTTP/1.1\r\nHost: x\r\nContent-Length: 999999\r\n\r\n")
@@ -164,7 +148,6 @@ class HttpTests(HttpCase):
         self.assertEqual(transport.value(), b"")
 
     def test_input_after_bad_request_is_ignored(self):
-        """The same after a request that cannot be read."""
         transport = self.door.connect()
         self.get(transport)
         protocol = transport.protocol
@@ -174,7 +157,6 @@ class HttpTests(HttpCase):
         self.assertEqual(transport.value(), b"")
 
     def test_internal_error_closes_connection(self):
-        """An exception of ours while requests are read is logged and ends this connection."""
         transport = self.door.connect()
         self.get(transport)
         transport.protocol.factory.site = None
@@ -182,21 +164,21 @@ class HttpTests(HttpCase):
         self.assertEqual((len(self.flushLoggedErrors(AttributeError)), transport.ended), (1, "aborted"))
 
     def test_unread_responses_pause_pipelined_requests(self):
-        """While the client does not take the answers, its further requests wait, and soon it is read no further."""
         transport = self.door.connect()
         self.get(transport)
         transport.producer.pauseProducing()
         transport.feed(GET % b"/" * 10)
         self.assertEqual((transport.take(), transport.producerState), (b"", "producing"))
+
         transport.feed(GET % b"/" * 2000)
         self.assertEqual((transport.take(), transport.producerState), (b"", "paused"))
+
         transport.producer.resumeProducing()
         self.door.pass_time(1)
         self.assertEqual(transport.take().count(b"the page"), 2010)
         self.assertEqual(transport.producerState, "producing")
 
     def test_error_is_a_complete_response(self):
-        """An error of ours is a whole response."""
         self.assertEqual(
             error_response(426, "ü", [("Upgrade", "websocket")]),
             b"HTTP/1.1 426 Upgrade Required\r\nUpgrade: websocket\r\nContent-Type: text/plain; charset=utf-8\r\n"
@@ -205,35 +187,31 @@ class HttpTests(HttpCase):
 
 
 class WebSocketPathTests(HttpCase):
-    """The WebSocket's path, seen from HTTP."""
-
     def test_plain_request_gets_explanation(self):
-        """Who looks at the WebSocket's path with a browser is told what it is."""
         response = self.get(self.door.connect(), b"/ws")
         self.assertIn(b"HTTP/1.1 426 Upgrade Required\r\n", response)
         self.assertIn(b"Upgrade: websocket\r\n", response)
 
     def test_upgrade_on_other_path_is_refused(self):
-        """An upgrade at another path is refused."""
         transport = self.door.connect()
         transport.feed(request_head("/"))
         self.assertIn(b" 404 ", transport.take())
 
     def test_upgrade_works_after_requests(self):
-        """A connection that served requests may become a WebSocket: proxies keep connections."""
+        """Proxies reuse their connections."""
         transport = self.door.connect()
         self.get(transport)
         transport.feed(request_head())
         self.assertIn(b"HTTP/1.1 101 ", transport.take())
         transport.feed(websocket_frames(publication("one"), publication("two")))
         self.assertEqual(self.door.gate.last.names, ["one", "two"])
+
         self.door.pass_time(20)
         self.assertEqual((transport.ended, self.door.listener_context.open), ("", 1))
         transport.lose()
         self.assertEqual(self.door.listener_context.open, 0)
 
     def test_bad_handshake_after_requests_is_http_error(self):
-        """There, too, a handshake that is none is an HTTP error."""
         transport = self.door.connect()
         self.get(transport)
         transport.feed(request_head(headers={"Sec-WebSocket-Key": None}))
@@ -241,7 +219,6 @@ class WebSocketPathTests(HttpCase):
         self.assertEqual(transport.ended, "lost")
 
     def test_websocket_only_listener_explains_itself(self):
-        """A listener without ``http`` says what it is to other requests."""
         transport = Door("websocket").connect()
         transport.feed(GET % b"/")
         self.assertIn(b"HTTP/1.1 426 ", transport.take())

@@ -30,36 +30,31 @@ PORTS = st.integers(0, 65_535)
 REST = b"\x16\x03 and the rest"
 
 
-def version_1(source: Any, port: int, target: str = "") -> bytes:
-    """The line that a proxy writes."""
+def v1_header(source: Any, port: int, target: str = "") -> bytes:
     name = "TCP4" if source.version == 4 else "TCP6"
     target = target or ("127.0.0.1" if source.version == 4 else "::1")
     return f"PROXY {name} {source} {target} {port} 443\r\n".encode()
 
 
-def version_2(source: Any, port: int, more: bytes = b"", command: int = 0x21) -> bytes:
-    """The header that a proxy writes, with further fields behind the addresses."""
+def v2_header(source: Any, port: int, more: bytes = b"", command: int = 0x21) -> bytes:
     family = 0x11 if source.version == 4 else 0x21
     body: bytes = source.packed + bytes(len(source.packed)) + port.to_bytes(2) + (443).to_bytes(2) + more
     return V2_SIGNATURE + bytes([command, family]) + len(body).to_bytes(2) + body
 
 
-BEGINNINGS = [b"", b"PROXY ", b"PROXY TCP4 ", b"PROXY TCP6 ::1 ", V2_SIGNATURE, V2_SIGNATURE + b"\x21\x11"]
+PREFIXES = [b"", b"PROXY ", b"PROXY TCP4 ", b"PROXY TCP6 ::1 ", V2_SIGNATURE, V2_SIGNATURE + b"\x21\x11"]
 HEADERS = st.builds(
     lambda form, source, port: (form(source, port), source, port),
-    st.sampled_from([version_1, version_2]),
+    st.sampled_from([v1_header, v2_header]),
     st.one_of(st.ip_addresses(v=4), st.ip_addresses(v=6)),
     PORTS,
 )
 
 
 class ParserTests(SynchronousTestCase):
-    """``parse``."""
-
     @settings(max_examples=200, deadline=None)
     @given(HEADERS)
     def test_round_trip(self, header):
-        """What a proxy writes is read back, and the rest of the stream is left."""
         data, source, port = header
         info = parse(data + REST)
         assert info is not None
@@ -68,44 +63,39 @@ class ParserTests(SynchronousTestCase):
     @settings(max_examples=60, deadline=None)
     @given(HEADERS)
     def test_truncated_header_needs_more_data(self, header):
-        """Every beginning of a header, down to nothing, asks for more."""
         data, _, _ = header
         for end in range(len(data)):
             self.assertIsNone(parse(data[:end]), data[:end])
 
     @settings(max_examples=300, deadline=None)
-    @given(st.sampled_from(BEGINNINGS), st.binary(max_size=120))
-    def test_garbage_is_refused_or_bounded(self, begin, data):
-        """Anything else is refused as a broken protocol, or asks for no more than the limit."""
+    @given(st.sampled_from(PREFIXES), st.binary(max_size=120))
+    def test_garbage_is_refused_or_bounded(self, prefix, data):
         try:
-            info = parse(begin + data)
+            info = parse(prefix + data)
         except RemoteProtocolError:
             return
         if info is None:
-            self.assertLess(len(begin + data), V2_BYTES_MAX)
+            self.assertLess(len(prefix + data), V2_BYTES_MAX)
         else:
-            self.assertLessEqual(info.size, len(begin + data))
+            self.assertLessEqual(info.size, len(prefix + data))
 
     def test_unknown_and_local_headers_have_no_address(self):
-        """A proxy that speaks for itself, or does not know for whom, names no address."""
         self.assertEqual(parse(b"PROXY UNKNOWN\r\n" + REST), ProxyInfo(15))
         self.assertEqual(parse(b"PROXY UNKNOWN ffff::1 ::1 1 2\r\n"), ProxyInfo(31))
         self.assertEqual(parse(V2_SIGNATURE + b"\x20\x00\x00\x00" + REST), ProxyInfo(16, own=True))
-        self.assertEqual(parse(version_2(ipaddress.ip_address("192.0.2.1"), 5, command=0x20)), ProxyInfo(28, own=True))
+        self.assertEqual(parse(v2_header(ipaddress.ip_address("192.0.2.1"), 5, command=0x20)), ProxyInfo(28, own=True))
 
     def test_udp_and_unix_headers_have_no_address(self):
-        """UDP and Unix sockets name no address that could be used."""
         for family, size in ((0x00, 0), (0x12, 12), (0x31, 216)):
             header = V2_SIGNATURE + bytes([0x21, family]) + size.to_bytes(2) + bytes(size)
             self.assertEqual(parse(header), ProxyInfo(16 + size))
 
     def test_trailing_fields_are_skipped(self):
-        """Fields behind the addresses are skipped."""
-        data = version_2(ipaddress.ip_address("192.0.2.1"), 5, b"\x03\x00\x04abcd")
+        data = v2_header(ipaddress.ip_address("192.0.2.1"), 5, b"\x03\x00\x04abcd")
         self.assertEqual(parse(data + REST), ProxyInfo(len(data), "192.0.2.1", 5))
 
     def test_oversized_header_is_refused_early(self):
-        """A line is at most 107 bytes, a binary header 4096: one that is longer is refused before it has come."""
+        """A text header has at most 107 bytes, and a binary header 4096."""
         self.assertIsNone(parse(b"PROXY UNKNOWN ".ljust(V1_BYTES_MAX - 1, b"x")))
         for data in (
             b"PROXY UNKNOWN ".ljust(V1_BYTES_MAX, b"x"),
@@ -117,7 +107,6 @@ class ParserTests(SynchronousTestCase):
         self.assertIsNone(parse(V2_SIGNATURE + b"\x21\x11" + (V2_BYTES_MAX - 16).to_bytes(2)))
 
     def test_malformed_headers_are_refused(self):
-        """Wrong words, addresses of the other family, numbers that are none, and headers too short for addresses."""
         for data in (
             b"PROXY  TCP4 1.2.3.4 1.2.3.4 1 2\r\n",
             b"PROXY TCP4 1.2.3.4 1.2.3.4 1\r\n",
@@ -141,13 +130,10 @@ class ParserTests(SynchronousTestCase):
 
 
 class ListenerTests(SynchronousTestCase):
-    """A listener whose connections come through a proxy."""
-
-    HEADER = version_2(ipaddress.ip_address(CLIENT.host), CLIENT.port)
+    HEADER = v2_header(ipaddress.ip_address(CLIENT.host), CLIENT.port)
 
     def test_peer_gets_client_address(self):
-        """The peer's address is the client's; the gate is asked for the proxy first, then for the client."""
-        for header in (self.HEADER, version_1(ipaddress.ip_address(CLIENT.host), CLIENT.port)):
+        for header in (self.HEADER, v1_header(ipaddress.ip_address(CLIENT.host), CLIENT.port)):
             door = Door(proxy_protocol=True)
             transport = door.connect(PROXY_HOST)
             transport.feed(header + binary_stream(publication("one")), step=5)
@@ -155,12 +141,12 @@ class ListenerTests(SynchronousTestCase):
             self.assertEqual([host for host, _ in door.gate.asked], [PROXY_HOST.host, CLIENT.host])
 
     def test_locality_follows_client_address(self):
-        """A client through a proxy on this machine is not local, whoever it is; the proxy's own check is."""
+        """A proxied client is never local. Only the proxy's own health check is."""
         on_this_machine = ipaddress.ip_address("127.0.0.1")
         for header, local in (
             (self.HEADER, False),
-            (version_2(on_this_machine, 5), False),
-            (version_1(on_this_machine, 5), False),
+            (v2_header(on_this_machine, 5), False),
+            (v1_header(on_this_machine, 5), False),
             (b"PROXY UNKNOWN\r\n", False),
             (V2_SIGNATURE + b"\x21\x00\x00\x00", False),
             (V2_SIGNATURE + b"\x21\x31\x00\xd8" + bytes(216), False),
@@ -171,14 +157,12 @@ class ListenerTests(SynchronousTestCase):
             self.assertEqual(door.gate.last.peer.local, local)
 
     def test_ipv4_mapped_address_is_unmapped(self):
-        """An IPv4 client in IPv6 form is an IPv4 client."""
         door = Door(proxy_protocol=True)
-        header = version_2(ipaddress.ip_address("::ffff:192.0.2.7"), 5)
+        header = v2_header(ipaddress.ip_address("::ffff:192.0.2.7"), 5)
         door.connect(PROXY_HOST).feed(header + binary_stream())
         self.assertEqual(door.gate.last.peer.address, "192.0.2.7")
 
     def test_refused_client_is_closed(self):
-        """A client that the gate refuses is closed, though the proxy may connect."""
         door = Door(proxy_protocol=True)
         door.gate.refuse[CLIENT.host] = kinds.UNAUTHORIZED
         transport = door.connect(PROXY_HOST)
@@ -186,28 +170,25 @@ class ListenerTests(SynchronousTestCase):
         self.assertEqual((transport.ended, door.gate.connections, door.listener_context.refused), ("lost", [], 1))
 
     def test_connection_without_header_is_not_served(self):
-        """Without a header nothing is served, and nobody's address is believed."""
         door = Door(proxy_protocol=True)
         transport = door.connect(PROXY_HOST)
         transport.feed(binary_stream())
         self.assertEqual((transport.ended, door.gate.connections), ("lost", []))
 
     def test_unexpected_header_is_not_accepted(self):
-        """A listener that expects no header takes none: a client cannot choose its address."""
+        """Otherwise a client could choose its own address."""
         door = Door()
         transport = door.connect()
         transport.feed(self.HEADER + binary_stream())
         self.assertEqual((transport.ended, door.gate.connections), ("lost", []))
 
     def test_second_header_is_rejected(self):
-        """A second header is no protocol."""
         door = Door(proxy_protocol=True)
         transport = door.connect(PROXY_HOST)
         transport.feed(self.HEADER * 2 + binary_stream())
         self.assertEqual((transport.ended, door.gate.connections), ("lost", []))
 
     def test_slow_header_times_out(self):
-        """The header counts to the handshake time-out."""
         door = Door(proxy_protocol=True, timing=Timing(handshake_timeout_s=3.0))
         transport = door.connect(PROXY_HOST)
         for byte in self.HEADER[:12]:
@@ -216,7 +197,6 @@ class ListenerTests(SynchronousTestCase):
         self.assertEqual((transport.ended, door.listener_context.open), ("aborted", 0))
 
     def test_http_and_websocket_see_client_address(self):
-        """Pages and WebSockets see the client, too."""
         door = Door("http", "websocket", site=Site([Route("GET", "/", whom)]), proxy_protocol=True)
         page = door.connect(PROXY_HOST)
         page.feed(self.HEADER + b"GET / HTTP/1.1\r\nHost: x\r\n\r\n")

@@ -22,16 +22,14 @@ from relay.wire.quic_link import APART, first_frame_bytes
 
 
 class Session(SynchronousTestCase):
-    """The first stream."""
-
     def test_both_encodings_work(self):
-        """Frames and lines, told apart by the first bytes as on TCP; the peer says that it came over QUIC."""
         world = World()
         client = Client(world).connect()
         self.assertEqual(world.peers, [])
         client.say(publication("a"))
         client.say(publication("b", b"x" * 100_000))
         self.assertEqual([message.name for message in client.frames], ["a", "b"])
+
         lines = Client(world, AWAY).connect()
         lines.link.write(json_lines(publication("c")))
         world.settle()
@@ -40,11 +38,11 @@ class Session(SynchronousTestCase):
         self.assertIn(b'"c"', lines.data)
 
     def test_data_arrives_before_close(self):
-        """What was written before a close arrives; then both sides are rid of it."""
         world = World(on_receive=lambda connection, message: None)
         client = Client(world).connect()
         client.say(publication())
         (peer,) = world.peers
+
         for number in range(20):
             peer.send(encode_stream(publication(str(number), b"x" * 9000)))
         peer.close(kinds.NORMAL)
@@ -54,7 +52,6 @@ class Session(SynchronousTestCase):
         self.assertEqual((world.port.connections, world.port.transports, world.listener_context.open), ({}, set(), 0))
 
     def test_client_close_reaches_core_immediately(self):
-        """The core hears at once of a client that leaves, whichever way."""
         for leave in (lambda client: client.link.close(), lambda client: client.link.finish()):
             world = World()
             client = Client(world).connect()
@@ -65,7 +62,6 @@ class Session(SynchronousTestCase):
             self.assertEqual(world.port.transports, set())
 
     def test_idle_connection_times_out(self):
-        """Nothing for the idle time-out, and it is over; the sweep finds it."""
         world = World(idle_timeout_s=20.0)
         Client(world).connect().say(publication())
         world.clients.clear()
@@ -80,17 +76,19 @@ class Session(SynchronousTestCase):
         Client(world).connect().link.write(frames.write(frames.V6, frames.Frame(frames.PUSH, b"1", "/a")))
         world.settle(20)
         self.assertEqual((len(world.port.transports), world.heard[-1].name), (1, "a"))
+
         world.clients.clear()
         world.settle(20)
         self.assertEqual(world.port.transports, set())
 
     def test_closed_connection_has_no_reference_cycles(self):
-        """A connection that is over is let go without a search for circles, and what is called late does nothing."""
+        """Calls on the closed transport must also do nothing."""
         world = World(idle_timeout_s=20.0)
         Client(world).connect().say(publication())
         (transport,) = world.port.transports
         connection = transport.link.connection
         parts = [weakref.ref(part) for part in (connection.tls, connection._loss)]
+
         world.clients.clear()
         del connection
         gc.disable()
@@ -99,6 +97,7 @@ class Session(SynchronousTestCase):
             self.assertEqual([part() for part in parts], [None, None])
         finally:
             gc.enable()
+
         for call in (transport.loseConnection, transport.abortConnection, transport.pauseProducing):
             call()
         transport.write(b"late")
@@ -106,18 +105,17 @@ class Session(SynchronousTestCase):
         world.settle(1)
 
     def test_stalled_handshake_times_out(self):
-        """Who does not finish the handshake, or says nothing after it, is gone after the handshake time-out."""
         world = World()
         Client(world).start()
         world.exchange()
         world.clients.clear()
         Client(world, AWAY).connect()
         self.assertEqual((len(world.port.transports), world.port.opening), (2, 1))
+
         world.settle(11)
         self.assertEqual((world.port.transports, world.port.opening, world.listener_context.open), (set(), 0, 0))
 
     def test_silent_connection_closes_cleanly(self):
-        """A connection whose client has said nothing can be closed in an orderly way, too."""
         world = World()
         client = Client(world).connect()
         (transport,) = world.port.transports
@@ -126,7 +124,6 @@ class Session(SynchronousTestCase):
         self.assertEqual((world.port.transports, client.over is not None), (set(), True))
 
     def test_other_alpn_is_rejected(self):
-        """Who does not offer relay's ALPN is told so by TLS and gets nowhere."""
         world = World()
         client = Client(world, alpn="h3").connect()
         self.assertFalse(client.complete)
@@ -134,53 +131,55 @@ class Session(SynchronousTestCase):
         self.assertEqual((world.peers, world.port.transports, world.listener_context.open), ([], set(), 0))
 
     def test_mqtt_has_its_own_alpn(self):
-        """Where the listener names it, a client of MQTT has the session's stream, by an ALPN of its own. What it sends
-        early waits for the handshake."""
         world = World(on_receive=lambda connection, message: None, protocols=("relay", "mqtt"))
         client = Client(world, alpn=ALPN_MQTT)
-        heard = Mock()
-        self.patch(client, "received", heard)
+        received = Mock()
+        self.patch(client, "received", received)
         client.start()
         hello = connect("a", user="two\nlines")
         client.link.write(hello)
         world.settle()
         (connection,) = world.gate.connections
         self.assertEqual((connection.peer.transport, connection.messages[0].kind), ("quic", kinds.HELLO))
+
         connection.peer._io.write(b"\x20\x02\0\0")
         world.settle()
-        heard.assert_called_once_with(b"\x20\x02\0\0")
+        received.assert_called_once_with(b"\x20\x02\0\0")
         self.assertEqual(first_frame_bytes(hello), 0)
         self.assertFalse(Client(World(), alpn=ALPN_MQTT).connect().complete)
 
     def test_paused_client_is_limited_to_its_window(self):
-        """A paused client can send no more than its window; when it goes on nothing is missing."""
         world = World(on_receive=lambda connection, message: None)
         client = Client(world).connect()
         client.say(publication("first"))
+
         transport = world.gate.last.peer._io
         transport.pauseProducing()
         body = b"x" * 100_000
         client.say(*(publication(str(number), body) for number in range(30)))
-        held = sum(len(each) for each in transport._buffered)
-        self.assertGreater(held, 0)
-        self.assertLessEqual(held, 2 * WINDOW_BYTES)
+        buffered_bytes = sum(len(chunk) for chunk in transport._buffered)
+        self.assertGreater(buffered_bytes, 0)
+        self.assertLessEqual(buffered_bytes, 2 * WINDOW_BYTES)
         self.assertEqual(len(world.heard), 1)
+
         transport.resumeProducing()
         world.settle()
         self.assertEqual([message.name for message in world.heard], ["first", *map(str, range(30))])
 
     def test_slow_client_pauses_its_outbox(self):
-        """A client that takes nothing pauses its outbox, and later lets it go on."""
         world = World(queue_bytes_max=200_000)
         client = Client(world).connect()
         client.say(publication("first"))
-        transport, peer = world.gate.last.peer._io, world.peers[0]
+        transport = world.gate.last.peer._io
+        peer = world.peers[0]
+
         world.clients.clear()
         for number in range(10):
             peer.send(encode_stream(publication(str(number), b"x" * 50_000)))
             world.clock.advance(0)
         self.assertTrue(transport._full)
         self.assertGreater(peer.queued_bytes(), 0)
+
         world.clients.append(client)
         world.settle()
         self.assertEqual([message.name for message in client.frames], ["first", *map(str, range(10))])
@@ -188,10 +187,7 @@ class Session(SynchronousTestCase):
 
 
 class Addresses(SynchronousTestCase):
-    """Proved, moved and made-up ones."""
-
     def test_new_address_is_limited_until_validated(self):
-        """A client whose address changed goes on; until it has proved the new one little is sent there."""
         world = World()
         client = Client(world).connect()
         client.say(publication("a"))
@@ -202,24 +198,24 @@ class Addresses(SynchronousTestCase):
         self.assertTrue(world.gate.last.peer._io.link.connection.proven)
 
     def test_forged_source_gets_at_most_triple(self):
-        """A datagram that somebody sends on from an address that never answers gets three times as much at most."""
         world = World(on_receive=lambda connection, message: None)
         client = Client(world).connect()
         client.say(publication("a"))
-        thief = ("203.0.113.66", 6)
+
+        forged_address = ("203.0.113.66", 6)
         client.link.write(encode_stream(publication("b")))
         sent = client.connection.datagrams_to_send(world.now())
-        world.give(*((datagram, thief) for datagram, _ in sent))
+        world.give(*((datagram, forged_address) for datagram, _ in sent))
         for _ in range(20):
             world.peers[0].send(encode_stream(publication("c", b"x" * 5000)))
             world.clock.advance(0.01)
-        went = sum(len(datagram) for datagram, place in world.wire.sent if place == thief)
-        self.assertLessEqual(went, 3 * world.came[thief])
+        bytes_out = sum(len(datagram) for datagram, address in world.wire.sent if address == forged_address)
+        self.assertLessEqual(bytes_out, 3 * world.came[forged_address])
+
         world.settle(3)
         self.assertEqual(len([message for message in client.frames if message.name == "c"]), 20)
 
     def test_connection_ids_work_until_retired(self):
-        """The client may use any connection id that it was given, and none after it was retired."""
         world = World()
         client = Client(world).connect()
         client.say(publication("a"))
@@ -232,7 +228,6 @@ class Addresses(SynchronousTestCase):
         self.assertEqual(len(world.port.connections), len(before))
 
     def test_retry_follows_its_setting(self):
-        """Always, never, or from so many on that are in the middle of their handshake."""
         for retry, count in (("always", 3), ("never", 0), ("load", 2)):
             world = World(retry=retry, retry_from=1)
             for number in range(3):
@@ -245,51 +240,51 @@ class Addresses(SynchronousTestCase):
             self.assertEqual(world.port.opening, 0)
 
     def test_invalid_initial_packets_count_as_load(self):
-        """Datagrams that look like a beginning and cannot be opened are load, too, for a second."""
         world = World(retry_from=10)
         rng = random.Random(7)
 
-        def start() -> bytes:
+        def invalid_initial() -> bytes:
             ids = b"\x08" + rng.randbytes(8) + b"\x08" + rng.randbytes(8)
             return b"\xc0\0\0\0\1" + ids + b"\0" + (0x4000 | 1170).to_bytes(2) + rng.randbytes(1180)
 
         for _ in range(30):
-            world.give((start(), HOME))
+            world.give((invalid_initial(), HOME))
         self.assertEqual((world.port.retries, world.port.ignored, world.port.transports), (20, 30, set()))
+
         world.clock.advance(2)
-        world.give((start(), HOME))
+        world.give((invalid_initial(), HOME))
         self.assertEqual(world.port.retries, 20)
 
     def test_token_is_bound_to_address_and_time(self):
-        """A token is worth nothing from another address, or too late."""
         world = World(retry="always")
-        for place, wait_s in ((AWAY, 0), (HOME, 40)):
+        for address, wait_s in ((AWAY, 0), (HOME, 40)):
             client = Client(world)
             client.start()
             world.exchange()
-            (again,) = [datagram for datagram, _ in client.connection.datagrams_to_send(world.now())][:1]
+            (initial_with_token,) = [datagram for datagram, _ in client.connection.datagrams_to_send(world.now())][:1]
             world.clock.advance(wait_s)
-            world.give((again, place))
+            world.give((initial_with_token, address))
             ((answer, _),) = world.wire.take()  # it has to prove its address, as one without a token
             self.assertEqual((answer[0] & 0xF0, world.port.transports), (0xF0, set()))
             world.clients.clear()
 
     def test_unknown_version_gets_version_negotiation(self):
-        """Another version is answered with those that there are, with less than came; such an answer is not."""
+        """A Version Negotiation packet gets no reply itself."""
         world = World()
         head = bytes((0xC0,)) + b"\x0a\x0a\x0a\x0a" + b"\x08" + b"A" * 8 + b"\x08" + b"B" * 8
         world.give((head.ljust(1200, b"\0"), HOME))
         ((answer, _),) = world.wire.take()
         self.assertEqual(answer[1:5], b"\0\0\0\0")
+
         world.give((answer.ljust(1200, b"\0"), HOME), (head, HOME))
         self.assertEqual(world.wire.take(), [])
 
     def test_connections_and_handshakes_are_limited(self):
-        """The listener's limits hold, and the number in the middle of their handshake."""
         world = World(limits=Limits(connections_per_address_max=1))
         self.assertTrue(Client(world).connect().complete)
         self.assertFalse(Client(world, (HOME[0], 2)).connect().complete)
         self.assertEqual((world.listener_context.refused > 0, len(world.port.transports)), (True, 1))
+
         world = World(opening_max=2, retry="never")
         for number in range(5):
             client = Client(world, (HOME[0], number + 1))
@@ -298,33 +293,32 @@ class Addresses(SynchronousTestCase):
         self.assertEqual(world.port.opening, 2)
 
     def test_closing_port_drains_its_connections(self):
-        """A port that closes takes no new connections, and is closed after the last."""
         world = World()
         client = Client(world).connect()
         client.say(publication("a"))
+
         world.port.stopListening()
         self.assertFalse(Client(world, AWAY).connect().complete)
         world.clients = [client]
         client.say(publication("b"))
         self.assertEqual([message.name for message in client.frames], ["a", "b"])
+
         client.link.close()
         world.settle()
         self.assertFalse(world.wire.open)
 
 
 class Garbage(SynchronousTestCase):
-    """What nobody meant."""
-
     def test_spoofed_datagrams_create_no_session(self):
-        """Ten thousand datagrams from made-up addresses: no session, little state, at most three times as much back."""
         world = World(retry_from=8)
         rng = random.Random(5)
         example = Client(world)
         example.start()
         (initial,) = [datagram for datagram, _ in example.connection.datagrams_to_send(world.now())][:1]
         world.clients.clear()
+
         for number in range(2000):
-            place = (f"203.0.113.{number % 250}", 1000 + number)
+            address = (f"203.0.113.{number % 250}", 1000 + number)
             mangled = bytearray(initial)
             mangled[rng.randrange(len(mangled))] ^= 0xFF
             batch = [
@@ -334,34 +328,36 @@ class Garbage(SynchronousTestCase):
                 bytes((0xC0 | rng.randrange(64),)) + rng.randbytes(1300),
                 bytes((0x40 | rng.randrange(64),)) + rng.randbytes(50),
             ]
-            world.give(*((datagram, place) for datagram in batch))
+            world.give(*((datagram, address) for datagram in batch))
+
         for number in range(20):
             fresh = Client(world, (f"198.51.100.{number}", 5))
             fresh.start()
             world.give(*fresh.datagrams())
+
         self.assertEqual(world.peers, [])
         self.assertLessEqual(len(world.port.transports), 8 + 1)
-        for datagram, place in world.wire.take():
-            world.went[place] = world.went.get(place, 0) + len(datagram)
-        for place, went in world.went.items():
-            self.assertLessEqual(went, 3 * world.came[place], place)
+        for datagram, address in world.wire.take():
+            world.went[address] = world.went.get(address, 0) + len(datagram)
+        for address, bytes_out in world.went.items():
+            self.assertLessEqual(bytes_out, 3 * world.came[address], address)
+
         world.clients.clear()
         world.settle(15)
-        for place, went in world.went.items():
-            self.assertLessEqual(went, 3 * world.came[place], place)
+        for address, bytes_out in world.went.items():
+            self.assertLessEqual(bytes_out, 3 * world.came[address], address)
         self.assertEqual(
             (world.port.transports, world.listener_context.open, world.listener_context.addresses.counts),
             (set(), 0, {}),
         )
 
     def test_damaged_datagrams_do_not_affect_connection(self):
-        """Bits that flip on the way, doubled and lost datagrams change nothing of what is heard."""
         world = World()
         client = Client(world).connect()
         client.say(publication("a"))
         rng = random.Random(6)
 
-        def bad(datagram: bytes, to_port: bool) -> bytes | None:
+        def drop_or_corrupt(datagram: bytes, to_port: bool) -> bytes | None:
             kind = rng.random()
             if kind < 0.1:
                 return None
@@ -370,7 +366,7 @@ class Garbage(SynchronousTestCase):
                 return datagram[:at] + bytes((datagram[at] ^ 0x55,)) + datagram[at + 1 :]
             return datagram
 
-        world.pass_on = bad
+        world.pass_on = drop_or_corrupt
         for number in range(20):
             client.say(publication(str(number), b"x" * 3000))
             world.settle(1)
@@ -378,17 +374,16 @@ class Garbage(SynchronousTestCase):
 
 
 class Certificates(SynchronousTestCase):
-    """Reloaded while connections are there."""
-
     def test_reload_affects_only_new_connections(self):
-        """New connections get the new certificate, older ones go on."""
         world = World()
         old = Client(world).connect()
         old.say(publication("a"))
+
         make_certificate(world.folder)
         new = Client(world, AWAY)
         new.connect()
         self.assertFalse(new.complete)  # it trusts the new one alone
+
         world.clients.remove(new)
         world.contexts.check()
         self.assertTrue(Client(world, ("192.0.2.8", 1)).connect().complete)

@@ -37,11 +37,11 @@ from relay.test.support.fixtures.listener import publication
 from relay.test.support.fixtures.quic import Client, World
 from relay.test.support.fixtures.tls import Authority
 
-PLACE = "udp:127.0.0.1:8443"
+ADDRESS = "udp:127.0.0.1:8443"
 
 
-class Without:
-    """aioquic, or a module of it, cannot be imported within a ``with`` block."""
+class WithoutAioquic:
+    """A context manager that makes aioquic impossible to import."""
 
     def __init__(self) -> None:
         gone = {name: None for name in sys.modules if name.partition(".")[0] == "aioquic"}
@@ -56,8 +56,6 @@ class Without:
 
 
 class Listeners(SynchronousTestCase):
-    """The checks of the configuration."""
-
     def setUp(self) -> None:
         folder = self.mktemp()
         os.mkdir(folder)
@@ -65,21 +63,18 @@ class Listeners(SynchronousTestCase):
         self.certificate, self.key = make_certificate(folder)
         self.tls = Tls(certificate=self.certificate, key=self.key)
 
-    def found(self, **options: object) -> list[str]:
-        """What is wrong with one listener."""
-        listener = Listener(**{"address": PLACE, "transport": "quic", "tls": self.tls} | options)  # type: ignore[arg-type]
+    def problems_with(self, **options: object) -> list[str]:
+        listener = Listener(**{"address": ADDRESS, "transport": "quic", "tls": self.tls} | options)  # type: ignore[arg-type]
         return problems(Config(listeners=(listener,), auth=Auth(allow_anonymous=True)))
 
     def test_valid_listener_has_no_problems(self):
-        """Nothing is wrong with TLS on a UDP address."""
-        self.assertEqual(self.found(), [])
-        self.assertEqual(self.found(quic=Quic(retry="always", mtu_bytes=1400)), [])
-        self.assertEqual(self.found(protocols=("mqtt",)), [])
+        self.assertEqual(self.problems_with(), [])
+        self.assertEqual(self.problems_with(quic=Quic(retry="always", mtu_bytes=1400)), [])
+        self.assertEqual(self.problems_with(protocols=("mqtt",)), [])
 
     def test_invalid_listeners_are_reported(self):
-        """No certificate, no datagrams, other protocols, and what has no effect."""
         where = "listeners[0]"
-        for options, said in (
+        for options, message in (
             ({"tls": None}, f"{where}.tls: transport quic needs this section, with a certificate"),
             (
                 {"tls": Tls(certificate=self.certificate, key=self.key, plain=True)},
@@ -97,13 +92,14 @@ class Listeners(SynchronousTestCase):
             ({"kcp": Kcp(key="secret")}, f"{where}.kcp: has no effect without {where}.transport: kcp"),
             ({"transport": "udp"}, f"{where}.tls: works for streams only; udp has encryption of its own"),
         ):
-            self.assertEqual(self.found(**options), [said])
+            self.assertEqual(self.problems_with(**options), [message])
 
     def test_missing_aioquic_is_reported(self):
-        """One clear sentence where aioquic is not installed, for a listener and for a client."""
-        with Without():
-            (said,) = self.found()
-            self.assertRegex(said, "transport quic needs aioquic .*; install relay's quic extra: pip install 'aioquic")
+        with WithoutAioquic():
+            (message,) = self.problems_with()
+            self.assertRegex(
+                message, "transport quic needs aioquic .*; install relay's quic extra: pip install 'aioquic"
+            )
             with self.assertRaises(ConfigError):
                 certificate_of(self.tls)
             with self.assertRaisesRegex(ConfigError, "needs aioquic"):
@@ -111,15 +107,16 @@ class Listeners(SynchronousTestCase):
         check_package()
 
     def test_certificate_files_are_checked_and_reloaded(self):
-        """Files that are missing, or do not fit, are named; a changed one is loaded, a broken one is not."""
         with self.assertRaisesRegex(ConfigError, r"nowhere\.pem"):
             certificate_of(Tls(certificate="nowhere.pem", key=self.key))
+
         clock = Clock()
         contexts = TlsContexts(self.tls, clock, certificate_of)
         before = contexts.current
         make_certificate(self.folder)
         contexts.check()
         self.assertIsNot(contexts.current, before)
+
         with open(self.certificate, "w") as file:
             file.write("none")
         after = contexts.current
@@ -128,8 +125,8 @@ class Listeners(SynchronousTestCase):
         self.flushLoggedErrors()
 
     def test_key_log_is_opt_in_and_private(self):
-        """Off by default; else the keys are written as Wireshark reads them, for the owner of the file alone."""
         self.assertIsNone(key_log(Quic().key_log))
+
         path = f"{self.folder}/keys.log"
         file = key_log(path)
         world = World()
@@ -137,73 +134,72 @@ class Listeners(SynchronousTestCase):
         self.assertTrue(Client(world).connect().complete)
         assert file is not None
         file.close()
+
         with open(path) as written:
             labels = {line.split()[0] for line in written}
         self.assertLessEqual({"CLIENT_TRAFFIC_SECRET_0", "SERVER_TRAFFIC_SECRET_0"}, labels)
         self.assertEqual(stat.S_IMODE(os.stat(path).st_mode), 0o600)
+
         with self.assertRaisesRegex(ConfigError, "key_log"):
             key_log(f"{self.folder}/nowhere/keys.log")
 
 
 class ClientCertificates(SynchronousTestCase):
-    """As over TCP: asked for with ``client_ca``."""
-
     def setUp(self) -> None:
         self.authority = Authority("ours")
 
-    def came(self, authority: Authority | None, required: bool, usage: Any = None) -> tuple[Client, World]:
-        """A client with a certificate of that authority, or none, that says something."""
+    def connect_with_certificate(
+        self, authority: Authority | None, required: bool, usage: Any = None
+    ) -> tuple[Client, World]:
+        """Connect and publish with a certificate from ``authority``, or without one."""
         world = World(client_ca=self.authority.certificate, required=required)
-        shown = None
+        certificate_files = None
         if authority is not None:
-            shown = f"{world.folder}/device.pem", f"{world.folder}/device.key"
-            for path, data in zip(shown, authority.issue("device-7", usage), strict=True):
+            certificate_files = f"{world.folder}/device.pem", f"{world.folder}/device.key"
+            for path, data in zip(certificate_files, authority.issue("device-7", usage), strict=True):
                 Path(path).write_bytes(data)
-        client = Client(world, shown=shown).connect()
+        client = Client(world, shown=certificate_files).connect()
         client.say(publication())
         return client, world
 
     def test_verified_certificate_names_the_peer(self):
-        """The common name of a verified certificate is the peer's; nobody gets a ticket to come back without one."""
+        """The client gets no session ticket, which would let it return without a certificate."""
         for required in (False, True):
-            client, world = self.came(self.authority, required)
+            client, world = self.connect_with_certificate(self.authority, required)
             self.assertEqual([peer.certificate for peer in world.peers], ["device-7"])
             self.assertEqual((client.tickets, client.over), ([], None))
 
     def test_optional_certificate_may_be_missing(self):
-        """One that is not required may be missing."""
-        _, world = self.came(None, False)
+        _, world = self.connect_with_certificate(None, False)
         self.assertEqual([peer.certificate for peer in world.peers], [""])
 
     def test_invalid_client_certificate_is_refused(self):
-        """One that is missing though required, of another authority, or for servers alone: nothing is heard."""
-        for authority, required, usage, said in (
+        for authority, required, usage, message in (
             (None, True, None, "a client certificate is required"),
             (Authority("ours"), False, None, "signature failure"),
             (Authority("others"), False, None, "unable to get local issuer certificate"),
             (self.authority, False, ExtendedKeyUsageOID.SERVER_AUTH, "the certificate is not for clients"),
         ):
-            client, world = self.came(authority, required, usage)
+            client, world = self.connect_with_certificate(authority, required, usage)
             self.assertEqual((world.peers, world.port.transports), ([], set()))
             assert client.over is not None
-            self.assertIn(said, client.over[0])
-        _, world = self.came(self.authority, True, ExtendedKeyUsageOID.CLIENT_AUTH)
+            self.assertIn(message, client.over[0])
+
+        _, world = self.connect_with_certificate(self.authority, True, ExtendedKeyUsageOID.CLIENT_AUTH)
         self.assertEqual(len(world.peers), 1)
 
 
 class ClientFiles(SynchronousTestCase):
-    """What a client trusts and remembers."""
-
     def test_missing_file_is_reported(self):
-        """A file that is not there is named; without one the system's authorities are trusted."""
         with self.assertRaisesRegex(ConfigError, "nowhere"):
             configuration_of(TlsFiles(ca="nowhere.pem"), "host")
-        made = configuration_of(TlsFiles(server_name="other"), "host")
-        self.assertEqual((made.server_name, made.verify_mode), ("other", None))  # aioquic's default: verify
-        self.assertTrue(made.cafile or made.capath)
+        configuration = configuration_of(TlsFiles(server_name="other"), "host")
+        self.assertEqual(
+            (configuration.server_name, configuration.verify_mode), ("other", None)
+        )  # aioquic's default: verify
+        self.assertTrue(configuration.cafile or configuration.capath)
 
     def test_ticket_cache_is_bounded_and_single_use(self):
-        """The newest first, each once, a few for each place, of the places that were met last."""
         forget_tickets()
         self.addCleanup(forget_tickets)
         world = World()
@@ -212,6 +208,7 @@ class ClientFiles(SynchronousTestCase):
         for _ in range(TICKETS_EACH_MAX + 3):
             _remember("a", ticket)
         self.assertEqual([_ticket("a") for _ in range(TICKETS_EACH_MAX + 1)], [ticket] * TICKETS_EACH_MAX + [None])
+
         for number in range(TICKETS_MAX + 1):
             _remember(str(number), ticket)
         self.assertEqual((_ticket("0"), _ticket("1")), (None, ticket))

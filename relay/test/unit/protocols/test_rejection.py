@@ -17,11 +17,11 @@ from relay.test.support.fixtures.websocket import compressing
 from relay.wire import kinds
 from relay.wire.text import decode_json
 
-ASKED = b"GET /console?x=1 HTTP/1.1\r\nUser-Agent: curl\r\nHost: relay.example:8000\r\n\r\n"
+HTTP_REQUEST = b"GET /console?x=1 HTTP/1.1\r\nUser-Agent: curl\r\nHost: relay.example:8000\r\n\r\n"
 
 
 class LogCase(SynchronousTestCase):
-    """``warnings``: what was logged as one, as text."""
+    """Collects the text of logged warnings in ``warnings``."""
 
     def setUp(self) -> None:
         self.warnings: list[str] = []
@@ -36,127 +36,120 @@ class LogCase(SynchronousTestCase):
 
 
 class LimitTests(LogCase):
-    """Connections over a limit."""
-
     def test_limit_is_explained_to_client_and_logged(self) -> None:
-        """In the client's own protocol; the log has a line a second, with the setting."""
         door = Door("relay", "http", "websocket", limits=Limits(connections_max=1))
         door.connect()
-        said = []
-        for first in (b'{"kind":"hello"}\n', ASKED):
+        responses = []
+        for first in (b'{"kind":"hello"}\n', HTTP_REQUEST):
             transport = door.connect()
             transport.feed(first)
-            said.append(transport.take())
+            responses.append(transport.take())
             self.assertEqual(transport.ended, "lost")
             transport.lose()
-        goodbye = json.loads(said[0])["body"]
+
+        goodbye = json.loads(responses[0])["body"]
         self.assertEqual((goodbye["name"], goodbye["reconnect"]), ("limit", True))
         self.assertIn("limits.connections_max", goodbye["text"])
-        self.assertTrue(said[1].startswith(b"HTTP/1.1 503 "))
+        self.assertTrue(responses[1].startswith(b"HTTP/1.1 503 "))
         self.assertEqual((door.listener_context.open, door.listener_context.rejections_open), (1, 0))
+
         (line,) = self.warnings
         self.assertIn("the node has reached its connection limit (limits.connections_max)", line)
+
         door.clock.advance(1)
         door.attempt()
         self.assertIn("(and 1 more since the last such line)", self.warnings[1])
 
     def test_rejected_connections_are_not_kept_long(self) -> None:
-        """Who says nothing, or comes with too many others, is cut off."""
         door = Door(limits=Limits(connections_max=1))
         door.connect()
         transports = [door.connect() for _ in range(64)]
         self.assertIsNone(door.attempt())
         door.pass_time(2.1)
-        self.assertEqual({each.ended for each in transports}, {"aborted"})
+        self.assertEqual({transport.ended for transport in transports}, {"aborted"})
 
 
 class WrongPortTests(LogCase):
-    """HTTP where there is none."""
-
     def ask(self, door: Door, web: HttpLocation | None, local: bool = False) -> bytes:
-        """The answer to a request."""
         door.listener_context.web = web
         transport = door.connect(LOCAL) if local else door.connect()
-        transport.feed(ASKED)
+        transport.feed(HTTP_REQUEST)
         self.assertEqual(transport.ended, "lost")
         return transport.take()
 
     def test_response_points_to_http_port(self) -> None:
-        """The answer leads to the same path where HTTP is, for those who can go there."""
         answer = self.ask(Door(), HttpLocation("http", 8080, False))
         self.assertTrue(answer.startswith(b"HTTP/1.1 307 "))
         self.assertIn(b"\r\nLocation: http://relay.example:8080/console?x=1\r\n", answer)
         self.assertIn(b"this port speaks relay's own protocol, not HTTP", answer)
+
         inside = HttpLocation("http", 1, True)
         for web, local, status in ((None, False, 400), (inside, False, 400), (inside, True, 307)):
             self.assertTrue(self.ask(Door(), web, local).startswith(b"HTTP/1.1 %d " % status))
 
 
 class HandTests(SynchronousTestCase):
-    """Typed into ``nc``."""
+    """Input that a person types into ``nc``."""
 
     def test_typed_words_get_help_once(self) -> None:
-        """Words are answered once with what to type, and the connection goes on."""
         door = Door(on_receive=echo)
         transport = door.connect()
         transport.feed(b"help\r\n")
-        said = transport.take()
-        self.assertEqual((said.count(b"\n"), transport.ended), (1, ""))
-        self.assertIn(b'{"kind":"hello"}', said)
+        help_text = transport.take()
+        self.assertEqual((help_text.count(b"\n"), transport.ended), (1, ""))
+        self.assertIn(b'{"kind":"hello"}', help_text)
+
         transport.feed(b'{"kind":"hello"}\n')
         self.assertEqual(len(door.gate.connections), 1)
+
         other = door.connect()
         other.feed(b"help\n")
         other.feed(b"help\n")
         self.assertEqual(other.ended, "lost")
-        self.assertEqual(self.first(b"\x00\x01\x02\n").take(), b"")
+        self.assertEqual(self.connect_and_send(b"\x00\x01\x02\n").take(), b"")
 
     def test_help_in_a_session(self) -> None:
-        """Words between lines of JSON are answered, and the connection goes on; what is no word ends it."""
         door = Door(on_receive=echo)
         transport = door.connect()
         transport.feed(b'{"kind":"hello"}\n')
         transport.take()
+
         for typed in (b"help\n", b"?\r\n"):
             transport.feed(typed)
             door.pass_time(0.1)
             self.assertIn(b'{"kind":"publish"', transport.take())
+
         transport.feed(b'{"kind":"ping","seq":7}\n')
         door.pass_time(0.1)
         self.assertIn(b'"seq":7', transport.take())
+
         transport.feed(b"{help}\n")
         self.assertNotEqual(transport.ended, "")
 
     def test_empty_first_line_gets_help(self) -> None:
-        """An empty line first is answered as words are."""
         for typed in (b"\n", b"\r\n"):
-            transport = self.first(typed)
+            transport = self.connect_and_send(typed)
             self.assertEqual((transport.take().count(b"\n"), transport.ended), (1, ""))
 
-    def first(self, data: bytes) -> WireTransport:
-        """A connection that begins so."""
+    def connect_and_send(self, data: bytes) -> WireTransport:
         transport = Door().connect()
         transport.feed(data)
         return transport
 
     def test_unknown_kinds_get_suggestions(self) -> None:
-        """Each with ``seq`` is answered, with the kind that was meant; errors have their name beside the number."""
         client = Core().guest("ann")
         for kind in (b'"publsh"', b"6", b"0", b"95"):
             text = b'{"kind":%b,"seq":1,"name":"a"}' % kind
             client.connection.receive(decode_json(text))
             (error,) = client.take()
-            found = (error.kind, error.seq, error.get(kinds.ERROR_CODE), error.get(kinds.ERROR_NAME))
-            self.assertEqual(found, (kinds.ERROR, 1, 12, "unsupported"), text)
+            actual = (error.kind, error.seq, error.get(kinds.ERROR_CODE), error.get(kinds.ERROR_NAME))
+            self.assertEqual(actual, (kinds.ERROR, 1, 12, "unsupported"), text)
             if b"publsh" in text:
                 self.assertIn(b"did you mean publish?", error.body)
 
 
 class RefusalTests(LogCase):
-    """Others who are refused."""
-
     def test_foreign_origin_is_explained_and_logged(self) -> None:
-        """A browser's page of another site: the origin and the setting are in the log and in the answer."""
         door = Door("websocket")
         for _ in range(3):
             transport = door.connect()
@@ -166,7 +159,6 @@ class RefusalTests(LogCase):
         self.assertIn("pages from https://shop.example may not connect here; websocket.origins", line)
 
     def test_unusable_compression_offer_is_declined(self) -> None:
-        """An offer of permessage-deflate that cannot be taken is declined, and the client comes in."""
         for offer in (
             "permessage-deflate; server_max_window_bits=8",
             "permessage-deflate; unheard_of",

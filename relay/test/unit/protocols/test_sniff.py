@@ -11,7 +11,7 @@ from relay.protocols import sniff
 
 RELAY = {row.name: row.first for row in registry.on_streams(["relay"])}
 PREFIXES = sniff.PREFIXES | RELAY
-EVERYTHING = tuple(PREFIXES)
+ALL_PROTOCOLS = tuple(PREFIXES)
 SAMPLES = {
     sniff.TLS: b"\x16\x03\x01\x02\x00\x01\x00\x01\xfc\x03\x03",
     "relay.binary": b"\xd2RLY\x00\x00\x00\x0c\x03\x00",
@@ -21,39 +21,31 @@ SAMPLES = {
 
 
 class SniffTests(SynchronousTestCase):
-    """``sniff`` names the protocol, asks for more, or gives up."""
-
     def test_each_protocol_is_detected(self):
-        """Each protocol is known by what its clients send first."""
         for name, data in SAMPLES.items():
-            self.assertEqual(sniff.sniff(data, EVERYTHING), name)
+            self.assertEqual(sniff.sniff(data, ALL_PROTOCOLS), name)
 
     def test_every_http_method_is_detected(self):
-        """Every method that a client may use first is HTTP; one in small letters is not."""
         for method in (b"GET", b"HEAD", b"POST", b"PUT", b"DELETE", b"OPTIONS", b"PATCH"):
-            self.assertEqual(sniff.sniff(method + b" /", EVERYTHING), sniff.HTTP)
-        self.assertEqual(sniff.sniff(b"get / ", EVERYTHING), sniff.UNKNOWN)
+            self.assertEqual(sniff.sniff(method + b" /", ALL_PROTOCOLS), sniff.HTTP)
+        self.assertEqual(sniff.sniff(b"get / ", ALL_PROTOCOLS), sniff.UNKNOWN)
 
     def test_partial_prefix_is_undecided(self):
-        """The beginning of a prefix, down to no byte at all, is undecided."""
         for prefixes in PREFIXES.values():
             for prefix in prefixes:
                 for end in range(len(prefix)):
-                    self.assertIsNone(sniff.sniff(prefix[:end], EVERYTHING), prefix[:end])
+                    self.assertIsNone(sniff.sniff(prefix[:end], ALL_PROTOCOLS), prefix[:end])
 
     def test_unknown_protocol_fails_at_first_wrong_byte(self):
-        """What fits nothing is unknown at its first wrong byte."""
         for data in (b"\x00", b"\xd2RLX", b"GEX", b"\x16\x02", b" {", b"\r\n", b"SSH-2.0"):
-            self.assertEqual(sniff.sniff(data, EVERYTHING), sniff.UNKNOWN, data)
+            self.assertEqual(sniff.sniff(data, ALL_PROTOCOLS), sniff.UNKNOWN, data)
 
     def test_disabled_protocol_is_unknown(self):
-        """A protocol that the listener does not have is unknown there."""
         for name, data in SAMPLES.items():
-            others = tuple(each for each in EVERYTHING if each != name)
+            others = tuple(protocol for protocol in ALL_PROTOCOLS if protocol != name)
             self.assertEqual(sniff.sniff(data, others), sniff.UNKNOWN)
 
     def test_prefixes_exclude_each_other(self):
-        """No prefix is the beginning of another, and none is longer than what is looked at."""
         prefixes = [prefix for row in PREFIXES.values() for prefix in row]
         for one in prefixes:
             self.assertLessEqual(len(one), sniff.SNIFF_BYTES_MAX)
@@ -62,16 +54,14 @@ class SniffTests(SynchronousTestCase):
     @settings(max_examples=300, deadline=None)
     @given(
         st.one_of(st.binary(max_size=20), st.sampled_from(list(SAMPLES.values()))),
-        st.sets(st.sampled_from(EVERYTHING)),
+        st.sets(st.sampled_from(ALL_PROTOCOLS)),
         st.binary(max_size=4),
     )
     def test_more_bytes_never_change_decision(self, data, allowed, more):
-        """Any bytes give one of the allowed names, unknown or undecided; further bytes never change a decision, and
-        16 bytes always decide."""
-        found = sniff.sniff(data, allowed)
-        self.assertIn(found, {None, sniff.UNKNOWN, *allowed})
-        if found is not None:
-            self.assertEqual(sniff.sniff(data + more, allowed), found)
-            self.assertEqual(sniff.sniff(data[: sniff.SNIFF_BYTES_MAX], allowed), found)
+        detected = sniff.sniff(data, allowed)
+        self.assertIn(detected, {None, sniff.UNKNOWN, *allowed})
+        if detected is not None:
+            self.assertEqual(sniff.sniff(data + more, allowed), detected)
+            self.assertEqual(sniff.sniff(data[: sniff.SNIFF_BYTES_MAX], allowed), detected)
         else:
             self.assertLess(len(data), sniff.SNIFF_BYTES_MAX)

@@ -38,7 +38,8 @@ class RecordCases:
         self.clock = Clock()
         for version in (SSL.TLS1_2_VERSION, SSL.TLS1_3_VERSION):
             factory = TLSMemoryBIOFactory(TlsContexts(self.options(), Clock()), False, Factory(), self.clock)
-            application, transport = Recorder(), WireTransport(CLIENT)
+            application = Recorder()
+            transport = WireTransport(CLIENT)
             transport.protocol = self.protocol(factory, application)
             transport.protocol.makeConnection(transport)
             client = TlsClient(transport, version=version)
@@ -86,10 +87,12 @@ class RecordCases:
         """Data that the server writes before the handshake, or that arrives with its last message, is delivered."""
         for request in (b"", b"early", bytes(40_000)):
             factory = TLSMemoryBIOFactory(TlsContexts(self.options(), Clock()), False, Factory(), Clock())
-            application, transport = Recorder(), WireTransport(CLIENT)
+            application = Recorder()
+            transport = WireTransport(CLIENT)
             transport.protocol = self.protocol(factory, application)
             transport.protocol.makeConnection(transport)
             application.transport.write(b"greeting")
+
             client = TlsClient(transport, version=SSL.TLS1_3_VERSION)
             self.assertRaises(SSL.WantReadError, client.tls.do_handshake)
             transport.feed(self.records(client))
@@ -120,7 +123,8 @@ class RecordCases:
 
     def test_damaged_record_closes_with_its_cause(self):
         for client, application, transport in self.connections():
-            good, bad = self.records(client, b"good"), bytearray(self.records(client, b"bad"))
+            good = self.records(client, b"good")
+            bad = bytearray(self.records(client, b"bad"))
             bad[-1] ^= 1
             transport.feed(good + bytes(bad) + self.records(client, b"later"))
             self.assertEqual(application.data, b"good")
@@ -177,9 +181,10 @@ class ListenerTests(RecordCases, TlsCase):
         """A buffer that has never been written to has no memory, so its data pointer is null."""
 
         def allocated(application):
-            tls, pointer = application.transport.getHandle(), SSL._ffi.new("char **")
+            tls = application.transport.getHandle()
+            pointer = SSL._ffi.new("char **")
             buffers = tls._into_ssl, tls._from_ssl
-            return [SSL._lib.BIO_get_mem_data(each, pointer) == 0 and bool(pointer[0]) for each in buffers]
+            return [SSL._lib.BIO_get_mem_data(buffer, pointer) == 0 and bool(pointer[0]) for buffer in buffers]
 
         fast = self.protocol is tls_records.FastTlsProtocol
         for client, application, transport in self.connections():
@@ -203,6 +208,7 @@ class ListenerTests(RecordCases, TlsCase):
             "closed": lambda client, transport: transport.protocol.loseConnection(),
             "aborted": lambda client, transport: transport.protocol.abortConnection(),
         }
+
         gc.disable()
         self.addCleanup(gc.enable)
         for name, end in endings.items():

@@ -34,80 +34,71 @@ from relay.wire.websocket import BINARY, CLOSE, PING, PONG, TEXT, client_frame, 
 NAMES = ["one", "two", "three"]
 MESSAGES = [publication(name) for name in NAMES]
 
-ODD: dict[str, str | None] = {"Connection": "Upgrade, close"}
-"""Not what clients send: opened by Autobahn."""
+UNUSUAL_HEADERS: dict[str, str | None] = {"Connection": "Upgrade, close"}
+"""Headers that make Autobahn handle the handshake."""
 
 
 def door(**options: Any) -> Door:
-    """A listener with WebSocket alone."""
     return Door("websocket", **options)
 
 
 def status_of(response: bytes) -> int:
-    """The status code of a response that is whole."""
     head, _, body = response.partition(b"\r\n\r\n")
     lines = head.split(b"\r\n")
     fields = dict(line.lower().split(b": ", 1) for line in lines[1:])
     assert int(fields[b"content-length"]) == len(body), response
     status = int(lines[0].split()[1])
-    # RFC 9110 section 7.8: who sends Upgrade says so in Connection.
+    # RFC 9110 section 7.8: a sender of Upgrade must also list it in Connection.
     assert fields[b"connection"] == (b"upgrade, close" if status == 426 else b"close"), response
     return status
 
 
 class HandshakeTests(SynchronousTestCase):
-    """Who gets a WebSocket."""
-
     def response(self, head: bytes, **options: Any) -> bytes:
-        """What a listener answers to ``head``."""
         transport = door(**options).connect()
         transport.feed(head)
         return transport.take()
 
     def test_subprotocol_selects_binary_encoding(self):
-        """The subprotocol chooses the form: binary."""
         listener = door()
         opened(listener).feed(websocket_frames(*MESSAGES))
         peer = listener.gate.last.peer
         self.assertEqual((listener.gate.last.names, peer.dialect, peer.transport), (NAMES, "relay.binary", "ws"))
 
     def test_subprotocol_selects_json_encoding(self):
-        """The subprotocol chooses the form: JSON."""
         listener = door()
         transport = opened(listener, kinds.SUBPROTOCOL_JSON)
-        transport.feed(b"".join(client_frame(TEXT, encode_json(each), MASK) for each in MESSAGES))
+        transport.feed(b"".join(client_frame(TEXT, encode_json(message), MASK) for message in MESSAGES))
         self.assertEqual((listener.gate.last.names, listener.gate.last.peer.dialect), (NAMES, "relay.json"))
 
     def test_response_has_subprotocol_and_accept_key(self):
-        """The response names the subprotocol and no extension, and proves that the key was read (RFC 6455 1.3)."""
+        """The key and its hash are the example in RFC 6455 section 1.3."""
         response = self.response(request_head(headers={"Sec-WebSocket-Key": "dGhlIHNhbXBsZSBub25jZQ==", **DEFLATE}))
         self.assertIn(b"Sec-WebSocket-Accept: s3pPLMBiTxaQ9kYGzzhZRbK+xOo=\r\n", response)
         self.assertIn(b"Sec-WebSocket-Protocol: relay.v1.bin\r\n", response)
         self.assertNotIn(b"Extensions", response)
 
     def test_first_known_subprotocol_is_chosen(self):
-        """Of several subprotocols the first that is known counts, in the client's order."""
         response = self.response(request_head(subprotocol="mqtt, relay.v1.json, relay.v1.bin"))
         self.assertIn(b"Sec-WebSocket-Protocol: relay.v1.json\r\n", response)
 
     def test_missing_subprotocol_lists_supported_ones(self):
-        """A client that names none of ours is told which there are."""
         for subprotocol in ("", "mqtt"):
             response = self.response(request_head(subprotocol=subprotocol))
             self.assertEqual(status_of(response), 400)
             self.assertIn(b"relay.v1.bin, relay.v1.json", response)
 
     def test_only_configured_path_upgrades(self):
-        """The WebSocket is at its path, with any query, and nowhere else."""
         self.assertIn(b" 101 ", self.response(request_head("/ws?token=1")))
         self.assertEqual(status_of(self.response(request_head("/other"))), 404)
         self.assertIn(b" 101 ", self.response(request_head("/other"), websocket=WebSocket(path="/other")))
 
     def test_unlisted_origin_is_refused(self):
-        """Pages of other hosts are refused, unless they are listed."""
-        same, other = {"Origin": "http://relay.example:8080"}, {"Origin": "https://other.example"}
+        same = {"Origin": "http://relay.example:8080"}
+        other = {"Origin": "https://other.example"}
         self.assertIn(b" 101 ", self.response(request_head(headers=same)))
         self.assertEqual(status_of(self.response(request_head(headers=other))), 403)
+
         listed = WebSocket(origins=("https://*.example",))
         self.assertIn(b" 101 ", self.response(request_head(headers=other), websocket=listed))
         self.assertIn(b" 101 ", self.response(request_head(headers=same), websocket=listed))
@@ -115,7 +106,6 @@ class HandshakeTests(SynchronousTestCase):
         self.assertEqual(status_of(self.response(unlisted, websocket=listed)), 403)
 
     def test_invalid_handshake_gets_http_error(self):
-        """What is no handshake gets an HTTP error with a sentence, and the connection is closed."""
         for headers, status in (
             ({"Sec-WebSocket-Key": None}, 400),
             ({"Sec-WebSocket-Key": "short"}, 400),
@@ -133,22 +123,20 @@ class HandshakeTests(SynchronousTestCase):
             self.assertEqual((status_of(transport.take()), transport.ended), (status, "lost"), headers)
             transport.settle()
             self.assertEqual((listener.listener_context.open, listener.listener_context.refused), (0, 1))
+
         self.assertEqual(status_of(self.response(request_head().replace(b"GET", b"PUT", 1))), 405)
         self.assertEqual(status_of(self.response(request_head().replace(b"HTTP/1.1", b"HTTP/1.0"))), 505)
 
     def test_unsupported_version_is_told_supported_one(self):
-        """Another version is told the one that is spoken (RFC 6455 section 4.4)."""
         response = self.response(request_head(headers={"Sec-WebSocket-Version": "25"}))
         self.assertIn(b"Sec-WebSocket-Version: 13\r\n", response)
 
     def test_oversized_headers_are_refused(self):
-        """A head over ``request_bytes_max`` is refused, whether its end has come or not."""
         for end in (b"", b"\r\n\r\n"):
             response = self.response(b"GET /ws HTTP/1.1\r\nX: " + b"x" * 20_000 + end)
             self.assertEqual(status_of(response), 431)
 
     def test_slow_headers_time_out(self):
-        """A head that is not complete within the handshake time-out ends the connection."""
         listener = door(timing=Timing(handshake_timeout_s=3.0))
         transport = listener.connect()
         for byte in b"GET /ws HTTP":
@@ -157,7 +145,6 @@ class HandshakeTests(SynchronousTestCase):
         self.assertEqual((transport.ended, listener.listener_context.open), ("aborted", 0))
 
     def test_rejected_client_that_stays_is_aborted(self):
-        """One that was refused and does not let the connection close is cut off."""
         listener = door(timing=Timing(handshake_timeout_s=3.0))
         transport = listener.connect()
         transport.feed(request_head("/other"))
@@ -167,7 +154,6 @@ class HandshakeTests(SynchronousTestCase):
         self.assertEqual(transport.ended, "aborted")
 
     def test_handshake_may_arrive_byte_by_byte(self):
-        """The handshake may come byte by byte."""
         listener = door()
         transport = listener.connect()
         transport.feed(request_head() + websocket_frames(*MESSAGES), step=1)
@@ -177,7 +163,7 @@ class HandshakeTests(SynchronousTestCase):
     @settings(max_examples=60, deadline=None)
     @given(st.integers(1, 400))
     def test_frames_with_the_handshake(self, at):
-        """Frames that come in one read with the handshake, or with its end, are not lost."""
+        """Frames that arrive in the same read as the handshake are not lost."""
         listener = door()
         transport = listener.connect()
         data = request_head() + websocket_frames(*MESSAGES)
@@ -210,7 +196,6 @@ class HandshakeTests(SynchronousTestCase):
         ),
     )
     def test_garbage_gets_one_http_error(self, method, target, fields):
-        """Any head gets one whole HTTP error, or waits for its end; nothing is raised or logged as our mistake."""
         listener = door()
         transport = listener.connect()
         lines = [f"{method}/{target} HTTP/1.1", *(f"{name}: {value}" for name, value in fields)]
@@ -221,43 +206,39 @@ class HandshakeTests(SynchronousTestCase):
 
 
 class ConversationTests(SynchronousTestCase):
-    """A connection after its handshake."""
-
     def setUp(self) -> None:
         self.door = door(on_receive=echo)
         self.transport = opened(self.door)
 
     def test_autobahn_object_is_released_after_handshake(self):
-        """What serves it is a protocol of ours, and Autobahn's object is gone."""
         self.assertTrue(verifyObject(IProtocol, self.transport.protocol))
         self.assertNotIsInstance(self.transport.protocol, AutobahnProtocol)
 
     def test_autobahn_is_released(self):
-        """Without an extension nothing holds Autobahn's object after the handshake."""
         transport = self.door.connect()
-        head = request_head(headers=ODD)
+        head = request_head(headers=UNUSUAL_HEADERS)
         transport.feed(head[:-1])
-        held: list[Any] = []
+        references: list[Any] = []
         original = AutobahnProtocol.onOpen
 
         def on_open(opening: AutobahnProtocol) -> None:
-            held.append(weakref.ref(opening))
+            references.append(weakref.ref(opening))
             original(opening)
 
         self.patch(AutobahnProtocol, "onOpen", on_open)
         transport.feed(head[-1:])
         gc.collect()
-        self.assertEqual((len(held), held[0]()), (1, None))
+        self.assertEqual((len(references), references[0]()), (1, None))
+
         websockets = self.door.listener_context.websockets
         assert websockets is not None and websockets._autobahn is not None
         self.assertEqual(websockets._autobahn.countConnections, 0)
 
     def test_closed_connection_has_no_reference_cycles(self):
-        """A connection that is over, whatever it was, is gone without the collector's help."""
         listener = compressing()
         heads = (
             request_head(),
-            request_head(headers=ODD),
+            request_head(headers=UNUSUAL_HEADERS),
             request_head(headers=DEFLATE),
             request_head("/other"),
             b"GET /ws",
@@ -273,30 +254,31 @@ class ConversationTests(SynchronousTestCase):
             listener.transports.clear()
             listener.gate.connections.clear()
 
-        def alive() -> int:
+        def count_live_objects() -> int:
             return sum(
-                isinstance(each, AutobahnProtocol | StreamProtocol | Peer | SetupProtocol | PendingConnection)
-                for each in gc.get_objects()
+                isinstance(obj, AutobahnProtocol | StreamProtocol | Peer | SetupProtocol | PendingConnection)
+                for obj in gc.get_objects()
             )
 
         for head in heads:
             run(head)
+
         gc.collect()
         gc.disable()
         self.addCleanup(gc.enable)
-        before = alive()
+        before = count_live_objects()
         for head in heads:
             run(head)
-        self.assertEqual(alive(), before)
+        self.assertEqual(count_live_objects(), before)
 
     def test_frames_are_flushed_in_one_write(self):
-        """Frames of one turn leave in one write; each message is one frame."""
         self.transport.feed(websocket_frames(*MESSAGES))
         self.door.turn()
-        self.assertEqual(self.transport.take(), b"".join(server_frame(BINARY, encode_frame(each)) for each in MESSAGES))
+        self.assertEqual(
+            self.transport.take(), b"".join(server_frame(BINARY, encode_frame(message)) for message in MESSAGES)
+        )
 
     def test_ping_is_answered_in_order(self):
-        """A ping is answered with its payload, in the order of what else is sent; a pong is ignored."""
         self.transport.feed(
             websocket_frames(MESSAGES[0]) + client_frame(PING, b"mark", MASK) + client_frame(PONG, b"x", MASK)
         )
@@ -305,7 +287,7 @@ class ConversationTests(SynchronousTestCase):
         self.assertTrue(self.transport.value().endswith(server_frame(PONG, b"mark")))
 
     def test_pings_of_a_deaf_client(self):
-        """A client that sends pings and never reads is closed as a slow consumer: answers are bounded, too."""
+        """Pongs count against the output limit of a client that never reads."""
         listener = door(slow=Slow(queue_bytes_max=10_000))
         transport = opened(listener)
         transport.producer.pauseProducing()
@@ -313,43 +295,40 @@ class ConversationTests(SynchronousTestCase):
         self.assertEqual(listener.gate.last.peer.ended, "closed: slow_consumer")
 
     def test_fragments_are_reassembled(self):
-        """A message in fragments is one message."""
         frame = encode_frame(MESSAGES[0])
-        first, second = bytearray(client_frame(BINARY, frame[:5], MASK)), client_frame(0, frame[5:], MASK)
+        first = bytearray(client_frame(BINARY, frame[:5], MASK))
+        second = client_frame(0, frame[5:], MASK)
         first[0] &= 0x7F
         self.transport.feed(bytes(first) + client_frame(PING, b"", MASK) + second)
         self.assertEqual(self.door.gate.last.names, NAMES[:1])
 
     def test_client_close_is_echoed(self):
-        """A close is answered with its code, our half is closed, and the core hears that it was orderly."""
         self.transport.feed(websocket_frames(*MESSAGES) + client_frame(CLOSE, close_payload(1001, "moving"), MASK))
         self.assertEqual((closing(self.transport), self.transport.ended), ((1001, ""), "half"))
         self.transport.lose()
         self.assertEqual(self.door.gate.last.ends, [("the client closed: 1001 moving", True)])
 
     def test_client_closes_without_a_code(self):
-        """An empty close is answered by an empty one."""
         self.transport.feed(client_frame(CLOSE, b"", MASK))
         self.assertEqual(self.transport.take(), server_frame(CLOSE, b""))
 
     def test_input_after_close_is_not_delivered(self):
-        """What a client sends after its close is not delivered."""
         self.transport.feed(client_frame(CLOSE, b"", MASK) + websocket_frames(*MESSAGES))
         self.transport.feed(websocket_frames(*MESSAGES))
         self.assertEqual(self.door.gate.last.names, [])
 
     def test_close_code_encodes_reason(self):
-        """We close with 1000 for normal, else with 4000 and the reason; the text is cut to what a frame holds."""
+        """The code is 1000, or 4000 plus the reason. The text is truncated to fit the frame."""
         for reason, (name, _) in kinds.CLOSE_REASONS.items():
             transport = opened(self.door)
             self.door.gate.last.peer.close(reason)
             self.assertEqual(closing(transport), (1000 if reason == kinds.NORMAL else 4000 + reason, name))
+
         transport = opened(self.door)
         self.door.gate.last.peer.close(kinds.KICKED, "ü" * 100)
         self.assertEqual(closing(transport), (4005, "ü" * 61))
 
     def test_wrong_opcode_is_protocol_error(self):
-        """Text where binary was agreed, and binary where text was, break the protocol."""
         for subprotocol, opcode in ((kinds.SUBPROTOCOL_BINARY, TEXT), (kinds.SUBPROTOCOL_JSON, BINARY)):
             transport = opened(self.door, subprotocol)
             transport.feed(client_frame(opcode, b"{}", MASK))
@@ -357,7 +336,6 @@ class ConversationTests(SynchronousTestCase):
             self.assertEqual(closing(transport)[0], 4000 + kinds.PROTOCOL)
 
     def test_invalid_frames_close_connection(self):
-        """Frames against the rules, and payloads that are no frames of ours, end it; what came before is delivered."""
         for broken in (server_frame(BINARY, b"unmasked"), b"\x83\x80" + MASK, client_frame(BINARY, b"short", MASK)):
             transport = opened(self.door)
             transport.feed(websocket_frames(*MESSAGES) + broken + websocket_frames(*MESSAGES))
@@ -366,32 +344,31 @@ class ConversationTests(SynchronousTestCase):
             self.assertEqual(closing(transport)[0], 4000 + kinds.PROTOCOL)
 
     def test_oversized_message_closes_connection(self):
-        """A message over ``message_bytes_max``, or over the frame limit, ends it before it is kept."""
         listener = door(websocket=WebSocket(message_bytes_max=70_000), limits=Limits(frame_bytes_max=2000))
         for header in (b"\x82\xff" + (70_001).to_bytes(8), b"\x82\xff" + (2**62).to_bytes(8)):
             transport = opened(listener)
             transport.feed(header + MASK)
             self.assertIsInstance(listener.gate.last.errors[0], FrameTooLarge)
             self.assertEqual(closing(transport)[0], 4000 + kinds.TOO_LARGE)
+
         transport = opened(listener)
         transport.feed(websocket_frames(publication(), publication(body=b"x" * 2000)))
         self.assertEqual(len(listener.gate.last.messages), 1)
         self.assertEqual(closing(transport)[0], 4000 + kinds.TOO_LARGE)
 
     def test_internal_error_closes_connection(self):
-        """An exception of ours is logged and closes this connection."""
 
-        def mistake(connection: Any, message: Message) -> None:
+        def raise_error(connection: Any, message: Message) -> None:
             raise ZeroDivisionError
 
-        listener = door(on_receive=mistake)
+        listener = door(on_receive=raise_error)
         transport = opened(listener)
         transport.feed(websocket_frames(*MESSAGES))
         self.assertEqual(len(self.flushLoggedErrors(ZeroDivisionError)), 1)
         self.assertEqual(closing(transport)[0], 4000 + kinds.INTERNAL)
 
     def test_idle_connection_uses_under_3_kb(self):
-        """An idle connection keeps less than 3 KB beside its transport; Autobahn's object alone would be 7 KB."""
+        """Autobahn's protocol object alone would take 7 KB."""
         count = 200
         listener = door()
         opened(listener)
@@ -400,35 +377,30 @@ class ConversationTests(SynchronousTestCase):
         try:
             transports = [opened(listener) for _ in range(count)]
             gc.collect()
-            kept = tracemalloc.take_snapshot().filter_traces(
+            snapshot = tracemalloc.take_snapshot().filter_traces(
                 [tracemalloc.Filter(False, "*/twisted/*"), tracemalloc.Filter(False, "*/relay/test/*")]
             )
         finally:
             tracemalloc.stop()
         self.assertEqual(len(transports), count)
-        self.assertLess(sum(each.size for each in kept.statistics("filename")) / count, 3000)
+        self.assertLess(sum(statistic.size for statistic in snapshot.statistics("filename")) / count, 3000)
 
 
 class SharedPortTests(SynchronousTestCase):
-    """WebSocket beside other protocols."""
-
     def test_one_port_serves_all_protocols(self):
-        """All forms on one listener, each found by its first bytes."""
         listener = Door("relay", "http", "websocket", site=Site())
         opened(listener).feed(websocket_frames(*MESSAGES))
         listener.connect().feed(kinds.PREFACE)
         listener.connect().feed(b"{")
-        self.assertEqual([each.peer.transport for each in listener.gate.connections], ["ws", "tcp", "tcp"])
+        self.assertEqual([connection.peer.transport for connection in listener.gate.connections], ["ws", "tcp", "tcp"])
 
     def test_http_only_listener_ignores_upgrade(self):
-        """Without ``websocket`` an upgrade is a request like others: it gets the page, not a WebSocket."""
         listener = Door("http", site=Site())
         transport = listener.connect()
         transport.feed(request_head())
         self.assertIn(b" 404 ", transport.take())
 
     def test_new_options_apply_to_new_connections(self):
-        """Other options count for connections to come."""
         listener = door()
         opened(listener)
         old = listener.listener_context.listener
@@ -436,29 +408,30 @@ class SharedPortTests(SynchronousTestCase):
         listener.listener_context.listener = msgspec.structs.replace(old, websocket=options)
         assert listener.listener_context.websockets is not None
         listener.listener_context.websockets.configure()
+
         transport = listener.connect()
         transport.feed(request_head("/new", headers=DEFLATE))
         self.assertIn(b"permessage-deflate", transport.take())
 
 
 class GoingAwayTests(SynchronousTestCase):
-    """What browsers say when a page is closed, or loaded anew."""
-
     def test_closed_page_ends_session_immediately(self):
-        """Its session waits for nobody, and its user has left at once; after any other end it may be resumed."""
-        for code, left in ((1001, True), (1000, False), (4000, False)):
+        """Browsers send 1001 when a page is closed. After any other code, the session can be resumed."""
+        for code, has_left in ((1001, True), (1000, False), (4000, False)):
             core = Core()
             watcher = core.guest("eve")
             watcher.send(kinds.SUBSCRIBE, "room", {"presence": True})
+
             door = Door("relay", "websocket")
             door.listener_context.gate = core.gate
             transport = door.connect()
             transport.feed(request_head("/ws", "relay.v1.json"))
             hello = b'{"kind":"hello","body":{"user":"ann","features":["resume"]}}'
             joins = b'{"kind":"subscribe","seq":1,"name":"room"}'
-            transport.feed(b"".join(client_frame(TEXT, each, MASK) for each in (hello, joins)))
+            transport.feed(b"".join(client_frame(TEXT, message, MASK) for message in (hello, joins)))
             watcher.take()
+
             transport.feed(client_frame(CLOSE, close_payload(code, ""), MASK))
             transport.lose()
-            self.assertEqual([each.kind for each in watcher.take()], [kinds.LEFT] if left else [], code)
-            self.assertEqual(len(core.hub.sessions), 1 if left else 2, code)
+            self.assertEqual([message.kind for message in watcher.take()], [kinds.LEFT] if has_left else [], code)
+            self.assertEqual(len(core.hub.sessions), 1 if has_left else 2, code)

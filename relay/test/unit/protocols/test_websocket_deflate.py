@@ -24,9 +24,9 @@ from relay.wire.websocket import BINARY, CLOSE, PING, PONG, TEXT, client_frame, 
 
 
 def deflated(payload: bytes, opcode: int = BINARY) -> bytes:
-    """A compressed message of a client, as one frame (RFC 7692 section 7.2.1)."""
-    squeeze = zlib.compressobj(9, zlib.DEFLATED, -WINDOW_BITS)
-    body = (squeeze.compress(payload) + squeeze.flush(zlib.Z_SYNC_FLUSH)).removesuffix(b"\x00\x00\xff\xff")
+    """Return a client frame with a compressed message (RFC 7692 section 7.2.1)."""
+    compressor = zlib.compressobj(9, zlib.DEFLATED, -WINDOW_BITS)
+    body = (compressor.compress(payload) + compressor.flush(zlib.Z_SYNC_FLUSH)).removesuffix(b"\x00\x00\xff\xff")
     frame = bytearray(client_frame(opcode, body, MASK))
     frame[0] |= 0x40
     return bytes(frame)
@@ -38,9 +38,9 @@ def inflated(data: bytes, window_bits: int = WINDOW_BITS) -> list[bytes]:
     for _, payload in frames_of(data):
         compressed, data = data[0] & 0x40, data[len(server_frame(BINARY, payload)) :]
         if compressed:
-            expand = zlib.decompressobj(-window_bits)
-            payload = expand.decompress(payload + b"\x00\x00\xff\xff", 16)
-            while more := expand.decompress(expand.unconsumed_tail, 16):
+            decompressor = zlib.decompressobj(-window_bits)
+            payload = decompressor.decompress(payload + b"\x00\x00\xff\xff", 16)
+            while more := decompressor.decompress(decompressor.unconsumed_tail, 16):
                 payload += more
         payloads.append(payload)
     return payloads
@@ -67,13 +67,10 @@ class SharedCompressorTests(SynchronousTestCase):
 
 
 class ExtensionTests(SynchronousTestCase):
-    """permessage-deflate, on Autobahn's protocol."""
-
     def setUp(self) -> None:
         self.door = compressing(on_receive=echo)
 
     def test_deflate_needs_both_sides_to_agree(self):
-        """It is agreed on when the listener allows it and the client offers it."""
         transport = self.door.connect()
         transport.feed(request_head(headers=DEFLATE))
         self.assertIn(b"Sec-WebSocket-Extensions: permessage-deflate; client_max_window_bits=12\r\n", transport.take())
@@ -81,7 +78,6 @@ class ExtensionTests(SynchronousTestCase):
         self.assertNotIsInstance(opened(self.door).protocol, AutobahnProtocol)
 
     def test_smaller_window_is_negotiated(self):
-        """A client that asks for a smaller window gets it; one that cannot choose its own keeps it."""
         for offer, answer in (
             ("permessage-deflate; server_max_window_bits=10", "permessage-deflate; server_max_window_bits=10"),
             ("permessage-deflate", "permessage-deflate"),
@@ -95,12 +91,12 @@ class ExtensionTests(SynchronousTestCase):
             self.assertEqual(inflated(transport.take()), [encode_frame(publication("x", b"y" * 9000))])
 
     def test_messages_are_compressed_both_ways(self):
-        """Messages are inflated on the way in and deflated on the way out, in order, with pings between."""
         transport = opened(self.door, headers=DEFLATE)
         body = b"again and " * 500
         transport.feed(deflated(encode_frame(publication("one", body))) + client_frame(PING, b"mark", MASK))
         transport.feed(deflated(encode_frame(publication("two"))), step=1)
         self.assertEqual(self.door.gate.last.names, ["one", "two"])
+
         self.door.turn()
         written = transport.take()
         self.assertLess(len(written), 500)
@@ -134,8 +130,10 @@ class ExtensionTests(SynchronousTestCase):
         transport.feed(data * 2)
         door.turn()
         (_, first), pong, (_, second), _ = frames_of(transport.take())
-        expand = zlib.decompressobj(-WINDOW_BITS)
-        self.assertEqual([expand.decompress(each + b"\x00\x00\xff\xff") for each in (first, second)], [message] * 2)
+        decompressor = zlib.decompressobj(-WINDOW_BITS)
+        self.assertEqual(
+            [decompressor.decompress(payload + b"\x00\x00\xff\xff") for payload in (first, second)], [message] * 2
+        )
         self.assertEqual(pong, (PONG, b"mark"))
         self.assertLess(len(second), 10)
 
@@ -151,14 +149,12 @@ class ExtensionTests(SynchronousTestCase):
         self.assertEqual(transport.take(), server_frame(PING, b"p" * 100))
 
     def test_decompression_bomb_closes_connection(self):
-        """A message that inflates over ``message_bytes_max`` ends the connection as too large."""
         transport = opened(self.door, headers=DEFLATE)
         transport.feed(deflated(b"\x00" * 10_000_000))
         self.assertIsInstance(self.door.gate.last.errors[0], FrameTooLarge)
         self.assertEqual(closing(transport)[0], 4000 + kinds.TOO_LARGE)
 
     def test_invalid_frames_close_connection(self):
-        """Frames against the rules, and what cannot be inflated, end it with a close frame; the core hears once."""
         for broken in (b"\x83\x80" + MASK, b"\xc2\x84" + MASK + b"\xff\xff\xff\xff", client_frame(TEXT, b"{}", MASK)):
             transport = opened(self.door, headers=DEFLATE)
             transport.feed(broken + deflated(encode_frame(publication())))
@@ -167,7 +163,6 @@ class ExtensionTests(SynchronousTestCase):
             self.assertEqual((closing(transport)[0], transport.ended), (4000 + kinds.PROTOCOL, "half"))
 
     def test_server_close_sends_close_frame(self):
-        """The core's close is a close frame, and who does not answer is cut off."""
         transport = opened(self.door, headers=DEFLATE)
         self.door.gate.last.peer.close(kinds.KICKED, "out")
         self.assertEqual((closing(transport), transport.ended), ((4005, "out"), "half"))
@@ -176,7 +171,6 @@ class ExtensionTests(SynchronousTestCase):
         self.assertEqual(self.door.gate.last.ends, [("closed: kicked", False)])
 
     def test_client_close_is_echoed(self):
-        """A client's close is answered with its code."""
         transport = opened(self.door, headers=DEFLATE)
         transport.feed(client_frame(CLOSE, close_payload(3001, "done"), MASK))
         self.assertEqual(closing(transport), (3001, ""))
@@ -185,14 +179,12 @@ class ExtensionTests(SynchronousTestCase):
         self.assertEqual(self.door.listener_context.open, 0)
 
     def test_invalid_close_frame_is_protocol_error(self):
-        """A close code that must not be sent, and a reason that is no UTF-8, break the protocol."""
         for payload in (b"\x03\xe7", b"\x03\xed", b"\x03\xe8\xff"):
             transport = opened(self.door, headers=DEFLATE)
             transport.feed(client_frame(CLOSE, payload, MASK))
             self.assertEqual(closing(transport)[0], 4000 + kinds.PROTOCOL)
 
     def test_output_for_stalled_client_is_bounded(self):
-        """What waits for a client that does not read is bounded here, too."""
         listener = compressing(slow=Slow(queue_bytes_max=10_000))
         transport = opened(listener, headers=DEFLATE)
         transport.producer.pauseProducing()
@@ -205,13 +197,12 @@ class ExtensionTests(SynchronousTestCase):
         st.lists(st.integers(1, 100), max_size=20),
     )
     def test_core_sees_same_events_with_and_without_deflate(self, parts, sizes):
-        """The same bytes, in any chunks, with or without the extension agreed on, mean the same to the core."""
 
         def stream() -> Iterable[bytes]:
             for ping, body in parts:
                 yield client_frame(PING, body[:125], MASK) if ping else websocket_frames(publication("x", body))
 
-        heard = []
+        results = []
         for headers in (None, DEFLATE):
             listener = compressing()
             transport = opened(listener, headers=headers)
@@ -221,5 +212,5 @@ class ExtensionTests(SynchronousTestCase):
                 data = data[size:]
             transport.feed(data)
             listener.turn()
-            heard.append(([each.body for each in listener.gate.last.messages], transport.take()))
-        self.assertEqual(heard[0], heard[1])
+            results.append(([message.body for message in listener.gate.last.messages], transport.take()))
+        self.assertEqual(results[0], results[1])

@@ -139,7 +139,8 @@ class Signing(SynchronousTestCase):
 
             salted = base64.b64encode(kdf.derive(password.encode())).rstrip(b"=")
             key = hmac.digest(salted, b"Client Key", "sha256")
-            auth_message = f"n={user},r={client_nonce},r={nonce},s={salt},i={challenge_details['iterations']},c=,r={nonce}".encode()
+            iterations = challenge_details["iterations"]
+            auth_message = f"n={user},r={client_nonce},r={nonce},s={salt},i={iterations},c=,r={nonce}".encode()
             signature = hmac.digest(sha256(key).digest(), auth_message, "sha256")
             proof = base64.b64encode(bytes(a ^ b for a, b in zip(key, signature, strict=True))).decode()
 
