@@ -30,16 +30,18 @@ class FastPathRateTests(LaneCase):
         """Batches count towards their own channels, and other frames count towards none."""
         cores = [side.core for side in self.twins.sides]
         activities = [ChannelActivity(core.hub, core.gate.lane) for core in cores]
-        for each in activities:
-            each.watch()
+        for tracker in activities:
+            tracker.watch()
+
         room, other, invalid = (Message(kinds.PUBLISH, name, b"x") for name in ("room", "other", "$no"))
         self.assertEqual(self.ann.send(room, room, room, PUSH, other, other, self.pull(), room), 0)
         self.ann.send(room, Message(kinds.PUBLISH, "other", b"x", flags=kinds.NO_ECHO), room, invalid, invalid)
         self.ann.send(room, *SAFE)
+
         for core, activity in zip(cores, activities, strict=True):
             activity.tick(core.clock.seconds() + STEP_S)
-            found = {name: activity.rates("default", name, 9) for name in activity.names("default")}
-            self.assertEqual(found, {"room": (7 / STEP_S,), "other": (3 / STEP_S,), "safe": (3 / STEP_S,)})
+            rates = {name: activity.rates("default", name, 9) for name in activity.names("default")}
+            self.assertEqual(rates, {"room": (7 / STEP_S,), "other": (3 / STEP_S,), "safe": (3 / STEP_S,)})
 
 
 class ChannelListTests(ApiCase):
@@ -51,7 +53,8 @@ class ChannelListTests(ApiCase):
         self.sqlite = SqliteStore(os.path.join(self.mktemp(), "relay.db"), Store(), lambda: 1, os.urandom)
         self.sqlite.open()
         self.addCleanup(self.sqlite.stop)
-        core, self.dispatcher = self.core, AdminDispatcher(self.core.clock)
+        core = self.core
+        self.dispatcher = AdminDispatcher(self.core.clock)
         self.activity = ChannelOperations(
             self.dispatcher,
             core.hub,
@@ -76,12 +79,14 @@ class ChannelListTests(ApiCase):
 
     def rows(self, *fields, **request):
         """Return the names and the given fields of the rows on all pages."""
-        found, after = [], ""
+        rows = []
+        after = ""
         while True:
             page = self.page(after=after, **request)
-            found += [tuple(each[name] for name in ("channel", *fields)) for each in page["channels"]]
-            if not (after := page["next"]):
-                return found
+            rows += [tuple(row[name] for name in ("channel", *fields)) for row in page["channels"]]
+            after = page["next"]
+            if not after:
+                return rows
 
     def sample(self, *names):
         for name in names:
@@ -96,11 +101,12 @@ class ChannelListTests(ApiCase):
         self.store(self.memory, "d", "d", "d")
         for name in ("e", "b"):
             self.guest.send(kinds.SUBSCRIBE, name)
+
         rows = [("a", 0, 1), ("b", 1, 0), ("c", 0, 2), ("d", 0, 3), ("e", 1, 1), ("f", 0, 1), ("é", 0, 1)]
         for limit in (1, 2, 100):
             self.assertEqual(self.rows("members", "stored", stored=True, limit=limit), rows)
             by_members = self.rows("members", "stored", stored=True, limit=limit, order="members")
-            self.assertEqual(by_members, sorted(rows, key=lambda each: -each[1]))
+            self.assertEqual(by_members, sorted(rows, key=lambda row: -row[1]))
         self.assertEqual(self.rows(stored=True, search="É"), [("é",)])
         self.assertEqual(self.rows("stored", stored=True, pattern="c"), [("c", 2)])
         self.assertEqual(self.rows(stored=True, pattern="unknown"), [])
@@ -116,8 +122,8 @@ class ChannelListTests(ApiCase):
         self.assertEqual(self.rows(stored=True, samples=3), [])
         self.sample(*"aaaaa")
         self.sample(*"abbbbb")
-        found = self.rows("rates", "per_minute", stored=True, samples=3, order="rate")
-        self.assertEqual(found, [("b", [0, 1], 60), ("a", [1, 0.2], 12)])
+        rows = self.rows("rates", "per_minute", stored=True, samples=3, order="rate")
+        self.assertEqual(rows, [("b", [0, 1], 60), ("a", [1, 0.2], 12)])
         for _ in range(WATCH_S // STEP_S + 1):
             self.sample()
         self.assertIsNone(self.core.hub.metrics.publications)

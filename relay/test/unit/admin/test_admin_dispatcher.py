@@ -41,10 +41,7 @@ OPERATOR = Caller(name="test", realm="default")
 
 
 class TableTests(SynchronousTestCase):
-    """What every face relies on."""
-
     def test_operations_are_well_formed(self):
-        """Names are those of procedures; requests refuse what they do not know; both sides have words for all."""
         for name, operation in OPERATIONS.items():
             self.assertRegex(name, r"\A[a-z]+(\.[a-z]+)?\Z")
             self.assertTrue(operation.about.endswith("."), name)
@@ -54,15 +51,14 @@ class TableTests(SynchronousTestCase):
                 self.assertIn(noun, COMMANDS)
 
     def test_fields_have_descriptions_and_unique_numbers(self):
-        """Each has a sentence, and a number that no other one has."""
         seen = set()
-        structs = [each for operation in OPERATIONS.values() for each in (operation.request, operation.reply)]
+        structs = [shape for operation in OPERATIONS.values() for shape in (operation.request, operation.reply)]
         while structs:
             struct = structs.pop()
-            found: Any = msgspec.inspect.type_info(struct)
-            numbers = [field.type.extra["number"] for field in found.fields]
+            type_info: Any = msgspec.inspect.type_info(struct)
+            numbers = [field.type.extra["number"] for field in type_info.fields]
             self.assertEqual(len(set(numbers)), len(numbers), struct)
-            for field in found.fields:
+            for field in type_info.fields:
                 self.assertTrue(description(field.type), (struct, field.name))
                 inner = getattr(bare(field.type), "item_type", None)
                 item: Any = getattr(inner, "cls", None)
@@ -72,23 +68,21 @@ class TableTests(SynchronousTestCase):
 
 
 class OperationsCase(SynchronousTestCase):
-    """A core whose sessions come with what their hello says, and its desk."""
+    """A core that takes each client's identity from its hello, with an admin dispatcher."""
 
     def setUp(self) -> None:
         self.folder = Path(tempfile.mkdtemp(prefix="relay"))
         self.addCleanup(shutil.rmtree, self.folder)
         self.core = Core(Config(auth=Auth(revocations_max=3)))
-        self.core.identify = lambda hello, peer: self.checked(hello)
-        self.revocations = self.opened()
+        self.core.identify = lambda hello, peer: self.identify(hello)
+        self.revocations = self.open_revocations()
         self.dispatcher = AdminDispatcher(self.core.clock)
         SessionOperations(self.dispatcher, self.core.hub, self.core.sessions, self.revocations)
 
-    def opened(self) -> Revocations:
-        """The revocations of the folder; threads are not needed here."""
+    def open_revocations(self) -> Revocations:
         return Revocations(self.folder, self.core.hub.wall, maybeDeferred)
 
-    def checked(self, hello: Any) -> Identity:
-        """The token is the user's and has an id, issued now; ``info`` may say other things."""
+    def identify(self, hello: Any) -> Identity:
         identity = Identity(
             hello.user,
             hello.realm or "default",
@@ -101,25 +95,22 @@ class OperationsCase(SynchronousTestCase):
         return identity
 
     def ask(self, operation: Any, request: Any, caller: Caller = OPERATOR) -> Any:
-        """The reply; time passes while it takes several turns."""
-        return self.done(self.dispatcher.execute(operation, request, caller))
+        return self.run_until_done(self.dispatcher.execute(operation, request, caller))
 
-    def done(self, awaitable: Awaitable[Any]) -> Any:
-        """The result of what may need some turns."""
+    def run_until_done(self, awaitable: Awaitable[Any]) -> Any:
+        """Advance the clock until ``awaitable`` has a result, and return it."""
         deferred: Deferred[Any] = Deferred.fromCoroutine(awaitable)  # type: ignore[arg-type]  # all are coroutines
         while not deferred.called:
             self.core.clock.advance(0)
         return self.successResultOf(deferred)
 
-    def refused(self, error: type[Exception], operation: Any, request: Any, caller: Caller = OPERATOR) -> str:
-        """What an operation is refused with."""
+    def rejection(self, error: type[Exception], operation: Any, request: Any, caller: Caller = OPERATOR) -> str:
         failure = self.failureResultOf(
             Deferred.fromCoroutine(self.dispatcher.execute(operation, request, caller)), error
         )
         return str(failure.value)
 
     def guest(self, user: str, address: str = "", **hello: Any) -> Guest:
-        """A client from ``address``."""
         guest = Guest(self.core, address)
         guest.hello(user=user, **hello)
         guest.got.clear()
@@ -127,22 +118,19 @@ class OperationsCase(SynchronousTestCase):
 
 
 class SessionTests(OperationsCase):
-    """Listing, ending, refreshing."""
-
-    def users(self, caller: Caller = OPERATOR, **wanted: str) -> list[str]:
-        """The users of a list."""
-        page: SessionPage = self.ask(operations.LIST_SESSIONS, msgspec.convert(wanted, ListSessions), caller)
-        return [each.user for each in page.sessions]
+    def users(self, caller: Caller = OPERATOR, **filters: str) -> list[str]:
+        page: SessionPage = self.ask(operations.LIST_SESSIONS, msgspec.convert(filters, ListSessions), caller)
+        return [session.user for session in page.sessions]
 
     def test_sessions_are_listed_newest_first_within_realm(self):
-        """The newest first, by whatever is known of them; those of other realms are not there."""
         self.guest("ann", "203.0.113.7", token="t1", device="phone")
         self.guest("bob", "203.0.113.200", token="t2")
         self.guest("ann", "198.51.100.1")
         self.guest("eve", realm="elsewhere")
+
         self.assertEqual(self.users(), ["ann", "bob", "ann"])
         self.assertEqual(self.users(Caller(name="test")), ["eve", "ann", "bob", "ann"])
-        for wanted, users in (
+        for filters, users in (
             ({"user": "ann"}, ["ann", "ann"]),
             ({"user": "ann", "device": "phone"}, ["ann"]),
             ({"user": "eve"}, []),
@@ -155,22 +143,22 @@ class SessionTests(OperationsCase):
             ({"session": "s-4"}, []),
             ({"session": "nonsense"}, []),
         ):
-            self.assertEqual(self.users(OPERATOR, **wanted), users, wanted)
+            self.assertEqual(self.users(OPERATOR, **filters), users, filters)
         self.assertIn(
-            "nonsense", self.refused(errors.BadBody, operations.LIST_SESSIONS, ListSessions(address="nonsense"))
+            "nonsense", self.rejection(errors.BadBody, operations.LIST_SESSIONS, ListSessions(address="nonsense"))
         )
 
     def test_sessions_are_filtered_by_client_protocol_and_idle_time(self):
-        """By what the client calls itself, what it speaks, and how long it has said nothing."""
         guest = self.guest("ann", client="relay-js/2.1")
         self.guest("bob", client="other/1")
-        for wanted, users in (
+        for filters, users in (
             ({"client": "relay-js"}, ["ann"]),
             ({"client": "js"}, []),
             ({"dialect": "other"}, []),
             ({"dialect": guest.peer.dialect}, ["bob", "ann"]),
         ):
-            self.assertEqual(self.users(OPERATOR, **wanted), users, wanted)
+            self.assertEqual(self.users(OPERATOR, **filters), users, filters)
+
         heartbeat_s = self.core.hub.config.timing.heartbeat_s
         for _ in range(4):
             self.core.pass_time(heartbeat_s / 2)
@@ -178,51 +166,53 @@ class SessionTests(OperationsCase):
             for connection in self.core.sessions.connections.values():
                 connection.receive(Message(kinds.PONG))
         page = self.ask(operations.LIST_SESSIONS, ListSessions(idle_s=heartbeat_s))
-        self.assertEqual([(each.user, each.client) for each in page.sessions], [("bob", "other/1")])
+        self.assertEqual([(session.user, session.client) for session in page.sessions], [("bob", "other/1")])
 
     def test_paging_is_stable_under_changes(self):
-        """A page goes on behind the one before, whoever came or went meanwhile."""
         guests = [self.guest(f"u{number}") for number in range(5)]
         page = self.ask(operations.LIST_SESSIONS, ListSessions(limit=2))
-        self.assertEqual([each.user for each in page.sessions], ["u4", "u3"])
+        self.assertEqual([session.user for session in page.sessions], ["u4", "u3"])
+
         self.core.sessions.end(guests[3].connection.session, "test")
         self.guest("new")
         page = self.ask(operations.LIST_SESSIONS, ListSessions(limit=2, after=page.next))
-        self.assertEqual([each.user for each in page.sessions], ["u2", "u1"])
+        self.assertEqual([session.user for session in page.sessions], ["u2", "u1"])
         page = self.ask(operations.LIST_SESSIONS, ListSessions(limit=2, after=page.next))
-        self.assertEqual(([each.user for each in page.sessions], page.next), (["u0"], ""))
-        self.refused(errors.BadBody, operations.LIST_SESSIONS, ListSessions(after="nonsense"))
+        self.assertEqual(([session.user for session in page.sessions], page.next), (["u0"], ""))
+        self.rejection(errors.BadBody, operations.LIST_SESSIONS, ListSessions(after="nonsense"))
 
     def test_large_filter_yields_to_reactor(self):
-        """A filter that looks at many sessions does so in steps."""
         session = self.guest("ann").connection.session
         self.core.hub.sessions.update({f"x-{number:x}": session for number in range(2 * SCAN_BATCH_SIZE)})
-        looking = Deferred.fromCoroutine(
+        listing = Deferred.fromCoroutine(
             self.dispatcher.execute(operations.LIST_SESSIONS, ListSessions(device="none"), OPERATOR)
         )
-        self.assertNoResult(looking)
+        self.assertNoResult(listing)
         self.core.clock.advance(0)
-        self.assertEqual(self.successResultOf(looking).sessions, ())
+        self.assertEqual(self.successResultOf(listing).sessions, ())
 
     def test_ending_sessions_reports_reason_and_count(self):
-        """Clients hear why, and the count is told; who says nothing means nobody."""
-        ann, bob = self.guest("ann"), self.guest("bob")
-        self.refused(errors.BadBody, operations.END_SESSIONS, EndSessions())
+        """A request without a filter is rejected instead of ending all sessions."""
+        ann = self.guest("ann")
+        bob = self.guest("bob")
+        self.rejection(errors.BadBody, operations.END_SESSIONS, EndSessions())
         self.assertEqual(self.ask(operations.END_SESSIONS, EndSessions(user="ann", text="too loud")).sessions, 1)
         self.assertEqual((ann.goodbye().reason, ann.goodbye().text), (kinds.KICKED, "too loud"))
         self.assertIsNone(bob.peer.closed)
+
         for number in range(50):
             self.guest(f"u{number}")
         self.assertEqual(self.ask(operations.END_SESSIONS, EndSessions(everybody=True)).sessions, 51)
         self.assertEqual(self.core.hub.sessions, {})
 
     def test_refresh_closes_clients_without_new_token(self):
-        """Clients are asked for a new token; who has none when the time is up is closed as expired."""
-        ann, bob = self.guest("ann", token="t1"), self.guest("bob", token="t2")
+        ann = self.guest("ann", token="t1")
+        bob = self.guest("bob", token="t2")
         request = RefreshSessions(method="jwt", within_s=20)
         self.assertEqual(self.ask(operations.REFRESH_SESSIONS, request).sessions, 2)
-        (wanted,) = ann.take(kinds.REFRESH)
-        self.assertEqual(msgspec.json.decode(wanted.body), {"expires_in_ms": 20_000})
+        (refresh,) = ann.take(kinds.REFRESH)
+        self.assertEqual(msgspec.json.decode(refresh.body), {"expires_in_ms": 20_000})
+
         ann.send(kinds.REFRESH, "", {"token": "t3"})
         self.core.identify = lambda hello, peer: Identity("ann", "default", permissions_for(Permit(), "ann"), "jwt")
         ann.send(kinds.REFRESH, "", {"token": "t3"})
@@ -232,80 +222,74 @@ class SessionTests(OperationsCase):
 
 
 class RevocationTests(OperationsCase):
-    """A thief is thrown out, and stays out."""
-
     def test_revoked_token_stays_revoked_after_restart(self):
-        """Its sessions are closed, it is let in no more, also by a node that was started again; other tokens are."""
-        thief, honest = self.guest("ann", token="stolen"), self.guest("ann", token="own")
+        thief = self.guest("ann", token="stolen")
+        honest = self.guest("ann", token="own")
         self.assertEqual(self.ask(operations.REVOKE_TOKEN, RevokeToken(token="stolen")).sessions, 1)
         self.assertEqual((thief.goodbye().reason, honest.peer.closed), (kinds.REVOKED, None))
+
         for _ in range(2):
             again = Guest(self.core)
             again.send(kinds.HELLO, "", {"user": "ann", "token": "stolen"}, seq=0)
             self.assertEqual(again.goodbye().reason, kinds.UNAUTHORIZED)
             self.guest("ann", token="own")
-            self.revocations = self.opened()
+            self.revocations = self.open_revocations()
 
     def test_revoking_user_spares_later_tokens(self):
-        """All tokens that a user has; one that is issued afterwards is good."""
         thief = self.guest("ann", token="t1")
-        old = self.checked(msgspec.defstruct("H", [("user", str, "ann"), ("realm", str, ""), ("token", str, "t0")])())
+        old = self.identify(msgspec.defstruct("H", [("user", str, "ann"), ("realm", str, ""), ("token", str, "t0")])())
         self.core.pass_time(5)
+
         self.assertEqual(self.ask(operations.REVOKE_TOKEN, RevokeToken(user="ann")).sessions, 1)
         self.assertEqual(thief.goodbye().reason, kinds.REVOKED)
         self.assertRaises(Unauthenticated, self.revocations.check, old)
-        self.assertRaises(Unauthenticated, self.opened().check, old)
+        self.assertRaises(Unauthenticated, self.open_revocations().check, old)
         self.guest("ann", token="t2")
 
     def test_revocation_needs_exactly_one_target(self):
-        """Neither is a mistake, and so are both."""
-        self.refused(errors.BadBody, operations.REVOKE_TOKEN, RevokeToken())
-        self.refused(errors.BadBody, operations.REVOKE_TOKEN, RevokeToken(token="a", user="b"))
+        self.rejection(errors.BadBody, operations.REVOKE_TOKEN, RevokeToken())
+        self.rejection(errors.BadBody, operations.REVOKE_TOKEN, RevokeToken(token="a", user="b"))
 
     def test_revocations_are_limited_and_expire(self):
-        """So many are remembered; those that have run out make room."""
         now = int(self.core.hub.wall())
         for name in "abc":
             self.ask(operations.REVOKE_TOKEN, RevokeToken(token=name, expires_at=now + 10))
-        sentence = self.refused(LimitExceeded, operations.REVOKE_TOKEN, RevokeToken(token="d"))
-        self.assertIn("auth.revocations_max", sentence)
+        message = self.rejection(LimitExceeded, operations.REVOKE_TOKEN, RevokeToken(token="d"))
+        self.assertIn("auth.revocations_max", message)
+
         self.core.pass_time(11)
         self.ask(operations.REVOKE_TOKEN, RevokeToken(token="d"))
-        self.assertEqual((len(self.revocations), len(self.opened())), (1, 1))
+        self.assertEqual((len(self.revocations), len(self.open_revocations())), (1, 1))
         self.assertEqual(len((self.folder / FILE).read_text().split()), 1)
 
     def test_invalid_lines_in_revocation_file_are_skipped(self):
-        """What is no revocation is left out, with its line; the others count."""
         good = msgspec.json.encode(Revocation(realm="default", token="t"))
         (self.folder / FILE).write_bytes(good + b"\n\xff\n{}\n" + good[:9])
         with capturedLogs() as events:
-            revocations = self.opened()
+            revocations = self.open_revocations()
         self.assertEqual(len(revocations), 1)
         self.assertIn(f"{FILE}:2: ", formatEvent(events[0]))
         self.assertEqual((self.folder / FILE).read_bytes().split(), [good])
+
         (self.folder / FILE).unlink()
         (self.folder / FILE).mkdir()
-        self.assertRaises(ConfigError, self.opened)
+        self.assertRaises(ConfigError, self.open_revocations)
         failed = Deferred.fromCoroutine(revocations.add(Revocation(realm="default", token="u"), 9))
         self.assertIn("revoked until the node stops", self.failureResultOf(failed, Unavailable).getErrorMessage())
 
 
 class DeskTests(OperationsCase):
-    """What holds for all operations."""
-
     def test_operation_needs_its_permission(self):
-        """A caller needs the operation's."""
         reader = Caller(name="key", permissions=frozenset(("read",)))
         self.ask(operations.LIST_SESSIONS, ListSessions(), reader)
-        said = self.refused(errors.Denied, operations.END_SESSIONS, EndSessions(user="a"), reader)
-        self.assertIn("relay key api NAME --role operate", said)
+        message = self.rejection(errors.Denied, operations.END_SESSIONS, EndSessions(user="a"), reader)
+        self.assertIn("relay key api NAME --role operate", message)
 
     def test_only_changes_are_logged(self):
-        """Who changes something leaves a line, refused or not; who looks does not."""
         with capturedLogs() as events:
             self.ask(operations.LIST_SESSIONS, ListSessions())
             self.ask(operations.END_SESSIONS, EndSessions(user="ann"), Caller(name="key ops", address="192.0.2.7"))
-            self.refused(errors.BadBody, operations.END_SESSIONS, EndSessions())
+            self.rejection(errors.BadBody, operations.END_SESSIONS, EndSessions())
         self.assertEqual(
             [formatEvent(event) for event in events],
             [
@@ -315,7 +299,6 @@ class DeskTests(OperationsCase):
         )
 
     def test_node_code_runs_operations_by_name(self):
-        """By name, with plain values."""
         self.guest("ann")
         node = NodeApi(self.core.hub, self.core.router, self.core.sessions, self.dispatcher.execute_by_name)
         self.assertEqual(self.successResultOf(node.operate("session.end", {"user": "ann"})).sessions, 1)
@@ -325,35 +308,31 @@ class DeskTests(OperationsCase):
 
 
 class ProcedureTests(OperationsCase):
-    """``$admin.NAME``, for sessions with the permission."""
-
     def setUp(self) -> None:
         super().setUp()
         application = Application(FakeNode(), Handlers(), self.core.clock, self.core.hub.metrics)
         add_procedures(application, self.dispatcher, ApiKeySessions(self.core.hub.config.api))
         self.core.hub.local.update(application.providers())
-        self.door = self.core.hub.guards[PREFIX] = SystemProcedureGuard(PREFIX, False)
+        self.guard = self.core.hub.guards[PREFIX] = SystemProcedureGuard(PREFIX, False)
 
-    def ask_as(self, permit: Permit, name: str) -> Message:
-        """The answer to a session that may do this."""
+    def call_with_permissions(self, permit: Permit, name: str) -> Message:
         self.core.permit = permit
         guest = self.guest("ops")
         guest.peer.transport = "tcp"
         return guest.answer(guest.send(kinds.PULL, f"{PREFIX}.{name}", {}))
 
     def test_admin_permission_must_be_explicit(self):
-        """Everything is not enough, ``$admin.…`` is; a session acts in its own realm."""
+        """The pattern ``**`` does not cover ``$admin``."""
         self.guest("eve", realm="elsewhere")
         for pattern, name in (("**", "session.list"), ("$admin.session.list", "session.end")):
-            answer = self.ask_as(Permit(call=(pattern,)), name)
+            answer = self.call_with_permissions(Permit(call=(pattern,)), name)
             self.assertEqual(answer.get(kinds.ERROR_CODE), errors.Denied.code)
         for pattern in ("$admin.**", "$admin.session.list"):
-            answer = self.ask_as(Permit(call=(pattern,)), "session.list")
-            found = msgspec.json.decode(answer.body, type=SessionPage)
-            self.assertEqual({each.user for each in found.sessions}, {"ops"})
+            answer = self.call_with_permissions(Permit(call=(pattern,)), "session.list")
+            page = msgspec.json.decode(answer.body, type=SessionPage)
+            self.assertEqual({session.user for session in page.sessions}, {"ops"})
 
     def test_local_client_is_admin_while_anonymous_is_allowed(self):
-        """While anonymous sessions are let in, who is on this machine may, too."""
-        self.door.local = True
-        self.assertEqual(self.ask_as(Permit(call=("**",)), "session.list").kind, kinds.REPLY)
-        self.assertEqual(self.ask_as(Permit(call=("room.**",)), "session.list").kind, kinds.ERROR)
+        self.guard.local = True
+        self.assertEqual(self.call_with_permissions(Permit(call=("**",)), "session.list").kind, kinds.REPLY)
+        self.assertEqual(self.call_with_permissions(Permit(call=("room.**",)), "session.list").kind, kinds.ERROR)

@@ -36,35 +36,34 @@ from relay.wire.handshake import SubscribeOptions
 
 
 class TableTests(SynchronousTestCase):
-    """What the table says of nodes."""
-
     def test_cluster_replies_can_name_missing_nodes(self):
-        """What all nodes answer has room to say who did not, and a field to name one; rows have the order's columns."""
         for name, operation in OPERATIONS.items():
             with self.subTest(name):
-                whole = issubclass(operation.reply, FromNodes)
-                self.assertFalse(whole and operation.nodes == "here")
+                is_cluster_wide = issubclass(operation.reply, FromNodes)
+                self.assertFalse(is_cluster_wide and operation.nodes == "here")
                 if operation.nodes in ("one", "process"):
                     self.assertIn("node", operation.request.__struct_fields__)
                 if operation.pages is not None:
                     shape: Any = msgspec.inspect.type_info(operation.reply)
-                    rows = {each.name: each.type.type for each in shape.fields}[operation.pages.rows]
+                    rows = {field.name: field.type.type for field in shape.fields}[operation.pages.rows]
                     columns = rows.item_type.cls.__struct_fields__
                     self.assertLessEqual(set(operation.pages.ranks.values()), set(columns))
 
     def test_replies_are_merged_across_nodes(self):
-        """Sums, the largest, series by their ends, and rows about the same thing."""
+        """Counts are summed, maximums are kept, time series align at their ends, and rows with one key are combined."""
         rows = ChannelShown(channel="a", members=2, nodes=("1",)), ChannelShown(channel="b", members=1)
         one = ChannelPage(channels=rows)
         two = ChannelPage(channels=(ChannelShown(channel="a", members=3, nodes=("2",)),))
-        shown = [(each.channel, each.members, each.nodes) for each in merged([one, two]).channels]
-        self.assertEqual(shown, [("a", 5, ("1", "2")), ("b", 1, ())])
+        summary = [(row.channel, row.members, row.nodes) for row in merged([one, two]).channels]
+        self.assertEqual(summary, [("a", 5, ("1", "2")), ("b", 1, ())])
+
         columns = ("sent", "errors", "refused", "sessions", "connections", "waiting_bytes")
         empty: dict[str, Any] = dict.fromkeys(columns, ())
         old = FiguresShown(step_s=1, end_at_ms=5, received=(1, 2, 3), lag_ms=(9, 1, 1), **empty)
         new = FiguresShown(step_s=1, end_at_ms=7, received=(10, 20), lag_ms=(2, 2), **empty)
-        found = merged([new, old])
-        self.assertEqual((found.received, found.lag_ms, found.end_at_ms), ((1, 12, 23), (9, 2, 2), 7))
+        combined = merged([new, old])
+        self.assertEqual((combined.received, combined.lag_ms, combined.end_at_ms), ((1, 12, 23), (9, 2, 2), 7))
+
         here = UserSeen(online=True, sessions=1, last_seen_at_ms=0, memberships=(), inbox=0, inbox_dead=0)
         away = UserSeen(online=False, sessions=0, last_seen_at_ms=5, memberships=(), inbox=2, inbox_dead=0)
         user = merged([away, here]).finalized()
@@ -72,8 +71,6 @@ class TableTests(SynchronousTestCase):
 
 
 class ClusterCase(SynchronousTestCase):
-    """Three nodes, each with an operator."""
-
     nodes = 3
 
     def setUp(self) -> None:
@@ -81,87 +78,86 @@ class ClusterCase(SynchronousTestCase):
         self.desks = Desks(self.cluster)
 
     def guest(self, node: int, user: str, *channels: str) -> Guest:
-        """A client with subscriptions."""
         self.cluster.settle(0.05)
         guest = self.cluster.guest(node, user)
-        for each in channels:
-            guest.send(kinds.SUBSCRIBE, each)
+        for channel in channels:
+            guest.send(kinds.SUBSCRIBE, channel)
         self.cluster.settle()
         guest.got.clear()
         return guest
 
-    def id_of(self, guest: Guest) -> str:
-        """Its session."""
+    def session_id(self, guest: Guest) -> str:
         return str(guest.connection.session.id)
 
 
 class ListTests(ClusterCase):
-    """The same list from every node."""
-
     def test_session_list_pages_across_nodes(self):
-        """The newest first, wherever they are; a page goes on at any other node."""
         for number in range(10):
             self.guest(number % 3 + 1, f"u{number}")
             self.cluster.settle(1)
-        after, users = "", []
+
+        after = ""
+        users = []
         for node in (1, 2, 3, 1, 2):
             page = self.desks.ask(node, "session.list", limit=3, after=after)
             self.assertEqual((page.answered, page.missing), (3, ()))
-            users += [(each.user, each.node) for each in page.sessions]
+            users += [(row.user, row.node) for row in page.sessions]
             after = page.next
             if not after:
                 break
         self.assertEqual(users, [(f"u{number}", str(number % 3 + 1)) for number in reversed(range(10))])
+
         only = self.desks.ask(1, "session.list", node="2").sessions
-        self.assertEqual([each.user for each in only], ["u7", "u4", "u1"])
-        self.assertEqual([each.user for each in self.desks.ask(3, "session.list", user="u1").sessions], ["u1"])
+        self.assertEqual([row.user for row in only], ["u7", "u4", "u1"])
+        self.assertEqual([row.user for row in self.desks.ask(3, "session.list", user="u1").sessions], ["u1"])
 
     def test_rows_are_summed_across_nodes(self):
-        """A channel, a user or a procedure on several nodes is one row with their sum."""
         self.guest(1, "ann", "a", "c")
         ann = self.guest(2, "ann", "b", "c")
         self.guest(3, "bob", "c")
         ann.send(kinds.REGISTER, "price", {"policy": "round_robin"})
         self.cluster.settle()
+
         page = self.desks.ask(3, "channel.list", limit=2)
         rows = [*page.channels, *self.desks.ask(1, "channel.list", after=page.next).channels]
-        shown = [(each.channel, each.members, each.nodes) for each in rows]
-        self.assertEqual(shown, [("a", 1, ("1",)), ("b", 1, ("2",)), ("c", 3, ("1", "2", "3"))])
-        shown = [(each.user, each.sessions, each.nodes) for each in self.desks.ask(3, "user.list").users]
-        self.assertEqual(shown, [("ann", 2, ("1", "2")), ("bob", 1, ("3",))])
+        summary = [(row.channel, row.members, row.nodes) for row in rows]
+        self.assertEqual(summary, [("a", 1, ("1",)), ("b", 1, ("2",)), ("c", 3, ("1", "2", "3"))])
+
+        summary = [(row.user, row.sessions, row.nodes) for row in self.desks.ask(3, "user.list").users]
+        self.assertEqual(summary, [("ann", 2, ("1", "2")), ("bob", 1, ("3",))])
+
         (procedure,) = self.desks.ask(1, "procedure.list").procedures
-        self.assertEqual((procedure.providers, procedure.nodes), ((self.id_of(ann),), ("2",)))
+        self.assertEqual((procedure.providers, procedure.nodes), ((self.session_id(ann),), ("2",)))
         (provider,) = self.desks.ask(3, "procedure.show", procedure="price").providers
         self.assertEqual((provider.user, provider.node), ("ann", "2"))
         self.assertEqual(self.desks.ask(1, "channel.show", channel="c").members, 3)
         self.assertEqual(self.desks.ask(3, "user.show", user="ann").sessions, 2)
 
     def test_other_nodes_apply_callers_permissions(self):
-        """Other nodes show a caller no more than this one does."""
         self.guest(1, "ann", "a.1", "b.1")
         self.guest(2, "ann", "a.2", "b.2")
-        may = permissions_for(Permit(subscribe=("{user}.*",)), "a")
-        page = self.desks.ask(1, "channel.list", Caller(name="a key", realm="default", name_permissions=may))
-        self.assertEqual([each.channel for each in page.channels], ["a.1", "a.2"])
+        permissions = permissions_for(Permit(subscribe=("{user}.*",)), "a")
+        page = self.desks.ask(1, "channel.list", Caller(name="a key", realm="default", name_permissions=permissions))
+        self.assertEqual([row.channel for row in page.channels], ["a.1", "a.2"])
         self.assertEqual(self.desks.ask(1, "channel.list", Caller(name="a key", realm="other")).channels, ())
 
     def test_nodes_send_only_what_page_needs(self):
-        """Of three times ten thousand channels, nodes send what a page of 50 needs."""
         names = [f"room.{number:05}" for number in range(10_000)]
         for node, core in self.cluster.cores.items():
             guest = self.guest(node, "ann")
             for name in names[node::2]:
                 core.router.channels.join(guest.connection.session, name, SubscribeOptions())
         self.cluster.settle(1)
+
         sent: list[int] = []
         transport = self.cluster.transports[2]
         send = transport.send
 
-        def counted(node: int, lane: int, frame: bytes) -> bool:
+        def send_and_count(node: int, lane: int, frame: bytes) -> bool:
             sent.append(len(frame))
             return send(node, lane, frame)
 
-        self.patch(transport, "send", counted)
+        self.patch(transport, "send", send_and_count)
         for order in ("name", "members"):
             sent.clear()
             page = self.desks.ask(1, "channel.list", limit=50, order=order)
@@ -170,81 +166,81 @@ class ListTests(ClusterCase):
 
 
 class PageTests(SynchronousTestCase):
-    """Pages of nodes that have some of the same names."""
-
     @given(
         st.lists(st.tuples(*[st.integers(0, 4)] * 3), max_size=30),
         st.integers(1, 5),
         st.sampled_from(("name", "members")),
     )
     def test_pages(self, counts: list[tuple[int, ...]], limit: int, order: Literal["name", "members"]) -> None:
-        """Every channel is on one page, once, with its sum, whichever way they are sorted."""
+        """Every channel appears on exactly one page, with its total, in either sort order."""
         pages_of = LIST_CHANNELS.pages
         assert pages_of is not None
-        nodes = [{f"c{number}": each[node] for number, each in enumerate(counts) if each[node]} for node in range(3)]
+        nodes = [
+            {f"c{number}": per_node[node] for number, per_node in enumerate(counts) if per_node[node]}
+            for node in range(3)
+        ]
 
         async def answer(node: int, request: ListChannels, only: tuple[str, ...] = ()) -> ChannelPage:
-            known = nodes[node]
-            rank = known.__getitem__ if request.order == "members" else None
-            names, next_ = await page(Clock(), keys_to_scan(known, "", only), bool, request.after, request.limit, rank)
-            rows = tuple(ChannelShown(channel=each, members=known[each]) for each in names)
+            members = nodes[node]
+            rank = members.__getitem__ if request.order == "members" else None
+            names, next_ = await page(
+                Clock(), keys_to_scan(members, "", only), bool, request.after, request.limit, rank
+            )
+            rows = tuple(ChannelShown(channel=name, members=members[name]) for name in names)
             return ChannelPage(channels=rows, next=next_)
 
         async def ask(requests: Mapping[int, tuple[ListChannels, tuple[str, ...]]]) -> Answers:
-            return {node: await answer(node, *each) for node, each in requests.items()}
+            return {node: await answer(node, *arguments) for node, arguments in requests.items()}
 
         async def pages() -> AsyncIterator[ChannelPage]:
             after = "start"
             while after:
                 request = ListChannels(limit=limit, order=order, after="" if after == "start" else after)
                 answers = await ask(dict.fromkeys(range(3), (request, ())))
-                found = await join(pages_of, request, answers, ask, partial(succeed, None))
-                after = found.next
-                yield found
+                combined = await join(pages_of, request, answers, ask, partial(succeed, None))
+                after = combined.next
+                yield combined
 
         async def check() -> None:
-            found: list[ChannelShown] = []
-            async for each in pages():
-                rows = list(each.channels)
+            combined: list[ChannelShown] = []
+            async for result in pages():
+                rows = list(result.channels)
                 key = (lambda row: row.channel) if order == "name" else (lambda row: -row.members)
                 self.assertEqual(rows, sorted(rows, key=key))
                 self.assertLessEqual(len(rows), limit)
-                found += rows
-            sums = {f"c{number}": sum(each) for number, each in enumerate(counts) if any(each)}
-            self.assertEqual(sorted((each.channel, each.members) for each in found), sorted(sums.items()))
+                combined += rows
+            sums = {f"c{number}": sum(per_node) for number, per_node in enumerate(counts) if any(per_node)}
+            self.assertEqual(sorted((row.channel, row.members) for row in combined), sorted(sums.items()))
 
         self.successResultOf(Deferred.fromCoroutine(check()))
 
 
 class OneTests(ClusterCase):
-    """One thing is found wherever it is."""
-
     def test_session_is_managed_through_other_node(self):
-        """Shown, sent a message, refreshed and ended through another node."""
         bob = self.guest(2, "bob", "news")
-        id_ = self.id_of(bob)
+        session_id = self.session_id(bob)
         for node in (1, 2, 3):
-            seen = self.desks.ask(node, "session.show", session=id_)
-            self.assertEqual((seen.session.user, seen.session.node, seen.channels), ("bob", "2", ("news",)))
-        self.assertEqual(self.desks.ask(3, "push", name="hi", session=id_, text="you").reached, 1)
-        self.assertEqual([each.body for each in bob.take(kinds.PUSH)], [b"you"])
-        self.assertEqual(self.desks.ask(3, "session.refresh", session=id_, within_s=5).sessions, 1)
+            details = self.desks.ask(node, "session.show", session=session_id)
+            self.assertEqual((details.session.user, details.session.node, details.channels), ("bob", "2", ("news",)))
+
+        self.assertEqual(self.desks.ask(3, "push", name="hi", session=session_id, text="you").reached, 1)
+        self.assertEqual([push.body for push in bob.take(kinds.PUSH)], [b"you"])
+        self.assertEqual(self.desks.ask(3, "session.refresh", session=session_id, within_s=5).sessions, 1)
         self.assertEqual(len(bob.take(kinds.REFRESH)), 1)
+
         for caller in (Caller(name="test", realm="other"), Caller(name="test")):  # the second one belongs to no realm
-            count = self.desks.ask(1, "session.end", caller, session=id_).sessions
+            count = self.desks.ask(1, "session.end", caller, session=session_id).sessions
             self.assertEqual(count, 0 if caller.realm else 1)
         self.assertEqual(bob.goodbye().reason, kinds.KICKED)
         with self.assertRaisesRegex(errors.NotFound, "has ended"):
-            self.desks.ask(1, "session.show", session=id_)
+            self.desks.ask(1, "session.show", session=session_id)
 
     def test_revocation_reaches_all_nodes(self):
-        """All tokens of a user, on all nodes."""
         guests = [self.guest(node, "eve") for node in (1, 2, 3)]
         self.assertEqual(self.desks.ask(2, "token.revoke", user="eve").sessions, 3)
-        self.assertEqual([each.goodbye().reason for each in guests], [kinds.REVOKED] * 3)
+        self.assertEqual([client.goodbye().reason for client in guests], [kinds.REVOKED] * 3)
 
     def test_invalid_request_or_node_is_refused(self):
-        """What a request lacks is said by the node that is asked, and so is a node that is not there."""
         with self.assertRaises(errors.BadBody):
             self.desks.ask(1, "session.end")
         with self.assertRaisesRegex(errors.NotFound, "there is no node 7"):
@@ -252,40 +248,36 @@ class OneTests(ClusterCase):
 
 
 class MissingTests(ClusterCase):
-    """Some do not answer."""
-
     def setUp(self) -> None:
         super().setUp()
         self.users = [self.guest(node, f"u{node}") for node in (1, 2, 3)]
 
     def missing(self, node: int, name: str, wait_s: float = 0, **fields: Any) -> tuple[Any, dict[str, str]]:
-        """The reply, and why which nodes are not in it. Any: of the operation."""
+        """Return the reply, and the reason for each node that is missing from it."""
         reply = self.desks.ask(node, name, wait_s=wait_s, **fields)
         self.assertEqual(reply.answered + len(reply.missing), 3)
-        return reply, {each.node: each.why for each in reply.missing}
+        return reply, {row.node: row.why for row in reply.missing}
 
     def test_unlinked_node_is_reported_immediately(self):
-        """A node without links is named at once; a session that may be there is not said to have ended."""
         self.cluster.part(3)
         page, missing = self.missing(1, "session.list")
-        self.assertEqual([each.user for each in page.sessions], ["u2", "u1"])
+        self.assertEqual([row.user for row in page.sessions], ["u2", "u1"])
         self.assertEqual(missing, {"3": "this node has no link to it"})
         with self.assertRaisesRegex(errors.NotFound, "no answer from node 3"):
-            self.desks.ask(1, "session.show", session=self.id_of(self.users[2]))
+            self.desks.ask(1, "session.show", session=self.session_id(self.users[2]))
 
     def test_silent_node_times_out(self):
-        """One that says nothing is waited for until the time is over, and its late answer is dropped."""
         self.cluster.transports[3].held.add(1)
         page, missing = self.missing(1, "user.list", wait_s=3)
-        self.assertEqual([each.user for each in page.users], ["u1", "u2"])
+        self.assertEqual([row.user for row in page.users], ["u1", "u2"])
         self.assertIn("api.nodes_timeout_s", missing["3"])
+
         self.cluster.transports[3].held.clear()
         self.cluster.transports[3].carry(1)
         self.cluster.settle(1)
         self.assertEqual(len(self.desks.ask(1, "user.list").users), 3)
 
     def test_exception_loses_only_one_nodes_reply(self):
-        """An exception on one node costs its part of the answer alone."""
         self.patch(self.cluster.cores[2].hub, "sessions", None)
         _, missing = self.missing(1, "session.list")
         self.assertEqual(list(missing), ["2"])
@@ -293,8 +285,6 @@ class MissingTests(ClusterCase):
 
 
 class OlderTests(ClusterCase):
-    """A node of an earlier version is in the cluster."""
-
     def setUp(self) -> None:
         super().setUp()
         peers = self.cluster.messages[3].peers
@@ -305,80 +295,77 @@ class OlderTests(ClusterCase):
         self.cluster.settle(1)
 
     def test_older_node_is_reported_but_still_ends_sessions(self):
-        """It is left out of lists, and named; it still ends its sessions for the others, and they theirs for it."""
         users = [self.guest(node, "eve") for node in (1, 2, 3)]
         page = self.desks.ask(1, "session.list")
-        self.assertEqual([each.node for each in page.sessions], ["2", "1"])
-        self.assertEqual([each.node for each in page.missing], ["3"])
+        self.assertEqual([row.node for row in page.sessions], ["2", "1"])
+        self.assertEqual([row.node for row in page.missing], ["3"])
         self.assertIn("earlier version", page.missing[0].why)
         for caller, count in ((OPERATOR, 3), (Caller(name="of all realms"), 0)):
             reply = self.desks.ask(1, "session.end", caller, user="eve")
             self.assertEqual((reply.sessions, reply.missing), (count, ()))
-        self.assertEqual([each.goodbye().reason for each in users], [kinds.KICKED] * 3)
+        self.assertEqual([client.goodbye().reason for client in users], [kinds.KICKED] * 3)
 
 
 class TraceTests(ClusterCase):
-    """Messages followed over the nodes."""
-
-    def follow(self, at: int, **wanted: str) -> list[TraceShown]:
-        """Somebody who follows until the test is over."""
-        seen, following = self.desks.follow(at, **wanted)
+    def follow(self, at: int, **filters: str) -> list[TraceShown]:
+        """Follow traces through node ``at`` until the test ends, and return the list that collects them."""
+        traces, following = self.desks.follow(at, **filters)
 
         def stop() -> None:
             following.cancel()
             self.cluster.settle()
 
         self.addCleanup(stop)
-        return seen
+        return traces
 
-    def steps(self, shown: TraceShown) -> list[tuple[str, str, int]]:
-        """Node, name and count of each."""
-        return [(each.node, each.step, each.count) for each in shown.steps]
+    def steps(self, trace: TraceShown) -> list[tuple[str, str, int]]:
+        return [(step.node, step.step, step.count) for step in trace.steps]
 
     def test_publish_trace_spans_all_nodes(self):
-        """Whoever looks sees the steps on all nodes that a message reaches, in one trace."""
         ann, *_ = self.guest(1, "ann"), self.guest(2, "bob", "room"), self.guest(3, "eve", "room")
         for node in (1, 2, 3):
-            seen, following = self.desks.follow(node, channel="room")
+            traces, following = self.desks.follow(node, channel="room")
             ann.send(kinds.PUBLISH, "room", b"hi")
             self.cluster.settle(0.1)
-            (shown,) = seen
-            self.assertEqual((shown.node, shown.user, shown.kind, shown.missing), ("1", "ann", "publish", ()))
+            (trace,) = traces
+            self.assertEqual((trace.node, trace.user, trace.kind, trace.missing), ("1", "ann", "publish", ()))
             steps = [("1", "accepted", 0), ("1", "delivered", 0), ("1", "nodes", 2), ("1", "answered", 0)]
-            self.assertEqual(sorted(self.steps(shown)), sorted([*steps, ("2", "delivered", 1), ("3", "delivered", 1)]))
+            self.assertEqual(sorted(self.steps(trace)), sorted([*steps, ("2", "delivered", 1), ("3", "delivered", 1)]))
             following.cancel()
             self.cluster.settle()
 
     def test_trace_shows_remote_call_and_push(self):
-        """A provider elsewhere was asked; a push was sent to where the user is."""
-        ann, bob = self.guest(1, "ann"), self.guest(2, "bob")
+        ann = self.guest(1, "ann")
+        bob = self.guest(2, "bob")
         bob.send(kinds.REGISTER, "price")
         self.cluster.settle()
-        seen = self.follow(3, user="ann")
+
+        traces = self.follow(3, user="ann")
         ann.send(kinds.PULL, "price")
         self.cluster.settle(1)
-        (asked,) = bob.take(kinds.PULL)
-        bob.send(kinds.REPLY, "", b"5", seq=asked.seq)
+        (request,) = bob.take(kinds.PULL)
+        bob.send(kinds.REPLY, "", b"5", seq=request.seq)
         ann.send(kinds.PUSH, "hi", user="bob")
         self.cluster.settle(0.1)
-        call, push = seen
+
+        call, push = traces
         steps = [("1", "accepted"), ("1", "nodes"), ("2", "sent"), ("1", "answered")]
-        self.assertEqual([each[:2] for each in self.steps(call)], steps)
+        self.assertEqual([step[:2] for step in self.steps(call)], steps)
         self.assertIn(("2", "delivered", 1), self.steps(push))
 
     def test_following_user_shows_messages_from_other_nodes(self):
-        """Who follows a user sees what reaches them from a node that does not know it; others do not."""
-        ann, _ = self.guest(1, "ann"), self.guest(2, "bob", "room")
-        seen, others = self.follow(3, user="bob"), self.follow(1, user="eve")
+        ann = self.guest(1, "ann")
+        _ = self.guest(2, "bob", "room")
+        traces = self.follow(3, user="bob")
+        others = self.follow(1, user="eve")
         ann.send(kinds.PUBLISH, "room", b"hi")
         self.cluster.settle(1)
-        (shown,) = seen
-        self.assertEqual((shown.node, shown.kind, shown.user), ("2", "event", "ann"))
-        self.assertEqual(self.steps(shown), [("2", "delivered", 1)])
+        (trace,) = traces
+        self.assertEqual((trace.node, trace.kind, trace.user), ("2", "event", "ann"))
+        self.assertEqual(self.steps(trace), [("2", "delivered", 1)])
         self.assertEqual(others, [])
 
     def test_tracing_is_off_without_followers(self):
-        """Then no node does anything for it."""
         _, following = self.desks.follow(1)
         self.assertTrue(all(core.hub.on_accepted for core in self.cluster.cores.values()))
         following.cancel()
@@ -387,48 +374,50 @@ class TraceTests(ClusterCase):
             self.assertEqual((core.hub.on_accepted, core.hub.on_delivered, core.hub.on_sent), (None, None, ()))
 
     def test_unreachable_node_is_reported_and_followed_later(self):
-        """A node that is not reached is named, and followed when it is back."""
         self.cluster.part(2)
-        seen = self.follow(1)
-        ann, bob = self.guest(1, "ann"), self.guest(2, "bob")
+        traces = self.follow(1)
+        ann = self.guest(1, "ann")
+        bob = self.guest(2, "bob")
         ann.send(kinds.PUBLISH, "a", b"")
         self.cluster.settle(1)
-        self.assertEqual(seen.pop().missing, ("2",))
+        self.assertEqual(traces.pop().missing, ("2",))
+
         self.cluster.join(2)
         self.cluster.settle(2)
         bob.send(kinds.PUBLISH, "b", b"")
         self.cluster.settle(1)
-        self.assertEqual((seen[-1].node, seen[-1].name, seen[-1].missing), ("2", "b", ()))
+        self.assertEqual((traces[-1].node, traces[-1].name, traces[-1].missing), ("2", "b", ()))
 
     def test_followed_node_is_followed_again_after_return(self):
-        """The one that is followed by its number leaves, and is followed again when it comes back."""
-        seen, bob = self.follow(1, node="2"), self.guest(2, "bob")
+        traces = self.follow(1, node="2")
+        bob = self.guest(2, "bob")
         self.cluster.part(2)
         gone = self.patch(FanoutCoordinator, "select_nodes", Mock(side_effect=errors.NotFound("there is no node 2")))
         self.cluster.settle(3)
+
         gone.restore()
         self.cluster.join(2)
         self.cluster.settle(2)
         bob.send(kinds.PUBLISH, "b", b"")
         self.cluster.settle(1)
-        self.assertEqual([(each.node, each.name, each.missing) for each in seen], [("2", "b", ())])
+        self.assertEqual([(trace.node, trace.name, trace.missing) for trace in traces], [("2", "b", ())])
 
     def test_unreadable_reply_loses_only_that_nodes_traces(self):
-        """What a node of another version says costs its part of the traces alone, and so does an exception there."""
 
-        async def others(*asked: object) -> AsyncIterator[FromNodes]:
+        async def others(*request: object) -> AsyncIterator[FromNodes]:
             yield FromNodes()
             await Deferred()
 
-        async def broken(*asked: object) -> AsyncIterator[FromNodes]:
+        async def broken(*request: object) -> AsyncIterator[FromNodes]:
             raise ValueError
             yield
 
         self.patch(self.desks.by_node[2], "follow", others)
         self.patch(self.desks.by_node[3], "follow", broken)
-        seen, ann = self.follow(1), self.guest(1, "ann")
+        traces = self.follow(1)
+        ann = self.guest(1, "ann")
         self.cluster.settle(1.5)
         ann.send(kinds.PUBLISH, "a", b"")
         self.cluster.settle(1)
-        self.assertEqual([(each.name, each.missing) for each in seen], [("a", ("2", "3"))])
+        self.assertEqual([(trace.name, trace.missing) for trace in traces], [("a", ("2", "3"))])
         self.assertTrue(self.flushLoggedErrors(ValueError))

@@ -15,30 +15,29 @@ def get(path, method="GET"):
 
 
 class ResourceTests(SynchronousTestCase):
-    """What the adapter itself does."""
-
     def test_routes_see_the_path_below_the_prefix_undecoded(self):
         (answer,) = ResourceTalk(Route("GET", "/a/*", mirror)).ask(get("/a/b%2Fc?d=1"))
         self.assertEqual(answer.body, b"GET /a/b%2Fc d=1 localhost ")
 
     def test_root_redirects_to_the_console(self):
-        talk = ResourceTalk()
-        (with_slash,) = talk.ask(get("/"))
-        WireTransport.feed(talk.transport, get("/tools/relay"))
-        (without_slash,) = talk.ask(b"")
+        conversation = ResourceTalk()
+        (with_slash,) = conversation.ask(get("/"))
+        WireTransport.feed(conversation.transport, get("/tools/relay"))
+        (without_slash,) = conversation.ask(b"")
         self.assertEqual(
-            [each.headers[b"location"] for each in (with_slash, without_slash)], [b"./console", b"./relay/console"]
+            [response.headers[b"location"] for response in (with_slash, without_slash)],
+            [b"./console", b"./relay/console"],
         )
 
     def test_body_over_the_limit_is_rejected(self):
-        talk = ResourceTalk(Route("POST", "/a", mirror, RouteLimits(body_bytes_max=3)))
-        self.assertEqual(talk.status(b"POST /a HTTP/1.1\r\nHost: h\r\nContent-Length: 4\r\n\r\nabcd"), 413)
+        conversation = ResourceTalk(Route("POST", "/a", mirror, RouteLimits(body_bytes_max=3)))
+        self.assertEqual(conversation.status(b"POST /a HTTP/1.1\r\nHost: h\r\nContent-Length: 4\r\n\r\nabcd"), 413)
 
     def test_slow_handler_times_out(self):
-        talk = ResourceTalk(Route("GET", "/a", Later(), RouteLimits(answer_s=5)))
-        self.assertEqual(talk.ask(get("/a")), [])
-        talk.clock.advance(5)
-        self.assertEqual(talk.status(b""), 503)
+        conversation = ResourceTalk(Route("GET", "/a", Later(), RouteLimits(answer_s=5)))
+        self.assertEqual(conversation.ask(get("/a")), [])
+        conversation.clock.advance(5)
+        self.assertEqual(conversation.status(b""), 503)
 
     def test_exception_is_logged_and_answered_with_500(self):
         async def broken(request):
@@ -54,18 +53,21 @@ class ResourceTests(SynchronousTestCase):
             served.append(request)
             return Response(b"page")
 
-        talk = ResourceTalk(Route("GET", "/a", page))
-        channel, aborted = talk.transport.protocol, []
+        conversation = ResourceTalk(Route("GET", "/a", page))
+        channel = conversation.transport.protocol
+        aborted = []
         channel = getattr(channel, "_channel", channel)
-        talk.transport.write = lambda data: channel.pauseProducing()
-        talk.transport.abortConnection = lambda: aborted.append(True)
+        conversation.transport.write = lambda data: channel.pauseProducing()
+        conversation.transport.abortConnection = lambda: aborted.append(True)
+
         channel.dataReceived(get("/tools/relay/a") * 5)
         self.assertEqual(len(served), 1)
-        talk.clock.advance(STALL_S - 1)
+        conversation.clock.advance(STALL_S - 1)
         channel.resumeProducing()
-        talk.clock.advance(STALL_S - 1)
+        conversation.clock.advance(STALL_S - 1)
         self.assertEqual((len(served), aborted), (2, []))
-        talk.clock.advance(1)
+
+        conversation.clock.advance(1)
         self.assertEqual(aborted, [True])
 
     def test_stream_is_closed_when_the_client_disconnects(self):
@@ -81,10 +83,11 @@ class ResourceTests(SynchronousTestCase):
         async def stream(request):
             return Response(pieces(), heartbeat=(15, b"beat"))
 
-        talk = ResourceTalk(Route("GET", "/a", stream))
-        talk.transport.feed(get("/a"))
-        talk.clock.advance(15)
-        self.assertRegex(talk.transport.take(), rb"(?s)first.*beat")
-        talk.transport.loseConnection()
-        talk.transport.settle()
-        self.assertEqual((closed, talk.clock.getDelayedCalls()), ([True], []))
+        conversation = ResourceTalk(Route("GET", "/a", stream))
+        conversation.transport.feed(get("/a"))
+        conversation.clock.advance(15)
+        self.assertRegex(conversation.transport.take(), rb"(?s)first.*beat")
+
+        conversation.transport.loseConnection()
+        conversation.transport.settle()
+        self.assertEqual((closed, conversation.clock.getDelayedCalls()), ([True], []))

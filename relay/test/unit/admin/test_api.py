@@ -19,25 +19,23 @@ from relay.wire import kinds
 
 
 class MessageTests(ApiCase):
-    """Publish, push and call."""
-
     def test_publish_reaches_members_and_returns_count(self):
-        """The whole request as an object: members get the message, from nobody; the answer counts them."""
-        guest = self.core.guest("ann")
-        guest.send(kinds.SUBSCRIBE, "room.1")
-        guest.take()
+        client = self.core.guest("ann")
+        client.send(kinds.SUBSCRIBE, "room.1")
+        client.take()
+
         body = b'{"channel": "room.1", "body": {"a": [1, "\\u00fc"]}, "metadata": {"k": "v"}, "ttl_ms": 5000}'
         self.assertEqual(self.json("publish", body), {"reached": 1})
-        (event,) = guest.take(kinds.EVENT)
+        (event,) = client.take(kinds.EVENT)
         self.assertEqual((event.name, event.codec), ("room.1", kinds.JSON))
         self.assertEqual(msgspec.json.decode(event.body), {"a": [1, "ü"]})
         self.assertEqual((event.get(kinds.METADATA), event.get(kinds.TTL_MS)), ({"k": "v"}, 5000))
         self.assertEqual((event.get(kinds.FROM_USER), event.get(kinds.FROM_SESSION)), (None, None))
 
     def test_short_form_publishes_body_unchanged(self):
-        """The body is the message, byte for byte; its type says what it is, and curl's own type is looked through."""
-        guest = self.core.guest("ann")
-        guest.send(kinds.SUBSCRIBE, "**")
+        """curl sends the form content type by default, so relay detects the codec from the body instead."""
+        client = self.core.guest("ann")
+        client.send(kinds.SUBSCRIBE, "**")
         for content_type, body, codec in (
             (FORM, b'{"text": "hi"}', kinds.JSON),
             (FORM, b"hi there", kinds.TEXT),
@@ -51,16 +49,16 @@ class MessageTests(ApiCase):
             ("image/png", b"\x89PNG", kinds.RAW),
             ("application/cloudevents+json", b"{}", kinds.JSON),
         ):
-            guest.take()
+            client.take()
             self.assertEqual(self.json("publish/room/1%20%C3%BC", body, Content_Type=content_type), {"reached": 1})
-            (event,) = guest.take(kinds.EVENT)
+            (event,) = client.take(kinds.EVENT)
             self.assertEqual((event.name, event.body, event.codec), ("room/1 ü", body, codec), content_type)
+
         self.json("publish/room.1?ttl_ms=700&conflation_key=k", b"x")
-        (event,) = guest.take(kinds.EVENT)
+        (event,) = client.take(kinds.EVENT)
         self.assertEqual((event.get(kinds.TTL_MS), event.get(kinds.CONFLATION_KEY)), (700, "k"))
 
     def test_body_must_match_content_type(self):
-        """A body that is not what its type says is refused, before anybody gets it."""
         for content_type, body, status in (
             ("application/json", b"{", 400),
             ("application/json", b'"\xff"', 400),
@@ -70,8 +68,7 @@ class MessageTests(ApiCase):
             self.problem(status, "publish/room.1", body, Content_Type=content_type)
 
     def test_publish_returns_history_position(self):
-        """A channel that keeps history says where the message stands; a durable one when it is safe. The same key
-        twice is one message, and the second answer says so."""
+        """A durable channel responds only after the write. A repeated idempotency key returns the same position."""
         self.core.guest("ann")
         for name in ("kept.1", "durable.1"):
             for number, repeated in ((1, False), (2, False), (2, True)):
@@ -81,12 +78,11 @@ class MessageTests(ApiCase):
                     self.core.pass_time(0.05)
                     self.core.store()
                 answer = self.answer()
-                found = msgspec.json.decode(answer.body)
-                self.assertEqual((found["offset"], found.get("repeated", False)), (number, repeated), answer)
+                result = msgspec.json.decode(answer.body)
+                self.assertEqual((result["offset"], result.get("repeated", False)), (number, repeated), answer)
 
     def test_push_reaches_each_kind_of_target(self):
-        """To a user, a device, everybody and a queue; to nobody is 404."""
-        guest = self.core.guest("ann", device="phone")
+        client = self.core.guest("ann", device="phone")
         other = self.core.guest("bob")
         for fields, reached in (
             ({"user": "ann"}, 1),
@@ -95,17 +91,17 @@ class MessageTests(ApiCase):
         ):
             body = msgspec.json.encode({"name": "order.ready", "text": "17", **fields})
             self.assertEqual(self.json("push", body), {"addressed": reached, "reached": reached})
-            self.assertEqual([each.body for each in guest.take(kinds.PUSH)], [b"17"])
+            self.assertEqual([message.body for message in client.take(kinds.PUSH)], [b"17"])
         self.assertEqual(len(other.take(kinds.PUSH)), 1)
+
         self.assertEqual(self.problem(404, "push", b'{"name":"x","user":"zoe"}')["type"], "urn:relay:error:no_receiver")
         for target in (b'"user":"ann","queue":"a"', b'"everybody":true,"user":"ann"', b'"device":"phone"'):
             self.problem(422, "push", b'{"name":"x",%s}' % target)
 
     def test_call_returns_provider_result(self):
-        """Whoever provides the procedure is asked; the answer is a value, text or bytes."""
-        guest = self.core.guest("ann")
-        guest.send(kinds.REGISTER, "price.of")
-        guest.take()
+        client = self.core.guest("ann")
+        client.send(kinds.REGISTER, "price.of")
+        client.take()
         for codec, body, answer in (
             (kinds.JSON, b'{"cents": 5}', {"body": {"cents": 5}}),
             (kinds.TEXT, b"5", {"text": "5"}),
@@ -114,60 +110,55 @@ class MessageTests(ApiCase):
             (kinds.CBOR, b"\x01", {"data": "AQ==", "codec": "cbor"}),
         ):
             self.send("call/price.of", b'{"item": "tea"}')
-            (asked,) = guest.take(kinds.PULL)
-            self.assertEqual((asked.name, asked.body, asked.codec), ("price.of", b'{"item": "tea"}', kinds.JSON))
-            guest.send(kinds.REPLY, "", body, codec=codec, seq=asked.seq)
+            (call,) = client.take(kinds.PULL)
+            self.assertEqual((call.name, call.body, call.codec), ("price.of", b'{"item": "tea"}', kinds.JSON))
+            client.send(kinds.REPLY, "", body, codec=codec, seq=call.seq)
             self.assertEqual(msgspec.json.decode(self.answer().body), answer)
 
     def test_call_reports_errors_timeouts_and_cancellation(self):
-        """Errors of a provider come with their code and data; time runs out; who leaves takes the question back."""
-        guest = self.core.guest("ann")
-        guest.send(kinds.REGISTER, "slow")
-        guest.take()
+        client = self.core.guest("ann")
+        client.send(kinds.REGISTER, "slow")
+        client.take()
         self.send("call", b'{"name": "slow", "deadline_ms": 1000}')
         self.core.pass_time(1.5)
         answer = self.answer()
         self.assertEqual((answer.status, b'"outcome":"unknown"' in answer.body), (504, True))
-        guest.take()
+
+        client.take()
         self.send("call/slow")
-        (asked,) = guest.take(kinds.PULL)
+        (call,) = client.take(kinds.PULL)
         self.talk.transport.lose()
-        (cancelled,) = guest.take(kinds.CANCEL)
-        self.assertEqual(cancelled.seq, asked.seq)
+        (cancelled,) = client.take(kinds.CANCEL)
+        self.assertEqual(cancelled.seq, call.seq)
         self.assertEqual(self.flushLoggedErrors(), [])
 
     def test_msgpack_request_gets_msgpack_response(self):
-        """MessagePack in, MessagePack out; a value in it reaches members as JSON."""
-        guest = self.core.guest("ann")
-        guest.send(kinds.SUBSCRIBE, "room.1")
-        guest.take()
+        client = self.core.guest("ann")
+        client.send(kinds.SUBSCRIBE, "room.1")
+        client.take()
         body = msgspec.msgpack.encode({"channel": "room.1", "body": {"a": 1}})
         answer = self.ask("publish", body, Content_Type="application/msgpack")
         self.assertEqual(answer.headers[b"content-type"], b"application/msgpack")
         self.assertEqual(msgspec.msgpack.decode(answer.body), {"reached": 1})
-        self.assertEqual(guest.take(kinds.EVENT)[0].body, b'{"a":1}')
+        self.assertEqual(client.take(kinds.EVENT)[0].body, b'{"a":1}')
         self.problem(400, "publish", b"\xc1", Content_Type="application/msgpack")
 
 
 class ManyTests(ApiCase):
-    """Many messages with one request."""
-
     def test_broadcast_continues_past_refusing_channel(self):
-        """One message to many channels; what one refuses the others get all the same."""
-        guest = self.core.guest("ann")
-        guest.send(kinds.SUBSCRIBE, "**")
-        guest.take()
-        found = self.json("broadcast", b'{"channels":["a","kept.1","$no","b"],"text":"hi"}')
-        self.assertEqual((found["reached"], [each["channel"] for each in found["missed"]]), (3, ["$no"]))
-        self.assertEqual(found["missed"][0]["error"]["error"], "denied")
-        self.assertEqual([each.name for each in guest.take(kinds.EVENT)], ["a", "kept.1", "b"])
+        client = self.core.guest("ann")
+        client.send(kinds.SUBSCRIBE, "**")
+        client.take()
+        result = self.json("broadcast", b'{"channels":["a","kept.1","$no","b"],"text":"hi"}')
+        self.assertEqual((result["reached"], [miss["channel"] for miss in result["missed"]]), (3, ["$no"]))
+        self.assertEqual(result["missed"][0]["error"]["error"], "denied")
+        self.assertEqual([message.name for message in client.take(kinds.EVENT)], ["a", "kept.1", "b"])
         self.problem(422, "broadcast", b'{"channels":[],"text":"hi"}')
 
     def test_batch_replies_are_ordered_and_independent(self):
-        """One answer each, in order, whenever they come; a mistake in one is its own."""
-        guest = self.core.guest("ann")
-        guest.send(kinds.REGISTER, "price")
-        guest.take()
+        client = self.core.guest("ann")
+        client.send(kinds.REGISTER, "price")
+        client.take()
         steps = [
             {"call": {"name": "price"}},
             {"publish": {"channel": "durable.1", "text": "a"}},
@@ -176,17 +167,20 @@ class ManyTests(ApiCase):
             {},
             {"publish": {"channel": "a"}, "push": {"name": "b"}},
         ]
+
         self.send("batch", msgspec.json.encode({"steps": steps}))
-        (asked,) = guest.take(kinds.PULL)
-        guest.send(kinds.REPLY, "", b"5", codec=kinds.JSON, seq=asked.seq)
+        (call,) = client.take(kinds.PULL)
+        client.send(kinds.REPLY, "", b"5", codec=kinds.JSON, seq=call.seq)
         self.core.pass_time(0.05)
         self.core.store()
+
         replies = msgspec.json.decode(self.answer().body)["replies"]
         self.assertEqual(replies[0], {"call": {"body": 5}})
         self.assertEqual(replies[1]["publish"]["offset"], 1)
         self.assertEqual(replies[3], {"publish": {"reached": 0}})
-        wrong = [replies[index]["error"]["error"] for index in (2, 4, 5)]
-        self.assertEqual(wrong, ["no_provider", "bad_body", "bad_body"])
+        errors = [replies[index]["error"]["error"] for index in (2, 4, 5)]
+        self.assertEqual(errors, ["no_provider", "bad_body", "bad_body"])
+
         problem = self.problem(422, "batch", b'{"steps":[{},{"publish":{"chanel":"a"}}]}')
         self.assertEqual(problem["at"], "$.steps[1].publish")
 
@@ -196,26 +190,25 @@ class ManyTests(ApiCase):
         self.assertEqual(reply["error"]["error"], "bad_body")
 
     def test_large_batch_yields_between_parts(self):
-        """Others have their turn between parts of a large batch; who leaves in the middle takes the rest back."""
-        guest = self.core.guest("ann")
-        guest.send(kinds.REGISTER, "price")
-        guest.take()
+        """A disconnect cancels the remaining steps."""
+        client = self.core.guest("ann")
+        client.send(kinds.REGISTER, "price")
+        client.take()
         steps = msgspec.json.encode({"steps": [{"call": {"name": "price"}}] * 120})
         self.send("batch", steps)
-        self.assertEqual(len(guest.take(kinds.PULL)), 50)
+        self.assertEqual(len(client.take(kinds.PULL)), 50)
+
         self.talk.transport.lose()
-        self.assertEqual(len(guest.take(kinds.CANCEL)), 50)
+        self.assertEqual(len(client.take(kinds.CANCEL)), 50)
         self.core.pass_time(1)
-        self.assertEqual((guest.take(kinds.PULL), self.flushLoggedErrors()), ([], []))
+        self.assertEqual((client.take(kinds.PULL), self.flushLoggedErrors()), ([], []))
+
         self.use(ApiConfig(this_machine="publish"))
         self.problem(422, "batch", msgspec.json.encode({"steps": [{}] * 1001}))
 
 
 class MistakeTests(ApiCase):
-    """Bad input is answered with what was expected, and where."""
-
     def test_invalid_arguments_are_rejected(self):
-        """Missing, unknown, wrong, contradicting and endless arguments."""
         for body, status, at, words in (
             (b"", 422, "$", "channel"),
             (b"{", 400, None, "not JSON"),
@@ -238,12 +231,14 @@ class MistakeTests(ApiCase):
             problem = self.problem(status, "publish", body)
             self.assertEqual(problem.get("at"), at, body[:50])
             self.assertIn(words, problem["detail"])
+
         self.assertEqual(self.json("publish", b'{"channel":"a","ttl_ms":5.0}'), {"reached": 0})
-        inside = self.problem(422, "batch", b'{"steps":[{"push":{"name":"a","codec":"yaml"}}]}')
-        self.assertEqual((inside["at"], "one of cbor" in inside["detail"]), ("$.steps[0].push.codec", True))
+        nested_problem = self.problem(422, "batch", b'{"steps":[{"push":{"name":"a","codec":"yaml"}}]}')
+        self.assertEqual(
+            (nested_problem["at"], "one of cbor" in nested_problem["detail"]), ("$.steps[0].push.codec", True)
+        )
 
     def test_unknown_operation_suggests_nearest(self):
-        """An unknown operation names the nearest; another method says which there are."""
         self.assertIn("/api/v1/publish", self.problem(404, "publsh")["detail"])
         self.assertIn("openapi.json", self.problem(404, "zzz")["detail"])
         self.assertIn("POST", self.problem(405, "publish", method="GET")["detail"])
@@ -253,7 +248,6 @@ class MistakeTests(ApiCase):
         self.assertEqual(self.json("publish/a?_=1&_=2&utm_source=x", b"x"), {"reached": 0})
 
     def test_oversized_request_or_message_is_rejected(self):
-        """A body over ``api.request_bytes_max``, and a message over what clients may send."""
         self.use(ApiConfig(this_machine="publish", request_bytes_max=1000))
         self.assertIn("1000", self.problem(413, "publish/a", b"x" * 1001)["detail"])
         self.use(ApiConfig(this_machine="publish"))
@@ -261,22 +255,25 @@ class MistakeTests(ApiCase):
 
 
 class DocumentTests(ApiCase):
-    """``/api/v1/openapi.json``."""
-
     def test_document_covers_every_operation(self):
-        """Each operation that ends has a path, those that only read two methods, and what is referred to is there."""
         answer = self.ask("openapi.json", method="GET")
-        found = msgspec.json.decode(answer.body)
-        self.assertEqual(found["openapi"], "3.1.0")
+        document = msgspec.json.decode(answer.body)
+        self.assertEqual(document["openapi"], "3.1.0")
         for name, operation in OPERATIONS.items():
-            methods = set() if operation.follows else {"get", "post"} if operation.reads else {"post"}
-            self.assertEqual(set(found["paths"].get(f"/{name}", ())), methods)
-        self.assertIn("/publish/{channel}", found["paths"])
-        places = set(answer.body.decode().split('"#/components/schemas/')[1:])
-        self.assertLessEqual({each.partition('"')[0] for each in places}, set(found["components"]["schemas"]))
+            if operation.follows:
+                methods = set()
+            elif operation.reads:
+                methods = {"get", "post"}
+            else:
+                methods = {"post"}
+            self.assertEqual(set(document["paths"].get(f"/{name}", ())), methods)
+        self.assertIn("/publish/{channel}", document["paths"])
+        references = set(answer.body.decode().split('"#/components/schemas/')[1:])
+        self.assertLessEqual(
+            {reference.partition('"')[0] for reference in references}, set(document["components"]["schemas"])
+        )
 
     def test_session_cursor_matches_documented_format(self):
-        """What the document allows as the place behind a page of sessions is taken, and nothing else."""
         for after in ("", "1", "n-0a"):
             self.assertEqual(
                 (bool(re.search(SESSION_CURSOR_PATTERN, after)), NewestSessionsPage(after, 1).page), (True, [])
@@ -286,21 +283,19 @@ class DocumentTests(ApiCase):
             self.assertRaises(BadBody, NewestSessionsPage, after, 1)
 
     def test_reference_lists_every_operation(self):
-        """The HTTP API reference lists each operation with its role and summary."""
         page = (DOCS / "reference/http-api.md").read_text("utf-8")
         for name, operation in OPERATIONS.items():
             link = f"[`{name}`](#{name.replace('.', '')})"
             self.assertIn(f"| {link} | `{operation.permission}` | {operation.about} |\n", page)
 
     def test_document_examples_are_accepted(self):
-        """The document's own examples are taken."""
-        guest = self.core.guest("ann")
-        guest.send(kinds.REGISTER, "price.of")
+        client = self.core.guest("ann")
+        client.send(kinds.REGISTER, "price.of")
         for name in ("publish", "push"):
             self.json(name, msgspec.json.encode(EXAMPLES[name]))
-        guest.take()
+        client.take()
         self.send("call", msgspec.json.encode(EXAMPLES["call"]))
-        self.assertEqual(len(guest.take(kinds.PULL)), 1)
+        self.assertEqual(len(client.take(kinds.PULL)), 1)
 
 
 class MessageTestsOverResource(OverResource, MessageTests):

@@ -24,11 +24,7 @@ from relay.wire.handshake import Hello
 
 
 class WhoTests(ApiCase):
-    """Keys, roles, and this machine."""
-
     def test_only_local_programs_need_no_key(self):
-        """Programs on this machine need no key where the configuration says so: no browser's page, nobody behind a
-        proxy, nobody else."""
         self.json("publish/a", b"x")
         self.json("publish/a", b"x", Origin="http://localhost")
         for headers in ({"Origin": "https://evil.example"}, {"Host": "evil.example"}, {"X-Forwarded-For": "192.0.2.7"}):
@@ -39,7 +35,6 @@ class WhoTests(ApiCase):
         self.assertIn("api.this_machine", self.problem(401, "publish/a", b"x")["detail"])
 
     def test_default_node_lets_local_programs_only_publish(self):
-        """A node without a configuration file lets programs on this machine publish, and nothing more."""
         keys = ApiKeyAuthenticator(ApiConfig(), self.core.hub.wheel, unconfigured=True)
         self.talk = self.connection_class(
             *RestApi(self.dispatcher, keys, 1000).routes(), client=HERE, wheel=self.core.hub.wheel
@@ -48,7 +43,6 @@ class WhoTests(ApiCase):
         self.problem(403, "session.list", method="GET")
 
     def test_key_is_limited_by_role_realm_and_names(self):
-        """A key may do what its role says, in its realm, with the names that it is for."""
         keys = (key("p", names=("room.*",)), key("r", role="read"), key("t", realm="tenant"))
         self.use(ApiConfig(keys=keys), AWAY)
         self.json("publish/room.1", b"x", Authorization="Bearer p")
@@ -57,12 +51,13 @@ class WhoTests(ApiCase):
         self.problem(403, "push", b'{"name":"a","everybody":true}', Authorization="Bearer p")
         self.assertIn("publish", self.problem(403, "publish/room.1", b"x", Authorization="Bearer r")["detail"])
         self.problem(403, "session.list", method="GET", Authorization="Bearer p")
+
         guest = self.core.guest("ann")
         guest.send(kinds.SUBSCRIBE, "room.1")
         self.assertEqual(self.json("publish/room.1", b"x", Authorization="Bearer t"), {"reached": 0})
 
     def test_wrong_keys_are_throttled(self):
-        """A wrong key is answered late, and only so many at once; a right one at once meanwhile."""
+        """Responses to wrong keys are delayed and limited in number. A valid key is not affected."""
         self.use(ApiConfig(keys=(key("good"),), this_machine="publish"))
         for value in ("Bearer bad", "Basic good", "good"):
             self.send("publish/a", b"x", Authorization=value)
@@ -71,58 +66,62 @@ class WhoTests(ApiCase):
             self.core.pass_time(WRONG_KEY_S)
             answer = self.answer()
             self.assertEqual((answer.status, answer.headers[b"www-authenticate"]), (401, b'Bearer realm="relay"'))
-        talks = [
+
+        conversations = [
             self.connection_class(*self.api.routes(), client=AWAY, wheel=self.talk.wheel) for _ in range(WRONG_KEYS_MAX)
         ]
         request = b"POST /api/v1/publish/a HTTP/1.1\r\nHost: x\r\nAuthorization: Bearer bad\r\n\r\n"
-        for talk in talks:
-            talk.transport.feed(request)
+        for conversation in conversations:
+            conversation.transport.feed(request)
         self.assertEqual(self.ask("publish/a", b"x", Authorization="Bearer bad").status, 429)
         self.json("publish/a", b"x", Authorization="Bearer good")
-        for talk in talks:
-            talk.transport.lose()
+
+        for conversation in conversations:
+            conversation.transport.lose()
         self.send("publish/a", b"x", Authorization="Bearer bad")
         self.assertEqual(self.talk.transport.value(), b"")
 
     def test_login_issues_expiring_key(self):
-        """A key gives another one that runs out, with the same permissions; a link's key is good for one request."""
         self.use(ApiConfig(keys=(key("k", role="read", realm="tenant"),), login_s=60.0, logins_max=2), AWAY)
-        found = self.json("login", Authorization="Bearer k")
-        self.assertEqual((found["who"], found["may"]), ("key k", ["read"]))
-        mine = f"Bearer {found['key']}"
-        self.json("channel.list", method="GET", Authorization=mine)
-        self.problem(403, "publish/a", b"x", Authorization=mine)
+        response = self.json("login", Authorization="Bearer k")
+        self.assertEqual((response["who"], response["may"]), ("key k", ["read"]))
+        login = f"Bearer {response['key']}"
+        self.json("channel.list", method="GET", Authorization=login)
+        self.problem(403, "publish/a", b"x", Authorization=login)
+
         self.api.keys.configure(ApiConfig(keys=(key("k", role="read", realm="tenant"),), logins_max=2))
-        self.json("channel.list", method="GET", Authorization=mine)
+        self.json("channel.list", method="GET", Authorization=login)
+
         once = f"Bearer {self.api.keys.issue(Caller(name='link'), once=True)}"
-        found = self.json("login", Authorization=once)
-        self.assertEqual(found["may"], ["admin", "operate", "publish", "read"])
+        response = self.json("login", Authorization=once)
+        self.assertEqual(response["may"], ["admin", "operate", "publish", "read"])
+
         self.core.pass_time(61)
         self.talk = self.connection_class(*self.api.routes(), client=AWAY, wheel=self.core.hub.wheel)
-        for value in (once, mine):
+        for value in (once, login):
             self.send("login", Authorization=value)
             self.core.pass_time(2 * WRONG_KEY_S)
             self.assertEqual(self.answer().status, 401, value)
 
     def test_login_ends_with_its_key(self):
-        """Who takes a stolen key out of the configuration takes away what the thief has made of it, too; with another
-        role it is worth no more than the key. It cannot be made to last longer either."""
+        """A login follows changes to its key's role, and cannot be renewed."""
         self.use(ApiConfig(keys=(key("k", role="admin"),), this_machine="read"), HERE)
-        mine = f"Bearer {self.json('login', Authorization='Bearer k')['key']}"
-        here = f"Bearer {self.json('login')['key']}"
-        self.assertEqual(f"Bearer {self.json('login', Authorization=mine)['key']}", mine)
+        login = f"Bearer {self.json('login', Authorization='Bearer k')['key']}"
+        local_login = f"Bearer {self.json('login')['key']}"
+        self.assertEqual(f"Bearer {self.json('login', Authorization=login)['key']}", login)
+
         self.api.keys.configure(ApiConfig(keys=(key("k", role="publish"),), this_machine="read"))
-        self.json("publish/a", b"x", Authorization=mine)
-        self.problem(403, "channel.list", method="GET", Authorization=mine)
-        self.json("channel.list", method="GET", Authorization=here)
+        self.json("publish/a", b"x", Authorization=login)
+        self.problem(403, "channel.list", method="GET", Authorization=login)
+        self.json("channel.list", method="GET", Authorization=local_login)
+
         self.api.keys.configure(ApiConfig(keys=(key("other"),)))
-        for value in (mine, here):
+        for value in (login, local_login):
             self.send("login", Authorization=value)
             self.core.pass_time(2 * WRONG_KEY_S)
             self.assertEqual(self.answer().status, 401)
 
     def test_oldest_login_ends_at_limit(self):
-        """The oldest ends when there are too many."""
         self.use(ApiConfig(logins_max=2), AWAY)
         first, second, third = (f"Bearer {self.api.keys.issue(Caller(name='x'))}" for _ in range(3))
         self.json("channel.list", method="GET", Authorization=second)
@@ -132,7 +131,6 @@ class WhoTests(ApiCase):
         self.assertEqual(self.answer().status, 401)
 
     def test_tickets_do_not_evict_logins(self):
-        """However many tickets one client asks for, operators stay logged in, and others have theirs."""
         self.use(ApiConfig(logins_max=2), AWAY)
         login = self.api.keys.issue(Caller(name="operator"))
         ticket = self.api.keys.issue(Caller(name="ann"), once=True)
@@ -142,12 +140,12 @@ class WhoTests(ApiCase):
         self.json(f"channel.list?ticket={ticket}", method="GET")
 
     def test_keys_can_change_at_run_time(self):
-        """Keys may be changed while the node runs."""
         keys = ApiKeyAuthenticator(ApiConfig(keys=(key("old"),)), self.core.hub.wheel)
         self.talk = self.connection_class(
             *RestApi(self.dispatcher, keys, 1000).routes(), client=AWAY, wheel=self.core.hub.wheel
         )
         self.json("publish/a", b"x", Authorization="Bearer old")
+
         keys.configure(ApiConfig(keys=(key("new"),)))
         self.json("publish/a", b"x", Authorization="Bearer new")
         self.send("publish/a", b"x", Authorization="Bearer old")
@@ -155,14 +153,14 @@ class WhoTests(ApiCase):
         self.assertEqual(self.answer().status, 401)
 
     def test_audit_log_is_throttled_and_omits_bodies(self):
-        """The log says who sent what where, a line a second for many alike, and never what was said."""
         with capturedLogs() as logs:
             for _ in range(5):
                 self.json("publish/room.1", b"a secret")
             self.problem(403, "publish/$x", b"a secret")
             self.core.pass_time(2)
             self.json("publish/room.1", b"a secret")
-        lines = [each["log_format"].format(**each) for each in logs if "who" in each]
+
+        lines = [event["log_format"].format(**event) for event in logs if "who" in event]
         self.assertEqual(len(lines), 3, lines)
         self.assertIn('a program from 127.0.0.1: publish {"', lines[0])
         self.assertIn("room.1", lines[0])
@@ -171,15 +169,16 @@ class WhoTests(ApiCase):
         self.assertNotIn("secret", "".join(lines))
 
     def test_ticket_in_url_works_once(self):
-        """For who sends no headers: in the address, for one request, within a short time; no other key stands there."""
+        """Tickets are for clients that cannot send headers. No other credential is accepted in a URL."""
         self.use(ApiConfig(keys=(key("k", role="read"),)), AWAY)
-        found = self.json("ticket", Authorization="Bearer k")
-        self.json(f"channel.list?limit=5&ticket={found['ticket']}", method="GET")
+        response = self.json("ticket", Authorization="Bearer k")
+        self.json(f"channel.list?limit=5&ticket={response['ticket']}", method="GET")
+
         late = self.json("ticket", Authorization="Bearer k")["ticket"]
         login = self.json("login", Authorization="Bearer k")["key"]
-        self.core.pass_time(found["expires_in_s"] + 1)
+        self.core.pass_time(response["expires_in_s"] + 1)
         self.talk = self.connection_class(*self.api.routes(), client=AWAY, wheel=self.core.hub.wheel)
-        for value in (found["ticket"], late, login):
+        for value in (response["ticket"], late, login):
             self.send(f"channel.list?ticket={value}", method="GET")
             self.core.pass_time(2 * WRONG_KEY_S)
             answer = self.answer()
@@ -187,24 +186,24 @@ class WhoTests(ApiCase):
             self.assertIn(b"ticket", answer.body)
 
     def test_client_token_opens_api_if_issuer_allows(self):
-        """A client's token opens the API where its issuer says so, for what the client may."""
         self.use(ApiConfig(), AWAY)
         config = Jwt(algorithms=("HS256",), secret="s" * 32, role_claim="relay")
         authenticator = jwt_authenticator(config, agent=None, clock=self.core.clock, unix_time=time.time)
         self.use_keys(
             ApiKeyAuthenticator(ApiConfig(), self.core.hub.wheel, identify=lambda token: identify(authenticator, token))
         )
+
         claims = {"sub": "ann", "permissions": {"publish": ["room.*"]}}
         for role, status in (("read", 403), ("king", 403), (5, 403), ("publish", 200)):
             token = encode(claims | {"relay": role}, "s" * 32, "HS256")
             self.assertEqual(self.ask("publish/room.1", b"x", Authorization=f"Bearer {token}").status, status, role)
         self.problem(403, "publish/other", b"x", Authorization=f"Bearer {token}")
+
         self.send("publish/room.1", b"x", Authorization=f"Bearer {token[:-3]}abc")
         self.core.pass_time(2 * WRONG_KEY_S)
         self.assertEqual(self.answer().status, 401)
 
     def test_client_certificate_authenticates_except_cross_site(self):
-        """The common name of a client certificate; a page of another site that has the browser send it gets nothing."""
         config = ApiConfig(certificates=(ApiCertificate(name="ops", role="publish"),))
         self.use(config, HttpPeer(host="192.0.2.7", secure=True, certificate="ops"))
         self.json("publish/a", b"x")
@@ -215,17 +214,15 @@ class WhoTests(ApiCase):
         self.problem(401, "publish/a", b"x")
 
     def use_keys(self, keys: ApiKeyAuthenticator) -> None:
-        """Serve a client elsewhere with these."""
         self.talk = self.connection_class(
             *RestApi(self.dispatcher, keys, 1000).routes(), client=AWAY, wheel=self.core.hub.wheel
         )
 
 
 def identify(authenticator: JwtAuthenticator, token: str) -> Identity:
-    """As the node does it."""
-    found = authenticator.identify(Hello(token=token))
-    assert isinstance(found, Identity)
-    return attrs.evolve(found, realm="default")
+    identity = authenticator.identify(Hello(token=token))
+    assert isinstance(identity, Identity)
+    return attrs.evolve(identity, realm="default")
 
 
 class WhoTestsOverResource(OverResource, WhoTests):

@@ -24,30 +24,27 @@ from relay.wire import kinds
 
 MANY = 100_000
 STEP_S_MAX = 0.005
-"""Of the processor's time, so that nothing else on the machine counts; a step takes a third of it."""
+"""In CPU time, so that other processes have no effect. A step takes about a third of this."""
 
 
-class Steps(Clock):
-    """``took``: how long each call took."""
+class MeasuringClock(Clock):
+    """A clock that records the CPU time of each call."""
 
     def __init__(self) -> None:
         super().__init__()
-        self.took: list[float] = []
+        self.durations: list[float] = []
 
     def callLater(self, delay: float, callable: Any, *args: object, **kw: object) -> Any:
-        """Measure the call."""
 
         def measured() -> None:
             started_at = thread_time()
             callable(*args, **kw)
-            self.took.append(thread_time() - started_at)
+            self.durations.append(thread_time() - started_at)
 
         return super().callLater(delay, measured)
 
 
 class ListTests(ApiCase):
-    """Lists, and one of each in detail."""
-
     def setUp(self) -> None:
         super().setUp()
         core = self.core
@@ -59,102 +56,103 @@ class ListTests(ApiCase):
         self.use(ApiConfig(this_machine="read"))
 
     def test_users_are_sorted_and_searched(self):
-        """By name, or who has most sessions first; searched whatever the capitals."""
         for user in ("Ann", "bob", "ann.2", "bob", "eve"):
             self.core.guest(user)
-        names = [each["user"] for each in self.json("user.list", method="GET")["users"]]
+        names = [row["user"] for row in self.json("user.list", method="GET")["users"]]
         self.assertEqual(names, ["Ann", "ann.2", "bob", "eve"])
-        found = self.json("user.list?search=ANN&limit=1", method="GET")
-        self.assertEqual(([each["user"] for each in found["users"]], found["next"]), (["Ann"], "Ann"))
-        found = self.json("user.list?order=sessions&limit=1", method="GET")
-        self.assertEqual((found["users"][0]["user"], found["users"][0]["connected"]), ("bob", 2))
-        found = self.json("user.list", msgspec.json.encode({"order": "sessions", "after": found["next"]}))
-        self.assertEqual([each["user"] for each in found["users"]], ["Ann", "ann.2", "eve"])
+
+        result = self.json("user.list?search=ANN&limit=1", method="GET")
+        self.assertEqual(([row["user"] for row in result["users"]], result["next"]), (["Ann"], "Ann"))
+
+        result = self.json("user.list?order=sessions&limit=1", method="GET")
+        self.assertEqual((result["users"][0]["user"], result["users"][0]["connected"]), ("bob", 2))
+        result = self.json("user.list", msgspec.json.encode({"order": "sessions", "after": result["next"]}))
+        self.assertEqual([row["user"] for row in result["users"]], ["Ann", "ann.2", "eve"])
 
     def test_user_details_online_and_offline(self):
-        """One who is here, and one who is not; what they are always a member of."""
         self.core.guest("ann")
         self.core.sessions.memberships.join("default", "ann", "news", "editor")
-        found = self.json("user.show?user=ann", method="GET")
-        self.assertEqual((found["online"], found["sessions"]), (True, 1))
-        self.assertEqual(found["memberships"], [{"channel": "news", "role": "editor"}])
+        result = self.json("user.show?user=ann", method="GET")
+        self.assertEqual((result["online"], result["sessions"]), (True, 1))
+        self.assertEqual(result["memberships"], [{"channel": "news", "role": "editor"}])
         self.assertEqual(self.json("user.show?user=nobody", method="GET")["online"], False)
 
     def test_sessions_are_searched_and_shown(self):
-        """Searched in all that is known of them; one in detail, until it ends."""
         guest = self.core.guest("ann", device="Phone")
         self.core.guest("bob")
         guest.send(kinds.SUBSCRIBE, "news")
         guest.send(kinds.REGISTER, "price.of")
+
         for query, users in (
             ("search=pHo", ["ann"]),
             ("state=away", []),
             ("transport=memory", ["bob", "ann"]),
             ("state=slow", []),
         ):
-            found = self.json(f"session.list?{query}", method="GET")["sessions"]
-            self.assertEqual([each["user"] for each in found], users, query)
+            result = self.json(f"session.list?{query}", method="GET")["sessions"]
+            self.assertEqual([row["user"] for row in result], users, query)
+
         (session,) = self.json("session.list?search=ann", method="GET")["sessions"]
-        found = self.json(f"session.show?session={session['session']}", method="GET")
-        self.assertEqual((found["channels"], found["procedures"], found["received"]), (["news"], ["price.of"], 2))
-        self.assertEqual(found["session"]["device"], "Phone")
+        result = self.json(f"session.show?session={session['session']}", method="GET")
+        self.assertEqual((result["channels"], result["procedures"], result["received"]), (["news"], ["price.of"], 2))
+        self.assertEqual(result["session"]["device"], "Phone")
         self.assertIn("ended", self.problem(404, "session.show?session=s-99", method="GET")["detail"])
 
     def test_slowest_sessions_are_listed_first(self):
-        """Those for which most waits, however many others there are."""
         guests = [self.core.guest(f"u{number}") for number in range(5)]
         for number, size in ((2, 50), (4, 7)):
             self.patch(guests[number].peer, "queued_bytes", lambda size=size: size)
-        found = self.json("session.list?order=waiting&limit=2", method="GET")["sessions"]
-        self.assertEqual([(each["user"], each["queued_bytes"]) for each in found], [("u2", 50), ("u4", 7)])
+        result = self.json("session.list?order=waiting&limit=2", method="GET")["sessions"]
+        self.assertEqual([(row["user"], row["queued_bytes"]) for row in result], [("u2", 50), ("u4", 7)])
 
     def test_channels_are_sorted_and_searched(self):
-        """The largest first, and those that contain a word."""
         guests = [self.core.guest(f"u{number}") for number in range(3)]
         for number, guest in enumerate(guests):
             for name in ("a.One", "b.two", "c.one")[number:]:
                 guest.send(kinds.SUBSCRIBE, name)
-        found = self.json("channel.list?order=members", method="GET")["channels"]
-        shown = [(each["channel"], each["members"]) for each in found]
+        result = self.json("channel.list?order=members", method="GET")["channels"]
+        shown = [(row["channel"], row["members"]) for row in result]
         self.assertEqual(shown, [("c.one", 3), ("b.two", 2), ("a.One", 1)])
-        found = self.json("channel.list?search=one", method="GET")["channels"]
-        self.assertEqual([each["channel"] for each in found], ["a.One", "c.one"])
+        result = self.json("channel.list?search=one", method="GET")["channels"]
+        self.assertEqual([row["channel"] for row in result], ["a.One", "c.one"])
 
     def test_procedures_show_providers_and_pending_calls(self):
-        """Who provides them, and who waits for an answer."""
-        guest, other = self.core.guest("ann"), self.core.guest("bob")
+        guest = self.core.guest("ann")
+        other = self.core.guest("bob")
         for name in ("price.b", "price.a", "other"):
             guest.send(kinds.REGISTER, name, {"policy": "round_robin"})
         other.send(kinds.REGISTER, "price.a", {"policy": "round_robin"})
         other.send(kinds.PULL, "price.b")
-        found = self.json("procedure.list", msgspec.json.encode({"pattern": "price.*", "limit": 1}))
-        (first,) = found["procedures"]
+
+        result = self.json("procedure.list", msgspec.json.encode({"pattern": "price.*", "limit": 1}))
+        (first,) = result["procedures"]
         self.assertEqual((first["procedure"], first["provided"], first["policy"]), ("price.a", 2, "round_robin"))
-        found = self.json(f"procedure.list?pattern=price.*&after={found['next']}", method="GET")
-        self.assertEqual([(each["procedure"], each["pending"]) for each in found["procedures"]], [("price.b", 1)])
-        self.assertEqual(found["next"], "")
+
+        result = self.json(f"procedure.list?pattern=price.*&after={result['next']}", method="GET")
+        self.assertEqual([(row["procedure"], row["pending"]) for row in result["procedures"]], [("price.b", 1)])
+        self.assertEqual(result["next"], "")
         self.assertEqual(self.json("procedure.list?order=pending&limit=1", method="GET")["procedures"][0]["pending"], 1)
-        found = self.json("procedure.show?procedure=price.b", method="GET")
-        self.assertEqual([(each["user"], each["pending"]) for each in found["providers"]], [("ann", 1)])
-        self.assertEqual([each["user"] for each in found["calls"]], ["bob"])
+
+        result = self.json("procedure.show?procedure=price.b", method="GET")
+        self.assertEqual([(row["user"], row["pending"]) for row in result["providers"]], [("ann", 1)])
+        self.assertEqual([row["user"] for row in result["calls"]], ["bob"])
         self.assertEqual(self.json("procedure.show?procedure=nobody", method="GET")["providers"], [])
 
     def test_large_lists_are_scanned_in_short_steps(self):
-        """A hundred thousand names are looked at in short steps, whatever is asked of them."""
         names = {f"room.{number * 7919 % MANY}": number for number in range(MANY)}
-        clock = Steps()
+        clock = MeasuringClock()
         for rank in (None, names.__getitem__):
             rounds = []
             for _ in range(3):
-                clock.took.clear()
-                found: Deferred[tuple[list[str], str]] = Deferred.fromCoroutine(
+                clock.durations.clear()
+                result: Deferred[tuple[list[str], str]] = Deferred.fromCoroutine(
                     page(clock, names, lambda name: "9" in name, "", 1000, rank)
                 )
                 clock.advance(0)
-                self.assertEqual(len(self.successResultOf(found)[0]), 1000)
-                self.assertEqual(len(clock.took), MANY // SCAN_BATCH_SIZE - 1)
-                rounds.append(list(clock.took))
-            # Each step at its best: a collection of the whole process's garbage may fall into any one.
+                self.assertEqual(len(self.successResultOf(result)[0]), 1000)
+                self.assertEqual(len(clock.durations), MANY // SCAN_BATCH_SIZE - 1)
+                rounds.append(list(clock.durations))
+            # Use each step's best time, because a garbage collection can hit any one run.
             self.assertLess(max(min(step) for step in zip(*rounds, strict=True)), STEP_S_MAX)
 
 

@@ -24,18 +24,17 @@ WEB = Listener(name="web", address="tcp:80", protocols=("http",))
 
 
 def refuse() -> NoReturn:
-    """Nobody is let in."""
     raise Unauthenticated("no such user")
 
 
 class NodeTests(ApiCase):
-    """Operations that begin with ``node.``."""
-
     def setUp(self) -> None:
         super().setUp()
-        gate, hub = self.core.gate, self.core.hub
+        gate = self.core.gate
+        hub = self.core.hub
         self.refusals = RejectionLog(hub.wall, 3)
-        hub.on_refused, gate.on_closed = self.refusals.request, self.refusals.connection
+        hub.on_refused = self.refusals.request
+        gate.on_closed = self.refusals.connection
         self.lines = LogBuffer(5, lambda event: True)
         self.node = NodeOperations(
             self.dispatcher, gate, "n1", lambda: {"web": (WEB, 3)}, lambda: False, self.refusals, self.lines
@@ -43,29 +42,27 @@ class NodeTests(ApiCase):
         self.use(ApiConfig(this_machine="read"))
 
     def test_show_reports_totals(self):
-        """How much there is of everything."""
         guest = self.core.guest("ann")
         guest.send(kinds.SUBSCRIBE, "a")
         guest.send(kinds.REGISTER, "p")
-        found = self.json("node.show", method="GET")
+        response = self.json("node.show", method="GET")
         names = ("node", "sessions", "users", "channels", "procedures")
-        self.assertEqual([found[name] for name in names], ["n1", 1, 1, 1, 1])
-        (listener,) = found["listeners"]
+        self.assertEqual([response[name] for name in names], ["n1", 1, 1, 1, 1])
+        (listener,) = response["listeners"]
         self.assertEqual((listener["name"], listener["protocols"], listener["connections"]), ("web", ["http"], 3))
-        self.assertGreater(found["resident_bytes"], 1_000_000)
+        self.assertGreater(response["resident_bytes"], 1_000_000)
 
     def test_statistics_are_reported_per_second(self):
-        """What happened in each second, and the state at its end; the answer is there when somebody asks first."""
         guest = self.core.guest("ann")
         self.node.time_series.record()
         for count in (3, 0, 1):
             for _ in range(count):
                 guest.send(kinds.PUBLISH, "a", b"x")
             self.node.time_series.record()
-        found = self.json("node.figures", method="GET")
-        self.assertEqual((found["received"], found["sessions"], found["step_s"]), ([3, 0, 1], [1, 1, 1], 1))
-        found = self.json("node.figures?span=day", method="GET")
-        self.assertEqual((found["received"], found["step_s"]), ([], 60))
+        response = self.json("node.figures", method="GET")
+        self.assertEqual((response["received"], response["sessions"], response["step_s"]), ([3, 0, 1], [1, 1, 1], 1))
+        response = self.json("node.figures?span=day", method="GET")
+        self.assertEqual((response["received"], response["step_s"]), ([], 60))
 
     def test_messages_bytes_and_paths_are_reported(self):
         """Control frames are not messages, and the paths cover only the last minute."""
@@ -75,57 +72,64 @@ class NodeTests(ApiCase):
         for _ in range(2):
             guest.send(kinds.PUBLISH, "a", b"12345")
         self.node.time_series.record()
-        found = self.json("node.figures", method="GET")
+
+        response = self.json("node.figures", method="GET")
         rows = ("received", "messages_in", "messages_out", "bytes_in")
-        self.assertEqual([found[each] for each in rows], [[3], [2], [2], [10]])
-        self.assertEqual([each["messages"] for each in found["paths"]], [2])
+        self.assertEqual([response[column] for column in rows], [[3], [2], [2], [10]])
+        self.assertEqual([row["messages"] for row in response["paths"]], [2])
+
         for _ in range(60):
             self.node.time_series.record()
         self.assertEqual(self.json("node.figures", method="GET")["paths"], [])
 
     def test_refusals_are_grouped_and_bounded(self):
-        """Reason and cure; those alike are one row, and there are never more rows than configured."""
         self.core.permit = Permit(publish=("a",))
         guest = self.core.guest("ann")
         for name in ("b", "b", "c", "c", "d", "b"):
             guest.send(kinds.PUBLISH, name)
-        found = self.json("node.refusals", method="GET")["refusals"]
-        self.assertEqual([(each["name"], each["count"]) for each in found], [("b", 3), ("d", 1), ("c", 2)])
-        self.assertEqual((found[0]["user"], found[0]["error"], found[0]["kind"]), ("ann", "denied", "publish"))
-        self.assertIn("permissions", found[0]["cure"])
+
+        rejections = self.json("node.refusals", method="GET")["refusals"]
+        self.assertEqual([(row["name"], row["count"]) for row in rejections], [("b", 3), ("d", 1), ("c", 2)])
+        self.assertEqual(
+            (rejections[0]["user"], rejections[0]["error"], rejections[0]["kind"]), ("ann", "denied", "publish")
+        )
+        self.assertIn("permissions", rejections[0]["cure"])
+
         self.core.identify = lambda hello, peer: refuse()
         Guest(self.core, "192.0.2.9").send(kinds.HELLO, "", {}, seq=0)
-        found = self.json("node.refusals?what=connection&search=192.0.2", method="GET")["refusals"]
-        self.assertEqual([(each["text"], each["address"]) for each in found], [("no such user", "192.0.2.9")])
+        rejections = self.json("node.refusals?what=connection&search=192.0.2", method="GET")["refusals"]
+        self.assertEqual([(row["text"], row["address"]) for row in rejections], [("no such user", "192.0.2.9")])
+
         self.use(ApiConfig(keys=(key("t", role="read", realm="tenant"),)))
         self.assertEqual(self.json("node.refusals", method="GET", Authorization="Bearer t")["refusals"], [])
 
     def test_suggested_fix_names_the_limit(self):
-        """A limit that the reason names is what to change."""
         self.assertIn(
             "`limits.channels_max`", suggest_fix("request", "limit", "at most 5 channels (limits.channels_max)")
         )
 
     def test_log_is_filtered_and_paged(self):
-        """The last lines, by level and text, each once for who reads on; not for other realms."""
         log = Logger("relay.x", observer=self.lines)
         for number in range(7):
             log.info("line {number}", number=number)
         log.failure("broken", Failure(ValueError("why")))
-        found = self.json("node.log", method="GET")
-        texts = [each["text"][:6] for each in found["lines"]]
+
+        response = self.json("node.log", method="GET")
+        texts = [row["text"][:6] for row in response["lines"]]
         self.assertEqual(texts, ["line 3", "line 4", "line 5", "line 6", "broken"])
-        self.assertIn("ValueError: why", found["lines"][-1]["text"])
-        self.assertEqual(self.json(f"node.log?after={found['next']}", method="GET")["lines"], [])
+        self.assertIn("ValueError: why", response["lines"][-1]["text"])
+        self.assertEqual(self.json(f"node.log?after={response['next']}", method="GET")["lines"], [])
         (line,) = self.json("node.log?search=LINE%206&level=info", method="GET")["lines"]
         self.assertEqual((line["logger"], line["level"]), ("relay.x", "info"))
         self.assertEqual(len(self.json("node.log?level=error", method="GET")["lines"]), 1)
+
         self.use(ApiConfig(keys=(key("t", role="read", realm="tenant"),)))
         self.problem(403, "node.log", method="GET", Authorization="Bearer t")
 
     def test_statistics_history_is_bounded(self):
-        """Ten minutes by second and a day by minute are kept, no more; a minute has its average and its highest."""
-        now, zero = [0.0], Sample._make([0] * len(Sample._fields))
+        """Ten minutes are kept by the second, and a day by the minute."""
+        now = [0.0]
+        zero = Sample._make([0] * len(Sample._fields))
         figures = TimeSeries(lambda: zero._replace(received=now[0], sessions=now[0] % 100))
         for _ in range((MINUTES + 2) * 60 + 1):
             figures.record()

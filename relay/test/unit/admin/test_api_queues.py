@@ -16,12 +16,10 @@ from relay.wire import kinds
 
 
 class QueueTests(ApiCase):
-    """Operations that begin with ``queue.``."""
-
     core: QueueCore
 
     def make_core(self) -> QueueCore:
-        """One with queues, whose messages are given up after one delivery."""
+        """Return a core whose queues dead-letter a message after one delivery."""
         return QueueCore(QueueRule(pattern="**", deliveries_max=1))
 
     def setUp(self) -> None:
@@ -29,8 +27,7 @@ class QueueTests(ApiCase):
         self.activity = QueueOperations(self.dispatcher, self.core.hub, self.core.queues, self.asking).activity
         self.use(ApiConfig(this_machine="admin"))
 
-    def done(self, path: str, **fields: Any) -> Any:
-        """The reply, after some turns. Any: JSON."""
+    def execute(self, path: str, **fields: Any) -> Any:
         self.send(path, msgspec.json.encode(fields))
         self.core.turn()
         self.core.pass_time(0.3)
@@ -39,22 +36,25 @@ class QueueTests(ApiCase):
         return msgspec.json.decode(answer.body)
 
     def test_waiting_messages_are_listed_shown_and_removed(self):
-        """What waits is listed, looked at, and removed."""
         for text in ("one", "two", "three"):
-            self.assertGreater(self.done("push", name="letter", queue="mail", text=text)["offset"], 0)
-        (queue,) = self.done("queue.list")["queues"]
+            self.assertGreater(self.execute("push", name="letter", queue="mail", text=text)["offset"], 0)
+        (queue,) = self.execute("queue.list")["queues"]
         self.assertEqual((queue["queue"], queue["waiting"], queue["paused"], queue["consumers"]), ("mail", 3, False, 0))
-        found = self.done("queue.peek", queue="mail", limit=2)
-        texts = [(each["name"], each["text"]) for each in found["messages"]]
-        self.assertEqual((texts, found["more"]), ([("letter", "one"), ("letter", "two")], True))
-        self.assertEqual(self.done("queue.purge", queue="mail"), {"messages": 3})
-        self.assertEqual(self.done("queue.peek", queue="mail"), {"messages": [], "more": False})
+
+        peeked = self.execute("queue.peek", queue="mail", limit=2)
+        texts = [(message["name"], message["text"]) for message in peeked["messages"]]
+        self.assertEqual((texts, peeked["more"]), ([("letter", "one"), ("letter", "two")], True))
+
+        self.assertEqual(self.execute("queue.purge", queue="mail"), {"messages": 3})
+        self.assertEqual(self.execute("queue.peek", queue="mail"), {"messages": [], "more": False})
 
     def test_enqueue_names_the_message_after_its_queue_by_default(self):
-        self.done("enqueue", queue="mail", text="one")
-        self.done("enqueue", queue="mail", name="letter", text="two")
-        found = self.done("queue.peek", queue="mail")["messages"]
-        self.assertEqual([(each["name"], each["text"]) for each in found], [("mail", "one"), ("letter", "two")])
+        self.execute("enqueue", queue="mail", text="one")
+        self.execute("enqueue", queue="mail", name="letter", text="two")
+        peeked = self.execute("queue.peek", queue="mail")["messages"]
+        self.assertEqual(
+            [(message["name"], message["text"]) for message in peeked], [("mail", "one"), ("letter", "two")]
+        )
         self.send("enqueue", b'{"queue": "", "name": "mail"}')
         self.assertEqual(self.answer().status, 422)
 
@@ -62,55 +62,57 @@ class QueueTests(ApiCase):
         """The age is that of the oldest message that has not been acknowledged."""
         started = self.core.clock.seconds()
         for _ in range(5):
-            self.done("push", name="letter", queue="mail", text="x")
+            self.execute("push", name="letter", queue="mail", text="x")
             self.core.pass_time(0.7)
         self.activity.tick(started + 5)
-        (queue,) = self.done("queue.list", samples=9)["queues"]
+        (queue,) = self.execute("queue.list", samples=9)["queues"]
         self.assertEqual((queue["in_flight"], queue["depths"]), (0, [5]))
         self.assertAlmostEqual(queue["oldest_ms"], 5000, delta=350)
+
         worker = self.core.worker("mail")
         delivered = self.core.deliveries(worker)
         worker.send(kinds.ACK, "mail", offset=delivered[0][0])
         delivered += self.core.deliveries(worker)
         self.activity.tick(started + 10)
-        (queue,) = self.done("queue.list", samples=9)["queues"]
+        (queue,) = self.execute("queue.list", samples=9)["queues"]
         self.assertEqual((queue["enqueued"], queue["acked"], queue["depths"]), ([1, 0], [0, 0.2], [5, 4]))
         self.assertEqual(queue["in_flight"], len(delivered) - 1)
         self.assertAlmostEqual(queue["oldest_ms"], 4300, delta=350)
 
     def test_paused_queue_delivers_nothing(self):
-        """A paused queue delivers nothing until it is resumed."""
-        self.assertEqual(self.done("queue.pause", queue="mail"), {"paused": True})
-        self.done("push", name="letter", queue="mail", text="one")
+        self.assertEqual(self.execute("queue.pause", queue="mail"), {"paused": True})
+        self.execute("push", name="letter", queue="mail", text="one")
         worker = self.core.worker("mail")
         self.assertEqual(self.core.deliveries(worker), [])
-        self.assertEqual(self.done("queue.resume", queue="mail"), {"paused": False})
+        self.assertEqual(self.execute("queue.resume", queue="mail"), {"paused": False})
         self.assertEqual([body for _, body in self.core.deliveries(worker)], [b"one"])
 
     def test_dead_letters_are_shown_requeued_and_removed(self):
-        """What was given up is shown with its reason, waits again, or goes."""
         worker = self.core.worker("mail")
         for text in ("one", "two"):
-            self.done("push", name="letter", queue="mail", text=text)
+            self.execute("push", name="letter", queue="mail", text=text)
         for number, _ in self.core.deliveries(worker):
             worker.send(kinds.NACK, "mail", offset=number)
         self.core.pass_time(1)
-        found = self.done("queue.peek", queue="mail", dead=True)["messages"]
-        self.assertEqual([(each["text"], each["reason"] != "") for each in found], [("one", True), ("two", True)])
-        self.assertEqual(self.done("queue.requeue", queue="mail", offsets=[found[0]["offset"]]), {"messages": 1})
+
+        peeked = self.execute("queue.peek", queue="mail", dead=True)["messages"]
+        self.assertEqual(
+            [(message["text"], message["reason"] != "") for message in peeked], [("one", True), ("two", True)]
+        )
+        self.assertEqual(self.execute("queue.requeue", queue="mail", offsets=[peeked[0]["offset"]]), {"messages": 1})
         self.assertEqual([body for _, body in self.core.deliveries(worker)], [b"one"])
-        self.assertEqual(self.done("queue.remove", queue="mail"), {"messages": 1})
+        self.assertEqual(self.execute("queue.remove", queue="mail"), {"messages": 1})
 
     def test_operator_can_inspect_and_empty_inbox(self):
-        """Operators look into the inbox of a user, and empty it; clients have their own only."""
-        self.done("push", name="letter", user="ann", level=1, text="one")
-        (queue,) = self.done("queue.list")["queues"]
-        (message,) = self.done("queue.peek", queue=queue["queue"])["messages"]
+        self.execute("push", name="letter", user="ann", level=1, text="one")
+        (queue,) = self.execute("queue.list")["queues"]
+        (message,) = self.execute("queue.peek", queue=queue["queue"])["messages"]
         self.assertEqual((queue["queue"], message["text"]), ("$inbox.ann", "one"))
+
         guest = self.core.guest("eve")
         refused = guest.answer(guest.send(kinds.QUEUE_KIND, "$inbox.ann", {"op": "purge"}))
         self.assertEqual((refused.kind, b"reserved" in refused.body), (kinds.ERROR, True))
-        self.assertEqual(self.done("queue.purge", queue="$inbox.ann"), {"messages": 1})
+        self.assertEqual(self.execute("queue.purge", queue="$inbox.ann"), {"messages": 1})
 
 
 class QueueTestsOverResource(OverResource, QueueTests):

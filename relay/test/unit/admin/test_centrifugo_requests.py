@@ -33,21 +33,21 @@ class RequestTests(ApiCase):
 
     def test_list_of_commands(self):
         replies = self.post("/api", '[{"method": "channels", "params": {}}, {"method": "stats", "params": {}}]')
-        self.assertEqual([list(each) for each in replies], [["result"], ["error"]])
+        self.assertEqual([list(reply) for reply in replies], [["result"], ["error"]])
 
     def test_batch_with_unused_methods(self):
         replies = self.post("/api/batch", '{"commands": [{"publish": null, "channels": []}], "parallel": null}')
         self.assertEqual(replies, {"replies": [{"channels": {"channels": {}}}]})
 
     def test_gocent_disconnect(self):
-        found = api._decode_params(b'{"user": "a", "Disconnect": null, "ClientWhitelist": null}')
-        self.assertEqual(found, api.ApiParams(user="a"))
-        found = api._decode_params(b'{"Disconnect": {"code": 4000, "reconnect": false}, "ClientWhitelist": ["c"]}')
-        self.assertEqual((found.disconnect.code, found.whitelist), (4000, ("c",)))
+        params = api._decode_params(b'{"user": "a", "Disconnect": null, "ClientWhitelist": null}')
+        self.assertEqual(params, api.ApiParams(user="a"))
+        params = api._decode_params(b'{"Disconnect": {"code": 4000, "reconnect": false}, "ClientWhitelist": ["c"]}')
+        self.assertEqual((params.disconnect.code, params.whitelist), (4000, ("c",)))
 
     def test_numeric_ids_and_sessions(self):
-        found = api._decode_params(
+        params = api._decode_params(
             b'{"user": 0, "client": "", "session": "s", "tags": {"n": 1}, "limit": -1, "data": 1.10}'
         )
-        self.assertEqual((found.user, found.client, found.tags, found.limit), ("0", "s", {"n": "1"}, -1))
-        self.assertEqual(bytes(found.data), b"1.10")
+        self.assertEqual((params.user, params.client, params.tags, params.limit), ("0", "s", {"n": "1"}, -1))
+        self.assertEqual(bytes(params.data), b"1.10")

@@ -39,8 +39,8 @@ class CborTests(SynchronousTestCase):
     def test_tags_are_not_interpreted(self):
         for tag in {*range(300), 1004, 43000, 2**40} - {256}:
             tagged = cbor2.CBORTag(tag, "x")
-            (found,) = self.publish(cbor2.dumps(tagged)).args.value
-            self.assertEqual(found, tagged)
+            (decoded,) = self.publish(cbor2.dumps(tagged)).args.value
+            self.assertEqual(decoded, tagged)
 
     def test_shared_values_are_not_expanded(self):
         value = ["x"]
@@ -92,6 +92,7 @@ class LongNameTests(SynchronousTestCase):
         node.core.identify = refuse
         frames = (b'{"id":1,"connect":{"subs":{"%b":{}}}}' % (b"a" * 60_000), b"x" * 60_000)
         attempt(frames[0])  # This imports the protocol.
+
         gc.disable()
         self.addCleanup(gc.enable)
         tracemalloc.start()
@@ -118,15 +119,17 @@ class KeyBeforeBodyTests(ApiCase):
         """Send the headers of a large request, and return the connection and the statuses received so far."""
         keys = self.api.keys
         cable = cable_api.CableContext(self.dispatcher, keys, Config(), dict)
-        talk = Talk(
+        conversation = Talk(
             *self.api.routes(),
             *CentrifugoApi(self.dispatcher, keys, 2**21, self.core.hub.wall).routes(),
             *cable_api.routes(cable, lambda: True),
             wheel=self.core.hub.wheel,
         )
-        talk.transport.feed(f"POST {path} HTTP/1.1\r\nHost: x\r\nContent-Length: 100000\r\n{header}\r\n".encode())
+        conversation.transport.feed(
+            f"POST {path} HTTP/1.1\r\nHost: x\r\nContent-Length: 100000\r\n{header}\r\n".encode()
+        )
         self.core.pass_time(WRONG_KEY_S + 0.2)
-        return talk, [each.status for each in talk.ask(b"")]
+        return conversation, [response.status for response in conversation.ask(b"")]
 
     def test_request_is_rejected_without_its_body(self):
         for path in ("/api/v1/publish", "/api/v1/publish/room", "/api", "/api/publish", "/sendToAll"):
@@ -134,8 +137,8 @@ class KeyBeforeBodyTests(ApiCase):
                 self.assertEqual(self.begin(path, header)[1], [401], (path, header))
 
     def test_body_is_read_after_a_valid_key(self):
-        talk, statuses = self.begin("/api/v1/publish/room", "Authorization: Bearer good\r\n")
-        self.assertEqual((statuses, talk.status(bytes(100_000))), ([], 200))
+        conversation, statuses = self.begin("/api/v1/publish/room", "Authorization: Bearer good\r\n")
+        self.assertEqual((statuses, conversation.status(bytes(100_000))), ([], 200))
 
 
 class PasswordFairnessTests(SynchronousTestCase):
@@ -168,7 +171,7 @@ class PasswordFairnessTests(SynchronousTestCase):
 
     def test_cancelled_check_never_runs(self):
         checks = [self.check(password, address) for password, address in zip("abcd", "1112", strict=True)]
-        for each in checks[2:]:
-            each.cancel()
-            self.failureResultOf(each, CancelledError)
+        for check in checks[2:]:
+            check.cancel()
+            self.failureResultOf(check, CancelledError)
         self.assertEqual((self.finish_all(), self.pool._by_network), (["a", "b"], {}))

@@ -52,7 +52,8 @@ class DerivedCredentialTests(ApiCase):
 
     def test_login_and_ticket_end_with_a_revoked_token(self):
         admin = token("ann", role="admin", jti="one")
-        key, unused = self.login(self.ticket(admin)), self.ticket(admin)
+        key = self.login(self.ticket(admin))
+        unused = self.ticket(admin)
         self.assertEqual(self.status(key), 200)
         self.node.revoke(token="one")
         self.assertEqual((self.status(key), self.status(unused)), (401, 401))
@@ -76,7 +77,8 @@ class DerivedCredentialTests(ApiCase):
         self.assertEqual(self.answer().status, 401)
 
     def test_trace_ends_with_its_credential(self):
-        closed, now = [], self.core.hub.wall
+        closed = []
+        now = self.core.hub.wall
 
         async def idle(request, caller):
             try:
@@ -96,6 +98,7 @@ class DerivedCredentialTests(ApiCase):
             self.send("trace?user=ops", method="GET", Authorization=f"Bearer {credential()}")
             self.core.pass_time(3)
             self.assertEqual(closed, [])
+
             end()
             self.core.pass_time(2)
             self.assertEqual(len(closed), 1)
@@ -111,7 +114,7 @@ class DerivedCredentialTests(ApiCase):
 
         self.dispatcher.register_stream(traces.FOLLOW, idle)
         service = GrpcAdminService(self.dispatcher, self.node.keys, 10_000, bool, self.core.hub.wheel, {})
-        (follow,) = (each.args[0] for path, each in service.methods.items() if path.endswith("/Trace"))
+        (follow,) = (method.args[0] for path, method in service.methods.items() if path.endswith("/Trace"))
         for credential, end in (
             (token("ann", role="read", jti="one"), lambda: self.node.revoke(token="one")),
             (KEY, lambda: self.node.reload(api=Api())),
@@ -122,6 +125,7 @@ class DerivedCredentialTests(ApiCase):
             waiting = Deferred.fromCoroutine(first(follow(parsed.requests[0], b"")))
             self.core.pass_time(3)
             self.assertNoResult(waiting)
+
             end()
             self.core.pass_time(2)
             self.assertEqual(self.failureResultOf(waiting, GrpcError).value.code, UNAUTHENTICATED)
@@ -132,9 +136,9 @@ class DerivedCredentialTests(ApiCase):
         for keys, sessions in ((KEYS, 1), (KEYS[1:], 0)):
             events.keys.configure(Api(keys=keys))
             events.core.sessions.rights.review_all()
-            said = listener.heard()
+            received = listener.heard()
             self.assertEqual(len(events.core.hub.sessions), sessions)
-        self.assertIn(b"the API key was changed or removed", said)
+        self.assertIn(b"the API key was changed or removed", received)
 
 
 class MajulaTests(WebCase):

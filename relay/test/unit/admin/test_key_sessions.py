@@ -72,14 +72,14 @@ class KeySessionTests(SynchronousTestCase):
     def test_cluster_procedures_need_node_wide_admin_key(self):
         for segment in ("$raft", "$backup", "$config"):
             guard = SystemProcedureGuard(segment, False)
-            opened = [each.name for each in KEYS if guard.opens_to(self.identity(each.name), None)]
+            opened = [api_key.name for api_key in KEYS if guard.opens_to(self.identity(api_key.name), None)]
             self.assertEqual(opened, ["admin", "everywhere"])
 
     def test_key_is_limited_to_its_realm(self):
         self.core.guest(token="relay_read")
         for name, hello in (("shop", {}), ("everywhere", {"realm": "shop"})):
             page = msgspec.json.decode(self.answer(name, kinds.PULL, "$admin.session.list", {}, **hello).body)
-            self.assertEqual({each["realm"] for each in page["sessions"]}, {"shop"})
+            self.assertEqual({session["realm"] for session in page["sessions"]}, {"shop"})
         self.assertEqual(self.keys.caller_of(self.identity("everywhere")).realm, "")
         for name, realm in (("shop", "default"), ("admin", "shop")):
             self.assertRaises(errors.Unauthenticated, self.identity, name, realm=realm)
@@ -102,7 +102,8 @@ class KeySessionTests(SynchronousTestCase):
         changes = ((), (key("admin", "operate"),), (key("admin", "admin", ("other",)),))
         for changed in changes:
             self.keys.configure(CONFIG.api)
-            kept, ended = self.core.guest(token="relay_read"), self.core.guest(token="relay_admin")
+            kept = self.core.guest(token="relay_read")
+            ended = self.core.guest(token="relay_admin")
             identity = self.identity("admin")
             self.keys.configure(Api(keys=(KEYS[0], *changed)))
             self.assertRaises(errors.Unauthenticated, self.keys.caller_of, identity)

@@ -18,8 +18,6 @@ ALL_PAGES = (BROWSER_CLIENT, DEMO, CONSOLE_PAGES)
 
 
 class SiteTests(SynchronousTestCase):
-    """The routes of one listener."""
-
     def setUp(self) -> None:
         core = Core()
         self.addCleanup(core.hub.wheel.stop)
@@ -30,13 +28,11 @@ class SiteTests(SynchronousTestCase):
         self.talk.factory.site = pages
 
     def get(self, path: str, **headers: str) -> Answer:
-        """The answer to one request."""
         fields = "".join(f"{name.replace('_', '-')}: {value}\r\n" for name, value in headers.items())
         (answer,) = self.talk.ask(f"GET {path} HTTP/1.1\r\nHost: x\r\n{fields}\r\n".encode())
         return answer
 
     def test_static_files_are_served_with_type_and_revalidation(self):
-        """Every file is there, with its type, and asks browsers to look again."""
         for path, (_, content_type) in STATIC.items():
             answer = self.get(f"/{path}")
             self.assertEqual((answer.status, answer.headers[b"content-type"].decode()), (200, content_type))
@@ -46,49 +42,47 @@ class SiteTests(SynchronousTestCase):
             self.assertEqual(self.get(f"/{path}", If_None_Match=answer.headers[b"etag"].decode()).status, 304)
 
     def test_browser_module_uses_listeners_websocket_path(self):
-        """relay.js looks for the WebSocket where the listener has it, below whatever prefix a proxy adds."""
+        """The path is relative, so that it works under a proxy's prefix."""
         self.assertIn(b'const WEBSOCKET = "./ws";', self.get("/relay.js").body)
         for path in ("/live/socket", "/"):
             self.talk.factory.site = site(ALL_PAGES, None, lambda: (200, {}), lambda _: (200, {}), websocket=path)
             self.assertIn(f'const WEBSOCKET = ".{path}";'.encode(), self.get("/relay.js").body)
 
     def test_released_urls_are_preserved(self):
-        """What programs and pages ask for since revision 5983718 stays where it is."""
         modules = ("relay", "relay-form", "relay-positions", "relay-queues")
         paths = ("", "healthz", "readyz", "metrics", "icon.svg", "page.css", "page.js")
-        for path in (*paths, "relay.d.ts", "relay-queues.d.ts", *(f"{each}.js" for each in modules)):
+        for path in (*paths, "relay.d.ts", "relay-queues.d.ts", *(f"{module}.js" for module in modules)):
             self.assertEqual(self.get(f"/{path}").status, 200, path)
 
     def test_page_uses_only_relative_paths(self):
-        """No file of the page asks for another by an absolute path."""
         for path, (_, content_type) in STATIC.items():
             if "plain" not in content_type:
                 body = self.get(f"/{path}").body
-                found = re.findall(rb'^(?:import|export)\b[^;]*?"/[^"]+"|(?:src|href)="/', body, re.MULTILINE)
-                self.assertEqual(found, [], path)
+                absolute_paths = re.findall(rb'^(?:import|export)\b[^;]*?"/[^"]+"|(?:src|href)="/', body, re.MULTILINE)
+                self.assertEqual(absolute_paths, [], path)
 
     def test_health_and_readiness_are_uncached_json(self):
-        """Health and readiness are JSON with a status, and never from a cache."""
         self.assertEqual(self.get("/healthz").body, b'{"status":"ok"}\n')
         self.ready = (503, {"status": "draining"})
         answer = self.get("/readyz")
         self.assertEqual((answer.status, answer.headers[b"cache-control"]), (503, b"no-store"))
 
     def test_metrics_format_and_compression_are_negotiated(self):
-        """Prometheus' text by default, OpenMetrics for who asks; packed for who takes that."""
         name = "relay_sessions"
         text = self.get("/metrics")
-        self.assertEqual([each.name for each in plain_text(text.body.decode()) if each.name == name], [name])
+        self.assertEqual([family.name for family in plain_text(text.body.decode()) if family.name == name], [name])
+
         other = self.get("/metrics", Accept="application/openmetrics-text;version=1.0.0,text/plain;version=0.0.4;q=0.5")
         self.assertTrue(other.headers[b"content-type"].startswith(b"application/openmetrics-text"))
-        self.assertEqual([each.name for each in open_metrics(other.body.decode()) if each.name == name], [name])
-        for accepted, packed in (
+        self.assertEqual([family.name for family in open_metrics(other.body.decode()) if family.name == name], [name])
+
+        for accepted, is_compressed in (
             ("gzip, br", True),
             ("gzip;q=0.5", True),
             ("br, gzip;q=0", False),
             ("x-gzipped", False),
         ):
             answer = self.get("/metrics", Accept_Encoding=accepted)
-            self.assertEqual(answer.headers.get(b"content-encoding"), b"gzip" if packed else None, accepted)
-            found = gzip.decompress(answer.body) if packed else answer.body
-            self.assertIn(name.encode(), found)
+            self.assertEqual(answer.headers.get(b"content-encoding"), b"gzip" if is_compressed else None, accepted)
+            body = gzip.decompress(answer.body) if is_compressed else answer.body
+            self.assertIn(name.encode(), body)

@@ -17,190 +17,185 @@ from relay.test.support.fixtures.api import ApiCase
 from relay.wire import kinds
 from relay.wire.message import Message
 
-SEAMS = ("on_accepted", "on_stored", "on_delivered", "on_sent")
+TRACE_HOOKS = ("on_accepted", "on_stored", "on_delivered", "on_sent")
 
 
-class Following:
-    """Somebody who follows; ``seen`` grows."""
+class Follower:
+    """Collects the traces that match a filter."""
 
-    def __init__(self, traces: TraceOperations, realm: str = "default", **wanted: str) -> None:
-        self.seen: list[TraceShown] = []
-        self._source = traces.follow(Follow(**wanted), Caller(name="test", realm=realm))
+    def __init__(self, traces: TraceOperations, realm: str = "default", **filters: str) -> None:
+        self.received: list[TraceShown] = []
+        self._source = traces.follow(Follow(**filters), Caller(name="test", realm=realm))
         self._done = Deferred.fromCoroutine(self._read())
 
     async def _read(self) -> None:
-        async for each in self._source:
-            self.seen.append(each)
+        async for trace in self._source:
+            self.received.append(trace)
 
     def stop(self) -> None:
-        """Look no more."""
         self._done.addErrback(lambda failure: failure.trap(CancelledError))
         self._done.cancel()
 
 
 class TraceTests(ApiCase):
-    """On a core without sockets."""
-
     def setUp(self) -> None:
         super().setUp()
         self.traces = TraceOperations(self.dispatcher, self.core.hub, ApiConfig(traces_max=2, traced_per_s_max=20))
         self.use(ApiConfig(this_machine="operate"))
-        self.ann, self.bob = self.core.guest("ann"), self.core.guest("bob")
+        self.ann = self.core.guest("ann")
+        self.bob = self.core.guest("bob")
 
-    def follow(self, **wanted: str) -> Following:
-        """Somebody who follows until the test is over."""
-        following = Following(self.traces, **wanted)
-        self.addCleanup(following.stop)
-        return following
+    def follow(self, **filters: str) -> Follower:
+        follower = Follower(self.traces, **filters)
+        self.addCleanup(follower.stop)
+        return follower
 
-    def steps(self, shown: TraceShown) -> list[tuple[str, int]]:
-        """Names and counts."""
-        return [(each.step, each.count) for each in shown.steps]
+    def steps(self, trace: TraceShown) -> list[tuple[str, int]]:
+        return [(step.step, step.count) for step in trace.steps]
 
     def test_publish_trace_shows_each_step(self):
-        """Accepted, delivered, answered; the receiver gets what it would get otherwise."""
-        following = self.follow(channel="room.*")
+        follower = self.follow(channel="room.*")
         self.bob.send(kinds.SUBSCRIBE, "room.1")
         self.ann.send(kinds.PUBLISH, "room.1", {"text": "hi"})
         self.ann.send(kinds.PUBLISH, "other", {"text": "hi"})
         self.ann.send(kinds.PUBLISH, "room.1", b"quiet", seq=0)
         self.core.pass_time(0.1)
-        _, first, second = following.seen
+
+        _, first, second = follower.received
         self.assertEqual((first.kind, first.name, first.user, first.outcome), ("publish", "room.1", "ann", "done"))
         self.assertEqual(self.steps(first), [("accepted", 0), ("delivered", 1), ("answered", 0)])
         self.assertEqual((first.body, first.size), ({"text": "hi"}, 13))
         self.assertEqual(self.steps(second), [("accepted", 0), ("delivered", 1)])
+
         (event, _) = self.bob.take(kinds.EVENT)
         self.assertEqual(event.body, b'{"text":"hi"}')
         self.assertEqual(set(event.fields or ()), {kinds.FROM_USER, kinds.FROM_SESSION})
 
     def test_tokens_are_never_shown(self):
-        following = self.follow(user="ann")
+        follower = self.follow(user="ann")
         self.ann.send(kinds.SUBSCRIBE, "a", {"token": "hunter2"})
         self.ann.send(kinds.SUBSCRIBE, "b", b"\x81\xa5token\xa7hunter2", codec=kinds.MSGPACK)
         self.ann.send(kinds.PULL, "login", {"args": [{"ticket": "hunter2"}, "eyJhbGci.hunter2.x"]}, codec=kinds.WAMP)
         self.ann.send(kinds.BIND, "", {"token": "hunter2"})
         self.core.pass_time(TIMEOUT_S + 2)
-        self.assertEqual([each.kind for each in following.seen], ["subscribe", "subscribe", "call", "bind"])
-        self.assertNotIn("hunter2", str(following.seen))
+        self.assertEqual([trace.kind for trace in follower.received], ["subscribe", "subscribe", "call", "bind"])
+        self.assertNotIn("hunter2", str(follower.received))
 
     def test_names_of_a_key_apply_to_queue_and_procedure(self):
         caller = Caller(name="test", name_permissions=permissions_for(Permit(subscribe=("public.*",)), ""))
         subscriber = TraceSubscriber(Follow(), caller, self.core.hub)
         for field in (kinds.QUEUE, kinds.PROCEDURE):
-            for target, shown in (("public.in", True), ("secret.in", False)):
+            for target, is_visible in (("public.in", True), ("secret.in", False)):
                 push = Message(kinds.PUSH, "public.job", fields={field: target})
-                self.assertIs(subscriber.matches_sender("default", push, "ann", "s"), shown)
+                self.assertIs(subscriber.matches_sender("default", push, "ann", "s"), is_visible)
 
     def test_trace_id_comes_from_traceparent(self):
-        """What OpenTelemetry calls the same message; nothing for what is no ``traceparent``."""
-        following = self.follow(channel="a")
+        follower = self.follow(channel="a")
         for text in (f"00-{'1' * 32}-{'2' * 16}-00", "x"):
             self.ann.send(kinds.PUBLISH, "a", traceparent=text)
         self.core.pass_time(0.1)
-        self.assertEqual([each.trace_id for each in following.seen], ["1" * 32, ""])
+        self.assertEqual([trace.trace_id for trace in follower.received], ["1" * 32, ""])
 
     def test_durable_publication_trace_shows_offset(self):
-        """A publication that waits for the disk has its number, when it is there."""
-        following = self.follow(user="ann")
+        follower = self.follow(user="ann")
         self.bob.send(kinds.SUBSCRIBE, "durable.1")
         self.core.store()
         self.ann.send(kinds.PUBLISH, "durable.1", b"x")
         self.core.pass_time(0.1)
-        self.assertEqual(following.seen, [])
+        self.assertEqual(follower.received, [])
+
         self.core.store()
         self.core.pass_time(0.1)
-        (shown,) = following.seen
-        self.assertEqual(self.steps(shown), [("accepted", 0), ("stored", 1), ("delivered", 1), ("answered", 1)])
+        (trace,) = follower.received
+        self.assertEqual(self.steps(trace), [("accepted", 0), ("stored", 1), ("delivered", 1), ("answered", 1)])
 
     def test_call_trace_shows_provider_and_result(self):
-        """Who was asked, and the answer; a refusal with its reason; a call that nobody answers is shown as it is."""
         self.bob.send(kinds.REGISTER, "price")
-        following, provider = self.follow(procedure="price"), self.follow(user="bob")
+        follower = self.follow(procedure="price")
+        provider = self.follow(user="bob")
         self.ann.send(kinds.PULL, "price")
-        (asked,) = self.bob.take(kinds.PULL)
-        self.bob.send(kinds.REPLY, "", b"5", seq=asked.seq)
+        (call,) = self.bob.take(kinds.PULL)
+        self.bob.send(kinds.REPLY, "", b"5", seq=call.seq)
         self.ann.send(kinds.PULL, "price", deadline_ms=60_000)
         self.core.pass_time(0.1)
-        (answered,) = following.seen
-        self.assertEqual([each.user for each in provider.seen], ["ann"], "who follows the provider sees it, too")
-        self.assertEqual([each.step for each in answered.steps], ["accepted", "sent", "answered"])
+
+        (answered,) = follower.received
+        self.assertEqual([trace.user for trace in provider.received], ["ann"], "who follows the provider sees it, too")
+        self.assertEqual([step.step for step in answered.steps], ["accepted", "sent", "answered"])
         self.assertIn("bob", answered.steps[1].about)
+
         self.bob.send(kinds.UNREGISTER, "price")
         self.ann.send(kinds.PULL, "price")
         self.core.pass_time(0.1)
-        refused = following.seen[-1]
+        refused = follower.received[-1]
         self.assertEqual(refused.outcome, "refused")
         self.assertIn("no provider", refused.steps[-1].about)
 
     def test_following_user_shows_incoming_messages(self):
-        """Who follows a user sees what comes to them, too: from others, from the API and from the node."""
-        following = self.follow(user="bob")
+        follower = self.follow(user="bob")
         self.bob.send(kinds.SUBSCRIBE, "a", seq=0)
         self.ann.send(kinds.PUBLISH, "a", b"1")
         self.ann.send(kinds.PUSH, "note", b"2", user="bob")
         self.json("publish/a", b"3")
         self.core.hub.deliver(Message(kinds.EVENT, "a", b"4"), [self.bob.connection.session])
         self.core.pass_time(1.5)
-        names = sorted((each.kind, each.user) for each in following.seen if each.kind != "subscribe")
+        names = sorted((trace.kind, trace.user) for trace in follower.received if trace.kind != "subscribe")
         self.assertEqual(names, [("event", ""), ("event", ""), ("event", "ann"), ("push", "ann")])
 
     def test_api_messages_are_traced(self):
-        """What comes over HTTP is accepted like everything else."""
-        following = self.follow(channel="a")
+        follower = self.follow(channel="a")
         self.json("publish/a", b"3")
         self.core.pass_time(0.1)
-        (shown,) = following.seen
-        self.assertEqual(([each.step for each in shown.steps], shown.user), (["accepted", "delivered", "answered"], ""))
+        (trace,) = follower.received
+        self.assertEqual(([step.step for step in trace.steps], trace.user), (["accepted", "delivered", "answered"], ""))
 
     def test_tracing_is_off_without_followers(self):
-        """Nothing is set before the first and after the last one; the others go on."""
         hub = self.core.hub
-        self.assertFalse(any(getattr(hub, name) for name in SEAMS))
-        first, second = self.follow(), self.follow()
+        self.assertFalse(any(getattr(hub, name) for name in TRACE_HOOKS))
+        first = self.follow()
+        second = self.follow()
         self.assertRaises(LimitExceeded, self.traces.follow, Follow(), Caller(name="third"))
+
         first.stop()
         self.assertIsNotNone(hub.on_accepted)
         second.stop()
-        self.assertFalse(any(getattr(hub, name) for name in SEAMS))
+        self.assertFalse(any(getattr(hub, name) for name in TRACE_HOOKS))
 
     def test_traces_are_rate_limited(self):
-        """So many a second; the others are counted, and said with the next one that is shown."""
-        following = self.follow()
+        """Skipped traces are counted, and reported with the next one."""
+        follower = self.follow()
         for _ in range(50):
             self.ann.send(kinds.PUBLISH, "a")
         self.core.pass_time(1.5)
         self.ann.send(kinds.PUBLISH, "a")
         self.core.pass_time(0.1)
-        self.assertEqual((len(following.seen), sum(each.skipped for each in following.seen)), (21, 30))
+        self.assertEqual((len(follower.received), sum(trace.skipped for trace in follower.received)), (21, 30))
         self.assertLess(20, WAITING_MAX)
 
     def test_traces_stay_within_realm(self):
-        """Who belongs to another realm sees nothing of this one."""
-        following = Following(self.traces, "tenant")
-        self.addCleanup(following.stop)
+        follower = Follower(self.traces, "tenant")
+        self.addCleanup(follower.stop)
         self.ann.send(kinds.PUBLISH, "a")
         self.core.pass_time(0.1)
-        self.assertEqual(following.seen, [])
+        self.assertEqual(follower.received, [])
 
     def test_unanswered_call_is_shown_after_timeout(self):
-        """A call without an answer is shown after a while."""
         self.bob.send(kinds.REGISTER, "slow")
-        following = self.follow(procedure="slow")
+        follower = self.follow(procedure="slow")
         self.ann.send(kinds.PULL, "slow", deadline_ms=600_000)
-        self.traces._tracer.now = lambda: 1e9  # the machine's own clock: it does not wait for tests
+        self.traces._tracer.now = lambda: 1e9  # The tracer does not use the fake clock.
         self.core.pass_time(1.5)
-        self.assertEqual([each.outcome for each in following.seen], ["waiting"])
+        self.assertEqual([trace.outcome for trace in follower.received], ["waiting"])
         self.assertGreater(TIMEOUT_S, 1)
 
     def test_traces_stream_as_server_sent_events(self):
-        """Over HTTP they are server-sent events, until the client has gone."""
         self.send("trace?channel=a", method="GET")
         self.ann.send(kinds.PUBLISH, "a", {"n": 1})
         self.core.pass_time(0.1)
         head, _, body = self.talk.transport.value().partition(b"\r\n\r\n")
         self.assertIn(b"text/event-stream", head)
         self.assertIn(b'data: {"number":1', body)
+
         self.talk.transport.lose()
         self.assertIsNone(self.core.hub.on_accepted)
 

@@ -16,11 +16,14 @@ class UnusualBodyTests(ApiCase):
         for depth in (3, 900, 1500):
             ann.send(kinds.PUBLISH, "kept.a", b"[" * depth + b"]" * depth, codec=kinds.JSON)
         messages = self.json("channel.history", b'{"channel":"kept.a"}')["messages"]
-        self.assertEqual([("body" in each, "data" in each) for each in messages], [(True, False), *[(False, True)] * 2])
+        self.assertEqual(
+            [("body" in message, "data" in message) for message in messages], [(True, False), *[(False, True)] * 2]
+        )
 
     def test_body_that_wamp_cannot_encode_reaches_later_subscribers(self):
         subscribe_bystanders(self.core)
-        ann, bob = self.core.guest("ann"), self.core.guest("bob")
+        ann = self.core.guest("ann")
+        bob = self.core.guest("bob")
         bob.send(kinds.SUBSCRIBE, "g.room")
         for body, codec in (
             (b"18446744073709551616", kinds.JSON),
@@ -31,7 +34,7 @@ class UnusualBodyTests(ApiCase):
             (b'{"args":' + b"[" * 1500 + b"]" * 1500 + b"}", kinds.WAMP),
         ):
             ann.send(kinds.PUBLISH, "g.room", body, codec=codec)
-            self.assertEqual([each.body for each in bob.take(kinds.EVENT)], [body])
+            self.assertEqual([message.body for message in bob.take(kinds.EVENT)], [body])
 
     def test_table_has_the_columns_of_all_rows(self):
         lines = table([{"offset": 1, "text": "hi"}, {"offset": 2, "device": "phone"}])

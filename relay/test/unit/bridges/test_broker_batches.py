@@ -22,8 +22,6 @@ BATCHES = st.lists(st.tuples(st.sampled_from("abc"), st.sampled_from([b"good", b
 
 
 class IsolationTests(SynchronousTestCase):
-    """Tests for ``write_isolating``."""
-
     def results(self, write, records):
         return self.successResultOf(Deferred.fromCoroutine(write_isolating(write, records)))
 
@@ -33,14 +31,14 @@ class IsolationTests(SynchronousTestCase):
         stored = []
 
         async def write(part):
-            if len(part) > limit or any(each.value == b"bad" for each in part):
+            if len(part) > limit or any(record.value == b"bad" for record in part):
                 return [RecordRejection("no", final=True, collective=True)] * len(part)
             stored.extend(part)
             return [None] * len(part)
 
         results = self.results(write, records)
-        self.assertEqual([each is None for each in results], [each.value == b"good" for each in records])
-        self.assertEqual(stored, [each for each in records if each.value == b"good"])
+        self.assertEqual([item is None for item in results], [item.value == b"good" for item in records])
+        self.assertEqual(stored, [record for record in records if record.value == b"good"])
 
     @given(BATCHES)
     def test_unconfirmed_records_are_stored_at_most_twice(self, records):
@@ -48,10 +46,10 @@ class IsolationTests(SynchronousTestCase):
         stored = Counter()
 
         async def write(part):
-            for each in part:
-                if each.value == b"bad":
+            for item in part:
+                if item.value == b"bad":
                     return [RecordRejection("no", collective=True, maybe_stored=True)] * len(part)
-                stored[each.id] += 1
+                stored[item.id] += 1
             return [None] * len(part)
 
         waiting = set()
@@ -63,8 +61,6 @@ class IsolationTests(SynchronousTestCase):
 
 
 class OrderedAcksTests(SynchronousTestCase):
-    """Tests for ``OrderedAcks``."""
-
     def test_nothing_passes_an_unfinished_record(self):
         acks = OrderedAcks()
         acks.add([7, 3, 5, 9])
@@ -72,8 +68,6 @@ class OrderedAcksTests(SynchronousTestCase):
 
 
 class FormerTopicsTests(SynchronousTestCase):
-    """Tests for ``record_topics``."""
-
     def setUp(self):
         directory = tempfile.TemporaryDirectory()
         self.addCleanup(directory.cleanup)
@@ -83,10 +77,10 @@ class FormerTopicsTests(SynchronousTestCase):
         return [topic for _, topic in record_topics(self.data, [Source(name="in", topic=topic)])["in"]]
 
     def test_current_topic_is_never_former(self):
-        self.assertEqual([self.start(each) for each in "aabca"], [[], [], ["a"], ["a", "b"], ["b", "c"]])
+        self.assertEqual([self.start(topic) for topic in "aabca"], [[], [], ["a"], ["a", "b"], ["b", "c"]])
 
     def test_remembered_topics_are_bounded(self):
-        self.assertEqual(max(len(self.start(str(each))) for each in range(TOPICS_MAX + 5)), TOPICS_MAX)
+        self.assertEqual(max(len(self.start(str(number))) for number in range(TOPICS_MAX + 5)), TOPICS_MAX)
 
     def test_damaged_file_is_replaced(self):
         (self.data / FILE).write_text("{")

@@ -29,8 +29,6 @@ def params(kind):
 
 
 class RabbitMQTests(SynchronousTestCase):
-    """Tests for ``rabbitmq.Reader``."""
-
     def test_largest_message_does_not_close_the_connection(self):
         """The broker would redeliver a message that closes the connection, and the source would never get past it."""
         connections = []
@@ -55,16 +53,16 @@ class RabbitMQTests(SynchronousTestCase):
         (tag,) = connection.channel.consumer_tags
         connection.dataReceived(frame.Method(1, spec.Basic.ConsumeOk(tag)).marshal())
         self.successResultOf(opened)
+
         connection.dataReceived(frame.Method(1, spec.Basic.Deliver(tag, 1, False, "", "t")).marshal())
         connection.dataReceived(frame.Header(1, 512 << 20, spec.BasicProperties()).marshal())
         self.assertFalse(connection.transport.disconnecting)
 
 
 class NatsTests(SynchronousTestCase):
-    """Tests for ``NatsProtocol``."""
-
     def close(self):
-        site, transport = params("nats"), Transport()
+        site = params("nats")
+        transport = Transport()
         nats = NatsProtocol(site)
         factory = TLSMemoryBIOFactory(ssl.CertificateOptions(), True, Factory.forProtocol(lambda: nats), site.reactor)
         tls = factory.buildProtocol(None)

@@ -47,8 +47,11 @@ from relay.wire.message import Message
 
 
 @implementer(IReader, IWriter)
-class Broker:
-    """A broker's module, and each of its connections. ``refuse`` judges records; ``away``: nothing works."""
+class FakeBroker:
+    """Acts as a broker's module and as its connections.
+
+    ``refuse`` decides which records are rejected. All operations fail while ``away`` is set.
+    """
 
     def __init__(self, core: QueueCore) -> None:
         self.arrivals = ReceiveBuffer(core.clock, 10)
@@ -74,7 +77,7 @@ class Broker:
     async def done(self, records: Sequence[BrokerRecord]) -> None:
         if self.away:
             raise BrokerError("away")
-        self.committed += [each.id for each in records]
+        self.committed += [record.id for record in records]
 
     async def write(self, records: Sequence[BrokerRecord]) -> list[RecordRejection | None]:
         if self.silent:
@@ -83,40 +86,40 @@ class Broker:
             await self.unblocked
         if self.away:
             raise BrokerError("away")
-        refusals = [self.refuse(each) for each in records]
-        self.written += [each for each, refusal in zip(records, refusals, strict=True) if refusal is None]
+        refusals = [self.refuse(record) for record in records]
+        self.written += [record for record, refusal in zip(records, refusals, strict=True) if refusal is None]
         return refusals
 
     def values(self) -> list[bytes]:
-        """Of what it has taken."""
-        return [each.value for each in self.written]
+        return [record.value for record in self.written]
 
 
-class World:
-    """One source or one sink at a core."""
+class BridgeHarness:
+    """Connects one source or sink to a core."""
 
     def __init__(self, core: QueueCore | None = None, kind: Any = "kafka") -> None:
         self.core = core or QueueCore()
-        self.broker = Broker(self.core)
+        self.broker = FakeBroker(self.core)
         self.bridge = bridges.Bridge(kind=kind, servers=("127.0.0.1:1",))
         self.site = ConnectionParams(self.core.clock, self.bridge, "r", "n1")
         self.counts = DeliveryCounts()
         self.guest = self.core.guest("ann")
 
-    def source(self, **settings: Any) -> World:
-        """With a source."""
-        core, config = self.core, bridges.Source(name="r", topic="t", **settings)
+    def source(self, **settings: Any) -> BridgeHarness:
+        core = self.core
+        config = bridges.Source(name="r", topic="t", **settings)
         intake = RecordImporter(config, 0, KINDS[self.bridge.kind], core.hub, core.node, core.queues)
         source = Source(config, self.site, self.broker, intake.deliver)
         self.counts = source.counts
         source.startService()
         return self
 
-    def sink(self, **settings: Any) -> World:
-        """With a sink."""
-        core, config, bell = self.core, bridges.Sink(name="r", **settings), Wakeup(self.core.clock)
+    def sink(self, **settings: Any) -> BridgeHarness:
+        core = self.core
+        config = bridges.Sink(name="r", **settings)
+        wakeup = Wakeup(self.core.clock)
         outgoing = RecordExporter(config, self.bridge, 0, core.hub)
-        feed: Feed = QueueFeed(config, core.queues, outgoing, 10.0, self.counts, bell.set)
+        feed: Feed = QueueFeed(config, core.queues, outgoing, 10.0, self.counts, wakeup.set)
         if config.channel:
             outbox = DurableOutbox(
                 config,
@@ -126,175 +129,172 @@ class World:
                 random=lambda: 1,
                 later=partial(core.clock.callLater, 0),
                 counts=self.counts,
-                changed=bell.set,
+                changed=wakeup.set,
                 prefix=SINKS,
                 client_percent=config.client_percent,
             )
-            feed = kept = OutboxFeed(outbox)
+            feed = outbox_feed = OutboxFeed(outbox)
             outbox.start()
 
             def published(realm: str, event: Message) -> None:
                 if record := outgoing.published(realm, event):
-                    kept.add(record, int(core.hub.wall() * 1000), sender_of(event))
+                    outbox_feed.add(record, int(core.hub.wall() * 1000), sender_of(event))
 
             core.router.channels.groups.tap(published)
-        Sink(config, self.site, self.broker, feed, bell, self.counts).startService()
+        Sink(config, self.site, self.broker, feed, wakeup, self.counts).startService()
         return self
 
-    def comes(self, *records: BrokerRecord) -> None:
-        """From the broker."""
-        for each in records:
-            self.broker.arrivals.add(each)
+    def receive_records(self, *records: BrokerRecord) -> None:
+        for record in records:
+            self.broker.arrivals.add(record)
         self.core.turn()
 
     def publish(self, channel: str, *bodies: bytes, **more: Any) -> None:
-        """By a client."""
-        for each in bodies:
-            self.guest.send(kinds.PUBLISH, channel, each, **more)
+        for body in bodies:
+            self.guest.send(kinds.PUBLISH, channel, body, **more)
         self.core.turn()
 
 
 def bodies(guest: Any, kind: int = kinds.PUSH) -> list[bytes]:
-    """Of what has come."""
-    return [each.body for each in guest.take(kind)]
+    return [message.body for message in guest.take(kind)]
 
 
 class SourceTests(SynchronousTestCase):
-    """From the broker."""
-
     def test_record_is_committed_only_after_storing(self):
-        """The broker hears that a record is done only when the history has it."""
         rule = ChannelRule(pattern="kept", history=ChannelHistory(kind="durable"))
-        world = World(QueueCore(config=Config(channels=(rule,)))).source(channel="kept")
-        verifyObject(IReader, world.broker)
-        world.comes(BrokerRecord("t", b"a", id="t/0/0"))
-        self.assertEqual(world.broker.committed, [])
-        world.core.store()
-        self.assertEqual(world.broker.committed, ["t/0/0"])
+        harness = BridgeHarness(QueueCore(config=Config(channels=(rule,)))).source(channel="kept")
+        verifyObject(IReader, harness.broker)
+        harness.receive_records(BrokerRecord("t", b"a", id="t/0/0"))
+        self.assertEqual(harness.broker.committed, [])
+        harness.core.store()
+        self.assertEqual(harness.broker.committed, ["t/0/0"])
 
     def test_redelivered_record_is_queued_once(self):
-        """A record that comes again, also to another life of the source, is in the queue once; another one under the
-        same id is not taken for it."""
+        """A different record with the same ID is not a duplicate."""
         core = QueueCore()
         worker = core.worker()
-        World(core).source(queue="jobs").comes(BrokerRecord("t", b"a", id="1"))
-        World(core).source(queue="jobs").comes(BrokerRecord("t", b"a", id="1"), BrokerRecord("t", b"b", id="1"))
+        BridgeHarness(core).source(queue="jobs").receive_records(BrokerRecord("t", b"a", id="1"))
+        BridgeHarness(core).source(queue="jobs").receive_records(
+            BrokerRecord("t", b"a", id="1"), BrokerRecord("t", b"b", id="1")
+        )
         core.turn()
         self.assertEqual(bodies(worker), [b"a", b"b"])
 
     def test_redelivery_is_deduplicated_without_history(self):
-        """The last batches are remembered."""
-        world = World().source(channel="plain")
-        world.guest.send(kinds.SUBSCRIBE, "plain")
+        harness = BridgeHarness().source(channel="plain")
+        harness.guest.send(kinds.SUBSCRIBE, "plain")
         for _ in range(2):
-            world.comes(BrokerRecord("t", b"a", id="1"))
-        self.assertEqual((bodies(world.guest, kinds.EVENT), world.broker.committed), ([b"a"], ["1", "1"]))
+            harness.receive_records(BrokerRecord("t", b"a", id="1"))
+        self.assertEqual((bodies(harness.guest, kinds.EVENT), harness.broker.committed), ([b"a"], ["1", "1"]))
 
     def test_full_queue_holds_back_records(self):
-        """The source acknowledges what the queue has stored, and holds the rest until there is room."""
-        world = World(QueueCore(QueueRule(pattern="jobs", messages_max=1))).source(queue="jobs")
-        world.comes(BrokerRecord("t", b"a", id="1"), BrokerRecord("t", b"b", id="2"))
-        world.core.pass_time(20)
-        self.assertEqual((world.broker.committed, world.counts.waiting), (["1"], 1))
-        worker = world.core.worker()
+        harness = BridgeHarness(QueueCore(QueueRule(pattern="jobs", messages_max=1))).source(queue="jobs")
+        harness.receive_records(BrokerRecord("t", b"a", id="1"), BrokerRecord("t", b"b", id="2"))
+        harness.core.pass_time(20)
+        self.assertEqual((harness.broker.committed, harness.counts.waiting), (["1"], 1))
+
+        worker = harness.core.worker()
         worker.send(kinds.ACK, "jobs", offset=worker.take(kinds.PUSH)[0].get(kinds.OFFSET))
-        world.core.pass_time(6)
-        self.assertEqual((world.broker.committed, bodies(worker)), (["1", "2"], [b"b"]))
+        harness.core.pass_time(6)
+        self.assertEqual((harness.broker.committed, bodies(worker)), (["1", "2"], [b"b"]))
 
     def test_keys_and_topics_map_to_names(self):
-        """A key is one segment, whatever it holds; a topic keeps its own."""
-        world = World(kind="mqtt").source(channel="{topic}.{key}")
-        world.guest.send(kinds.SUBSCRIBE, "**")
-        world.comes(BrokerRecord("a/b.c", b"", "x.*"), BrokerRecord("$SYS/x", b"", "k"))
-        self.assertEqual([each.name for each in world.guest.take(kinds.EVENT)], ["a.b%2Ec.x%2E%2A", "%24SYS.x.k"])
+        """A key always becomes one segment, and a topic keeps its levels."""
+        harness = BridgeHarness(kind="mqtt").source(channel="{topic}.{key}")
+        harness.guest.send(kinds.SUBSCRIBE, "**")
+        harness.receive_records(BrokerRecord("a/b.c", b"", "x.*"), BrokerRecord("$SYS/x", b"", "k"))
+        self.assertEqual(
+            [message.name for message in harness.guest.take(kinds.EVENT)], ["a.b%2Ec.x%2E%2A", "%24SYS.x.k"]
+        )
 
     def test_poison_record_is_counted_and_committed(self):
-        """What can never be passed on is counted and committed: a name of the server's, no key, no JSON, too much."""
-        world = World().source(queue="{key}", codec="json")
+        """The records have a reserved name, no key, invalid JSON, and too many bytes."""
+        harness = BridgeHarness().source(queue="{key}", codec="json")
         large = b'"' + b"x" * (1 << 20) + b'"'
-        world.comes(
+        harness.receive_records(
             BrokerRecord("t", b"1", "$inbox"),
             BrokerRecord("t", b"1"),
             BrokerRecord("t", b"{", "q"),
             BrokerRecord("t", large, "q"),
         )
-        self.assertEqual((len(world.broker.committed), world.counts.dropped["refused"]), (4, 4))
+        self.assertEqual((len(harness.broker.committed), harness.counts.dropped["refused"]), (4, 4))
 
     def test_source_waits_for_missing_dead_letter_topic(self):
         """The source waits for the dead-letter topic on the same connection, and acknowledges the other records."""
-        world = World().source(channel="{key}", dead_topic="dead")
+        harness = BridgeHarness().source(channel="{key}", dead_topic="dead")
         readers = []
-        world.broker.Reader = lambda site, config: readers.append(site)
-        world.broker.refuse = lambda record: RecordRejection("no such topic")
-        world.comes(BrokerRecord("t", b"a", id="1"), BrokerRecord("t", b"b", "k", id="2"))
-        world.core.pass_time(20)
-        world.broker.away = True
-        world.core.pass_time(20)
-        self.assertEqual((world.broker.committed, world.counts.waiting, readers), (["2"], 1, []))
-        world.broker.refuse, world.broker.away = lambda record: None, False
-        world.core.pass_time(6)
-        self.assertEqual((world.broker.committed, world.broker.values()), (["2", "1"], [b"a"]))
+        harness.broker.Reader = lambda site, config: readers.append(site)
+        harness.broker.refuse = lambda record: RecordRejection("no such topic")
+
+        harness.receive_records(BrokerRecord("t", b"a", id="1"), BrokerRecord("t", b"b", "k", id="2"))
+        harness.core.pass_time(20)
+        harness.broker.away = True
+        harness.core.pass_time(20)
+        self.assertEqual((harness.broker.committed, harness.counts.waiting, readers), (["2"], 1, []))
+
+        harness.broker.refuse = lambda record: None
+        harness.broker.away = False
+        harness.core.pass_time(6)
+        self.assertEqual((harness.broker.committed, harness.broker.values()), (["2", "1"], [b"a"]))
 
     def test_own_dead_letter_is_not_read_again(self):
         """A source whose wildcard matches its dead-letter topic does not dead-letter the same message forever."""
-        world = World().source(channel="{key}", dead_topic="dead", own=True)
-        world.comes(BrokerRecord("t", b"a", id="1"))
-        world.comes(msgspec.structs.replace(world.broker.written[0], id="2"))
-        self.assertEqual((world.broker.committed, world.broker.values()), (["1", "2"], [b"a"]))
+        harness = BridgeHarness().source(channel="{key}", dead_topic="dead", own=True)
+        harness.receive_records(BrokerRecord("t", b"a", id="1"))
+        harness.receive_records(msgspec.structs.replace(harness.broker.written[0], id="2"))
+        self.assertEqual((harness.broker.committed, harness.broker.values()), (["1", "2"], [b"a"]))
 
     def test_rejected_dead_letter_is_logged(self):
-        """The log says that a message was dropped if the dead-letter topic can never accept it."""
         events = []
         globalLogPublisher.addObserver(events.append)
         self.addCleanup(globalLogPublisher.removeObserver, events.append)
-        world = World().source(channel="{key}", dead_topic="dead")
-        world.broker.refuse = lambda record: RecordRejection("too large", final=True)
-        world.comes(BrokerRecord("t", b"a", id="1"))
-        self.assertEqual((world.broker.committed, world.counts.dropped["refused"]), (["1"], 1))
+        harness = BridgeHarness().source(channel="{key}", dead_topic="dead")
+        harness.broker.refuse = lambda record: RecordRejection("too large", final=True)
+        harness.receive_records(BrokerRecord("t", b"a", id="1"))
+        self.assertEqual((harness.broker.committed, harness.counts.dropped["refused"]), (["1"], 1))
         self.assertIn("is dropped, because dead_topic dead rejected it: too large", formatEvent(events[-1]))
 
     def test_failed_store_is_not_acknowledged(self):
-        """A temporary error and an unknown outcome are retried, and nothing is acknowledged meanwhile."""
         for error in (errors.Unavailable(), errors.DeadlineExceeded(), errors.InternalError()):
-            world = World()
+            harness = BridgeHarness()
             outcomes = [None, *[error] * 30]
 
             def take(record, keyed, outcomes=outcomes):
                 outcome = outcomes.pop()
                 return outcome and fail(outcome)
 
-            Source(bridges.Source(name="r", topic="t"), world.site, world.broker, take).startService()
-            world.comes(BrokerRecord("t", b"a", id="1"))
-            world.core.pass_time(20)
-            self.assertEqual(world.broker.committed, [])
-            world.core.pass_time(150)
-            self.assertEqual((world.broker.committed, outcomes), (["1"], []))
+            Source(bridges.Source(name="r", topic="t"), harness.site, harness.broker, take).startService()
+            harness.receive_records(BrokerRecord("t", b"a", id="1"))
+            harness.core.pass_time(20)
+            self.assertEqual(harness.broker.committed, [])
+            harness.core.pass_time(150)
+            self.assertEqual((harness.broker.committed, outcomes), (["1"], []))
 
     def test_batch_finishes_before_reconnect(self):
         """A batch is finished before the source reconnects, so a full queue costs at most one redelivery."""
-        world = World(QueueCore(QueueRule(pattern="jobs", messages_max=1))).source(queue="jobs")
-        world.core.turn()
-        world.broker.away = True
-        world.comes(BrokerRecord("t", b"a"), BrokerRecord("t", b"b"))
-        world.core.pass_time(60)
-        world.broker.away = False
-        self.assertEqual(world.broker.opened, 1)
-        worker = world.core.worker()
+        harness = BridgeHarness(QueueCore(QueueRule(pattern="jobs", messages_max=1))).source(queue="jobs")
+        harness.core.turn()
+        harness.broker.away = True
+        harness.receive_records(BrokerRecord("t", b"a"), BrokerRecord("t", b"b"))
+        harness.core.pass_time(60)
+        harness.broker.away = False
+        self.assertEqual(harness.broker.opened, 1)
+
+        worker = harness.core.worker()
         worker.send(kinds.ACK, "jobs", offset=worker.take(kinds.PUSH)[0].get(kinds.OFFSET))
-        world.core.pass_time(7)
-        self.assertEqual((world.broker.opened, bodies(worker)), (2, [b"b"]))
+        harness.core.pass_time(7)
+        self.assertEqual((harness.broker.opened, bodies(worker)), (2, [b"b"]))
 
     def test_record_that_triggers_a_bug(self):
         """A record whose conversion raises an unexpected exception becomes a dead letter and blocks no other."""
-        world = World()
+        harness = BridgeHarness()
         config = bridges.Source(name="r", topic="t", dead_topic="dead")
-        Source(config, world.site, world.broker, lambda record, keyed: int(record.value) and None).startService()
-        world.comes(BrokerRecord("t", b"odd", id="1"), BrokerRecord("t", b"1", id="2"))
-        self.assertEqual((world.broker.committed, world.broker.values()), (["2", "1"], [b"odd"]))
+        Source(config, harness.site, harness.broker, lambda record, keyed: int(record.value) and None).startService()
+        harness.receive_records(BrokerRecord("t", b"odd", id="1"), BrokerRecord("t", b"1", id="2"))
+        self.assertEqual((harness.broker.committed, harness.broker.values()), (["2", "1"], [b"odd"]))
         self.assertEqual(len(self.flushLoggedErrors(ValueError)), 1)
 
     def test_unacknowledged_flood_is_bounded(self):
-        """What a broker sends without waiting for acknowledgements is bounded."""
         arrivals = ReceiveBuffer(QueueCore().clock, 2)
         for _ in range(2 * ReceiveBuffer.WAITING_BATCHES_MAX + 1):
             arrivals.add(BrokerRecord("t", b""))
@@ -302,110 +302,102 @@ class SourceTests(SynchronousTestCase):
 
 
 class SinkTests(SynchronousTestCase):
-    """To the broker."""
-
     def test_outbox_is_bounded_during_outage(self):
-        """While the broker is away the outbox takes what its limit allows, and counts the rest."""
-        world = World().sink(channel="a", pending_max=3)
-        world.broker.away = True
-        world.publish("a", b"1", b"2", b"3", b"4")
-        world.core.pass_time(30)
-        world.broker.away = False
-        world.core.pass_time(6)
-        self.assertEqual((world.broker.values(), dict(world.counts.dropped)), ([b"1", b"2", b"3"], {"full": 1}))
+        harness = BridgeHarness().sink(channel="a", pending_max=3)
+        harness.broker.away = True
+        harness.publish("a", b"1", b"2", b"3", b"4")
+        harness.core.pass_time(30)
+
+        harness.broker.away = False
+        harness.core.pass_time(6)
+        self.assertEqual((harness.broker.values(), dict(harness.counts.dropped)), ([b"1", b"2", b"3"], {"full": 1}))
 
     def test_one_user_cannot_fill_outbox(self):
-        """A user that floods, by any of its sessions, leaves room for others, in messages and in bytes; it has its
-        share again when its messages have left."""
         for limit in ({"pending_max": 10}, {"pending_bytes_max": 110_000, "client_percent": 80}):
-            world = World().sink(channel="a", **limit)
-            world.broker.away = True
+            harness = BridgeHarness().sink(channel="a", **limit)
+            harness.broker.away = True
             for user in ("ann", "ann", "bob"):
-                world.guest = world.core.guest(user)
-                world.publish("a", *[user.encode().ljust(10_000)] * 12)
-            world.broker.away = False
-            world.core.pass_time(6)
-            world.guest = world.core.guest("ann")
-            world.publish("a", b"ann")
-            world.core.pass_time(1)
-            self.assertEqual([each.strip() for each in world.broker.values()], [*[b"ann"] * 9, b"bob", b"ann"])
+                harness.guest = harness.core.guest(user)
+                harness.publish("a", *[user.encode().ljust(10_000)] * 12)
+
+            harness.broker.away = False
+            harness.core.pass_time(6)
+            harness.guest = harness.core.guest("ann")
+            harness.publish("a", b"ann")
+            harness.core.pass_time(1)
+            self.assertEqual([value.strip() for value in harness.broker.values()], [*[b"ann"] * 9, b"bob", b"ann"])
 
     def test_silent_broker_gets_reconnect_and_resend(self):
-        """A broker that does not answer gets another connection, and the same records under the same ids."""
-        world = World().sink(channel="a")
-        world.broker.silent = True
-        world.publish("a", b"1")
-        world.broker.silent = False
-        world.core.pass_time(11)
-        self.assertEqual((world.broker.values(), world.broker.opened, world.counts.waiting), ([b"1"], 2, 0))
+        harness = BridgeHarness().sink(channel="a")
+        harness.broker.silent = True
+        harness.publish("a", b"1")
+        harness.broker.silent = False
+        harness.core.pass_time(11)
+        self.assertEqual((harness.broker.values(), harness.broker.opened, harness.counts.waiting), ([b"1"], 2, 0))
 
     def test_retry_preserves_order_per_key(self):
-        """Behind a record that has to wait those of its key come again; other keys go on."""
-        world = World().sink(channel="*", topic="t")
-        world.broker.refuse = lambda record: RecordRejection("full") if record.value == b"1" else None
-        world.guest.send(kinds.PUBLISH, "b", b"b")
-        world.publish("a", b"1", b"2")
-        world.core.pass_time(3)
-        world.publish("b", b"c")
-        world.broker.refuse = lambda record: None
-        world.core.pass_time(6)
-        self.assertEqual(world.broker.values(), [b"b", b"2", b"c", b"1", b"2"])
+        """Later records with the rejected record's key are sent again after it. Other keys are not delayed."""
+        harness = BridgeHarness().sink(channel="*", topic="t")
+        harness.broker.refuse = lambda record: RecordRejection("full") if record.value == b"1" else None
+        harness.guest.send(kinds.PUBLISH, "b", b"b")
+        harness.publish("a", b"1", b"2")
+        harness.core.pass_time(3)
+        harness.publish("b", b"c")
+
+        harness.broker.refuse = lambda record: None
+        harness.core.pass_time(6)
+        self.assertEqual(harness.broker.values(), [b"b", b"2", b"c", b"1", b"2"])
 
     def test_record_is_dropped_after_attempt_limit(self):
-        """With a limit, a record that is refused again and again is dropped."""
-        world = World().sink(channel="a", attempts_max=3)
-        world.broker.refuse = lambda record: RecordRejection("no such topic")
-        world.publish("a", b"1")
-        world.core.pass_time(3)
-        self.assertEqual((world.counts.waiting, dict(world.counts.dropped)), (0, {"attempts": 1}))
+        harness = BridgeHarness().sink(channel="a", attempts_max=3)
+        harness.broker.refuse = lambda record: RecordRejection("no such topic")
+        harness.publish("a", b"1")
+        harness.core.pass_time(3)
+        self.assertEqual((harness.counts.waiting, dict(harness.counts.dropped)), (0, {"attempts": 1}))
 
     def test_clients_cannot_control_or_bypass_broker(self):
-        """They reach none of the broker's own topics, give it no orders by headers, pass for nobody else, and do not
-        keep their messages from it."""
-        world = World(kind="nats").sink(channel="**", dead_topic="dead")
-        world.publish("%24JS.API.STREAM.DELETE.all", b"")
-        sly = {"Nats-Rollup": "all", "CC": "x", "Relay-User": "eve", "a": "b\r\nc: d", "bridge.from": "0:a%20b"}
-        world.publish("a b", b"", metadata=sly | {"fine": "yes"})
-        dead, sent = world.broker.written
+        """Clients cannot reach the broker's own topics, set its control headers, forge a user, or skip the sink."""
+        harness = BridgeHarness(kind="nats").sink(channel="**", dead_topic="dead")
+        harness.publish("%24JS.API.STREAM.DELETE.all", b"")
+        forged = {"Nats-Rollup": "all", "CC": "x", "Relay-User": "eve", "a": "b\r\nc: d", "bridge.from": "0:a%20b"}
+        harness.publish("a b", b"", metadata=forged | {"fine": "yes"})
+        dead, sent = harness.broker.written
         self.assertEqual((dead.topic, sent.topic), ("dead", "a%20b"))
         self.assertEqual(set(sent.headers), {"fine", "relay-id", "relay-origin", "relay-name", "relay-user"})
 
     def test_outage_costs_queue_no_delivery_attempts(self):
-        """An outage of any length costs a queue's message no delivery; it is acknowledged when the broker has it."""
-        world = World(QueueCore(QueueRule(pattern="jobs", deliveries_max=2))).sink(queue="jobs")
+        harness = BridgeHarness(QueueCore(QueueRule(pattern="jobs", deliveries_max=2))).sink(queue="jobs")
         for failure in ("silent", "away"):
-            setattr(world.broker, failure, True)
-            world.core.put(world.core.guest(), body=failure.encode())
-            world.core.pass_time(70)
-            setattr(world.broker, failure, False)
-            world.core.pass_time(16)
-        queue = world.core.queues.registry.get("default", "jobs")
-        self.assertEqual((world.broker.values(), queue.waiting, queue.dead), ([b"silent", b"away"], 0, 0))
+            setattr(harness.broker, failure, True)
+            harness.core.put(harness.core.guest(), body=failure.encode())
+            harness.core.pass_time(70)
+            setattr(harness.broker, failure, False)
+            harness.core.pass_time(16)
+        queue = harness.core.queues.registry.get("default", "jobs")
+        self.assertEqual((harness.broker.values(), queue.waiting, queue.dead), ([b"silent", b"away"], 0, 0))
 
     def test_blocked_write_keeps_its_lease(self):
-        """A blocked write neither times out nor loses its lease, however long it takes."""
-        world = World(QueueCore(QueueRule(pattern="jobs", deliveries_max=1))).sink(queue="jobs")
-        world.broker.blocked = "low on memory"
-        world.core.put(world.guest, body=b"1")
-        world.core.pass_time(200)
-        world.broker.blocked = ""
-        world.broker.unblocked.callback(None)
-        world.core.pass_time(1)
-        queue = world.core.queues.registry.get("default", "jobs")
-        self.assertEqual((world.broker.values(), world.broker.opened, queue.waiting, queue.dead), ([b"1"], 1, 0, 0))
+        harness = BridgeHarness(QueueCore(QueueRule(pattern="jobs", deliveries_max=1))).sink(queue="jobs")
+        harness.broker.blocked = "low on memory"
+        harness.core.put(harness.guest, body=b"1")
+        harness.core.pass_time(200)
+
+        harness.broker.blocked = ""
+        harness.broker.unblocked.callback(None)
+        harness.core.pass_time(1)
+        queue = harness.core.queues.registry.get("default", "jobs")
+        self.assertEqual((harness.broker.values(), harness.broker.opened, queue.waiting, queue.dead), ([b"1"], 1, 0, 0))
 
     def test_rejected_message_is_dead_lettered(self):
-        """What the broker will never take is a dead letter of the queue."""
-        world = World().sink(queue="jobs")
-        world.broker.refuse = lambda record: RecordRejection("too large", final=True)
-        world.core.put(world.guest)
-        world.core.pass_time(1)
-        self.assertEqual(world.core.queues.registry.get("default", "jobs").dead, 1)
+        harness = BridgeHarness().sink(queue="jobs")
+        harness.broker.refuse = lambda record: RecordRejection("too large", final=True)
+        harness.core.put(harness.guest)
+        harness.core.pass_time(1)
+        self.assertEqual(harness.core.queues.registry.get("default", "jobs").dead, 1)
 
     def test_queue_leader_sends_to_broker(self):
-        """The node that leads the queue sends it."""
         cluster = Cluster(2)
-        one, two = (World(each.core).sink(queue="jobs") for each in cluster.nodes.values())
+        one, two = (BridgeHarness(node.core).sink(queue="jobs") for node in cluster.nodes.values())
         two.core.put(two.guest, body=b"1")
         two.core.pass_time(2)
         cluster.lead(2)
@@ -415,22 +407,19 @@ class SinkTests(SynchronousTestCase):
 
 
 class CheckTests(SynchronousTestCase):
-    """Mistakes in the configuration are found before the start."""
-
     def test_documented_samples_are_valid(self):
-        """Its samples have none but the files that are not on this machine."""
         page = (DOCS / "integrations/brokers.md").read_text("utf-8")
         samples = re.findall(r"^```yaml\n((?:bridges|bus):.*?)^```", page, re.MULTILINE | re.DOTALL)
         self.assertGreaterEqual(len(samples), 6)
-        for each in samples:
-            found = problems(msgspec.convert(yaml.safe_load(each), Config))
-            self.assertEqual([line for line in found if "cannot be read" not in line], [])
+        for sample in samples:
+            reported = problems(msgspec.convert(yaml.safe_load(sample), Config))
+            self.assertEqual([line for line in reported if "cannot be read" not in line], [])
 
     def test_errors_name_their_path(self):
-        """Each is told with its path."""
         kafka = {"kind": "kafka", "servers": ["127.0.0.1:1"]}
-        source, sink = {"name": "a", "topic": "t", "queue": "q"}, {"name": "a", "queue": "q"}
-        for more, said in (
+        source = {"name": "a", "topic": "t", "queue": "q"}
+        sink = {"name": "a", "queue": "q"}
+        for more, expected in (
             ({}, "at least one source or sink"),
             ({"sources": [source], "sinks": [sink]}, "sinks[0].name: 'a' is the name of bridges[0].sources[0] too"),
             ({"sources": [source | {"user": "u"}]}, "exactly one of channel, queue, user"),
@@ -448,6 +437,6 @@ class CheckTests(SynchronousTestCase):
             ({"sources": [source | {"queue_type": "quorum"}], "kind": "rabbitmq"}, "applies only with an exchange"),
             ({"sinks": [sink], "tls": {"ca": "/none/ca.pem"}}, "tls.ca: /none/ca.pem cannot be read"),
         ):
-            found = problems(msgspec.convert({"bridges": [kafka | more]}, Config))
-            self.assertEqual([said in each for each in found], [True], found)
+            reported = problems(msgspec.convert({"bridges": [kafka | more]}, Config))
+            self.assertEqual([expected in problem for problem in reported], [True], reported)
         self.assertIn("bus: cannot be combined", problems(msgspec.convert({"bus": kafka, "redis": {}}, Config))[0])

@@ -33,7 +33,10 @@ class Sink:
     """Accepts one record and then raises ``error``, if that is set. Hangs if ``stuck`` is set."""
 
     def __init__(self):
-        self.batches, self.error, self.stuck, self.closed = [], None, False, False
+        self.batches = []
+        self.error = None
+        self.stuck = False
+        self.closed = False
 
     async def send(self, batch):
         if self.stuck:
@@ -50,12 +53,13 @@ class Sink:
 
 class ExporterTests(SynchronousTestCase):
     def setUp(self):
-        self.clock, self.sink = Clock(), Sink()
+        self.clock = Clock()
+        self.sink = Sink()
         self.exporter = LogExporter("syslog", self.sink, 300, self.clock)
 
     def add(self, count):
-        for each in range(count):
-            self.exporter.add(each)
+        for number in range(count):
+            self.exporter.add(number)
         self.exporter.flush()
 
     def test_queue_is_bounded_and_sent_in_batches(self):
@@ -75,8 +79,8 @@ class ExporterTests(SynchronousTestCase):
             self.clock.advance(2)
             self.exporter.flush()
         self.assertEqual((self.sink.batches, self.exporter.sent), ([[0], [1], [2, 3]], 4))
-        wanted = ["log.syslog: the log cannot be sent: down", "log.syslog: the log is being sent again"]
-        self.assertEqual([formatEvent(each) for each in events], wanted)
+        expected = ["log.syslog: the log cannot be sent: down", "log.syslog: the log is being sent again"]
+        self.assertEqual([formatEvent(event) for event in events], expected)
 
     def test_rejected_batch_is_not_retried(self):
         self.sink.error = BatchRejected("status 400")
@@ -106,7 +110,8 @@ class EncodingTests(SynchronousTestCase):
         return SyslogSink(section, MESSAGES[form], None).encode(record(text))
 
     def test_syslog_format_depends_on_the_transport(self):
-        pid, message = os.getpid(), r"relay.core: café\nforged"
+        pid = os.getpid()
+        message = r"relay.core: café\nforged"
         line = f"<156>1 1970-01-01T00:00:01.500Z {socket.gethostname()} my_game {pid} - - {message}".encode()
         self.assertEqual(self.syslog("udp://host:514", "café\nforged"), line)
         self.assertEqual(self.syslog("tcp://host:514", "café\nforged"), b"%d %s" % (len(line), line))
@@ -125,12 +130,16 @@ class EncodingTests(SynchronousTestCase):
         event = record("{n} left", n=3, up=True, share=0.5, odd=float("nan"), log_failure=Failure(KeyError("gone")))
         event.entry.update(trace_id="ab" * 16, span_id="cd" * 8)
         request = json.loads(otlp.encode({"service.name": "relay"}, [event]))
+
         (logs,) = ParseDict(request, ExportLogsServiceRequest()).resource_logs
         self.assertEqual(logs.resource.attributes[0].value.string_value, "relay")
-        (found,) = logs.scope_logs[0].log_records
-        self.assertEqual((logs.scope_logs[0].scope.name, found.body.string_value), ("relay.core", "3 left"))
-        self.assertEqual((found.time_unix_nano, found.severity_number), (1_500_000_000, 13))
-        values = {each.key: getattr(each.value, each.value.WhichOneof("value")) for each in found.attributes}
+        (exported,) = logs.scope_logs[0].log_records
+        self.assertEqual((logs.scope_logs[0].scope.name, exported.body.string_value), ("relay.core", "3 left"))
+        self.assertEqual((exported.time_unix_nano, exported.severity_number), (1_500_000_000, 13))
+        values = {
+            attribute.key: getattr(attribute.value, attribute.value.WhichOneof("value"))
+            for attribute in exported.attributes
+        }
         self.assertIn("gone", values.pop("exception.stacktrace"))
         self.assertEqual(values, {"n": 3, "up": True, "share": 0.5, "odd": "nan"})
         # OTLP writes IDs in hexadecimal, unlike protobuf's own JSON mapping.
@@ -138,6 +147,6 @@ class EncodingTests(SynchronousTestCase):
 
     def test_invalid_settings_are_reported(self):
         collector = OtlpLogs(url="collector:4318", headers=(OtlpHeader(name="Key", value="a\nb"),))
-        found = problems(Config(log=Log(syslog=Syslog(address="udp://host"), otlp=collector)))
-        settings = [each.partition(":")[0] for each in found]
+        reported = problems(Config(log=Log(syslog=Syslog(address="udp://host"), otlp=collector)))
+        settings = [problem.partition(":")[0] for problem in reported]
         self.assertEqual(settings, ["log.syslog.address", "log.otlp.url", "log.otlp.headers[0].value"])

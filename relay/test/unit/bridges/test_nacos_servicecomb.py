@@ -24,47 +24,48 @@ class CatalogTests:
         section = Registry(kind=self.server.kind, ttl_s=20, **settings)
         return self.client(section, RegistryServers(section.addresses, self.server.send), None)
 
-    def done(self, coroutine):
+    def result_of(self, coroutine):
         return self.successResultOf(Deferred.fromCoroutine(coroutine))
 
     def listed(self, port_name="", **settings):
-        return self.done(self.catalog(**settings).instances("relay", port_name))
+        return self.result_of(self.catalog(**settings).instances("relay", port_name))
 
     def test_instances_are_listed_until_withdrawn(self):
         self.assertEqual(self.listed(), [])
-        first, second = self.catalog(), self.catalog()
-        self.done(first.register("relay", FIRST))
-        self.done(second.register("relay", SECOND))
-        self.done(self.catalog().register("other", Instance("other:1")))
+        first = self.catalog()
+        second = self.catalog()
+        self.result_of(first.register("relay", FIRST))
+        self.result_of(second.register("relay", SECOND))
+        self.result_of(self.catalog().register("other", Instance("other:1")))
         self.assertEqual(self.listed(), [FIRST, SECOND])
-        self.done(first.withdraw())
+        self.result_of(first.withdraw())
         self.assertEqual(self.listed(), [SECOND])
-        self.done(second.withdraw())
+        self.result_of(second.withdraw())
         self.assertEqual(self.listed(), [])
 
     def test_heartbeats_keep_an_instance_registered(self):
         catalog = self.catalog()
         for _ in range(3):
-            self.done(catalog.register("relay", FIRST))
+            self.result_of(catalog.register("relay", FIRST))
             self.server.clock.advance(19)
         self.assertEqual((self.listed(), self.server.registrations), ([FIRST], 1))
 
     def test_expired_instance_registers_again(self):
         catalog = self.catalog()
-        self.done(catalog.register("relay", FIRST))
+        self.result_of(catalog.register("relay", FIRST))
         self.server.clock.advance(20)
         self.assertEqual(self.listed(), [])
-        self.done(catalog.register("relay", FIRST))
+        self.result_of(catalog.register("relay", FIRST))
         self.assertEqual(self.listed(), [FIRST])
 
     def test_changed_record_replaces_the_old_one(self):
         catalog = self.catalog()
         for state in ("work", "hang & more"):
-            self.done(catalog.register_record("gate", Record("a", "10.0.0.1:1", metadata={"state": state})))
-            self.assertEqual([each.metadata["state"] for each in self.done(catalog.records("gate"))], [state])
+            self.result_of(catalog.register_record("gate", Record("a", "10.0.0.1:1", metadata={"state": state})))
+            self.assertEqual([record.metadata["state"] for record in self.result_of(catalog.records("gate"))], [state])
 
     def test_namespaces_and_groups_are_separate(self):
-        self.done(self.catalog(namespace="prod", group="game").register("relay", FIRST))
+        self.result_of(self.catalog(namespace="prod", group="game").register("relay", FIRST))
         self.assertEqual(self.listed(namespace="prod", group="game"), [FIRST])
         self.assertEqual(self.listed(namespace="prod") + self.listed(group="game"), [])
 
@@ -73,14 +74,14 @@ class CatalogTests:
         wrong = self.catalog(username="relay", password="wrong").instances("relay", "")
         self.assertIn("status 40", self.failureResultOf(Deferred.fromCoroutine(wrong), Unavailable).getErrorMessage())
         catalog = self.catalog(username="relay", password="right & true")
-        self.done(catalog.register("relay", FIRST))
+        self.result_of(catalog.register("relay", FIRST))
         self.server.token = "second"
         self.failureResultOf(Deferred.fromCoroutine(catalog.instances("relay", "")), Unavailable)
-        self.assertEqual(self.done(catalog.instances("relay", "")), [FIRST])
+        self.assertEqual(self.result_of(catalog.instances("relay", "")), [FIRST])
 
     def entry(self, instance):
         """Register an instance, and return the server's entry for the test to edit."""
-        self.done(self.catalog().register("relay", instance))
+        self.result_of(self.catalog().register("relay", instance))
         return list(self.server.instances.values())[-1]
 
 
@@ -98,19 +99,19 @@ class NacosTests(CatalogTests, SynchronousTestCase):
     def test_fractional_weights_keep_their_ratio(self):
         self.entry(Instance("host:1"))
         self.entry(Instance("host:2"))["weight"] = 0.05
-        self.assertEqual([each.weight for each in self.listed()], [100, 5])
+        self.assertEqual([instance.weight for instance in self.listed()], [100, 5])
 
     def test_cluster_restricts_the_search(self):
-        self.done(self.catalog(cluster="east").register("relay", FIRST))
-        self.done(self.catalog().register("relay", SECOND))
+        self.result_of(self.catalog(cluster="east").register("relay", FIRST))
+        self.result_of(self.catalog().register("relay", SECOND))
         self.assertEqual((self.listed(cluster="east"), self.listed(cluster="DEFAULT")), ([FIRST], [SECOND]))
         self.assertEqual(self.listed(), [FIRST, SECOND])
 
     def test_configuration_is_read_by_data_id(self):
         self.server.configs["prod", "DEFAULT_GROUP", "relay.yaml"] = b"workers: 1"
         catalog = self.catalog(namespace="prod")
-        self.assertEqual(self.done(catalog.read("relay.yaml")), b"workers: 1")
-        self.assertIsNone(self.done(catalog.read("other.yaml")))
+        self.assertEqual(self.result_of(catalog.read("relay.yaml")), b"workers: 1")
+        self.assertIsNone(self.result_of(catalog.read("other.yaml")))
 
 
 class ServiceCombTests(CatalogTests, SynchronousTestCase):
@@ -135,7 +136,7 @@ class ServiceCombTests(CatalogTests, SynchronousTestCase):
             dataCenterInfo={"name": "main", "region": "north", "availableZone": "a"},
         )
         self.assertEqual(self.listed("rest"), [Instance("host:8080", zone="a", region="north")])
-        self.assertEqual([each.address for each in self.listed() + self.listed("grpc")], ["host:7070"])
+        self.assertEqual([instance.address for instance in self.listed() + self.listed("grpc")], ["host:7070"])
 
     def test_other_errors_do_not_empty_the_list(self):
         self.server.serve = lambda *_: (400, {"errorCode": "400001", "detail": "invalid appId"})

@@ -39,7 +39,10 @@ class Connection:
 
     def answer(self, reply):
         deferred = self.pending.popleft()[1]
-        (deferred.errback if isinstance(reply, Exception) else deferred.callback)(reply)
+        if isinstance(reply, Exception):
+            deferred.errback(reply)
+        else:
+            deferred.callback(reply)
 
     @property
     def values(self):
@@ -48,8 +51,11 @@ class Connection:
 
 class RoutingTests(SynchronousTestCase):
     def setUp(self):
-        self.clock, self.entry, connections = Clock(), Connection(), defaultdict(Connection)
-        self.old, self.new = connections["10.0.0.1", 1], connections["10.0.0.1", 2]
+        self.clock = Clock()
+        self.entry = Connection()
+        connections = defaultdict(Connection)
+        self.old = connections["10.0.0.1", 1]
+        self.new = connections["10.0.0.1", 2]
         self.cluster = RedisCluster(self.entry, connections.__getitem__, self.clock, 5.0, lambda: None)
         self.cluster.start()
         self.entry.answer([[0, SLOTS - 1, [b"", 1]]])
@@ -97,8 +103,8 @@ class RoutingTests(SynchronousTestCase):
         self.assertIn("too many", self.failureResultOf(extra, NotSent).getErrorMessage())
         self.assertNoResult(waiting[0])
         self.clock.advance(5)
-        for each in waiting:
-            self.failureResultOf(each, NotSent)
+        for result in waiting:
+            self.failureResultOf(result, NotSent)
 
     def test_stopping_fails_waiting_commands_and_leaves_no_timer(self):
         (result,) = self.send(1)

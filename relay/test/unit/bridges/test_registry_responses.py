@@ -33,7 +33,7 @@ def endpoint(pod, address, **conditions):
 
 class KubernetesTests(SynchronousTestCase):
     def instances(self, *slices):
-        body = {"items": [{"endpoints": each, "ports": [{"port": 80}]} for each in slices]}
+        body = {"items": [{"endpoints": endpoints, "ports": [{"port": 80}]} for endpoints in slices]}
         section = Registry(kind="kubernetes", namespace="prod", token="token")
         catalog = Kubernetes(section, answering(body, {}), None, Path())
         return self.successResultOf(Deferred.fromCoroutine(catalog.instances("billing", "")))
@@ -48,20 +48,20 @@ class KubernetesTests(SynchronousTestCase):
         self.assertEqual(servers_of(Registry(kind="consul"), pod), ("http://127.0.0.1:8500",))
 
     def test_dual_stack_pod_is_one_instance(self):
-        found = self.instances([endpoint("a", "fd00::a"), endpoint("b", "fd00::b")], [endpoint("a", "10.0.0.1")])
-        self.assertEqual(found, [Instance("10.0.0.1:80"), Instance("[fd00::b]:80")])
+        instances = self.instances([endpoint("a", "fd00::a"), endpoint("b", "fd00::b")], [endpoint("a", "10.0.0.1")])
+        self.assertEqual(instances, [Instance("10.0.0.1:80"), Instance("[fd00::b]:80")])
 
     def test_terminating_pod_drains_while_another_is_ready(self):
-        found = self.instances([endpoint("a", "10.0.0.1", **TERMINATING), endpoint("b", "10.0.0.2", ready=True)])
-        self.assertEqual(found, [Instance("10.0.0.2:80"), Instance("10.0.0.1:80", draining=True)])
+        instances = self.instances([endpoint("a", "10.0.0.1", **TERMINATING), endpoint("b", "10.0.0.2", ready=True)])
+        self.assertEqual(instances, [Instance("10.0.0.2:80"), Instance("10.0.0.1:80", draining=True)])
 
     def test_last_serving_pod_is_used_while_it_terminates(self):
-        found = self.instances([endpoint("a", "10.0.0.1", **TERMINATING), endpoint("b", "10.0.0.2", ready=False)])
-        self.assertEqual(found, [Instance("10.0.0.1:80"), Instance("10.0.0.2:80", draining=True)])
+        instances = self.instances([endpoint("a", "10.0.0.1", **TERMINATING), endpoint("b", "10.0.0.2", ready=False)])
+        self.assertEqual(instances, [Instance("10.0.0.1:80"), Instance("10.0.0.2:80", draining=True)])
 
     def test_pod_that_stopped_serving_is_not_used(self):
-        found = self.instances([endpoint("a", "10.0.0.1", **TERMINATING | {"serving": False})])
-        self.assertEqual(found, [Instance("10.0.0.1:80", draining=True)])
+        instances = self.instances([endpoint("a", "10.0.0.1", **TERMINATING | {"serving": False})])
+        self.assertEqual(instances, [Instance("10.0.0.1:80", draining=True)])
 
 
 class ConsulTests(SynchronousTestCase):

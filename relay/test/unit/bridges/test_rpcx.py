@@ -17,13 +17,13 @@ from relay.wire import kinds
 from relay.wire.message import Message
 
 
-def strings(*parts):
-    return b"".join(len(each).to_bytes(4) + each for each in parts)
+def length_prefixed(*parts):
+    return b"".join(len(part).to_bytes(4) + part for part in parts)
 
 
 def response(sequence, payload=b"", flags=0x80, metadata=b""):
-    rest = strings(b"Greeter", b"Hello", metadata, payload)
-    return bytes((8, 0, flags, 0x10)) + sequence.to_bytes(8) + strings(rest)
+    rest = length_prefixed(b"Greeter", b"Hello", metadata, payload)
+    return bytes((8, 0, flags, 0x10)) + sequence.to_bytes(8) + length_prefixed(rest)
 
 
 class RpcxTests(SynchronousTestCase):
@@ -41,7 +41,8 @@ class RpcxTests(SynchronousTestCase):
         self.client = rpcx_client.RpcxServiceClient(service, None, self.clock)
 
     def dial(self, endpoint, protocol):
-        self.protocol, connecting = protocol, Deferred()
+        self.protocol = protocol
+        connecting = Deferred()
         self.attempts.append(connecting)
         return connecting
 
@@ -57,11 +58,14 @@ class RpcxTests(SynchronousTestCase):
     def test_request_has_names_metadata_and_serialization(self):
         self.call(kinds.MSGPACK)
         self.accept()
-        rest = strings(b"Greeter", b"Hello", strings(b"relay-user", b"ann", b"__ServerTimeout", b"30000"), b"{}")
-        self.assertEqual(self.transport.value(), bytes.fromhex("08 00 00 30 0000000000000001") + strings(rest))
+        rest = length_prefixed(
+            b"Greeter", b"Hello", length_prefixed(b"relay-user", b"ann", b"__ServerTimeout", b"30000"), b"{}"
+        )
+        self.assertEqual(self.transport.value(), bytes.fromhex("08 00 00 30 0000000000000001") + length_prefixed(rest))
 
     def test_responses_may_be_reordered_and_split(self):
-        first, second = self.call(), self.call()
+        first = self.call()
+        second = self.call()
         self.accept()
         for byte in response(2, b"2") + response(1, b"push", flags=0x20) + response(9) + response(1, b"1"):
             self.protocol.dataReceived(bytes((byte,)))
@@ -71,7 +75,7 @@ class RpcxTests(SynchronousTestCase):
     def test_error_becomes_an_application_error(self):
         call = self.call()
         self.accept()
-        self.protocol.dataReceived(response(1, flags=0x81, metadata=strings(b"__rpcx_error__", b"no greeting")))
+        self.protocol.dataReceived(response(1, flags=0x81, metadata=length_prefixed(b"__rpcx_error__", b"no greeting")))
         self.assertEqual(self.failureResultOf(call, errors.ApplicationError).getErrorMessage(), "no greeting")
 
     def test_unsupported_codec_is_rejected(self):
@@ -81,6 +85,7 @@ class RpcxTests(SynchronousTestCase):
         refused = self.call()
         self.attempts[-1].errback(ConnectionRefusedError())
         self.failureResultOf(refused, InstanceUnreachable)
+
         sent = self.call()
         self.accept()
         self.protocol.pauseProducing()
@@ -135,9 +140,9 @@ class RpcxTests(SynchronousTestCase):
         self.assertEqual((self.successResultOf(call)[0], self.transport.disconnected), (b"1", True))
 
     def test_health_check_is_a_heartbeat(self):
-        well = Deferred.fromCoroutine(self.client.is_healthy("host:1", "/"))
+        health_check = Deferred.fromCoroutine(self.client.is_healthy("host:1", "/"))
         self.accept()
         request = self.transport.value()
         self.assertEqual(request, bytes.fromhex("08 00 40 00 0000000000000001 00000010") + bytes(16))
         self.protocol.dataReceived(request[:2] + b"\xc0" + request[3:])
-        self.assertTrue(self.successResultOf(well))
+        self.assertTrue(self.successResultOf(health_check))

@@ -34,17 +34,14 @@ from relay.wire import kinds
 
 
 class TellingTests(SynchronousTestCase):
-    """With a fake HTTP client and a core."""
-
     def setUp(self):
         self.core = Core()
         self.agent = FakeAgent()
         self.store = memory()
 
-    def hooks(self, *configs: Webhook) -> WebhookDispatcher:
-        """Webhooks of the core, started."""
+    def start_webhooks(self, *configs: Webhook) -> WebhookDispatcher:
         core = self.core
-        made = self.webhooks = WebhookDispatcher(
+        dispatcher = self.webhooks = WebhookDispatcher(
             configs,
             store=self.store,
             agent=lambda: self.agent,
@@ -55,35 +52,35 @@ class TellingTests(SynchronousTestCase):
             random_bytes=lambda size: b"\x01" * size,
             metrics=core.hub.metrics,
         )
-        made.startService()
-        core.hub.on_lifecycle_event = made.enqueue
-        return made
+        dispatcher.startService()
+        core.hub.on_lifecycle_event = dispatcher.enqueue
+        return dispatcher
 
     def turn(self) -> None:
-        """What was put off to the end of the turn."""
         self.core.clock.advance(0)
 
-    def told(self) -> list[list[tuple[str, str]]]:
-        """Event and channel, or user, of each request so far."""
-        found = []
+    def sent_events(self) -> list[list[tuple[str, str]]]:
+        """Return, for each request so far, its events as (event, channel or user)."""
+        requests = []
         for _, _, _, body in self.agent.seen:
             events = json.loads(body)["events"]
-            found.append([(each["event"], each.get("channel") or each.get("user", "")) for each in events])
-        return found
+            requests.append([(event["event"], event.get("channel") or event.get("user", "")) for event in events])
+        return requests
 
     def test_events_are_posted_with_identifying_headers(self):
-        """A POST with the events of a turn, and headers by which the receiver knows it."""
-        self.hooks(webhook(events=("user_online", "joined", "left")))
+        self.start_webhooks(webhook(events=("user_online", "joined", "left")))
         ann = self.core.guest("ann", device="phone")
         ann.send(kinds.SUBSCRIBE, "room.1", {"info": {"x": 1}})
         self.turn()
+
         ((method, url, headers, body),) = self.agent.seen
         self.assertEqual((method, url), (b"POST", b"http://127.0.0.1:1/hook"))
-        found = json.loads(body)
-        at, session = int(self.core.hub.wall() * 1000), ann.connection.session.id
+        payload = json.loads(body)
+        at = int(self.core.hub.wall() * 1000)
+        session = ann.connection.session.id
         common = {"realm": "default", "at": at, "user": "ann"}
         self.assertEqual(
-            found["events"],
+            payload["events"],
             [
                 {"id": "010101010101010101-2", "event": "user_online", **common},
                 {
@@ -98,47 +95,50 @@ class TellingTests(SynchronousTestCase):
                 },
             ],
         )
+
         stamp = str(int(self.core.hub.wall())).encode()
         digest = hmac.new(SECRET.encode(), stamp + b"." + body, hashlib.sha256).hexdigest()
         for name, value in (
             ("Content-Type", "application/json"),
             ("Relay-Webhook", "w"),
-            ("Relay-Delivery", found["id"]),
+            ("Relay-Delivery", payload["id"]),
             ("Relay-Signature", f"t={stamp.decode()},v1={digest}"),
         ):
             self.assertEqual(headers.getRawHeaders(name), [value])
-        self.assertEqual((found["webhook"], len(found["id"])), ("w", 32))
+        self.assertEqual((payload["webhook"], len(payload["id"])), ("w", 32))
 
     def test_only_configured_events_are_sent(self):
-        """Only the events and channels of the configuration, only of its realm."""
-        self.hooks(
+        self.start_webhooks(
             webhook(events=("joined", "left", "session_ended"), channels=("room.*", "hall")),
             webhook(name="other", realm="tenant", events=("user_online",)),
         )
-        ann, tenant = self.core.guest("ann"), self.core.guest("eve", realm="tenant")
+        ann = self.core.guest("ann")
+        tenant = self.core.guest("eve", realm="tenant")
         for guest in (ann, tenant):
             for name in ("room.1", "hall", "kitchen"):
                 guest.send(kinds.SUBSCRIBE, name)
         self.turn()
-        self.assertEqual(sorted(self.told()), [[("joined", "room.1"), ("joined", "hall")], [("user_online", "eve")]])
+        self.assertEqual(
+            sorted(self.sent_events()), [[("joined", "room.1"), ("joined", "hall")], [("user_online", "eve")]]
+        )
+
         for _ in range(2):
             self.agent.answer(200)
         ann.vanish()
         self.turn()
-        self.assertEqual(self.told()[2:], [[("left", "room.1"), ("left", "hall"), ("session_ended", "ann")]])
+        self.assertEqual(self.sent_events()[2:], [[("left", "room.1"), ("left", "hall"), ("session_ended", "ann")]])
 
     def test_every_configurable_event_is_sent(self):
-        """All that can be configured happens in a session's life."""
-        self.hooks(webhook(parallel_max=1))
+        self.start_webhooks(webhook(parallel_max=1))
         ann = self.core.guest("ann")
         ann.send(kinds.SUBSCRIBE, "c")
         ann.vanish()
         self.turn()
-        self.assertEqual({event for event, _ in self.told()[0]}, set(OCCURRENCES))
+        self.assertEqual({event for event, _ in self.sent_events()[0]}, set(OCCURRENCES))
 
     def test_non_2xx_response_is_retried(self):
-        """2xx is done; anything else is told again after a wait, with the same ids and a new signature."""
-        self.hooks(webhook(retry_s_min=1.0))
+        """A retry has the same IDs and a new signature."""
+        self.start_webhooks(webhook(retry_s_min=1.0))
         counts = self.core.hub.metrics.webhooks["w"]
         self.core.guest("ann")
         self.turn()
@@ -155,24 +155,28 @@ class TellingTests(SynchronousTestCase):
             self.assertEqual((counts.failed, counts.waiting, counts.delivered), (failures, 2, 0))
             while not self.agent.asked:
                 self.core.pass_time(0.1)
+
         self.agent.answer(204)
         while self.agent.asked:
             self.agent.answer(204)
         self.core.pass_time(10)
-        bodies = [json.loads(each[3]) for each in self.agent.seen]
+
+        bodies = [json.loads(request[3]) for request in self.agent.seen]
         self.assertEqual(bodies[0], bodies[1])
         ids = {event["id"] for body in bodies for event in body["events"]}
         self.assertEqual((counts.waiting, counts.delivered, len(ids)), (0, 2, 2))
-        first, last = (each[2].getRawHeaders("Relay-Signature") for each in (self.agent.seen[0], self.agent.seen[-1]))
+        first, last = (
+            request[2].getRawHeaders("Relay-Signature") for request in (self.agent.seen[0], self.agent.seen[-1])
+        )
         self.assertNotEqual(first, last)
 
     def test_unreachable_receiver_is_retried_with_backoff(self):
-        """While nobody is there: one request after each pause, which grows; then all that waited goes."""
-        self.hooks(webhook(batch_max=2, parallel_max=3, retry_s_min=1.0, retry_s_max=4.0))
+        self.start_webhooks(webhook(batch_max=2, parallel_max=3, retry_s_min=1.0, retry_s_max=4.0))
         for number in range(8):
             self.webhooks.enqueue(LifecycleEvent("joined", "default", int(self.core.hub.wall() * 1000), f"c{number}"))
         self.turn()
         self.assertEqual(len(self.agent.asked), 3)
+
         for _ in range(3):
             self.agent.fail(ConnectionRefusedError())
         times = []
@@ -184,18 +188,18 @@ class TellingTests(SynchronousTestCase):
             self.agent.answer(503)
         waits = [round(later - earlier) for earlier, later in itertools.pairwise(times)]
         self.assertEqual(waits, [2, 4, 4])
+
         self.core.pass_time(5)
         self.agent.answer(200)
         self.assertEqual(len(self.agent.asked), 3)
         while self.agent.asked:
             self.agent.answer(200)
-        told = [channel for body in self.told() for _, channel in body]
-        self.assertEqual(set(told), {f"c{number}" for number in range(8)})
+        channels = [channel for body in self.sent_events() for _, channel in body]
+        self.assertEqual(set(channels), {f"c{number}" for number in range(8)})
         self.assertEqual(self.core.hub.metrics.webhooks["w"].delivered, 8)
 
     def test_operator_can_retry_immediately(self):
-        """An operator need not wait for the end of a pause; what went wrong last can be seen."""
-        self.hooks(webhook(retry_s_min=100.0))
+        self.start_webhooks(webhook(retry_s_min=100.0))
         for number in range(2):
             self.core.guest(f"u{number}")
         self.turn()
@@ -204,14 +208,14 @@ class TellingTests(SynchronousTestCase):
         self.core.pass_time(1)
         self.assertEqual((self.agent.asked, round(hook.pause_remaining_s)), ([], 99))
         self.assertIn("nobody there", hook.error)
+
         hook.retry_now()
         self.assertEqual((len(self.agent.asked), hook.pause_remaining_s), (1, 0))
         self.agent.answer(200)
         self.assertEqual(hook.delivered_at, self.core.hub.wall())
 
     def test_operator_can_retry_rejected_event(self):
-        """Likewise an event that was refused, and waits alone."""
-        self.hooks(webhook(events=("user_online",), retry_s_min=100.0))
+        self.start_webhooks(webhook(events=("user_online",), retry_s_min=100.0))
         self.core.guest("ann")
         self.turn()
         self.agent.answer(400)
@@ -222,8 +226,8 @@ class TellingTests(SynchronousTestCase):
         self.assertEqual(len(self.agent.asked), 1)
 
     def test_retry_after_is_honoured(self):
-        """A receiver is left alone for as long as it asks, up to an hour, whichever request is answered so."""
-        self.hooks(webhook(batch_max=1, parallel_max=2, retry_s_max=4.0))
+        """The delay is capped, and an invalid header is ignored."""
+        self.start_webhooks(webhook(batch_max=1, parallel_max=2, retry_s_max=4.0))
         for number in range(3):
             self.webhooks.enqueue(LifecycleEvent("joined", "default", int(self.core.hub.wall() * 1000), f"c{number}"))
         self.turn()
@@ -231,24 +235,27 @@ class TellingTests(SynchronousTestCase):
         self.agent.answer(429, Retry_After="100")
         self.core.pass_time(99)
         self.assertEqual(self.agent.asked, [])
+
         self.core.pass_time(2)
         date = formatdate(self.core.hub.wall() + 60, usegmt=True)
         self.agent.answer(503, Retry_After=date)
         self.core.pass_time(57)
         self.assertEqual(self.agent.asked, [])
+
         self.core.pass_time(4)
         self.agent.answer(503, Retry_After=str(10**9))
         self.core.pass_time(RETRY_AFTER_S_MAX - 1)
         self.assertEqual(self.agent.asked, [])
+
         self.core.pass_time(2)
-        for odd in ("soon", "-5", "", "Thu, 99 Foo 2026"):
-            self.agent.answer(503, Retry_After=odd)
+        for invalid in ("soon", "-5", "", "Thu, 99 Foo 2026"):
+            self.agent.answer(503, Retry_After=invalid)
             self.core.pass_time(5)
         self.assertEqual(len(self.agent.asked), 1)
 
     def test_only_response_status_counts(self):
-        """The status counts, not the body: one that is long, broken off or never ends is no reason to tell it again."""
-        self.hooks(webhook(timeout_s=5.0))
+        """An oversized or endless response body does not cause a retry."""
+        self.start_webhooks(webhook(timeout_s=5.0))
         counts = self.core.hub.metrics.webhooks["w"]
         for number, answer in enumerate(
             (
@@ -264,8 +271,7 @@ class TellingTests(SynchronousTestCase):
             self.assertEqual((counts.failed, counts.waiting, counts.delivered), (0, 0, number))
 
     def test_rejecting_everything_stops_batch_splitting(self):
-        """A receiver that refuses everything is taken to be broken: it is not asked in parts without end."""
-        self.hooks(webhook(batch_max=64, parallel_max=1, retry_s_max=2.0))
+        self.start_webhooks(webhook(batch_max=64, parallel_max=1, retry_s_max=2.0))
         for number in range(64):
             self.webhooks.enqueue(LifecycleEvent("joined", "default", int(self.core.hub.wall() * 1000), f"c{number}"))
         self.turn()
@@ -278,41 +284,40 @@ class TellingTests(SynchronousTestCase):
         self.assertEqual(len(self.agent.asked), 1)
 
     def test_bad_event_blocks_only_its_channel(self):
-        """The others of its request are told at once, in other requests; it holds up its own channel only."""
-        self.hooks(webhook(parallel_max=1))
+        self.start_webhooks(webhook(parallel_max=1))
         for channel in ("a", "bad", "c"):
             for event in ("occupied", "joined"):
                 self.webhooks.enqueue(LifecycleEvent(event, "default", int(self.core.hub.wall() * 1000), channel))
         self.turn()
-        taken: list[tuple[str, str]] = []
+        accepted: list[tuple[str, str]] = []
         while self.agent.asked:
-            events = self.told()[-1]
+            events = self.sent_events()[-1]
             if ("occupied", "bad") in events:
                 self.agent.answer(500)
             else:
-                taken += events
+                accepted += events
                 self.agent.answer(200)
-        self.assertEqual(sorted(taken), [("joined", "a"), ("joined", "c"), ("occupied", "a"), ("occupied", "c")])
+        self.assertEqual(sorted(accepted), [("joined", "a"), ("joined", "c"), ("occupied", "a"), ("occupied", "c")])
+
         self.core.pass_time(1.1)
-        self.assertEqual(self.told()[-1], [("occupied", "bad")])
+        self.assertEqual(self.sent_events()[-1], [("occupied", "bad")])
         self.agent.answer(200)
-        self.assertEqual(self.told()[-1], [("joined", "bad")])
+        self.assertEqual(self.sent_events()[-1], [("joined", "bad")])
 
     def test_undelivered_events_are_sent_after_restart(self):
-        """Requests under way are given up; after the next start all that was not taken is told."""
-        self.hooks(webhook())
+        self.start_webhooks(webhook())
         self.core.guest("ann")
         self.turn()
         self.webhooks.stopService()
         self.assertEqual((self.agent.cancelled, self.agent.asked), (1, []))
         self.core.pass_time(10)
-        self.assertEqual(len(self.told()), 1)
-        self.hooks(webhook())
-        self.assertEqual(self.told()[1], self.told()[0])
+        self.assertEqual(len(self.sent_events()), 1)
+
+        self.start_webhooks(webhook())
+        self.assertEqual(self.sent_events()[1], self.sent_events()[0])
 
     def test_configuration_changes_apply_to_next_request(self):
-        """Another URL and secret count from the next request; one that is gone is told nothing; a new one begins."""
-        hooks = self.hooks(webhook(events=("user_online",)), webhook(name="gone"))
+        hooks = self.start_webhooks(webhook(events=("user_online",)), webhook(name="gone"))
         hooks.reconfigure(
             (
                 webhook(events=("user_online",), url="http://127.0.0.1:2/", secret="t" * 16),
@@ -322,7 +327,7 @@ class TellingTests(SynchronousTestCase):
         ann = self.core.guest("ann")
         ann.vanish()
         self.turn()
-        self.assertEqual(self.told(), [[("user_online", "ann")], [("user_offline", "ann")]])
+        self.assertEqual(self.sent_events(), [[("user_online", "ann")], [("user_offline", "ann")]])
         _, url, headers, body = self.agent.seen[0]
         self.assertEqual(url, b"http://127.0.0.1:2/")
         expected = signature(b"t" * 16, int(self.core.hub.wall()), body)
@@ -330,12 +335,12 @@ class TellingTests(SynchronousTestCase):
         self.assertEqual(sorted(self.core.hub.metrics.webhooks), ["new", "w"])
 
     def test_metrics_count_deliveries_and_failures(self):
-        """Delivered, failed, waiting and dropped are shown; and what the stores count."""
-        self.hooks(webhook(pending_max=2, events=("joined",)))
+        self.start_webhooks(webhook(pending_max=2, events=("joined",)))
         for number in range(3):
             self.webhooks.enqueue(LifecycleEvent("joined", "default", int(self.core.hub.wall() * 1000), f"c{number}"))
         self.turn()
         self.agent.answer(503)
+
         registry = CollectorRegistry(auto_describe=False)
         registry.register(NodeCollector(self.core.gate, 0.0, tuple, lambda: {"commits": 3, "full": 1}))
         page = generate_latest(registry).decode()
@@ -351,10 +356,7 @@ class TellingTests(SynchronousTestCase):
 
 
 class ConfigurationTests(SynchronousTestCase):
-    """What cannot be."""
-
     def test_errors_name_their_setting(self):
-        """Each mistake has a sentence that names the setting."""
         for wrong, setting in (
             ({"url": "ftp://host/"}, "url"),
             ({"url": "http:///path"}, "url"),
@@ -366,14 +368,13 @@ class ConfigurationTests(SynchronousTestCase):
             ({"name": "a\nb"}, "name"),
             ({"realm": "\x7f"}, "realm"),
         ):
-            found = problems(Config(webhooks=(webhook(**wrong),)))
-            self.assertEqual([each.partition(":")[0] for each in found], [f"webhooks[0].{setting}"], found)
-        found = problems(Config(webhooks=(webhook(), webhook(realm="other"))))
-        self.assertEqual(len(found), 1, found)
+            reported = problems(Config(webhooks=(webhook(**wrong),)))
+            self.assertEqual([problem.partition(":")[0] for problem in reported], [f"webhooks[0].{setting}"], reported)
+        reported = problems(Config(webhooks=(webhook(), webhook(realm="other"))))
+        self.assertEqual(len(reported), 1, reported)
         self.assertEqual(problems(Config(webhooks=(webhook(), webhook(name="x")))), [])
 
     def test_documented_configurations_are_valid(self):
-        """The configurations in the presence and webhook guides are valid."""
         text = "".join((DOCS / "guides" / page).read_text("utf-8") for page in ("presence.md", "webhooks.md"))
         examples = re.findall(r"```yaml\n(.*?)```", text, re.DOTALL)
         self.assertEqual(len(examples), 2)
@@ -385,11 +386,11 @@ class ConfigurationTests(SynchronousTestCase):
             self.assertEqual(problems(load(str(file), {"RELAY_WEBHOOK_SECRET": SECRET})), [])
 
     def test_node_sends_webhooks_only_while_configured(self):
-        """A node tells its webhooks what happens; without any, nothing is listened for; a reload changes that."""
         core = Core()
         config = Config(data=self.mktemp())
         node = NodeServices(config, core.clock, service_classes(config))
-        hub, calls = node[NodeCore].hub, node[WebhookService]
+        hub = node[NodeCore].hub
+        calls = node[WebhookService]
         self.assertIsNone(hub.on_lifecycle_event)
         node.reconfigure(msgspec.structs.replace(config, webhooks=(webhook(),)))
         assert calls.webhooks is not None

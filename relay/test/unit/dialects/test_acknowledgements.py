@@ -30,6 +30,7 @@ from relay.test.support.fixtures.listener import Door
 from relay.test.support.fixtures.majula_web import WebCase
 from relay.test.support.fixtures.mqtt import V3, V5, MqttNode, publish
 from relay.test.support.fixtures.wamp import WampNode
+from relay.test.support.samples import wamp_codes
 from relay.wire import kinds
 
 CONFIG = Config(channels=(ChannelRule(pattern="**", history=ChannelHistory(kind="durable")),))
@@ -99,8 +100,8 @@ def mqtt(level, qos, clean):
 def wamp(case):
     node = WampNode(Core(CONFIG))
     client = node.client()
-    client.say(16, 1, {"acknowledge": True}, "a", [1])
-    return node.core, lambda: verdict(client.heard(), lambda answer: answer[0] == 17)
+    client.say(wamp_codes.PUBLISH, 1, {"acknowledge": True}, "a", [1])
+    return node.core, lambda: verdict(client.heard(), lambda answer: answer[0] == wamp_codes.PUBLISHED)
 
 
 def centrifuge(case):

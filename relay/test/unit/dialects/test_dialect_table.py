@@ -19,6 +19,7 @@ from relay.dialects.registry import DialectSpec, SubprotocolSelector
 from relay.node.checks.config import problems
 from relay.protocols.dialect_output import COPIED_BYTES_MAX, StreamOutput, WebSocketOutput
 from relay.test.support.strategies import runs
+from relay.wire import kinds
 from relay.wire.message import Message
 from relay.wire.websocket import BINARY, PING, WebSocketMachine
 
@@ -178,7 +179,7 @@ class Lines(SynchronousTestCase):
 
     def test_large_bodies_are_shared(self) -> None:
         for size in (5, COPIED_BYTES_MAX, COPIED_BYTES_MAX + 1, 70_000):
-            shared = SharedEncoding(Message(33, "c", b"x" * size))
+            shared = SharedEncoding(Message(kinds.EVENT, "c", b"x" * size))
             for websocket in (False, True):
                 outbox, written, _ = self.outbox()
                 protocol = self.make_protocol()
@@ -217,7 +218,7 @@ class Lines(SynchronousTestCase):
         outbox, written, overflows = self.outbox()
         protocol = self.make_protocol()
         protocol.line = output = StreamOutput(protocol, outbox)
-        output.send(SharedEncoding(Message(33, "c")))
+        output.send(SharedEncoding(Message(kinds.EVENT, "c")))
         self.assertEqual((written, overflows), ([], ["overflow"]))
         self.assertEqual(len(self.flushLoggedErrors(AssertionError)), 1)
 

@@ -16,7 +16,7 @@ from relay.dialects.relay_v1 import (
 )
 from relay.errors import FrameTooLarge, RemoteProtocolError
 from relay.test.support.strategies import messages, runs
-from relay.wire import contracts
+from relay.wire import contracts, kinds
 from relay.wire.binary import encode_frame
 from relay.wire.contracts import Dialect
 from relay.wire.message import Message
@@ -41,12 +41,12 @@ class Dialects(TestCase):
                 contracts.WS_JSON,
             ],
         )
-        message = Message(32, "c", b"body", 1, 0, 5)
+        message = Message(kinds.PUBLISH, "c", b"body", 1, 0, 5)
         for dialect in self.dialects():
             self.assertEqual(dialect.encode(message), ENCODERS[dialect.encoding](message))
 
     def test_a_message_passes_from_one_side_to_the_other(self) -> None:
-        message = Message(32, "c", b"body", 1, 0, 5)
+        message = Message(kinds.PUBLISH, "c", b"body", 1, 0, 5)
         for dialect_class in (BinaryStream, BinaryMessages, JsonLines, JsonMessages):
             self.assertEqual(dialect_class().receive(dialect_class().encode(message)), [message])
 
@@ -64,7 +64,7 @@ class Dialects(TestCase):
             self.assertIsInstance(dialect.failed, RemoteProtocolError)
 
     def test_a_message_over_the_limit_sets_failed(self) -> None:
-        large = Message(32, body=bytes(200))
+        large = Message(kinds.PUBLISH, body=bytes(200))
         dialects: list[Dialect] = [BinaryStream(100), JsonLines(100), BinaryMessages(100), JsonMessages(100)]
         for dialect in dialects:
             self.assertEqual(dialect.receive(dialect.encode(large)), [])

@@ -47,13 +47,13 @@ class CallResponse:
 
     @property
     def messages(self) -> list[bytes]:
-        found = []
+        messages = []
         data = self.data
         while data:
             _, size = PREFIX.unpack_from(data)
-            found.append(data[PREFIX.size : PREFIX.size + size])
+            messages.append(data[PREFIX.size : PREFIX.size + size])
             data = data[PREFIX.size + size :]
-        return found
+        return messages
 
     @property
     def status(self) -> int:
@@ -209,7 +209,8 @@ class Http2Tests(SynchronousTestCase):
     def test_error_is_sent_in_one_header_block(self):
         response = self.start_call("/unknown")
         self.assertEqual(
-            (response.status, response.headers[b"grpc-message"], response.headers[b"x"]), (12, b"n%C3%B6", b"y")
+            (response.status, response.headers[b"grpc-message"], response.headers[b"x"]),
+            (status.UNIMPLEMENTED, b"n%C3%B6", b"y"),
         )
 
         for data, code in (

@@ -25,13 +25,13 @@ class HeadTests(SynchronousTestCase):
         return refused.status
 
     def test_method_target_and_headers_are_parsed(self):
-        found = parse_head(b"POST /a/b?c=d&e HTTP/1.1", b"X-One: 1 \t\r\nx-one:2\r\nContent-Length: 12 \r\n")
-        self.assertEqual((found.method, found.path, found.query, found.length), ("POST", "/a/b", "c=d&e", 12))
+        head = parse_head(b"POST /a/b?c=d&e HTTP/1.1", b"X-One: 1 \t\r\nx-one:2\r\nContent-Length: 12 \r\n")
+        self.assertEqual((head.method, head.path, head.query, head.length), ("POST", "/a/b", "c=d&e", 12))
         self.assertEqual(
-            found.headers,
+            head.headers,
             [(b"host", b"relay.example"), (b"x-one", b"1"), (b"x-one", b"2"), (b"content-length", b"12")],
         )
-        self.assertTrue(found.keep_alive)
+        self.assertTrue(head.keep_alive)
 
     def test_only_http_1_versions_are_accepted(self):
         self.assertTrue(parse_head(b"GET / HTTP/1.0").old)
@@ -77,8 +77,8 @@ class HeadTests(SynchronousTestCase):
             (b"HTTPS://a.example:8443", "/", b"a.example:8443"),
             (b"http://a.example?y", "/", b"a.example"),
         ):
-            found = parse_head(b"GET " + target + b" HTTP/1.1")
-            self.assertEqual((found.path, found.headers), (path, [(b"host", host)]))
+            head = parse_head(b"GET " + target + b" HTTP/1.1")
+            self.assertEqual((head.path, head.headers), (path, [(b"host", host)]))
 
         for target in (
             b"http://u:p@a.example/",
@@ -130,8 +130,8 @@ class HeadTests(SynchronousTestCase):
 
     def test_unknown_upgrade_does_not_hide_body(self):
         """Java's client offers h2c, and httptools then skips the body (httptools issue 124)."""
-        found = parse_head(fields=b"Connection: Upgrade, HTTP2-Settings\r\nUpgrade: h2c\r\nContent-Length: 5\r\n")
-        self.assertEqual((found.length, found.keep_alive), (5, True))
+        head = parse_head(fields=b"Connection: Upgrade, HTTP2-Settings\r\nUpgrade: h2c\r\nContent-Length: 5\r\n")
+        self.assertEqual((head.length, head.keep_alive), (5, True))
 
     def test_keep_alive_follows_version_and_headers(self):
         for request_line, fields, keep in (

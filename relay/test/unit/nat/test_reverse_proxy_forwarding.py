@@ -13,16 +13,13 @@ from relay.nat.proxy.procedure_backend import ProcedureConnector
 from relay.nat.proxy.splice import CLOSE_S
 from relay.test.support.fixtures.reverse_proxy import OK, A, B, ProxyCase, Wire, status
 
-CHUNKS = b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n"
+CHUNKED_HEAD = b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n"
 UPGRADE = ("Connection: keep-alive, Upgrade", "Upgrade: websocket")
 SWITCHED = b"HTTP/1.1 101 Switching Protocols\r\nConnection: Upgrade\r\nUpgrade: websocket\r\nX: y\r\n\r\n"
 
 
 class RequestTests(ProxyCase):
-    """From the client to the backend."""
-
     def test_hop_by_hop_and_forged_headers_are_removed(self):
-        """What is about the connection stays behind, and so does what a client says of itself."""
         self.get(
             "/x?y=%20",
             "Accept: */*",
@@ -41,7 +38,7 @@ class RequestTests(ProxyCase):
             address="2001:db8::1",
             secure=True,
         )
-        head, _, known = self.asked()[2].partition(b"X-Request-Id: ")
+        head, _, request_id = self.asked()[2].partition(b"X-Request-Id: ")
         self.assertEqual(
             head.decode().splitlines(),
             [
@@ -54,10 +51,9 @@ class RequestTests(ProxyCase):
                 'Forwarded: for="[2001:db8::1]";proto=https;host="h:81"',
             ],
         )
-        self.assertRegex(known, rb"\A[0-9a-f]{32}\r\n\r\n\Z")
+        self.assertRegex(request_id, rb"\A[0-9a-f]{32}\r\n\r\n\Z")
 
     def test_trusted_proxys_client_address_is_used(self):
-        """Its word for the client counts, who then has to be admitted."""
         lines = ("X-Forwarded-For: 1.1.1.1, 192.0.2.7", "X-Forwarded-Proto: https", "X-Request-Id: r1")
         self.get("/", *lines, address="10.9.9.9")
         head = self.asked()[2]
@@ -66,9 +62,9 @@ class RequestTests(ProxyCase):
         self.assertEqual(status(self.get("/", "X-Forwarded-For: 192.0.2.66", address="10.9.9.9")), 403)
 
     def test_ambiguous_request_reaches_no_backend(self):
-        """A request that could be read in two ways reaches no backend, nor does what stands behind it."""
-        post, behind = b"POST / HTTP/1.1\r\nHost: h\r\n", b"GET /admin HTTP/1.1\r\nHost: h\r\n\r\n"
-        for data, wanted in (
+        post = b"POST / HTTP/1.1\r\nHost: h\r\n"
+        smuggled = b"GET /admin HTTP/1.1\r\nHost: h\r\n\r\n"
+        for data, expected in (
             (post + b"Content-Length: 0\r\nContent-Length: 5\r\n\r\n", 400),
             (post + b"Content-Length: 0\r\nContent-Length: 0\r\n\r\n", 400),
             (post + b"Content-Length: 5\r\nTransfer-Encoding: chunked\r\n\r\n0\r\n\r\n", 400),
@@ -81,39 +77,39 @@ class RequestTests(ProxyCase):
             (post + b"Host: other\r\n\r\n", 400),
             (b"GET /" + b"x" * 1_000_000 + b" HTTP/1.1\r\nHost: h\r\n\r\n", 431),
         ):
-            client = self.client(data + behind)
-            self.assertEqual((status(client), client.disconnecting), (wanted, True), data[:90])
+            client = self.client(data + smuggled)
+            self.assertEqual((status(client), client.disconnecting), (expected, True), data[:90])
         self.assertEqual(status(self.get("h:22", method="CONNECT")), 405)
         self.assertEqual(self.places[A].wires, [])
 
     def test_malformed_chunk_aborts_backend_request(self):
-        """The backend never sees the end of such a body, and its connection is not used again."""
         client = self.get("/", "Transfer-Encoding: chunked", method="POST")
         client.say(b"2;x=y\r\nab\r\n")
-        _, wire, said = self.asked()
-        self.assertTrue(said.endswith(b"Transfer-Encoding: chunked\r\n\r\n2\r\nab\r\n"))
+        _, backend, request = self.asked()
+        self.assertTrue(request.endswith(b"Transfer-Encoding: chunked\r\n\r\n2\r\nab\r\n"))
         client.say(b"1\r\nab\r\n0\r\n\r\n")
-        self.assertEqual((status(client), wire.take(), wire.disconnected), (400, b"", True))
+        self.assertEqual((status(client), backend.take(), backend.disconnected), (400, b"", True))
 
     def test_request_body_is_read_at_backends_pace(self):
-        """It is read from the client no faster than the backend takes it."""
         client = self.get("/", "Content-Length: 400000", "Expect: 100-continue", method="PUT")
         self.assertEqual(client.take(), b"HTTP/1.1 100 Continue\r\n\r\n")
-        _, wire, said = self.asked()
-        self.assertNotIn(b"xpect", said)
-        wire.producer.pauseProducing()
+        _, backend, request = self.asked()
+        self.assertNotIn(b"xpect", request)
+
+        backend.producer.pauseProducing()
         client.say(b"x" * 100_000)
         client.say(b"x" * 100_000)
-        self.assertEqual((client.producerState, len(wire.value())), ("paused", 65_536))
-        wire.producer.resumeProducing()
+        self.assertEqual((client.producerState, len(backend.value())), ("paused", 65_536))
+
+        backend.producer.resumeProducing()
         self.assertEqual(client.producerState, "producing")
         client.say(b"x" * 200_000)
-        self.assertEqual(wire.take(), b"x" * 400_000)
-        wire.say(OK)
-        self.assertEqual((client.take(), wire.producer, self.served(), len(self.places[A].wires)), (OK, None, A, 1))
+        self.assertEqual(backend.take(), b"x" * 400_000)
+
+        backend.say(OK)
+        self.assertEqual((client.take(), backend.producer, self.served(), len(self.places[A].wires)), (OK, None, A, 1))
 
     def test_oversized_body_is_rejected(self):
-        """Said before, or found on the way."""
         self.pool(A, body_bytes_max=10)
         self.assertEqual(status(self.get("/", "Content-Length: 11", method="POST")), 413)
         client = self.get("/", "Transfer-Encoding: chunked", method="POST")
@@ -121,65 +117,59 @@ class RequestTests(ProxyCase):
         self.assertEqual((status(client), self.proxy.in_flight()), (413, 0))
 
     def test_early_response_closes_both_connections(self):
-        """Neither connection is used again: the rest of the body would be the next request."""
+        """Otherwise the rest of the body would be read as the next request."""
         client = self.get("/", "Content-Length: 50", method="POST")
-        _, wire, _ = self.asked()
-        wire.say(OK)
+        _, backend, _ = self.asked()
+        backend.say(OK)
         self.assertIn(b"Connection: close\r\n", client.take())
-        self.assertEqual((wire.disconnected, client.disconnecting), (True, True))
+        self.assertEqual((backend.disconnected, client.disconnecting), (True, True))
 
     def test_pipelined_requests_share_backend_connection(self):
-        """They have their turn, over the same connection to the backend."""
         client = self.client(
             b"POST /1 HTTP/1.1\r\nHost: h\r\nContent-Length: 1\r\n\r\nxGET /2 HTTP/1.1\r\nHost: h\r\n\r\n"
         )
-        _, wire, said = self.asked()
-        self.assertTrue(said.endswith(b"Content-Length: 1\r\n\r\nx"))
-        wire.say(OK)
-        self.assertTrue(wire.take().startswith(b"GET /2 "))
-        wire.say(OK)
+        _, backend, request = self.asked()
+        self.assertTrue(request.endswith(b"Content-Length: 1\r\n\r\nx"))
+        backend.say(OK)
+        self.assertTrue(backend.take().startswith(b"GET /2 "))
+        backend.say(OK)
         self.assertEqual(client.take(), OK + OK)
 
     def test_client_disconnect_ends_backend_request(self):
-        """The backend is not left to work for nobody."""
         client = self.get()
         client.end()
         self.assertEqual((self.asked()[1].disconnected, self.proxy.in_flight()), (True, 0))
 
 
 class AnswerTests(ProxyCase):
-    """From the backend to the client."""
-
-    def ask(self, *given, **more) -> tuple[Wire, Wire]:
-        """The client's connection and the backend's."""
-        return self.get(*given, **more), self.asked()[1]
+    def start_request(self, *args, **more) -> tuple[Wire, Wire]:
+        """Send a request, and return the client's and the backend's connections."""
+        return self.get(*args, **more), self.asked()[1]
 
     @settings(max_examples=40, deadline=None, database=None, suppress_health_check=[HealthCheck.too_slow])
     @given(st.lists(st.integers(1, 30), min_size=1, max_size=8))
     def test_response_is_independent_of_chunking(self, sizes):
-        """However an answer arrives, the client gets the same."""
-        client, wire = self.ask()
-        data = b"HTTP/1.1 103 Hints\r\n\r\n" + CHUNKS + b"3;a=b\r\nabc\r\n2\r\nde\r\n0\r\nTrailer: x\r\n\r\n"
+        client, backend = self.start_request()
+        data = b"HTTP/1.1 103 Hints\r\n\r\n" + CHUNKED_HEAD + b"3;a=b\r\nabc\r\n2\r\nde\r\n0\r\nTrailer: x\r\n\r\n"
         while data:
             sizes.append(sizes.pop(0))
-            wire.say(data[: sizes[0]])
+            backend.say(data[: sizes[0]])
             data = data[sizes[0] :]
         head, _, body = client.take().partition(b"\r\n\r\n")
         self.assertEqual(
-            (head + b"\r\n\r\n", ChunkedFraming().split(body), wire.disconnecting), (CHUNKS, (b"abcde", b""), False)
+            (head + b"\r\n\r\n", ChunkedFraming().split(body), backend.disconnecting),
+            (CHUNKED_HEAD, (b"abcde", b""), False),
         )
 
     def test_hop_by_hop_headers_are_removed(self):
-        """Headers pass as they are written, but for those about the connection."""
-        client, wire = self.ask()
-        wire.say(
+        client, backend = self.start_request()
+        backend.say(
             b"HTTP/1.0 404\r\nSet-Cookie: a\r\nConnection: X-B\r\nx-b: 1\r\nSet-Cookie: b\r\nContent-Length: 0\r\n\r\n"
         )
         self.assertEqual(client.take(), b"HTTP/1.1 404 \r\nSet-Cookie: a\r\nSet-Cookie: b\r\nContent-Length: 0\r\n\r\n")
-        self.assertTrue(wire.disconnecting)
+        self.assertTrue(backend.disconnecting)
 
     def test_invalid_response_gives_502(self):
-        """What could be read in two ways, or not at all, is a 502."""
         self.pool(A, fails_max=0)
         first = b"HTTP/1.1 200 OK\r\n"
         for data in (
@@ -190,73 +180,71 @@ class AnswerTests(ProxyCase):
             first + b"Transfer-Encoding: gzip\r\n\r\n",
             first + b"A: b\nB: c\r\n\r\n",
             first + b"A: " + b"x" * 70_000,
-            CHUNKS + b"zz\r\n",
+            CHUNKED_HEAD + b"zz\r\n",
             b"SSH-2.0\r\n",
             SWITCHED,
             b"HTTP/1.1 100 Go\r\n\r\n" * 9,
         ):
-            client, wire = self.ask()
-            wire.say(data)
-            self.assertEqual((status(client), wire.disconnected), (502, True), data[:80])
+            client, backend = self.start_request()
+            backend.say(data)
+            self.assertEqual((status(client), backend.disconnected), (502, True), data[:80])
 
     def test_extra_bytes_do_not_reach_next_client(self):
-        """It is not taken for the next client's answer, whether it comes at once or later."""
         for parts in ([OK + OK], [OK, OK]):
-            client, wire = self.ask()
+            client, backend = self.start_request()
             for part in parts:
-                wire.say(part)
-            self.assertEqual((client.take(), wire.disconnected), (OK, True))
+                backend.say(part)
+            self.assertEqual((client.take(), backend.disconnected), (OK, True))
         self.assertEqual((self.served(), len(self.places[A].wires)), (A, 3))
 
     def test_head_and_304_have_length_but_no_body(self):
-        """Answers to HEAD and 304 tell a length, and have nothing."""
         for method, code in (("HEAD", b"200"), ("GET", b"304")):
-            client, wire = self.ask(method=method)
+            client, backend = self.start_request(method=method)
             head = b"HTTP/1.1 %b X\r\nContent-Length: 9\r\n\r\n" % code
-            wire.say(head)
+            backend.say(head)
             self.assertEqual((client.take(), self.proxy.in_flight()), (head, 0))
 
     def test_close_delimited_body_is_chunked(self):
-        """Such a body goes on in chunks; the last of them only if the backend has closed in order."""
+        """The final chunk is sent only if the backend closed cleanly."""
         for clean in (True, False):
-            client, wire = self.ask()
-            wire.say(b"HTTP/1.1 200 OK\r\n\r\nab")
-            wire.end(clean)
+            client, backend = self.start_request()
+            backend.say(b"HTTP/1.1 200 OK\r\n\r\nab")
+            backend.end(clean)
             self.assertEqual(
-                (client.take(), client.disconnected), (CHUNKS + b"2\r\nab\r\n" + b"0\r\n\r\n" * clean, not clean)
+                (client.take(), client.disconnected), (CHUNKED_HEAD + b"2\r\nab\r\n" + b"0\r\n\r\n" * clean, not clean)
             )
 
     def test_http_1_0_client_gets_no_chunks(self):
-        """HTTP/1.0 has no chunks."""
         client = self.client(b"GET / HTTP/1.0\r\n\r\n")
-        self.asked()[1].say(CHUNKS + b"2\r\nab\r\n0\r\n\r\n")
+        self.asked()[1].say(CHUNKED_HEAD + b"2\r\nab\r\n0\r\n\r\n")
         self.assertEqual(
             (client.take(), client.disconnecting), (b"HTTP/1.1 200 OK\r\nConnection: close\r\n\r\nab", True)
         )
 
     def test_response_is_read_at_clients_pace(self):
-        """Each event goes out at once; the backend is read only while the client takes."""
-        client, wire = self.ask()
-        wire.say(CHUNKS + b"1\r\na\r\n")
-        self.assertEqual(client.take(), CHUNKS + b"1\r\na\r\n")
+        client, backend = self.start_request()
+        backend.say(CHUNKED_HEAD + b"1\r\na\r\n")
+        self.assertEqual(client.take(), CHUNKED_HEAD + b"1\r\na\r\n")
+
         client.producer.pauseProducing()
-        wire.say(b"1\r\nb\r\n")
-        self.assertEqual(wire.producerState, "paused")
+        backend.say(b"1\r\nb\r\n")
+        self.assertEqual(backend.producerState, "paused")
         client.producer.resumeProducing()
-        self.assertEqual(wire.producerState, "producing")
+        self.assertEqual(backend.producerState, "producing")
+
         client.producer.pauseProducing()
         self.wait(31)
         self.assertTrue(client.disconnected)
 
     def test_header_and_body_timeouts_apply(self):
-        """For the head, between the bytes of the answer, and for the client's body."""
         self.pool(A, answer_s=2, silence_s=5)
-        late, _ = self.ask()
-        silent, wire = self.ask()
-        wire.say(CHUNKS)
-        slow, _ = self.ask("/", "Content-Length: 5", method="POST")
+        late, _ = self.start_request()
+        silent, backend = self.start_request()
+        backend.say(CHUNKED_HEAD)
+        slow, _ = self.start_request("/", "Content-Length: 5", method="POST")
+
         self.wait(4)
-        wire.say(b"1\r\na\r\n")
+        backend.say(b"1\r\na\r\n")
         self.wait(4)
         self.assertEqual((status(late), silent.disconnected, status(slow)), (504, False, 0))
         self.wait(23)
@@ -264,10 +252,7 @@ class AnswerTests(ProxyCase):
 
 
 class AgainTests(ProxyCase):
-    """When a request goes to a backend once more."""
-
     def test_failed_connection_tries_next_backend(self):
-        """Any request goes to the next backend, up to ``tries_max``."""
         self.pool(A, B, fails_max=0)
         self.places[A].mode = "refuses"
         self.assertEqual({self.served(method="POST") for _ in range(2)}, {B})
@@ -275,7 +260,7 @@ class AgainTests(ProxyCase):
         self.assertEqual(sorted(status(self.get()) for _ in range(2)), [0, 502])
 
     def test_connecting_takes_too_long(self):
-        """The same after ``connect_s``."""
+        """After ``connect_s``, the request goes to the next backend."""
         self.places[A].mode = "silent"
         client = self.get()
         self.pool(A, B)
@@ -284,79 +269,74 @@ class AgainTests(ProxyCase):
         self.assertEqual(client.take(), OK)
 
     def test_only_idempotent_request_is_retried(self):
-        """Only what may be done twice is sent again, and only once."""
-        for method, again in (("GET", True), ("POST", False)):
+        for method, is_retried in (("GET", True), ("POST", False)):
             self.served()
             client = self.get(method=method)
             self.asked()[1].end()
-            if again:
+            if is_retried:
                 self.assertEqual(status(client), 0)
                 self.asked()[1].end()
             self.assertEqual(status(client), 502)
 
     def test_idle_connections_are_limited(self):
-        """There are ``idle_connections_max`` of them, for ``idle_s``."""
         self.options(idle_connections_max=1)
-        self.get(), self.get()
+        self.get()
+        self.get()
         wires = self.places[A].wires
-        for wire in wires:
-            wire.say(OK)
-        self.assertEqual([each.disconnecting for each in wires], [False, True])
+        for backend in wires:
+            backend.say(OK)
+        self.assertEqual([connection.disconnecting for connection in wires], [False, True])
         self.wait(4.5)
         self.assertTrue(wires[0].disconnecting)
 
 
 class UpgradeTests(ProxyCase):
-    """WebSocket."""
-
-    def switched(self) -> tuple[Wire, Wire]:
-        """The client's connection and the backend's."""
+    def upgrade(self) -> tuple[Wire, Wire]:
+        """Complete an upgrade, and return the client's and the backend's connections."""
         client = self.get("/", *UPGRADE)
-        _, wire, said = self.asked()
-        self.assertTrue(said.endswith(b"Connection: upgrade\r\nUpgrade: websocket\r\n\r\n"))
+        _, backend, request = self.asked()
+        self.assertTrue(request.endswith(b"Connection: upgrade\r\nUpgrade: websocket\r\n\r\n"))
         client.say(b"early")
-        self.assertEqual(wire.take(), b"")
-        wire.say(SWITCHED + b"hello")
+        self.assertEqual(backend.take(), b"")
+        backend.say(SWITCHED + b"hello")
         self.assertTrue(client.take().endswith(b"X: y\r\nConnection: upgrade\r\nUpgrade: websocket\r\n\r\nhello"))
-        self.assertEqual(wire.take(), b"early")
-        return client, wire
+        self.assertEqual(backend.take(), b"early")
+        return client, backend
 
     def test_upgraded_connection_outlives_table_change(self):
-        """Both ways, each as fast as the other takes it, also when the backend is gone from the table."""
-        client, wire = self.switched()
+        client, backend = self.upgrade()
         self.pool(B)
         client.say(b"ping")
-        wire.say(b"pong")
-        self.assertEqual((wire.take(), client.take(), self.states()), (b"ping", b"pong", {A: "removed", B: "up"}))
+        backend.say(b"pong")
+        self.assertEqual((backend.take(), client.take(), self.states()), (b"ping", b"pong", {A: "removed", B: "up"}))
+
         client.producer.pauseProducing()
-        wire.producer.pauseProducing()
-        self.assertEqual((wire.producerState, client.producerState, self.proxy.in_flight()), ("paused", "paused", 0))
+        backend.producer.pauseProducing()
+        self.assertEqual((backend.producerState, client.producerState, self.proxy.in_flight()), ("paused", "paused", 0))
+
         client.end()
-        self.assertEqual((wire.disconnecting, wire.disconnected, self.states()), (True, False, {B: "up"}))
+        self.assertEqual((backend.disconnecting, backend.disconnected, self.states()), (True, False, {B: "up"}))
         self.wait(CLOSE_S + 1)
-        self.assertTrue(wire.disconnected)
+        self.assertTrue(backend.disconnected)
 
     def test_idle_upgrade_closes_both_sides(self):
-        """Both are cut off."""
         self.pool(A, silence_s=3)
-        client, wire = self.switched()
+        client, backend = self.upgrade()
         self.wait(3.25)
-        self.assertEqual((client.disconnected, wire.disconnected), (True, True))
+        self.assertEqual((client.disconnected, backend.disconnected), (True, True))
 
     def test_upgrade_to_http2_is_not_allowed(self):
-        """Requests behind it would pass all routes."""
+        """Requests on the upgraded connection would bypass all routes."""
         self.get("/", "Connection: Upgrade, HTTP2-Settings", "Upgrade: h2c", "HTTP2-Settings: AA")
         self.assertNotRegex(self.asked()[2], rb"(?i)upgrade|http2")
 
 
 class ProcedureTests(ProxyCase):
-    """A procedure as the backend."""
+    def response_for(self, result: object, body: bytes = b"") -> bytes:
+        """Return the HTTP response for a procedure that returns ``result``. ``self.called`` records the call."""
 
-    def answer(self, result: object, body: bytes = b"") -> bytes:
-        """What a client gets for a procedure's ``result``; ``self.called`` is what the procedure got."""
-
-        async def call(name: str, asked: bytes) -> bytes:
-            self.called = name, json.loads(asked)
+        async def call(name: str, argument: bytes) -> bytes:
+            self.called = name, json.loads(argument)
             if isinstance(result, Exception):
                 raise result
             return json.dumps(result).encode()
@@ -370,21 +350,21 @@ class ProcedureTests(ProxyCase):
         return client.take()
 
     def test_request_becomes_call_and_result_response(self):
-        """The request is the argument, the result the answer."""
-        said = self.answer({"status": 201, "headers": {"Set-Cookie": ["a", "b"]}, "body": {"id": 7}}, b"\xff")
-        self.assertRegex(said, rb'(?s)\AHTTP/1.1 201 .*Cookie: a\r\nSet-Cookie: b\r\n.*application/json.*\n{"id":7}\Z')
-        name, asked = self.called
-        self.assertEqual(asked.pop("headers")["x-forwarded-for"], "192.0.2.1")
-        self.assertEqual((name, asked), ("shop", {"method": "POST", "path": "/a", "query": "b=c", "data": "/w=="}))
+        response = self.response_for({"status": 201, "headers": {"Set-Cookie": ["a", "b"]}, "body": {"id": 7}}, b"\xff")
+        self.assertRegex(
+            response, rb'(?s)\AHTTP/1.1 201 .*Cookie: a\r\nSet-Cookie: b\r\n.*application/json.*\n{"id":7}\Z'
+        )
+        name, argument = self.called
+        self.assertEqual(argument.pop("headers")["x-forwarded-for"], "192.0.2.1")
+        self.assertEqual((name, argument), ("shop", {"method": "POST", "path": "/a", "query": "b=c", "data": "/w=="}))
 
     def test_failures_do_not_leak_service_details(self):
-        """None tells the client what the service said."""
-        for result, body, wanted in (
+        for result, body, expected in (
             (errors.NoProvider("secret"), b"", b"503"),
             (errors.DeadlineExceeded("secret"), b"", b"504"),
             ("secret", b"", b"502"),
             ({"headers": {"A": "secret\r\nB: c"}}, b"", b"502"),
             ({}, b"x" * 11, b"413"),
         ):
-            said = self.answer(result, body)
-            self.assertEqual((said[9:12], b"secret" in said), (wanted, False))
+            response = self.response_for(result, body)
+            self.assertEqual((response[9:12], b"secret" in response), (expected, False))

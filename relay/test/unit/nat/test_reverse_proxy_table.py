@@ -19,15 +19,12 @@ from relay.test.support.fixtures.reverse_proxy import OK, A, B, C, ProxyCase, st
 
 
 class RouteTests(ProxyCase):
-    """Which route takes a request."""
-
     def routes(self, *routes) -> None:
-        """Each with a backend of its own: ``r0:1``, ``r1:1`` …"""
+        """Install routes that have one backend each: ``r0:1``, ``r1:1`` and so on."""
         pools = [{"name": f"r{number}", "backends": [{"address": f"r{number}:1"}]} for number in range(len(routes))]
-        self.use([{**each, "pool": f"r{number}"} for number, each in enumerate(routes)], pools)
+        self.use([{**route, "pool": f"r{number}"} for number, route in enumerate(routes)], pools)
 
     def test_routes_match_by_priority_host_then_path(self):
-        """Priority, then host, then path."""
         self.routes(
             {},
             {"host": "*.example"},
@@ -37,7 +34,7 @@ class RouteTests(ProxyCase):
             {"path": "/long/path"},
             {"path": "/all", "priority": 1},
         )
-        for host, path, wanted in (
+        for host, path, expected in (
             ("example", "/", 0),
             ("x.y.example", "/", 1),
             ("x.b.example", "/", 2),
@@ -48,12 +45,11 @@ class RouteTests(ProxyCase):
             ("[::1]:80", "/long/path?x", 5),
             ("a.b.example", "/all/x", 6),
         ):
-            self.assertEqual(self.served(path, host=host), f"r{wanted}:1", (host, path))
+            self.assertEqual(self.served(path, host=host), f"r{expected}:1", (host, path))
 
     def test_path_spelling_cannot_bypass_allow(self):
-        """No other spelling of a path leads around ``allow``."""
         self.routes({"host": "h"}, {"host": "h", "path": "/admin", "allow": ["10.0.0.0/8"], "deny": ["10.1.0.0/16"]})
-        for path, wanted in (
+        for path, expected in (
             ("/admin", 403),
             ("/%61dmin/x", 403),
             ("//admin", 403),
@@ -65,32 +61,31 @@ class RouteTests(ProxyCase):
             ("/x\\..\\admin", 400),
             ("http://other/", 404),
         ):
-            self.assertEqual(status(self.get(path)), wanted, path)
+            self.assertEqual(status(self.get(path)), expected, path)
         self.assertEqual(status(self.get("/admin", address="10.1.0.1")), 403)
         self.assertEqual((self.served("/admin", address="10.2.0.1"), self.served("/.x/a..b")), ("r1:1", "r0:1"))
 
     def test_path_parameters_cannot_bypass_routes(self):
-        """Some backends read ``/a;x/b`` as ``/a/b``. Behind a route's path they are the backend's matter."""
+        """Some backends read ``/a;x/b`` as ``/a/b``."""
         self.routes({}, {"path": "/a/b", "allow": ["10.0.0.0/8"]})
         for path in ("/a/b;x", "/a/b;", "/a/b%3Bx/c", "/a;x/b", "/;x/a/b", "/a;x%2fy/b"):
             self.assertEqual(status(self.get(path)), 400, path)
         self.assertEqual((status(self.get("/a/b/c;x")), self.served("/a/c;x")), (403, "r0:1"))
 
     def test_stripping_prefix_preserves_rest_of_path(self):
-        """The rest stays as it was written."""
         self.routes({"path": "/api", "strip_prefix": True})
-        for path, wanted in (("/api", "/"), ("/api?a", "/?a"), ("/api/a%2Fb?c", "/a%2Fb?c"), ("/%61pi/%0a", "/%0A")):
+        for path, expected in (("/api", "/"), ("/api?a", "/?a"), ("/api/a%2Fb?c", "/a%2Fb?c"), ("/%61pi/%0a", "/%0A")):
             self.get(path)
-            self.assertEqual(self.asked()[2].split(b" ")[1].decode(), wanted)
+            self.assertEqual(self.asked()[2].split(b" ")[1].decode(), expected)
 
     def test_https_only_redirects_except_acme_challenge(self):
-        """Others are sent there, but an authority gets its challenge."""
         root = Path(self.mktemp())
         (root / ".well-known/acme-challenge").mkdir(parents=True)
         (root / ".well-known/acme-challenge/t-1").write_text("proof")
         (root / "secret").write_text("no")
         self.options(acme=Acme(webroot=str(root)))
         self.routes({"https_only": True})
+
         self.assertRegex(self.get("/a?b", host="h:80").take(), rb"(?s) 308 .*Location: https://h/a\?b\r\n")
         self.assertEqual(self.served(secure=True), "r0:1")
         self.assertTrue(self.get("/.well-known/acme-challenge/t-1").take().endswith(b"\r\n\r\nproof"))
@@ -98,7 +93,6 @@ class RouteTests(ProxyCase):
             self.assertEqual(status(self.get(f"/.well-known/acme-challenge/{token}")), 404)
 
     def test_table_change_applies_to_next_request(self):
-        """A request under way ends where it began; the next one of the same connection goes by the new table."""
         client = self.get()
         _, old, _ = self.asked()
         self.pool(B)
@@ -108,21 +102,17 @@ class RouteTests(ProxyCase):
 
 
 class PolicyTests(ProxyCase):
-    """Which backend does."""
-
     def shares(self, count: int) -> dict[str, int]:
-        """Of so many requests."""
+        """Send ``count`` requests, and return how many each backend served."""
         return dict(Counter(self.served() for _ in range(count)))
 
     def test_weights_apply_only_to_weighted_policy(self):
-        """Weights count for ``weighted`` only, evenly mixed."""
         self.pool({"address": A, "weight": 2}, B)
         self.assertEqual(self.shares(6), {A: 3, B: 3})
         self.pool({"address": A, "weight": 2}, B, policy="weighted")
         self.assertEqual([self.served() for _ in range(6)], [A, B, A] * 2)
 
     def test_stuck_backend_gets_no_more_requests(self):
-        """A backend that is stuck gets nothing more."""
         for policy in ("least_connections", "two_choices"):
             self.pool(A, B, C, policy=policy)
             client = self.get()
@@ -131,39 +121,38 @@ class PolicyTests(ProxyCase):
             client.end()
 
     def test_hash_moves_only_keys_of_removed_backend(self):
-        """Keys are spread by weight, and only those of a backend that goes move."""
         self.pool(A, B, {"address": C, "weight": 2}, policy="hash", hash_by="header:X-User")
         before = [self.served("/", f"X-User: {number}") for number in range(200)]
         self.assertTrue(80 < before.count(C) < 120 and before.count(A) > 30, Counter(before))
+
         self.pool(A, {"address": C, "weight": 2}, policy="hash", hash_by="header:X-User")
         after = [self.served("/", f"X-User: {number}") for number in range(200)]
         self.assertEqual({old for old, new in zip(before, after, strict=True) if old != new}, {B})
+
         for by in ("address", "path"):
             self.pool(A, B, C, policy="hash", hash_by=by)
             self.assertEqual(len(self.shares(5)), 1)
 
     def test_cookie_keeps_client_on_its_backend(self):
-        """A client comes back to its backend, also while that drains; when it is gone, to another."""
         self.pool(A, policy="cookie")
         client = self.get(secure=True)
         self.asked()[1].say(OK)
         (cookie,) = re.findall(
             r"Set-Cookie: (relay_backend=\w+); Path=/; HttpOnly; SameSite=Lax; Secure", str(client.take())
         )
+
         self.pool({"address": A, "draining": True}, B, policy="cookie")
         self.assertEqual((self.served("/", f"Cookie: x=y; {cookie}"), self.shares(3)), (A, {B: 3}))
         self.pool(B, policy="cookie")
         self.assertEqual(self.served("/", f"Cookie: {cookie}"), B)
 
     def test_full_or_empty_pool_gives_503(self):
-        """Beyond ``requests_max``, and without backends, the answer is 503."""
         self.pool(A, B, requests_max=1)
         self.assertEqual([status(self.get()) for _ in range(3)], [0, 0, 503])
         self.pool()
         self.assertEqual(status(self.get()), 503)
 
     def test_new_backends_share_grows_slowly(self):
-        """The share of a new backend grows."""
         self.pool(A, B, slow_start_s=10)
         self.assertEqual((self.shares(22), self.states()[B]), ({A: 20, B: 2}, "starting"))
         self.wait(5)
@@ -172,58 +161,57 @@ class PolicyTests(ProxyCase):
         self.assertEqual((self.shares(10), self.states()[B]), ({A: 5, B: 5}, "up"))
 
     def test_failing_backend_is_rested_unless_last(self):
-        """After ``fails_max`` failures a backend rests, also over a change, unless it is the last one."""
         self.pool(A, B, fails_max=2, rest_s=3)
         self.places[A].mode = "refuses"
         self.shares(4)
         self.places[A].mode = "accepts"
         self.pool(B, A, fails_max=2, rest_s=3)
         self.assertEqual((self.states()[A], self.shares(4)), ("resting", {B: 4}))
+
         self.pool(A, {"address": B, "draining": True})
         self.assertEqual(self.served(), A)
         self.wait(3)
         self.assertEqual(self.states()[A], "up")
 
     def test_health_checks_follow_fall_and_rise(self):
-        """Down after ``fall`` checks that fail in any way, up after ``rise``; a backend that goes is asked no more."""
         self.pool(A, health={"path": "/ok", "every_s": 0.9, "timeout_s": 0.4, "fall": 3, "rise": 2})
         self.wait(0.25)
-        found = []
+        states = []
         for answer in (b"HTTP/1.1 500 No\r\n", OK, b"HTTP/1.1 404 No\r\n", b"what", None, OK, b"HTTP/1.0 302 X\r\n"):
-            _, wire, said = self.asked()
-            self.assertTrue(said.startswith(b"GET /ok HTTP/1.1\r\nHost: localhost\r\n"))
+            _, wire, request = self.asked()
+            self.assertTrue(request.startswith(b"GET /ok HTTP/1.1\r\nHost: localhost\r\n"))
             if answer is None:
                 self.wait(0.5)
                 self.assertEqual(status(self.get()), 503)
             else:
                 wire.say(answer)
                 wire.end()
-            found.append(self.states()[A])
+            states.append(self.states()[A])
             self.wait(1)
-        self.assertEqual(found, ["up", "up", "up", "up", "down", "down", "up"])
+        self.assertEqual(states, ["up", "up", "up", "up", "down", "down", "up"])
+
         self.pool()
         self.assertEqual(len(self.wheel), 1)  # the client that was refused
 
 
 class OfferTests(ProxyCase):
-    """Routes and backends of other parts of the node."""
-
     def test_tunnel_route_survives_table_changes(self):
-        """It comes and goes, whatever happens to the table; its ways hear of each request."""
-        seen = []
-        way = DynamicBackend("one", self.place(B), shared=False, on_request=lambda *said: seen.append(said))
-        self.proxy.offer("demo", [way], Route(host="demo.example", pool="demo"))
+        requests = []
+        backend = DynamicBackend(
+            "one", self.place(B), shared=False, on_request=lambda *request: requests.append(request)
+        )
+        self.proxy.offer("demo", [backend], Route(host="demo.example", pool="demo"))
         self.pool(C)
         self.assertEqual([self.served("/x", host=host) for host in ("demo.example", "h", "demo.example")], [B, C, B])
-        self.assertEqual(seen, [("GET", "/x", 200, 0.0, "192.0.2.1")] * 2)
-        self.assertEqual([each.host for each in self.places[B].clients], ["192.0.2.1"] * 2)
+        self.assertEqual(requests, [("GET", "/x", 200, 0.0, "192.0.2.1")] * 2)
+        self.assertEqual([client.host for client in self.places[B].clients], ["192.0.2.1"] * 2)
+
         self.proxy.offer("demo", [], Route(host="demo.example", pool="demo"))
         self.assertEqual(status(self.get(host="demo.example")), 503)
         self.proxy.withdraw("demo")
         self.assertEqual(self.served(host="demo.example"), C)
 
     def test_table_can_name_tunnel_as_backend(self):
-        """The table names it as ``tunnel:NAME``."""
         self.pool("tunnel:demo")
         self.assertEqual(status(self.get()), 503)
         self.proxy.offer("demo", [DynamicBackend("one", self.place(A)), DynamicBackend("two", self.place(B))])
@@ -232,7 +220,6 @@ class OfferTests(ProxyCase):
         self.assertEqual((status(self.get()), self.places[A].wires[0].disconnecting), (503, True))
 
     def test_conflicting_or_excess_offer_is_refused(self):
-        """Nobody takes another's place, and there is a limit."""
         self.use([{"host": "a", "pool": "p"}, {"host": "b", "path": "/api", "pool": "p"}], [{"name": "p"}])
         self.options(routes_max=2)
         self.proxy.offer("one", [], Route(host="b", path="/one", pool="one"))
@@ -249,28 +236,29 @@ class OfferTests(ProxyCase):
         self.assertRaises(errors.LimitExceeded, self.proxy.offer, "three", [])
 
     def test_table_takes_precedence_over_offer(self):
-        """An offer gets no requests while the table has its place."""
         self.proxy.offer("demo", [DynamicBackend("one", self.place(B))], Route(host="h", path="/login", pool="demo"))
-        for host, wanted in (("h", A), ("other", B)):
+        for host, expected in (("h", A), ("other", B)):
             self.use([{"host": host, "pool": "p"}], [{"name": "p", "backends": [{"address": A}]}])
-            self.assertEqual(self.served("/login"), wanted)
+            self.assertEqual(self.served("/login"), expected)
 
 
 class ProblemTests(SynchronousTestCase):
-    """Tables that cannot be used."""
-
     def test_invalid_table_is_reported_with_location(self):
-        """Each is told with its place; nothing passes that would mean something in another program's file."""
-        hosts, paths = ("A.example", "a:80", "a;b", "*", "a\n"), ("api", "/a b", "/a/..", '/"', "/a\n", "/a//b")
+        """Values that could inject text into another program's configuration are invalid too."""
+        hosts = ("A.example", "a:80", "a;b", "*", "a\n")
+        paths = ("api", "/a b", "/a/..", '/"', "/a\n", "/a//b")
         addresses = ("a", "a:0", "a;b:1", "a:1\n", "unix:x", "unix:/a b", "procedure:$admin.x", "tunnel:")
-        routes = [{"host": each} for each in hosts] + [{"path": each} for each in paths] + [{"allow": ["x"]}]
+        routes = [{"host": value} for value in hosts] + [{"path": value} for value in paths] + [{"allow": ["x"]}]
         table = {
-            "routes": [*({**each, "pool": "p"} for each in routes), {"path": "/x", "pool": "q"}, {"pool": "p"}],
-            "pools": [{"name": "p", "backends": [{"address": each} for each in (*addresses, A, A)]}, {"name": "p"}],
+            "routes": [*({**route, "pool": "p"} for route in routes), {"path": "/x", "pool": "q"}, {"pool": "p"}],
+            "pools": [
+                {"name": "p", "backends": [{"address": address} for address in (*addresses, A, A)]},
+                {"name": "p"},
+            ],
         }
-        found = [each.partition(":")[0] for each in tables.problems(msgspec.convert(table, Table), Options())]
+        locations = [problem.partition(":")[0] for problem in tables.problems(msgspec.convert(table, Table), Options())]
         self.assertEqual(
-            found,
+            locations,
             [
                 *(f"pools[0].backends[{number}].address" for number in (*range(8), 9)),
                 "pools[1].name",
@@ -285,23 +273,21 @@ class ProblemTests(SynchronousTestCase):
 
 
 class VersionTests(SynchronousTestCase):
-    """Earlier tables."""
-
     def test_last_ten_versions_survive_restart(self):
-        """The one in force and ten before it, over a restart; the same table again is no version."""
         file = Path(self.mktemp()) / "tables.json"
         versions = TableHistory(file)
         for number in (*range(1, 14), 13):
             versions.add(Table(pools=(Pool(name=f"p{number}"),)), 0.0, BY_FILE if number == 1 else "ann", "set")
-        again = TableHistory(file)
-        self.assertEqual([each.number for each in again.saved.versions], list(range(3, 14)))
-        self.assertEqual((again.get(3).table.pools[0].name, again.saved.configured.pools[0].name), ("p3", "p1"))
-        self.assertRaises(errors.NotFound, again.get, 2)
+
+        reloaded = TableHistory(file)
+        self.assertEqual([version.number for version in reloaded.saved.versions], list(range(3, 14)))
+        self.assertEqual((reloaded.get(3).table.pools[0].name, reloaded.saved.configured.pools[0].name), ("p3", "p1"))
+        self.assertRaises(errors.NotFound, reloaded.get, 2)
+
         file.write_text("{")
         self.assertRaises(errors.ConfigError, TableHistory, file)
 
     def test_unsaved_table_is_not_applied(self):
-        """A table that would be lost at a restart does not come into force."""
         folder = Path(self.mktemp())
         versions = TableHistory(folder / "tables.json")
         folder.write_text("in the way")

@@ -35,8 +35,8 @@ class TargetTests(SynchronousTestCase):
             server.bind(("::1", port))
             server.listen()
             targets = (port, f"127.0.0.1:{port}")
-            services = [LocalService(Exposure(kind="tcp", target=each), print, None) for each in targets]
-            self.assertEqual([asyncio.run(each.answers()) for each in services], [True, False])
+            services = [LocalService(Exposure(kind="tcp", target=target), print, None) for target in targets]
+            self.assertEqual([asyncio.run(service.answers()) for service in services], [True, False])
 
     def test_host_header_cannot_add_headers(self):
         self.assertRaises(ConfigError, Exposure(kind="http", target=1, host_header="a\r\nb: c").wanted)
@@ -69,10 +69,11 @@ class HttpTunnelTests(ProxyCase):
         self.assertEqual((status(client), client.disconnecting, client.disconnected), (200, True, False))
 
     def test_client_that_has_left_is_not_waited_for(self):
-        waiting, reading = self.get(), self.get()
+        waiting = self.get()
+        reading = self.get()
         self.places["a:1"].wires[1].say(OK[:-1])
-        for each in (waiting, reading):
-            each.protocol.readConnectionLost()
+        for client in (waiting, reading):
+            client.protocol.readConnectionLost()
         self.assertEqual((waiting.disconnected, reading.disconnected), (False, True))
         self.wait(HALF_CLOSED_S + 1)
         self.assertTrue(waiting.disconnected)
@@ -82,4 +83,4 @@ class TurnAccountTests(SynchronousTestCase):
     def test_usernames_without_a_user_do_not_share_a_quota(self):
         accounts = Accounts(Turn(addresses=("192.0.2.1",), allocations_per_user_max=1), lambda: 0.0)
         names = ("1900000001", "1900000002", "1900000002", "1900000001:ann", "1900000002:ann")
-        self.assertEqual([accounts.acquire(each) is not None for each in names], [True, True, False, True, False])
+        self.assertEqual([accounts.acquire(name) is not None for name in names], [True, True, False, True, False])

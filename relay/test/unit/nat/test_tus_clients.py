@@ -47,4 +47,4 @@ class TusTests(UploadCase):
     def test_names_stay_recognizable(self):
         names = ("", "C:\\photos\\a\u200f.jpg", "é" * 200 + ".pdf", "nul.txt", "report 2.pdf")
         safe = ["file", "a.jpg", "é" * 98 + ".pdf", "_nul.txt", "report 2.pdf"]
-        self.assertEqual([safe_file_name(each) for each in names], safe)
+        self.assertEqual([safe_file_name(name) for name in names], safe)

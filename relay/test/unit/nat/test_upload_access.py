@@ -22,7 +22,7 @@ class UploadAccessTests(UploadCase):
         self.assertEqual(self.request("POST", "/files", token("ann"), approved=False), (403, queries))
         self.assertEqual(self.store.files, {})
         self.assertEqual(self.request("POST", "/files", token("ann")), (201, queries))
-        self.assertEqual([each.record.to for each in self.store.files.values()], ["bob"])
+        self.assertEqual([file.record.to for file in self.store.files.values()], ["bob"])
 
     def test_subscription_token_is_not_a_login(self):
         self.assertEqual(self.request("POST", "/files", token("ann", channel="chat.1")), (401, []))

@@ -21,10 +21,7 @@ from relay.wire import kinds
 
 
 class Formats(SynchronousTestCase):
-    """Texts as values."""
-
     def test_all_formats_read_the_same(self):
-        """The same in each."""
         texts: tuple[tuple[Format, str], ...] = (
             ("json", '{"shop": {"tag": ["a", "b"]}}'),
             ("yaml", "shop:\n  tag: [a, b]"),
@@ -36,7 +33,6 @@ class Formats(SynchronousTestCase):
         self.assertEqual(json.loads(encode_entry('<a n="1"> x </a>', "xml"))["value"], {"a": {"@n": "1", "#text": "x"}})
 
     def test_invalid_documents_are_refused(self):
-        """Mistakes, what would grow without bounds, and what JSON has no form for."""
         for form, text in (
             ("json", "{"),
             ("json", '{"a": 1, "a": 2}'),
@@ -53,8 +49,6 @@ class Formats(SynchronousTestCase):
 
 
 class Procedures(SynchronousTestCase):
-    """Clients on member 2 of a cluster."""
-
     def setUp(self) -> None:
         self.core = Core()
         cluster = FakeCluster(self.core.clock, watches_max=1)
@@ -67,14 +61,14 @@ class Procedures(SynchronousTestCase):
         self.ops = self.core.guest("ops")
 
     def call(self, guest: Guest, verb: str, **arguments: Any) -> Any:
-        """The answer, or the number of its error."""
+        """Return the result, or the error code."""
         seq = guest.send(kinds.PULL, f"$config.{verb}", arguments)
         self.core.pass_time(0.5)
-        found = guest.answer(seq)
-        return json.loads(found.body) if found.kind == kinds.REPLY else found.get(kinds.ERROR_CODE)
+        reply = guest.answer(seq)
+        return json.loads(reply.body) if reply.kind == kinds.REPLY else reply.get(kinds.ERROR_CODE)
 
     def test_put_and_get(self):
-        """With a revision only if nobody has changed it; a text that is refused changes nothing."""
+        """A stale revision or an invalid document changes nothing."""
         self.assertEqual(self.call(self.ops, "get", name="shop"), errors.NotFound.code)
         revision = self.call(self.ops, "put", name="shop", text="open: true", format="yaml", revision=0)["revision"]
         self.assertEqual(self.call(self.ops, "put", name="shop", text="1", revision=0), errors.Conflict.code)
@@ -86,20 +80,22 @@ class Procedures(SynchronousTestCase):
         )
 
     def test_many_clients_share_node_watches(self):
-        """More clients than the node has watches hear of what there is, of changes and of the end, and nothing else."""
+        """There are more watching clients than ``watches_max``."""
         watchers = [self.core.guest(user) for user in ("ann", "bob")]
-        for each in watchers:
-            self.call(each, "watch", name="shop")
+        for watcher in watchers:
+            self.call(watcher, "watch", name="shop")
         for name, text in (("shop", "1"), ("shop.other", "2"), ("shop", "3")):
             self.call(self.ops, "put", name=name, text=text)
         self.assertEqual(self.call(self.ops, "delete", name="shop"), {"deleted": True})
-        for each in watchers:
-            self.assertEqual([json.loads(reply.body)["value"] for reply in each.take(kinds.REPLY)], [None, 1, 3, None])
+        for watcher in watchers:
+            self.assertEqual(
+                [json.loads(reply.body)["value"] for reply in watcher.take(kinds.REPLY)], [None, 1, 3, None]
+            )
 
     def test_permissions_apply_by_name_and_realm(self):
-        """By name, and each realm has its own."""
         self.call(self.ops, "put", name="shop", text="1")
         self.assertEqual(self.call(self.core.guest("ops", realm="tenant"), "get", name="shop"), errors.NotFound.code)
+
         self.core.permit = Permit(call=("$config.*",), subscribe=("config.shop",))
         reader = self.core.guest("ann")
         self.assertEqual(self.call(reader, "get", name="shop")["value"], 1)

@@ -37,7 +37,8 @@ class ApiKeyTests(SynchronousTestCase):
         node[CoreService] = SimpleNamespace(
             hub=core.hub, router=core.router, sessions=core.sessions, plugins=(), is_time_trusted=lambda: True
         )
-        node.config, node.reactor = core.hub.config, MemoryReactorClock()
+        node.config = core.hub.config
+        node.reactor = MemoryReactorClock()
         service = AuthService(node)
         core.identify = service.identify
         return service

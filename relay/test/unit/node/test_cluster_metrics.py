@@ -28,45 +28,44 @@ from relay.test.support.paths import DOCS
 
 
 class GroupTests(SynchronousTestCase):
-    """Groups as they are."""
-
     def test_each_node_reports_role_term_and_indexes(self):
-        """Each node tells its role, the term and the indexes of each group, and all groups by role."""
         cluster = GroupCluster()
         leader = cluster.elect()
         cluster.call(leader.group().propose, b"first")
         cluster.run(0.5)
         for member in cluster.running():
-            found, status, leads = seen(member), member.group().status(), member is leader
-            self.assertEqual(found["begun"], 1)
-            self.assertEqual(found['group_term{group="1"}'], status.term)
-            self.assertEqual(found['group_leading{group="1"}'], leads)
-            self.assertEqual(found['group_has_leader{group="1"}'], 1)
-            self.assertEqual(found['group_commit_index{group="1"}'], status.committed)
-            self.assertEqual(found['group_applied_index{group="1"}'], status.committed)
-            self.assertEqual(found['group_last_index{group="1"}'], status.last)
-            states = {state: found[f'groups{{state="{state}"}}'] for state in ("leading", "following", "leaderless")}
+            metrics = seen(member)
+            status = member.group().status()
+            leads = member is leader
+            self.assertEqual(metrics["begun"], 1)
+            self.assertEqual(metrics['group_term{group="1"}'], status.term)
+            self.assertEqual(metrics['group_leading{group="1"}'], leads)
+            self.assertEqual(metrics['group_has_leader{group="1"}'], 1)
+            self.assertEqual(metrics['group_commit_index{group="1"}'], status.committed)
+            self.assertEqual(metrics['group_applied_index{group="1"}'], status.committed)
+            self.assertEqual(metrics['group_last_index{group="1"}'], status.last)
+            states = {state: metrics[f'groups{{state="{state}"}}'] for state in ("leading", "following", "leaderless")}
             self.assertEqual(states, {"leading": leads, "following": not leads, "leaderless": 0})
 
     def test_missing_leader_is_reported(self):
-        """A node that has lost the others says that there is no leader."""
         cluster = GroupCluster()
         leader = cluster.elect()
         for other in others(cluster, leader):
             cluster.kill(other.node)
         cluster.until(lambda: not leader.group().leading)
-        found = seen(leader)
-        self.assertEqual((found['group_has_leader{group="1"}'], found['groups{state="leaderless"}']), (0, 1))
+        metrics = seen(leader)
+        self.assertEqual((metrics['group_has_leader{group="1"}'], metrics['groups{state="leaderless"}']), (0, 1))
 
     def test_leader_reports_member_lag(self):
-        """The leader tells what each member lacks, in each group and the most of all; the others tell nothing."""
         cluster = GroupCluster(numbers=(1, 2), balance_ticks=10**6)
         leader = cluster.elect()
-        if (second := cluster.elect(2)) is not leader:
+        second = cluster.elect(2)
+        if second is not leader:
             cluster.call(second.group(2).transfer, leader.node)
         cluster.run(0.5)
-        behind, level = others(cluster, leader)
-        cluster.kill(behind.node)
+
+        lagging, up_to_date = others(cluster, leader)
+        cluster.kill(lagging.node)
         for number, count in ((1, 3), (2, 7)):
             for _ in range(count):
                 cluster.call(
@@ -74,15 +73,15 @@ class GroupTests(SynchronousTestCase):
                     b"x",
                 )
         cluster.run(0.1)
-        found = seen(leader)
-        lacking = [found[f'group_behind_entries{{group="{group}",member="{behind.node}"}}'] for group in (1, 2)]
+
+        metrics = seen(leader)
+        lacking = [metrics[f'group_behind_entries{{group="{group}",member="{lagging.node}"}}'] for group in (1, 2)]
         self.assertEqual(lacking, [3, 7])
-        self.assertEqual(found[f'member_behind_entries{{member="{behind.node}"}}'], 7)
-        self.assertEqual(found[f'member_behind_entries{{member="{level.node}"}}'], 0)
-        self.assertFalse([name for name in seen(level) if "behind" in name])
+        self.assertEqual(metrics[f'member_behind_entries{{member="{lagging.node}"}}'], 7)
+        self.assertEqual(metrics[f'member_behind_entries{{member="{up_to_date.node}"}}'], 0)
+        self.assertFalse([name for name in seen(up_to_date) if "behind" in name])
 
     def test_pending_proposals_and_reads_are_reported(self):
-        """Proposals and reads without their outcome, of each group and all."""
         cluster = GroupCluster(numbers=(1, 2))
         leader = cluster.elect()
         for other in others(cluster, leader):
@@ -91,54 +90,54 @@ class GroupTests(SynchronousTestCase):
             cluster.propose(leader, b"x")
         cluster.propose(leader, b"x", 2)
         leader.group(2).read_index(lambda result, error: None)
-        found = seen(leader)
-        self.assertEqual([found[f'group_proposals_waiting{{group="{each}"}}'] for each in (1, 2)], [3, 1])
-        self.assertEqual([found[f'group_reads_waiting{{group="{each}"}}'] for each in (1, 2)], [0, 1])
-        self.assertEqual((found["proposals_waiting"], found["reads_waiting"]), (4, 1))
+
+        metrics = seen(leader)
+        self.assertEqual([metrics[f'group_proposals_waiting{{group="{group}"}}'] for group in (1, 2)], [3, 1])
+        self.assertEqual([metrics[f'group_reads_waiting{{group="{group}"}}'] for group in (1, 2)], [0, 1])
+        self.assertEqual((metrics["proposals_waiting"], metrics["reads_waiting"]), (4, 1))
 
     def test_per_group_series_are_limited(self):
-        """Only the groups with the lowest numbers have lines of their own; sums have all; lines do not grow."""
-        few, many = GroupCluster(1, numbers=range(1, 4)), GroupCluster(1, numbers=range(1, 31))
+        """Only the lowest-numbered groups have their own series, but the totals cover all groups."""
+        few = GroupCluster(1, numbers=range(1, 4))
+        many = GroupCluster(1, numbers=range(1, 31))
         for cluster in (few, many):
             for number in cluster.numbers:
                 cluster.elect(number)
                 cluster.call(cluster[1].group(number).propose, b"x")
-        found = seen(many[1], 2)
-        self.assertEqual(set(found), set(seen(few[1], 2)))
+
+        metrics = seen(many[1], 2)
+        self.assertEqual(set(metrics), set(seen(few[1], 2)))
         self.assertEqual(
-            [name for name in found if "group_term" in name], ['group_term{group="1"}', 'group_term{group="2"}']
+            [name for name in metrics if "group_term" in name], ['group_term{group="1"}', 'group_term{group="2"}']
         )
-        self.assertEqual((found['groups{state="leading"}'], found['proposals_total{outcome="ok"}']), (30, 30))
+        self.assertEqual((metrics['groups{state="leading"}'], metrics['proposals_total{outcome="ok"}']), (30, 30))
         self.assertFalse([name for name in seen(many[1], 0) if 'group="' in name])
 
     def test_series_limit_is_configurable(self):
-        """How many groups have lines is the configuration's to say."""
         cluster = GroupCluster(1, numbers=(1, 2, 3))
         member = cluster[1]
         config = SimpleNamespace(metrics_groups_max=1)
         storage = SimpleNamespace(stores=SimpleNamespace(log=member.log))
         service: Any = SimpleNamespace(groups=member.groups, transport=transport(), storage=storage, config=config)
-        found = samples(text_of(collector(service)))
-        self.assertEqual([name for name in found if "group_term" in name], ['group_term{group="1"}'])
+        metrics = samples(text_of(collector(service)))
+        self.assertEqual([name for name in metrics if "group_term" in name], ['group_term{group="1"}'])
 
     def test_unbootstrapped_node_reports_log_and_links(self):
-        """A node that waits for the other founding voters shows its log and its links."""
         log = WriteAheadLog(SimulatedFiles(), "wal", LOG_OPTIONS)
         log.open()
-        found = samples(text_of(ClusterCollector(lambda: None, transport(), log, 64)))
-        self.assertEqual((found["begun"], found["log_segments"], found["links_refused_total"]), (0, 1, 0))
-        self.assertFalse([name for name in found if name.startswith("group")])
+        metrics = samples(text_of(ClusterCollector(lambda: None, transport(), log, 64)))
+        self.assertEqual((metrics["begun"], metrics["log_segments"], metrics["links_refused_total"]), (0, 1, 0))
+        self.assertFalse([name for name in metrics if name.startswith("group")])
 
 
 class CounterTests(SynchronousTestCase):
-    """What happened."""
-
     def outcomes(self, member: Member) -> dict[str, float]:
-        found = seen(member)
-        return {outcome: found[f'proposals_total{{outcome="{outcome}"}}'] for outcome in ("ok", "not_done", "unknown")}
+        metrics = seen(member)
+        return {
+            outcome: metrics[f'proposals_total{{outcome="{outcome}"}}'] for outcome in ("ok", "not_done", "unknown")
+        }
 
     def test_proposals_are_counted_by_outcome(self):
-        """Proposals are counted where they were made, by how they ended: refused ones were not done."""
         cluster = GroupCluster(request_ticks=20, proposal_bytes_max=1000)
         leader = cluster.elect()
         follower = others(cluster, leader)[0]
@@ -147,62 +146,64 @@ class CounterTests(SynchronousTestCase):
                 cluster.call(member.group().propose, b"x")
         self.assertEqual(self.outcomes(leader), {"ok": 5, "not_done": 0, "unknown": 0})
         self.assertEqual(self.outcomes(follower), {"ok": 3, "not_done": 0, "unknown": 0})
+
         cluster.propose(leader, bytes(1001))
         for other in others(cluster, leader):
             cluster.kill(other.node)
-        told = [cluster.propose(leader, b"placed and never committed") for _ in range(2)]
-        cluster.until(lambda: all(told))
+        outcomes = [cluster.propose(leader, b"placed and never committed") for _ in range(2)]
+        cluster.until(lambda: all(outcomes))
         self.assertEqual(self.outcomes(leader), {"ok": 5, "not_done": 1, "unknown": 2})
+
         late = cluster.propose(leader, b"no leader")
         cluster.until(lambda: late)
         self.assertEqual(self.outcomes(leader), {"ok": 5, "not_done": 2, "unknown": 2})
 
     def test_overwritten_proposal_counts_as_not_done(self):
-        """One whose place another leader took was not done."""
         cluster = GroupCluster()
         leader = cluster.elect()
         for other in others(cluster, leader):
             cluster.cut(leader.node, other.node)
-        told = [cluster.propose(leader, b"x"), cluster.propose(leader, b"y")]
-        new = cluster.until(lambda: next((each for each in others(cluster, leader) if each.group().leading), None))
+        outcomes = [cluster.propose(leader, b"x"), cluster.propose(leader, b"y")]
+        new = cluster.until(
+            lambda: next((member for member in others(cluster, leader) if member.group().leading), None)
+        )
         for data in (b"z", b"over y"):
             cluster.call(new.group().propose, data)
+
         for other in others(cluster, leader):
             cluster.mend(leader.node, other.node)
-        cluster.until(lambda: all(told))
+        cluster.until(lambda: all(outcomes))
         self.assertEqual(self.outcomes(leader), {"ok": 0, "not_done": 2, "unknown": 0})
 
     def test_elections_and_leader_changes_are_counted(self):
-        """An election counts where it was begun, a leader wherever it became known."""
         cluster = GroupCluster()
         leader = cluster.elect()
         cluster.run(0.5)
-        begun = {member.node: seen(member)["elections_total"] for member in cluster.running()}
-        self.assertGreaterEqual(begun[leader.node], 1)
+        elections = {member.node: seen(member)["elections_total"] for member in cluster.running()}
+        self.assertGreaterEqual(elections[leader.node], 1)
         self.assertEqual({seen(member)["leader_changes_total"] for member in cluster.running()}, {1})
+
         cluster.kill(leader.node)
-        new = cluster.until(lambda: next((each for each in cluster.running() if each.group().leading), None))
+        new = cluster.until(lambda: next((member for member in cluster.running() if member.group().leading), None))
         cluster.run(0.5)
-        self.assertGreater(seen(new)["elections_total"], begun[new.node])
+        self.assertGreater(seen(new)["elections_total"], elections[new.node])
         self.assertEqual({seen(member)["leader_changes_total"] for member in cluster.running()}, {2})
 
     def test_single_voter_elects_itself(self):
-        """A node alone elects itself."""
         cluster = GroupCluster(1)
         cluster.elect()
         cluster.run(0.5)
         self.assertEqual((seen(cluster[1])["elections_total"], seen(cluster[1])["leader_changes_total"]), (1, 1))
 
     def snapshots(self, member: Member) -> list[tuple[float, float]]:
-        """Taken, sent, received: how many, and how many failed."""
-        found = seen(member)
+        """Return (successes, failures) for snapshots taken, sent and received."""
+        metrics = seen(member)
         return [
-            (found[f'snapshots_total{{what="{each}"}}'], found[f'snapshot_failures_total{{what="{each}"}}'])
-            for each in ("taken", "sent", "received")
+            (metrics[f'snapshots_total{{what="{action}"}}'], metrics[f'snapshot_failures_total{{what="{action}"}}'])
+            for action in ("taken", "sent", "received")
         ]
 
     def test_snapshots_are_counted(self):
-        """A learner gets a snapshot that the leader takes for it."""
         cluster = GroupCluster(4, founders=3)
         leader = cluster.elect()
         cluster.call(leader.group().propose, b"x")
@@ -213,19 +214,20 @@ class CounterTests(SynchronousTestCase):
         self.assertEqual(self.snapshots(cluster[4]), [(0, 0), (0, 0), (1, 0)])
 
     def test_failed_snapshots_are_not_counted_as_successful(self):
-        """One that finds no room is not taken, one whose link breaks neither sent nor received."""
         cluster = GroupCluster(4, founders=3, snapshot_chunk_bytes=4096)
         leader = cluster.elect()
         cluster.call(leader.group().propose, bytes(60_000))
+
         capacity, leader.disk.capacity_bytes = leader.disk.capacity_bytes, 0
-        told: list[Any] = []
-        leader.group().take_snapshot(lambda index, error: told.append(error))
-        cluster.until(lambda: told)
+        outcomes: list[Any] = []
+        leader.group().take_snapshot(lambda index, error: outcomes.append(error))
+        cluster.until(lambda: outcomes)
         leader.disk.capacity_bytes = capacity
         self.assertEqual(self.snapshots(leader)[0], (0, 1))
+
         cluster.delay_s = lambda lane, frame: 0.05 if lane == SNAPSHOT else 0.001
         cluster.call(leader.group().add_learner, 4)
-        cluster.until(lambda: [each for each in cluster.frames if each[2] == SNAPSHOT])
+        cluster.until(lambda: [frame for frame in cluster.frames if frame[2] == SNAPSHOT])
         cluster.run(0.2)
         cluster.cut(leader.node, 4)
         cluster.run(0.1)
@@ -234,60 +236,55 @@ class CounterTests(SynchronousTestCase):
 
 
 class LogTests(SynchronousTestCase):
-    """The log, and how long its syncs take."""
-
     def test_log_size_and_free_space_are_reported(self):
-        """Bytes, segments and the room that is left; without room for a segment it says so until there is."""
         cluster = GroupCluster(1)
         member = cluster.elect()
         cluster.run(0.1)
-        found = seen(member)
+        metrics = seen(member)
         self.assertEqual(
-            found["log_segments"], len([name for name in member.disk.list("wal") if name.endswith(".wal")])
+            metrics["log_segments"], len([name for name in member.disk.list("wal") if name.endswith(".wal")])
         )
-        self.assertEqual(found["log_bytes"], found["log_segments"] * LOG_OPTIONS.segment_bytes)
+        self.assertEqual(metrics["log_bytes"], metrics["log_segments"] * LOG_OPTIONS.segment_bytes)
         whole = LOG_OPTIONS.segments_max * LOG_OPTIONS.segment_bytes
-        self.assertEqual((found["log_bytes"] + found["log_room_bytes"], found["log_full"]), (whole, 0))
-        self.assertGreater(found["log_written_bytes_total"], 0)
+        self.assertEqual((metrics["log_bytes"] + metrics["log_room_bytes"], metrics["log_full"]), (whole, 0))
+        self.assertGreater(metrics["log_written_bytes_total"], 0)
+
         capacity, member.disk.capacity_bytes = member.disk.capacity_bytes, 0
-        told: list[list[Any]] = []
+        outcomes: list[list[Any]] = []
         while not seen(member)["log_refusals_total"]:
-            told.append(cluster.propose(member, bytes(30_000)))
+            outcomes.append(cluster.propose(member, bytes(30_000)))
             cluster.run(0.02)
-            self.assertLess(len(told), 200)
-        found = seen(member)
-        self.assertEqual(found["log_full"], 1)
-        self.assertGreater(found["proposals_waiting"], 0)
+            self.assertLess(len(outcomes), 200)
+        metrics = seen(member)
+        self.assertEqual(metrics["log_full"], 1)
+        self.assertGreater(metrics["proposals_waiting"], 0)
+
         member.disk.capacity_bytes = capacity
         member.log.maintain()
-        cluster.until(lambda: all(told))
+        cluster.until(lambda: all(outcomes))
         self.assertEqual((seen(member)["log_full"], seen(member)["proposals_waiting"]), (0, 0))
 
     def test_sync_time_buckets_are_cumulative(self):
-        """Buckets hold what took no longer than their bound; the last one holds all."""
         times = SyncHistogram()
         for seconds in (0.0001, BOUNDS_S[0], 0.003, 100.0):
             times.add(seconds)
-        found = dict(times.buckets())
+        buckets = dict(times.buckets())
         self.assertEqual(
-            [found[each] for each in ("0.0005", "0.001", "0.002", "0.004", "2.048", "+Inf")], [2, 2, 2, 3, 3, 4]
+            [buckets[bound] for bound in ("0.0005", "0.001", "0.002", "0.004", "2.048", "+Inf")], [2, 2, 2, 3, 3, 4]
         )
         self.assertAlmostEqual(times.sum_s, 100.0036)
-        self.assertEqual([float(bound) for bound in found][:-1], list(BOUNDS_S))
+        self.assertEqual([float(bound) for bound in buckets][:-1], list(BOUNDS_S))
 
     def test_values_are_served_as_histogram(self):
-        """They are served as a histogram."""
         cluster = GroupCluster(1)
         cluster[1].log.sync_times.add(0.003)
-        found = seen(cluster[1])
-        self.assertEqual(found['log_sync_seconds_bucket{le="0.002"}'], 0)
-        self.assertEqual(found['log_sync_seconds_bucket{le="0.004"}'], 1)
-        self.assertEqual((found["log_sync_seconds_count"], found["log_sync_seconds_sum"]), (1, 0.003))
+        metrics = seen(cluster[1])
+        self.assertEqual(metrics['log_sync_seconds_bucket{le="0.002"}'], 0)
+        self.assertEqual(metrics['log_sync_seconds_bucket{le="0.004"}'], 1)
+        self.assertEqual((metrics["log_sync_seconds_count"], metrics["log_sync_seconds_sum"]), (1, 0.003))
 
 
 class LinkTests(SynchronousTestCase):
-    """Links to the peers and from them."""
-
     def setUp(self) -> None:
         self.links = transport()
         self.links.add(2, "tcp:h2:7400")
@@ -296,14 +293,15 @@ class LinkTests(SynchronousTestCase):
         self.addCleanup(self.links.stop)
         self.cluster = GroupCluster()
 
-    def dialled(self) -> Any:
-        """The link to node 2 that was dialled last stands."""
+    def complete_outbound_link(self) -> Any:
+        """Complete the handshake of the latest connection to node 2, and return its protocol."""
         reactor: Any = self.links.reactor
-        found = [each for each in reactor.tcpClients if each[0] == "h2"]
-        protocol = found[-1][2].buildProtocol(None)
+        attempts = [attempt for attempt in reactor.tcpClients if attempt[0] == "h2"]
+        protocol = attempts[-1][2].buildProtocol(None)
         wire = StringTransport()
         protocol.makeConnection(wire)
-        acceptor, deframer = Handshake(b"", b"", hello_of(2), anybody), Deframer(HELLO_BYTES_MAX)
+        acceptor = Handshake(b"", b"", hello_of(2), anybody)
+        deframer = Deframer(HELLO_BYTES_MAX)
         for _ in range(2):
             data = wire.value()
             wire.clear()
@@ -311,66 +309,63 @@ class LinkTests(SynchronousTestCase):
                 protocol.dataReceived(framed(acceptor.receive(frame) or b"?"))
         return protocol
 
-    def shown(self) -> dict[str, float]:
+    def scrape(self) -> dict[str, float]:
         return seen(self.cluster[1], links=self.links)
 
     def test_link_state_is_reported_per_direction(self):
-        """Each peer has a line for both directions; links that came to stand are counted."""
         for peer in (2, 3):
-            self.assertEqual(self.shown()[f'link_up{{direction="out",peer="{peer}"}}'], 0)
-        link = self.dialled()
-        self.assertEqual(self.shown()['link_up{direction="out",peer="2"}'], 1)
-        self.assertEqual(self.shown()['link_up{direction="out",peer="3"}'], 0)
-        standing = self.links.dialers[2].link
-        assert standing is not None
-        standing.end()
-        self.assertEqual(self.shown()['link_up{direction="out",peer="2"}'], 0, "not lost yet, and of no use")
+            self.assertEqual(self.scrape()[f'link_up{{direction="out",peer="{peer}"}}'], 0)
+        link = self.complete_outbound_link()
+        self.assertEqual(self.scrape()['link_up{direction="out",peer="2"}'], 1)
+        self.assertEqual(self.scrape()['link_up{direction="out",peer="3"}'], 0)
+
+        established = self.links.dialers[2].link
+        assert established is not None
+        established.end()
+        self.assertEqual(self.scrape()['link_up{direction="out",peer="2"}'], 0, "not lost yet, and of no use")
         link.connectionLost(Failure(ConnectionLost()))
-        self.assertEqual(self.shown()['link_up{direction="out",peer="2"}'], 0)
+        self.assertEqual(self.scrape()['link_up{direction="out",peer="2"}'], 0)
+
         reactor: Any = self.links.reactor
         reactor.advance(1)
-        self.dialled()
-        self.assertEqual(self.shown()['links_made_total{peer="2"}'], 2)
+        self.complete_outbound_link()
+        self.assertEqual(self.scrape()['links_made_total{peer="2"}'], 2)
 
     def test_inbound_link_is_reported(self):
-        """A link that a peer dialled."""
         link: Any = AcceptFactory(self.links).buildProtocol(None)
         wire = StringTransport()
         link.makeConnection(wire)
-        dialler, deframer = Handshake(b"", b"", hello_of(2), anybody, 1), Deframer(HELLO_BYTES_MAX)
+        dialler = Handshake(b"", b"", hello_of(2), anybody, 1)
+        deframer = Deframer(HELLO_BYTES_MAX)
         link.dataReceived(framed(dialler.begin()))
         for _ in range(2):
             data = wire.value()
             wire.clear()
             for frame in deframer.add(data):
                 link.dataReceived(framed(dialler.receive(frame) or b"?"))
-        found = self.shown()
-        self.assertEqual([found[f'link_up{{direction="in",peer="{peer}"}}'] for peer in (2, 3)], [1, 0])
+        metrics = self.scrape()
+        self.assertEqual([metrics[f'link_up{{direction="in",peer="{peer}"}}'] for peer in (2, 3)], [1, 0])
 
     def test_buffered_bytes_are_reported_per_lane(self):
-        """What the socket does not take, by lane."""
-        self.dialled()
+        self.complete_outbound_link()
         link = self.links.dialers[2].link
         assert link is not None
         link.pauseProducing()
         self.links.send(2, BULK, bytes(500))
-        found = self.shown()
-        waiting = [found[f'link_waiting_bytes{{lane="{lane}",peer="2"}}'] for lane in ("urgent", "bulk", "snapshots")]
+        metrics = self.scrape()
+        waiting = [metrics[f'link_waiting_bytes{{lane="{lane}",peer="2"}}'] for lane in ("urgent", "bulk", "snapshots")]
         self.assertEqual(waiting, [0, 500, 0])
 
     def test_peer_silence_is_reported(self):
-        """How long nothing came from a peer that is linked."""
         self.cluster.elect()
         self.cluster.run(0.5)
-        self.assertLess(self.shown()['link_silent_seconds{peer="2"}'], 0.2)
+        self.assertLess(self.scrape()['link_silent_seconds{peer="2"}'], 0.2)
         self.cluster.delay_s = lambda lane, frame: 60.0
         self.cluster.run(3.0)
-        self.assertGreater(self.shown()['link_silent_seconds{peer="2"}'], 2.0)
+        self.assertGreater(self.scrape()['link_silent_seconds{peer="2"}'], 2.0)
 
 
 class DocumentTests(SynchronousTestCase):
-    """The page for operators."""
-
     def test_all_are_documented(self):
         """The monitoring page lists exactly the cluster's metrics, and the alerts use only those."""
         member = GroupCluster(1)[1]
@@ -379,9 +374,10 @@ class DocumentTests(SynchronousTestCase):
         text += text_of(MessageCollector(messages.messages[1], messages.cores[1].hub.migrations))
         links = messages.transports[1]
         text += text_of(RouteCollector(MultiHopRouter(1, 1, links, messages.clock, address=str, forwarded_bytes_max=1)))
-        named = {line.split()[2] for line in text.splitlines() if line.startswith("# TYPE")}
+        exported = {line.split()[2] for line in text.splitlines() if line.startswith("# TYPE")}
+
         page = (DOCS / "deployment/monitoring.md").read_text()
-        told = set(re.findall(r"`(relay_cluster_\w+)`", page))
-        self.assertEqual(sorted(told), sorted(named))
+        documented = set(re.findall(r"`(relay_cluster_\w+)`", page))
+        self.assertEqual(sorted(documented), sorted(exported))
         watched = set(re.findall(r"relay_cluster_\w+", (DOCS / "deployment/cluster-operations.md").read_text()))
-        self.assertEqual({name.removesuffix("_bucket") for name in watched} - named, set())
+        self.assertEqual({name.removesuffix("_bucket") for name in watched} - exported, set())

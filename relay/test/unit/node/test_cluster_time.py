@@ -45,7 +45,8 @@ class ClusterTimeTests(SynchronousTestCase):
 
     def test_shared_in_memory_history_expires_by_the_time_of_the_cluster(self):
         history = self.node[StorageService].stores.transferable_history(self.node[core.CoreService].hub.wall)
-        now_ms, day = self.now_s * 1000, Retention(age_ms_max=DAY_S * 1000)
+        now_ms = self.now_s * 1000
+        day = Retention(age_ms_max=DAY_S * 1000)
         history.append([HistoryAppend("r", "c", b"x", now_ms, day, now_ms + 60_000)], lambda batch: None)
         pages = []
         for _ in range(2):
@@ -54,7 +55,8 @@ class ClusterTimeTests(SynchronousTestCase):
         self.assertEqual([len(page.publications) for page in pages], [1, 0])
 
     def test_shared_in_memory_history_waits_for_the_time_of_the_cluster(self):
-        clock, stamp_ms = self.node[core.CoreService].cluster_clock, self.now_s * 1000
+        clock = self.node[core.CoreService].cluster_clock
+        stamp_ms = self.now_s * 1000
         history = self.node[StorageService].stores.transferable_history(clock.confirmed)
         day = Retention(age_ms_max=DAY_S * 1000)
         history.append([HistoryAppend("r", "c", b"x", stamp_ms, day, stamp_ms + 60_000)], lambda batch: None)
@@ -71,7 +73,8 @@ class StartUpTests(SynchronousTestCase):
     """Node 1 of three starts with a clock that is days ahead. Token "old" has expired, and token "live" has not."""
 
     def setUp(self):
-        self.now_s, self.steady_s = int(time.time()) - 3 * DAY_S, 0.0
+        self.now_s = int(time.time()) - 3 * DAY_S
+        self.steady_s = 0.0
         self.patch(core, "monotonic_with_suspend", lambda: self.steady_s)
         self.patch(auth, "deferToThreadPool", lambda reactor, pool, call, *arguments: succeed(call(*arguments)))
         self.rows = [
@@ -80,13 +83,14 @@ class StartUpTests(SynchronousTestCase):
         ]
         self.data = Path(self.mktemp())
         self.data.mkdir()
-        (self.data / FILE).write_bytes(b"".join(msgspec.json.encode(each) + b"\n" for each in self.rows))
+        (self.data / FILE).write_bytes(b"".join(msgspec.json.encode(revocation) + b"\n" for revocation in self.rows))
 
     def start(self, nodes=(1, 2, 3)):
-        peers = tuple(ClusterPeer(node=each, address=f"127.0.0.1:{7000 + each}") for each in nodes)
+        peers = tuple(ClusterPeer(node=node_id, address=f"127.0.0.1:{7000 + node_id}") for node_id in nodes)
         config = Config(data=str(self.data), cluster=Cluster(node=1, peers=peers) if nodes else None)
         node = NodeServices(config, Core().clock, [StorageService, core.CoreService, auth.AuthService])
-        self.core, self.auth = node[core.CoreService], node[auth.AuthService]
+        self.core = node[core.CoreService]
+        self.auth = node[auth.AuthService]
         self.clock = self.core.cluster_clock
         if len(nodes) > 1:
             self.clock.compare(nodes)
@@ -97,8 +101,10 @@ class StartUpTests(SynchronousTestCase):
 
     def assert_kept(self, *tokens):
         self.auth.tick(0.0)
-        in_file = [msgspec.json.decode(each)["token"] for each in (self.data / FILE).read_bytes().split()]
-        self.assertEqual(([each.token for each in self.auth.revocations], in_file), (list(tokens), list(tokens)))
+        in_file = [msgspec.json.decode(line)["token"] for line in (self.data / FILE).read_bytes().split()]
+        self.assertEqual(
+            ([revocation.token for revocation in self.auth.revocations], in_file), (list(tokens), list(tokens))
+        )
 
     def table_sync(self, revocations, count_max):
         """Return a ``SharedTableSync`` that has received the rows, and the list of the rows that it deletes."""
@@ -109,8 +115,8 @@ class StartUpTests(SynchronousTestCase):
             shared=SimpleNamespace(want=lambda table, name, value: deleted.append(name)),
         )
         sync = SharedTableSync(hub, self.core.sessions, revocations)
-        for each in self.rows:
-            sync.tables[TABLE](msgspec.json.encode(each), None)
+        for revocation in self.rows:
+            sync.tables[TABLE](msgspec.json.encode(revocation), None)
         return sync, deleted
 
     def test_revocations_are_kept_until_the_time_is_known(self):
@@ -119,6 +125,7 @@ class StartUpTests(SynchronousTestCase):
         identity = Identity("ann", "default", Permissions(Permit()), "jwt", token_id="live")
         self.assertRaises(Unauthenticated, self.auth.revocations.check, identity)
         self.failureResultOf(self.auth.revocations.add(Revocation(realm="default", token="new"), 2), LimitExceeded)
+
         self.agree()
         self.assert_kept("live")
         self.assertRaises(Unauthenticated, self.auth.revocations.check, identity)
@@ -130,6 +137,7 @@ class StartUpTests(SynchronousTestCase):
         self.assert_kept("old", "live")
         sync.poll()
         self.assertEqual(deleted, [])
+
         self.agree()
         sync.poll()
         self.assertEqual(deleted, [self.rows[0].row_name])
@@ -142,7 +150,7 @@ class StartUpTests(SynchronousTestCase):
         sync.poll()
         self.assertEqual((len(revocations), deleted), (2, []))
         self.successResultOf(revocations.add(Revocation(realm="default", token="new"), 2))
-        self.assertEqual([each.token for each in revocations], ["new"])
+        self.assertEqual([revocation.token for revocation in revocations], ["new"])
 
     def test_own_clock_is_used_with_older_voters(self):
         self.start()
@@ -168,17 +176,19 @@ class StartUpTests(SynchronousTestCase):
 
     def test_last_values_are_kept_until_the_time_is_known(self):
         self.start()
-        stored, deleted = [], []
-        for each in self.rows:
-            frame = encode_frame(Message(kinds.EVENT, each.token, b"x"))
-            stored.append(LastValue("default", each.token, frame, 1, each.until * 1000))
+        stored = []
+        deleted = []
+        for revocation in self.rows:
+            frame = encode_frame(Message(kinds.EVENT, revocation.token, b"x"))
+            stored.append(LastValue("default", revocation.token, frame, 1, revocation.until * 1000))
         store = SimpleNamespace(take=lambda: stored, keep=lambda batch, done: deleted.extend(batch))
         values = self.core.router.last_values
         values.load(store, 1000, self.core.is_time_trusted)
         values.sweep()
         values.submit()
         self.assertEqual((values.count, deleted), (2, []))
+
         self.agree()
         values.sweep()
         values.submit()
-        self.assertEqual((values.count, [each.channel for each in deleted]), (1, ["old"]))
+        self.assertEqual((values.count, [value.channel for value in deleted]), (1, ["old"]))

@@ -20,24 +20,21 @@ from relay.node.checks.config import check, problems
 from relay.node.endpoints import endpoint
 
 LOCAL = "tcp:8000:interface=127.0.0.1"
-CLOSED = Auth(anonymous=Anonymous(enabled=False))
+NO_ANONYMOUS = Auth(anonymous=Anonymous(enabled=False))
 
 
-def listening(*listeners: Listener, auth: Auth = CLOSED) -> Config:
-    """A node with these listeners and nobody anonymous."""
+def with_listeners(*listeners: Listener, auth: Auth = NO_ANONYMOUS) -> Config:
+    """Return a configuration with these listeners, by default without anonymous access."""
     return Config(listeners=listeners, auth=auth)
 
 
 class MeshTests(SynchronousTestCase):
-    """Nodes that find each other."""
-
     def test_secret_and_discovery_are_validated(self):
-        """What could be guessed is no secret; each way to find others is looked at."""
         self.assertEqual(problems(Config(mesh=Mesh(secret="0123456789abcdef"))), [])
         wrong = Mesh(
             secret="short", find=("multicast", "relay.example", "::1:7400"), group="10.0.0.1:7400", listen="unix:/x"
         )
-        found = problems(Config(mesh=wrong))
+        reported = problems(Config(mesh=wrong))
         beginnings = [
             "mesh.secret: expected at least 16 bytes",
             "mesh.listen: expected a TCP endpoint such as tcp:7400, got unix:/x",
@@ -45,18 +42,14 @@ class MeshTests(SynchronousTestCase):
             "mesh.find: expected HOST:PORT, such as 10.0.0.5:7400, got 'relay.example'",
             "mesh.find: write an IPv6 address in brackets",
         ]
-        self.assertEqual([each.startswith(text) for each, text in zip(found, beginnings, strict=True)], [True] * 5)
+        self.assertEqual([line.startswith(text) for line, text in zip(reported, beginnings, strict=True)], [True] * 5)
 
 
 class SafeTests(SynchronousTestCase):
-    """Safe by default."""
-
     def test_defaults_are_safe(self):
-        """The defaults are fine: anonymous sessions, on loopback."""
         self.assertEqual(problems(Config()), [])
 
     def test_public_anonymous_listener_is_refused(self):
-        """An address that other machines reach is refused while anonymous sessions are let in."""
         for address in (
             "tcp:8000",
             "tcp:8000:interface=0.0.0.0",
@@ -65,9 +58,9 @@ class SafeTests(SynchronousTestCase):
             "tcp:8000:interface=\\:\\:",
             "systemd:domain=INET:index=0",
         ):
-            found = problems(listening(Listener(address=address), auth=Auth()))
+            reported = problems(with_listeners(Listener(address=address), auth=Auth()))
             self.assertEqual(
-                found,
+                reported,
                 [
                     f"listeners[0].address: other machines can reach {address}, and anonymous sessions are allowed. "
                     "Listen on 127.0.0.1, set auth.anonymous.enabled: false, or confirm it with "
@@ -77,18 +70,15 @@ class SafeTests(SynchronousTestCase):
             )
 
     def test_loopback_and_unix_sockets_are_local(self):
-        """Loopback in all its forms and Unix sockets are local."""
         for address in (LOCAL, "tcp:1:interface=127.3.2.1", "tcp:1:localhost", "tcp6:1:interface=\\:\\:1", "unix:a"):
-            self.assertEqual(problems(listening(Listener(address=address), auth=Auth())), [], address)
+            self.assertEqual(problems(with_listeners(Listener(address=address), auth=Auth())), [], address)
 
     def test_public_anonymous_access_needs_opt_in(self):
-        """Anonymous sessions from anywhere are possible for who says so; and without them every address is fine."""
         public = Listener(address="tcp:8000")
-        for auth in (CLOSED, Auth(order=("static",)), Auth(allow_anonymous=True)):
-            self.assertEqual(problems(listening(public, auth=auth)), [])
+        for auth in (NO_ANONYMOUS, Auth(order=("static",)), Auth(allow_anonymous=True)):
+            self.assertEqual(problems(with_listeners(public, auth=auth)), [])
 
     def test_check_raises_first_problem_with_count(self):
-        """``check`` raises the first sentence and says how many more there are."""
         check(Config())
         error = self.assertRaises(ConfigError, check, Config(listeners=(), reactor="epol"))
         self.assertEqual(
@@ -97,17 +87,13 @@ class SafeTests(SynchronousTestCase):
 
 
 class EndpointTests(SynchronousTestCase):
-    """The addresses of listeners."""
-
     def test_address_options_are_parsed(self):
-        """An address is a kind with options, by position or by name, quoted with a backslash."""
-        found = endpoint("tcp:80:interface=\\:\\:1")
-        self.assertEqual((found.kind, found.options), ("tcp", {"port": "80", "interface": "::1"}))
+        parsed = endpoint("tcp:80:interface=\\:\\:1")
+        self.assertEqual((parsed.kind, parsed.options), ("tcp", {"port": "80", "interface": "::1"}))
         self.assertEqual(endpoint("unix:/a\\:b:mode=600").options, {"address": "/a:b", "mode": "600"})
         self.assertEqual(endpoint("systemd:domain=INET:index=0").options, {"domain": "INET", "index": "0"})
 
     def test_invalid_address_gives_one_error(self):
-        """Each mistake in an address is one sentence."""
         for address, expected in (
             ("tpc:80", "there is no endpoint type 'tpc'; did you mean tcp?"),
             ("8000", "not an endpoint; write `address: tcp:8000`"),
@@ -126,61 +112,60 @@ class EndpointTests(SynchronousTestCase):
             ("systemd:0", "'0' is an extra argument; write options as name=value"),
         ):
             self.assertEqual(
-                problems(listening(Listener(address=address))), [f"listeners[0].address: {address}: {expected}"]
+                problems(with_listeners(Listener(address=address))), [f"listeners[0].address: {address}: {expected}"]
             )
 
     def test_other_twisted_endpoints_are_accepted(self):
-        """Other endpoints that Twisted knows are let through when their syntax is right."""
-        self.assertEqual(problems(listening(Listener(address="stdio:"))), [])
-        (found,) = problems(listening(Listener(address="ssl:443:privateKey=/nosuch.pem")))
-        self.assertIn("listeners[0].address: ssl:443:privateKey=/nosuch.pem: ", found)
+        self.assertEqual(problems(with_listeners(Listener(address="stdio:"))), [])
+        (problem,) = problems(with_listeners(Listener(address="ssl:443:privateKey=/nosuch.pem")))
+        self.assertIn("listeners[0].address: ssl:443:privateKey=/nosuch.pem: ", problem)
 
 
 class ListenerTests(SynchronousTestCase):
-    """Listeners against one another and in themselves."""
-
-    def one(self, **options):
-        return problems(listening(Listener(**{"address": LOCAL, **options})))
+    def check_with(self, **options):
+        return problems(with_listeners(Listener(**{"address": LOCAL, **options})))
 
     def test_duplicate_name_or_address_is_rejected(self):
-        """No two listeners have one name or one address; port 0 is another each time."""
-        a, b = Listener(name="a", address=LOCAL), Listener(name="a", address="unix:a")
-        self.assertEqual(problems(listening(a, b)), ["listeners[1].name: 'a' is the name of listeners[0] too"])
+        """Several listeners may use port 0."""
+        a = Listener(name="a", address=LOCAL)
+        b = Listener(name="a", address="unix:a")
+        self.assertEqual(problems(with_listeners(a, b)), ["listeners[1].name: 'a' is the name of listeners[0] too"])
+
         c = Listener(name="c", address="tcp:port=8000:interface=127.0.0.1")
         self.assertEqual(
-            problems(listening(a, c)),
+            problems(with_listeners(a, c)),
             [f"listeners[1].address: {c.address} is the address of listeners[0] too"],
         )
+
         free = [Listener(name=name, address="tcp:0:127.0.0.1") for name in "ab"]
-        self.assertEqual(problems(listening(*free)), [])
+        self.assertEqual(problems(with_listeners(*free)), [])
 
     def test_section_for_unused_protocol_is_rejected(self):
-        """Sections of protocols that are not spoken are mistakes, not silence."""
-        self.assertEqual(self.one(protocols=("relay", "relay")), ["listeners[0].protocols: a protocol is given twice"])
         self.assertEqual(
-            self.one(websocket=WebSocket(compression=True)),
+            self.check_with(protocols=("relay", "relay")), ["listeners[0].protocols: a protocol is given twice"]
+        )
+        self.assertEqual(
+            self.check_with(websocket=WebSocket(compression=True)),
             ["listeners[0].websocket: has no effect without websocket in listeners[0].protocols"],
         )
         self.assertEqual(
-            self.one(protocols=("relay", "websocket"), http=Http(page=False)),
+            self.check_with(protocols=("relay", "websocket"), http=Http(page=False)),
             ["listeners[0].http: has no effect without http in listeners[0].protocols"],
         )
-        self.assertEqual(self.one(protocols=("relay", "websocket", "http")), [])
+        self.assertEqual(self.check_with(protocols=("relay", "websocket", "http")), [])
 
     def test_websocket_path_cannot_shadow_http_path(self):
-        """A WebSocket cannot have a path of the HTTP side."""
         for path in ("/metrics", "/api/v1/publish"):
             self.assertEqual(
-                self.one(protocols=("http", "websocket"), websocket=WebSocket(path=path)),
+                self.check_with(protocols=("http", "websocket"), websocket=WebSocket(path=path)),
                 [f"listeners[0].websocket.path: {path} is used by http; choose another path, such as /ws"],
             )
-        self.assertEqual(self.one(protocols=("websocket",), websocket=WebSocket(path="/")), [])
+        self.assertEqual(self.check_with(protocols=("websocket",), websocket=WebSocket(path="/")), [])
 
     def test_networks_must_be_addresses_or_cidr(self):
-        """Networks are addresses or CIDR."""
-        self.assertEqual(self.one(allow=("10.0.0.0/8", "::1", "fe80::/10"), deny=("10.1.2.3/8",)), [])
+        self.assertEqual(self.check_with(allow=("10.0.0.0/8", "::1", "fe80::/10"), deny=("10.1.2.3/8",)), [])
         self.assertEqual(
-            self.one(allow=("10.0.0.0/8", "10.0.0.0/33"), deny=("localhost",)),
+            self.check_with(allow=("10.0.0.0/8", "10.0.0.0/33"), deny=("localhost",)),
             [
                 "listeners[0].allow[1]: expected a network such as 10.0.0.0/8 or ::1/128, got '10.0.0.0/33'",
                 "listeners[0].deny[0]: expected a network such as 10.0.0.0/8 or ::1/128, got 'localhost'",
@@ -188,21 +173,19 @@ class ListenerTests(SynchronousTestCase):
         )
 
     def test_realm_must_be_valid_name(self):
-        """A realm is a name."""
-        self.assertEqual(self.one(realm="a.*"), ["listeners[0].realm: 'a.*' is a pattern; use a name without *"])
+        self.assertEqual(self.check_with(realm="a.*"), ["listeners[0].realm: 'a.*' is a pattern; use a name without *"])
 
     def test_reuse_port_needs_a_port(self):
-        """Only ports are shared."""
         self.assertEqual(
-            self.one(address="unix:a", reuse_port=True),
+            self.check_with(address="unix:a", reuse_port=True),
             ["listeners[0].reuse_port: needs a tcp, tcp6 or udp address, not unix:a"],
         )
 
     def test_kcp_requirements_are_checked(self):
-        """KCP needs its section, a datagram address and a key, and carries protocols of streams."""
-        place, kcp = "udp:127.0.0.1:4000", Kcp(key="secret")
+        address = "udp:127.0.0.1:4000"
+        kcp = Kcp(key="secret")
         where = "listeners[0]"
-        self.assertEqual(self.one(address=place, transport="kcp", kcp=kcp), [])
+        self.assertEqual(self.check_with(address=address, transport="kcp", kcp=kcp), [])
         for options, expected in (
             ({"kcp": None}, f"{where}.kcp: transport kcp needs this section, with a key or a keyless cipher"),
             ({"kcp": Kcp()}, f"{where}.kcp: key: the cipher aes-256-gcm needs a key"),
@@ -213,12 +196,16 @@ class ListenerTests(SynchronousTestCase):
             ({"address": "udp:4000"}, f"{where}.address: udp:4000: expected udp:HOST:PORT"),
             ({"address": LOCAL}, f"{where}.address: transport kcp needs udp:HOST:PORT, the address is {LOCAL}"),
         ):
-            self.assertEqual(self.one(**{"address": place, "transport": "kcp", "kcp": kcp, **options}), [expected])
+            self.assertEqual(
+                self.check_with(**{"address": address, "transport": "kcp", "kcp": kcp, **options}), [expected]
+            )
+
         self.assertEqual(
-            self.one(address=place),
-            [f"{where}.address: transport stream needs one for streams, such as tcp:8000, the address is {place}"],
+            self.check_with(address=address),
+            [f"{where}.address: transport stream needs one for streams, such as tcp:8000, the address is {address}"],
         )
-        self.assertEqual(self.one(kcp=kcp), [f"{where}.kcp: has no effect without {where}.transport: kcp"])
+        self.assertEqual(self.check_with(kcp=kcp), [f"{where}.kcp: has no effect without {where}.transport: kcp"])
+
         public = Config(
             listeners=(Listener(address="udp:0.0.0.0:4000", transport="kcp", kcp=kcp),),
             auth=Auth(allow_anonymous=False),
@@ -226,81 +213,73 @@ class ListenerTests(SynchronousTestCase):
         self.assertIn("other machines can reach udp:0.0.0.0:4000", problems(public)[0])
 
     def test_unreadable_certificate_gives_clear_error(self):
-        """A certificate that cannot be read is one clear sentence."""
         self.assertEqual(
-            self.one(tls=Tls(certificate="/nosuch/a.pem", key="/nosuch/b.pem")),
+            self.check_with(tls=Tls(certificate="/nosuch/a.pem", key="/nosuch/b.pem")),
             ["listeners[0].tls: /nosuch/a.pem: No such file or directory"],
         )
+
         path = Path(self.mktemp())
         path.write_text("nothing")
-        (found,) = self.one(tls=Tls(certificate=str(path), key=str(path)))
-        self.assertTrue(found.startswith(f"listeners[0].tls: {path}: no PEM certificate"), found)
+        (problem,) = self.check_with(tls=Tls(certificate=str(path), key=str(path)))
+        self.assertTrue(problem.startswith(f"listeners[0].tls: {path}: no PEM certificate"), problem)
 
 
 class AuthTests(SynchronousTestCase):
-    """Authentication; the authenticators check themselves, here is seen that they are asked."""
+    """The authenticators validate their own settings. These tests show that the check calls them."""
 
-    def one(self, **options):
-        found = problems(Config(auth=Auth(**options)))
-        self.assertEqual(len(found), 1, found)
-        return found[0]
+    def check_with(self, **options):
+        reported = problems(Config(auth=Auth(**options)))
+        self.assertEqual(len(reported), 1, reported)
+        return reported[0]
 
     def test_order_must_name_existing_authenticators(self):
-        """Only authenticators that there are can be asked."""
         self.assertEqual(
-            self.one(order=("static", "anonymus")),
+            self.check_with(order=("static", "anonymus")),
             "auth.order: 'anonymus' is not an authenticator, did you mean 'anonymous'?",
         )
 
     def test_issuer_needs_one_valid_key_source(self):
-        """A token's issuer has exactly one source of keys, and a shared secret is long enough."""
         self.assertIn(
-            "exactly one of secret, public_key_file and jwks_url", self.one(jwt=(Jwt(algorithms=("RS256",)),))
+            "exactly one of secret, public_key_file and jwks_url", self.check_with(jwt=(Jwt(algorithms=("RS256",)),))
         )
         both = Jwt(algorithms=("HS256",), secret="x" * 32, jwks_url="https://example.org/keys")
-        self.assertIn("exactly one of", self.one(jwt=(both,)))
+        self.assertIn("exactly one of", self.check_with(jwt=(both,)))
         short = Jwt(algorithms=("HS256",), secret="x" * 31)
-        self.assertIn("the secret has 31 bytes, at least 32 are needed", self.one(jwt=(short,)))
+        self.assertIn("the secret has 31 bytes, at least 32 are needed", self.check_with(jwt=(short,)))
         lost = Jwt(algorithms=("RS256",), public_key_file="/nosuch.pem")
-        self.assertIn("/nosuch.pem: No such file or directory", self.one(jwt=(lost,)))
+        self.assertIn("/nosuch.pem: No such file or directory", self.check_with(jwt=(lost,)))
         remote = Jwt(algorithms=("RS256",), jwks_url="https://example.org/keys")
         self.assertEqual(problems(Config(auth=Auth(jwt=(remote,)))), [])
 
     def test_user_hashes_and_patterns_are_validated(self):
-        """A password's hash is one, and what a user may do are patterns; the hash is not shown."""
-        sentence = self.one(static=(StaticUser(name="ann", password_scrypt="hunter2"),))
-        self.assertIn("auth.static, user 'ann': expected scrypt$N$r$p$salt$hash", sentence)
-        self.assertNotIn("hunter2", sentence)
+        message = self.check_with(static=(StaticUser(name="ann", password_scrypt="hunter2"),))
+        self.assertIn("auth.static, user 'ann': expected scrypt$N$r$p$salt$hash", message)
+        self.assertNotIn("hunter2", message)
         self.assertIn(
-            "the segment ** is not the last", self.one(anonymous=Anonymous(permissions=Permit(call=("**.a",))))
+            "the segment ** is not the last", self.check_with(anonymous=Anonymous(permissions=Permit(call=("**.a",))))
         )
 
     def test_urls_are_validated(self):
-        """What is asked over HTTP is a URL."""
-        self.assertIn("expected an http:// or https:// URL", self.one(http=(CallOut(url="ftp://a"),)))
+        self.assertIn("expected an http:// or https:// URL", self.check_with(http=(CallOut(url="ftp://a"),)))
 
 
 class OtherTests(SynchronousTestCase):
-    """Everything else."""
-
     def test_queue_rules_are_validated(self):
-        """Patterns, the channel of dead letters, and pairs of times are checked."""
         config = Config(
             queues=(QueueRule(pattern="a.**.b"), QueueRule(pattern="$inbox", lease_s=10, lease_s_max=5)),
             pushes=(PushRule(pattern="\0"),),
         )
-        found = [each.partition(":")[0] for each in problems(config)]
-        self.assertEqual(found, ["queues[1].lease_s", "pushes[0].pattern", "queues[0].pattern"])
+        reported = [line.partition(":")[0] for line in problems(config)]
+        self.assertEqual(reported, ["queues[1].lease_s", "pushes[0].pattern", "queues[0].pattern"])
 
     def test_channel_rule_patterns_are_validated(self):
-        """Rules for channels have patterns."""
         self.assertEqual(
             problems(Config(channels=(ChannelRule(pattern="a.*"), ChannelRule(pattern="**.a")))),
             ["channels[1].pattern: in '**.a' the segment ** is not the last"],
         )
 
     def test_password_in_webhook_url_is_refused(self):
-        """A password in one is refused, and not repeated: the sentence comes into logs."""
+        """The error must not repeat the password, because it is logged."""
         wrong = Webhook(name="a", url="https://me:hidden@example.org/", secret="s" * 32)
         self.assertEqual(
             problems(Config(webhooks=(wrong,))),
@@ -308,24 +287,22 @@ class OtherTests(SynchronousTestCase):
         )
 
     def test_redis_requirements_are_checked(self):
-        """It says where it is and who comes; a history in it needs it, and no cluster."""
-        kept = (ChannelRule(pattern="a", history=ChannelHistory(kind="redis")),)
+        rules = (ChannelRule(pattern="a", history=ChannelHistory(kind="redis")),)
         wrong = Redis(address="redis://localhost", username="x", sentinels=("foo",))
-        found = [each.partition(": ")[0] for each in problems(Config(redis=wrong, channels=kept))]
-        self.assertEqual(found, ["redis.password", "redis.address", "redis.sentinels[0]"])
-        self.assertEqual(problems(Config(redis=Redis(), channels=kept)), [])
-        (found_one,) = problems(Config(channels=kept))
-        self.assertIn("needs the section redis", found_one)
+        reported = [line.partition(": ")[0] for line in problems(Config(redis=wrong, channels=rules))]
+        self.assertEqual(reported, ["redis.password", "redis.address", "redis.sentinels[0]"])
+        self.assertEqual(problems(Config(redis=Redis(), channels=rules)), [])
+        (problem,) = problems(Config(channels=rules))
+        self.assertIn("needs the section redis", problem)
 
     def test_port_conflict_is_found_without_dual_stack(self):
         self.patch(listeners, "_is_dual_stack", lambda: False)
         addresses = ("tcp6:8000", "tcp:8000", "tcp:8000:interface=127.0.0.1")
-        config = Config(listeners=tuple(Listener(address=each, protocols=("relay",)) for each in addresses))
-        (problem,) = [each for each in problems(config) if "conflict" in each]
+        config = Config(listeners=tuple(Listener(address=address, protocols=("relay",)) for address in addresses))
+        (problem,) = [line for line in problems(config) if "conflict" in line]
         self.assertIn("listeners[1] conflict: one of them binds all interfaces", problem)
 
     def test_conflicting_bounds_name_both_settings(self):
-        """Where one number bounds another, both are named."""
         config = Config(
             timing=Timing(heartbeat_s=1, heartbeat_s_min=2, resume_bytes_max=10, resume_ack_bytes=20),
             limits=Limits(deadline_s_default=700, metadata_bytes_max=2_000_000),
@@ -341,12 +318,10 @@ class OtherTests(SynchronousTestCase):
         )
 
     def test_unknown_reactor_is_rejected(self):
-        """The reactor is one that there is."""
         self.assertEqual(problems(Config(reactor="epol")), ["reactor: there is no reactor 'epol'; did you mean epoll?"])
         self.assertEqual([problems(Config(reactor=name)) for name in ("auto", "uv", "epoll", "select")], [[]] * 4)
 
     def test_plugin_references_are_validated(self):
-        """Plugins are named as module:attribute."""
         self.assertEqual(problems(Config(handlers=Handlers(plugins=("a.b:c",)))), [])
         self.assertEqual(
             problems(Config(handlers=Handlers(plugins=("a.b.c",)))),
@@ -354,7 +329,6 @@ class OtherTests(SynchronousTestCase):
         )
 
     def test_all_problems_are_reported_together(self):
-        """All that is wrong is told, not only the first."""
         config = Config(
             listeners=(Listener(address="tcp:x"), Listener(address="tcp:80")),
             channels=(ChannelRule(pattern="**.a"),),

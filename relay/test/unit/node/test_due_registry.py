@@ -36,40 +36,41 @@ class MetadataCatalog:
         self.services = services
 
     async def records(self, service):
-        return [Record(address="127.0.0.1:4001", metadata=each) for each in self.services[service]]
+        return [Record(address="127.0.0.1:4001", metadata=metadata) for metadata in self.services[service]]
 
     async def register_record(self, service, record):
         self.services[service] = [record.metadata]
 
 
 class DueRegistryTests(SynchronousTestCase):
-    def done(self, coroutine):
+    def result_of(self, coroutine):
         return self.successResultOf(Deferred.fromCoroutine(coroutine))
 
     def test_each_registry_has_its_format(self):
         for kind, metadata in FORMATS.items():
             catalog = MetadataCatalog(node=[metadata | {"_custom": "x"}])
             registry = DueRegistry(catalog, kind)
-            self.assertEqual(self.done(registry.members("node")), [NODE])
-            self.done(registry.register(NODE))
+            self.assertEqual(self.result_of(registry.members("node")), [NODE])
+            self.result_of(registry.register(NODE))
             self.assertEqual(catalog.services, {"node": [metadata]})
 
     def test_many_routes_fit_in_consul_values(self):
-        catalog, routes = MetadataCatalog(), [Route(each) for each in range(-5, 400)]
+        catalog = MetadataCatalog()
+        routes = [Route(number) for number in range(-5, 400)]
         registry = DueRegistry(catalog, "consul")
-        self.done(registry.register(Instance("n1", ENDPOINT, "node", routes=routes)))
+        self.result_of(registry.register(Instance("n1", ENDPOINT, "node", routes=routes)))
         self.assertLessEqual(max(map(len, catalog.services["node"][0].values())), 512)
-        self.assertEqual(self.done(registry.members("node"))[0].routes, routes)
+        self.assertEqual(self.result_of(registry.members("node"))[0].routes, routes)
 
     def test_invalid_entries_are_skipped(self):
         changes = ({"events": "[1"}, {"weight": '"x"'}, {"endpoint": "drpc://host"}, {"routes": "[" * 100_000})
-        catalog = MetadataCatalog(node=[{}, *(COMMON | each for each in changes)])
-        self.assertEqual(self.done(DueRegistry(catalog, "consul").members("node")), [])
+        catalog = MetadataCatalog(node=[{}, *(COMMON | change for change in changes)])
+        self.assertEqual(self.result_of(DueRegistry(catalog, "consul").members("node")), [])
 
     def test_mesh_instances_are_selected_by_service(self):
         mesh = [
             {"id": str(port), "state": state, "services": services, "endpoint": f"rpcx://h:{port}?is_secure=false"}
             for port, state, services in ((1, "work", '["a","b"]'), (2, "hang", '["b"]'), (3, "work", '["a"]'))
         ]
-        found = self.done(DueRegistry(MetadataCatalog(mesh=mesh), "consul").instances("b", ""))
-        self.assertEqual(found, [base.Instance("h:1"), base.Instance("h:2", draining=True)])
+        instances = self.result_of(DueRegistry(MetadataCatalog(mesh=mesh), "consul").instances("b", ""))
+        self.assertEqual(instances, [base.Instance("h:1"), base.Instance("h:2", draining=True)])

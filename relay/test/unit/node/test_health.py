@@ -30,10 +30,10 @@ CLOCK = Problem("clock", "the clock is 3 s ahead")
 
 
 class Reporter(NodeService):
-    found = ()
+    current_problems = ()
 
     def problems(self):
-        return self.found
+        return self.current_problems
 
 
 class HealthTests(SynchronousTestCase):
@@ -51,16 +51,16 @@ class HealthTests(SynchronousTestCase):
         return answer.status, answer.body
 
     def test_readyz_says_why_until_the_problem_ends(self):
-        self.reporter.found = [CLOCK, DISK]
+        self.reporter.current_problems = [CLOCK, DISK]
         status, body = self.readyz()
         self.assertEqual((status, json.loads(body)["status"]), (503, "unready"))
         self.assertEqual(json.loads(body)["problems"][0], {"kind": "disk", "message": DISK.message, "unready": True})
-        self.reporter.found = []
+        self.reporter.current_problems = []
         status, body = self.readyz()
         self.assertEqual((status, "problems" in json.loads(body)), (200, False))
 
     def test_a_warning_leaves_the_node_ready(self):
-        self.reporter.found = [CLOCK]
+        self.reporter.current_problems = [CLOCK]
         status, body = self.readyz()
         self.assertEqual((status, json.loads(body)["problems"][0]["kind"]), (200, "clock"))
 
@@ -70,7 +70,7 @@ class HealthTests(SynchronousTestCase):
         self.assertEqual((status, json.loads(body)["status"]), (503, "draining"))
 
     def test_kinds_can_be_excluded(self):
-        self.reporter.found = [DISK]
+        self.reporter.current_problems = [DISK]
         self.assertEqual(self.readyz("?exclude=majority")[0], 503)
         self.assertEqual(self.readyz("?exclude=majority,disk")[0], 200)
         status, body = self.readyz("?exclude=disc")
@@ -79,7 +79,8 @@ class HealthTests(SynchronousTestCase):
 
     def test_disk_without_free_space(self):
         storage = self.node[StorageService]
-        storage.running, storage._in_cluster = True, True
+        storage.running = True
+        storage._in_cluster = True
         for free, status in ((4096, 503), (1 << 30, 200)):
             self.patch(shutil, "disk_usage", lambda path, free=free: SimpleNamespace(free=free, total=1 << 40))
             storage.tick(0.0)
@@ -87,22 +88,23 @@ class HealthTests(SynchronousTestCase):
 
     def test_clients_are_disconnected_once_without_a_majority(self):
         self.node.config = structs.replace(self.node.config, cluster=Cluster(disconnect_after_s=50))
-        drain, texts = self.node[AdmissionService].gate.draining, []
+        drain = self.node[AdmissionService].gate.draining
+        texts = []
         self.patch(drain, "disconnect_clients", lambda over_s, text: texts.append(text))
-        self.reporter.found = [Problem("majority", "no majority", unready=True)]
+        self.reporter.current_problems = [Problem("majority", "no majority", unready=True)]
         for now_s, count in ((0, 0), (49, 0), (50, 1), (500, 1)):
             self.node[HealthService].tick(now_s)
             self.assertEqual(len(texts), count)
         self.assertFalse(drain.on)
 
     def test_metrics(self):
-        self.reporter.found = [DISK]
+        self.reporter.current_problems = [DISK]
         lines = self.node[AdminService].metrics.text()[0].decode().splitlines()
         for line in ('relay_problems{kind="disk"} 1.0', 'relay_problems{kind="clock"} 0.0', "relay_ready 0.0"):
             self.assertIn(line, lines)
 
     def test_any_problem_fails_the_cluster_status(self):
-        self.reporter.found = [CLOCK]
+        self.reporter.current_problems = [CLOCK]
         view = View(node="2", sees=ClusterShown(by="alone"), health=self.node[HealthService].summary())
         status = ClusterStatus(views=(view,)).finalized()
         self.assertEqual((status.well, status.troubles), (False, ("node 2: the clock is 3 s ahead",)))

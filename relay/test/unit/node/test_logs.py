@@ -25,7 +25,6 @@ MOMENT = "2025-01-02T03:04:05.678Z"
 
 
 def event(**values: Any) -> dict[str, Any]:
-    """An event as ``Logger`` makes them."""
     return {
         "log_time": MOMENT_S,
         "log_level": LogLevel.info,
@@ -35,24 +34,20 @@ def event(**values: Any) -> dict[str, Any]:
 
 
 class LevelsTests(SynchronousTestCase):
-    """Levels per name, changed while the node runs."""
-
     def level(self, levels: logs.LogLevelFilter, name: str) -> str:
         return str(levels.level(name).name)
 
     def test_longest_prefix_decides_level(self):
-        """The level of an event is that of the longest name that its own begins with, by segments."""
         levels = logs.LogLevelFilter(Log(level="warn", levels={"relay": "info", "relay.core": "debug"}))
-        found = {
+        resolved = {
             name: self.level(levels, name) for name in ("relay", "relay.core.sessions", "relay.corex", "twisted", "")
         }
         self.assertEqual(
-            found,
+            resolved,
             {"relay": "info", "relay.core.sessions": "debug", "relay.corex": "info", "twisted": "warn", "": "warn"},
         )
 
     def test_level_change_applies_immediately(self):
-        """``set`` counts for the next event, also of names that were asked for before."""
         levels = logs.LogLevelFilter(Log())
         debug = event(log_level=LogLevel.debug)
         self.assertIs(levels(debug), PredicateResult.no)
@@ -62,13 +57,11 @@ class LevelsTests(SynchronousTestCase):
         self.assertIs(levels(debug), PredicateResult.no)
 
     def test_levels_work_as_twisted_filter(self):
-        """It can stand where twisted.logger wants a filter; an event without a level is written."""
         levels = logs.LogLevelFilter(Log(level="critical"))
         verifyObject(ILogFilterPredicate, levels)
         self.assertIs(levels({"log_format": "x"}), PredicateResult.maybe)
 
     def test_known_names_are_bounded(self):
-        """Names made up on the way do not fill the memory."""
         levels = logs.LogLevelFilter(Log())
         for number in range(logs.NAMES_KNOWN_MAX + 10):
             levels.level(f"x{number}")
@@ -76,15 +69,11 @@ class LevelsTests(SynchronousTestCase):
 
 
 class TextTests(SynchronousTestCase):
-    """The text format."""
-
     def test_event_is_formatted_as_one_line(self):
-        """Time in UTC, level, name and message are one line."""
         line = logs.text_line(event(log_format="session {session} begins", session="s1"))
         self.assertEqual(line, f"{MOMENT} info  relay.core.sessions: session s1 begins\n")
 
     def test_traceback_is_indented(self):
-        """The lines of a traceback follow, indented, so that they are none of their own."""
         written = io.StringIO()
         logger = Logger("relay.test", observer=_writer(written))
         try:
@@ -99,7 +88,6 @@ class TextTests(SynchronousTestCase):
     @given(st.text())
     @settings(max_examples=200, deadline=None)
     def test_message_cannot_forge_a_line(self, text):
-        """Whatever a message holds, it is one line."""
         line = logs.text_line(event(log_format="{text}", text=text))
         self.assertEqual((len(line.splitlines()), line[-1]), (1, "\n"), line)
         line = logs.json_line(event(log_format="{text}", text=text))
@@ -107,10 +95,7 @@ class TextTests(SynchronousTestCase):
 
 
 class JsonTests(SynchronousTestCase):
-    """The JSON format."""
-
     def test_event_is_formatted_as_one_object(self):
-        """Time, level, name, message and the values given with it are one object."""
         line = logs.json_line(event(log_format="{user} came", user="ann", tries=3, quick=True, limit=None))
         self.assertEqual(
             json.loads(line),
@@ -124,11 +109,9 @@ class JsonTests(SynchronousTestCase):
         )
 
     def test_event_without_values_has_no_fields(self):
-        """An event without values has no ``fields``."""
         self.assertNotIn("fields", json.loads(logs.json_line(event(log_format="started"))))
 
     def test_non_json_values_become_text(self):
-        """What JSON has no form for is text; an object that fails at that does not lose the line."""
 
         class Broken:
             def __str__(self):
@@ -148,7 +131,6 @@ class JsonTests(SynchronousTestCase):
         )
 
     def test_traceback_has_its_own_key(self):
-        """A failure's traceback is a member of its own."""
         written = io.StringIO()
         logger = Logger("relay.test", observer=_writer(written, "json"))
         try:
@@ -162,28 +144,24 @@ class JsonTests(SynchronousTestCase):
         self.assertIn("ValueError: broken", line["traceback"])
 
     def test_legacy_events_omit_internal_values(self):
-        """Events of Twisted's older interface are written without its internal values."""
         written: list[str] = []
         publisher = legacy_log.LogPublisher()
-        publisher._publishPublisher.addObserver(lambda each: written.append(logs.json_line(each)))
+        publisher._publishPublisher.addObserver(lambda log_event: written.append(logs.json_line(log_event)))
         publisher.msg("an old event", system="somewhere")
         line = json.loads(written[0])
         self.assertEqual((line["message"], line.get("fields")), ("an old event", None))
 
 
 class WriterTests(SynchronousTestCase):
-    """Where lines go."""
-
     def path(self) -> Path:
         return Path(self.mktemp())
 
     def observer(self, log: Log, default_file: str = "") -> logs.LogWriter:
-        found = logs.observer(log, logs.LogLevelFilter(log), default_file)
-        self.addCleanup(found.close)
-        return found
+        writer = logs.observer(log, logs.LogLevelFilter(log), default_file)
+        self.addCleanup(writer.close)
+        return writer
 
     def test_events_below_level_are_dropped(self):
-        """The observer is one; what is below its level is not written."""
         path = self.path()
         observer = self.observer(Log(file=str(path), level="warn"))
         verifyObject(ILogObserver, observer)
@@ -192,15 +170,15 @@ class WriterTests(SynchronousTestCase):
         self.assertEqual(path.read_text(), f"{MOMENT} error relay.core.sessions: but this\n")
 
     def test_default_file_applies_without_configured_file(self):
-        """A default file (a daemon has no standard output) counts where the configuration names none."""
-        default, named = self.path(), self.path()
+        """A daemon has no standard output."""
+        default = self.path()
+        named = self.path()
         self.observer(Log(), str(default))(event(log_format="a"))
         log = Log(file=str(named))
         self.observer(log, str(default))(event(log_format="b"))
         self.assertEqual((default.read_text().count("\n"), named.read_text().count("\n")), (1, 1))
 
     def test_standard_output_is_used_without_file(self):
-        """Without a file lines go to the standard output of the time when the observer was made."""
         written = io.TextIOWrapper(io.BytesIO(), encoding="ascii")
         self.patch(sys, "stdout", written)
         observer = self.observer(Log())
@@ -209,14 +187,13 @@ class WriterTests(SynchronousTestCase):
         self.assertTrue(written.buffer.getvalue().endswith(b"r\\xe4ume\n"))
 
     def test_format_setting_selects_output(self):
-        """``log.format`` chooses the lines."""
         path = self.path()
         log = Log(file=str(path), format="json")
         self.observer(log)(event(log_format="a"))
         self.assertEqual(json.loads(path.read_text())["message"], "a")
 
     def test_renamed_file_is_reopened(self):
-        """After the file was renamed (logrotate) a new one is begun, without a signal."""
+        """logrotate renames the file, and may send no signal."""
         path = self.path()
         observer = self.observer(Log(file=str(path)))
         observer(event(log_format="old"))
@@ -226,33 +203,32 @@ class WriterTests(SynchronousTestCase):
         self.assertTrue(path.read_text().endswith(": new\n"))
 
     def test_file_that_cannot_be_opened(self):
-        """A file that cannot be opened is one clear sentence at the start."""
         path = self.path() / "there" / "log"
         error = self.assertRaises(ConfigError, logs.observer, Log(file=str(path)), logs.LogLevelFilter(Log()))
         self.assertEqual(str(error), f"log.file: {path}: No such file or directory")
 
     def test_full_disk_is_reported_once(self):
-        """A full disk costs the lines, is said once, and said again when it was better in between."""
+        """It is reported again if a write has succeeded in between."""
         require("dev-full")
-        complaints, path = io.StringIO(), self.path()
+        stderr = io.StringIO()
+        path = self.path()
         path.symlink_to("/dev/full")
-        writer = logs.LogWriter(logs.text_line, logs.LogLevelFilter(Log()), logs.LogFile(str(path)), complaints)
+        writer = logs.LogWriter(logs.text_line, logs.LogLevelFilter(Log()), logs.LogFile(str(path)), stderr)
         self.addCleanup(writer.close)
+
         writer(event(log_format="a"))
         writer(event(log_format="b"))
         self.assertEqual(writer.lost, 2)
-        self.assertEqual(
-            complaints.getvalue(), "relay: the log cannot be written: [Errno 28] No space left on device\n"
-        )
+        self.assertEqual(stderr.getvalue(), "relay: the log cannot be written: [Errno 28] No space left on device\n")
+
         path.unlink()
         writer(event(log_format="c"))
         path.unlink()
         path.symlink_to("/dev/full")
         writer(event(log_format="d"))
-        self.assertEqual((writer.lost, complaints.getvalue().count("\n")), (3, 2))
+        self.assertEqual((writer.lost, stderr.getvalue().count("\n")), (3, 2))
 
     def test_closed_output_only_loses_lines(self):
-        """Standard output that somebody closed costs the lines and nothing else."""
         stream = io.StringIO()
         writer = _writer(stream)
         stream.close()

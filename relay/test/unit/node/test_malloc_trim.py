@@ -8,14 +8,11 @@ from relay.admin.metrics import resident_bytes
 from relay.node.process.malloc_trim import GROWTH_BYTES, INTERVAL_S_MAX, PAUSE_S, HeapTrimmer, trimmer
 
 BLOCK_BYTES = 64 << 10
-"""Less than what the C library maps by itself."""
+"""Below the size for which malloc uses mmap."""
 
 
 class HeapTests(SynchronousTestCase):
-    """When it is trimmed, and that this helps."""
-
     def test_freed_memory_between_blocks_is_released(self) -> None:
-        """What is freed between blocks that stay is given back."""
         trim = trimmer()
         trim()  # Otherwise the blocks may reuse memory that earlier tests freed, and the process does not grow.
         heap = HeapTrimmer(trim)
@@ -26,7 +23,6 @@ class HeapTests(SynchronousTestCase):
         self.assertLess(resident_bytes(), full - 512 * BLOCK_BYTES)
 
     def test_heap_is_trimmed_after_growth(self) -> None:
-        """A process of steady size is left alone, and one that grows is trimmed once in a while."""
         size = 50 << 20
         trims: list[int] = []
         heap = HeapTrimmer(lambda: trims.append(size), lambda: size)
@@ -36,7 +32,6 @@ class HeapTests(SynchronousTestCase):
             self.assertEqual(len(trims), count)
 
     def test_heap_is_trimmed_after_load_drops(self) -> None:
-        """What was freed without any growth is given back, too."""
         trims: list[int] = []
         heap = HeapTrimmer(lambda: trims.append(now_s), lambda: 50 << 20)
         for now_s in range(int(2 * INTERVAL_S_MAX)):

@@ -37,11 +37,11 @@ OPTIONAL = (
 class StartupTests(SynchronousTestCase):
     def test_default_node_does_no_optional_work(self):
         """A default node imports no optional module, and runs no garbage collection while it imports the rest."""
-        found = json.loads(subprocess.check_output([sys.executable, "-c", PROGRAM], timeout=60))
-        self.assertIn("relay.protocols.listener", found["modules"])
-        self.assertEqual([name for name in OPTIONAL if name in found["modules"]], [])
+        report = json.loads(subprocess.check_output([sys.executable, "-c", PROGRAM], timeout=60))
+        self.assertIn("relay.protocols.listener", report["modules"])
+        self.assertEqual([name for name in OPTIONAL if name in report["modules"]], [])
         # Of the foreign systems, a default node serves only Centrifuge.
         unused_system = re.compile(r"relay\.compat\.(?!centrifuge)\w+\.")
-        system_modules = {name.split(".", 3)[3] for name in found["modules"] if unused_system.match(name)}
+        system_modules = {name.split(".", 3)[3] for name in report["modules"] if unused_system.match(name)}
         self.assertEqual(system_modules, {"integration", "check"})
-        self.assertLess(found["collections"], 20)
+        self.assertLess(report["collections"], 20)

@@ -20,11 +20,11 @@ class AddressTests(SynchronousTestCase):
 
     def test_tls_without_verification_is_rejected(self):
         """With ``ssl:``, Twisted would send the token to any server."""
-        (found,) = problems("ssl:math.example:9090")
-        self.assertIn("tls:HOST:PORT", found)
+        (problem,) = problems("ssl:math.example:9090")
+        self.assertIn("tls:HOST:PORT", problem)
 
     def test_unusable_certificate_is_reported(self):
         path = Path(self.mktemp())
         path.write_text("not PEM")
-        (found,) = problems(f"tls:math.example:9090:certificate={path}:privateKey={path}")
-        self.assertIn("teleport_servers[0].address", found)
+        (problem,) = problems(f"tls:math.example:9090:certificate={path}:privateKey={path}")
+        self.assertIn("teleport_servers[0].address", problem)

@@ -96,14 +96,14 @@ class Routing(MajulaCase):
         self.assertEqual(list(routes.hops), ["n", "a", "b"])
 
     def test_message_is_forwarded_once_with_lower_ttl(self) -> None:
-        sent = self.n1.send(23, "raft", to="n2", ttl=5, last_sender="forged")
+        sent = self.n1.send(frames.RAFT, "raft", to="n2", ttl=5, last_sender="forged")
         self.n1.write(sent)
-        self.n1.send(23, "spent", to="n2", ttl=1)
-        self.n1.send(23, "another's", to="n2", route="x")
-        self.n1.send(23, "no route", to="x")
-        self.n1.send(23, "back again", to="n2", source="relay")
+        self.n1.send(frames.RAFT, "spent", to="n2", ttl=1)
+        self.n1.send(frames.RAFT, "another's", to="n2", route="x")
+        self.n1.send(frames.RAFT, "no route", to="x")
+        self.n1.send(frames.RAFT, "back again", to="n2", source="relay")
 
-        (received,) = self.n2.take(23)
+        (received,) = self.n2.take(frames.RAFT)
         self.assertEqual(
             (
                 received.data,
@@ -280,7 +280,7 @@ class Topics(MajulaCase):
             self.eve.send(kinds.SUBSCRIBE, topic)
             self.eve.send(kinds.PUBLISH, topic, 1)
         self.assertEqual(
-            ([message.data for message in self.n1.take(9)], self.announced()), (["a|1", "b|1"], ["a", "b"])
+            ([message.data for message in self.n1.take(frames.PUBLISH)], self.announced()), (["a|1", "b|1"], ["a", "b"])
         )
         self.assert_logged("of 'n1' beyond 2")
         self.assert_logged("relay's topics beyond 2")
@@ -362,7 +362,8 @@ class Functions(MajulaCase):
         self.eve.send(kinds.PULL, "whoami", [1], user="majula:n1")
         self.eve.send(kinds.PULL, "whoami", user="majula:n1")
         self.assertEqual(
-            [(frame.entity, frame.data) for frame in self.n1.take(11)], [("init", '{"Fun":"whoami","Params":{}}')]
+            [(frame.entity, frame.data) for frame in self.n1.take(frames.REQUEST)],
+            [("init", '{"Fun":"whoami","Params":{}}')],
         )
         self.assertIn(b"must be a JSON object", self.eve.take(kinds.ERROR)[0].body)
 

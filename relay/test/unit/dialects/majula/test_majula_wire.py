@@ -127,7 +127,9 @@ class Frames(MajulaCase):
         @given(st.lists(st.integers(0, 500)))
         @runs(50)
         def send_in_chunks(places: list[int]) -> None:
-            sent = (Frame(9, f"t|{text}", source="n1", to="relay", version_seq=next(numbers)) for text in "é2")
+            sent = (
+                Frame(frames.PUBLISH, f"t|{text}", source="n1", to="relay", version_seq=next(numbers)) for text in "é2"
+            )
             data = b"".join(frames.write(frame, 64) for frame in sent)
             for start, end in pairwise(sorted({0, *places, 500})):
                 self.n1.transport.feed(data[start:end])
