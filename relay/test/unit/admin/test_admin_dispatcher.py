@@ -99,7 +99,7 @@ class OperationsCase(SynchronousTestCase):
 
     def run_until_done(self, awaitable: Awaitable[Any]) -> Any:
         """Advance the clock until ``awaitable`` has a result, and return it."""
-        deferred: Deferred[Any] = Deferred.fromCoroutine(awaitable)  # type: ignore[arg-type]  # all are coroutines
+        deferred: Deferred[Any] = Deferred.fromCoroutine(awaitable)  # type: ignore[arg-type]
         while not deferred.called:
             self.core.clock.advance(0)
         return self.successResultOf(deferred)

@@ -34,7 +34,7 @@ class BusNode:
         self.links = BusTransport(
             node, bus.publish, lambda: bus.now, self.warnings.append, BUFFER_BYTES_MAX, SILENT_S, nodes_max
         )
-        self.links.use(self)  # type: ignore[arg-type]  # as much of IRaftReceiver as a bus calls
+        self.links.use(self)  # type: ignore[arg-type]
 
     def send(self, to: int, frame: bytes) -> bool:
         accepted = self.links.send(to, 1, frame)

@@ -64,7 +64,7 @@ class CableTests(FramedCase):
             seen.append(hello)
             if hello.password != "tok":
                 raise errors.Unauthenticated
-            return identify(hello, peer)  # type: ignore[return-value]  # it never waits
+            return identify(hello, peer)  # type: ignore[return-value]
 
         self.core.identify = checked
         self.assertEqual(self.said(self.door.connect(), CONNECT, PING, CONNECT), ACCEPTED + PONG)
@@ -194,7 +194,7 @@ class CableTests(FramedCase):
                 sent.append((b"closed", 0))
 
         port = CablePort(self.door.factory, self.door.clock)
-        port.open(Socket())  # type: ignore[arg-type]  # all that is used of one
+        port.open(Socket())  # type: ignore[arg-type]
 
         def said(number: int, *datagrams: bytes) -> list[tuple[bytes, int]]:
             sent.clear()

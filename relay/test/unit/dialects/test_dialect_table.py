@@ -175,7 +175,7 @@ class Lines(SynchronousTestCase):
         return Outbox(flusher, written.append, Slow(), lambda: overflows.append("overflow")), written, overflows
 
     def make_protocol(self) -> SizePrefixProtocol:
-        return SizePrefixProtocol(IPv4Address("TCP", "", 0))  # type: ignore[arg-type]  # nothing is asked of it
+        return SizePrefixProtocol(IPv4Address("TCP", "", 0))  # type: ignore[arg-type]
 
     def test_large_bodies_are_shared(self) -> None:
         for size in (5, COPIED_BYTES_MAX, COPIED_BYTES_MAX + 1, 70_000):

@@ -116,7 +116,7 @@ class ToyTests(SynchronousTestCase):
         self.assertEqual(self.receive_lines(ann), ["hello known", "event 2 news/x two", "event 4 news/x four"])
         self.assertEqual(self.exchange(ann, "ack 2", "ack 4"), [])
 
-        # Another connection of the same client takes over, also from one that is still there.
+        # Another connection of the same client takes over, even if the first is still open.
         again = self.client()
         self.assertEqual(self.receive_lines(again), ["hello known"])
         self.assertEqual((ann.ended, session.peer is not None, list(session.unacked or ())), ("half", True, []))

@@ -157,7 +157,7 @@ class Peers(FramedCase):
 
     def test_errors_use_each_versions_format(self) -> None:
         for name, version in VERSIONS.items():
-            self.use(teleport=Teleport(version=name))  # type: ignore[arg-type]  # they are those of the setting
+            self.use(teleport=Teleport(version=name))  # type: ignore[arg-type]
             frame = Frame(CALL, version.seq_of(7), "/no/such", JSON, pipe=b"gm")
             reply = read(self.said(self.door.connect(), frames.write(version, frame)), version)
             expected = Status(404, "Not Found", "no provider is registered for procedure no.such")
@@ -259,7 +259,7 @@ class Peers(FramedCase):
         def checked(hello: Hello, peer: Any) -> Identity:
             if (hello.token, hello.password) not in (("client-auth-info-12345", ""), ("", "se:cret")):
                 raise errors.Unauthenticated("wrong")
-            return identify(hello, peer)  # type: ignore[return-value]  # it never waits
+            return identify(hello, peer)  # type: ignore[return-value]
 
         self.core.identify = checked
         self.assertEqual(self.said(self.door.connect(), AUTH), PASS)

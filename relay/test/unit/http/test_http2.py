@@ -184,7 +184,7 @@ class Http2Tests(SynchronousTestCase):
             self.client.send_data(stream_id, data[at : at + 16_384])
             self.exchange()
         if end:
-            with contextlib.suppress(ProtocolError):  # the answer was quicker
+            with contextlib.suppress(ProtocolError):  # The server may already have closed the stream.
                 self.client.end_stream(stream_id)
         self.exchange()
         return response
@@ -467,7 +467,7 @@ class Http2Tests(SynchronousTestCase):
         rng = random.Random(7)
         self.start_call("/echo")
         samples = [rng.randbytes(rng.randrange(1, 200)) for _ in range(100)]
-        # Frames with a right length and nonsense in them.
+        # Frames with a valid length and random content.
         samples += [
             bytes([0, 0, 20, kind, rng.randrange(256), 0, 0, 0, rng.randrange(4)]) + rng.randbytes(20)
             for kind in range(11)

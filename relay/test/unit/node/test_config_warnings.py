@@ -22,7 +22,7 @@ PUBLIC_LISTENERS = (Listener(name="web", address="tcp:8080", protocols=("http", 
 class AdviceTests(SynchronousTestCase):
     def warnings_for(self, **settings: object) -> list[str]:
         with capturedLogs() as events:
-            advise(Config(**settings))  # type: ignore[arg-type]  # settings of Config
+            advise(Config(**settings))  # type: ignore[arg-type]
         self.levels = [event["log_level"] for event in events]
         return [event["sentence"] for event in events]
 

@@ -187,7 +187,7 @@ class ClosingTests(PeerCase):
         self.assertEqual((self.transport.ended, self.transport.producer), ("lost", None))
 
     def test_transport_without_half_close_is_fully_closed(self):
-        self.transport.loseWriteConnection = None  # type: ignore[assignment,method-assign]  # as if there were none
+        self.transport.loseWriteConnection = None  # type: ignore[assignment,method-assign]
         peer = self.peer()
         peer.close(kinds.KICKED)
         self.assertEqual(self.transport.ended, "lost")

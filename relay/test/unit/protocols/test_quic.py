@@ -264,7 +264,7 @@ class Addresses(SynchronousTestCase):
             (initial_with_token,) = [datagram for datagram, _ in client.connection.datagrams_to_send(world.now())][:1]
             world.clock.advance(wait_s)
             world.give((initial_with_token, address))
-            ((answer, _),) = world.wire.take()  # it has to prove its address, as one without a token
+            ((answer, _),) = world.wire.take()  # A Retry packet, as if there were no token.
             self.assertEqual((answer[0] & 0xF0, world.port.transports), (0xF0, set()))
             world.clients.clear()
 
@@ -382,7 +382,7 @@ class Certificates(SynchronousTestCase):
         make_certificate(world.folder)
         new = Client(world, AWAY)
         new.connect()
-        self.assertFalse(new.complete)  # it trusts the new one alone
+        self.assertFalse(new.complete)  # This client trusts only the new certificate.
 
         world.clients.remove(new)
         world.contexts.check()

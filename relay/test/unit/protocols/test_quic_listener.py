@@ -103,7 +103,7 @@ class Listeners(SynchronousTestCase):
             with self.assertRaises(ConfigError):
                 certificate_of(self.tls)
             with self.assertRaisesRegex(ConfigError, "needs aioquic"):
-                maker(parse("quic://h"), ClientOptions(), None, None)  # type: ignore[arg-type]  # it comes not so far
+                maker(parse("quic://h"), ClientOptions(), None, None)  # type: ignore[arg-type]
         check_package()
 
     def test_certificate_files_are_checked_and_reloaded(self):

@@ -207,7 +207,7 @@ class AdmissionTests(SynchronousTestCase):
 
     def test_gate_error_refuses_connection(self):
         door = Door()
-        door.gate.asked = None  # type: ignore[assignment]  # so that asking it fails
+        door.gate.asked = None  # type: ignore[assignment]  # makes the admission check raise
         self.assertIsNone(door.attempt())
         self.assertEqual(len(self.flushLoggedErrors(AttributeError)), 1)
 
@@ -306,7 +306,7 @@ class ConversationTests(SynchronousTestCase):
 
     def test_internal_error_on_connect_is_contained(self):
         door = Door()
-        door.gate.connections = None  # type: ignore[assignment]  # so that introducing a peer fails
+        door.gate.connections = None  # type: ignore[assignment]  # makes accepting the peer raise
         transport = door.connect()
         transport.feed(binary_stream(*MESSAGES))
         self.assertEqual(len(self.flushLoggedErrors(AttributeError)), 1)
@@ -318,6 +318,6 @@ class ConversationTests(SynchronousTestCase):
         door = Door()
         transport = door.connect()
         transport.feed(binary_stream(*MESSAGES))
-        door.gate.last.ends = None  # type: ignore[assignment]  # so that hearing of the end fails
+        door.gate.last.ends = None  # type: ignore[assignment]  # makes the close callback raise
         transport.lose()
         self.assertEqual((len(self.flushLoggedErrors(AttributeError)), door.listener_context.open), (1, 0))

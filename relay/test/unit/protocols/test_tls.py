@@ -24,7 +24,7 @@ class FilesTests(TlsCase):
     def config_error(self, **changes: str | bool) -> str:
         """Return the one-line error for a configuration with ``changes``."""
         values = {"certificate": self.certificate, "key": self.key, **changes}
-        error = self.assertRaises(ConfigError, context_of, Tls(**values))  # type: ignore[arg-type]  # as given
+        error = self.assertRaises(ConfigError, context_of, Tls(**values))  # type: ignore[arg-type]
         message = str(error)
         self.assertNotIn("\n", message)
         return message

@@ -80,7 +80,7 @@ class Opening(SynchronousTestCase):
         harness = Post(secure=True, limits=Limits(connections_per_address_max=1))
         Client(harness)
         hello = harness.hello(b"nonce 02", secure=ClientHandshake(bytes(range(2, 34)), lambda _: True).hello)
-        before = harness.port._random_bytes.__self__.getstate()  # type: ignore[attr-defined]  # of a Random's method
+        before = harness.port._random_bytes.__self__.getstate()  # type: ignore[attr-defined]
         self.assertEqual(harness.give(hello), [])
         self.assertEqual(harness.port._random_bytes.__self__.getstate(), before)  # type: ignore[attr-defined]
 

@@ -129,7 +129,7 @@ class Subscriptions(SynchronousTestCase):
 class UserChannels(SynchronousTestCase):
     def test_user_channels_exclude_other_users(self) -> None:
         node = CentrifugeNode(user_channels=True)
-        token = "e30.eyJzdWIiOiAiam9lIn0.x"  # {"sub": "joe"}; the core of these tests takes nobody's word for it
+        token = "e30.eyJzdWIiOiAiam9lIn0.x"  # {"sub": "joe"}
         client = node.client(token=token, subs={"chat#ann": {}, "chat#ann,joe": {}})
         self.assertEqual(set(client.welcome["subs"]), {"chat#ann,joe"})
         for request in ("subscribe", "history", "presence", "publish"):

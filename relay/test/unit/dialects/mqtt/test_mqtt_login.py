@@ -167,7 +167,7 @@ class Authenticating(SynchronousTestCase):
         def identify(hello: Hello, peer: IPeer) -> Identity | Awaitable[Identity]:
             identity = authenticator.authenticate(hello, peer)
             if identity is not None:
-                return identity  # type: ignore[no-any-return]  # a coroutine
+                return identity  # type: ignore[no-any-return]
             if hello.token not in self.tokens:
                 raise Unauthenticated("no such token")
             return Identity(self.tokens[hello.token], "default", permissions_for(EVERYTHING, ""), "test")
@@ -176,7 +176,7 @@ class Authenticating(SynchronousTestCase):
 
     def send_auth(self, client: MqttClient, code: int, method: str, data: bytes) -> Any:
         (response,) = client.asked(
-            codec.packet(AUTH, bytes((code,)), codec.properties({codec.METHOD: method, 0x16: data}))
+            codec.packet(AUTH, bytes((code,)), codec.properties({codec.METHOD: method, codec.DATA: data}))
         )
         return response
 
