@@ -98,7 +98,7 @@ class CapabilitiesTests(SynchronousTestCase):
 
     def test_documented_order_matches_code(self) -> None:
         text = (DOCS / "internals/architecture.md").read_text("utf-8")
-        rows = re.findall(r"^\| `(\w+)` \| `node/", text, re.MULTILINE)
+        rows = re.findall(r"^\| `(\w+)` \| `(?:node|compat)/", text, re.MULTILINE)
         peers = (ClusterPeer(node=1, address="tcp:a:1"),)
         cluster = Cluster(name="c", node=1, listen="tcp:1", peers=peers)
         config = Config(redis=Redis(), cluster=cluster, mesh=Mesh(secret="s"), majula=Majula(token="t"))

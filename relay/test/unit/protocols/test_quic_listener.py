@@ -20,8 +20,8 @@ from relay.client.transports.datagram import maker
 from relay.client.transports.quic import (
     TICKETS_EACH_MAX,
     TICKETS_MAX,
-    _remember,
-    _ticket,
+    _pop_ticket,
+    _store_ticket,
     configuration_of,
     forget_tickets,
 )
@@ -206,9 +206,9 @@ class ClientFiles(SynchronousTestCase):
         client = Client(world).connect()
         (ticket,) = client.tickets
         for _ in range(TICKETS_EACH_MAX + 3):
-            _remember("a", ticket)
-        self.assertEqual([_ticket("a") for _ in range(TICKETS_EACH_MAX + 1)], [ticket] * TICKETS_EACH_MAX + [None])
+            _store_ticket("a", ticket)
+        self.assertEqual([_pop_ticket("a") for _ in range(TICKETS_EACH_MAX + 1)], [ticket] * TICKETS_EACH_MAX + [None])
 
         for number in range(TICKETS_MAX + 1):
-            _remember(str(number), ticket)
-        self.assertEqual((_ticket("0"), _ticket("1")), (None, ticket))
+            _store_ticket(str(number), ticket)
+        self.assertEqual((_pop_ticket("0"), _pop_ticket("1")), (None, ticket))
