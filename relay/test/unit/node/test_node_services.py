@@ -106,6 +106,7 @@ class CapabilitiesTests(SynchronousTestCase):
         config = replace(config, registry=anything, bus=anything, bridges=anything, rooms=Rooms(classes=("a:B",)))
         config = replace(config, due_cluster=anything, teleport_servers=anything)
         config = replace(config, log=replace(config.log, syslog=anything))
+        config = replace(config, store=replace(config.store, kind="redis"))
         self.assertEqual(
             rows,
             [
