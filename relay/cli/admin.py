@@ -31,21 +31,22 @@ def group(noun: str, help_text: str) -> click.Group:
     for operation in OPERATIONS.values():
         first, _, verb = operation.name.partition(".")
         if first == noun:
-            group.add_command(_command(operation, noun), verb)
+            group.add_command(_build_command(operation, noun), verb)
     return group
 
 
-def _command(operation: Operation[Any, Any], noun: str) -> click.Command:
+def _build_command(operation: Operation[Any, Any], noun: str) -> click.Command:
     def command(**options: Any) -> None:
         from relay.cli.admin_run import run
 
-        raise SystemExit(run(operation, {name: options.pop(key) for key, name in names.items()}, options))
+        request = {name: options.pop(key) for key, name in field_names.items()}
+        raise SystemExit(run(operation, request, options))
 
-    built = click.command(operation.name.rpartition(".")[2], help=operation.about)(connection(command))
-    used_names = {each.name for each in built.params}
-    names: dict[str, str] = {}
+    click_command = click.command(operation.name.rpartition(".")[2], help=operation.about)(connection(command))
+    used_names = {parameter.name for parameter in click_command.params}
+    field_names: dict[str, str] = {}
     options: list[click.Parameter] = []
-    for field in _fields(operation.request):
+    for field in _request_fields(operation.request):
         if isinstance(bare(field.type), inspect.DictType):
             continue  # Mappings can be passed only through the HTTP API or a client.
         if field.name == noun:
@@ -54,41 +55,46 @@ def _command(operation: Operation[Any, Any], noun: str) -> click.Command:
             options.append(click.Argument([key], required=field.required, metavar=metavar))
         else:
             key = f"of_{field.name}" if field.name in used_names else field.name
-            options.append(_option(key, field))
-        names[key] = field.name
-    built.params = [*options, *built.params]
-    return built
+            options.append(_build_option(key, field))
+        field_names[key] = field.name
+
+    click_command.params = [*options, *click_command.params]
+    return click_command
 
 
-def _fields(struct: type) -> tuple[inspect.Field, ...]:
-    found = inspect.type_info(struct)
-    assert isinstance(found, inspect.StructType)
-    return found.fields
+def _request_fields(struct: type) -> tuple[inspect.Field, ...]:
+    type_info = inspect.type_info(struct)
+    assert isinstance(type_info, inspect.StructType)
+    return type_info.fields
 
 
-def _option(key: str, field: inspect.Field) -> click.Option:
+def _build_option(key: str, field: inspect.Field) -> click.Option:
     """Build the option for a request field. An omitted option is not sent, so the node's default applies."""
-    type_info, help_text = bare(field.type), description(field.type)
-    several = isinstance(type_info, inspect.VarTupleType)
+    type_info = bare(field.type)
+    help_text = description(field.type)
+    is_repeatable = isinstance(type_info, inspect.VarTupleType)
     if isinstance(type_info, inspect.VarTupleType):
         type_info = bare(type_info.item_type)
         help_text += "; may be repeated"
+
     name = "--" + key.replace("_", "-")
-    help_ = help_text[:1].upper() + help_text[1:] + "."
+    option_help = help_text[:1].upper() + help_text[1:] + "."
     if isinstance(type_info, inspect.BoolType):
-        return click.Option([name, key], is_flag=True, default=None, help=help_)
-    kind: Any = str
+        return click.Option([name, key], is_flag=True, default=None, help=option_help)
+
+    param_type: Any = str
     if isinstance(type_info, inspect.IntType):
-        kind = click.IntRange(min=type_info.ge, max=type_info.le)
+        param_type = click.IntRange(min=type_info.ge, max=type_info.le)
     elif isinstance(type_info, inspect.LiteralType):
-        kind = click.Choice([each for each in type_info.values if each])
+        param_type = click.Choice([value for value in type_info.values if value])
     elif isinstance(type_info, inspect.FloatType):
-        kind = FiniteRange(min=type_info.ge, max=type_info.le)
+        param_type = FiniteRange(min=type_info.ge, max=type_info.le)
+
     if not field.required and field.default:
-        help_ += f"  [default: {field.default}]"
+        option_help += f"  [default: {field.default}]"
     if field.required:  # Click would treat default=None as a default value.
-        return click.Option([name, key], type=kind, required=True, multiple=several, help=help_)
-    return click.Option([name, key], type=kind, default=None, multiple=several, help=help_)
+        return click.Option([name, key], type=param_type, required=True, multiple=is_repeatable, help=option_help)
+    return click.Option([name, key], type=param_type, default=None, multiple=is_repeatable, help=option_help)
 
 
 def admin_group(*nouns: click.Group) -> click.Group:
@@ -97,15 +103,15 @@ def admin_group(*nouns: click.Group) -> click.Group:
     Each argument is an existing command group, such as ``session``, which is reused as a subcommand.
     """
     help_text = "Run any operation of the admin API. To send messages, use `relay publish`, `push` or `call`."
-    built = click.Group("admin", help=help_text)
-    built.add_command(trace, "trace")
-    known = {each.name: each for each in nouns}
+    admin_commands = click.Group("admin", help=help_text)
+    admin_commands.add_command(trace, "trace")
+    groups_by_name = {existing.name: existing for existing in nouns}
     for noun in dict.fromkeys(name.partition(".")[0] for name in OPERATIONS if "." in name):
-        built.add_command(known.get(noun) or group(noun, f"Run the {noun}.* operations."))
-    return built
+        admin_commands.add_command(groups_by_name.get(noun) or group(noun, f"Run the {noun}.* operations."))
+    return admin_commands
 
 
-trace: Final = _command(FOLLOW, "")
+trace: Final = _build_command(FOLLOW, "")
 channel: Final = group("channel", "List and inspect channels, and manage their subscribers.")
 cluster: Final = group("cluster", "Set up a cluster, and show its nodes and leaders.")
 cluster.add_command(cluster_backup.backup)

@@ -13,13 +13,13 @@ from relay.cli.client_run import Command, Options, run_command
 from relay.client.aio import Client
 from relay.errors import DeadlineExceeded
 
-TIME: Final = "_at_ms"
+TIMESTAMP_SUFFIX: Final = "_at_ms"
 """The suffix of timestamp fields."""
 
-NOTHING: Final = {"live": "nothing changes at once", "restart": "nothing needs a restart"}
+EMPTY_LIST_TEXT: Final = {"live": "nothing changes at once", "restart": "nothing needs a restart"}
 """The text to print for an empty list, by field name. For these fields, the default "no NAME" would be unclear."""
 
-FOLLOW_S: Final = 3600.0
+STREAM_TIMEOUT_S: Final = 3600.0
 """The timeout after which a streaming operation is restarted. The node may have a shorter limit."""
 
 Row = dict[str, Any]
@@ -34,28 +34,28 @@ def run(operation: Operation[Any, Any], request: Row, options: Options) -> int:
         if options["as_json"]:
             print(json.dumps(reply, ensure_ascii=False))
         else:
-            _print(reply)
+            _print_reply(reply)
         return 0
 
     options = {**options, "operates": True}
-    return run_command(_streaming(operation, request) if operation.follows else command, options, operation.follows)
+    if operation.follows:
+        return run_command(_streaming_command(operation, request), options, endless=True)
+    return run_command(command, options)
 
 
-def _streaming(operation: Operation[Any, Any], request: Row) -> Command:
+def _streaming_command(operation: Operation[Any, Any], request: Row) -> Command:
     """Return a command that prints each reply of a streaming operation until it is interrupted."""
     arguments = {name: value for name, value in request.items() if value is not None}
 
     async def command(client: Client, options: Options) -> int:
         while True:
             try:
-                async with client.call_stream(f"{PREFIX}.{operation.name}", arguments, timeout_s=FOLLOW_S) as replies:
+                async with client.call_stream(
+                    f"{PREFIX}.{operation.name}", arguments, timeout_s=STREAM_TIMEOUT_S
+                ) as replies:
                     async for reply in replies:
                         if reply.body:
-                            row = reply.value
-                            if options["as_json"]:
-                                print(json.dumps(row, ensure_ascii=False), flush=True)
-                            else:
-                                print(format_trace(row) if "steps" in row else summary(row), flush=True)
+                            print(_format_streamed_row(reply.value, options["as_json"]), flush=True)
                 return 0
             except DeadlineExceeded:
                 continue
@@ -63,73 +63,98 @@ def _streaming(operation: Operation[Any, Any], request: Row) -> Command:
     return command
 
 
+def _format_streamed_row(row: Row, as_json: bool) -> str:
+    if as_json:
+        return json.dumps(row, ensure_ascii=False)
+    return format_trace(row) if "steps" in row else summary(row)
+
+
 def format_trace(row: Row) -> str:
     """Format a message trace (``relay.admin.schema.traces``) as one line."""
     at = datetime.fromtimestamp(row["at_ms"] / 1000, UTC).strftime("%H:%M:%S.%f")[:-3]
-    sender = _text("user", row.get("user", "")) or row.get("session", "") or "the node"
+    sender = _format_value("user", row.get("user", "")) or row.get("session", "") or "the node"
     steps: list[str] = []
-    for each in row["steps"]:
-        count, detail = each.get("count", 0), _text("about", each.get("about", ""))
-        duration = f"in {each['took_us']} µs" if steps else ""
-        columns = (each["step"], str(count) if count else "", f"({detail})" if detail else "", duration)
-        steps.append(" ".join(filter(None, columns)))
-    return f"{at}  {row['kind']} {_text('name', row['name'])} from {sender}, {row.get('size', 0)} B: {', '.join(steps)}"
+    for step in row["steps"]:
+        words = [step["step"]]
+        if step.get("count"):
+            words.append(str(step["count"]))
+        detail = _format_value("about", step.get("about", ""))
+        if detail:
+            words.append(f"({detail})")
+        if steps:  # The first step has no duration.
+            words.append(f"in {step['took_us']} µs")
+        steps.append(" ".join(words))
+
+    name = _format_value("name", row["name"])
+    return f"{at}  {row['kind']} {name} from {sender}, {row.get('size', 0)} B: {', '.join(steps)}"
 
 
 def summary(row: Row) -> str:
     """Format a reply that contains no lists as one line."""
-    return "  ".join(f"{_heading(name)} {text}" for name, value in row.items() if (text := _text(name, value)))
+    texts = {name: _format_value(name, value) for name, value in row.items()}
+    return "  ".join(f"{_heading(name)} {text}" for name, text in texts.items() if text)
 
 
-def _print(reply: Row) -> None:
+def _print_reply(reply: Row) -> None:
     """Print lists as tables and other values with their names. Nodes that did not respond are reported on stderr."""
     missing = reply.pop("missing", ())
     answered = reply.pop("answered", 1)
     if missing:
-        reasons = "; ".join(f"node {each['node']}: {each['why']}" for each in missing)
+        reasons = "; ".join(f"node {failure['node']}: {failure['why']}" for failure in missing)
         print(f"relay: {answered} of {answered + len(missing)} nodes answered; {reasons}", file=sys.stderr)
+
     for name, value in reply.items():
         if isinstance(value, list):
-            if value and not isinstance(value[0], dict):
-                print(f"{_heading(name)}  {', '.join(_text(name, each) for each in value)}")
-                continue
-            for line in table(value):
-                print(line)
-            if not value:
-                print(NOTHING.get(name, f"no {name}"))
+            _print_list(name, value)
         elif isinstance(value, dict):
-            _print(value)
+            _print_reply(value)
         elif name == "next":
             if value:
                 print(f"relay: more with --after {value}", file=sys.stderr)
-        elif text := _text(name, value) or ("0" if value == 0 and _heading(name) == name else ""):
-            print(f"{_heading(name)}  {text}")
+        else:
+            text = _format_value(name, value)
+            if text:
+                print(f"{_heading(name)}  {text}")
+            elif value == 0 and _heading(name) == name:
+                print(f"{name}  0")
+
+
+def _print_list(name: str, items: list[Any]) -> None:
+    if not items:
+        print(EMPTY_LIST_TEXT.get(name, f"no {name}"))
+    elif isinstance(items[0], dict):
+        print("\n".join(table(items)))
+    else:
+        print(f"{_heading(name)}  {', '.join(_format_value(name, item) for item in items)}")
 
 
 def table(rows: list[Row]) -> list[str]:
     """Format ``rows`` as aligned columns with headings, omitting empty columns."""
     if not rows:
         return []
+
     columns = dict.fromkeys(name for row in rows for name in row)
-    texts = [{name: _text(name, value) for name, value in row.items()} for row in rows]
+    texts = [{name: _format_value(name, value) for name, value in row.items()} for row in rows]
     names = [name for name in columns if any(row.get(name) for row in texts)]
-    cells = [[_heading(name) for name in names], *([row.get(name, "") for name in names] for row in texts)]
+
+    cells = [[_heading(name) for name in names]]
+    cells += [[row.get(name, "") for name in names] for row in texts]
     widths = [max(len(line[column]) for line in cells) for column in range(len(names))]
     return ["  ".join(map(str.ljust, line, widths)).rstrip() for line in cells]
 
 
 def _heading(name: str) -> str:
-    return "at" if name == TIME[1:] else name.removesuffix(TIME).replace("_", " ")
+    return "at" if name == "at_ms" else name.removesuffix(TIMESTAMP_SUFFIX).replace("_", " ")
 
 
-def _text(name: str, value: Any) -> str:
+def _format_value(name: str, value: Any) -> str:
     """Format a value for display, or return "" if it is empty. Control characters are escaped."""
     if isinstance(value, bool):
         return "yes" if value else "no"
-    if name.endswith(TIME) or name == TIME[1:]:
+    if name.endswith(TIMESTAMP_SUFFIX) or name == "at_ms":
         return datetime.fromtimestamp(value / 1000, UTC).strftime("%Y-%m-%dT%H:%M:%SZ") if value else ""
     if isinstance(value, list):
-        return ", ".join(_text("", each) for each in value)
+        return ", ".join(_format_value("", item) for item in value)
     if isinstance(value, str):
         return value if value.isprintable() else json.dumps(value, ensure_ascii=True)
     return str(value) if value else ""

@@ -117,20 +117,20 @@ def bench(
     --json.
     """
     if workload == RAFT:
-        _raft(reactor, rounds, as_json, parameters)
+        _run_raft(reactor, rounds, as_json, parameters)
         return
     if workload == ENGINE:
-        _engine(reactor, as_json, parameters)
+        _run_engine(reactor, as_json, parameters)
         return
     if workload in IN_PROCESS_WORKLOADS or (workload == "durable" and url is None):
         if url is not None:
             raise ConfigError(f"{workload} starts its own node, so it does not accept --url")
         _run_in_process(workload, transport, reactor, as_json, parameters | {"rounds": rounds})
         return
-    _bench(workload, url, transport, DIALECTS[form], reactor, processes, as_json, plot, parameters)
+    _run_with_generator(workload, url, transport, DIALECTS[form], reactor, processes, as_json, plot, parameters)
 
 
-def _bench(
+def _run_with_generator(
     workload: str,
     url: str | None,
     transport: str,
@@ -143,35 +143,53 @@ def _bench(
 ) -> None:
     """Run a workload with the load generator, starting and stopping a node if there is no ``url``."""
     with contextlib.ExitStack() as stack:
-        server = stack.enter_context(node(reactor, transport=transport)) if url is None else None
-        address = server.addresses[transport] if server is not None else _validate_url(url or "")
+        server = None
+        if url is None:
+            server = stack.enter_context(node(reactor, transport=transport))
+            address = server.addresses[transport]
+        else:
+            address = _validate_url(url)
+
         requested_loads = loads(workload, address, processes, dialect=dialect, **parameters)
-        why = generator()[1] if compiled_for(address) else "the compiled one does not speak this transport"
-        if why:
-            click.echo(f"relay: the load comes from Python and may be the limit: {why}", err=True)
-        before = resident_bytes(server.pid) if server is not None else 0
-        seen: list[tuple[float, float]] = []
+        fallback_reason = generator()[1] if compiled_for(address) else "the compiled one does not speak this transport"
+        if fallback_reason:
+            click.echo(f"relay: the load comes from Python and may be the limit: {fallback_reason}", err=True)
+
+        memory_before = resident_bytes(server.pid) if server is not None else 0
+        rate_samples: list[tuple[float, float]] = []
         show_progress = sys.stderr.isatty() and not as_json
-        result = run_all(requested_loads, server.pid if server is not None else None, _progress(seen, show_progress))
+        result = run_all(
+            requested_loads, server.pid if server is not None else None, _progress_recorder(rate_samples, show_progress)
+        )
         if show_progress:
             click.echo("\r" + " " * 32 + "\r", nl=False, err=True)
-    each = None
+
+    bytes_per_connection = None
     if workload == "idle" and result.resident_bytes is not None:
-        each = (result.resident_bytes - before) / sum(load.connections for load in requested_loads)
-    reached = _targeted_measurements(workload, result)
+        bytes_per_connection = (result.resident_bytes - memory_before) / sum(
+            load.connections for load in requested_loads
+        )
+    measurements = _targeted_measurements(workload, result)
+
     if as_json:
-        extra: dict[str, Any] = {"figures": [each.as_json() for each in reached]}
-        extra |= {"bytes_per_connection": each, "progress": seen, "generator": "python" if why else "go"}
-        click.echo(json.dumps({"workload": workload, **result.as_json(), **extra}))
+        report = {
+            "workload": workload,
+            **result.as_json(),
+            "figures": [measurement.as_json() for measurement in measurements],
+            "bytes_per_connection": bytes_per_connection,
+            "progress": rate_samples,
+            "generator": "python" if fallback_reason else "go",
+        }
+        click.echo(json.dumps(report))
     else:
-        _print(workload, result, each)
-        for measurement in reached:
+        _print_result(workload, result, bytes_per_connection)
+        for measurement in measurements:
             click.echo(measurement.line())
     if plot:
-        Path(plot).write_text(_latencies(workload, result), "utf-8")
+        Path(plot).write_text(_plot_latencies(workload, result), "utf-8")
 
 
-def _raft(reactor: str, rounds: int, as_json: bool, parameters: dict[str, Any]) -> None:
+def _run_raft(reactor: str, rounds: int, as_json: bool, parameters: dict[str, Any]) -> None:
     """Run the Raft benchmark, which starts its own clusters."""
     from relay.bench import raft
 
@@ -184,16 +202,16 @@ def _raft(reactor: str, rounds: int, as_json: bool, parameters: dict[str, Any]) 
         click.echo("\n".join(raft.table(measurements)))
 
 
-def _engine(reactor: str, as_json: bool, parameters: dict[str, Any]) -> None:
+def _run_engine(reactor: str, as_json: bool, parameters: dict[str, Any]) -> None:
     """Run the cluster backend benchmark, which starts its own nodes."""
     from relay.bench import cluster_backends
 
-    measurements = cluster_backends.measure(
-        parameters["seconds"], parameters["warmup"], parameters["payload"] or cluster_backends.PAYLOAD_BYTES, reactor
-    )
-    click.echo(
-        json.dumps({"workload": ENGINE, **measurements}) if as_json else "\n".join(cluster_backends.table(measurements))
-    )
+    payload = parameters["payload"] or cluster_backends.PAYLOAD_BYTES
+    measurements = cluster_backends.measure(parameters["seconds"], parameters["warmup"], payload, reactor)
+    if as_json:
+        click.echo(json.dumps({"workload": ENGINE, **measurements}))
+    else:
+        click.echo("\n".join(cluster_backends.table(measurements)))
 
 
 def _run_in_process(workload: str, transport: str, reactor: str, as_json: bool, parameters: dict[str, Any]) -> None:
@@ -203,48 +221,57 @@ def _run_in_process(workload: str, transport: str, reactor: str, as_json: bool, 
 
     seconds: float = parameters["seconds"]
     load_before = os.getloadavg()[0] if hasattr(os, "getloadavg") else None
+
     if workload == "history":
-        found = history.measure(seconds)
+        measurements = history.measure(seconds)
     elif workload == "cluster":
         from relay.bench import cluster
 
-        found = cluster.measure(reactor, seconds * CLUSTER_SHARE, parameters["rounds"])
+        measurements = cluster.measure(reactor, seconds * CLUSTER_SHARE, parameters["rounds"])
     elif workload == "dialects":
         from relay.bench import dialects
 
-        found = dialects.measure(
+        measurements = dialects.measure(
             reactor, seconds, parameters["rounds"], parameters["connections"] or dialects.CONNECTIONS
         )
     elif workload == "queues":
-        found = recovery.queues(reactor)
+        measurements = recovery.queues(reactor)
     elif workload == "turn":
         from relay.bench import turn
 
-        found = turn.measure(reactor, seconds, parameters["payload"], parameters["connections"])
+        measurements = turn.measure(reactor, seconds, parameters["payload"], parameters["connections"])
     elif workload == "api":
-        found = api.measure(reactor, seconds)
+        measurements = api.measure(reactor, seconds)
     elif workload == "tunnel":
-        found = tunnel.measure(reactor, seconds)
+        measurements = tunnel.measure(reactor, seconds)
     elif workload == "files":
-        found = files.measure(reactor, lambda step: click.echo(f"relay: {step}", err=True))
+        measurements = files.measure(reactor, lambda step: click.echo(f"relay: {step}", err=True))
     elif workload == "rooms":
-        found = rooms.measure(reactor, seconds)
+        measurements = rooms.measure(reactor, seconds)
     elif workload == "proxy":
-        found = proxy.measure(reactor, seconds)
+        measurements = proxy.measure(reactor, seconds)
+    elif workload == "recovery":
+        with node(reactor) as server:
+            measurements = recovery.recovery(server)
     else:
         with node(reactor) as server:
-            found = recovery.recovery(server) if workload == "recovery" else _durable(server, transport, parameters)
+            measurements = _measure_durable(server, transport, parameters)
+
     if as_json:
-        text = {"workload": workload, "load": load_before, "figures": [each.as_json() for each in found]}
-        click.echo(json.dumps(text))
+        report = {
+            "workload": workload,
+            "load": load_before,
+            "figures": [measurement.as_json() for measurement in measurements],
+        }
+        click.echo(json.dumps(report))
         return
-    for each in found:
-        click.echo(each.line())
+    for measurement in measurements:
+        click.echo(measurement.line())
     if load_before is not None:
         click.echo(f"load average before the run: {load_before:.1f}")
 
 
-def _durable(server: Server, transport: str, parameters: dict[str, Any]) -> list[Measurement]:
+def _measure_durable(server: Server, transport: str, parameters: dict[str, Any]) -> list[Measurement]:
     from relay.bench import durable
 
     overrides = {
@@ -257,33 +284,35 @@ def _targeted_measurements(workload: str, result: Result) -> list[Measurement]:
     """Return the workload's measurements that have a performance target."""
     if workload != "queue":
         return []
-    found = [Measurement("put, delivered and acknowledged", result.rate, "/s", least=QUEUE_RATE_MIN)]
+    measurements = [Measurement("put, delivered and acknowledged", result.rate, "/s", least=QUEUE_RATE_MIN)]
     if result.cpu_us:
-        found.append(Measurement("the same in a second of the node's", 1e6 / result.cpu_us, "/s", least=QUEUE_RATE_MIN))
-    return found
+        measurements.append(
+            Measurement("the same in a second of the node's", 1e6 / result.cpu_us, "/s", least=QUEUE_RATE_MIN)
+        )
+    return measurements
 
 
 def _validate_url(url: str) -> str:
     """Validate and return the ``--url`` of a running node. Raises ``ConfigError``."""
     if url.partition("://")[0] not in SCHEMES:
-        raise ConfigError(f"--url: one of {', '.join(each + '://' for each in SCHEMES)} is expected")
+        raise ConfigError(f"--url: one of {', '.join(scheme + '://' for scheme in SCHEMES)} is expected")
     if not compiled_for(url):
         parse(url)
     return url
 
 
-def _progress(seen: list[tuple[float, float]], enabled: bool) -> Callable[[float, float], None]:
-    """Return a callback that appends the time and the rate to ``seen``, and displays them if ``enabled`` is true."""
+def _progress_recorder(samples: list[tuple[float, float]], display: bool) -> Callable[[float, float], None]:
+    """Return a callback that appends the time and the rate to ``samples``, and prints them if ``display`` is true."""
 
     def progress(at_s: float, rate: float) -> None:
-        seen.append((at_s, rate))
-        if enabled:
+        samples.append((at_s, rate))
+        if display:
             click.echo(f"\r{at_s:5.0f} s  {rate:12,.0f}/s ", nl=False, err=True)
 
     return progress
 
 
-def _print(workload: str, result: Result, per_connection: float | None) -> None:
+def _print_result(workload: str, result: Result, per_connection: float | None) -> None:
     """Print the result as a table."""
     rows = [("workload", workload), ("measured", f"{result.seconds:.1f} s")]
     if workload == "idle":
@@ -305,17 +334,19 @@ def _print(workload: str, result: Result, per_connection: float | None) -> None:
         click.echo("the load generator was saturated, so the server can do more than this")
 
 
-def _latencies(workload: str, result: Result) -> str:
+def _plot_latencies(workload: str, result: Result) -> str:
     """Plot latency against percentile as an SVG, with the tail on the right."""
     if not result.histogram_ns:
         raise ConfigError(f"{workload} measures no latency to plot")
+
     points = []
     total = sum(result.histogram_ns.values())
-    seen = 0
-    for ns, count in sorted(result.histogram_ns.items()):
-        seen += count
+    cumulative_count = 0
+    for latency_ns, count in sorted(result.histogram_ns.items()):
+        cumulative_count += count
         # The x value is 1 / (the fraction that is slower), so 10 is the 90th percentile and 100 the 99th.
-        points.append((total / max(total - seen, 0.5), max(ns, 1) / 1e6))
+        points.append((total / max(total - cumulative_count, 0.5), max(latency_ns, 1) / 1e6))
+
     return chart(
         f"relay bench {workload}",
         "percentile as 1 / (1 - q): 100 is p99",

@@ -17,7 +17,9 @@ F = TypeVar("F", bound=Callable[..., Any])
 DEFAULT_URL = "tcp://127.0.0.1:8000"
 
 
-def _options(*options: Callable[[F], F]) -> Callable[[F], F]:
+def combine_options(*options: Callable[[F], F]) -> Callable[[F], F]:
+    """Return a decorator that adds all of ``options`` to a command, in order."""
+
     def add(command: F) -> F:
         for option in reversed(options):
             command = option(command)
@@ -26,8 +28,10 @@ def _options(*options: Callable[[F], F]) -> Callable[[F], F]:
     return add
 
 
-_json = click.option("--json", "as_json", is_flag=True, help="Print results and errors as JSON, one object per line.")
-_url = click.option(
+_json_option = click.option(
+    "--json", "as_json", is_flag=True, help="Print results and errors as JSON, one object per line."
+)
+_url_option = click.option(
     "--url",
     "urls",
     multiple=True,
@@ -38,9 +42,9 @@ _url = click.option(
     "the JSON encoding, ?key=SHA256:… or ?key=first-use for the secure channel, or ?cipher=…&profile=… for KCP. "
     "Repeat it for failover. [RELAY_URL]",
 )
-_token = click.option("--token", default="", envvar="RELAY_TOKEN", help="Bearer token or API key. [RELAY_TOKEN]")
-_connection = _options(
-    _url,
+_token_option = click.option("--token", default="", envvar="RELAY_TOKEN", help="Bearer token or API key. [RELAY_TOKEN]")
+connection = combine_options(
+    _url_option,
     click.option("--prefer", is_flag=True, help="Treat the URLs as transports to one server, best first."),
     click.option(
         "--kcp-key",
@@ -49,7 +53,7 @@ _connection = _options(
         help="Key for kcp://. Safer in the environment, where other users cannot see it. [RELAY_KCP_KEY]",
     ),
     click.option("--user", default="", envvar="RELAY_USER", help="User name. [RELAY_USER]"),
-    _token,
+    _token_option,
     click.option("--password", default="", envvar="RELAY_PASSWORD", help="Password of --user. [RELAY_PASSWORD]"),
     click.option("--realm", default="", envvar="RELAY_REALM", help="Realm (tenant). [RELAY_REALM]"),
     click.option("--device", default="", help="Device name to connect with."),
@@ -68,11 +72,10 @@ _connection = _options(
         show_default=True,
         help="Timeout in seconds for connecting and for each response.",
     ),
-    _json,
+    _json_option,
 )
-connection = _connection
 """A decorator that adds the connection options to a command."""
-_body = _options(
+body_options = combine_options(
     click.option(
         "--codec",
         type=click.Choice(["text", "json", "raw"]),
@@ -81,7 +84,7 @@ _body = _options(
     ),
     click.option("--meta", "metadata", multiple=True, metavar="KEY=VALUE", help="Add metadata; may be repeated."),
 )
-_target = _options(
+_target_options = combine_options(
     click.option("--to-device", default="", help="Only this device of the user."),
     click.option("--session", default="", help="Only the session with this id."),
 )
@@ -108,8 +111,8 @@ def _run(name: str, options: dict[str, Any]) -> NoReturn:
     help="Publish only once with this KEY; needs a channel with history.",
 )
 @click.option("--ttl-ms", type=click.IntRange(min=1), default=None, help="Time to live in milliseconds.")
-@_body
-@_connection
+@body_options
+@connection
 def publish(**options: Any) -> None:
     """Publish VALUE to CHANNEL, and print how many sessions it reached.
 
@@ -137,7 +140,7 @@ def publish(**options: Any) -> None:
 @click.option("--retained", is_flag=True, help="First print each channel's last value (retained message).")
 @click.option("--presence", is_flag=True, help="Also print who joins and leaves.")
 @click.option("--pushes", multiple=True, metavar="PATTERN", help="Also print direct messages with matching names.")
-@_connection
+@connection
 def subscribe(**options: Any) -> None:
     """Subscribe to channels and print their messages until interrupted.
 
@@ -157,7 +160,7 @@ def subscribe(**options: Any) -> None:
 @click.option("--before", type=click.IntRange(min=0), default=0, help="Only offsets below this.")
 @click.option("--limit", type=click.IntRange(min=1), default=100, show_default=True, help="At most this many.")
 @click.option("--backwards", is_flag=True, help="Newest first.")
-@_connection
+@connection
 def history(**options: Any) -> None:
     """Print the stored history of CHANNEL, with each message's offset, time, user and value."""
     if options["last"] and (options["after"] or options["before"] or options["backwards"]):
@@ -169,7 +172,7 @@ def history(**options: Any) -> None:
 @click.argument("pattern")
 @click.option("--limit", type=click.IntRange(min=1), default=1000, show_default=True, help="At most this many.")
 @click.option("--after", default="", metavar="CHANNEL", help="Only channels whose names sort after this one.")
-@_connection
+@connection
 def last(**options: Any) -> None:
     """Print the last value (retained message) of each channel that matches PATTERN, such as "pos.*".
 
@@ -184,9 +187,9 @@ def last(**options: Any) -> None:
 @click.option("--to", default="", metavar="USER", help="Send it to all sessions of this user.")
 @click.option("--procedure", default="", help="Send it to a provider of this procedure.")
 @click.option("--all", "everybody", is_flag=True, help="Send it to all sessions of the realm.")
-@_target
-@_body
-@_connection
+@_target_options
+@body_options
+@connection
 def push(**options: Any) -> None:
     """Send VALUE as a one-way message named NAME to a user, a session, a provider or everyone.
 
@@ -205,9 +208,9 @@ def push(**options: Any) -> None:
 @click.option("--to", default="", metavar="USER", help="Call this user instead of the procedure NAME.")
 @click.option("--provider", default="", help="Call this provider (a session).")
 @click.option("--stream", is_flag=True, help="Print each streamed reply as it arrives.")
-@_target
-@_body
-@_connection
+@_target_options
+@body_options
+@connection
 def call(**options: Any) -> None:
     """Call the procedure NAME with VALUE and print the reply.
 
@@ -228,7 +231,7 @@ def call(**options: Any) -> None:
 )
 @click.option("--parallel", type=click.IntRange(min=1), default=8, show_default=True, help="Concurrent commands.")
 @click.option("--count", type=click.IntRange(min=1), default=None, help="Stop after this many calls.")
-@_connection
+@connection
 def serve(**options: Any) -> None:
     """Provide the procedure NAME by running COMMAND for each call.
 
@@ -246,7 +249,7 @@ def serve(**options: Any) -> None:
 @click.argument("channel", required=False, default="")
 @click.option("--of", default="", metavar="USER", help="Show whether this user is online, and when they last were.")
 @click.option("--count", "count_only", is_flag=True, help="Print only the number.")
-@_connection
+@connection
 def presence(**options: Any) -> None:
     """List the members of CHANNEL, or show whether a user is online."""
     if bool(options["channel"]) == bool(options["of"]):
@@ -255,10 +258,10 @@ def presence(**options: Any) -> None:
 
 
 @click.command()
-@_url
-@_token
+@_url_option
+@_token_option
 @click.option("--timeout", "timeout_s", type=FiniteRange(min=0.001), default=5.0, show_default=True)
-@_json
+@_json_option
 def status(urls: tuple[str, ...], token: str, timeout_s: float, as_json: bool) -> None:
     """Show a node's health, readiness and main metrics.
 

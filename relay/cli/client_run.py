@@ -33,9 +33,11 @@ from relay.wire.names import is_pattern
 OUTPUT_BYTES_MAX: Final = 8_388_608
 """The maximum size of a shell command's standard output. The limit prevents running out of memory."""
 STDERR_BYTES_SHOWN: Final = 1000
-EARLIER: Final = " before, with the same key"
+DUPLICATE_NOTE: Final = " before, with the same key"
 COMMAND_FAILED: Final = 1000
 """The application error code for a command that exits with a non-zero status."""
+COMMAND_NOT_STARTED: Final = 127
+"""The exit status that shells report for a program that they cannot find."""
 
 Options = dict[str, Any]
 Command = Callable[[Client, Options], Awaitable[int]]
@@ -66,8 +68,9 @@ async def _run_with_signals(command: Command, options: Options, endless: bool) -
     task = asyncio.current_task()
     assert task is not None
     loop = asyncio.get_running_loop()
-    for number in (signal.SIGINT, signal.SIGTERM):
-        loop.add_signal_handler(number, task.cancel)
+    for signal_number in (signal.SIGINT, signal.SIGTERM):
+        loop.add_signal_handler(signal_number, task.cancel)
+
     try:
         return await _connect_and_run(command, options)
     except RelayError as error:
@@ -87,12 +90,13 @@ async def _connect_and_run(command: Command, options: Options) -> int:
             show_error(ConfigError(f"--meta {pair}: KEY=VALUE expected"), options["as_json"])
             return USAGE
         metadata[key] = value
+
     timeout_s = options["timeout_s"]
     settings = ClientOptions(
         connect_timeout_s=timeout_s,
         request_timeout_s=timeout_s,
         tls=TlsFiles(ca=options["ca"]),
-        secure=_secure(options),
+        secure=_load_secure_channel(options),
         kcp=KcpSettings(key=options["kcp_key"]),
         close_timeout_s=min(timeout_s, 5.0),
         operates=options.get("operates", False),
@@ -100,6 +104,7 @@ async def _connect_and_run(command: Command, options: Options) -> int:
         heartbeat_s=options.get("heartbeat_s", 0.0),
         resume=options.get("resume", True),
     )
+
     client = await connect(
         *options["urls"],
         prefer=options["prefer"],
@@ -116,7 +121,7 @@ async def _connect_and_run(command: Command, options: Options) -> int:
         return await command(client, {**options, "metadata": metadata})
 
 
-def _secure(options: Options) -> SecureChannel:
+def _load_secure_channel(options: Options) -> SecureChannel:
     """Load the client's key. If a URL uses trust on first use, also load the file of known server keys."""
     private = read_identity(Path(options["key"])) if options["key"] else b""
     if not any(f"key={FIRST_USE}" in url for url in options["urls"]):
@@ -130,17 +135,18 @@ class _StateReporter:
 
     def __init__(self, as_json: bool) -> None:
         self._as_json = as_json
-        self._ready = False
-        self._lost = False
+        self._has_connected = False
+        self._is_reconnecting = False
 
     def __call__(self, changed: Changed) -> None:
         if changed.state == "ready":
-            if self._lost and not self._as_json:
+            if self._is_reconnecting and not self._as_json:
                 outcome = "nothing was missed" if changed.resumed else "as a new session; messages may have been missed"
                 print(f"relay: connected again, {outcome}", file=sys.stderr)
-            self._ready, self._lost = True, False
-        elif changed.state == "waiting" and self._ready and not self._lost:
-            self._lost = True
+            self._has_connected = True
+            self._is_reconnecting = False
+        elif changed.state == "waiting" and self._has_connected and not self._is_reconnecting:
+            self._is_reconnecting = True
             if not self._as_json:
                 print(f"relay: {changed.reason}; trying again", file=sys.stderr)
 
@@ -154,13 +160,15 @@ def _report_recovery(channel: str, recovered: bool) -> None:
 # --- values -------------------------------------------------------------------------------------------------------
 
 
-def _value(options: Options) -> tuple[Any, str | None]:
+def read_value(options: Options) -> tuple[Any, str | None]:
     """Read the message value from the command line or standard input, and return it with its codec."""
     argument: str | None = options["value"]
-    return _parse_body(sys.stdin.buffer.read() if argument in (None, "-") else os.fsencode(argument), options["codec"])
+    data = sys.stdin.buffer.read() if argument in (None, "-") else os.fsencode(argument)
+    return parse_body(data, options["codec"])
 
 
-def _parse_body(data: bytes, codec: str | None) -> tuple[Any, str | None]:
+def parse_body(data: bytes, codec: str | None) -> tuple[Any, str | None]:
+    """Decode ``data``, and return the value with its codec. Raises ``BadBody``."""
     if codec == "raw":
         return data, codec
     try:
@@ -172,7 +180,7 @@ def _parse_body(data: bytes, codec: str | None) -> tuple[Any, str | None]:
         raise BadBody(f"the value is not valid {codec}: {error}") from None
 
 
-def _format_event(event: Event) -> tuple[Any, str]:
+def format_event(event: Event) -> tuple[Any, str]:
     """Return the event's value in two forms: for JSON output, and as a line of text."""
     try:
         value = event.value
@@ -190,8 +198,8 @@ def _format_event(event: Event) -> tuple[Any, str]:
 
 
 def _print_event(event: Event, as_json: bool) -> None:
-    value, line = _format_event(event)
-    found = {
+    value, line = format_event(event)
+    fields = {
         "kind": event.kind,
         "name": event.name,
         "user": event.sender_user,
@@ -201,51 +209,60 @@ def _print_event(event: Event, as_json: bool) -> None:
         "metadata": event.metadata,
     }
     if event.offset is not None:
-        found |= {"offset": event.offset, "epoch": event.epoch}
-    sender = event.sender_user or event.sender_session[-8:] or "server"
+        fields |= {"offset": event.offset, "epoch": event.epoch}
+
+    sender = sender_name(event)
     if event.kind in ("joined", "left", "occupied", "vacated"):
         line = event.kind
-    show_result(as_json, found, one_line(f"{event.name}  <{sender}>  {line}"))
+    show_result(as_json, fields, one_line(f"{event.name}  <{sender}>  {line}"))
 
 
-def _count(number: int, noun: str) -> str:
+def _pluralize(number: int, noun: str) -> str:
     return f"{number} {noun}" if number == 1 else f"{number} {noun}s"
 
 
 # --- the commands -------------------------------------------------------------------------------------------------
 
 
-async def _pub(client: Client, options: Options) -> int:
-    channel, as_json = options["channel"], options["as_json"]
-    flags = (*(("no_echo",) if options["no_echo"] else ()), *(("retained",) if options["retain"] else ()))
+async def _publish(client: Client, options: Options) -> int:
+    channel = options["channel"]
+    flags: tuple[str, ...] = ()
+    if options["no_echo"]:
+        flags += ("no_echo",)
+    if options["retain"]:
+        flags += ("retained",)
 
     async def publish(value: Any, codec: str | None) -> None:
-        extras = {"metadata": options["metadata"]} | ({"ttl_ms": options["ttl_ms"]} if options["ttl_ms"] else {})
+        extras = {"metadata": options["metadata"]}
+        if options["ttl_ms"]:
+            extras["ttl_ms"] = options["ttl_ms"]
         if options["once"]:
             extras["idempotency_key"] = options["once"]
-        done = await client.publish(channel, value, codec=codec, flags=flags, **extras)
-        assert done is not None
-        position = {} if done.offset is None else {"offset": done.offset, "epoch": done.epoch}
-        outcome = f", {_count(done.reached, 'session')} reached"
-        if done.repeated:
-            position["repeated"], outcome = True, EARLIER
-        show_result(
-            as_json,
-            {"channel": channel, "reached": done.reached, **position},
-            f"published to {channel}{outcome}",
-        )
+        receipt = await client.publish(channel, value, codec=codec, flags=flags, **extras)
+        assert receipt is not None
+
+        fields = {"channel": channel, "reached": receipt.reached}
+        if receipt.offset is not None:
+            fields |= {"offset": receipt.offset, "epoch": receipt.epoch}
+        outcome = f", {_pluralize(receipt.reached, 'session')} reached"
+        if receipt.repeated:
+            fields["repeated"] = True
+            outcome = DUPLICATE_NOTE
+        show_result(options["as_json"], fields, f"published to {channel}{outcome}")
 
     if not options["lines"]:
-        await publish(*_value(options))
+        await publish(*read_value(options))
         return 0
+
     loop = asyncio.get_running_loop()
     while line := await loop.run_in_executor(None, sys.stdin.buffer.readline):
-        await publish(*_parse_body(line.rstrip(b"\r\n"), options["codec"]))
+        await publish(*parse_body(line.rstrip(b"\r\n"), options["codec"]))
     return 0
 
 
-async def _sub(client: Client, options: Options) -> int:
-    count_max, as_json = options["count"], options["as_json"]
+async def _subscribe(client: Client, options: Options) -> int:
+    count_max = options["count"]
+    as_json = options["as_json"]
     finished: asyncio.Future[RelayError | None] = asyncio.get_running_loop().create_future()
     printed = 0
 
@@ -268,7 +285,7 @@ async def _sub(client: Client, options: Options) -> int:
 
     for pattern in options["pushes"]:
         client.on_push(pattern, show)
-    recover = _recover(options)
+    recovery = _recovery_arguments(options)
     subscriptions = [
         client.subscribe(
             pattern,
@@ -276,16 +293,18 @@ async def _sub(client: Client, options: Options) -> int:
             presence=options["presence"],
             retained=options["retained"],
             on_end=end,
-            **({} if is_pattern(pattern) else recover),
+            **({} if is_pattern(pattern) else recovery),
         )
         for pattern in options["patterns"]
     ]
-    for each in subscriptions:
-        await each
-        if recover and each.recovered is False:
-            print(f"relay: {each.name}: the requested history is not available", file=sys.stderr)
+
+    for subscription in subscriptions:
+        await subscription
+        if recovery and subscription.recovered is False:
+            print(f"relay: {subscription.name}: the requested history is not available", file=sys.stderr)
     if not as_json:
         print(f"relay: listening as {client.welcome.user or 'an anonymous user'}", file=sys.stderr)
+
     closed = asyncio.ensure_future(client.wait_closed())
     closed.add_done_callback(lambda done: None if done.cancelled() else end(done.result()))
     try:
@@ -301,7 +320,7 @@ async def _sub(client: Client, options: Options) -> int:
     return 0
 
 
-def _recover(options: Options) -> dict[str, Any]:
+def _recovery_arguments(options: Options) -> dict[str, Any]:
     """Convert ``--since`` and ``--last`` to arguments for ``Client.subscribe``."""
     if options["since"]:
         offset, colon, epoch = options["since"].partition(":")
@@ -312,17 +331,20 @@ def _recover(options: Options) -> dict[str, Any]:
 
 
 async def _history(client: Client, options: Options) -> int:
-    last, as_json = options["last"], options["as_json"]
+    last = options["last"]
+    as_json = options["as_json"]
     backwards = options["backwards"] or bool(last)
-    found = await client.history(
+    page = await client.history(
         options["channel"],
         after=options["after"],
         before=options["before"],
         limit=last or options["limit"],
         backwards=backwards,
     )
-    for event in reversed(found.events) if last else found.events:
-        value, line = _format_event(event)
+
+    events = reversed(page.events) if last else page.events
+    for event in events:
+        value, line = format_event(event)
         at_ms = event.fields.get("accepted_at", 0)
         show_result(
             as_json,
@@ -336,18 +358,19 @@ async def _history(client: Client, options: Options) -> int:
                 "value": value,
                 "metadata": event.metadata,
             },
-            f"{event.offset}  {utc(at_ms)}  <{_sender(event)}>  {line}",
+            f"{event.offset}  {utc(at_ms)}  <{sender_name(event)}>  {line}",
         )
-    if found.next and not last and not as_json:
-        print(f"relay: more with --{'before' if backwards else 'after'} {found.next}", file=sys.stderr)
+    if page.next and not last and not as_json:
+        print(f"relay: more with --{'before' if backwards else 'after'} {page.next}", file=sys.stderr)
     return 0
 
 
 async def _last(client: Client, options: Options) -> int:
-    limit, as_json = options["limit"], options["as_json"]
-    found = await client.last_values(options["pattern"], limit=limit, after=options["after"])
-    for event in found:
-        value, line = _format_event(event)
+    limit = options["limit"]
+    as_json = options["as_json"]
+    events = await client.last_values(options["pattern"], limit=limit, after=options["after"])
+    for event in events:
+        value, line = format_event(event)
         at_ms = event.fields.get("accepted_at", 0)
         show_result(
             as_json,
@@ -360,19 +383,20 @@ async def _last(client: Client, options: Options) -> int:
                 "value": value,
                 "metadata": event.metadata,
             },
-            f"{event.name}  {utc(at_ms)}  <{_sender(event)}>  {line}",
+            f"{event.name}  {utc(at_ms)}  <{sender_name(event)}>  {line}",
         )
-    if len(found) == limit and not as_json:
-        print(f"relay: there may be more: --after {found[-1].name}", file=sys.stderr)
+    if len(events) == limit and not as_json:
+        print(f"relay: there may be more: --after {events[-1].name}", file=sys.stderr)
     return 0
 
 
-def _sender(event: Event) -> str:
+def sender_name(event: Event) -> str:
+    """Return a short name for the user or session that sent ``event``."""
     return event.sender_user or event.sender_session[-8:] or "server"
 
 
 async def _push(client: Client, options: Options) -> int:
-    value, codec = _value(options)
+    value, codec = read_value(options)
     targets: dict[str, Any] = {
         "user": options["to"],
         "device": options["to_device"],
@@ -381,23 +405,24 @@ async def _push(client: Client, options: Options) -> int:
         "all": options["everybody"],
         "metadata": options["metadata"],
     }
-    done = await client.push(
-        options["name"], value, codec=codec, **{key: value for key, value in targets.items() if value}
-    )
-    if done.offset is not None:  # A rule for this name sent it to the inbox.
-        where = f"stored in the inbox of {options['to']} as {done.offset}"
-        show_result(options["as_json"], {"user": options["to"], "offset": done.offset}, where)
+    targets = {key: target for key, target in targets.items() if target}
+    receipt = await client.push(options["name"], value, codec=codec, **targets)
+
+    if receipt.offset is not None:  # A rule for this name sent it to the inbox.
+        line = f"stored in the inbox of {options['to']} as {receipt.offset}"
+        show_result(options["as_json"], {"user": options["to"], "offset": receipt.offset}, line)
         return 0
+
     show_result(
         options["as_json"],
-        {"addressed": done.addressed, "reached": done.reached},
-        f"{done.reached} of {_count(done.addressed, 'session')} reached",
+        {"addressed": receipt.addressed, "reached": receipt.reached},
+        f"{receipt.reached} of {_pluralize(receipt.addressed, 'session')} reached",
     )
-    return 0 if done.reached else FAILED
+    return 0 if receipt.reached else FAILED
 
 
 async def _call(client: Client, options: Options) -> int:
-    value, codec = _value(options)
+    value, codec = read_value(options)
     targets: dict[str, Any] = {
         "user": options["to"],
         "device": options["to_device"],
@@ -406,10 +431,11 @@ async def _call(client: Client, options: Options) -> int:
         "metadata": options["metadata"],
     }
     targets = {key: value for key, value in targets.items() if value}
-    name, as_json = options["name"], options["as_json"]
+    name = options["name"]
+    as_json = options["as_json"]
 
     def show(event: Event) -> None:
-        json_value, line = _format_event(event)
+        json_value, line = format_event(event)
         if as_json:
             show_result(True, {"value": json_value, "codec": event.codec, "metadata": event.metadata}, "")
         elif event.codec == "raw" and not sys.stdout.isatty():
@@ -427,24 +453,27 @@ async def _call(client: Client, options: Options) -> int:
 
 
 async def _serve(client: Client, options: Options) -> int:
-    count_max, as_json = options["count"], options["as_json"]
+    count_max = options["count"]
+    as_json = options["as_json"]
     finished: asyncio.Future[RelayError | None] = asyncio.get_running_loop().create_future()
-    slots = asyncio.Semaphore(options["parallel"])
+    semaphore = asyncio.Semaphore(options["parallel"])
     answered = 0
 
-    async def answer(pull: Call) -> Answer:
+    async def answer(call: Call) -> Answer:
         nonlocal answered
-        async with slots:
-            status, result = await run_shell(options["command"], pull)
+        async with semaphore:
+            status, result = await run_shell(options["command"], call)
         answered += 1
-        sender = pull.sender_user or pull.sender_session[-8:]
-        entry = {"name": pull.name, "user": pull.sender_user, "session": pull.sender_session, "status": status}
+
+        sender = call.sender_user or call.sender_session[-8:]
+        entry = {"name": call.name, "user": call.sender_user, "session": call.sender_session, "status": status}
         outcome = "answered" if status == 0 else f"failed with status {status}"
         try:
-            show_result(as_json, entry, f"{pull.name}  <{sender}>  {outcome}")
+            show_result(as_json, entry, f"{call.name}  <{sender}>  {outcome}")
         except (BrokenPipeError, CannotWrite) as error:  # The caller still gets the reply.
             if not finished.done():
                 finished.set_exception(error)
+
         if answered == count_max and not finished.done():
             finished.set_result(None)
         if isinstance(result, RelayError):
@@ -464,16 +493,17 @@ async def _serve(client: Client, options: Options) -> int:
     return 0
 
 
-async def run_shell(command: tuple[str, ...], pull: Event) -> tuple[int, Answer | RelayError]:
+async def run_shell(command: tuple[str, ...], request: Event) -> tuple[int, Answer | RelayError]:
     """Run ``command`` for one call or queue message, and return its exit status with the reply or the error."""
     environment = {
-        **trace_env.environment(os.environ, pull),
-        "RELAY_PROCEDURE": pull.name,
-        "RELAY_FROM_USER": pull.sender_user,
-        "RELAY_FROM_SESSION": pull.sender_session,
-        "RELAY_FROM_METADATA": json.dumps(pull.metadata),
+        **trace_env.environment(os.environ, request),
+        "RELAY_PROCEDURE": request.name,
+        "RELAY_FROM_USER": request.sender_user,
+        "RELAY_FROM_SESSION": request.sender_session,
+        "RELAY_FROM_METADATA": json.dumps(request.metadata),
     }
     argv = ("/bin/sh", "-c", command[0]) if len(command) == 1 else command
+
     try:
         process = await asyncio.create_subprocess_exec(
             *argv,
@@ -485,9 +515,12 @@ async def run_shell(command: tuple[str, ...], pull: Event) -> tuple[int, Answer 
         )
     except OSError as error:
         text = f"{argv[0]}: {error.strerror}"
-        return 127, ApplicationError(text, app_code=COMMAND_FAILED, outcome="not_done")
+        return COMMAND_NOT_STARTED, ApplicationError(text, app_code=COMMAND_FAILED, outcome="not_done")
+
     try:
-        output, stderr, _ = await asyncio.gather(_read(process.stdout), _read(process.stderr), _feed(process, pull))
+        output, stderr, _ = await asyncio.gather(
+            _read_output(process.stdout), _read_output(process.stderr), _write_input(process, request)
+        )
         status = await process.wait()
     except FrameTooLarge as error:
         return -signal.SIGKILL, error
@@ -495,17 +528,18 @@ async def run_shell(command: tuple[str, ...], pull: Event) -> tuple[int, Answer 
         if process.returncode is None:
             os.killpg(process.pid, signal.SIGKILL)
             await process.wait()
+
     if status != 0:
         text = stderr[-STDERR_BYTES_SHOWN:].decode(errors="replace").strip() or f"the command ended with {status}"
         return status, ApplicationError(text, app_code=COMMAND_FAILED, data={"status": status})
-    value, codec = _parse_body(output, None)
+    value, codec = parse_body(output, None)
     return 0, Answer(value, codec)
 
 
-async def _feed(process: asyncio.subprocess.Process, pull: Event) -> None:
+async def _write_input(process: asyncio.subprocess.Process, request: Event) -> None:
     assert process.stdin is not None
     try:
-        process.stdin.write(pull.body)
+        process.stdin.write(request.body)
         await process.stdin.drain()
     except (BrokenPipeError, ConnectionResetError):
         pass  # A command does not have to read its input.
@@ -513,7 +547,7 @@ async def _feed(process: asyncio.subprocess.Process, pull: Event) -> None:
         process.stdin.close()
 
 
-async def _read(stream: asyncio.StreamReader | None) -> bytes:
+async def _read_output(stream: asyncio.StreamReader | None) -> bytes:
     assert stream is not None
     parts: list[bytes] = []
     size = 0
@@ -526,27 +560,30 @@ async def _read(stream: asyncio.StreamReader | None) -> bytes:
 
 
 async def _presence(client: Client, options: Options) -> int:
-    channel, as_json = options["channel"], options["as_json"]
+    channel = options["channel"]
+    as_json = options["as_json"]
     if not channel:
-        found = await client.online(options["of"])
-        line = f"online, {_count(found.sessions, 'session')}"
-        if not found.online:
-            line = f"last seen {local(found.last_seen)}" if found.last_seen else "never seen"
+        status = await client.online(options["of"])
+        line = f"online, {_pluralize(status.sessions, 'session')}"
+        if not status.online:
+            line = f"last seen {local(status.last_seen)}" if status.last_seen else "never seen"
         show_result(
             as_json,
             {
                 "user": options["of"],
-                "online": found.online,
-                "sessions": found.sessions,
-                "last_seen": found.last_seen,
+                "online": status.online,
+                "sessions": status.sessions,
+                "last_seen": status.last_seen,
             },
             line,
         )
         return 0
+
     members = await client.presence(channel, count_only=options["count_only"])
     if options["count_only"]:
         show_result(as_json, {"channel": channel, "count": members.count}, str(members.count))
         return 0
+
     for member in members.members:
         user = member.user or "(anonymous)"
         columns = [user, member.device, member.role, f"since {local(member.since)}", member.session]
@@ -559,8 +596,8 @@ async def _presence(client: Client, options: Options) -> int:
 
 
 _COMMANDS: Final[dict[str, Command]] = {
-    "pub": _pub,
-    "sub": _sub,
+    "pub": _publish,
+    "sub": _subscribe,
     "history": _history,
     "last": _last,
     "push": _push,

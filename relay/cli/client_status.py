@@ -26,9 +26,9 @@ SCHEMES: Final = {
     "https": "https",
     "tls": "https",
 }
-BYTES_MAX: Final = 4_194_304  # The limit on an HTTP response.
+RESPONSE_BYTES_MAX: Final = 4_194_304
 _SAMPLE: Final = re.compile(r"(?P<name>[a-zA-Z_:][\w:]*)(?:\{(?P<labels>[^}]*)\})? (?P<value>\S+)")
-_SHOWN: Final = (
+_METRIC_LABELS: Final = (
     ("relay_sessions", "sessions"),
     ("relay_sessions_detached", "detached"),
     ("relay_connections", "connections"),
@@ -63,36 +63,39 @@ def page_of(url: str, port: int | None = None) -> str:
     scheme = SCHEMES.get(parts.scheme)
     if scheme is None or not parts.hostname:
         raise ConfigError(f"{url}: expected the node's HTTP address, http://HOST:PORT")
+
     host = f"[{parts.hostname}]" if ":" in parts.hostname else parts.hostname
-    port = port or parts.port or (HTTP_PORT if parts.scheme in ("tcp", "tls") else None)
-    return f"{scheme}://{host}" + (f":{port}" if port else "")
+    port = port or parts.port
+    if not port and parts.scheme in ("tcp", "tls"):
+        port = HTTP_PORT
+    return f"{scheme}://{host}:{port}" if port else f"{scheme}://{host}"
 
 
 def samples(text: str) -> dict[str, float]:
     """Parse Prometheus text format and sum each metric over its labels. Invalid lines are skipped."""
     sums: dict[str, float] = {}
     for line in text.splitlines():
-        found = _SAMPLE.fullmatch(line)
-        if found is not None:
-            name = found["name"]
+        sample = _SAMPLE.fullmatch(line)
+        if sample is not None:
+            name = sample["name"]
             try:
-                sums[name] = sums.get(name, 0.0) + float(found["value"])
+                sums[name] = sums.get(name, 0.0) + float(sample["value"])
             except ValueError:
                 continue
     return sums
 
 
-def _get(url: str, timeout_s: float, token: str = "") -> tuple[int, str, str]:
+def _fetch(url: str, timeout_s: float, token: str = "") -> tuple[int, str, str]:
     """Fetch ``url`` and return its status, its body and the URL after redirects. Raises ``CannotConnect``."""
     try:
         request = urllib.request.Request(url)
         if token:
             request.add_unredirected_header("Authorization", f"Bearer {token}")
-        with urllib.request.urlopen(request, timeout=timeout_s) as answer:
-            return answer.status, answer.read(BYTES_MAX).decode(errors="replace"), answer.url
+        with urllib.request.urlopen(request, timeout=timeout_s) as response:
+            return response.status, response.read(RESPONSE_BYTES_MAX).decode(errors="replace"), response.url
     except urllib.error.HTTPError as error:
         with error:
-            return error.code, error.read(BYTES_MAX).decode(errors="replace"), error.url or url
+            return error.code, error.read(RESPONSE_BYTES_MAX).decode(errors="replace"), error.url or url
     except RemoteDisconnected:
         raise NotAnHttpServer(f"{url}: not an HTTP server") from None
     except (OSError, ValueError) as error:
@@ -100,51 +103,71 @@ def _get(url: str, timeout_s: float, token: str = "") -> tuple[int, str, str]:
         raise CannotConnect(f"cannot reach {url}: {getattr(reason, 'strerror', None) or reason}") from None
 
 
-def _readiness(text: str) -> tuple[str, list[dict[str, object]]]:
+def _parse_readiness(text: str) -> tuple[str, list[dict[str, object]]]:
     """Return the state and the problems in a response from ``/readyz``."""
     try:
-        found = msgspec.json.decode(text, type=_Readiness)
+        readiness = msgspec.json.decode(text, type=_Readiness)
     except msgspec.MsgspecError:  # It may be the error page of a proxy.
         return text, []
-    return found.status, found.problems
+    return readiness.status, readiness.problems
 
 
 def status_of(url: str, timeout_s: float, as_json: bool, token: str = "") -> int:
     """Print the node's state. Return 0 if it is healthy and ready, 1 if it is not, or 3 if it is unreachable."""
     try:
-        page = page_of(url)
+        base_url = page_of(url)
         try:
-            health, health_text, final_url = _get(f"{page}/healthz", timeout_s)
+            health_status, health_text, final_url = _fetch(f"{base_url}/healthz", timeout_s)
         except NotAnHttpServer:
             # Older nodes do not redirect from their stream port, so try the default HTTP port.
-            page = page_of(url, HTTP_PORT)
-            health, health_text, final_url = _get(f"{page}/healthz", timeout_s)
-        if urlsplit(final_url).hostname != urlsplit(page).hostname:
+            base_url = page_of(url, HTTP_PORT)
+            health_status, health_text, final_url = _fetch(f"{base_url}/healthz", timeout_s)
+
+        if urlsplit(final_url).hostname != urlsplit(base_url).hostname:
             token = ""  # A redirect must not send the credential to another host.
-        page = final_url.removesuffix("/healthz")
-        ready, ready_text, _ = _get(f"{page}/readyz", timeout_s)
-        metrics_status, metrics_text, _ = _get(f"{page}/metrics", timeout_s, token.strip())
+        base_url = final_url.removesuffix("/healthz")
+        ready_status, ready_text, _ = _fetch(f"{base_url}/readyz", timeout_s)
+        metrics_status, metrics_text, _ = _fetch(f"{base_url}/metrics", timeout_s, token.strip())
     except (CannotConnect, ConfigError) as error:
         show_error(error, as_json)
         return exit_status(error)
+
     sums = samples(metrics_text) if metrics_status == 200 else {}
-    numbers = {label: sums[name] for name, label in _SHOWN if name in sums}
-    healthy, is_ready = health == 200, ready == 200
-    state, problems = _readiness(ready_text)
+    metrics = {name: sums[name] for name, _ in _METRIC_LABELS if name in sums}
+    is_healthy = health_status == 200
+    is_ready = ready_status == 200
+    state, problems = _parse_readiness(ready_text)
+
     if as_json:
-        keyed = {name: sums[name] for name, _ in _SHOWN if name in sums}
-        print(json.dumps({"url": page, "healthy": healthy, "ready": is_ready, "problems": problems, "metrics": keyed}))
+        print(
+            json.dumps(
+                {"url": base_url, "healthy": is_healthy, "ready": is_ready, "problems": problems, "metrics": metrics}
+            )
+        )
     else:
-        summary = "ready" if healthy and is_ready else "running, not ready" if healthy else "not healthy"
-        why = (state if healthy else health_text).strip()[:200]
-        detail = "" if (healthy and is_ready) or why == "unready" else f": {why}"
-        print(f"{page} is {summary}{detail}")
-        for each in problems:
-            print(f"  problem ({each.get('kind')}): {each.get('message')}")
-        for label, value in numbers.items():
-            print(f"  {label:<16} {value:,.0f}" if value == int(value) else f"  {label:<16} {value:.4f}")
-        if not numbers:
-            print("  no metrics: " + ("not a relay node?" if metrics_status == 200 else f"HTTP {metrics_status}"))
-    if not numbers and metrics_status == 200:
+        print(f"{base_url} is {_describe_state(is_healthy, is_ready, state if is_healthy else health_text)}")
+        for problem in problems:
+            print(f"  problem ({problem.get('kind')}): {problem.get('message')}")
+        _print_metrics(metrics, metrics_status)
+
+    if not metrics and metrics_status == 200:
         return FAILED
-    return 0 if healthy and is_ready else FAILED
+    return 0 if is_healthy and is_ready else FAILED
+
+
+def _describe_state(is_healthy: bool, is_ready: bool, reason: str) -> str:
+    if is_healthy and is_ready:
+        return "ready"
+    summary = "running, not ready" if is_healthy else "not healthy"
+    reason = reason.strip()[:200]
+    return summary if reason == "unready" else f"{summary}: {reason}"
+
+
+def _print_metrics(metrics: dict[str, float], http_status: int) -> None:
+    labels = dict(_METRIC_LABELS)
+    for name, value in metrics.items():
+        number = f"{value:,.0f}" if value == int(value) else f"{value:.4f}"
+        print(f"  {labels[name]:<16} {number}")
+    if not metrics:
+        reason = "not a relay node?" if http_status == 200 else f"HTTP {http_status}"
+        print(f"  no metrics: {reason}")

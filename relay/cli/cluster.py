@@ -34,9 +34,10 @@ def status(wait_s: float, **options: Any) -> None:
     raise SystemExit(run(wait_s, options))
 
 
-def _seconds(context: click.Context, parameter: click.Parameter, text: str) -> int:
-    found = re.fullmatch(r"([0-9]{1,9})([smhd]?)", text)
-    if found is None or not 0 < (seconds := int(found[1]) * UNITS_S[found[2]]) <= SECONDS_MAX:
+def _parse_duration(context: click.Context, parameter: click.Parameter, text: str) -> int:
+    match = re.fullmatch(r"([0-9]{1,9})([smhd]?)", text)
+    seconds = int(match[1]) * UNITS_S[match[2]] if match else 0
+    if not 0 < seconds <= SECONDS_MAX:
         raise click.BadParameter("expected a time of at most 366 days, such as 90s, 30m, 12h or 7d")
     return seconds
 
@@ -54,7 +55,7 @@ def _seconds(context: click.Context, parameter: click.Parameter, text: str) -> i
     "--expires",
     "lifetime_s",
     required=True,
-    callback=_seconds,
+    callback=_parse_duration,
     metavar="TIME",
     help="Time until members that use this token must leave, such as 12h or 30d.",
 )
@@ -66,5 +67,5 @@ def token(file: str, lifetime_s: int) -> None:
     section = load(file, os.environ).cluster
     if section is None or not section.secret:
         raise ConfigError(f"{file}: cluster.secret is not set; tokens are made from it")
-    ends_s = int(time.time()) + lifetime_s
-    click.echo(make_token(str(section.secret).encode(), section.name, ends_s, os.urandom(ID_BYTES)))
+    expires_at_s = int(time.time()) + lifetime_s
+    click.echo(make_token(str(section.secret).encode(), section.name, expires_at_s, os.urandom(ID_BYTES)))

@@ -19,9 +19,9 @@ from relay.errors import ConfigError, RelayError
 from relay.interfaces.backup_records import Origin
 from relay.store.backup_file import Contents, is_backup, replacing, verify
 
-NAME: Final = "relay-%Y%m%dT%H%M%SZ.backup"
+FILE_NAME_FORMAT: Final = "relay-%Y%m%dT%H%M%SZ.backup"
 """The file name of a backup that is written to a directory. The time is in UTC."""
-CANCEL_S: Final = 1.0
+CANCEL_TIMEOUT_S: Final = 1.0
 
 
 class _Output:
@@ -44,14 +44,17 @@ class _Output:
     def result(self, text: str, contents: Contents, **fields: Any) -> None:
         """Print the command's result."""
         self._bar.clear()
-        print(json.dumps({"event": "done", **fields, **msgspec.to_builtins(contents)}) if self._as_json else text)
+        if self._as_json:
+            print(json.dumps({"event": "done", **fields, **msgspec.to_builtins(contents)}))
+        else:
+            print(text)
 
 
 def run_backup(options: Options) -> int:
     """Run ``relay cluster backup`` and return its exit status."""
     target = options["target"]
     if os.path.isdir(target):
-        target = os.path.join(target, time.strftime(NAME, time.gmtime()))
+        target = os.path.join(target, time.strftime(FILE_NAME_FORMAT, time.gmtime()))
     if os.path.exists(target) and not is_backup(target):
         raise ConfigError(f"{target} already exists and is not a cluster backup; choose a different name")
 
@@ -71,13 +74,17 @@ async def _download(client: Client, options: Options, file: BinaryIO, output: _O
     request = {"stale": options["stale"], "log_bytes_max": options["log_bytes_max"]}
     started = (await client.call("$backup.start", request)).value
     backup = {"backup": started["backup"]}
+
     try:
-        while data := (await client.call("$backup.read", {**backup, "offset": file.tell()})).body:
-            file.write(data)
+        while True:
+            reply = await client.call("$backup.read", {**backup, "offset": file.tell()})
+            if not reply.body:
+                break
+            file.write(reply.body)
             output.progress("downloading", file.tell(), started["size"])
     except BaseException:
         with suppress(RelayError):  # the node ends an idle backup by itself
-            await client.call("$backup.cancel", backup, timeout_s=CANCEL_S)
+            await client.call("$backup.cancel", backup, timeout_s=CANCEL_TIMEOUT_S)
         raise
 
 

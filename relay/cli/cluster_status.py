@@ -28,13 +28,14 @@ def run(wait_s: float, options: Options) -> int:
 
     async def command(client: Client, options: Options) -> int:
         now = asyncio.get_running_loop().time
-        until = now() + wait_s
+        deadline = now() + wait_s
         while True:
             reply = (await client.call(f"{PREFIX}.{STATUS.name}", {})).value
             status = msgspec.convert(reply, ClusterStatus)
-            if status.well or now() >= until:
+            if status.well or now() >= deadline:
                 break
             await asyncio.sleep(RETRY_S)
+
         print(json.dumps(reply, ensure_ascii=False) if options["as_json"] else "\n".join(lines(status)))
         return 0 if status.well else FAILED
 
@@ -43,80 +44,92 @@ def run(wait_s: float, options: Options) -> int:
 
 def lines(status: ClusterStatus) -> Iterator[str]:
     """Format the status as lines of text."""
-    views = {each.node: each.sees for each in sorted(status.views, key=lambda each: (len(each.node), each.node))}
-    if all(each.by == "alone" for each in views.values()):
+    ordered = sorted(status.views, key=lambda view: _numeric_order(view.node))
+    views = {view.node: view.sees for view in ordered}
+    trouble_lines = table([{"not well": trouble} for trouble in status.troubles])
+    if all(view.by == "alone" for view in views.values()):
         yield "this node works on its own"
-        yield from table([{"not well": each} for each in status.troubles])
+        yield from trouble_lines
         return
-    silent = [each.node for each in status.missing]
-    links = _links(views, [*views, *silent]) if len(views) + len(silent) <= GRID_NODES_MAX else []
-    for rows in (_nodes(views, silent), _health(status), links, _groups(views)):
+
+    unresponsive = [missing.node for missing in status.missing]
+    links = _link_rows(views, [*views, *unresponsive]) if len(views) + len(unresponsive) <= GRID_NODES_MAX else []
+    for rows in (_node_rows(views, unresponsive), _health_rows(status), links, _group_rows(views)):
         if rows:
             yield from table(rows)
             yield ""
-    yield from table([{"not well": each} for each in status.troubles]) or ["all is well"]
+    yield from trouble_lines or ["all is well"]
 
 
-def _nodes(views: dict[str, ClusterShown], silent: list[str]) -> list[dict[str, object]]:
+def _numeric_order(node: str) -> tuple[int, str]:
+    return len(node), node
+
+
+def _node_rows(views: dict[str, ClusterShown], unresponsive: list[str]) -> list[dict[str, object]]:
     rows: list[dict[str, object]] = []
-    for node in (*views, *silent):
-        seen = [each for view in views.values() for each in view.nodes if each.node == node]
+    for node in (*views, *unresponsive):
+        reports = [peer for view in views.values() for peer in view.nodes if peer.node == node]
         node_view = views.get(node, ClusterShown(by="alone"))
-        others = [each for each in node_view.nodes if each.up and not each.here]
+        reachable = [peer for peer in node_view.nodes if peer.up and not peer.here]
         rows.append(
             {
                 "node": node,
                 "answers": node in views,
-                "role": next((each.member for each in seen if each.member), ""),
-                "address": next((each.address for each in seen if each.address), ""),
-                "reaches": f"{len(others)} of {len(views) + len(silent) - 1}" if node in views else "",
-                "through others": sum(bool(each.via) for each in others),
-                "leads": [str(each.group) for each in node_view.groups if each.leader == node],
+                "role": next((peer.member for peer in reports if peer.member), ""),
+                "address": next((peer.address for peer in reports if peer.address), ""),
+                "reaches": f"{len(reachable)} of {len(views) + len(unresponsive) - 1}" if node in views else "",
+                "through others": sum(bool(peer.via) for peer in reachable),
+                "leads": [str(group.group) for group in node_view.groups if group.leader == node],
             }
         )
     return rows
 
 
-def _health(status: ClusterStatus) -> list[dict[str, object]]:
-    return [
-        {
-            "node": view.node,
-            "state": health.state,
-            "problems": list(dict.fromkeys(each.kind for each in health.problems)),
-            "version": health.version,
-            "uptime": str(timedelta(seconds=health.uptime_s)),
-            "sessions": str(health.sessions),
-            "memory": size_text(health.resident_bytes),
-            "disk free": size_text(health.disk_free_bytes) if health.disk_total_bytes else "",
-        }
-        for view in sorted(status.views, key=lambda each: (len(each.node), each.node))
-        if (health := view.health).state  # Older versions do not report these.
-    ]
+def _health_rows(status: ClusterStatus) -> list[dict[str, object]]:
+    rows: list[dict[str, object]] = []
+    for view in sorted(status.views, key=lambda view: _numeric_order(view.node)):
+        health = view.health
+        if not health.state:
+            continue  # Older versions do not report their health.
+        rows.append(
+            {
+                "node": view.node,
+                "state": health.state,
+                "problems": list(dict.fromkeys(problem.kind for problem in health.problems)),
+                "version": health.version,
+                "uptime": str(timedelta(seconds=health.uptime_s)),
+                "sessions": str(health.sessions),
+                "memory": size_text(health.resident_bytes),
+                "disk free": size_text(health.disk_free_bytes) if health.disk_total_bytes else "",
+            }
+        )
+    return rows
 
 
-def _links(views: dict[str, ClusterShown], nodes: list[str]) -> list[dict[str, object]]:
+def _link_rows(views: dict[str, ClusterShown], nodes: list[str]) -> list[dict[str, object]]:
     rows: list[dict[str, object]] = []
     for node, view in views.items():
-        seen = {each.node: each for each in view.nodes}
-        rows.append({"round trip from": node, **{f"to {each}": _link(seen.get(each)) for each in nodes}})
+        peers = {peer.node: peer for peer in view.nodes}
+        cells = {f"to {target}": _describe_link(peers.get(target)) for target in nodes}
+        rows.append({"round trip from": node, **cells})
     return rows if len(nodes) > 1 else []
 
 
-def _link(seen: NodeSeen | None) -> str:
-    if seen is None or not seen.up:
+def _describe_link(peer: NodeSeen | None) -> str:
+    if peer is None or not peer.up:
         return "no link"
-    if seen.here:
+    if peer.here:
         return "-"
-    latency = f"{seen.round_trip_us / 1000:.1f} ms" if seen.round_trip_us else "linked"
-    return f"{latency} via {', '.join(seen.via)}" if seen.via else latency
+    latency = f"{peer.round_trip_us / 1000:.1f} ms" if peer.round_trip_us else "linked"
+    return f"{latency} via {', '.join(peer.via)}" if peer.via else latency
 
 
-def _groups(views: dict[str, ClusterShown]) -> list[dict[str, object]]:
+def _group_rows(views: dict[str, ClusterShown]) -> list[dict[str, object]]:
     rows: list[dict[str, object]] = []
-    for number in sorted({each.group for view in views.values() for each in view.groups}):
-        copies = {node: each for node, view in views.items() for each in view.groups if each.group == number}
-        newest = max(copies.values(), key=lambda each: (each.term, each.committed))
-        lag = {node: newest.committed - each.applied for node, each in copies.items()}
+    for number in sorted({replica.group for view in views.values() for replica in view.groups}):
+        replicas = {node: replica for node, view in views.items() for replica in view.groups if replica.group == number}
+        newest = max(replicas.values(), key=lambda replica: (replica.term, replica.committed))
+        lag = {node: newest.committed - replica.applied for node, replica in replicas.items()}
         rows.append(
             {
                 "group": number,

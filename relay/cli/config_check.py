@@ -13,6 +13,7 @@ from relay.config import Config
 from relay.config.loader.error_messages import follows
 from relay.config.loader.file_notes import file_notes
 from relay.config.loader.load import review
+from relay.config.loader.schema import Path
 from relay.errors import ConfigError
 from relay.node.checks.config import problems
 from relay.node.checks.preflight import ports, unwritable_directories
@@ -26,22 +27,24 @@ def examine(file: str, environ: Mapping[str, str]) -> tuple[list[str], list[str]
     Notes are warnings. They are collected only if there are no errors.
     """
     try:
-        config, found, bad_paths, _ = review(file, environ)
+        config, errors, bad_paths, _ = review(file, environ)
     except ConfigError as error:
         return str(error).splitlines(), []
-    # Skip errors that are only consequences of an invalid setting that was replaced by its default.
-    more = [
-        each
-        for each in (*problems(config), *_plugins(config, file))
-        if not any(follows(each, bad_path) for bad_path in bad_paths)
-    ]
-    remarks: list[str] = []
-    for message, always in unwritable_directories(config):
-        (more if always else remarks).append(message)
-    found += [f"{file}: {each}" for each in more]
-    if found:
-        return found, []
-    return found, [*file_notes(file), *(message for message, _ in notes(config)), *remarks, *ports(config)]
+
+    check_errors = _without_side_effects([*problems(config), *_plugin_errors(config, file)], bad_paths)
+    directory_warnings = []
+    for message, is_fatal in unwritable_directories(config):
+        if is_fatal:
+            check_errors.append(message)
+        else:
+            directory_warnings.append(message)
+    errors += [f"{file}: {message}" for message in check_errors]
+    if errors:
+        return errors, []
+
+    warnings = list(file_notes(file))
+    warnings += [message for message, _ in notes(config)]
+    return [], [*warnings, *directory_warnings, *ports(config)]
 
 
 def conflicts(file: str | None, environ: Mapping[str, str]) -> list[str]:
@@ -51,25 +54,31 @@ def conflicts(file: str | None, environ: Mapping[str, str]) -> list[str]:
     available.
     """
     config, _, bad_paths, _ = review(file, environ)
-    return [each for each in problems(config) if not any(follows(each, bad_path) for bad_path in bad_paths)]
+    return _without_side_effects(list(problems(config)), bad_paths)
 
 
-def _plugins(config: Config, file: str) -> list[str]:
+def _without_side_effects(errors: list[str], bad_paths: list[Path]) -> list[str]:
+    """Drop the errors that are only consequences of an invalid setting that was replaced by its default."""
+    return [error for error in errors if not any(follows(error, path) for path in bad_paths)]
+
+
+def _plugin_errors(config: Config, file: str) -> list[str]:
     """Import the plugins and return the errors.
 
     Each plugin is first imported on its own, so that an error in one cannot hide an error in another.
     """
     add_config_directory_to_path(file)
     handlers = config.handlers
-    result = []
+    errors = []
     for plugin in handlers.plugins:
         try:
             load_plugins(replace(handlers, plugins=(plugin,), discover=False))
         except ConfigError as error:
-            result.append(str(error))
+            errors.append(str(error))
+
     try:
-        if not result:
+        if not errors:
             load_plugins(handlers)
     except ConfigError as error:
-        result.append(str(error))
-    return result
+        errors.append(str(error))
+    return errors

@@ -11,7 +11,7 @@ import msgspec
 import msgspec.inspect as inspect
 
 from relay.config.auth import EVERYTHING
-from relay.config.loader import schema as shapes
+from relay.config.loader import schema
 from relay.config.loader.load import RESTART
 from relay.config.types import SECONDS_MAX, SecretRef
 
@@ -78,8 +78,8 @@ def page() -> str:
     parts = [INTRODUCTION]
     all_sections = sections()
     for paths, type_info in all_sections.values():
-        parts.append("\n".join(_section(paths, type_info, all_sections)) + "\n")
-    parts.append(LIVE.format(restart=", ".join(f"`{each}`" for each in RESTART)))
+        parts.append("\n".join(_section_lines(paths, type_info, all_sections)) + "\n")
+    parts.append(LIVE.format(restart=", ".join(f"`{setting}`" for setting in RESTART)))
     return "\n".join(parts)
 
 
@@ -88,50 +88,52 @@ def sections() -> Sections:
     result: Sections = {}
 
     def visit(type_info: inspect.StructType, path: str) -> None:
-        first = type_info.cls not in result
+        is_new = type_info.cls not in result
         result.setdefault(type_info.cls, ([], type_info))[0].append(path)
-        if first:
+        if is_new:
             for field in type_info.fields:
-                inner, is_list = _inner(field.type)
+                inner, is_list = _nested_section(field.type)
                 if inner is not None and inner.cls is not SecretRef:
                     visit(inner, f"{path}.{field.encode_name}".lstrip(".") + ("[]" if is_list else ""))
 
-    visit(shapes.root(), "")
+    visit(schema.root(), "")
     return result
 
 
-def _inner(type_info: inspect.Type) -> tuple[inspect.StructType | None, bool]:
+def _nested_section(type_info: inspect.Type) -> tuple[inspect.StructType | None, bool]:
     """Return the section type inside a setting, if any, and whether the setting is a list of them."""
-    for each in shapes.choices(type_info):
-        if isinstance(each, inspect.VarTupleType):
-            return shapes.section(each.item_type), True
-    return shapes.section(type_info), False
+    for choice in schema.choices(type_info):
+        if isinstance(choice, inspect.VarTupleType):
+            return schema.section(choice.item_type), True
+    return schema.section(type_info), False
 
 
 Sections = dict[type, tuple[list[str], inspect.StructType]]
 
 
-def _section(paths: list[str], type_info: inspect.StructType, all_sections: Sections) -> Iterator[str]:
+def _section_lines(paths: list[str], type_info: inspect.StructType, all_sections: Sections) -> Iterator[str]:
     yield f"## {_title(paths)}"
     yield ""
-    yield _text(type_info)
+    yield _docstring(type_info)
     yield ""
     if len(paths) > 1:
-        yield f"Used at {', '.join(f'`{each}`' for each in paths)}."
+        yield f"Used at {', '.join(f'`{path}`' for path in paths)}."
         yield ""
+
     yield "| setting | value | default | |"
     yield "|---|---|---|---|"
     for field in type_info.fields:
-        inner, _ = _inner(field.type)
-        value, description = describe_value(field), shapes.description(field.type)
+        inner, _ = _nested_section(field.type)
+        value = describe_value(field)
+        description = schema.description(field.type)
         if inner is not None and inner.cls in all_sections:
             value = value.replace("section", f"[section]({_anchor(all_sections[inner.cls][0])})", 1)
-            description = description or _text(inner).partition("\n")[0]
+            description = description or _docstring(inner).partition("\n")[0]
         cells = (f"`{field.encode_name}`", value, describe_default(field), description)
-        yield "| " + " | ".join(each.replace("|", "\\|") for each in cells) + " |"
+        yield "| " + " | ".join(cell.replace("|", "\\|") for cell in cells) + " |"
 
 
-def _text(type_info: inspect.StructType) -> str:
+def _docstring(type_info: inspect.StructType) -> str:
     """Return the docstring of a section's struct."""
     return re.sub(r"\n\s*", "\n", (type_info.cls.__doc__ or "").strip())
 
@@ -142,7 +144,7 @@ def _title(paths: list[str]) -> str:
     A path under ``auth`` wins over all others. For example, permissions occur both there and elsewhere, and are titled
     with their path under ``auth``.
     """
-    path = min(paths, key=lambda each: (not each.startswith("auth."), each.count(".")))
+    path = min(paths, key=lambda candidate: (not candidate.startswith("auth."), candidate.count(".")))
     return f"`{path}`" if path else "Top level"
 
 
@@ -154,44 +156,46 @@ def _anchor(paths: list[str]) -> str:
 def describe_value(field: inspect.Field) -> str:
     """Describe a setting's type, unit and bounds."""
     type_info = field.type
-    if shapes.is_secret(type_info):
+    if schema.is_secret(type_info):
         return "secret" + (" or null" if _is_optional(type_info) else "")
-    kinds = [_kind(field.encode_name, each) for each in shapes.choices(type_info)]
+    kinds = [_describe_type(field.encode_name, choice) for choice in schema.choices(type_info)]
     return " or ".join(kinds)
 
 
 def _is_optional(type_info: inspect.Type) -> bool:
-    return any(isinstance(each, inspect.NoneType) for each in shapes.choices(type_info))
+    return any(isinstance(choice, inspect.NoneType) for choice in schema.choices(type_info))
 
 
-def _kind(name: str, type_info: inspect.Type) -> str:
+def _describe_type(name: str, type_info: inspect.Type) -> str:
     match type_info:
         case inspect.IntType() | inspect.FloatType():
-            bounds = shapes.bounds(type_info).replace(f" and at most {SECONDS_MAX}", "")
-            return (unit(name) or ("number" if isinstance(type_info, inspect.FloatType) else "whole number")) + bounds
+            bounds = schema.bounds(type_info).replace(f" and at most {SECONDS_MAX}", "")
+            noun = "number" if isinstance(type_info, inspect.FloatType) else "whole number"
+            return (unit(name) or noun) + bounds
         case inspect.LiteralType():
-            return ", ".join(f"`{each}`" for each in type_info.values)
+            return ", ".join(f"`{value}`" for value in type_info.values)
         case inspect.VarTupleType():
-            inner = shapes.section(type_info.item_type)
+            inner = schema.section(type_info.item_type)
             minimum = ", at least one" if type_info.min_length else ""
-            return ("list of sections" if inner is not None else f"list of {_items(type_info.item_type)}") + minimum
+            items = "sections" if inner is not None else _describe_items(type_info.item_type)
+            return f"list of {items}{minimum}"
         case inspect.DictType():
-            return f"names with {_items(type_info.value_type)}"
+            return f"names with {_describe_items(type_info.value_type)}"
         case inspect.StructType():
             return "section"
         case inspect.StrType(pattern=str(pattern)):
-            return shapes.words(type_info).replace(pattern, f"`{pattern}`")  # Otherwise Markdown finds links in it.
-    return shapes.words(type_info)
+            return schema.words(type_info).replace(pattern, f"`{pattern}`")  # Otherwise Markdown finds links in it.
+    return schema.words(type_info)
 
 
-def _items(type_info: inspect.Type) -> str:
+def _describe_items(type_info: inspect.Type) -> str:
     choices = (type_info.extra_json_schema or {}).get("enum") if isinstance(type_info, inspect.Metadata) else None
     if choices:
-        return ", ".join(f"`{each}`" for each in choices)
-    found = shapes.bare(type_info)
-    if isinstance(found, inspect.IntType):
+        return ", ".join(f"`{choice}`" for choice in choices)
+    item_type = schema.bare(type_info)
+    if isinstance(item_type, inspect.IntType):
         return "whole numbers"
-    return _kind("", found) if isinstance(found, inspect.LiteralType) else "texts"
+    return _describe_type("", item_type) if isinstance(item_type, inspect.LiteralType) else "texts"
 
 
 def unit(name: str) -> str:
@@ -206,7 +210,7 @@ def describe_default(field: inspect.Field) -> str:
     """Format a setting's default value."""
     if field.required:
         return "*required*"
-    value = shapes.default(field)
+    value = schema.default(field)
     if value is msgspec.UNSET:
         return "not set"
     if value == EVERYTHING:
@@ -219,10 +223,10 @@ def describe_default(field: inspect.Field) -> str:
 def without_defaults(value: Any) -> Any:
     """Convert ``value`` to plain data, omitting fields that have their default values."""
     if isinstance(value, msgspec.Struct):
-        pairs = {
+        changed = {
             field.encode_name: getattr(value, field.name)
-            for field in shapes.struct(type(value)).fields
-            if field.required or getattr(value, field.name) != shapes.default(field)
+            for field in schema.struct(type(value)).fields
+            if field.required or getattr(value, field.name) != schema.default(field)
         }
-        return {name: without_defaults(each) for name, each in pairs.items()}
-    return [without_defaults(each) for each in value] if isinstance(value, tuple) else value
+        return {name: without_defaults(item) for name, item in changed.items()}
+    return [without_defaults(item) for item in value] if isinstance(value, tuple) else value

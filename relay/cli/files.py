@@ -11,7 +11,9 @@ import click
 from relay.cli.client import connection
 from relay.cli.param_types import FiniteRange
 
-_through = click.option("--through-node", is_flag=True, help="Relay through the node, so that addresses stay private.")
+_through_node_option = click.option(
+    "--through-node", is_flag=True, help="Relay through the node, so that addresses stay private."
+)
 
 
 @click.command()
@@ -33,7 +35,7 @@ _through = click.option("--through-node", is_flag=True, help="Relay through the 
     show_default=True,
     help="Give up after this many seconds without progress.",
 )
-@_through
+@_through_node_option
 @connection
 def send(**options: Any) -> None:
     """Send files to a user who is running "relay receive", peer to peer if the networks allow it.
@@ -61,7 +63,7 @@ def send(**options: Any) -> None:
     show_default=True,
     help="Bytes in flight through the node; at most 3/4 of its slow.queue_bytes_max.",
 )
-@_through
+@_through_node_option
 @connection
 def receive(**options: Any) -> None:
     """Receive files into FOLDER (by default the current directory), from other clients and from the node's store.

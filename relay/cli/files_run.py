@@ -42,18 +42,24 @@ def run_receive(options: Options) -> int:
 
 
 async def _send(client: Client, options: Options) -> int:
-    bar, to = ProgressBar(options["as_json"], time.monotonic), options["to"]
-    store: Literal["never", "away", "always"] = "away" if options["store"] else "never"
+    bar = ProgressBar(options["as_json"], time.monotonic)
+    recipient = options["to"]
+    store: Literal["never", "away", "always"] = "never"
+    if options["always_store"]:
+        store = "always"
+    elif options["store"]:
+        store = "away"
+
     for path in options["paths"]:
         name = options["name"] or path.name
         try:
             stored = await send(
                 client,
                 path,
-                to,
+                recipient,
                 name=name,
                 device=options["to_device"],
-                store="always" if options["always_store"] else store,
+                store=store,
                 keep_s=options["keep_s"] or 0.0,
                 direct=not options["through_node"],
                 wait=options["wait"],
@@ -62,17 +68,19 @@ async def _send(client: Client, options: Options) -> int:
             )
         finally:
             bar.clear()
+
         if stored is None:
-            show_result(options["as_json"], {"event": "sent", "name": name, "to": to}, f"{to} has {name}")
+            show_result(options["as_json"], {"event": "sent", "name": name, "to": recipient}, f"{recipient} has {name}")
         else:
             until = time.strftime("%Y-%m-%d %H:%M", time.localtime(stored.expires_at_ms / 1000))
-            line = f"the node keeps {name} for {to} until {until}; over HTTP at {stored.path}"
+            line = f"the node keeps {name} for {recipient} until {until}; over HTTP at {stored.path}"
             show_result(options["as_json"], {"event": "stored", **msgspec.structs.asdict(stored)}, line)
     return 0
 
 
 async def _receive(client: Client, options: Options) -> int:
-    inbox, as_json = _Inbox(options), options["as_json"]
+    inbox = _Inbox(options)
+    as_json = options["as_json"]
     receiver = Receiver(
         client,
         options["folder"],
@@ -82,18 +90,24 @@ async def _receive(client: Client, options: Options) -> int:
         not options["through_node"],
         options["window_bytes"],
     )
+
     async with receiver:
         if as_json:
             show_result(True, {"event": "ready"}, "")
         else:
             print(f"relay: waiting for files: relay send FILE --to {client.welcome.user or 'USER'}", file=sys.stderr)
+
         tasks = [
-            asyncio.ensure_future(each)
-            for each in (inbox.limit_reached.wait(), client.wait_closed(), _fetch(client, receiver, inbox, as_json))
+            asyncio.ensure_future(coroutine)
+            for coroutine in (
+                inbox.limit_reached.wait(),
+                client.wait_closed(),
+                _fetch_stored_files(client, receiver, inbox, as_json),
+            )
         ]
         try:
             ended, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
-            for outcome in [each.result() for each in ended]:
+            for outcome in [task.result() for task in ended]:
                 if isinstance(outcome, RelayError):
                     raise outcome
             async with inbox.fetching:
@@ -105,29 +119,34 @@ async def _receive(client: Client, options: Options) -> int:
     return 0
 
 
-async def _fetch(client: Client, receiver: Receiver, inbox: _Inbox, as_json: bool) -> None:
+async def _fetch_stored_files(client: Client, receiver: Receiver, inbox: _Inbox, as_json: bool) -> None:
     """Download stored files now and as they arrive. A file that fails permanently is not retried."""
-    stored, refused = asyncio.Event(), set[str]()
-    client.on_push(f"{STORE}.stored", lambda _: stored.set())
+    file_stored = asyncio.Event()
+    failed_ids: set[str] = set()
+    client.on_push(f"{STORE}.stored", lambda _: file_stored.set())
     while True:
-        stored.clear()
+        file_stored.clear()
         try:
             waiting = await receiver.waiting()
         except RelayError as error:
             if not error.temporary and client.state == "ready":
                 raise
             waiting = []
-        for each in (each for each in waiting if each.id not in refused and not inbox.limit_reached.is_set()):
+
+        for file in waiting:
+            if file.id in failed_ids or inbox.limit_reached.is_set():
+                continue
             try:
                 async with inbox.fetching:
-                    await receiver.fetch(each)
+                    await receiver.fetch(file)
             except RelayError as error:
                 inbox.bar.clear()
                 show_error(error, as_json)
                 if not error.temporary:
-                    refused.add(each.id)
+                    failed_ids.add(file.id)
+
         with suppress(TimeoutError):
-            await asyncio.wait_for(stored.wait(), POLL_S)
+            await asyncio.wait_for(file_stored.wait(), POLL_S)
 
 
 class _Inbox:
@@ -143,7 +162,8 @@ class _Inbox:
 
     async def accept(self, incoming: Incoming) -> bool:
         options = self._options
-        if self.limit_reached.is_set() or (options["size_max"] is not None and incoming.size > options["size_max"]):
+        is_too_large = options["size_max"] is not None and incoming.size > options["size_max"]
+        if self.limit_reached.is_set() or is_too_large:
             return False
         if options["users"]:
             return incoming.user in options["users"]
@@ -159,16 +179,17 @@ class _Inbox:
             self.limit_reached.set()
 
     async def _prompt(self, incoming: Incoming) -> bool:
-        loop, typed = asyncio.get_running_loop(), asyncio.Event()
+        loop = asyncio.get_running_loop()
+        input_ready = asyncio.Event()
         sender = (incoming.user or "a client without a user").translate(IN_JSON)
         async with self._prompting:
             self.bar.clear()
             self.bar.hidden = True
             question = f"{sender} sends {incoming.name} ({size_text(incoming.size)}). Accept? [y/N] "
             print(question, end="", file=sys.stderr, flush=True)
-            loop.add_reader(sys.stdin.fileno(), typed.set)
+            loop.add_reader(sys.stdin.fileno(), input_ready.set)
             try:
-                await typed.wait()
+                await input_ready.wait()
             finally:
                 loop.remove_reader(sys.stdin.fileno())
                 self.bar.hidden = False

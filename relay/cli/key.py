@@ -28,7 +28,9 @@ def show(file: str | None, data: str | None, as_json: bool) -> None:
     from relay.node.key_files import load_identity
     from relay.wire.secure import public_identity
 
-    _print(public_identity(load_identity(Path(data or load(file, os.environ).data))), as_json)
+    data_directory = Path(data or load(file, os.environ).data)
+    private = load_identity(data_directory)
+    _print_public_key(public_identity(private), as_json)
 
 
 @key.command()
@@ -47,7 +49,7 @@ def make(file: str, as_json: bool) -> int:
     except OSError as error:
         click.echo(f"{error.filename or file}: {error.strerror}", err=True)
         return 1
-    _print(public_identity(private), as_json)
+    _print_public_key(public_identity(private), as_json)
     return 0
 
 
@@ -76,7 +78,7 @@ def api(name: str, role: str, as_json: bool) -> None:
         click.echo("\n# To use it as --token too, add session_listeners: [NAME], with the listener that commands use.")
 
 
-def _print(public: bytes, as_json: bool) -> None:
+def _print_public_key(public: bytes, as_json: bool) -> None:
     from relay.wire.secure import fingerprint
 
     text = base64.b64encode(public).decode()

@@ -127,7 +127,7 @@ class LazyGroup(click.Group):
         name = args[0]
         if not ctx.resilient_parsing and not name.startswith("-") and self.get_command(ctx, name) is None:
             matches = get_close_matches(name, self.list_commands(ctx))
-            similar = " or ".join(dict.fromkeys(repr(ALIASES.get(each, each)) for each in matches))
+            similar = " or ".join(dict.fromkeys(repr(ALIASES.get(match, match)) for match in matches))
             ctx.fail(f"No such command {name!r}." + (f" Did you mean {similar}?" if similar else ""))
         return super().resolve_command(ctx, args)
 
@@ -149,7 +149,8 @@ class LazyGroup(click.Group):
 
     def _visible_commands(self) -> list[str]:
         """Return the names to show, skipping commands whose module is not installed."""
-        return [*(name for name, (target, _) in COMMANDS.items() if _is_installed(target)), *sorted(self.commands)]
+        installed = [name for name, (target, _) in COMMANDS.items() if _is_installed(target)]
+        return installed + sorted(self.commands)
 
     def _help(self, name: str) -> str:
         return COMMANDS[name][1] if name in COMMANDS else self.commands[name].get_short_help_str(100)
@@ -184,9 +185,7 @@ def run(arguments: list[str]) -> int:
     """Run a command line and return its exit status. An error is printed as one line on standard error."""
     try:
         status = cli.main(arguments, prog_name="relay", standalone_mode=False, complete_var=COMPLETION_VARIABLE)
-    except click.exceptions.Abort:
-        return INTERRUPTED
-    except KeyboardInterrupt:
+    except (click.exceptions.Abort, KeyboardInterrupt):
         return INTERRUPTED
     except click.ClickException as error:
         error.show()

@@ -55,20 +55,24 @@ def describe_network(network: NatReport) -> list[str]:
             "The node has no STUN server, so only clients on the same network can connect directly.",
             "Its operator can add a listener with `transport: stun`.",
         ]
-    browsers = "the node's TURN server" if network.turn else "the node, which has no TURN server for sound and video"
+
+    browser_relay = (
+        "the node's TURN server" if network.turn else "the node, which has no TURN server for sound and video"
+    )
     if network.kind == "silent":
         return [
             "No answer came over UDP: this network blocks it, or a firewall hides the node's STUN ports.",
-            f"Conversations still work, through the node. Browsers use {browsers}.",
+            f"Conversations still work, through the node. Browsers use {browser_relay}.",
         ]
-    text = [f"The node sees you as {network.outside}; your machine has {' and '.join(network.local)}."]
-    text.append(PORTS[network.kind] if network.translated else "There is no NAT between you and the node.")
+
+    sentences = [f"The node sees you as {network.outside}; your machine has {' and '.join(network.local)}."]
+    sentences.append(PORTS[network.kind] if network.translated else "There is no NAT between you and the node.")
     if network.admits != "unknown":
         admitted = network.admits.removeprefix("known ")
-        text.append(
-            f"Datagrams can reach you from {admitted}{'' if admitted == 'everybody' else ' that you have sent to'}."
-        )
-    text.append(PATHS["open" if network.admits in ("everybody", "known addresses") else network.kind])
+        condition = "" if admitted == "everybody" else " that you have sent to"
+        sentences.append(f"Datagrams can reach you from {admitted}{condition}.")
+
+    sentences.append(PATHS["open" if network.admits in ("everybody", "known addresses") else network.kind])
     if network.kind in ("stepping", "random"):
-        text.append(f"Browsers in this network mostly use {browsers}.")
-    return text
+        sentences.append(f"Browsers in this network mostly use {browser_relay}.")
+    return sentences

@@ -29,7 +29,7 @@ from relay.util.backoff import Backoff
 
 PIECE_BYTES: Final = 512
 """The number of bytes that can be written to a writable pipe without blocking (POSIX PIPE_BUF)."""
-TURNS: Final = 20
+IMMEDIATE_POLLS: Final = 20
 """How many times ``Output`` polls standard output without a delay, before it starts to sleep between polls.
 
 It polls once per event loop iteration. A reader that is already waiting for input consumes the line within that time.
@@ -92,11 +92,11 @@ class Output:
     """Writes lines to standard output in order, without blocking the event loop."""
 
     def __init__(self) -> None:
-        self._file = sys.stdout.fileno()
-        self._is_pipe = stat.S_ISFIFO(os.fstat(self._file).st_mode)
+        self._fd = sys.stdout.fileno()
+        self._is_pipe = stat.S_ISFIFO(os.fstat(self._fd).st_mode)
         self._encoding = sys.stdout.encoding
         self._poll = select.poll()
-        self._poll.register(self._file, select.POLLOUT)
+        self._poll.register(self._fd, select.POLLOUT)
         self._lock = asyncio.Lock()
 
     async def write(self, line: str) -> None:
@@ -111,7 +111,8 @@ class Output:
             try:
                 while data:
                     await self._wait_until(self._is_writable)
-                    data = data[os.write(self._file, data[:PIECE_BYTES]) :]
+                    written = os.write(self._fd, data[:PIECE_BYTES])
+                    data = data[written:]
                 if self._is_pipe:
                     await self._wait_until(self._was_read)
             except OSError as error:
@@ -119,20 +120,20 @@ class Output:
 
     async def _wait_until(self, condition: Callable[[], bool]) -> None:
         backoff = Backoff(PAUSE_S_MIN, PAUSE_S_MAX)
-        for turn in range(sys.maxsize):
+        for attempt in range(sys.maxsize):
             if condition():
                 return
-            await asyncio.sleep(0 if turn < TURNS else backoff.next_s())
+            await asyncio.sleep(0 if attempt < IMMEDIATE_POLLS else backoff.next_s())
 
     def _is_writable(self) -> bool:
         return bool(self._poll.poll(0))  # Also true if the reader has gone; the write then fails.
 
     def _was_read(self) -> bool:
-        left = array.array("i", [0])
-        fcntl.ioctl(self._file, termios.FIONREAD, left)
-        if left[0] and any(state & select.POLLERR for _, state in self._poll.poll(0)):
+        unread_bytes = array.array("i", [0])
+        fcntl.ioctl(self._fd, termios.FIONREAD, unread_bytes)
+        if unread_bytes[0] and any(state & select.POLLERR for _, state in self._poll.poll(0)):
             raise BrokenPipeError
-        return not left[0]
+        return not unread_bytes[0]
 
 
 def utc(at_ms: int) -> str:

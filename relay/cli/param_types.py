@@ -18,8 +18,10 @@ class FiniteRange(click.FloatRange):
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> float:
         """Return the value as a float, or fail if it is out of range or not finite."""
-        number = quantity(param.name or "", value) if param is not None and isinstance(value, str) else None
-        found: float = super().convert(value if number is None else number, param, ctx)
-        if not math.isfinite(found):
+        number = None
+        if param is not None and isinstance(value, str):
+            number = quantity(param.name or "", value)
+        converted: float = super().convert(value if number is None else number, param, ctx)
+        if not math.isfinite(converted):
             self.fail(f"{value} is not a finite number.", param, ctx)
-        return found
+        return converted

@@ -14,7 +14,7 @@ from relay.client.files.transfer import Progress
 DRAW_S: Final = 0.1
 RATE_S: Final = 3.0
 """The rate is averaged over this many seconds."""
-BAR_LETTERS: Final = 12
+BAR_WIDTH: Final = 12
 PATHS: Final = {"node": "via node", "direct": "directly", "store": "store"}
 
 
@@ -29,9 +29,9 @@ def size_text(size: float) -> str:
 
 def line_of(progress: Progress, rate: float, columns: int) -> str:
     """Format the progress line. ``rate`` is in bytes per second, or 0 if it is not known yet."""
-    part = progress.done / progress.size if progress.size else 1.0
-    filled = int(part * BAR_LETTERS)
-    fields = [f"[{'#' * filled}{'-' * (BAR_LETTERS - filled)}] {int(part * 100):3d}% of {size_text(progress.size)}"]
+    fraction = progress.done / progress.size if progress.size else 1.0
+    filled = int(fraction * BAR_WIDTH)
+    fields = [f"[{'#' * filled}{'-' * (BAR_WIDTH - filled)}] {int(fraction * 100):3d}% of {size_text(progress.size)}"]
     if progress.path == "waiting":
         fields.append(f"waiting: {progress.why}")
     else:
@@ -40,10 +40,11 @@ def line_of(progress: Progress, rate: float, columns: int) -> str:
             fields += [f"{size_text(rate)}/s", f"{minutes}:{seconds:02d} left"]
         if progress.path:
             fields.append(PATHS[progress.path])
+
     text = "  ".join(fields)
     name_width = max(8, columns - len(text) - 3)
     name = progress.name if len(progress.name) <= name_width else f"{progress.name[: name_width - 1]}…"
-    return "".join(each for each in f"{name}  {text}" if each.isprintable())[: columns - 1]
+    return "".join(character for character in f"{name}  {text}" if character.isprintable())[: columns - 1]
 
 
 class ProgressBar:
@@ -59,7 +60,7 @@ class ProgressBar:
         self._now = now
         self._samples: dict[str, deque[tuple[float, int]]] = {}
         self._drawn_at = -DRAW_S
-        self._drawn = False
+        self._is_visible = False
 
     def show(self, progress: Progress) -> None:
         """Update the display, at most once every ``DRAW_S``."""
@@ -67,19 +68,32 @@ class ProgressBar:
         if now - self._drawn_at < DRAW_S or self.hidden:
             return
         self._drawn_at = now
-        self._samples = {name: each for name, each in self._samples.items() if now - each[-1][0] < RATE_S}
-        seen = self._samples.setdefault(progress.name, deque(maxlen=int(RATE_S / DRAW_S)))
-        seen.append((now, progress.done))
-        rate = max(0.0, (progress.done - seen[0][1]) / (now - seen[0][0])) if len(seen) > 1 else 0.0
+
+        rate = self._update_rate(progress, now)
+
         if self._as_json:
             print(json.dumps({"event": "progress", **progress._asdict(), "bytes_per_s": round(rate)}), flush=True)
         elif sys.stderr.isatty():
-            self._drawn = True
+            self._is_visible = True
             line = line_of(progress, rate, shutil.get_terminal_size().columns)
             print(f"\r{line}\x1b[K", end="", file=sys.stderr, flush=True)
 
+    def _update_rate(self, progress: Progress, now: float) -> float:
+        """Record a sample, and return the transfer's recent rate in bytes per second."""
+        for name, samples in list(self._samples.items()):
+            updated_at, _ = samples[-1]
+            if now - updated_at >= RATE_S:
+                del self._samples[name]
+
+        samples = self._samples.setdefault(progress.name, deque(maxlen=int(RATE_S / DRAW_S)))
+        samples.append((now, progress.done))
+        if len(samples) == 1:
+            return 0.0
+        oldest_at, oldest_done = samples[0]
+        return max(0.0, (progress.done - oldest_done) / (now - oldest_at))
+
     def clear(self) -> None:
         """Erase the bar so that another line can be printed."""
-        if self._drawn:
-            self._drawn = False
+        if self._is_visible:
+            self._is_visible = False
             print("\r\x1b[K", end="", file=sys.stderr, flush=True)

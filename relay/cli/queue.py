@@ -7,13 +7,13 @@ from typing import Any, Final, NoReturn
 import click
 
 from relay.cli.aliases import alias
-from relay.cli.client import _body, _options, connection
+from relay.cli.client import body_options, combine_options, connection
 from relay.cli.param_types import FiniteRange
 
 YEAR_S: Final = 366 * 86_400
 """The longest duration that relay accepts."""
 
-_numbers = _options(
+_offset_options = combine_options(
     click.option(
         "--offset",
         "offsets",
@@ -23,7 +23,7 @@ _numbers = _options(
     ),
     click.option("--all", "everything", is_flag=True, help="All dead letters."),
 )
-_page = _options(
+_paging_options = combine_options(
     click.option("--after", type=click.IntRange(min=0), default=0, help="Only messages with higher offsets."),
     click.option("--limit", type=click.IntRange(min=1), default=20, show_default=True, help="At most this many."),
 )
@@ -60,7 +60,7 @@ def queue() -> None:
     "--order", "ordering_key", default="", help="Ordering key: messages that share it are delivered in order."
 )
 @click.option("--idempotency-key", "--once", default="", metavar="KEY", help="Store it only once with this KEY.")
-@_body
+@body_options
 @connection
 def enqueue(**options: Any) -> None:
     """Add VALUE to QUEUE, and wait until the server has stored it.
@@ -92,7 +92,7 @@ def consume(**options: Any) -> None:
     _run("consume", options)
 
 
-def _add_simple_command(op: str, text: str, *decorators: Any, name: str = "") -> None:
+def _add_simple_command(op: str, help_text: str, *decorators: Any, name: str = "") -> None:
     """Add a command for the queue operation ``op``, named after it unless ``name`` is given."""
 
     def command(**options: Any) -> None:
@@ -100,7 +100,7 @@ def _add_simple_command(op: str, text: str, *decorators: Any, name: str = "") ->
             raise click.UsageError("give either --offset or --all")
         _run(op, {**options, "op": op})
 
-    command.__doc__ = text
+    command.__doc__ = help_text
     for decorator in (connection, *decorators, click.argument("queue")):
         command = decorator(command)
     queue.command(name or op)(command)
@@ -109,12 +109,14 @@ def _add_simple_command(op: str, text: str, *decorators: Any, name: str = "") ->
 _add_simple_command(
     "info", "Count the waiting messages, unacknowledged ones and dead letters, and show whether QUEUE is paused."
 )
-_add_simple_command("peek", "Show waiting messages without consuming them.", _page)
-_add_simple_command("dead", "Show the dead letters, each with the reason it failed.", _page, name="dead-letters")
+_add_simple_command("peek", "Show waiting messages without consuming them.", _paging_options)
+_add_simple_command(
+    "dead", "Show the dead letters, each with the reason it failed.", _paging_options, name="dead-letters"
+)
 _add_simple_command("pause", "Stop delivering from QUEUE.")
 _add_simple_command("resume", "Resume delivering from QUEUE.")
 _add_simple_command("purge", "Remove all messages, including unacknowledged ones. Dead letters are kept.")
-_add_simple_command("requeue", "Move dead letters back into QUEUE.", _numbers)
-_add_simple_command("remove", "Remove dead letters.", _numbers)
+_add_simple_command("requeue", "Move dead letters back into QUEUE.", _offset_options)
+_add_simple_command("remove", "Remove dead letters.", _offset_options)
 queue.add_command(alias(enqueue, "put"))
 queue.add_command(alias(queue.commands["dead-letters"], "dead"))

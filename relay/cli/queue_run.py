@@ -9,7 +9,16 @@ from base64 import b64decode
 from collections.abc import Awaitable, Callable
 from typing import Any, Final
 
-from relay.cli.client_run import EARLIER, Options, _count, _format_event, _parse_body, _value, run_command, run_shell
+from relay.cli.client_run import (
+    DUPLICATE_NOTE,
+    Options,
+    format_event,
+    parse_body,
+    read_value,
+    run_command,
+    run_shell,
+    sender_name,
+)
 from relay.cli.exit_codes import FAILED
 from relay.cli.output import CannotWrite, Output, show_result
 from relay.client.aio import Client
@@ -25,8 +34,8 @@ def run(name: str, options: Options) -> int:
     return run_command(COMMANDS[name], options, endless=name == "consume")
 
 
-async def _put(client: Client, options: Options) -> int:
-    queue, as_json = options["queue"], options["as_json"]
+async def _enqueue(client: Client, options: Options) -> int:
+    queue = options["queue"]
     extras: dict[str, Any] = {
         "metadata": options["metadata"],
         "ttl_ms": options["ttl_ms"],
@@ -40,24 +49,36 @@ async def _put(client: Client, options: Options) -> int:
         if options["to"]:
             level = 2 if options["idempotency_key"] else 1
             pushed = await client.push(queue, value, codec=codec, user=options["to"], level=level, **extras)
-            offset, repeated, where = pushed.offset or 0, pushed.repeated, f"the inbox of {options['to']}"
+            offset = pushed.offset or 0
+            is_duplicate = pushed.repeated
+            destination = f"the inbox of {options['to']}"
         else:
             stored = await client.enqueue(queue, value, codec=codec, name=options["name"], **extras)
-            offset, repeated, where = stored.offset, stored.repeated, queue
-        found = {"queue": queue, "offset": offset} | ({"repeated": True} if repeated else {})
-        show_result(as_json, found, f"stored in {where} as {offset}{EARLIER if repeated else ''}")
+            offset = stored.offset
+            is_duplicate = stored.repeated
+            destination = queue
+
+        fields = {"queue": queue, "offset": offset}
+        line = f"stored in {destination} as {offset}"
+        if is_duplicate:
+            fields["repeated"] = True
+            line += DUPLICATE_NOTE
+        show_result(options["as_json"], fields, line)
 
     if not options["lines"]:
-        await put(*_value(options))
+        await put(*read_value(options))
         return 0
+
     loop = asyncio.get_running_loop()
     while line := await loop.run_in_executor(None, sys.stdin.buffer.readline):
-        await put(*_parse_body(line.rstrip(b"\r\n"), None if options["codec"] is None else options["codec"]))
+        await put(*parse_body(line.rstrip(b"\r\n"), options["codec"]))
     return 0
 
 
 async def _consume(client: Client, options: Options) -> int:
-    count_max, as_json, command = options["count"], options["as_json"], options["command"]
+    count_max = options["count"]
+    as_json = options["as_json"]
+    command = options["command"]
     finished: asyncio.Future[RelayError | None] = asyncio.get_running_loop().create_future()
     output = Output()
     started = done = 0
@@ -71,21 +92,28 @@ async def _consume(client: Client, options: Options) -> int:
         if finished.done() or (count_max is not None and started >= count_max):
             await delivery.release()
             return
+
         started += 1
-        found, line = _describe_delivery(delivery)
+        fields, line = _describe_delivery(delivery)
         if command:
             status, _ = await run_shell(command, delivery)
-            found["status"] = status
-            line = f"{line}  " + ("done" if status == 0 else f"failed with status {status}")
-            await (delivery.ack() if status == 0 else delivery.nack(reason=f"status {status}"))
+            fields["status"] = status
+            if status == 0:
+                line += "  done"
+                await delivery.ack()
+            else:
+                line += f"  failed with status {status}"
+                await delivery.nack(reason=f"status {status}")
+
         try:
-            await output.write(json.dumps(found, ensure_ascii=False) if as_json else line)
+            await output.write(json.dumps(fields, ensure_ascii=False) if as_json else line)
         except (BrokenPipeError, CannotWrite) as error:
             if not delivery.settled:
                 await delivery.release()
             if not finished.done():
                 finished.set_exception(error)
             return
+
         if not delivery.settled:
             await delivery.ack()
         done += 1
@@ -99,6 +127,7 @@ async def _consume(client: Client, options: Options) -> int:
     await consumption
     if not as_json:
         print(f"relay: consuming from {options['queue']}", file=sys.stderr)
+
     error = await finished
     if error is not None:
         raise error
@@ -107,9 +136,9 @@ async def _consume(client: Client, options: Options) -> int:
 
 
 def _describe_delivery(delivery: Delivery) -> tuple[dict[str, Any], str]:
-    value, line = _format_event(delivery)
-    sender = delivery.sender_user or delivery.sender_session[-8:] or "server"
-    found = {
+    value, line = format_event(delivery)
+    sender = sender_name(delivery)
+    fields = {
         "queue": delivery.queue,
         "offset": delivery.offset,
         "deliveries": delivery.deliveries,
@@ -119,48 +148,56 @@ def _describe_delivery(delivery: Delivery) -> tuple[dict[str, Any], str]:
         "value": value,
         "metadata": delivery.metadata,
     }
-    redelivery = f" ({_count(delivery.deliveries, 'delivery').replace('ys', 'ies')})" if delivery.deliveries > 1 else ""
-    return found, f"{delivery.offset}{redelivery}  {delivery.name}  <{sender}>  {line}"
+    redelivery = f" ({delivery.deliveries} deliveries)" if delivery.deliveries > 1 else ""
+    return fields, f"{delivery.offset}{redelivery}  {delivery.name}  <{sender}>  {line}"
 
 
-async def _command(client: Client, options: Options) -> int:
-    keys: dict[str, Any] = {key: options[key] for key in ("after", "limit") if key in options}
+async def _run_operation(client: Client, options: Options) -> int:
+    arguments: dict[str, Any] = {key: options[key] for key in ("after", "limit") if key in options}
     if "everything" in options:
-        keys["offsets"] = list(options["offsets"])
-    reply = await client.queue(options["queue"], options["op"], **keys)
+        arguments["offsets"] = list(options["offsets"])
+    reply = await client.queue(options["queue"], options["op"], **arguments)
+
     if "messages" in reply:
-        for each in reply["messages"]:
-            _show_stored(each, options["as_json"])
+        for message in reply["messages"]:
+            _show_stored(message, options["as_json"])
         if reply["more"] and not options["as_json"]:
             print(f"there are more: --after {reply['messages'][-1]['offset']}")
         return 0
-    show_result(
-        options["as_json"], reply, "\n".join(f"{key:10} {_format_value(value)}" for key, value in reply.items())
-    )
-    return 0 if options["op"] != "requeue" or reply["requeued"] or options["everything"] else FAILED
+
+    lines = [f"{key:10} {_format_value(value)}" for key, value in reply.items()]
+    show_result(options["as_json"], reply, "\n".join(lines))
+    if options["op"] == "requeue" and not reply["requeued"] and not options["everything"]:
+        return FAILED
+    return 0
 
 
 def _format_value(value: object) -> str:
-    return {True: "yes", False: "no"}[value] if isinstance(value, bool) else str(value)
+    if isinstance(value, bool):
+        return "yes" if value else "no"
+    return str(value)
 
 
-def _show_stored(found: dict[str, Any], as_json: bool) -> None:
-    body = b64decode(found.pop("data"))
-    value, line = _format_event(Event(Message(kinds.PUSH, found.get("name", ""), body, found.get("codec", kinds.RAW))))
-    sender = found.get("from_user", "")
-    notes = [f"priority {found['priority']}"] if found["priority"] != 1 else []
-    if found["deliveries"]:
-        notes.append(f"deliveries {found['deliveries']}")
-    if "reason" in found:
-        notes.append(found["reason"])
+def _show_stored(stored: dict[str, Any], as_json: bool) -> None:
+    body = b64decode(stored.pop("data"))
+    message = Message(kinds.PUSH, stored.get("name", ""), body, stored.get("codec", kinds.RAW))
+    value, line = format_event(Event(message))
+    sender = stored.get("from_user", "")
+
+    notes = [f"priority {stored['priority']}"] if stored["priority"] != 1 else []
+    if stored["deliveries"]:
+        notes.append(f"deliveries {stored['deliveries']}")
+    if "reason" in stored:
+        notes.append(stored["reason"])
     suffix = f"  [{'; '.join(notes)}]" if notes else ""
-    line = f"{found['offset']}  {found.get('name', '')}  <{sender}>  {line}{suffix}"
-    show_result(as_json, {**found, "value": value}, line)
+
+    line = f"{stored['offset']}  {stored.get('name', '')}  <{sender}>  {line}{suffix}"
+    show_result(as_json, {**stored, "value": value}, line)
 
 
-_OPS: Final = ("info", "peek", "dead", "pause", "resume", "purge", "requeue", "remove")
+_OPERATIONS: Final = ("info", "peek", "dead", "pause", "resume", "purge", "requeue", "remove")
 COMMANDS: Final[dict[str, Callable[[Client, Options], Awaitable[int]]]] = {
-    "put": _put,
+    "put": _enqueue,
     "consume": _consume,
-    **dict.fromkeys(_OPS, _command),
+    **dict.fromkeys(_OPERATIONS, _run_operation),
 }

@@ -21,7 +21,7 @@ WATCH_S: Final = 300.0
 """The timeout of one watch request. The watch then continues from the last revision with a new request."""
 RETRY_S: Final = 0.2
 
-Answer = dict[str, Any]
+Reply = dict[str, Any]
 
 
 def run(name: str, options: Options) -> int:
@@ -29,18 +29,18 @@ def run(name: str, options: Options) -> int:
     options = {**options, "operates": True}
     if name == "status":
         return _status(options)
-    if name in _ON_THE_LEADER:
-        return _on_the_leader(name, options)
+    if name in _LEADER_COMMANDS:
+        return _run_on_leader(name, options)
     if name in _READS:
         return run_command(_READS[name], options, endless=name == "watch")
     return run_command(write_command(_WRITES[name]), options)
 
 
-async def call_raft(client: Client, name: str, **arguments: Any) -> Answer:
+async def call_raft(client: Client, name: str, **arguments: Any) -> Reply:
     """Call ``$raft.name`` with the arguments that are not None, and return the reply."""
     body = {key: value for key, value in arguments.items() if value is not None}
-    answer: Answer = (await client.call(f"$raft.{name}", body)).value
-    return answer
+    reply: Reply = (await client.call(f"$raft.{name}", body)).value
+    return reply
 
 
 def write_command(command: Command) -> Command:
@@ -60,8 +60,8 @@ def write_command(command: Command) -> Command:
     return write
 
 
-def _print(options: Options, answer: Answer | list[Answer], line: str) -> None:
-    print(json.dumps(answer, ensure_ascii=False) if options["as_json"] else line, flush=True)
+def _print_result(options: Options, reply: Reply | list[Reply], line: str) -> None:
+    print(json.dumps(reply, ensure_ascii=False) if options["as_json"] else line, flush=True)
 
 
 # --- keys ---------------------------------------------------------------------------------------------------------
@@ -70,12 +70,13 @@ def _print(options: Options, answer: Answer | list[Answer], line: str) -> None:
 async def _put(client: Client, options: Options) -> int:
     argument = options["value"]
     value = sys.stdin.buffer.read() if argument in (None, "-") else os.fsencode(argument)
-    text, data = None, None
+    text = data = None
     try:
         text = value.decode()
     except UnicodeDecodeError:
         data = base64.b64encode(value).decode()
-    answer = await call_raft(
+
+    reply = await call_raft(
         client,
         "put",
         key=options["name"],
@@ -86,26 +87,30 @@ async def _put(client: Client, options: Options) -> int:
         revision=options["revision"],
         equals=options["equals"],
     )
-    _print(options, answer, f"{options['name']} is set at revision {answer['revision']}")
+    _print_result(options, reply, f"{options['name']} is set at revision {reply['revision']}")
     return 0
 
 
 async def _load(client: Client, options: Options) -> int:
-    loaded = left = 0
+    loaded = skipped = 0
     for number, line in enumerate(sys.stdin, 1):
         try:
             pair = json.loads(line)
-            key, value, data = pair["key"], pair.get("value"), pair.get("data")
+            key = pair["key"]
+            value = pair.get("value")
+            data = pair.get("data")
         except (ValueError, TypeError, KeyError, AttributeError):
             print(f'relay: line {number} is not in the format of "relay raft get --prefix --json"', file=sys.stderr)
             return USAGE
+
         if pair.get("lease") or str(key).startswith(RESERVED) or is_internal(str(key)):
-            left += 1
+            skipped += 1
             continue
         await call_raft(client, "put", key=key, value=value, data=data)
         loaded += 1
-    summary = f"set {loaded} keys; skipped {left} keys that belong to leases or to relay itself"
-    _print(options, {"loaded": loaded, "left": left}, summary)
+
+    summary = f"set {loaded} keys; skipped {skipped} keys that belong to leases or to relay itself"
+    _print_result(options, {"loaded": loaded, "left": skipped}, summary)
     return 0
 
 
@@ -113,28 +118,29 @@ async def _get(client: Client, options: Options) -> int:
     if not options["prefix"]:
         pair = await call_raft(client, "get", key=options["name"], stale=options["stale"])
         if options["as_json"]:
-            _print(options, pair, "")
+            _print_result(options, pair, "")
         elif options["keys"]:
             print(pair["key"])
         else:
-            _write(_value(pair))
+            _write_value(_value_bytes(pair))
         return 0
+
     start = ""
     while True:
-        answer = await call_raft(client, "range", prefix=options["name"], start=start, stale=options["stale"])
-        for pair in answer["pairs"]:
-            name = json.dumps(pair["key"], ensure_ascii=False)[1:-1]
-            _print(options, pair, name if options["keys"] else f"{name}\t{_format_value(pair)}")
-        start = answer["next"]
+        reply = await call_raft(client, "range", prefix=options["name"], start=start, stale=options["stale"])
+        for pair in reply["pairs"]:
+            name = _escape(pair["key"])
+            _print_result(options, pair, name if options["keys"] else f"{name}\t{_format_value(pair)}")
+        start = reply["next"]
         if not start:
             return 0
 
 
 async def _delete(client: Client, options: Options) -> int:
     selector = {"prefix": options["name"]} if options["prefix"] else {"key": options["name"]}
-    answer = await call_raft(client, "delete", revision=options["revision"], **selector)
-    _print(options, answer, f"{answer['deleted']} deleted at revision {answer['revision']}")
-    return 0 if answer["deleted"] else FAILED
+    reply = await call_raft(client, "delete", revision=options["revision"], **selector)
+    _print_result(options, reply, f"{reply['deleted']} deleted at revision {reply['revision']}")
+    return 0 if reply["deleted"] else FAILED
 
 
 async def _watch(client: Client, options: Options) -> int:
@@ -143,19 +149,19 @@ async def _watch(client: Client, options: Options) -> int:
     while True:
         request = {"prefix": options["prefix"], "revision": revision}
         try:
-            async with client.call_stream("$raft.watch", request, timeout_s=WATCH_S) as answers:
-                async for event in answers:
+            async with client.call_stream("$raft.watch", request, timeout_s=WATCH_S) as replies:
+                async for event in replies:
                     if not event.body:
                         continue  # An empty reply ends the stream.
-                    answer: Answer = event.value
-                    if not answer["events"] and not revision and not options["as_json"]:
-                        print(f"relay: watching from revision {answer['revision']}", file=sys.stderr, flush=True)
-                    for change in answer["events"]:
-                        _print(options, change, _change(change))
+                    reply: Reply = event.value
+                    if not reply["events"] and not revision and not options["as_json"]:
+                        print(f"relay: watching from revision {reply['revision']}", file=sys.stderr, flush=True)
+                    for change in reply["events"]:
+                        _print_result(options, change, _format_change(change))
                         printed += 1
                         if printed == options["count"]:
                             return 0
-                    revision = answer["revision"]
+                    revision = reply["revision"]
         except DeadlineExceeded:
             continue
         except (Unavailable, ConnectionClosed):
@@ -164,25 +170,30 @@ async def _watch(client: Client, options: Options) -> int:
         await asyncio.sleep(RETRY_S)
 
 
-def _change(change: Answer) -> str:
-    name = json.dumps(change["key"], ensure_ascii=False)[1:-1]
+def _format_change(change: Reply) -> str:
+    name = _escape(change["key"])
     if change["type"] == "delete":
         return f"{change['revision']}\tdelete\t{name}"
     return f"{change['revision']}\tput\t{name}\t{_format_value(change)}"
 
 
-def _value(pair: Answer) -> bytes:
+def _value_bytes(pair: Reply) -> bytes:
     return str(pair["value"]).encode() if "value" in pair else base64.b64decode(pair["data"])
 
 
-def _format_value(pair: Answer) -> str:
+def _format_value(pair: Reply) -> str:
     """Format a value as one line."""
     if "value" not in pair:
         return f"({len(base64.b64decode(pair['data']))} bytes)"
-    return json.dumps(pair["value"], ensure_ascii=False)[1:-1]
+    return _escape(pair["value"])
 
 
-def _write(value: bytes) -> None:
+def _escape(text: str) -> str:
+    """Escape ``text`` as in a JSON string, without the enclosing quotes."""
+    return json.dumps(text, ensure_ascii=False)[1:-1]
+
+
+def _write_value(value: bytes) -> None:
     sys.stdout.buffer.write(value)
     if sys.stdout.isatty() and not value.endswith(b"\n"):
         sys.stdout.buffer.write(b"\n")
@@ -194,39 +205,40 @@ def _write(value: bytes) -> None:
 
 def _status(options: Options) -> int:
     """Query each node on a separate connection."""
-    statuses = []
-    for url in options["urls"]:
-        found: list[Answer] = []
-
-        async def query_node(client: Client, _: Options, found: list[Answer] = found) -> int:
-            found.append(await call_raft(client, "status"))
-            return 0
-
-        status = run_command(query_node, {**options, "urls": [url]})
-        statuses.append(status or (0 if found[0]["leader"] else FAILED))
-        if found:
-            _print(options, {"url": url, **found[0]}, _describe(url, found[0]))
-    return max(statuses)
+    return max(_show_node_status(url, options) for url in options["urls"])
 
 
-def _describe(url: str, answer: Answer) -> str:
+def _show_node_status(url: str, options: Options) -> int:
+    reply: Reply = {}
+
+    async def query_node(client: Client, _: Options) -> int:
+        reply.update(await call_raft(client, "status"))
+        return 0 if reply["leader"] else FAILED
+
+    status = run_command(query_node, {**options, "urls": [url]})
+    if reply:
+        _print_result(options, {"url": url, **reply}, _format_status(url, reply))
+    return status
+
+
+def _format_status(url: str, reply: Reply) -> str:
     """Format one node's Raft status."""
-    led_by = f"node {answer['leader']} leads" if answer["leader"] else "no leader"
+    led_by = f"node {reply['leader']} leads" if reply["leader"] else "no leader"
     lines = [
-        f"{url}  node {answer['node']} of {answer['cluster']}: {answer['role']}, {led_by}, term {answer['term']}",
-        f"  voters {_format_field(answer['voters'])}, learners {_format_field(answer['learners'])}"
-        + (f", leaving {_format_field(answer['outgoing'])}" if answer["outgoing"] else ""),
-        f"  log {answer['first']} to {answer['last']}, committed {answer['committed']}, applied {answer['applied']}, "
-        f"snapshot {answer['snapshot'] or '-'}",
-        f"  revision {answer['revision']}, history from {answer['compacted'] + 1}: {answer['keys']} keys, "
-        f"{answer['bytes']} bytes, {answer['leases']} leases, {answer['sessions']} sessions",
+        f"{url}  node {reply['node']} of {reply['cluster']}: {reply['role']}, {led_by}, term {reply['term']}",
+        f"  voters {_format_field(reply['voters'])}, learners {_format_field(reply['learners'])}"
+        + (f", leaving {_format_field(reply['outgoing'])}" if reply["outgoing"] else ""),
+        f"  log {reply['first']} to {reply['last']}, committed {reply['committed']}, applied {reply['applied']}, "
+        f"snapshot {reply['snapshot'] or '-'}",
+        f"  revision {reply['revision']}, history from {reply['compacted'] + 1}: {reply['keys']} keys, "
+        f"{reply['bytes']} bytes, {reply['leases']} leases, {reply['sessions']} sessions",
     ]
-    lines += [
-        f"  member {each['node']} {'learner' if each['learner'] else 'voter'} {_state_name(each['state'])}, "
-        + f"has {each['match']}"
-        + ("" if each["active"] else ", silent")
-        for each in answer["progress"]
-    ]
+    for member in reply["progress"]:
+        role = "learner" if member["learner"] else "voter"
+        line = f"  member {member['node']} {role} {_state_name(member['state'])}, has {member['match']}"
+        if not member["active"]:
+            line += ", silent"
+        lines.append(line)
     return "\n".join(lines)
 
 
@@ -234,57 +246,62 @@ def _state_name(state: str) -> str:
     return state.removeprefix("State").lower()
 
 
-def _on_the_leader(name: str, options: Options) -> int:
+def _run_on_leader(name: str, options: Options) -> int:
     """Try each node in --url until the leader is found, and run the command there."""
-    command, urls = _ON_THE_LEADER[name], options["urls"]
+    command = _LEADER_COMMANDS[name]
+    urls = options["urls"]
+    is_leader = False
+
+    async def run_if_leader(client: Client, node_options: Options) -> int:
+        nonlocal is_leader
+        is_leader = (await call_raft(client, "status"))["leading"]
+        # Run it on the last node regardless, because its error names the leader.
+        is_last_node = node_options["urls"][0] == urls[-1]
+        if is_leader or is_last_node:
+            return await command(client, node_options)
+        return 0
+
     status = FAILED
     for url in urls:
-        leads: list[bool] = []
-
-        async def query_node(
-            client: Client, node_options: Options, leads: list[bool] = leads, last: bool = url == urls[-1]
-        ) -> int:
-            leads.append((await call_raft(client, "status"))["leading"])
-            # Run it on the last node regardless, because its error names the leader.
-            return await command(client, node_options) if leads[0] or last else 0
-
-        status = run_command(write_command(query_node), {**options, "urls": [url]})
-        if leads and leads[0]:
-            return status
+        status = run_command(write_command(run_if_leader), {**options, "urls": [url]})
+        if is_leader:
+            break
     return status
 
 
-def _members(name: str) -> Callable[[Client, Options], Awaitable[int]]:
+def _membership_command(name: str) -> Callable[[Client, Options], Awaitable[int]]:
     async def change(client: Client, options: Options) -> int:
-        answer = await call_raft(client, name, node=options["node"])
-        members = answer["members"]
-        _print(options, answer, "  ".join(f"{key} {_format_field(value)}" for key, value in members.items()))
+        reply = await call_raft(client, name, node=options["node"])
+        members = reply["members"]
+        _print_result(options, reply, "  ".join(f"{key} {_format_field(value)}" for key, value in members.items()))
         return 0
 
     return change
 
 
 def _format_field(value: object) -> str:
-    return " ".join(map(str, value)) or "-" if isinstance(value, list) else str(value)
+    if isinstance(value, list):
+        return " ".join(map(str, value)) or "-"
+    return str(value)
 
 
 async def _transfer(client: Client, options: Options) -> int:
-    answer = await call_raft(client, "transfer", node=options["node"])
-    _print(options, answer, f"node {answer['leader']} leads")
+    reply = await call_raft(client, "transfer", node=options["node"])
+    _print_result(options, reply, f"node {reply['leader']} leads")
     return 0
 
 
 async def _snapshot(client: Client, options: Options) -> int:
-    answer = await call_raft(client, "snapshot")
-    _print(options, answer, f"snapshot at index {answer['index']}")
+    reply = await call_raft(client, "snapshot")
+    _print_result(options, reply, f"snapshot at index {reply['index']}")
     return 0
 
 
 _READS: Final[dict[str, Command]] = {"get": _get, "watch": _watch}
 _WRITES: Final[dict[str, Command]] = {"put": _put, "load": _load, "delete": _delete, "snapshot": _snapshot}
-_ON_THE_LEADER: Final[dict[str, Command]] = {
-    "member_add": _members("member_add"),
-    "member_promote": _members("member_promote"),
-    "member_remove": _members("member_remove"),
+_LEADER_COMMANDS: Final[dict[str, Command]] = {
+    "member_add": _membership_command("member_add"),
+    "member_promote": _membership_command("member_promote"),
+    "member_remove": _membership_command("member_remove"),
     "transfer": _transfer,
 }

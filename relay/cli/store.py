@@ -42,7 +42,7 @@ def store() -> None:
 @click.option("--json", "as_json", is_flag=True, help="Print one JSON object.")
 def check(file: str, as_json: bool) -> int:
     """Verify the whole store in FILE, and exit with 1 if it is damaged."""
-    path = _path(file)
+    path = _database_path(file)
     try:
         report = examine(path)
     except sqlite3.Error as error:
@@ -52,14 +52,15 @@ def check(file: str, as_json: bool) -> int:
         else:
             click.echo(f"{path}: {error}", err=True)
         return 1
+
     if as_json:
         click.echo(json.dumps({"sound": not report.problems, **attrs.asdict(report)}, ensure_ascii=False))
     else:
         for problem in report.problems:
             click.echo(f"{path}: {problem}", err=True)
         click.echo(
-            f"{path}: {'damaged' if report.problems else 'sound'}: version {report.version}; {_contents(report)}; "
-            f"{report.bytes} bytes, {report.free_bytes} of them free"
+            f"{path}: {'damaged' if report.problems else 'sound'}: version {report.version}; "
+            f"{_describe_contents(report)}; {report.bytes} bytes, {report.free_bytes} of them free"
         )
     return 1 if report.problems else 0
 
@@ -84,7 +85,7 @@ def backup(file: str, target: str, log_bytes_max: int, local_only: bool) -> int:
 
     This fails on a node whose histories and queues are replicated. Use "relay cluster backup" there.
     """
-    path = _path(file)
+    path = _database_path(file)
     data = os.path.dirname(path) or "."
     if has_replicated_data(data) and not local_only:
         raise ConfigError(
@@ -93,15 +94,17 @@ def backup(file: str, target: str, log_bytes_max: int, local_only: bool) -> int:
         )
     if os.path.isdir(os.path.join(data, CLUSTER_DIRECTORY)) and not local_only:
         click.echo(f"{data}: the cluster's keys are not included; `relay cluster backup` includes them", err=True)
+
     try:
         name, report = backup_file(path, target, log_bytes_max)
     except sqlite3.Error as error:
         _raise_unless_damage(path, error)
         click.echo(f"{path}: {error}", err=True)
         return 1
+
     for problem in report.problems:
         click.echo(f"{name}: {problem}", err=True)
-    click.echo(f"{name}: {'damaged, like the original' if report.problems else 'sound'}: {_contents(report)}")
+    click.echo(f"{name}: {'damaged, like the original' if report.problems else 'sound'}: {_describe_contents(report)}")
     return 1 if report.problems else 0
 
 
@@ -115,14 +118,15 @@ def restore(copy: str, file: str, force: bool) -> int:
     Every channel's history starts a new epoch. This tells clients that their copy of the history is incomplete, so they
     fetch it again.
     """
-    path = _path(file)
+    path = _database_path(file)
     try:
         saved_as, report = restore_file(copy, path, even_if_damaged=force)
     except sqlite3.Error as error:
         _raise_unless_damage(copy, error)
         click.echo(f"{copy}: {error}", err=True)
         return 1
-    click.echo(f"{path}: restored: {_contents(report)}")
+
+    click.echo(f"{path}: restored: {_describe_contents(report)}")
     if saved_as:
         click.echo(f"the previous store is {saved_as} now: remove it when you do not need it")
     return 0
@@ -135,17 +139,18 @@ def repair(file: str) -> int:
 
     Unreadable data is lost. The damaged file is kept under another name.
     """
-    path = _path(file)
-    done = repair_file(path)
-    for problem in done.problems:
+    path = _database_path(file)
+    report = repair_file(path)
+    for problem in report.problems:
         click.echo(f"{path}: {problem}", err=True)
-    if done.kept_as:
-        recovered = ", ".join(f"{count} {table}" for table, count in done.rows.items() if count)
-        click.echo(f"{path}: rewritten with {recovered or 'nothing'}; the damaged file is {done.kept_as}")
-        if done.unread:
-            click.echo(f"{path}: parts of {', '.join(done.unread)} could not be read")
+
+    if report.kept_as:
+        recovered = ", ".join(f"{count} {table}" for table, count in report.rows.items() if count)
+        click.echo(f"{path}: rewritten with {recovered or 'nothing'}; the damaged file is {report.kept_as}")
+        if report.unread:
+            click.echo(f"{path}: parts of {', '.join(report.unread)} could not be read")
         click.echo(f"{path}: every channel has a new epoch")
-    elif done.problems:
+    elif report.problems:
         click.echo(f"{path}: corrected the counts")
     else:
         click.echo(f"{path}: sound, nothing to repair")
@@ -159,13 +164,13 @@ def repair(file: str) -> int:
 @click.option("--queue", help="Only this queue, and no channels.")
 def dump(file: str, realm: str | None, channel: str | None, queue: str | None) -> int:
     """Print the stored publications and queue messages as JSON lines, with their frames in base64."""
-    path = _path(file)
+    path = _database_path(file)
     try:
         connection = opened(path, readonly=True)
         try:
-            for line in _lines(connection, realm, channel, queue):
-                line["frame"] = base64.b64encode(line["frame"]).decode("ascii")
-                click.echo(json.dumps(line, ensure_ascii=False))
+            for row in _dump_rows(connection, realm, channel, queue):
+                row["frame"] = base64.b64encode(row["frame"]).decode("ascii")
+                click.echo(json.dumps(row, ensure_ascii=False))
         finally:
             connection.close()
     except sqlite3.Error as error:
@@ -182,7 +187,7 @@ def compact(file: str) -> int:
 
     The node must be stopped, and the disk needs space for a second copy of the store.
     """
-    path = _path(file)
+    path = _database_path(file)
     try:
         before, after = compact_file(path)
     except sqlite3.Error as error:
@@ -201,11 +206,11 @@ def import_(data: str) -> int:
     A node does this by itself when it starts as part of a cluster, so this command is optional. DATA is the node's data
     directory, and the node must be stopped. The cluster imports the data when the node next starts.
     """
-    channels, queues = stage_for_import(_path(data), str(slots_directory(data)))
+    channels, queues = stage_for_import(_database_path(data), str(slots_directory(data)))
     if channels or queues:
         click.echo(f"{channels} histories and {queues} queues wait to be handed over; start the node")
     else:
-        click.echo(f"{_path(data)} has no histories and no queues")
+        click.echo(f"{_database_path(data)} has no histories and no queues")
     return 0
 
 
@@ -246,11 +251,11 @@ def move_to_redis(directories: tuple[str, ...], file: str) -> int:
     return 0
 
 
-def _path(file: str) -> str:
+def _database_path(file: str) -> str:
     return os.path.join(file, Store().file) if os.path.isdir(file) else file
 
 
-def _contents(report: CheckReport) -> str:
+def _describe_contents(report: CheckReport) -> str:
     return (
         f"{report.realms} realms; {report.publications} publications in {report.channels} channels; {report.messages} "
         f"messages and {report.dead} dead letters in {report.queues} queues; {report.keys} keys; {report.users} users"
@@ -270,7 +275,7 @@ def _raise_unless_damage(path: str, error: sqlite3.Error) -> None:
         ) from None
 
 
-def _lines(
+def _dump_rows(
     connection: sqlite3.Connection, realm: str | None, channel: str | None, queue: str | None
 ) -> Iterator[dict[str, Any]]:
     if queue is None:

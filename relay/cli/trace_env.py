@@ -30,14 +30,17 @@ class EnvironmentTracing:
 
 def tracing(environ: Mapping[str, str]) -> EnvironmentTracing | None:
     """Return the tracing hook for the trace in ``environ``, or None if it has none."""
-    trace = fields_of(*(environ.get(each, "") for each in VARIABLES.values()))
+    trace = fields_of(*(environ.get(variable, "") for variable in VARIABLES.values()))
     return EnvironmentTracing(trace) if trace else None
 
 
 def environment(environ: Mapping[str, str], event: Event) -> dict[str, str]:
     """Return a copy of ``environ`` with the trace context of ``event``, for a child process."""
-    found = {name: value for name, value in environ.items() if name not in VARIABLES.values()}
+    variables = {name: value for name, value in environ.items() if name not in VARIABLES.values()}
     fields = event.message.fields or {}
-    # Unprintable values are invalid both as environment variables and as trace context.
-    trace = {each: value for each in VARIABLES if (value := fields.get(each, "")) and value.isprintable()}
-    return found | {VARIABLES[each]: value for each, value in trace.items()}
+    for field, name in VARIABLES.items():
+        value = fields.get(field, "")
+        # Unprintable values are invalid both as environment variables and as trace context.
+        if value and value.isprintable():
+            variables[name] = value
+    return variables

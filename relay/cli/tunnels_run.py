@@ -29,16 +29,15 @@ POLL_S: Final = 0.1
 
 def run_expose(options: Options) -> int:
     """Run ``relay expose`` and return its exit status. Raises ``ConfigError``."""
-    plan = _read(options["file"]) if options["file"] else TunnelsFile()
+    plan = _read_tunnels_file(options["file"]) if options["file"] else TunnelsFile()
     settings = {name: options[name] for name in Exposure.__struct_fields__ if options.get(name)}
     try:
         exposures = (msgspec.convert(settings, Exposure),) if options["kind"] else ()
     except msgspec.ValidationError as error:
         raise mistake(error, settings) from None
-    return _run(
-        msgspec.structs.replace(plan, expose=(*plan.expose, *exposures), allow=(*plan.allow, *options["targets"])),
-        options,
-    )
+
+    plan = msgspec.structs.replace(plan, expose=(*plan.expose, *exposures), allow=(*plan.allow, *options["targets"]))
+    return _run(plan, options)
 
 
 def run_forward(user: str, name: str, options: Options) -> int:
@@ -46,7 +45,7 @@ def run_forward(user: str, name: str, options: Options) -> int:
     return _run(TunnelsFile(forward=(Forward(listen=options["listen"], user=user, name=name),)), options)
 
 
-def _read(path: str) -> TunnelsFile:
+def _read_tunnels_file(path: str) -> TunnelsFile:
     from relay.config.loader.parsers import read_file
 
     try:
@@ -56,29 +55,33 @@ def _read(path: str) -> TunnelsFile:
 
 
 def _run(plan: TunnelsFile, options: Options) -> int:
-    for each in plan.expose:
-        each.wanted()
+    for exposure in plan.expose:
+        exposure.wanted()  # This raises ConfigError for invalid options, before a connection is opened.
     return run_command(partial(_serve, plan), options | {"heartbeat_s": HEARTBEAT_S}, endless=True, loop=fast_loop)
 
 
 async def _serve(plan: TunnelsFile, client: Client, options: Options) -> int:
-    lines = _Reporter(options["as_json"], options["quiet"])
-    public = [each for each in plan.expose if not each.to]
+    reporter = _Reporter(options["as_json"], options["quiet"])
+    public = [exposure for exposure in plan.expose if not exposure.to]
     keeps_running = bool(plan.allow or plan.forward or len(public) < len(plan.expose))
-    on_visit = None if options["quiet"] else lambda tunnel, visit: lines.visit(tunnel.wanted.name, visit)
-    tunnels = Tunnels(client, plan.allow, on_visit, lines.change)
+    on_visit = None if options["quiet"] else lambda tunnel, visit: reporter.visit(tunnel.wanted.name, visit)
+    tunnels = Tunnels(client, plan.allow, on_visit, reporter.change)
+
+    def is_finished() -> bool:
+        has_work = keeps_running or tunnels.tunnels or tunnels.streams
+        return client.state == "closed" or not has_work
+
     async with AsyncExitStack() as stack:
-        forwards = await stack.enter_async_context(Forwards(client, lines.visit, lines.path))
+        forwards = await stack.enter_async_context(Forwards(client, reporter.visit, reporter.path))
         if public or plan.allow:
             await stack.enter_async_context(tunnels)
-        opened = [await tunnels.expose(each) for each in public]
-        await _start_private_tunnels(plan, forwards, client.welcome.user, lines)
+        opened = [await tunnels.expose(exposure) for exposure in public]
+        await _start_private_tunnels(plan, forwards, client.welcome.user, reporter)
         if plan.allow:
-            lines.emit({"event": "waiting"}, f"operators may open tunnels to {', '.join(map(str, plan.allow))}")
+            reporter.emit({"event": "waiting"}, f"operators may open tunnels to {', '.join(map(str, plan.allow))}")
+
         try:
-            await _wait_until(
-                lambda: client.state == "closed" or not (keeps_running or tunnels.tunnels or tunnels.streams)
-            )
+            await _wait_until(is_finished)
         except asyncio.CancelledError:
             forwards.stop_accepting()
             with suppress(TimeoutError, RelayError):
@@ -87,29 +90,38 @@ async def _serve(plan: TunnelsFile, client: Client, options: Options) -> int:
                         await tunnels.withdraw(tunnel)
             await _drain(lambda: tunnels.streams + forwards.streams, options["drain_s"])
             return 0
-    errors = [each.error for each in opened if not isinstance(each.error, Gone)]
-    for error in filter(None, [await client.wait_closed()] if client.state == "closed" else errors):
-        raise error
+
+    if client.state == "closed":
+        errors = [await client.wait_closed()]
+    else:
+        errors = [tunnel.error for tunnel in opened if not isinstance(tunnel.error, Gone)]
+    for error in errors:
+        if error is not None:
+            raise error
     return 0
 
 
-async def _start_private_tunnels(plan: TunnelsFile, forwards: Forwards, user: str, lines: _Reporter) -> None:
-    for exposure in (each for each in plan.expose if each.to):
+async def _start_private_tunnels(plan: TunnelsFile, forwards: Forwards, user: str, reporter: _Reporter) -> None:
+    for exposure in plan.expose:
+        if not exposure.to:
+            continue
         name = forwards.offer(exposure)
         hint = f"{target_of(exposure.target)} is for {', '.join(exposure.to)}: relay forward PORT {user}:{name}"
-        lines.emit({"event": "offered", "name": name, "to": exposure.to}, hint)
+        reporter.emit({"event": "offered", "name": name, "to": exposure.to}, hint)
+
     for forward in plan.forward:
         await forwards.forward(forward)
-        listen, service = str(target_of(forward.listen)), f"{forward.user}:{forward.name}"
-        lines.emit({"event": "forwarding", "listen": listen, "service": service}, f"{listen} -> {service}")
+        listen = str(target_of(forward.listen))
+        service = f"{forward.user}:{forward.name}"
+        reporter.emit({"event": "forwarding", "listen": listen, "service": service}, f"{listen} -> {service}")
 
 
-async def _drain(streams: Callable[[], int], drain_s: float) -> None:
+async def _drain(count_streams: Callable[[], int], drain_s: float) -> None:
     await asyncio.sleep(POLL_S)  # Let streams in flight arrive, and the node close unused ones.
-    if streams() and drain_s:
-        print(f"relay: {streams()} open; waiting up to {drain_s:g} s, Ctrl-C cuts them off", file=sys.stderr)
+    if count_streams() and drain_s:
+        print(f"relay: {count_streams()} open; waiting up to {drain_s:g} s, Ctrl-C cuts them off", file=sys.stderr)
         with suppress(TimeoutError):
-            await asyncio.wait_for(_wait_until(lambda: not streams()), drain_s)
+            await asyncio.wait_for(_wait_until(lambda: not count_streams()), drain_s)
 
 
 async def _wait_until(condition: Callable[[], bool]) -> None:
@@ -123,26 +135,27 @@ class _Reporter:
     def __init__(self, as_json: bool, quiet: bool) -> None:
         self._as_json = as_json
         self._quiet = quiet
-        self._code = not (as_json or quiet) and sys.stdout.isatty()
+        self._should_show_qr_code = not (as_json or quiet) and sys.stdout.isatty()
 
     def emit(self, fields: dict[str, object], line: str) -> None:
         with suppress(BrokenPipeError, RelayError):
             show_result(self._as_json, fields, line)
 
     def change(self, tunnel: Tunnel) -> None:
-        name, target = tunnel.wanted.name, tunnel.service.target
-        fields = {"name": name, "url": tunnel.url, "target": str(target)}
+        target = tunnel.service.target
+        fields = {"name": tunnel.wanted.name, "url": tunnel.url, "target": str(target)}
         if tunnel.closed.is_set():
-            why = str(tunnel.error or "")
-            self.emit({"event": "closed", **fields, "why": why}, f"{tunnel.url} is closed{why and ': '}{why}")
+            reason = str(tunnel.error or "")
+            suffix = f": {reason}" if reason else ""
+            self.emit({"event": "closed", **fields, "why": reason}, f"{tunnel.url} is closed{suffix}")
         elif not tunnel.told_healthy:
             self.emit({"event": "down", **fields}, f"{target} does not answer; {tunnel.url} sends it no traffic")
         else:
             self.emit({"event": "open", **fields}, f"{tunnel.url} -> {target}")
-            if self._code and tunnel.wanted.kind == "http":
+            if self._should_show_qr_code and tunnel.wanted.kind == "http":
                 import segno
 
-                self._code = False
+                self._should_show_qr_code = False
                 segno.make_qr(tunnel.url, error="L").terminal(compact=True, border=2)
 
     def path(self, forward: Forward, path: str) -> None:

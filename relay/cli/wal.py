@@ -20,7 +20,7 @@ from relay.store.wal.segment import Segment
 from relay.store.wal.writer import LogOptions
 
 ATTEMPTS = 5  # A running node may add or remove segments during a scan.
-SHOWN_BYTES = 24  # How much of a payload the text output shows.
+PREVIEW_BYTES = 24  # How much of a payload the text output shows.
 
 
 @click.group()
@@ -41,7 +41,7 @@ def check(directory: str, as_json: bool) -> int:
     If it is damaged, print the file, offset and reason, and exit with 1.
     """
     try:
-        report = _report(directory)
+        report = _scan_with_retries(directory)
     except LogDamaged as error:
         if as_json:
             fault = {"file": error.path, "offset": error.offset, "reason": error.reason}
@@ -49,9 +49,11 @@ def check(directory: str, as_json: bool) -> int:
         else:
             click.echo(str(error), err=True)
         return 1
+
     if as_json:
         click.echo(json.dumps({"sound": True, **attrs.asdict(report)}, ensure_ascii=False))
         return 0
+
     click.echo(
         f"{directory}: sound: segments {report.first_segment} to {report.last_segment}, {report.spare_segments} spare; "
         f"{report.records} records; ends at offset {report.end} of segment {report.last_segment}"
@@ -79,11 +81,11 @@ def dump(directory: str, as_json: bool, group: int | None) -> int:
 
     _list_segments(directory)
     try:
-        found = scan(OsFileSystem(), directory, show, repair=False)
+        result = scan(OsFileSystem(), directory, show, repair=False)
     except LogDamaged as error:
         click.echo(str(error), err=True)
         return 1
-    for segment in found.segments + found.spares:
+    for segment in result.segments + result.spares:
         segment.file.close()
     return 0
 
@@ -129,7 +131,7 @@ def _list_segments(directory: str) -> list[int]:
     return sequences
 
 
-def _report(directory: str) -> Report:
+def _scan_with_retries(directory: str) -> Report:
     """Scan the log. If the scan fails because a running node added or removed segments, try again."""
     for _ in range(ATTEMPTS):
         before = _list_segments(directory)
@@ -147,35 +149,35 @@ def _scan(directory: str) -> Report:
     kinds: Counter[str] = Counter()
 
     def visit(segment: Segment, record: Record) -> None:
-        kinds[_kind(record)] += 1
+        kinds[_kind_name(record)] += 1
         replay.visit(segment, record)
 
-    found = scan(OsFileSystem(), directory, visit, repair=False)
-    for segment in found.segments + found.spares:
+    result = scan(OsFileSystem(), directory, visit, repair=False)
+    for segment in result.segments + result.spares:
         segment.file.close()
-    replay.finish(found)
-    groups = []
-    for log in sorted(table.logs(), key=lambda log: log.group):
-        hard = log.hard_state
-        groups.append(
-            GroupReport(
-                log.group,
-                log.first_index(),
-                log.last_index(),
-                log.known_snapshot.index,
-                hard.term,
-                hard.vote,
-                hard.commit,
-            )
+    replay.finish(result)
+
+    groups = [
+        GroupReport(
+            group=log.group,
+            first_index=log.first_index(),
+            last_index=log.last_index(),
+            snapshot_index=log.known_snapshot.index,
+            term=log.hard_state.term,
+            vote=log.hard_state.vote,
+            commit=log.hard_state.commit,
         )
-    last = found.segments[-1]
+        for log in sorted(table.logs(), key=lambda log: log.group)
+    ]
+
+    last = result.segments[-1]
     return Report(
-        first_segment=found.segments[0].sequence,
+        first_segment=result.segments[0].sequence,
         last_segment=last.sequence,
-        spare_segments=len(found.spares),
-        records=found.records,
+        spare_segments=len(result.spares),
+        records=result.records,
         end=last.end,
-        torn_bytes=found.torn_bytes,
+        torn_bytes=result.torn_bytes,
         kinds=dict(kinds),
         groups=groups,
     )
@@ -185,7 +187,7 @@ def _never_read(offset: int, payload_bytes: int) -> Record:
     raise AssertionError("a check reads no entry twice")
 
 
-def _kind(record: Record) -> str:
+def _kind_name(record: Record) -> str:
     try:
         return RecordType(record.kind).name.lower()
     except ValueError:
@@ -197,7 +199,7 @@ def _as_json(segment: Segment, record: Record) -> str:
         {
             "segment": segment.sequence,
             "offset": record.offset,
-            "kind": _kind(record),
+            "kind": _kind_name(record),
             "group": record.group,
             "index": record.index,
             "term": record.term,
@@ -207,14 +209,14 @@ def _as_json(segment: Segment, record: Record) -> str:
 
 
 def _as_line(segment: Segment, record: Record) -> str:
-    where = f"{segment.sequence}:{record.offset}"
-    line = f"{where} {_kind(record)} group={record.group} index={record.index} term={record.term}"
+    position = f"{segment.sequence}:{record.offset}"
+    line = f"{position} {_kind_name(record)} group={record.group} index={record.index} term={record.term}"
     if record.kind == RecordType.HARD_STATE and len(record.payload) == 8:
         return f"{line} vote={decode_vote(record.payload)}"
     if record.kind == RecordType.MARK or not record.payload:
         return line
-    preview = record.payload[:SHOWN_BYTES].hex()
-    return f"{line} bytes={len(record.payload)} {preview}{'…' if len(record.payload) > SHOWN_BYTES else ''}"
+    preview = record.payload[:PREVIEW_BYTES].hex()
+    return f"{line} bytes={len(record.payload)} {preview}{'…' if len(record.payload) > PREVIEW_BYTES else ''}"
 
 
 if __name__ == "__main__":
