@@ -29,7 +29,7 @@ BODY: Final = b'{"text":"%b"}' % (b"x" * 1013)
 CONNECTIONS: Final = 4
 BATCH: Final = 100
 ROUNDS: Final = 5
-RECEIVED: Final = 65_536
+READ_BYTES: Final = 65_536
 HTTP_US_MAX: Final = 60.0
 BATCH_RATIO_MAX: Final = 3.0
 
@@ -45,16 +45,17 @@ def measure(reactor: str, seconds: float) -> list[Measurement]:
         with node(reactor, transport="grpc" if GRPC_INSTALLED else "tcp") as server:
             pin(cores()[1])
             publishers = {
-                "http": _http(server, b"publish/bench.http", BODY, 1),
-                "batch": _http(server, b"batch", _batch(), BATCH),
-                **({"grpc": _grpc(server)} if GRPC_INSTALLED else {}),
-                "relay": _relay(server, 1),
-                "relay, batch": _relay(server, BATCH),
+                "http": _http_publisher(server, b"publish/bench.http", BODY, 1),
+                "batch": _http_publisher(server, b"batch", _batch(), BATCH),
+                **({"grpc": _grpc_publisher(server)} if GRPC_INSTALLED else {}),
+                "relay": _relay_publisher(server, 1),
+                "relay, batch": _relay_publisher(server, BATCH),
             }
             cost_us = _cost_us(server, publishers, seconds / ROUNDS)
     finally:
         pin(usable)
         del os.environ["RELAY_API__THIS_MACHINE"]
+
     batch = cost_us["batch"] / cost_us["relay, batch"]
     return [
         Measurement("publish over HTTP, one message per request", cost_us["http"], "µs", most=HTTP_US_MAX),
@@ -67,17 +68,18 @@ def measure(reactor: str, seconds: float) -> list[Measurement]:
 
 
 def _cost_us(server: Server, publishers: dict[str, Publisher], round_s: float) -> dict[str, float]:
-    found: dict[str, list[float]] = {name: [] for name in publishers}
+    samples: dict[str, list[float]] = {name: [] for name in publishers}
     for publisher in publishers.values():
         publisher()
+
     for _ in range(ROUNDS):
         for name, publisher in publishers.items():
             count = 0
             before, end = cpu_s(server.pid), time.monotonic() + round_s
             while time.monotonic() < end:
                 count += publisher()
-            found[name].append((cpu_s(server.pid) - before) / count * 1e6)
-    return {name: statistics.median(costs) for name, costs in found.items()}
+            samples[name].append((cpu_s(server.pid) - before) / count * 1e6)
+    return {name: statistics.median(costs) for name, costs in samples.items()}
 
 
 def _connect(url: str) -> socket.socket:
@@ -90,7 +92,7 @@ def _batch() -> bytes:
     return msgspec.json.encode({"steps": steps})
 
 
-def _http(server: Server, path: bytes, body: bytes, count: int) -> Publisher:
+def _http_publisher(server: Server, path: bytes, body: bytes, count: int) -> Publisher:
     links = [_connect(server.addresses["ws"]) for _ in range(CONNECTIONS)]
     lines = b"Host: 127.0.0.1\r\nContent-Type: application/json\r\nContent-Length: %d\r\n\r\n" % len(body)
     request = b"POST /api/v1/%b HTTP/1.1\r\n" % path + lines + body
@@ -99,18 +101,18 @@ def _http(server: Server, path: bytes, body: bytes, count: int) -> Publisher:
         for link in links:
             link.sendall(request)
         for link in links:
-            answer = b""
+            response = b""
             # Every response is a single line of JSON.
-            while not answer.endswith(b"}\n"):
-                answer += link.recv(RECEIVED)
-            if answer.count(b"reached") != count:
-                raise RelayError(answer.decode("utf-8", "replace")[:200])
+            while not response.endswith(b"}\n"):
+                response += link.recv(READ_BYTES)
+            if response.count(b"reached") != count:
+                raise RelayError(response.decode("utf-8", "replace")[:200])
         return CONNECTIONS * count
 
     return publish
 
 
-def _grpc(server: Server) -> Publisher:
+def _grpc_publisher(server: Server) -> Publisher:
     from relay.bench.api_grpc import Link
 
     links = [Link(_connect(server.addresses["grpc"]), BODY) for _ in range(CONNECTIONS)]
@@ -125,11 +127,11 @@ def _grpc(server: Server) -> Publisher:
     return publish
 
 
-def _relay(server: Server, count: int) -> Publisher:
+def _relay_publisher(server: Server, count: int) -> Publisher:
     links = [(_connect(server.addresses["tcp"]), BinaryStream()) for _ in range(CONNECTIONS)]
     for link, dialect in links:
         link.sendall(kinds.PREFACE + encode_stream(write(kinds.HELLO, Hello())))
-        _await(link, dialect, kinds.WELCOME, 1)
+        _wait_for_messages(link, dialect, kinds.WELCOME, 1)
     frames = [Message(kinds.PUBLISH, "bench.relay", BODY, kinds.JSON, 0, seq) for seq in range(1, count + 1)]
     request = b"".join(map(encode_stream, frames))
 
@@ -137,16 +139,16 @@ def _relay(server: Server, count: int) -> Publisher:
         for link, _ in links:
             link.sendall(request)
         for link, dialect in links:
-            _await(link, dialect, kinds.REPLY, count)
+            _wait_for_messages(link, dialect, kinds.REPLY, count)
         return CONNECTIONS * count
 
     return publish
 
 
-def _await(link: socket.socket, dialect: BinaryStream, kind: int, count: int) -> None:
+def _wait_for_messages(link: socket.socket, dialect: BinaryStream, kind: int, count: int) -> None:
     """Read until ``count`` messages of ``kind`` have arrived."""
     while count:
-        data = link.recv(RECEIVED)
+        data = link.recv(READ_BYTES)
         if not data:
             raise RelayError("the node closed the connection")
         for message in dialect.receive(data):

@@ -59,9 +59,13 @@ def measure(reactor: str, seconds: float, rounds: int) -> list[Measurement]:
     if reason:
         raise LoadFailed(f"this benchmark needs the compiled generator: {reason}")
     with contextlib.ExitStack() as stack:
-        sides = _nats(stack)
-        sides |= {"one node": [stack.enter_context(node(reactor))], "two nodes": stack.enter_context(nodes(reactor))}
-        return [*_pushes(sides, seconds, rounds), *_durable(sides, seconds, rounds), *_interest(rounds)]
+        setups = _start_nats(stack)
+        setups |= {"one node": [stack.enter_context(node(reactor))], "two nodes": stack.enter_context(nodes(reactor))}
+        return [
+            *_measure_pushes(setups, seconds, rounds),
+            *_measure_durable(setups, seconds, rounds),
+            *_measure_interest(rounds),
+        ]
 
 
 # --- servers ----------------------------------------------------------------------------------------------------------
@@ -76,16 +80,17 @@ def nodes(reactor: str, count: int = 3) -> Iterator[Servers]:
     with contextlib.ExitStack() as stack:
         servers = []
         for number, port in enumerate(ports, 1):
-            at = stack.enter_context(temp_directory())
-            config, urls = node_config(at, reactor)
+            directory = stack.enter_context(temp_directory())
+            config, urls = node_config(directory, reactor)
             listen = f"tcp:{port}:interface=127.0.0.1"
             config["cluster"] = {"name": "bench", "node": number, "listen": listen, "peers": peers, "secret": "b" * 32}
             config["timing"]["handover_s"] = 0.0
-            (at / "relay.json").write_text(json.dumps(config))
-            argv = [sys.executable, twistd, "--nodaemon", "--pidfile=", "relay", f"--config={at}/relay.json"]
-            servers.append(stack.enter_context(Server(argv, urls, at)))
-        for each in servers:
-            asyncio.run(_wait_for_leaders(each))
+            (directory / "relay.json").write_text(json.dumps(config))
+            argv = [sys.executable, twistd, "--nodaemon", "--pidfile=", "relay", f"--config={directory}/relay.json"]
+            servers.append(stack.enter_context(Server(argv, urls, directory)))
+
+        for server in servers:
+            asyncio.run(_wait_for_leaders(server))
         yield servers
 
 
@@ -104,7 +109,7 @@ async def _wait_for_leaders(server: Server) -> None:
                 await asyncio.sleep(0.05)
 
 
-def _nats(stack: contextlib.ExitStack) -> dict[str, Servers]:
+def _start_nats(stack: contextlib.ExitStack) -> dict[str, Servers]:
     """Start one standalone nats-server and a two-node NATS cluster. Return {} if nats-server cannot be built."""
     try:
         program = str(go_program(NATS, NATS_VERSION))
@@ -126,23 +131,23 @@ def _nats(stack: contextlib.ExitStack) -> dict[str, Servers]:
 
 
 def _run(loads: list[Load], servers: Servers) -> Result:
-    result = run_all(loads, [each.pid for each in servers])
+    result = run_all(loads, [server.pid for server in servers])
     if result.errors or not result.cpu_us:
         raise LoadFailed(f"{loads[0].workload}: {result.first_error or 'no messages arrived'}")
     return result
 
 
-def _pushes(sides: dict[str, Servers], seconds: float, rounds: int) -> list[Measurement]:
-    costs: dict[str, list[float]] = {name: [] for name in sides}
-    latencies: dict[str, list[float]] = {name: [] for name in sides}
+def _measure_pushes(setups: dict[str, Servers], seconds: float, rounds: int) -> list[Measurement]:
+    costs: dict[str, list[float]] = {name: [] for name in setups}
+    latencies: dict[str, list[float]] = {name: [] for name in setups}
     for round_number in range(rounds):
-        for name, servers in sides.items():
+        for name, servers in setups.items():
             load = Load(
                 "push",
                 servers[0].addresses["tcp"],
                 "nats" if "nats" in name else "relay",
-                200,
-                50,
+                connections=200,
+                window=50,
                 payload=PAYLOAD,
                 seconds=seconds,
                 warmup=0.3,
@@ -153,48 +158,49 @@ def _pushes(sides: dict[str, Servers], seconds: float, rounds: int) -> list[Meas
             paced = attrs.evolve(load, connections=10, rate=1000.0, user=f"p{round_number}")
             latencies[name].append(_run([paced], servers).latency_us["p50"] / 1000)
 
-    def more(found: dict[str, list[float]]) -> float:
-        return median(two - one for one, two in zip(found["one node"], found["two nodes"], strict=True))
+    def more(samples: dict[str, list[float]]) -> float:
+        return median(two - one for one, two in zip(samples["one node"], samples["two nodes"], strict=True))
 
     return [
-        *(Measurement(f"push, 50 in flight: {name}", median(costs[name]), "µs") for name in reversed(sides)),
+        *(Measurement(f"push, 50 in flight: {name}", median(costs[name]), "µs") for name in reversed(setups)),
         Measurement("  extra CPU time with two nodes", more(costs), "µs", PUSH_MORE_US_MAX),
-        *(Measurement(f"push at 1000/s, p50: {name}", median(latencies[name]), "ms") for name in reversed(sides)),
+        *(Measurement(f"push at 1000/s, p50: {name}", median(latencies[name]), "ms") for name in reversed(setups)),
         Measurement("  extra latency with two nodes", more(latencies), "ms", PUSH_LATER_MS_MAX),
     ]
 
 
-def _durable(sides: dict[str, Servers], seconds: float, rounds: int) -> list[Measurement]:
+def _measure_durable(setups: dict[str, Servers], seconds: float, rounds: int) -> list[Measurement]:
     """Measure durable publishing with three load generators, on one node and on a cluster of three."""
-    three = sides["two nodes"]
-    found: dict[int, list[Result]] = {1: [], len(three): []}
+    cluster = setups["two nodes"]
+    results: dict[int, list[Result]] = {1: [], len(cluster): []}
     for _ in range(rounds):
-        for servers in (sides["one node"], three):
+        for servers in (setups["one node"], cluster):
             loads = [
                 Load(
                     "store",
-                    servers[at % len(servers)].addresses["tcp"],
+                    servers[index % len(servers)].addresses["tcp"],
                     connections=DURABLE_CHANNELS,
-                    window=OUTSTANDING // len(three),
+                    window=OUTSTANDING // len(cluster),
                     payload=PAYLOAD,
                     seconds=seconds,
                     channels=DURABLE_CHANNELS,
-                    channel=f"durable.bench{at}",
+                    channel=f"durable.bench{index}",
                 )
-                for at in range(len(three))
+                for index in range(len(cluster))
             ]
-            found[len(servers)].append(_run(loads, servers))
+            results[len(servers)].append(_run(loads, servers))
+
     measurements = []
-    for count, name, limit in ((1, "one node", None), (len(three), "three nodes", DURABLE_US_MAX)):
-        cost = median(each.cpu_us or 0.0 for each in found[count])
-        rate: dict[str, Any] = {"rate": median(each.rate for each in found[count])}
+    for count, name, limit in ((1, "one node", None), (len(cluster), "three nodes", DURABLE_US_MAX)):
+        cost = median(result.cpu_us or 0.0 for result in results[count])
+        rate: dict[str, Any] = {"rate": median(result.rate for result in results[count])}
         measurements.append(
             Measurement(f"durable publication, {rate['rate']:,.0f} per second: {name}", cost, "µs", limit, rate)
         )
     return measurements
 
 
-def _interest(rounds: int) -> list[Measurement]:
+def _measure_interest(rounds: int) -> list[Measurement]:
     interest = LocalInterest(1)
     for number in range(CHANNELS):
         interest.put((CHANNEL, "default", f"room.number.{number}"), HERE)
@@ -210,20 +216,19 @@ def _sync_interest(interest: LocalInterest) -> list[float]:
 
     Return the CPU time of each send and receive step.
     """
-    announcer, known, directory = (
-        InterestCursor(interest, 0, 0),
-        PeerInterest(1),
-        InterestDirectory(lambda key, occupied: None),
-    )
+    announcer = InterestCursor(interest, 0, 0)
+    peer = PeerInterest(1)
+    directory = InterestDirectory(lambda key, occupied: None)
+
     steps = []
     while not announcer.done:
         started_at = time.thread_time()
         version, changes, reset = announcer.next()
         frame = frame_of([interest_record(version, changes, reset=reset)])
         sent = time.thread_time()
-        for _, _, at, end in records_of(frame):
-            directory.apply_changes(known, *read_interest(frame, at, end), reset)
+        for _, _, start, end in records_of(frame):
+            directory.apply_changes(peer, *read_interest(frame, start, end), reset)
         steps += [sent - started_at, time.thread_time() - sent]
-    if len(known.bits) != CHANNELS:
-        raise LoadFailed(f"only {len(known.bits)} of {CHANNELS} channels arrived")
+    if len(peer.bits) != CHANNELS:
+        raise LoadFailed(f"only {len(peer.bits)} of {CHANNELS} channels arrived")
     return steps

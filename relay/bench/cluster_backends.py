@@ -54,18 +54,20 @@ def measure(seconds: float, warmup: float, payload: int, reactor: str) -> dict[s
     rows: list[Row] = []
     missing = []
     for engine, program in ENGINES.items():
-        found = shutil.which(program) or shutil.which(program, path="/usr/sbin") or ""
-        if (program and not found) or ("redis" in engine and find_spec("txredisapi") is None):
+        executable = shutil.which(program) or shutil.which(program, path="/usr/sbin") or ""
+        if (program and not executable) or ("redis" in engine and find_spec("txredisapi") is None):
             missing.append(engine)
             continue
-        with _running(engine, found, reactor) as (nodes, broker):
-            rows += [{"engine": engine} | each for each in asyncio.run(_loads(nodes, broker, seconds, warmup, payload))]
-    return {"rows": rows, "missing": missing, "ok": not missing and not any(each["lost"] for each in rows)}
+        with _running(engine, executable, reactor) as (nodes, broker):
+            rows += [
+                {"engine": engine} | row for row in asyncio.run(_run_loads(nodes, broker, seconds, warmup, payload))
+            ]
+    return {"rows": rows, "missing": missing, "ok": not missing and not any(row["lost"] for row in rows)}
 
 
 def table(results: dict[str, Any]) -> Iterator[str]:
     """Format the results as lines of a text table."""
-    lines = [COLUMNS, *([str(row[each]) for each in COLUMNS] for row in results["rows"])]
+    lines = [COLUMNS, *([str(row[heading]) for heading in COLUMNS] for row in results["rows"])]
     widths = [max(map(len, column)) for column in zip(*lines, strict=True)]
     for line in lines:
         yield "  ".join(text.ljust(width) for text, width in zip(line, widths, strict=True)).rstrip()
@@ -78,19 +80,24 @@ def table(results: dict[str, Any]) -> Iterator[str]:
 def _running(engine: str, program: str, reactor: str) -> Iterator[tuple[list[Server], Server | None]]:
     """Run the nodes and their broker, without pinning them to a core."""
     port, ports = free_port(), [free_port() for _ in range(NODES)]
-    peers = [{"node": at + 1, "address": f"tcp:127.0.0.1:{each}"} for at, each in enumerate(ports)]
+    peers = [{"node": index + 1, "address": f"tcp:127.0.0.1:{link_port}"} for index, link_port in enumerate(ports)]
     with contextlib.ExitStack() as stack:
         broker = None
         if program:
             options = "--addr 127.0.0.1" if "nats" in engine else "--bind 127.0.0.1"
             argv, addresses = [program, *options.split(), "--port", str(port)], {"tcp": f"tcp://127.0.0.1:{port}"}
             broker = stack.enter_context(Server(argv, addresses, stack.enter_context(temp_directory()), pinned=False))
+
         nodes = []
-        for at in range(NODES):
+        for index in range(NODES):
             directory = stack.enter_context(temp_directory())
             config, urls = node_config(directory, reactor)
             if engine == "cluster":
-                config["cluster"] = {"node": at + 1, "listen": f"tcp:{ports[at]}:interface=127.0.0.1", "peers": peers}
+                config["cluster"] = {
+                    "node": index + 1,
+                    "listen": f"tcp:{ports[index]}:interface=127.0.0.1",
+                    "peers": peers,
+                }
             elif engine == "redis":
                 config["redis"] = {"address": f"tcp:127.0.0.1:{port}"}
             else:
@@ -102,10 +109,10 @@ def _running(engine: str, program: str, reactor: str) -> Iterator[tuple[list[Ser
         yield nodes, broker
 
 
-async def _loads(
+async def _run_loads(
     nodes: Sequence[Server], broker: Server | None, seconds: float, warmup: float, payload: int
 ) -> list[Row]:
-    first, *others = clients = [await connect(each.addresses["tcp"]) for each in nodes]
+    first, *others = clients = [await connect(node.addresses["tcp"]) for node in nodes]
     body = bytes(payload)
     arrived = 0
 
@@ -114,9 +121,10 @@ async def _loads(
         arrived += len(event.value) == payload
 
     await others[0].register("bench.far", lambda pull: pull.value)
-    for each in others:
-        await each.subscribe("bench", count)
-    await _linked(first)
+    for client in others:
+        await client.subscribe("bench", count)
+    await _wait_until_linked(first)
+
     loads: dict[str, tuple[int, Callable[[], Awaitable[object]]]] = {
         "events": (WINDOW, lambda: first.publish("bench", body)),
         "calls": (WINDOW, lambda: first.pull("bench.far", body)),
@@ -128,21 +136,24 @@ async def _loads(
         before, started_at = _cpu_times(nodes, broker), time.monotonic()
         times = sorted(await _drive(operation, window, seconds))
         elapsed_s, after = time.monotonic() - started_at, _cpu_times(nodes, broker)
+
         done = len(times) * (len(others) if name == "events" else 1)
         expected = done + warm * len(others) if name == "events" else 0
         for _ in range(int(START_S * 100)):
             if arrived < expected:
                 await asyncio.sleep(0.01)
+
         nodes_us, engine_us = (round((b - a) / done * 1e6, 1) for a, b in zip(before, after, strict=True))
         median_ms, p99_ms = round(statistics.median(times) * 1000, 2), round(times[len(times) * 99 // 100] * 1000, 2)
         row = name, round(done / elapsed_s), nodes_us, engine_us, median_ms, p99_ms, max(0, expected - arrived)
         rows.append(dict(zip(COLUMNS[1:], row, strict=True)))
-    for each in clients:
-        await each.close()
+
+    for client in clients:
+        await client.close()
     return rows
 
 
-async def _linked(client: Client) -> None:
+async def _wait_until_linked(client: Client) -> None:
     """Wait until the client's publications reach the subscribers on the other nodes."""
     end = time.monotonic() + START_S
     while (done := await client.publish("bench", b"")) is None or done.reached < NODES - 1:
@@ -166,4 +177,4 @@ async def _drive(operation: Callable[[], Awaitable[object]], window: int, second
 
 
 def _cpu_times(nodes: Sequence[Server], broker: Server | None) -> tuple[float, float]:
-    return sum(cpu_s(each.pid) for each in nodes), 0.0 if broker is None else cpu_s(broker.pid)
+    return sum(cpu_s(node.pid) for node in nodes), 0.0 if broker is None else cpu_s(broker.pid)

@@ -111,13 +111,13 @@ def measure(reactor: str, seconds: float, rounds: int, connections: int = CONNEC
         pin(cores()[1])
         try:
             for window in WINDOWS:
-                for name, dialect, own, size, minimum in COMPARED:
-                    sides = ((compiled, dialect), (compiled, own), (pure, own))
-                    found = [
+                for name, dialect, native, size, minimum in COMPARED:
+                    sides = ((compiled, dialect), (compiled, native), (pure, native))
+                    costs = [
                         [cost_us(*side, size, window, connections, seconds * ROUND_SHARE) for side in sides]
                         for _ in range(rounds)
                     ]
-                    measurements += _measurements(f"{name}, {size} B, {window} in flight", found, minimum)
+                    measurements += _measurements(f"{name}, {size} B, {window} in flight", costs, minimum)
         finally:
             pin(usable)
     return measurements
@@ -160,7 +160,7 @@ def cost_us(server: Server, script: DialectScript, size: int, window: int, conne
 
 def _measurements(name: str, rounds: list[list[float]], minimum: float) -> list[Measurement]:
     dialect, own, pure = map(statistics.median, zip(*rounds, strict=True))
-    to_own, to_pure = (statistics.median([each[side] / each[0] for each in rounds]) for side in (1, 2))
+    to_own, to_pure = (statistics.median([costs[side] / costs[0] for costs in rounds]) for side in (1, 2))
     return [
         Measurement(name, dialect, "µs", beside={"rounds": rounds}),
         Measurement(f"  speed relative to relay's protocol ({own:.3g} µs)", to_own, "times", least=minimum),

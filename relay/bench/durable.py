@@ -84,31 +84,31 @@ class BaselineStore:
     def __init__(self, directory: Path, payload: int) -> None:
         self._body = os.urandom(payload)
         self._connection = sqlite3.connect(directory / "bare.db", isolation_level=None)
-        for each in (
+        for statement in (
             "PRAGMA journal_mode = WAL",
             "PRAGMA synchronous = FULL",
             "PRAGMA cache_size = -32768",
             "CREATE TABLE t (id INTEGER PRIMARY KEY, body BLOB)",
         ):
-            self._connection.execute(each)
+            self._connection.execute(statement)
 
     def commits(self, size: int, seconds: float) -> BaselineResult:
         """Measure back-to-back commits of ``size`` rows, on the CPU core that the node runs on."""
-        execute, many = self._connection.execute, self._connection.executemany
+        execute, execute_many = self._connection.execute, self._connection.executemany
         rows = [(self._body,)] * size
         times = []
         with _pinned():
             started_at, cpu = time.perf_counter(), time.process_time()
-            at = started_at
-            while at - started_at < seconds:
+            now = started_at
+            while now - started_at < seconds:
                 execute("BEGIN IMMEDIATE")
-                many("INSERT INTO t (body) VALUES (?)", rows)
+                execute_many("INSERT INTO t (body) VALUES (?)", rows)
                 execute("COMMIT")
-                before, at = at, time.perf_counter()
-                times.append(at - before)
+                before, now = now, time.perf_counter()
+                times.append(now - before)
             cpu = time.process_time() - cpu
         done = len(times) * size
-        return BaselineResult(done / (at - started_at), statistics.median(times) * 1000, cpu / done * 1e6)
+        return BaselineResult(done / (now - started_at), statistics.median(times) * 1000, cpu / done * 1e6)
 
     def close(self) -> None:
         """Close the file."""
@@ -127,13 +127,13 @@ def _pinned() -> Iterator[None]:
 
 def counted(server: Server) -> tuple[int, int]:
     """Return the node's total numbers of commits and committed messages."""
-    page = server.addresses["ws"].replace("ws://", "http://").removesuffix("/ws") + "/metrics"
-    found = {}
-    with urllib.request.urlopen(page, timeout=10) as answer:
-        for line in answer.read().decode().splitlines():
+    url = server.addresses["ws"].replace("ws://", "http://").removesuffix("/ws") + "/metrics"
+    metrics = {}
+    with urllib.request.urlopen(url, timeout=10) as response:
+        for line in response.read().decode().splitlines():
             name, _, value = line.partition(" ")
-            found[name] = value
-    return int(float(found["relay_store_commits_total"])), int(float(found["relay_store_messages_total"]))
+            metrics[name] = value
+    return int(float(metrics["relay_store_commits_total"])), int(float(metrics["relay_store_messages_total"]))
 
 
 def one_round(server: Server, bare: BaselineStore, transport: str, seconds: float, **options: object) -> Round:
@@ -145,6 +145,7 @@ def one_round(server: Server, bare: BaselineStore, transport: str, seconds: floa
     (commits, messages), (commits_after, messages_after) = counts
     batch = (messages_after - messages) / max(1, commits_after - commits)
     baseline = bare.commits(max(1, round(batch)), BARE_S)
+
     single_options = {**options, "seconds": ONE_S, "warmup": 0.1, "connections": 1, "window": 1, "channels": 1}
     (load,) = loads("durable", address, **single_options)  # type: ignore[arg-type]  # by name, as above
     one = run(load, server.pid)
@@ -161,31 +162,33 @@ def measure(server: Server, transport: str, seconds: float, payload: int, **opti
         ]
     finally:
         bare.close()
-    ratios = [each.rate_ratio for each in rounds]
-    waits = [each.p50_ratio for each in rounds]
-    rates = [each.many.rate for each in rounds]
+
+    ratios = [result.rate_ratio for result in rounds]
+    latency_ratios = [result.p50_ratio for result in rounds]
+    rates = [result.many.rate for result in rounds]
     many = {
         "ratios": ratios,
         "rates": rates,
-        "bare_rates": [each.bare.rate for each in rounds],
-        "batches": [each.batch for each in rounds],
-        "cpu_us": [each.many.cpu_us for each in rounds],
-        "bare_cpu_us": [each.bare.cpu_us for each in rounds],
-        "errors": sum(each.many.errors for each in rounds),
-        "first_error": next((each.many.first_error for each in rounds if each.many.errors), ""),
+        "bare_rates": [result.bare.rate for result in rounds],
+        "batches": [result.batch for result in rounds],
+        "cpu_us": [result.many.cpu_us for result in rounds],
+        "bare_cpu_us": [result.bare.cpu_us for result in rounds],
+        "errors": sum(result.many.errors for result in rounds),
+        "first_error": next((result.many.first_error for result in rounds if result.many.errors), ""),
     }
     one = {
-        "ratios": waits,
-        "p50_ms": [each.one.latency_us["p50"] / 1000 for each in rounds],
-        "bare_p50_ms": [each.bare_one.p50_ms for each in rounds],
+        "ratios": latency_ratios,
+        "p50_ms": [result.one.latency_us["p50"] / 1000 for result in rounds],
+        "bare_p50_ms": [result.bare_one.p50_ms for result in rounds],
     }
+
     return [
         Measurement("durable publications acknowledged", _median(rates), "/s"),
-        Measurement("messages per commit", _median([each.batch for each in rounds]), ""),
-        Measurement("plain SQLite with the same commit size", _median([each.bare.rate for each in rounds]), "/s"),
-        Measurement("node CPU time per publication", _median([each.many.cpu_us or 0.0 for each in rounds]), "µs"),
+        Measurement("messages per commit", _median([result.batch for result in rounds]), ""),
+        Measurement("plain SQLite with the same commit size", _median([result.bare.rate for result in rounds]), "/s"),
+        Measurement("node CPU time per publication", _median([result.many.cpu_us or 0.0 for result in rounds]), "µs"),
         Measurement(MANY, _median(ratios), "x", None, many, RATE_MIN),
-        Measurement(ONE, _median(waits), "x", P50_MAX, one),
+        Measurement(ONE, _median(latency_ratios), "x", P50_MAX, one),
     ]
 
 

@@ -62,31 +62,37 @@ def measure(reactor: str, report: Callable[[str], object], size: int = SIZE) -> 
 
     Raises ``ConfigError`` if the disk has no space for two copies of the file.
     """
-    with temp_directory() as at, node(reactor, more={"slow": {"queue_bytes_max": Slow().queue_bytes_max}}) as server:
-        if shutil.disk_usage(at).free < 2.2 * size:
-            raise ConfigError(f"this benchmark needs {2.2 * size / 1e9:.1f} GB in {at.parent}")
+    with (
+        temp_directory() as directory,
+        node(reactor, more={"slow": {"queue_bytes_max": Slow().queue_bytes_max}}) as server,
+    ):
+        if shutil.disk_usage(directory).free < 2.2 * size:
+            raise ConfigError(f"this benchmark needs {2.2 * size / 1e9:.1f} GB in {directory.parent}")
         size_label = f"{size / 2**30:g} GiB"
         report(f"writing a file of {size_label}")
-        digest = _write(at / NAME, size)
+        digest = _write(directory / NAME, size)
+
         report("sending it")
-        with _pair(server, at) as (sender, _):
+        with _pair(server, directory) as (sender, _):
             started_at, spent = time.monotonic(), cpu_s(server.pid)
             sender[0].until("progress")
             hashed = time.monotonic()
             sender[0].until("sent")
             ended, spent = time.monotonic(), cpu_s(server.pid) - spent
-        corrupt = _hash(at / "in" / NAME) != digest
+        corrupt = _hash(directory / "in" / NAME) != digest
+
         report(f"sending it again, killing a process {KILLS} times")
         before = _read_bytes(server.pid)
-        with _pair(server, at) as (sender, receiver):
+        with _pair(server, directory) as (sender, receiver):
             for kill in range(KILLS):
                 sender[0].until("progress", (kill + 1) * size // (KILLS + 4))
                 side, start = (receiver, _receiver) if kill % 2 else (sender, _sender)
                 side[0].kill()
-                side[0] = start(server, at)
+                side[0] = start(server, directory)
             sender[0].until("sent")
         resent_mib = (_read_bytes(server.pid) - before - size) / KILLS / 2**20
-        corrupt_after_kills = _hash(at / "in" / NAME) != digest
+        corrupt_after_kills = _hash(directory / "in" / NAME) != digest
+
     return [
         Measurement(f"{size_label}, from offer to disk", size / (ended - hashed) / 1e6, "MB/s", least=RATE_MIN),
         Measurement("including the sender's start-up and hashing", size / (ended - started_at) / 1e6, "MB/s"),
@@ -96,28 +102,28 @@ def measure(reactor: str, report: Callable[[str], object], size: int = SIZE) -> 
     ]
 
 
-def _receiver(server: Server, at: Path) -> _Run:
-    run = _Run(server, "receive", str(at / "in"), "--from", "ann", "--user", "bob")
+def _receiver(server: Server, directory: Path) -> _Run:
+    run = _Run(server, "receive", str(directory / "in"), "--from", "ann", "--user", "bob")
     run.until("ready")
     return run
 
 
-def _sender(server: Server, at: Path) -> _Run:
-    return _Run(server, "send", str(at / NAME), "--to", "bob", "--user", "ann")
+def _sender(server: Server, directory: Path) -> _Run:
+    return _Run(server, "send", str(directory / NAME), "--to", "bob", "--user", "ann")
 
 
 @contextlib.contextmanager
-def _pair(server: Server, at: Path) -> Iterator[tuple[list[_Run], list[_Run]]]:
+def _pair(server: Server, directory: Path) -> Iterator[tuple[list[_Run], list[_Run]]]:
     """Start a sender, and a receiver that writes to an empty directory.
 
     Each process is wrapped in a list, so that the caller can replace it after killing it.
     """
-    shutil.rmtree(at / "in", ignore_errors=True)
-    (at / "in").mkdir()
+    shutil.rmtree(directory / "in", ignore_errors=True)
+    (directory / "in").mkdir()
     with contextlib.ExitStack() as stack:
-        receiver = [_receiver(server, at)]
+        receiver = [_receiver(server, directory)]
         stack.callback(lambda: receiver[0].kill())
-        sender = [_sender(server, at)]
+        sender = [_sender(server, directory)]
         stack.callback(lambda: sender[0].kill())
         yield sender, receiver
 

@@ -53,7 +53,7 @@ PLAIN_RATIO_MAX: Final = 1.05
 
 There should be no slowdown, so this allows only for measurement error.
 """
-TURN: Final = 2000
+BATCH_SIZE: Final = 2000
 PAYLOAD: Final = 200
 
 
@@ -167,34 +167,38 @@ def cost(members: int, answered: bool, rounds: int) -> Cost:
     )
     for node, name in ((without_history, "plain.c"), (with_history, "plain.c"), (with_history, "kept.c")):
         node.join(name, members)
+
     body = os.urandom(PAYLOAD)
-    found: list[list[float]] = []
+    samples: list[list[float]] = []
     gc.collect()
     gc.disable()
     try:
         for _ in range(rounds + 1):
-            found.append([_turn(receive, name, body, answered) for receive, name in variants])
+            samples.append([_time_batch(receive, name, body, answered) for receive, name in variants])
             gc.collect(0)
     finally:
         gc.enable()
-    found.pop(0)  # the first round only fills the history and the caches
-    none, plain, stored = (statistics.median(each) for each in zip(*found, strict=True))
-    more = statistics.median(each[2] - each[1] for each in found)
-    return Cost(members, answered, none, plain, stored, more, statistics.median(each[1] / each[0] for each in found))
+
+    samples.pop(0)  # the first round only fills the history and the caches
+    none, plain, stored = (statistics.median(times) for times in zip(*samples, strict=True))
+    more = statistics.median(times[2] - times[1] for times in samples)
+    return Cost(
+        members, answered, none, plain, stored, more, statistics.median(times[1] / times[0] for times in samples)
+    )
 
 
-def _turn(receive: Callable[[Message], None], name: str, body: bytes, answered: bool) -> float:
+def _time_batch(receive: Callable[[Message], None], name: str, body: bytes, answered: bool) -> float:
     # Give each message its own name and body objects, as a decoder would.
     raw = name.encode()
     messages = [
         Message(kinds.PUBLISH, raw.decode(), bytes(bytearray(body)), kinds.RAW, 0, number + 1 if answered else 0)
-        for number in range(TURN)
+        for number in range(BATCH_SIZE)
     ]
     pop = messages.pop
     started_at = time.process_time()
-    for _ in range(TURN):
+    for _ in range(BATCH_SIZE):
         receive(pop())  # drop our reference, as a transport does
-    return (time.process_time() - started_at) / TURN * 1e6
+    return (time.process_time() - started_at) / BATCH_SIZE * 1e6
 
 
 def measure(seconds: float) -> list[Measurement]:
@@ -202,11 +206,11 @@ def measure(seconds: float) -> list[Measurement]:
     measurements = []
     rounds = max(5, int(seconds / 4 / 0.08))
     for members, answered in ((0, False), (1, False), (1, True), (100, False)):
-        found = cost(members, answered, rounds)
+        result = cost(members, answered, rounds)
         case = f"{members} subscriber{'' if members == 1 else 's'}, {'acked' if answered else 'unacked'}"
         measurements.append(
-            Measurement(f"history in memory, {case}", found.more_us, "µs more", COST_US_MAX, attrs.asdict(found))
+            Measurement(f"history in memory, {case}", result.more_us, "µs more", COST_US_MAX, attrs.asdict(result))
         )
         name = f"plain channel, {case}, vs. node without history"
-        measurements.append(Measurement(name, found.plain_ratio, "x", PLAIN_RATIO_MAX))
+        measurements.append(Measurement(name, result.plain_ratio, "x", PLAIN_RATIO_MAX))
     return measurements

@@ -117,10 +117,11 @@ def generator() -> tuple[list[str], str]:
     if not SOURCE.is_dir():
         return _python(), "the compiled generator needs a checkout of relay's repository"
     # The program is named after its sources, so that checkouts of different revisions can share a build directory.
-    sources = b"".join(each.read_bytes() for each in sorted([*SOURCE.glob("*.go"), SOURCE / "go.mod"]))
+    sources = b"".join(file.read_bytes() for file in sorted([*SOURCE.glob("*.go"), SOURCE / "go.mod"]))
     program = BINARY.with_name(f"{BINARY.name}-{hashlib.sha256(sources).hexdigest()[:12]}")
     if program.exists():
         return [str(program)], ""
+
     go = shutil.which("go") or shutil.which("go", path="/usr/local/go/bin")
     if go is None:
         return _python(), "Go is not installed"
@@ -188,10 +189,10 @@ def run_all(
     ``pid`` may list several server processes, whose CPU time and memory are then summed.
     """
     pids = [pid] if isinstance(pid, int) else list(pid or ())
-    use_python = any(each.workload in PYTHON_ONLY or not compiled_for(each.address) for each in loads)
+    use_python = any(load.workload in PYTHON_ONLY or not compiled_for(load.address) for load in loads)
     command = _python() if use_python else generator()[0]
     own_cores = cores()[1]
-    started = [
+    processes = [
         subprocess.Popen(
             [*command, *load.arguments()],
             stdout=subprocess.PIPE,
@@ -201,11 +202,12 @@ def run_all(
         )
         for load in loads
     ]
+
     try:
         cpu = [0.0, 0.0]
         resident = None
         results = []
-        for number, process in enumerate(started):
+        for number, process in enumerate(processes):
             last: dict[str, Any] = {}
             assert process.stdout is not None
             for line in process.stdout:
@@ -222,7 +224,7 @@ def run_all(
                 raise LoadFailed(process.stderr.read().strip()[:500] or "the generator exited without a result")
             results.append(last)
     finally:
-        for process in started:
+        for process in processes:
             if process.poll() is None:
                 process.kill()
                 process.wait()
@@ -236,24 +238,25 @@ def _combine_results(
     loads: list[Load], results: list[dict[str, Any]], cpu: float | None, resident: int | None
 ) -> Result:
     histogram: Counter[int] = Counter()
-    for each in results:
-        histogram.update({int(ns): count for ns, count in each["histogram_ns"].items()})
+    for result in results:
+        histogram.update({int(ns): count for ns, count in result["histogram_ns"].items()})
     latency = results[0]["latency_us"]
     if len(results) > 1:
         latency = {name: percentile_us(histogram, part) for name, part in PARTS.items()}
+
     return Result(
         loads[0],
-        sum(each["rate"] for each in results),
-        sum(each["count"] for each in results),
-        sum(each["sent"] for each in results),
+        sum(result["rate"] for result in results),
+        sum(result["count"] for result in results),
+        sum(result["sent"] for result in results),
         results[0]["seconds"],
-        sum(each["errors"] for each in results),
+        sum(result["errors"] for result in results),
         latency,
-        sum(each["cpu_s"] for each in results),
+        sum(result["cpu_s"] for result in results),
         dict(histogram),
         cpu,
         resident,
-        next((each["first_error"] for each in results if each.get("first_error")), ""),
+        next((result["first_error"] for result in results if result.get("first_error")), ""),
     )
 
 

@@ -46,7 +46,7 @@ class _Axis:
             return [10.0**n for n in range(round(math.log10(self._low)), round(math.log10(self._high)) + 1)]
         rough = (self._high - self._low) / LINEAR_TICKS
         unit = 10 ** math.floor(math.log10(rough))
-        step = next(each * unit for each in (1, 2, 5, 10) if each * unit >= rough)
+        step = next(multiple * unit for multiple in (1, 2, 5, 10) if multiple * unit >= rough)
         return [n * step for n in range(int(self._high / step) + 1)]
 
 
@@ -79,6 +79,7 @@ def chart(
     y_axis = _Axis([point[1] for point in points], log_y, HEIGHT - BOTTOM, TOP, y_range)
     if y_range is not None:
         lines = {name: [(a, min(max(b, y_range[0]), y_range[1])) for a, b in line] for name, line in lines.items()}
+
     parts = [
         f'<svg xmlns="http://www.w3.org/2000/svg" width="{WIDTH}" height="{HEIGHT}" '
         f'viewBox="0 0 {WIDTH} {HEIGHT}" font-family="sans-serif" font-size="12">',
@@ -89,6 +90,7 @@ def chart(
         f'<text x="16" y="{(TOP + HEIGHT - BOTTOM) / 2}" text-anchor="middle" '
         f'transform="rotate(-90 16 {(TOP + HEIGHT - BOTTOM) / 2})">{escape(y)}</text>',
     ]
+
     for number, (name, line) in enumerate(lines.items()):
         colour = COLOURS[number % len(COLOURS)]
         path = " ".join(f"{x_axis.position(a):.1f},{y_axis.position(b):.1f}" for a, b in line)
@@ -109,13 +111,13 @@ def _grid(x_axis: _Axis, y_axis: _Axis) -> list[str]:
     bottom, right = HEIGHT - BOTTOM, WIDTH - RIGHT
     parts = [f'<path d="M{LEFT} {TOP}V{bottom}H{right}" fill="none" stroke="black"/>']
     for value in x_axis.ticks():
-        at = x_axis.position(value)
-        if LEFT - 1 <= at <= right + 1:
-            parts.append(f'<path d="M{at:.1f} {TOP}V{bottom}" stroke="#ddd"/>')
-            parts.append(f'<text x="{at:.1f}" y="{bottom + 17}" text-anchor="middle">{short(value)}</text>')
+        position = x_axis.position(value)
+        if LEFT - 1 <= position <= right + 1:
+            parts.append(f'<path d="M{position:.1f} {TOP}V{bottom}" stroke="#ddd"/>')
+            parts.append(f'<text x="{position:.1f}" y="{bottom + 17}" text-anchor="middle">{short(value)}</text>')
     for value in y_axis.ticks():
-        at = y_axis.position(value)
-        if TOP - 1 <= at <= bottom + 1:
-            parts.append(f'<path d="M{LEFT} {at:.1f}H{right}" stroke="#ddd"/>')
-            parts.append(f'<text x="{LEFT - 6}" y="{at + 4:.1f}" text-anchor="end">{short(value)}</text>')
+        position = y_axis.position(value)
+        if TOP - 1 <= position <= bottom + 1:
+            parts.append(f'<path d="M{LEFT} {position:.1f}H{right}" stroke="#ddd"/>')
+            parts.append(f'<text x="{LEFT - 6}" y="{position + 4:.1f}" text-anchor="end">{short(value)}</text>')
     return parts

@@ -58,17 +58,19 @@ class ProxyNode(NamedTuple):
 
 def measure(reactor: str, seconds: float) -> list[Measurement]:
     """Measure each driver and request type for ``seconds``. Raises ``ConfigError`` if a program is missing."""
-    missing = [each for each in ("wrk", "nginx", "haproxy") if find_executable(each) is None]
+    missing = [program for program in ("wrk", "nginx", "haproxy") if find_executable(program) is None]
     if missing:
         raise ConfigError(f"this benchmark needs {', '.join(missing)}: apt install wrk nginx-light haproxy")
+
     ports, round_s = (free_port(), free_port()), ceil(seconds / ROUNDS)
-    with temp_directory() as at, backend(at, ports), contextlib.ExitStack() as stack:
+    with temp_directory() as directory, backend(directory, ports), contextlib.ExitStack() as stack:
         nodes = {driver: stack.enter_context(_node(reactor, driver, ports[0])) for driver in DRIVERS}
-        (at / "varied.lua").write_text(VARIED)
-        same = _turns(nodes, round_s, "/")
-        varied = _turns(nodes, round_s, "/", "-s", str(at / "varied.lua"))
-        large = _turns(nodes, round_s, "/large", "-c", "2")
-        changed = {driver: _changes(nodes[driver], ports, same[driver][0]) for driver in DRIVERS}
+        (directory / "varied.lua").write_text(VARIED)
+        same = _measure_rounds(nodes, round_s, "/")
+        varied = _measure_rounds(nodes, round_s, "/", "-s", str(directory / "varied.lua"))
+        large = _measure_rounds(nodes, round_s, "/large", "-c", "2")
+        changed = {driver: _measure_table_changes(nodes[driver], ports, same[driver][0]) for driver in DRIVERS}
+
     measurements = []
     for kind, rounds in (("identical requests", same), ("varied requests", varied)):
         for driver, (rate, cost_s) in rounds.items():
@@ -85,7 +87,9 @@ def measure(reactor: str, seconds: float) -> list[Measurement]:
     return measurements
 
 
-def _turns(nodes: dict[str, ProxyNode], round_s: int, path: str, *arguments: str) -> dict[str, tuple[float, float]]:
+def _measure_rounds(
+    nodes: dict[str, ProxyNode], round_s: int, path: str, *arguments: str
+) -> dict[str, tuple[float, float]]:
     """Return each driver's median requests per second and CPU seconds per request."""
     rounds: dict[str, list[tuple[float, float]]] = {driver: [] for driver in nodes}
     for _ in range(ROUNDS):
@@ -98,26 +102,27 @@ def _turns(nodes: dict[str, ProxyNode], round_s: int, path: str, *arguments: str
                 )
             rounds[driver].append((load.requests / load.seconds, (cpu_s(node.server.pid) - before) / load.requests))
     return {
-        driver: (statistics.median(rate for rate, _ in each), statistics.median(cost for _, cost in each))
-        for driver, each in rounds.items()
+        driver: (statistics.median(rate for rate, _ in samples), statistics.median(cost for _, cost in samples))
+        for driver, samples in rounds.items()
     }
 
 
-def _changes(node: ProxyNode, ports: tuple[int, int], rate: float) -> WrkResult:
+def _measure_table_changes(node: ProxyNode, ports: tuple[int, int], rate: float) -> WrkResult:
     seconds = ceil(max((CHANGES + 2) * CHANGE_S, 1.5 * REQUESTS_MIN / rate))
     wrk, started_at = start_wrk(node.port, seconds, "/"), time.monotonic()
     try:
         for number in range(1, CHANGES + 1):
             time.sleep(max(0.0, started_at + number * seconds / (CHANGES + 2) - time.monotonic()))
-            _set(node.api, ports[number % 2])
+            _set_backend(node.api, ports[number % 2])
     finally:
         load = counted(wrk)
     if load.requests < REQUESTS_MIN and not load.failed:
-        return _changes(node, ports, load.requests / load.seconds)  # the machine has slowed down, so run for longer
+        # The machine has slowed down, so run for longer.
+        return _measure_table_changes(node, ports, load.requests / load.seconds)
     return load
 
 
-def _set(api: int, service: int) -> None:
+def _set_backend(api: int, service: int) -> None:
     body, kind = json.dumps({"table": _table(service)}).encode(), {"Content-Type": "application/json"}
     request = urllib.request.Request(f"http://127.0.0.1:{api}/api/v1/proxy.set", body, kind)
     urllib.request.urlopen(request, timeout=START_S).close()
@@ -136,9 +141,10 @@ def _node(reactor: str, driver: str, service: int) -> Iterator[ProxyNode]:
         listeners.append({"address": f"tcp:{port}:interface=127.0.0.1", "protocols": ["proxy"]})
     else:
         proxy["outside"] = {"listen": f"127.0.0.1:{port}"}
-    with temp_directory() as at:
+
+    with temp_directory() as directory:
         config = {
-            "data": str(at / "data"),
+            "data": str(directory / "data"),
             "reactor": reactor,
             "listeners": listeners,
             "proxy": proxy,
@@ -146,9 +152,9 @@ def _node(reactor: str, driver: str, service: int) -> Iterator[ProxyNode]:
             "timing": {"drain_s": 0, "unready_s": 0},
             "log": {"level": "warn"},
         }
-        (at / "relay.json").write_text(json.dumps(config))
+        (directory / "relay.json").write_text(json.dumps(config))
         twistd = str(Path(sys.executable).with_name("twistd"))
-        command = [sys.executable, twistd, "--nodaemon", "--pidfile=", "relay", f"--config={at}/relay.json"]
-        with Server(command, {"http": f"http://127.0.0.1:{api}"}, at) as server:
-            _set(api, service)  # returns once the driver has applied the table
+        command = [sys.executable, twistd, "--nodaemon", "--pidfile=", "relay", f"--config={directory}/relay.json"]
+        with Server(command, {"http": f"http://127.0.0.1:{api}"}, directory) as server:
+            _set_backend(api, service)  # returns once the driver has applied the table
             yield ProxyNode(server, port, api)

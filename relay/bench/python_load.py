@@ -170,11 +170,11 @@ class Run:
 
     async def connect_all(self, count: int, user: str = "") -> list[Client]:
         """Open ``count`` sessions, a few at a time."""
-        found: list[Client] = []
+        clients: list[Client] = []
         for first in range(0, count, CONNECT_AT_ONCE):
             numbers = range(first, min(first + CONNECT_AT_ONCE, count))
-            found += await asyncio.gather(*(self.connect(f"{user}{each}" if user else "") for each in numbers))
-        return found
+            clients += await asyncio.gather(*(self.connect(f"{user}{number}" if user else "") for number in numbers))
+        return clients
 
     def pace(self, send: Callable[[int, int], None]) -> None:
         """Call ``send(number, intended_ns)`` repeatedly, at the load's ``rate`` in calls per second.
@@ -368,12 +368,14 @@ async def _measure(run: Run) -> None:
     _emit({"mark": "open"})
     await asyncio.sleep(load.warmup)
     run.histogram.clear()
+
     _emit({"mark": "begin"})
     count, sent, cpu, started_at = run.count, run.sent, time.process_time(), time.monotonic()
     while (left := started_at + load.seconds - time.monotonic()) > 0:
         await asyncio.sleep(min(left, 1.0))
         elapsed_s = time.monotonic() - started_at
         _emit({"progress": {"at_s": elapsed_s, "rate": (run.count - count) / elapsed_s}})
+
     counted, elapsed_s, used = run.count - count, time.monotonic() - started_at, time.process_time() - cpu
     _emit({"mark": "end"})
     from relay.bench.load import PARTS, percentile_us

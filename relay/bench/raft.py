@@ -110,16 +110,16 @@ class InProcessLoad(Target):
     def measure(self, outstanding: int, payload: int, seconds: float, warmup: float) -> dict[str, Any]:
         """Have the leader run its load once."""
         before = sum(map(cpu_s, self.pids))
-        found = _command(self._leader, f"load {warmup} {seconds} {outstanding} {payload}")
+        result = _command(self._leader, f"load {warmup} {seconds} {outstanding} {payload}")
         cpu = sum(map(cpu_s, self.pids)) - before
-        commits = max(1, found["count"]) * (warmup + seconds) / seconds
-        errors = sum(found["errors"].values())
+        commits = max(1, result["count"]) * (warmup + seconds) / seconds
+        errors = sum(result["errors"].values())
         return {
-            **{name: found[name] for name in ("rate", "p50_ms", "p99_ms")},
+            **{name: result[name] for name in ("rate", "p50_ms", "p99_ms")},
             "cpu_us": cpu / commits * 1e6,
             "generator_cpu_us": None,  # it is part of the leader
             "errors": errors,
-            "first_error": next(iter(found["errors"]), ""),
+            "first_error": next(iter(result["errors"]), ""),
         }
 
     def _find_leader(self) -> subprocess.Popen[str]:
@@ -146,13 +146,13 @@ def _command(process: subprocess.Popen[str], command: str) -> dict[str, Any]:
 # --- starting them ------------------------------------------------------------------------------------------------
 
 
-def _sections(at: Path) -> list[dict[str, Any]]:
+def _sections(directory: Path) -> list[dict[str, Any]]:
     """Return the ``data`` and ``cluster`` settings for each node."""
     ports = [free_port() for _ in range(NODES)]
     peers = [{"node": node, "address": f"tcp:127.0.0.1:{port}"} for node, port in enumerate(ports, 1)]
     return [
         {
-            "data": str(at / f"n{node}"),
+            "data": str(directory / f"n{node}"),
             "cluster": {
                 "name": "bench",
                 "node": node,
@@ -175,11 +175,11 @@ def _check_generator() -> None:
 def relay_nodes(reactor: str) -> Iterator[Target]:
     """Run three relay nodes from this installation. Raises ``ToolNotInstalled``."""
     _check_generator()
-    with temp_directory() as at, contextlib.ExitStack() as stack:
+    with temp_directory() as directory, contextlib.ExitStack() as stack:
         twistd = shutil.which("twistd", path=str(Path(sys.executable).parent)) or "twistd"
         waiting, urls = [], []
-        for number, config in enumerate(_sections(at), 1):
-            port, node_directory = free_port(), at / f"s{number}"
+        for number, config in enumerate(_sections(directory), 1):
+            port, node_directory = free_port(), directory / f"s{number}"
             node_directory.mkdir()
             listener = {"name": "stream", "address": f"tcp:{port}:interface=127.0.0.1", "protocols": ["relay"]}
             timing = {"drain_s": 0.0, "close_timeout_s": 0.2}
@@ -195,7 +195,7 @@ def relay_nodes(reactor: str) -> Iterator[Target]:
             ]
             urls.append(f"tcp://127.0.0.1:{port}")
             waiting.append(Server(argv, {"tcp": urls[-1]}, node_directory, pinned=False))
-        servers = [stack.enter_context(each) for each in waiting]
+        servers = [stack.enter_context(server) for server in waiting]
         yield ExternalLoad("relay", "put", servers, urls[_relay_leader(urls) - 1])
 
 
@@ -219,14 +219,14 @@ def _relay_leader(urls: Sequence[str]) -> int:
 @contextlib.contextmanager
 def log_nodes(reactor: str) -> Iterator[Target]:
     """Run three nodes that do nothing but replicate a log."""
-    with temp_directory() as at:
+    with temp_directory() as directory:
         processes: list[subprocess.Popen[str]] = []
         logs: list[IO[str]] = []
         try:
-            for number, config in enumerate(_sections(at), 1):
-                file = at / f"n{number}.json"
+            for number, config in enumerate(_sections(directory), 1):
+                file = directory / f"n{number}.json"
                 file.write_text(json.dumps({**config, "reactor": reactor}))
-                log: IO[str] = (at / f"n{number}.log").open("w")
+                log: IO[str] = (directory / f"n{number}.log").open("w")
                 logs.append(log)
                 argv = [sys.executable, "-m", "relay.bench.raft_node", str(file)]
                 pipe = subprocess.PIPE
@@ -253,12 +253,12 @@ def etcd_nodes(_: str) -> Iterator[Target]:
             f"not installed: {', '.join(missing)}; Debian's packages are etcd-server and etcd-client"
         )
     _check_generator()
-    with temp_directory() as at, contextlib.ExitStack() as stack:
+    with temp_directory() as directory, contextlib.ExitStack() as stack:
         clients, peers = [free_port() for _ in range(NODES)], [free_port() for _ in range(NODES)]
         members = ",".join(f"n{number}=http://127.0.0.1:{port}" for number, port in enumerate(peers))
         servers = []
         for number in range(NODES):
-            node_directory = at / f"n{number}"
+            node_directory = directory / f"n{number}"
             node_directory.mkdir()
             client, peer = f"http://127.0.0.1:{clients[number]}", f"http://127.0.0.1:{peers[number]}"
             argv = [
@@ -283,13 +283,13 @@ def _etcd_leader(addresses: Sequence[str]) -> str:
     """Wait for a leader and return its address."""
     until = time.monotonic() + START_S
     while time.monotonic() < until:
-        if all(is_open(f"tcp://{each}") for each in addresses):
+        if all(is_open(f"tcp://{endpoint}") for endpoint in addresses):
             argv = ["etcdctl", f"--endpoints={','.join(addresses)}", "endpoint", "status", "-w", "json"]
             done = subprocess.run(argv, capture_output=True, text=True, env={"ETCDCTL_API": "3"}, check=False)
-            for each in json.loads(done.stdout or "[]"):
-                status = each["Status"]
+            for endpoint in json.loads(done.stdout or "[]"):
+                status = endpoint["Status"]
                 if status.get("leader") and status["leader"] == status["header"]["member_id"]:
-                    return str(each["Endpoint"])
+                    return str(endpoint["Endpoint"])
         time.sleep(POLL_S)
     raise ConfigError("etcd did not elect a leader")
 
@@ -316,12 +316,14 @@ def measure(
                 targets.append(stack.enter_context(start(reactor)))
             except ToolNotInstalled as error:
                 missing[name] = str(error)
+
         for _ in range(rounds):
-            for each in outstanding:
+            for window in outstanding:
                 for target in targets:
-                    found = target.measure(each, payload, seconds, warmup)
-                    cells.setdefault((target.name, each), []).append(found)
-    rows = [{"server": name, "outstanding": each, **_median(found)} for (name, each), found in cells.items()]
+                    result = target.measure(window, payload, seconds, warmup)
+                    cells.setdefault((target.name, window), []).append(result)
+
+    rows = [{"server": name, "outstanding": window, **_median(results)} for (name, window), results in cells.items()]
     return {
         "payload": payload,
         "seconds": seconds,
@@ -331,15 +333,15 @@ def measure(
     }
 
 
-def _median(found: list[dict[str, Any]]) -> dict[str, Any]:
-    rates = [each["rate"] for each in found]
-    middle = {
-        name: statistics.median([each[name] for each in found]) if found[0][name] is not None else None
+def _median(results: list[dict[str, Any]]) -> dict[str, Any]:
+    rates = [result["rate"] for result in results]
+    medians = {
+        name: statistics.median([result[name] for result in results]) if results[0][name] is not None else None
         for name in ("rate", "p50_ms", "p99_ms", "cpu_us", "generator_cpu_us")
     }
-    errors = sum(each["errors"] for each in found)
-    first = next((each["first_error"] for each in found if each["first_error"]), "")
-    return {**middle, "rate_min": min(rates), "rate_max": max(rates), "errors": errors, "first_error": first}
+    errors = sum(result["errors"] for result in results)
+    first = next((result["first_error"] for result in results if result["first_error"]), "")
+    return {**medians, "rate_min": min(rates), "rate_max": max(rates), "errors": errors, "first_error": first}
 
 
 def table(results: dict[str, Any]) -> list[str]:

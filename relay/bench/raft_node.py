@@ -100,13 +100,13 @@ class Load:
         self._group.propose(self._data, done)
 
     def _report_results(self) -> None:
-        found = sorted(self._latencies) or [0.0]
+        latencies = sorted(self._latencies) or [0.0]
         self._report(
             {
                 "count": len(self._latencies),
                 "rate": len(self._latencies) / self._seconds,
-                "p50_ms": found[len(found) // 2] * 1000,
-                "p99_ms": found[len(found) * 99 // 100] * 1000,
+                "p50_ms": latencies[len(latencies) // 2] * 1000,
+                "p99_ms": latencies[len(latencies) * 99 // 100] * 1000,
                 "errors": self._errors,
             }
         )

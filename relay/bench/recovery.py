@@ -54,12 +54,12 @@ def _driven(address: str, drive: Callable[[Run], Awaitable[Any]]) -> Any:
     usable = set(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else set()
     pin(cores()[1])
     try:
-        found = asyncio.run(asyncio.wait_for(_awaited(drive, run), WAIT_S))
+        result = asyncio.run(asyncio.wait_for(_awaited(drive, run), WAIT_S))
     finally:
         pin(usable)
     if run.errors:
         raise RelayError(run.first_error)
-    return found
+    return result
 
 
 async def _awaited(drive: Callable[[Run], Awaitable[Any]], run: Run) -> Any:
@@ -113,17 +113,17 @@ class RecoveryClient(asyncio.Protocol):
     def data_received(self, data: bytes) -> None:
         """Count complete event frames, and finish when all have arrived."""
         data = self._buffer + data
-        at, size = 0, len(data)
-        while at + LENGTH_BYTES < size:
-            end = at + LENGTH_BYTES + int.from_bytes(data[at : at + LENGTH_BYTES])
+        offset, size = 0, len(data)
+        while offset + LENGTH_BYTES < size:
+            end = offset + LENGTH_BYTES + int.from_bytes(data[offset : offset + LENGTH_BYTES])
             if end > size:
                 break
-            kind = data[at + LENGTH_BYTES]
+            kind = data[offset + LENGTH_BYTES]
             self._events += kind == kinds.EVENT
             if kind in (kinds.ERROR, kinds.GOODBYE) and not self._done.done():
-                self._done.set_exception(RelayError(repr(data[at:end])))
-            at = end
-        self._buffer = data[at:]
+                self._done.set_exception(RelayError(repr(data[offset:end])))
+            offset = end
+        self._buffer = data[offset:]
         if self._events == PUBLICATIONS and not self._done.done():
             self._done.set_result((time.perf_counter() - self._started_at) * 1000)
 
@@ -144,17 +144,19 @@ def recovery(server: Server, rounds: int = 7) -> list[Measurement]:
     """Measure recovery from in-memory and durable history, in interleaved rounds."""
     address = server.addresses["tcp"]
     channels = {"memory": "memory.recovery", "durable": "durable.recovery"}
-    found: dict[str, list[float]] = {kind: [] for kind in channels}
+    durations_ms: dict[str, list[float]] = {kind: [] for kind in channels}
     cpu: dict[str, list[float]] = {kind: [] for kind in channels}
     for channel in channels.values():
         _driven(address, lambda run, channel=channel: _publish(run, channel))  # type: ignore[misc]  # mypy, defaults
+
     for _ in range(rounds):
         for kind, channel in channels.items():
             before = cpu_s(server.pid)
-            found[kind].append(_driven(address, lambda run, channel=channel: _recover(run, channel)))  # type: ignore[misc]
+            durations_ms[kind].append(_driven(address, lambda run, channel=channel: _recover(run, channel)))  # type: ignore[misc]
             cpu[kind].append((cpu_s(server.pid) - before) * 1000)
+
     measurements = []
-    for kind, times in found.items():
+    for kind, times in durations_ms.items():
         name = f"recovery of {PUBLICATIONS:,} messages, {kind}"
         measurements.append(Measurement(name, statistics.median(times), "ms", RECOVERY_MS_MAX, {"all_ms": times}))
         measurements.append(Measurement(f"{name}: node CPU time", statistics.mean(cpu[kind]), "ms"))
@@ -173,7 +175,7 @@ def fill(data: Path) -> None:
             batch.append(QueuePut("default", f"many.{number}", frame, int(time.time() * 1000)))
         store.queues.put(batch, lambda _: None)
         store.run_once()
-        refused = [each.error for each in batch if each.error is not None]
+        refused = [put.error for put in batch if put.error is not None]
         if refused:
             raise refused[0]
     store.stop()

@@ -63,12 +63,14 @@ async def _measurements(server: Server, transport: str, seconds: float) -> list[
     ]
     if transport == "ws":
         return measurements
+
     port = int(url.partition("?")[0].rpartition(":")[2])
     with contextlib.closing(LossyProxy(port)) as proxy:
         async with _game(url.replace(f":{port}", f":{proxy.port}"), 4) as game:
             used, started_at = time.process_time(), time.monotonic()
             await asyncio.sleep(seconds)
             percent = 100 * (time.process_time() - used) / (time.monotonic() - started_at)
+
     delays = sorted(game.delays)
     name = f"input latency to other players over {transport}, {len(delays)} samples,"
     return [
@@ -102,7 +104,7 @@ class Game:
             now = time.monotonic()
             for member, player in state["players"].items():
                 if member != room.member:
-                    self.delays += [now - each for each in self._sent[member][seen[member] : player["mark"]]]
+                    self.delays += [now - sent_at for sent_at in self._sent[member][seen[member] : player["mark"]]]
                     seen[member] = player["mark"]
 
 
@@ -110,10 +112,10 @@ class Game:
 async def _game(url: str, rate: float) -> AsyncIterator[Game]:
     game = Game()
     async with contextlib.AsyncExitStack() as stack:
-        clients = [await stack.enter_async_context(await connect(url, user=f"p{each}")) for each in range(PLAYERS)]
+        clients = [await stack.enter_async_context(await connect(url, user=f"p{number}")) for number in range(PLAYERS)]
         name = f"field.{rate:.0f}"
-        seats = await asyncio.gather(*(each.rooms.join_or_create(name) for each in clients))
-        tasks = [asyncio.create_task(work) for each in seats for work in (game.steer(each, rate), game.watch(each))]
+        seats = await asyncio.gather(*(client.rooms.join_or_create(name) for client in clients))
+        tasks = [asyncio.create_task(work) for seat in seats for work in (game.steer(seat, rate), game.watch(seat))]
         await asyncio.sleep(SETTLE_S)
         game.delays.clear()
         try:
@@ -140,9 +142,9 @@ class LossyProxy:
 
     def close(self) -> None:
         """Close all sockets."""
-        for each in (self._listener, *self._upstreams.values()):
-            self._loop.remove_reader(each)
-            each.close()
+        for sock in (self._listener, *self._upstreams.values()):
+            self._loop.remove_reader(sock)
+            sock.close()
 
     def _open(self, received: Callable[[bytes, Address], None]) -> socket.socket:
         sock = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)

@@ -51,9 +51,9 @@ class Field(Room):
         self._directions[player.id] = dx, dy
 
     def step(self, tick: int, now: float) -> None:
-        for member, each in self.state["players"].items():
+        for member, player in self.state["players"].items():
             dx, dy = self._directions[member]
-            each.x, each.y = round((each.x + dx * SPEED) % SIZE, 1), round((each.y + dy * SPEED) % SIZE, 1)
+            player.x, player.y = round((player.x + dx * SPEED) % SIZE, 1), round((player.y + dy * SPEED) % SIZE, 1)
         self.state["things"][str(tick % THINGS)] = Thing(*_random_position())
 
     def view(self, member: Member) -> object:

@@ -105,7 +105,7 @@ def open_connection(
     options = ClientOptions(
         tls=TlsFiles(ca=os.environ.get("RELAY_CA", "")), kcp=KcpSettings(key=os.environ.get("RELAY_KCP_KEY", ""))
     )
-    found = parse(address)
+    parsed = parse(address)
     # Typed as Any because it stands in for a TransportAdapter.
-    connection: Any = SdkConnection(framing_for(found, options, os.urandom), opened, received, lost)
-    AsyncioRuntime(loop, options).open(found, connection)
+    connection: Any = SdkConnection(framing_for(parsed, options, os.urandom), opened, received, lost)
+    AsyncioRuntime(loop, options).open(parsed, connection)

@@ -116,6 +116,7 @@ class Server:
                 stderr=log,
                 preexec_fn=(lambda: pin(own_cores)) if self._pinned else None,
             )
+
         for address in self.addresses.values():
             while not is_open(address):
                 if self._process.poll() is not None or time.monotonic() - started_at > START_S:
@@ -196,6 +197,7 @@ def add_transport(config: dict[str, Any], urls: dict[str, str], at: Path, name: 
         certificate, key = make_certificate(str(at))
         os.environ["RELAY_CA"] = certificate
         tls = {"tls": {"certificate": certificate, "key": key}}
+
     stream = {"name": name, "address": f"tcp:{port}:interface=127.0.0.1", "protocols": ["relay"]}
     datagrams = {"name": name, "address": f"udp:127.0.0.1:{port}"}
     listener, urls[name] = {
@@ -237,13 +239,14 @@ def node(
         addresses: The listener URLs, if ``more`` replaces the listeners.
         pure: Whether to disable the C extension.
     """
-    with temp_directory() as at:
-        config, urls = node_config(at, reactor, jwt)
-        add_transport(config, urls, at, transport)
+    with temp_directory() as directory:
+        config, urls = node_config(directory, reactor, jwt)
+        add_transport(config, urls, directory, transport)
         if prepare is not None:
-            prepare(at / "data")
+            prepare(directory / "data")
+
         twistd = shutil.which("twistd", path=os.path.dirname(sys.executable)) or "twistd"
-        argv = [sys.executable, twistd, "--nodaemon", "--pidfile=", "relay", f"--config={at}/relay.json"]
+        argv = [sys.executable, twistd, "--nodaemon", "--pidfile=", "relay", f"--config={directory}/relay.json"]
         if source is not None:
             config["listeners"][0]["protocols"] = ["relay"]  # supported by every revision
             config["listeners"][2]["protocols"] = ["http", "websocket"]
@@ -252,8 +255,9 @@ def node(
             argv = ["env", "RELAY_PURE=1", *argv]
         if workers > 1:
             config["workers"] = workers
-        (at / "relay.json").write_text(json.dumps(config | (more or {})))
-        with Server(argv, addresses or urls, at, pinned=workers == 1) as server:
+
+        (directory / "relay.json").write_text(json.dumps(config | (more or {})))
+        with Server(argv, addresses or urls, directory, pinned=workers == 1) as server:
             while workers > 1 and not _ready(urls["ws"]):
                 time.sleep(0.05)
             yield server
@@ -271,7 +275,7 @@ def _ready(websocket: str) -> bool:
 @contextlib.contextmanager
 def process(argv: Iterable[str], addresses: dict[str, str]) -> Iterator[Server]:
     """Run an arbitrary server program in a temporary directory."""
-    with temp_directory() as at, Server(list(argv), addresses, at) as server:
+    with temp_directory() as directory, Server(list(argv), addresses, directory) as server:
         yield server
 
 

@@ -53,11 +53,11 @@ class TunnelSetup(NamedTuple):
 
 def measure(reactor: str, seconds: float) -> list[Measurement]:
     """Measure each setup and load for ``seconds``. Raises ``ConfigError`` if a program is missing."""
-    missing = [each for each in ("wrk", "nginx") if find_executable(each) is None]
+    missing = [program for program in ("wrk", "nginx") if find_executable(program) is None]
     if missing:
         raise ConfigError(f"this benchmark needs {', '.join(missing)}: apt install wrk nginx-light")
     ports, measurements = (free_port(), free_port()), []
-    with temp_directory() as at, backend(at, ports), contextlib.ExitStack() as stack:
+    with temp_directory() as directory, backend(directory, ports), contextlib.ExitStack() as stack:
         setups = {"relay": stack.enter_context(_relay(reactor, ports[0])), "no tunnel": TunnelSetup(ports[0])}
         if find_executable("frps") and find_executable("frpc"):
             setups["frp"] = stack.enter_context(_frp(ports[0]))
@@ -66,7 +66,7 @@ def measure(reactor: str, seconds: float) -> list[Measurement]:
                 [_turn(setup, ceil(seconds / ROUNDS), arguments) for setup in setups.values()] for _ in range(ROUNDS)
             ]
             for label, own in zip(setups, zip(*rounds, strict=True), strict=True):
-                rate, *per_core_rates = (statistics.median(each) * scale for each in zip(*own, strict=True))
+                rate, *per_core_rates = (statistics.median(samples) * scale for samples in zip(*own, strict=True))
                 measurements.append(
                     Measurement(f"{name}, {label}", rate, unit, least=minimum if label == "relay" else None)
                 )
@@ -83,14 +83,17 @@ def _turn(setup: TunnelSetup, seconds: int, arguments: tuple[str, ...]) -> list[
         raise ConfigError(f"no request completed within {seconds} s: the machine is too busy; increase --seconds")
     if load.failed:
         raise ConfigError(f"{load.failed} of {load.requests} requests failed")
-    spent = [max(cpu_s(pid) - started_at, 0.01) for pid, started_at in zip(setup.pids, before, strict=True)]
-    return [load.requests / each for each in (load.seconds, *spent)]
+    spent = [max(cpu_s(pid) - cpu_before, 0.01) for pid, cpu_before in zip(setup.pids, before, strict=True)]
+    return [load.requests / duration_s for duration_s in (load.seconds, *spent)]
 
 
 @contextlib.contextmanager
 def _client(argv: list[str], port: int) -> Iterator[Server]:
     """Run a tunnel client on the core for load generators, and wait until the tunnel is open."""
-    with temp_directory() as at, Server(argv, {"tunnel": f"tcp://127.0.0.1:{port}"}, at, pinned=False) as client:
+    with (
+        temp_directory() as directory,
+        Server(argv, {"tunnel": f"tcp://127.0.0.1:{port}"}, directory, pinned=False) as client,
+    ):
         if cores()[1]:
             for thread in os.listdir(f"/proc/{client.pid}/task"):
                 os.sched_setaffinity(int(thread), cores()[1])
@@ -111,14 +114,16 @@ def _frp(service: int) -> Iterator[TunnelSetup]:
     """Run an frp tunnel with its defaults: TLS and one multiplexed connection."""
     control, port = free_port(), free_port()
     tunnel = {"name": "bench", "type": "tcp", "localPort": service, "remotePort": port}
-    with temp_directory() as at:
-        argv = _with_file(at, "frps", {"bindAddr": "127.0.0.1", "bindPort": control})
-        with Server(argv, {"control": f"tcp://127.0.0.1:{control}"}, at) as server:
-            argv = _with_file(at, "frpc", {"serverAddr": "127.0.0.1", "serverPort": control, "proxies": [tunnel]})
+    with temp_directory() as directory:
+        argv = _with_file(directory, "frps", {"bindAddr": "127.0.0.1", "bindPort": control})
+        with Server(argv, {"control": f"tcp://127.0.0.1:{control}"}, directory) as server:
+            argv = _with_file(
+                directory, "frpc", {"serverAddr": "127.0.0.1", "serverPort": control, "proxies": [tunnel]}
+            )
             with _client(argv, port) as client:
                 yield TunnelSetup(port, (server.pid, client.pid))
 
 
-def _with_file(at: Path, program: str, settings: dict[str, object]) -> list[str]:
-    (at / f"{program}.json").write_text(json.dumps(settings | {"log": {"level": "warn"}}))
-    return [str(find_executable(program)), "-c", str(at / f"{program}.json")]
+def _with_file(directory: Path, program: str, settings: dict[str, object]) -> list[str]:
+    (directory / f"{program}.json").write_text(json.dumps(settings | {"log": {"level": "warn"}}))
+    return [str(find_executable(program)), "-c", str(directory / f"{program}.json")]

@@ -97,15 +97,20 @@ class TurnClient:
 @contextmanager
 def _server(name: str, reactor: str) -> Iterator[tuple[Server, HostPort]]:
     port = free_port()
-    with temp_directory() as at:
+    with temp_directory() as directory:
         if name == "relay":
             turn = {"addresses": [HOST], "allow": [HOST], "secret": SECRET, "bytes_per_s_per_user_max": 0}
             listeners = [
                 {"address": address, "transport": "stun"}
                 for address in (f"udp:{HOST}:{port}", f"tcp:{port}:interface={HOST}")
             ]
-            config = {"data": str(at / "data"), "reactor": reactor, "listeners": listeners, "direct": {"turn": turn}}
-            (at / "relay.json").write_text(json.dumps(config))
+            config = {
+                "data": str(directory / "data"),
+                "reactor": reactor,
+                "listeners": listeners,
+                "direct": {"turn": turn},
+            }
+            (directory / "relay.json").write_text(json.dumps(config))
             twistd = shutil.which("twistd", path=os.path.dirname(sys.executable)) or "twistd"
             argv = [twistd, "--nodaemon", "--pidfile=", "relay", "--config=relay.json"]
         else:
@@ -124,10 +129,10 @@ def _server(name: str, reactor: str) -> Iterator[tuple[Server, HostPort]]:
                 f"--static-auth-secret={SECRET}",
                 "--relay-threads=0",
                 "--log-file=stdout",
-                f"--pidfile={at}/pid",
-                f"--db={at}/db",
+                f"--pidfile={directory}/pid",
+                f"--db={directory}/db",
             ]
-        with Server(argv, {"tcp": f"tcp://{HOST}:{port}"}, at) as server:
+        with Server(argv, {"tcp": f"tcp://{HOST}:{port}"}, directory) as server:
             yield server, (HOST, port)
 
 
@@ -135,11 +140,12 @@ def _echo(clients: list[TurnClient], peer: socket.socket, payload: int, seconds:
     """Keep ``burst`` datagrams per client in flight, and return how many the server relayed."""
     datagram, relayed = CHANNEL.pack(NUMBER, payload) + bytes(payload), 0
     with selectors.DefaultSelector() as selector:
-        for each in (peer, *(client.socket for client in clients)):
-            each.setblocking(False)
-            selector.register(each, selectors.EVENT_READ, each)
+        for endpoint in (peer, *(client.socket for client in clients)):
+            endpoint.setblocking(False)
+            selector.register(endpoint, selectors.EVENT_READ, endpoint)
         for client in clients * burst:
             client.socket.send(datagram)
+
         end = time.monotonic() + seconds
         while (ready := selector.select(QUIET_S)) or time.monotonic() < end:
             running = time.monotonic() < end  # after the deadline, drain without resending
@@ -181,6 +187,7 @@ def _measure(name: str, reactor: str, seconds: float, payload: int, allocations:
         yield Measurement(
             f"{name}: memory per allocation", (resident_bytes(server.pid) - before) / allocations, "bytes", limit
         )
+
         for burst, label in ((1, "one at a time"), (IN_FLIGHT, f"{IN_FLIGHT} in flight")):
             used = cpu_s(server.pid)
             relayed = _echo(clients[:CLIENTS], peer, payload, seconds, burst) / 1000

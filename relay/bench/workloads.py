@@ -62,7 +62,7 @@ def loads(name: str, address: str, processes: int = 1, **options: object) -> lis
     overrides = {key: value for key, value in options.items() if value is not None}
     if name == MIXED:
         count = int(str(overrides.pop("connections", MIXED_CONNECTIONS))) // len(SPLIT)
-        return [load for each in SPLIT for load in loads(each, address, 1, connections=max(1, count), **overrides)]
+        return [load for part in SPLIT for load in loads(part, address, 1, connections=max(1, count), **overrides)]
     base = Load(address=address, **{**WORKLOADS[name], **overrides})  # type: ignore[arg-type]  # a table of keywords
     if processes == 1:
         return [base]
