@@ -85,7 +85,7 @@ def samples(text: str) -> dict[str, float]:
     return sums
 
 
-def _fetch(url: str, timeout_s: float, token: str = "") -> tuple[int, str, str]:
+def _get(url: str, timeout_s: float, token: str = "") -> tuple[int, str, str]:
     """Fetch ``url`` and return its status, its body and the URL after redirects. Raises ``CannotConnect``."""
     try:
         request = urllib.request.Request(url)
@@ -117,17 +117,17 @@ def status_of(url: str, timeout_s: float, as_json: bool, token: str = "") -> int
     try:
         base_url = page_of(url)
         try:
-            health_status, health_text, final_url = _fetch(f"{base_url}/healthz", timeout_s)
+            health_status, health_text, final_url = _get(f"{base_url}/healthz", timeout_s)
         except NotAnHttpServer:
             # Older nodes do not redirect from their stream port, so try the default HTTP port.
             base_url = page_of(url, HTTP_PORT)
-            health_status, health_text, final_url = _fetch(f"{base_url}/healthz", timeout_s)
+            health_status, health_text, final_url = _get(f"{base_url}/healthz", timeout_s)
 
         if urlsplit(final_url).hostname != urlsplit(base_url).hostname:
             token = ""  # A redirect must not send the credential to another host.
         base_url = final_url.removesuffix("/healthz")
-        ready_status, ready_text, _ = _fetch(f"{base_url}/readyz", timeout_s)
-        metrics_status, metrics_text, _ = _fetch(f"{base_url}/metrics", timeout_s, token.strip())
+        ready_status, ready_text, _ = _get(f"{base_url}/readyz", timeout_s)
+        metrics_status, metrics_text, _ = _get(f"{base_url}/metrics", timeout_s, token.strip())
     except (CannotConnect, ConfigError) as error:
         show_error(error, as_json)
         return exit_status(error)

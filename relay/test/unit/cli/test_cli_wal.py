@@ -133,5 +133,5 @@ class WalCommandTests(unittest.TestCase):
             raise LogDamaged("x", 0, "seems so")
 
         self.patch(cli_wal, "_scan", scan)
-        self.assertRaises(LogDamaged, cli_wal._report, self.directory)
+        self.assertRaises(LogDamaged, cli_wal._scan_with_retries, self.directory)
         self.assertEqual(len(scans), 2)
