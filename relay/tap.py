@@ -68,17 +68,18 @@ class Options(usage.Options):
             # Make the path absolute, so that a reload finds it after twistd changes directory.
             self["config"] = os.path.abspath(os.path.expanduser(self["config"]))
         try:
-            centre = remote_config_source(self["config"] or None, os.environ)
-            if centre is not None:
+            remote_source = remote_config_source(self["config"] or None, os.environ)
+            if remote_source is not None:
                 from relay.node.bridges.remote_config import (
                     fetch_at_start,  # imported lazily: it loads the HTTP client
                 )
 
-                if why := fetch_at_start(*centre, self._load):
-                    print(f"relay: starting with the last fetched configuration: {why}", file=sys.stderr)
+                failure = fetch_at_start(*remote_source, self._load)
+                if failure:
+                    print(f"relay: starting with the last fetched configuration: {failure}", file=sys.stderr)
             self._load()
             if self.parent is not None:
-                self._try_out(self.parent)
+                self._run_preflight_checks(self.parent)
         except ConfigError as error:
             raise usage.UsageError(str(error)) from None
 
@@ -86,16 +87,19 @@ class Options(usage.Options):
         self.loaded = with_port_overrides(load(self["config"] or None, os.environ), self.ports)
         check(self.loaded)
 
-    def _try_out(self, twistd: Any) -> None:
+    def _run_preflight_checks(self, twistd: Any) -> None:
         """Check that the configured ports and directories are usable. May raise ``ConfigError``.
 
         This runs before twistd becomes a daemon, so that errors are still shown on the terminal.
         """
-        if twistd.get("nodaemon") and not any(each.startswith("--pi") for each in sys.argv):
+        if twistd.get("nodaemon") and not any(argument.startswith("--pi") for argument in sys.argv):
             # A foreground process needs no PID file, and in a container a stale one would block the next start.
             twistd["pidfile"] = ""
-        for obstacle in (*(sentence for sentence, _ in unwritable_directories(self.loaded)), *ports(self.loaded)):
-            raise ConfigError(obstacle)
+
+        problems = [message for message, _ in unwritable_directories(self.loaded)]
+        problems += ports(self.loaded)
+        if problems:
+            raise ConfigError(problems[0])
 
 
 def makeService(options: Options) -> Node:
@@ -104,18 +108,23 @@ def makeService(options: Options) -> Node:
     parent: Any = options.parent
     if "twisted.internet.reactor" not in sys.modules:
         choose_reactor(config.reactor)
+
     daemon = parent is not None and not parent.get("nodaemon")
-    logfile = (parent.get("logfile") if parent is not None else None) or (TWISTD_LOG if daemon else "-")
+    logfile = TWISTD_LOG if daemon else "-"
+    if parent is not None and parent.get("logfile"):
+        logfile = parent.get("logfile")
     is_on_terminal = sys.stdout is not None and sys.stdout.isatty()
     shows_banner = bool(options["banner"]) or (is_on_terminal and not options["no-banner"])
+
     node = Node(
         config,
-        options["config"] or None,
-        shows_banner,
-        daemon,
-        "" if logfile == "-" else logfile,
-        options.ports,
+        path=options["config"] or None,
+        banner=shows_banner,
+        daemon=daemon,
+        logfile="" if logfile == "-" else logfile,
+        ports=options.ports,
     )
     if parent is not None:
-        node.user, node.group = parent.get("uid"), parent.get("gid")
+        node.user = parent.get("uid")
+        node.group = parent.get("gid")
     return node

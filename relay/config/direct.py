@@ -73,15 +73,17 @@ class Direct(Section, frozen=True, kw_only=True):
 def turn_problems(turn: Turn) -> Iterator[str]:
     """Yield an error message for each problem in the ``direct.turn`` section."""
     try:
-        found = [ip_address(each) for each in turn.addresses]
-        if len({each.version for each in found}) < len(found) or any(each.is_unspecified for each in found):
+        addresses = [ip_address(address) for address in turn.addresses]
+        if len({address.version for address in addresses}) < len(addresses) or any(
+            address.is_unspecified for address in addresses
+        ):
             yield "direct.turn.addresses: expected one of IPv4, one of IPv6, or both, and neither 0.0.0.0 nor ::"
     except ValueError as error:
         yield f"direct.turn.addresses: {error}"
     network = partial(ip_network, strict=False)
     named: list[tuple[str, str, Callable[[str], object]]] = [
-        *(("public_address", each, IPv4Address) for each in (turn.public_address,) if each),
-        *((name, each, network) for name in ("allow", "deny") for each in getattr(turn, name)),
+        *(("public_address", entry, IPv4Address) for entry in (turn.public_address,) if entry),
+        *((name, entry, network) for name in ("allow", "deny") for entry in getattr(turn, name)),
     ]
     for name, text, read in named:
         try:

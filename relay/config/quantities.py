@@ -34,12 +34,15 @@ def quantity(name: str, text: str) -> int | float | None:
     units = _units(name)
     is_duration = units in (_SECONDS, _MILLISECONDS)
     text = " ".join(text.split())
-    terms, position = [], 0
-    while found := _TERM.match(text, position):
-        terms.append(found.groups())
-        position = found.end()
+
+    terms = []
+    position = 0
+    while term := _TERM.match(text, position):
+        terms.append(term.groups())
+        position = term.end()
     if not terms or position < len(text) or (len(terms) > 1 and not is_duration):
         return None
+
     total = Fraction(0)
     for number, unit in terms:
         factor = Fraction(1) if not unit and len(terms) == 1 else units.get(unit.lower())
@@ -57,4 +60,8 @@ def _units(name: str) -> Mapping[str, Fraction]:
         return {"%": Fraction(1)}
     if "per" in words and words[words.index("per") + 1 :][:1] == ["s"]:
         return {}  # a rate, not a duration
-    return _MILLISECONDS if "ms" in words else _SECONDS if "s" in words or "seconds" in words else {}
+    if "ms" in words:
+        return _MILLISECONDS
+    if "s" in words or "seconds" in words:
+        return _SECONDS
+    return {}

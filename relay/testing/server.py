@@ -63,10 +63,12 @@ class RelayServer:
     ) -> None:
         self._config = os.path.abspath(config) if config else ""
         file = read_file(self._config)[0] if config else {}
-        self._port, tcp_port = free_port(), free_port()
+        self._port = free_port()
+        tcp_port = free_port()
         self.directory = Path(tempfile.gettempdir(), f"relay-test-{secrets.token_hex(8)}")
         self.api_key = f"relay_{secrets.token_urlsafe(32)}"
         tree = for_test(file, settings or {}, self.directory / "data", (self._port, tcp_port), self.api_key)
+
         issuer = tree["auth"]["jwt"][0]
         self.secret: str = issuer["secret"]
         self.url = f"ws://127.0.0.1:{self._port}{tree['listeners'][0]['websocket'].get('path', '/ws')}"
@@ -81,10 +83,11 @@ class RelayServer:
             timeout_s=30.0,
         )
         self._user_claim: str = issuer.get("user_claim", "sub")
+
         # The node can import whatever the test can, such as a plugin in the application's source tree.
         self._environment = {**environment(file, tree), "PYTHONPATH": os.pathsep.join(sys.path), **(env or {})}
         self._start_timeout_s = start_timeout_s
-        self._owner = os.getpid()
+        self._owner_pid = os.getpid()
         self._watchdog: subprocess.Popen[bytes] | None = None
         self._node: subprocess.Popen[bytes] | None = None
         self._final_log = ""
@@ -135,7 +138,7 @@ class RelayServer:
 
     def close(self) -> None:
         """Stop the node and all processes that it started, and delete its files."""
-        if self._watchdog is None or os.getpid() != self._owner:  # A forked child must not stop its parent's node.
+        if self._watchdog is None or os.getpid() != self._owner_pid:  # A forked child must not stop its parent's node.
             return
         try:
             self.stop()
@@ -157,9 +160,9 @@ class RelayServer:
     def _spawn(self) -> None:
         if self._watchdog is None:
             self.directory.mkdir(mode=0o700)
-            self._owner = os.getpid()
+            self._owner_pid = os.getpid()
             self._watchdog = subprocess.Popen(
-                [sys.executable, "-I", "-S", watchdog.__file__, str(self._owner), self.directory],
+                [sys.executable, "-I", "-S", watchdog.__file__, str(self._owner_pid), self.directory],
                 stdin=subprocess.DEVNULL,
                 stdout=subprocess.DEVNULL,
                 process_group=0,

@@ -46,13 +46,16 @@ def for_test(file: Settings, extra: Mapping[str, Any], data: Path, ports: tuple[
             close = difflib.get_close_matches(name, SECTIONS, 1)
             hint = f"; did you mean {close[0]}?" if close else ""
             raise ConfigError(f"settings: there is no setting {name}{hint}")
+
     isolated = {"data": str(data), "log": {"file": ""}, "timing": {"drain_s": 0.2, "unready_s": 0}}
     settings = merge(merge(file, isolated), extra)
     settings["listeners"] = _listeners(file.get("listeners") or [], extra.get("listeners", []), ports)
 
-    api, auth = settings.get("api") or {}, settings.get("auth") or {}
+    api = settings.get("api") or {}
     key = {"name": "relay.testing", "role": "admin", "hash": f"sha256${hashlib.sha256(api_key.encode()).hexdigest()}"}
     settings["api"] = {"this_machine": "nobody", **api, "keys": [*api.get("keys", []), key]}
+
+    auth = settings.get("auth") or {}
     first, *others = auth.get("jwt") or [{}]
     settings["auth"] = {**auth, "jwt": [_with_known_secret(first), *others]}
     if not auth:
@@ -66,16 +69,23 @@ def _listeners(configured: list[Settings], extra: list[Settings], ports: tuple[i
     Each listener in ``extra`` is merged into the listener with the same name, or is added if there is none.
     """
     listeners: dict[str, Settings] = {
-        each.name: {"name": each.name, "address": f"tcp:{port}:interface=127.0.0.1", "protocols": each.protocols}
-        for each, port in zip(Config().listeners, ports, strict=True)
+        listener.name: {
+            "name": listener.name,
+            "address": f"tcp:{port}:interface=127.0.0.1",
+            "protocols": listener.protocols,
+        }
+        for listener, port in zip(Config().listeners, ports, strict=True)
     }
-    listeners["web"]["websocket"] = next((each["websocket"] for each in configured if each.get("websocket")), {})
+    listeners["web"]["websocket"] = next(
+        (listener["websocket"] for listener in configured if listener.get("websocket")), {}
+    )
+
     added = []
-    for each in extra:
-        if each.get("name") in listeners:
-            listeners[each["name"]] = merge(listeners[each["name"]], each)
+    for listener in extra:
+        if listener.get("name") in listeners:
+            listeners[listener["name"]] = merge(listeners[listener["name"]], listener)
         else:
-            added.append(each)
+            added.append(listener)
     return [*listeners.values(), *added]
 
 

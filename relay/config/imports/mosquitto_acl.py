@@ -46,36 +46,40 @@ class Acl:
         self._patterns: list[Rule] = []
         user = None
         for location, line in lines:
-            found = re.fullmatch(r"user +(.+)|(topic|pattern) +(?:(read|write|readwrite|deny) +(.+)|(\S+))", line)
-            if found is None:
+            match = re.fullmatch(r"user +(.+)|(topic|pattern) +(?:(read|write|readwrite|deny) +(.+)|(\S+))", line)
+            if match is None:
                 raise ConfigError(
                     f"{location}: expected `user NAME`, or `topic` or `pattern` with an access and a topic"
                 )
-            if found[1]:
-                user = found[1].strip()
+
+            user_name, kind, access, topic, bare_topic = match.groups()
+            if user_name:
+                user = user_name.strip()
             else:
-                rules = self._patterns if found[2] == "pattern" else self._by_user.setdefault(user, [])
-                rules.append(Rule(location, found[3] or "readwrite", (found[4] or found[5]).strip()))
+                rules = self._patterns if kind == "pattern" else self._by_user.setdefault(user, [])
+                rules.append(Rule(location, access or "readwrite", (topic or bare_topic).strip()))
 
     def permissions(self, user: str | None, id_is_user: bool) -> Permissions:
         """Return the permissions of ``user``, or those of anonymous clients if ``user`` is None.
 
         ``id_is_user`` is Mosquitto's ``use_username_as_clientid``.
         """
-        found: Permissions = {"publish": [], "subscribe": []}
+        granted: Permissions = {"publish": [], "subscribe": []}
         denied: list[Rule] = []
-        for group in (self._by_user.get(user, []), list(self._expanded(user, id_is_user))):
-            denied += [each for each in group if each.access == "deny"]
-            for rule in (each for each in group if each.access != "deny"):
-                conflict = next((each for each in denied if _overlap(each.topic, rule.topic)), None)
+        for group in (self._by_user.get(user, []), list(self._expand_patterns(user, id_is_user))):
+            denied += [rule for rule in group if rule.access == "deny"]
+            for rule in group:
+                if rule.access == "deny":
+                    continue
+                conflict = next((denial for denial in denied if _overlap(denial.topic, rule.topic)), None)
                 if conflict is not None:
                     self._drop(rule, f"relay cannot except the topics denied at {conflict.place}; list the others")
                     continue
                 for action in ACTIONS[rule.access]:
-                    found[action] += self._patterns_for(rule, action)
-        return found
+                    granted[action] += self._patterns_for(rule, action)
+        return granted
 
-    def _expanded(self, user: str | None, id_is_user: bool) -> Iterator[Rule]:
+    def _expand_patterns(self, user: str | None, id_is_user: bool) -> Iterator[Rule]:
         """Yield the ``pattern`` rules with the user's name filled in."""
         if re.search("[+#]", user or ""):
             return  # Mosquitto does not apply patterns to such names
@@ -100,15 +104,18 @@ class Acl:
         if OWN_NAME in topic or OWN_ROOM in topic:
             self._drop(rule, "relay would read the braces as a placeholder")
             return []
+
         parent = topic.removesuffix("/#")
-        found = [to_name(each, "/", {"+": "*", "#": "**"}) for each in dict.fromkeys([topic, parent]) if each]
+        patterns = [
+            to_name(pattern, "/", {"+": "*", "#": "**"}) for pattern in dict.fromkeys([topic, parent]) if pattern
+        ]
         try:
-            for each in found:
-                check_pattern(each)
+            for pattern in patterns:
+                check_pattern(pattern)
         except BadName as error:
             self._drop(rule, str(error))
             return []
-        return found
+        return patterns
 
     def _drop(self, rule: Rule, reason: str) -> None:
         self._notes.append(f"{rule.place}: this rule is not granted: {reason}")
@@ -116,12 +123,14 @@ class Acl:
 
 def common(permissions: list[Permissions]) -> Permissions:
     """Return the intersection of ``permissions``: for each action, the patterns that all of them allow."""
-    found: Permissions = {}
+    shared: Permissions = {}
     for action in UNRESTRICTED:
-        lists = [each[action] for each in permissions]
-        candidates = dict.fromkeys(pattern for each in lists for pattern in each)
-        found[action] = [one for one in candidates if all(_allows(each, one) for each in lists)]
-    return found
+        lists = [granted[action] for granted in permissions]
+        candidates = dict.fromkeys(pattern for granted in lists for pattern in granted)
+        shared[action] = [
+            candidate for candidate in candidates if all(_allows(granted, candidate) for granted in lists)
+        ]
+    return shared
 
 
 def _allows(patterns: list[str], access: str) -> bool:
@@ -134,7 +143,8 @@ def _overlap(one: str, other: str) -> bool:
     """Return whether some topic matches both MQTT filters."""
     if one.startswith("$") != other.startswith("$"):
         return False
-    first, second = one.split("/"), other.split("/")
+    first = one.split("/")
+    second = other.split("/")
     for left, right in zip(first, second, strict=False):
         if "#" in (left, right):
             return True

@@ -32,19 +32,21 @@ class ForeignConfig:
     """
 
     def __init__(self, tree: object) -> None:
-        self._left = dict(_flat(tree, ""))
+        self._unconverted = dict(_flatten(tree, ""))
         self.notes: list[str] = []
 
     def take(self, key: str, default: T) -> T:
         """Consume the setting ``key``, such as ``redis.db``, as the type of ``default``. Raises ``ConfigError``."""
-        value = self._left.pop(key, None)
+        value = self._unconverted.pop(key, None)
         if value is None:
             return default
         try:
-            found: T = msgspec.convert(str(value) if isinstance(default, str) else value, type(default), strict=False)
+            converted: T = msgspec.convert(
+                str(value) if isinstance(default, str) else value, type(default), strict=False
+            )
         except msgspec.ValidationError as error:
             raise ConfigError(f"{key}: {error}") from None
-        return found
+        return converted
 
     def seconds(self, key: str, default: str) -> float:
         """Consume a Go duration such as ``1m30s``, and return it in seconds. Raises ``ConfigError``."""
@@ -55,33 +57,33 @@ class ForeignConfig:
 
     def parts(self, key: str) -> list[str]:
         """Return the keys or list indexes directly under ``key``."""
-        below = (each.removeprefix(f"{key}.") for each in self._left if each.startswith(f"{key}."))
-        return list(dict.fromkeys(each.partition(".")[0] for each in below))
+        below = (name.removeprefix(f"{key}.") for name in self._unconverted if name.startswith(f"{key}."))
+        return list(dict.fromkeys(name.partition(".")[0] for name in below))
 
     def texts(self, key: str) -> list[str]:
         """Consume the list of strings at ``key``.
 
         A single string is treated as a list of one, because XML cannot distinguish the two.
         """
-        if key in self._left:
+        if key in self._unconverted:
             return [self.take(key, "")]
-        return [self.take(f"{key}.{each}", "") for each in self.parts(key)]
+        return [self.take(f"{key}.{index}", "") for index in self.parts(key)]
 
     def drop(self, key: str, why: str = "") -> None:
         """Discard ``key`` and everything under it. If anything was set there, add ``why`` to the notes."""
-        found = [each for each in self._left if each == key or each.startswith(f"{key}.")]
-        for each in found:
-            del self._left[each]
-        if found and why:
+        dropped = [name for name in self._unconverted if name == key or name.startswith(f"{key}.")]
+        for name in dropped:
+            del self._unconverted[name]
+        if dropped and why:
             self.notes.append(f"{key}: {why}")
 
     def remaining(self) -> list[str]:
         """Return the keys of the unconverted settings whose value is neither false nor zero."""
-        return [key for key, value in self._left.items() if value]
+        return [key for key, value in self._unconverted.items() if value]
 
     def remarks(self, why: str = "relay has no such setting") -> list[str]:
         """Return ``notes``, plus a note for each unconverted setting. Values are omitted because they may be secret."""
-        return [*self.notes, *(f"{key}: {why}" for key in self._left)]
+        return [*self.notes, *(f"{key}: {why}" for key in self._unconverted)]
 
 
 def convert_file(path: str, imported: Callable[[ForeignConfig], Json]) -> tuple[Json, list[str]]:
@@ -98,15 +100,17 @@ def listen_address(host: str, port: int, notes: list[str]) -> str:
 
     A listener needs an IP address, so a host name is replaced by 127.0.0.1 and a message is added to ``notes``.
     """
-    if found := endpoint_for(f"[{host.strip('[]')}]:{port}" if ":" in host else f"{host}:{port}"):
-        return found
+    address = f"[{host.strip('[]')}]:{port}" if ":" in host else f"{host}:{port}"
+    endpoint = endpoint_for(address)
+    if endpoint:
+        return endpoint
     notes.append(f"{host}: a listener needs an IP address, so port {port} listens on 127.0.0.1")
     return f"tcp:{port}:interface=127.0.0.1"
 
 
-def _flat(tree: object, key: str) -> Iterator[tuple[str, object]]:
+def _flatten(tree: object, key: str) -> Iterator[tuple[str, object]]:
     if isinstance(tree, dict | list):
-        for name, each in tree.items() if isinstance(tree, dict) else enumerate(tree):
-            yield from _flat(each, f"{key}.{name}" if key else str(name))
+        for name, subtree in tree.items() if isinstance(tree, dict) else enumerate(tree):
+            yield from _flatten(subtree, f"{key}.{name}" if key else str(name))
     elif tree not in (None, ""):
         yield key, tree

@@ -50,26 +50,31 @@ def coerced(value: Tree, shape: inspect.Type | None = None, name: str = "") -> T
     shape = shape or schema.root()
     if isinstance(value, dict):
         section = schema.section(shape)
-        found = {key: _child(each, shape, key, key) for key, each in value.items()}
+        settings = {key: _coerce_child(item, shape, key, key) for key, item in value.items()}
         if section is not None and section.cls in _ENDPOINTS:
             key, convert = _ENDPOINTS[section.cls]
-            if key in found:
-                found[key] = convert(str(found[key]), found) or found[key]
-        return found
+            if key in settings:
+                settings[key] = convert(str(settings[key]), settings) or settings[key]
+        return settings
     if isinstance(value, list):
-        return [_child(each, shape, 0, name) for each in value]
+        return [_coerce_child(item, shape, 0, name) for item in value]
+
     choices = schema.choices(shape)
-    if value is None or any(isinstance(each, inspect.StrType | inspect.AnyType) for each in choices):
+    if value is None or any(isinstance(choice, inspect.StrType | inspect.AnyType) for choice in choices):
         return value
-    return next((found for each in choices if (found := _scalar(value, each, name)) is not None), value)
+    for choice in choices:
+        converted = _coerce_scalar(value, choice, name)
+        if converted is not None:
+            return converted
+    return value
 
 
-def _child(value: Tree, parent: inspect.Type, step: str | int, name: str) -> Tree:
+def _coerce_child(value: Tree, parent: inspect.Type, step: str | int, name: str) -> Tree:
     type_info = schema.child(parent, step)
     return value if type_info is None else coerced(value, type_info, name)
 
 
-def _scalar(value: Tree, type_info: inspect.Type, name: str) -> Tree:
+def _coerce_scalar(value: Tree, type_info: inspect.Type, name: str) -> Tree:
     """Convert ``value`` to ``type_info``, or return None if that is not possible."""
     word = str(value).strip().lower()
     match type_info:
@@ -78,9 +83,9 @@ def _scalar(value: Tree, type_info: inspect.Type, name: str) -> Tree:
         case inspect.IntType() | inspect.FloatType():
             sign = -1 if word.startswith("-") else 1
             number = quantity(name, str(value).strip().removeprefix("-"))
-            return sign * number if number is not None and _fits(sign * number, type_info) else None
+            return sign * number if number is not None and _is_in_range(sign * number, type_info) else None
         case inspect.LiteralType():
-            allowed = {str(each).lower(): each for each in type_info.values}
+            allowed = {str(literal).lower(): literal for literal in type_info.values}
             return allowed.get(word, allowed.get(_SYNONYMS.get(word, "")))
         case inspect.VarTupleType() if isinstance(value, str) and re.fullmatch(r"[^\s,\[\]]+", value):
             if isinstance(schema.choices(type_info.item_type)[0], inspect.StrType | inspect.LiteralType):
@@ -88,7 +93,7 @@ def _scalar(value: Tree, type_info: inspect.Type, name: str) -> Tree:
     return None
 
 
-def _fits(number: float, type_info: inspect.IntType | inspect.FloatType) -> bool:
+def _is_in_range(number: float, type_info: inspect.IntType | inspect.FloatType) -> bool:
     return (
         (isinstance(number, int) or isinstance(type_info, inspect.FloatType))
         and (type_info.ge is None or number >= type_info.ge)
@@ -102,8 +107,8 @@ def _server_endpoint(text: str, section: dict[str, Tree]) -> str:
     plain = _PLAIN_SCHEME.sub("", text.strip())
     if ("://" in plain and not plain.startswith("udp://")) or re.match(r"\d+:", plain):
         return ""
-    datagrams = section.get("transport") in ("kcp", "udp", "quic") and "://" not in plain
-    return endpoint_for(f"udp://{plain}" if datagrams else plain)
+    needs_udp_scheme = section.get("transport") in ("kcp", "udp", "quic") and "://" not in plain
+    return endpoint_for(f"udp://{plain}" if needs_udp_scheme else plain)
 
 
 def _client_endpoint(text: str, section: dict[str, Tree]) -> str:
@@ -112,7 +117,10 @@ def _client_endpoint(text: str, section: dict[str, Tree]) -> str:
         host, port = host_and_port(text)
     except ValueError:
         return ""
-    return "" if host in _ENDPOINT_TYPES else "tcp:{}:{}".format(host.replace(":", "\\:"), port)
+    if host in _ENDPOINT_TYPES:
+        return ""
+    escaped_host = host.replace(":", "\\:")
+    return f"tcp:{escaped_host}:{port}"
 
 
 _ENDPOINTS: Final[dict[type, tuple[str, Callable[[str, dict[str, Tree]], str]]]] = {

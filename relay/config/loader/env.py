@@ -19,7 +19,7 @@ import msgspec
 import msgspec.inspect as inspect
 import yaml
 
-from relay.config.loader import schema as shapes
+from relay.config.loader import schema
 from relay.config.loader.error_messages import nearest, shown
 from relay.config.loader.parsers import Tree, parse_json, parse_yaml
 from relay.config.loader.schema import Path, dotted
@@ -35,113 +35,129 @@ def override(tree: dict[str, Tree], environ: Mapping[str, str]) -> dict[Path, st
     Return a mapping from each path that was set to the name of the variable that set it. Raises ``ConfigError`` if a
     variable names no setting. Invalid values are detected later, during validation.
     """
-    named = []
-    for variable, value in environ.items():
-        if variable.startswith(PREFIX):
-            steps = variable[len(PREFIX) :].lower().split(LEVEL)
-            if len(steps) > 1 or shapes.at((steps[0],)) is not None:
-                named.append(([(int(step), "") if step.isdecimal() else (0, step) for step in steps], variable, value))
-    done: dict[Path, str] = {}
-    # Apply whole sections before the settings in them, and list entries in index order.
-    for _, variable, value in sorted(named, key=lambda each: (len(each[0]), each[0])):
-        _set(tree, variable, value, done)
-    return done
+    variables = [variable for variable in environ if _is_override(variable)]
+    sources: dict[Path, str] = {}
+    for variable in sorted(variables, key=_application_order):
+        _apply_variable(tree, variable, environ[variable], sources)
+    return sources
 
 
-def _set(tree: dict[str, Tree], variable: str, value: str, done: dict[Path, str]) -> None:
+def _split_variable(variable: str) -> list[str]:
+    return variable.removeprefix(PREFIX).lower().split(LEVEL)
+
+
+def _is_override(variable: str) -> bool:
+    if not variable.startswith(PREFIX):
+        return False
+    steps = _split_variable(variable)
+    return len(steps) > 1 or schema.at((steps[0],)) is not None
+
+
+def _application_order(variable: str) -> tuple[int, list[tuple[int, str]]]:
+    """Sort whole sections before the settings in them, and list entries by index."""
+    steps = _split_variable(variable)
+    return len(steps), [(int(step), "") if step.isdecimal() else (0, step) for step in steps]
+
+
+def _apply_variable(tree: dict[str, Tree], variable: str, value: str, sources: dict[Path, str]) -> None:
     """Set one value in ``tree``, creating its parent sections if necessary.
 
-    The paths of the value and of the new sections are recorded in ``done``.
+    The paths of the value and of the new sections are recorded in ``sources``.
     """
     section: Tree = tree
-    type_info: inspect.Type = shapes.root()
+    type_info: inspect.Type = schema.root()
     path: Path = ()
-    steps = variable[len(PREFIX) :].lower().split(LEVEL)
-    for number, name in enumerate(steps):
+    steps = _split_variable(variable)
+    for depth, name in enumerate(steps):
         step: str | int = int(name) if isinstance(section, list) and name.isdecimal() else name
-        inner = shapes.child(type_info, step)
+        inner = schema.child(type_info, step)
         if inner is None or (isinstance(step, int) and step > len(section)):
             raise ConfigError(f"{variable}: {_explain_missing(type_info, section, path, step)}")
+
         path = (*path, step)
-        if number == len(steps) - 1:
-            _put(section, step, _value(value, inner))
-            done[path] = variable
+        if depth == len(steps) - 1:
+            _set_entry(section, step, _parse_value(value, inner))
+            sources[path] = variable
             return
-        if not _is(inner, inspect.StructType, inspect.VarTupleType, inspect.DictType):
-            raise ConfigError(f"{variable}: {dotted(path)} is {shapes.words(inner)}: there is nothing in it to set")
-        found = _inside(section, step)
-        if found is None or (shapes.is_secret(inner) and isinstance(found, str)):
+
+        if not _allows(inner, inspect.StructType, inspect.VarTupleType, inspect.DictType):
+            raise ConfigError(f"{variable}: {dotted(path)} is {schema.words(inner)}: there is nothing in it to set")
+        existing = _get_entry(section, step)
+        if existing is None or (schema.is_secret(inner) and isinstance(existing, str)):
             default = _default(type_info, step)
-            _put(section, step, default if isinstance(default, dict | list) else _empty(inner))
-            done[path] = variable
-        section, type_info = _inside(section, step), inner
+            _set_entry(section, step, default if isinstance(default, dict | list) else _empty_container(inner))
+            sources[path] = variable
+
+        section = _get_entry(section, step)
+        type_info = inner
         if not isinstance(section, dict | list):
-            raise ConfigError(f"{variable}: {dotted(path)}: expected {shapes.words(inner)}, got {shown(section)}")
+            raise ConfigError(f"{variable}: {dotted(path)}: expected {schema.words(inner)}, got {shown(section)}")
 
 
 def _explain_missing(type_info: inspect.Type, subtree: Tree, path: Path, step: str | int) -> str:
     """Return a message that explains why the section or list at ``path`` has no entry ``step``."""
     if isinstance(subtree, list):
         return f"{dotted(path)} is a list of {len(subtree)}: expected a number from 0 to {len(subtree)}, got {step}"
-    section = shapes.section(type_info)
-    names = [each.encode_name for each in section.fields] if section is not None else []
+    section = schema.section(type_info)
+    names = [setting.encode_name for setting in section.fields] if section is not None else []
     return f"{dotted((*path, step))}: there is no such setting{nearest(str(step), names)}"
 
 
-def _inside(section: Tree, step: str | int) -> Tree:
+def _get_entry(section: Tree, step: str | int) -> Tree:
     try:
         return section[step]
     except (KeyError, IndexError, TypeError):
         return None
 
 
-def _put(section: Tree, step: str | int, value: Tree) -> None:
+def _set_entry(section: Tree, step: str | int, value: Tree) -> None:
     if isinstance(section, list) and step == len(section):
         section.append(value)
     else:
         section[step] = value
 
 
-def _is(type_info: inspect.Type, *kinds: type[inspect.Type]) -> bool:
-    return any(isinstance(each, kinds) for each in shapes.choices(type_info))
+def _allows(type_info: inspect.Type, *kinds: type[inspect.Type]) -> bool:
+    return any(isinstance(choice, kinds) for choice in schema.choices(type_info))
 
 
-def _empty(type_info: inspect.Type) -> Tree:
-    return [] if _is(type_info, inspect.VarTupleType) else {}
+def _empty_container(type_info: inspect.Type) -> Tree:
+    return [] if _allows(type_info, inspect.VarTupleType) else {}
 
 
 def _default(type_info: inspect.Type, step: str | int) -> Tree:
     """Return a setting's default as plain data, or None if it has none."""
-    section = shapes.section(type_info)
-    field = shapes.field(section, step) if section is not None and isinstance(step, str) else None
+    section = schema.section(type_info)
+    field = schema.field(section, step) if section is not None and isinstance(step, str) else None
     if field is None or field.required:
         return None
-    return _listed(msgspec.to_builtins(shapes.default(field)))
+    return _tuples_to_lists(msgspec.to_builtins(schema.default(field)))
 
 
-def _listed(tree: Tree) -> Tree:
+def _tuples_to_lists(tree: Tree) -> Tree:
     """Return ``tree`` with tuples converted to lists, so that their entries can be set."""
     if isinstance(tree, dict):
-        return {name: _listed(value) for name, value in tree.items()}
-    return [_listed(value) for value in tree] if isinstance(tree, list | tuple) else tree
+        return {name: _tuples_to_lists(value) for name, value in tree.items()}
+    return [_tuples_to_lists(value) for value in tree] if isinstance(tree, list | tuple) else tree
 
 
-def _value(text: str, type_info: inspect.Type) -> Tree:
+def _parse_value(text: str, type_info: inspect.Type) -> Tree:
     """Parse a variable's value as YAML, unless the setting expects text."""
     try:
-        value = _parsed(text)
+        value = _parse_json_or_yaml(text)
     except (yaml.YAMLError, ConfigError, ValueError, RecursionError):
         return text
-    if not _is(type_info, inspect.StrType, inspect.LiteralType) or (
-        type(value) is int and _is(type_info, inspect.IntType)
-    ):
+
+    expects_text = _allows(type_info, inspect.StrType, inspect.LiteralType)
+    is_valid_integer = type(value) is int and _allows(type_info, inspect.IntType)
+    if not expects_text or is_valid_integer:
         return value
-    if value is None and _is(type_info, inspect.NoneType):
+    if value is None and _allows(type_info, inspect.NoneType):
         return None
-    return value if isinstance(value, dict) and shapes.section(type_info) is not None else text
+    return value if isinstance(value, dict) and schema.section(type_info) is not None else text
 
 
-def _parsed(text: str) -> Tree:
+def _parse_json_or_yaml(text: str) -> Tree:
     """Parse ``text`` as JSON if possible, and otherwise as YAML.
 
     JSON is tried first because PyYAML does not combine escaped surrogate pairs into one character.

@@ -19,7 +19,7 @@ from typing import Any, Final
 import msgspec
 import msgspec.inspect as inspect
 
-from relay.config.loader import schema as shapes
+from relay.config.loader import schema
 from relay.config.loader.invisible import escaped
 from relay.config.loader.redaction import masked
 from relay.config.loader.schema import Path, dotted
@@ -37,12 +37,14 @@ _MISSING: Final = re.compile(r"Object missing required field `(.*)`")
 def nearest(wrong: str, right: Iterable[str]) -> str:
     """Return a message suffix that suggests the valid name closest to ``wrong``, or lists the valid names."""
     names = sorted(right)
-    close = difflib.get_close_matches(wrong.lower().replace("-", "_"), names, 1, 0.5)
+    close = difflib.get_close_matches(wrong.lower().replace("-", "_"), names, n=1, cutoff=0.5)
     if close:
         return f"; did you mean {close[0]}?"
-    if not names or len(names) > shapes.NAMES_LISTED_MAX:
+    if not names or len(names) > schema.NAMES_LISTED_MAX:
         return ""
-    return f"; the valid names are {', '.join(names)}" if len(names) > 1 else f"; the only valid name is {names[0]}"
+    if len(names) == 1:
+        return f"; the only valid name is {names[0]}"
+    return f"; the valid names are {', '.join(names)}"
 
 
 def shown(value: object) -> str:
@@ -58,23 +60,33 @@ def explain(error: msgspec.ValidationError, tree: Any, source: Callable[[Path], 
     """Return the message for a validation error in ``tree``. ``source(path)`` returns where a value was set."""
     location = _ERROR_LOCATION.fullmatch(str(error))
     assert location is not None  # the pattern matches any string
-    path, type_info, value = _find(tree, location["path"] or "")
+    path, type_info, value = _resolve_location(tree, location["path"] or "")
     problem = location["what"]
-    if location["key"] or (isinstance(value, dict) and not all(isinstance(key, str) for key in value)):
+    unknown = _UNKNOWN.fullmatch(problem)
+    missing = _MISSING.fullmatch(problem)
+
+    if location["key"] or _non_text_keys(value):
         invalid = next((key for key in value if not isinstance(key, str)), None)
         problem = f"the name of a setting must be text, got {shown(invalid)}; put it in quotes"
-    elif unknown := _UNKNOWN.fullmatch(problem):
-        section = shapes.section(type_info) if type_info is not None else None
-        names = [each.encode_name for each in section.fields] if section is not None else []
+    elif unknown:
+        section = schema.section(type_info) if type_info is not None else None
+        names = [setting.encode_name for setting in section.fields] if section is not None else []
         path = (*path, unknown[1])
         suggestion = corrected_name(path, value)
         problem = "there is no such setting" + (f"; {suggestion}" if suggestion else nearest(unknown[1], names))
-    elif missing := _MISSING.fullmatch(problem):
+    elif missing:
         problem = f"{missing[1]} is missing"
     elif type_info is not None:
         line = "" if value is None else corrected_value(path, type_info, value)
-        problem = _expected(type_info, value) + (f"; write `{line}`" if line else "")
+        problem = _describe_mismatch(type_info, value) + (f"; write `{line}`" if line else "")
+
     return f"{source(path)}: {dotted(path)}: {problem}" if path else f"{source(path)}: {problem}"
+
+
+def _non_text_keys(value: object) -> list[object]:
+    if not isinstance(value, dict):
+        return []
+    return [key for key in value if not isinstance(key, str)]
 
 
 def mend(error: msgspec.ValidationError, tree: Any) -> Path:
@@ -84,29 +96,37 @@ def mend(error: msgspec.ValidationError, tree: Any) -> Path:
     """
     location = _ERROR_LOCATION.fullmatch(str(error))
     assert location is not None  # the pattern matches any string
-    path, type_info, value = _find(tree, location["path"] or "")
-    if isinstance(value, dict) and (invalid := [key for key in value if not isinstance(key, str)]):
-        for key in invalid:
+    path, type_info, value = _resolve_location(tree, location["path"] or "")
+
+    invalid_keys = _non_text_keys(value)
+    if invalid_keys:
+        for key in invalid_keys:
             del value[key]
         return path
-    if unknown := _UNKNOWN.fullmatch(location["what"]):
+
+    unknown = _UNKNOWN.fullmatch(location["what"])
+    if unknown:
         if path[:1] == ("listeners",) and len(path) == 2 and unknown[1] in (*PORTS, *HOSTS):
             without_parts(value)
         else:
             del value[unknown[1]]
         return (*path, unknown[1])
-    if missing := _MISSING.fullmatch(location["what"]):
+
+    missing = _MISSING.fullmatch(location["what"])
+    if missing:
         path = (*path, missing[1])
-        type_info = shapes.child(type_info, missing[1]) if type_info is not None else None
+        type_info = schema.child(type_info, missing[1]) if type_info is not None else None
     if not path or type_info is None:
         raise LookupError(location["what"])
-    parent, last = _parent_of(tree, path), path[-1]
-    outer = shapes.section(shapes.at(path[:-1]) or shapes.root())
-    field = shapes.field(outer, last) if outer is not None and isinstance(last, str) else None
+
+    parent = _parent_of(tree, path)
+    last = path[-1]
+    outer = schema.section(schema.at(path[:-1]) or schema.root())
+    field = schema.field(outer, last) if outer is not None and isinstance(last, str) else None
     if field is not None and not field.required:
         del parent[last]
     else:
-        parent[last] = shapes.sample(type_info)
+        parent[last] = schema.sample(type_info)
     return path
 
 
@@ -119,7 +139,7 @@ def follows(sentence: str, place: Path) -> bool:
     The exception is an error about a listener's address. It is not treated as a side effect if the placeholder replaced
     a setting of that listener other than its address, port or host.
     """
-    section = _section(place)
+    section = _top_level_section(place)
     independent = len(place) > 2 and place[0] == "listeners" and place[2] not in ("address", *PORTS, *HOSTS)
     return section in sentence and not (independent and sentence.startswith(f"{section}.address: "))
 
@@ -129,12 +149,13 @@ def sourced(sentence: str, source: Callable[[Path], str]) -> str:
 
     The message comes from a check that compares several settings, and starts with the name of a setting.
     """
-    found = _SETTING.match(sentence)
-    steps = [] if found is None else _STEP.findall(f".{found[0]}")
-    return f"{source(tuple(int(index) if index else name for name, index in steps))}: {sentence}"
+    setting = _SETTING.match(sentence)
+    steps = [] if setting is None else _STEP.findall(f".{setting[0]}")
+    path = tuple(int(index) if index else name for name, index in steps)
+    return f"{source(path)}: {sentence}"
 
 
-def _section(path: Path) -> str:
+def _top_level_section(path: Path) -> str:
     """Return the dotted name of the top-level section or list entry that contains a path."""
     return dotted(path[:2] if len(path) > 1 and isinstance(path[1], int) else path[:1])
 
@@ -150,29 +171,29 @@ def _did_you_mean(value: str, names: Iterable[str]) -> str:
     return f"; did you mean {close[0]}?" if close else ""
 
 
-def _expected(type_info: inspect.Type, value: object) -> str:
-    if shapes.is_secret(type_info):
-        return f"expected {shapes.words(type_info)}"
-    text = f"expected {shapes.words(type_info)}, got {shown(value)}"
-    literal = next((each for each in shapes.choices(type_info) if isinstance(each, inspect.LiteralType)), None)
+def _describe_mismatch(type_info: inspect.Type, value: object) -> str:
+    if schema.is_secret(type_info):
+        return f"expected {schema.words(type_info)}"
+    text = f"expected {schema.words(type_info)}, got {shown(value)}"
+    literal = next((choice for choice in schema.choices(type_info) if isinstance(choice, inspect.LiteralType)), None)
     if literal is not None and isinstance(value, str):
-        text += _did_you_mean(value, [str(each) for each in literal.values])
+        text += _did_you_mean(value, [str(choice) for choice in literal.values])
     return text
 
 
-def _find(tree: Any, location: str) -> tuple[Path, inspect.Type | None, Any]:
+def _resolve_location(tree: Any, location: str) -> tuple[Path, inspect.Type | None, Any]:
     """Parse a path from a msgspec error, and return it with the expected type and the actual value."""
     path: Path = ()
-    type_info: inspect.Type | None = shapes.root()
+    type_info: inspect.Type | None = schema.root()
     value = tree
     for name, index in _STEP.findall(location):
         step: str | int = name
         if index == "...":  # msgspec does not report the dict key
-            step = _invalid_key(value, shapes.child(type_info, "") if type_info is not None else None)
+            step = _invalid_key(value, schema.child(type_info, "") if type_info is not None else None)
         elif index:
             step = int(index)
         path = (*path, step)
-        type_info = shapes.child(type_info, step) if type_info is not None else None
+        type_info = schema.child(type_info, step) if type_info is not None else None
         try:
             value = value[step]
         except (KeyError, IndexError, TypeError):
@@ -189,6 +210,6 @@ def _parent_of(tree: Any, path: Path) -> Any:
 
 def _invalid_key(values: dict[str, object], type_info: inspect.Type | None) -> str:
     """Return the key of the first entry in ``values`` that has a value that ``type_info`` does not allow."""
-    literal = shapes.bare(type_info) if type_info is not None else None
+    literal = schema.bare(type_info) if type_info is not None else None
     allowed = literal.values if isinstance(literal, inspect.LiteralType) else ()
     return next((key for key, value in values.items() if value not in allowed), "…")

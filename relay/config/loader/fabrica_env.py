@@ -31,17 +31,17 @@ BOOLEANS: Final = {"1": True, "t": True, "true": True, "0": False, "f": False, "
 
 def with_fabrica_variables(config: Config, environ: Mapping[str, str]) -> Config:
     """Return ``config`` with Fabrica's variables applied. Raises ``ConfigError`` for an invalid value."""
-    if all(PROTOCOLS.isdisjoint(each.protocols) for each in config.listeners):
+    if all(PROTOCOLS.isdisjoint(listener.protocols) for listener in config.listeners):
         return config
     offline = environ.get("OFFLINE") or "false"
     if offline.lower() not in BOOLEANS:
         raise ConfigError(f"OFFLINE: expected true or false, got {offline!r}")
-    registry = None if config.registry is None else _registry(config.registry, environ)
+    registry = None if config.registry is None else _override_registry(config.registry, environ)
     return replace(config, registry=registry, offline=config.offline or BOOLEANS[offline.lower()])
 
 
-def _registry(registry: Registry, environ: Mapping[str, str]) -> Registry:
-    fields = {each.name: each for each in msgspec.structs.fields(Registry)}
+def _override_registry(registry: Registry, environ: Mapping[str, str]) -> Registry:
+    fields = {field.name: field for field in msgspec.structs.fields(Registry)}
     for variable, name in REGISTRY_SETTINGS.items():
         text = environ.get(variable, "")
         if variable == "ADDRS":

@@ -34,9 +34,10 @@ def _bare_sections(node: yaml.Node | None, path: schema.Path) -> Iterator[str]:
         for index, value in enumerate(node.value):
             yield from _bare_sections(value, (*path, index))
     elif node.value == "" and len(schema.choices(type_info)) > 1 and not schema.is_secret(type_info):
-        section, name = schema.section(type_info), path[-1]
+        section = schema.section(type_info)
+        name = path[-1]
         if section is not None:
-            required = ", ".join(each.encode_name for each in section.fields if each.required)
+            required = ", ".join(field.encode_name for field in section.fields if field.required)
             remedy = f"Give it {required}" if required else f"Write `{name}: {{}}` to enable it with its defaults"
             yield (
                 f"line {node.start_mark.line + 1}: {schema.dotted(path)} has no value, which is the same as leaving it "

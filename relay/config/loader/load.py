@@ -21,15 +21,14 @@ import msgspec.inspect as inspect
 import yaml
 
 from relay.config import Config, Listener
-from relay.config.loader import redaction
-from relay.config.loader import schema as shapes
+from relay.config.loader import redaction, schema
 from relay.config.loader._reload import plan_reload, restart_settings
 from relay.config.loader.coercion import coerced
 from relay.config.loader.env import override, variable_at
 from relay.config.loader.error_messages import explain, mend, not_one_of
 from relay.config.loader.fabrica_env import with_fabrica_variables
 from relay.config.loader.parsers import Tree, parse_yaml, read_file, read_sent, read_text, said
-from relay.config.loader.paths import found as found_path
+from relay.config.loader.paths import found as expand_path
 from relay.config.loader.paths import located
 from relay.config.loader.protocol_plugins import register_protocols
 from relay.config.loader.schema import Path, dotted
@@ -73,7 +72,7 @@ def load(path: str | None, environ: Mapping[str, str]) -> Config:
 
 def read(path: str | None, environ: Mapping[str, str]) -> Config:
     """Load the configuration without resolving references to secrets. Raises ``ConfigError``."""
-    tree, source = _whole(path, environ)
+    tree, source = _read_merged(path, environ)
     try:
         config = msgspec.convert(tree, Config)
     except msgspec.ValidationError as error:
@@ -122,7 +121,10 @@ def read_part(part: object, called: str, example: str, section: str, name: str |
             raise BadBody(f"{called}: {' '.join(str(error).split())}") from None
     if not isinstance(part, dict):
         raise BadBody(f"{called}: expected an object such as {example}")
-    tree = coerced({section: part if name is None else [{"name": name, **part} if name else part]})
+
+    if name:
+        part = {"name": name, **part}
+    tree = coerced({section: part if name is None else [part]})
     try:
         return msgspec.convert(tree, Config)
     except msgspec.ValidationError as error:
@@ -147,8 +149,8 @@ def review(
         reports where the value at a path was set.
     """
     problems: list[str] = []
-    tree, source = _whole(path, environ, problems, sent)
-    paths: list[Path] = []
+    tree, source = _read_merged(path, environ, problems, sent)
+    invalid_paths: list[Path] = []
     while True:
         try:
             config = msgspec.convert(tree, Config)
@@ -159,11 +161,12 @@ def review(
                 raise ConfigError("\n".join(problems)) from None
             problems.append(text)
             try:
-                paths.append(mend(error, tree))
+                invalid_paths.append(mend(error, tree))
             except LookupError:
                 raise ConfigError("\n".join(problems)) from None
         except RecursionError:
             raise ConfigError(f"{source(())}: nested too deeply") from None
+
     problems += _unknown_protocols(config, source)
     try:
         config = located(with_fabrica_variables(config, environ), environ, os.path.dirname(path or ""))
@@ -174,40 +177,47 @@ def review(
         try:
             return _secret_text(secret, setting_path, environ)
         except ConfigError as error:
-            if setting_path not in paths:
+            if setting_path not in invalid_paths:
                 problems.append(f"{source(setting_path)}: {error}")
-                paths.append(setting_path)
+                invalid_paths.append(setting_path)
             return SecretText("")
 
-    found = _with_secrets(config, (), follow)
-    assert isinstance(found, Config)
-    return found, problems, paths, source
+    resolved = _map_secrets(config, (), follow)
+    assert isinstance(resolved, Config)
+    return resolved, problems, invalid_paths, source
 
 
-def _whole(
-    path: str | None, environ: Mapping[str, str], tabs: list[str] | None = None, sent: Sent | None = None
+def _read_merged(
+    path: str | None, environ: Mapping[str, str], tab_errors: list[str] | None = None, sent: Sent | None = None
 ) -> tuple[Tree, Callable[[Path], str]]:
     """Read the local settings, and merge them over the cached remote configuration if there is one."""
-    own, source = _own(path, environ, tabs, sent)
-    key = _at(own, ("registry", "config_key"))
-    data = _at(own, ("data",)) or Config().data
+    local, source = _read_local(path, environ, tab_errors, sent)
+    key = _value_at(local, ("registry", "config_key"))
+    data = _value_at(local, ("data",)) or Config().data
     if not (key and isinstance(key, str) and isinstance(data, str)):
-        return own, source
-    copy = central_copy(found_path(data, environ), key)
-    if not os.path.exists(copy):
-        return own, source
-    central, line = read_file(copy, tabs)
-    if not isinstance(central, dict):
-        raise ConfigError(f"{copy}: expected settings, such as `limits: …`")
+        return local, source
 
-    def either(setting_path: Path) -> str:
-        layers = [each for each in (own, central) if _at(each, setting_path) is not None]
-        layers = layers or [each for each in (own, central) if _at(each, setting_path[:1]) is not None]
-        if not layers or layers[0] is own:
+    cache_file = central_copy(expand_path(data, environ), key)
+    if not os.path.exists(cache_file):
+        return local, source
+    remote, find_line = read_file(cache_file, tab_errors)
+    if not isinstance(remote, dict):
+        raise ConfigError(f"{cache_file}: expected settings, such as `limits: …`")
+
+    def merged_source(setting_path: Path) -> str:
+        layers = [layer for layer in (local, remote) if _value_at(layer, setting_path) is not None]
+        if not layers:
+            layers = [layer for layer in (local, remote) if _value_at(layer, setting_path[:1]) is not None]
+        if not layers or layers[0] is local:
             return source(setting_path)
-        return copy + ("" if (number := line(setting_path)) is None else f":{number}")
+        return _format_location(cache_file, find_line(setting_path))
 
-    return coerced(_merge(_without_empty_sections(central, shapes.root()), own)), either
+    merged = _merge(_without_empty_sections(remote, schema.root()), local)
+    return coerced(merged), merged_source
+
+
+def _format_location(file: str, line_number: int | None) -> str:
+    return file if line_number is None else f"{file}:{line_number}"
 
 
 def central_copy(data: str, key: str) -> str:
@@ -220,8 +230,8 @@ def remote_config_source(path: str | None, environ: Mapping[str, str]) -> tuple[
 
     Raises ``ConfigError`` if these settings are invalid.
     """
-    tree, source = _own(path, environ)
-    if not _at(tree, ("registry", "config_key")):
+    tree, source = _read_local(path, environ)
+    if not _value_at(tree, ("registry", "config_key")):
         return None
     tree = {name: tree[name] for name in ("data", "registry") if name in tree}
     try:
@@ -233,7 +243,7 @@ def remote_config_source(path: str | None, environ: Mapping[str, str]) -> tuple[
     return config.registry, config.data
 
 
-def _at(tree: Tree, setting_path: Path) -> Tree:
+def _value_at(tree: Tree, setting_path: Path) -> Tree:
     """Return the value at a path in ``tree``, or None if there is none."""
     for step in setting_path:
         try:
@@ -250,22 +260,23 @@ def _merge(under: Tree, overrides: Tree) -> Tree:
     return under | {name: _merge(under.get(name), value) for name, value in overrides.items()}
 
 
-def _own(
-    path: str | None, environ: Mapping[str, str], tabs: list[str] | None = None, sent: Sent | None = None
+def _read_local(
+    path: str | None, environ: Mapping[str, str], tab_errors: list[str] | None = None, sent: Sent | None = None
 ) -> tuple[Tree, Callable[[Path], str]]:
     """Read the file and environment. Return the settings, and a function that returns where a value was set."""
     tree: Tree = {}
-    line = None
+    find_line = None
     if sent is not None:
         path = SENT
-        tree, line = read_sent(sent, path, [] if tabs is None else tabs)
+        tree, find_line = read_sent(sent, path, [] if tab_errors is None else tab_errors)
     elif path is not None:
         if path.endswith((".yaml", ".yml")) and not os.path.lexists(path):
             raise ConfigError(f"{path}: No such file or directory; create it with: relay init {shlex.quote(path)}")
-        tree, line = read_file(path, tabs)
+        tree, find_line = read_file(path, tab_errors)
+
     overrides: dict[Path, str] = {}
     if isinstance(tree, dict):
-        tree = _without_empty_sections(tree, shapes.root())
+        tree = _without_empty_sections(tree, schema.root())
         overrides = override(tree, environ)
         tree = coerced(tree)
 
@@ -273,8 +284,8 @@ def _own(
         variable = variable_at(overrides, setting_path)
         if variable is not None:
             return variable
-        number = line(setting_path) if line is not None else None
-        return (path or "the environment") + ("" if number is None else f":{number}")
+        number = find_line(setting_path) if find_line is not None else None
+        return _format_location(path or "the environment", number)
 
     return tree, source
 
@@ -295,22 +306,22 @@ def _unknown_protocols(config: Config, source: Callable[[Path], str]) -> Iterato
 
 def _without_empty_sections(tree: dict[str, Tree], type_info: inspect.StructType) -> dict[str, Tree]:
     """Drop empty sections (``limits:`` alone is null in YAML), so that their defaults apply."""
-    found = {}
+    pruned = {}
     for name, value in tree.items():
-        field = shapes.field(type_info, name) if isinstance(name, str) else None
-        inner = shapes.bare(field.type) if field is not None else None
+        field = schema.field(type_info, name) if isinstance(name, str) else None
+        inner = schema.bare(field.type) if field is not None else None
         if isinstance(inner, inspect.StructType):
             if value is None:
                 continue
             if isinstance(value, dict):
                 value = _without_empty_sections(value, inner)
-        found[name] = value
-    return found
+        pruned[name] = value
+    return pruned
 
 
 # --- comparing configurations -------------------------------------------------------------------------------------
 
-RESTART: Final = tuple(restart_settings(shapes.root()))
+RESTART: Final = tuple(restart_settings(schema.root()))
 """The settings and sections that cannot be changed without a restart."""
 
 
@@ -326,9 +337,9 @@ def differences(old: Config, new: Config) -> tuple[list[str], list[str]]:
 def follow_secrets(config: Config, environ: Mapping[str, str]) -> Config:
     """Return ``config`` with each secret reference replaced by its value. Raises ``ConfigError``."""
 
-    found = _with_secrets(config, (), lambda secret, path: _secret_text(secret, path, environ))
-    assert isinstance(found, Config)
-    return found
+    resolved = _map_secrets(config, (), lambda secret, path: _secret_text(secret, path, environ))
+    assert isinstance(resolved, Config)
+    return resolved
 
 
 def _secret_text(secret: str | SecretRef, path: Path, environ: Mapping[str, str]) -> SecretText:
@@ -336,12 +347,14 @@ def _secret_text(secret: str | SecretRef, path: Path, environ: Mapping[str, str]
     if isinstance(secret, SecretText):
         return secret
     if isinstance(secret, str):
-        if placeholder := _PLACEHOLDER.search(secret):
+        placeholder = _PLACEHOLDER.search(secret)
+        if placeholder:
             raise ConfigError(
                 f"{dotted(path)}: variables are not expanded in a secret; "
                 f"write `{path[-1]}: {{env: {placeholder[1] or 'NAME'}}}` to read it from the environment"
             )
         return SecretText(secret)
+
     if bool(secret.file) == bool(secret.env):
         raise ConfigError(f"{dotted(path)}: give either file or env")
     if secret.env:
@@ -367,28 +380,33 @@ def mask_secrets(config: Config) -> Config:
             return secret
         return MASK if secret else ""  # a plain string, because msgspec cannot encode a SecretText
 
-    found = _with_secrets(config, (), mask, redaction.masked_setting)
-    assert isinstance(found, Config)
-    return found
+    masked = _map_secrets(config, (), mask, redaction.masked_setting)
+    assert isinstance(masked, Config)
+    return masked
 
 
-def _with_secrets(
-    value: Any, path: Path, use: Callable[[Any, Path], object], other: Callable[[Any], object] = lambda value: value
+def _map_secrets(
+    value: Any,
+    path: Path,
+    map_secret: Callable[[Any, Path], object],
+    map_other: Callable[[Any], object] = lambda value: value,
 ) -> Any:
     """Return a transformed copy of ``value``.
 
-    Each secret is replaced by ``use(secret, path)``, and every other setting by ``other(value)``.
+    Each secret is replaced by ``map_secret(secret, path)``, and every other setting by ``map_other(value)``.
     """
     if isinstance(value, tuple):
-        return tuple(_with_secrets(each, (*path, index), use, other) for index, each in enumerate(value))
+        return tuple(_map_secrets(item, (*path, index), map_secret, map_other) for index, item in enumerate(value))
     if not isinstance(value, msgspec.Struct):
-        return other(value)
-    type_info = shapes.struct(type(value))
+        return map_other(value)
+
+    type_info = schema.struct(type(value))
     changes = {}
-    for each in type_info.fields:
-        old, setting_path = getattr(value, each.name), (*path, each.encode_name)
-        if shapes.is_secret(each.type):
-            changes[each.name] = old if old is None else use(old, setting_path)
+    for field in type_info.fields:
+        old = getattr(value, field.name)
+        setting_path = (*path, field.encode_name)
+        if schema.is_secret(field.type):
+            changes[field.name] = old if old is None else map_secret(old, setting_path)
         else:
-            changes[each.name] = _with_secrets(old, setting_path, use, other)
+            changes[field.name] = _map_secrets(old, setting_path, map_secret, map_other)
     return msgspec.structs.replace(value, **changes)

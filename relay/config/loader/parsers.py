@@ -26,7 +26,7 @@ from relay.errors import ConfigError
 
 FILE_BYTES_MAX: Final = 4 * 1024 * 1024
 LINES_LISTED_MAX: Final = 20
-_TAB: Final = "YAML is indented with spaces, and this line begins with a tab"
+_TAB_MESSAGE: Final = "YAML is indented with spaces, and this line begins with a tab"
 _PLAIN_MESSAGES: Final = (
     ("the indentation of this line does not fit the lines above it", "expected <block end>"),
     ("a colon is not possible here; check the indentation, or put the text in quotes", "mapping values are"),
@@ -43,8 +43,8 @@ def read_sent(sent: Sent, name: str, tabs: list[str]) -> tuple[Tree, Line]:
     """Parse configuration text as ``read_file`` parses a file. Error messages refer to it as ``name``."""
     text = sent.text.removeprefix("\ufeff")
     if text.lstrip().startswith("{"):  # JSON, in which indentation is insignificant
-        text = re.sub(r"^[ \t]+", lambda found: found[0].expandtabs(2), text, flags=re.MULTILINE)
-    return _parsed(text, _PARSERS[f".{sent.format}"], name, tabs)
+        text = re.sub(r"^[ \t]+", lambda indentation: indentation[0].expandtabs(2), text, flags=re.MULTILINE)
+    return _parse_text(text, _PARSERS[f".{sent.format}"], name, tabs)
 
 
 def read_file(
@@ -59,16 +59,16 @@ def read_file(
     parse = _PARSERS.get(FilePath(path).suffix.lower())
     if parse is None:
         raise ConfigError(f"{path}: a name that ends in {', '.join(_PARSERS)} is expected")
-    if parse is _xml:
-        parse = functools.partial(_xml, settings=settings)
-    return _parsed(read_text(path, FILE_BYTES_MAX, path), parse, path, tabs)
+    if parse is _read_xml:
+        parse = functools.partial(_read_xml, settings=settings)
+    return _parse_text(read_text(path, FILE_BYTES_MAX, path), parse, path, tabs)
 
 
-def _parsed(
+def _parse_text(
     text: str, parse: Callable[[str], tuple[Tree, Line]], path: str, tabs: list[str] | None
 ) -> tuple[Tree, Line]:
     _reject_invisible(text, parse, path)
-    if tabs is not None and parse is _yaml:
+    if tabs is not None and parse is _read_yaml:
         text = _without_tabs(text, path, tabs)
     try:
         tree, line = parse(text)
@@ -92,11 +92,14 @@ def _reject_invisible(text: str, parse: Callable[[str], tuple[Tree, Line]], path
 
     if cleaned(text) == text:
         return
-    written, intended = outline(text), outline(cleaned(text))
-    found = list(invisible_characters(text))
-    if (written != intended and intended is not ConfigError) or (found and written is ConfigError):
-        found = found or list(invisible_characters(text, everywhere=True))
-        raise ConfigError("\n".join(f"{path}:{number}: {message}" for number, message in found[:LINES_LISTED_MAX]))
+
+    written = outline(text)
+    intended = outline(cleaned(text))
+    findings = list(invisible_characters(text))
+    changes_structure = written != intended and intended is not ConfigError
+    if changes_structure or (findings and written is ConfigError):
+        findings = findings or list(invisible_characters(text, everywhere=True))
+        raise ConfigError("\n".join(f"{path}:{number}: {message}" for number, message in findings[:LINES_LISTED_MAX]))
 
 
 def _outline(tree: Tree, budget: Iterator[int]) -> object:
@@ -134,12 +137,12 @@ def parse_json(text: str) -> Tree:
     """Parse JSON text. Raises ``json.JSONDecodeError``, or ``ConfigError`` for a duplicate key."""
 
     def unique(pairs: list[tuple[str, Tree]]) -> dict[str, Tree]:
-        found: dict[str, Tree] = {}
+        members: dict[str, Tree] = {}
         for name, value in pairs:
-            if name in found:
+            if name in members:
                 raise ConfigError(f": {name} is given twice")
-            found[name] = value
-        return found
+            members[name] = value
+        return members
 
     return json.loads(text, object_pairs_hook=unique)
 
@@ -150,26 +153,27 @@ class _Loader(yaml.SafeLoader):
     def compose_mapping_node(self, anchor: Any) -> yaml.MappingNode:
         """Compose a mapping, and check it for duplicate keys."""
         node = super().compose_mapping_node(anchor)
-        seen: dict[str, int] = {}
+        line_by_key: dict[str, int] = {}
         for key, _ in node.value:
             if isinstance(key, yaml.ScalarNode) and key.tag != "tag:yaml.org,2002:merge":
-                if key.value in seen:
-                    problem = f"{key.value} is given twice, first in line {seen[key.value]}"
+                if key.value in line_by_key:
+                    problem = f"{key.value} is given twice, first in line {line_by_key[key.value]}"
                     raise yaml.constructor.ConstructorError(None, None, problem, key.start_mark)
-                seen[key.value] = key.start_mark.line + 1
+                line_by_key[key.value] = key.start_mark.line + 1
         return node
 
 
-def _yaml(text: str) -> tuple[Tree, Line]:
+def _read_yaml(text: str) -> tuple[Tree, Line]:
     try:
         tree = parse_yaml(text)
     except yaml.MarkedYAMLError as error:
         mark = error.problem_mark
         line = f":{mark.line + 1}" if mark is not None else ""
-        tabbed = _tabbed(text)
+        tabbed = _tab_indented_lines(text)
         near = () if mark is None else (mark.line, mark.line - 1)
-        for number in [each for each in near if each in tabbed]:
-            raise ConfigError(f":{number + 1}: {_TAB}; write `{masked_line(tabbed[number])}`") from None
+        for number in near:
+            if number in tabbed:
+                raise ConfigError(f":{number + 1}: {_TAB_MESSAGE}; write `{masked_line(tabbed[number])}`") from None
         raise ConfigError(f"{line}: {said(error, text)}") from None
     except yaml.YAMLError as error:
         raise ConfigError(f": {' '.join(str(error).split())}") from None
@@ -179,37 +183,43 @@ def _yaml(text: str) -> tuple[Tree, Line]:
 
 def said(error: yaml.MarkedYAMLError, text: str) -> str:
     """Describe a YAML syntax error, without its position and without revealing secrets."""
-    mark, problem = error.problem_mark, error.problem or ""
+    mark = error.problem_mark
+    problem = error.problem or ""
     # PyYAML may quote the line, such as a password that starts with *, & or !. End-of-file errors quote nothing.
     written = "" if mark is None else "".join(text.splitlines()[mark.line : mark.line + 1])
-    if masked_line(written) != written and not any(each in problem for each in ("is given twice", "'<stream end>'")):
+    if masked_line(written) != written and not any(part in problem for part in ("is given twice", "'<stream end>'")):
         return "this line cannot be read; put the value in quotes"
-    plain = next((words for words, parser_text in _PLAIN_MESSAGES if parser_text in problem), "")
-    return plain or ", ".join(each for each in (error.context, problem) if each)
+
+    for explanation, parser_text in _PLAIN_MESSAGES:
+        if parser_text in problem:
+            return explanation
+    return ", ".join(part for part in (error.context, problem) if part)
 
 
-def _tabbed(text: str) -> dict[int, str]:
+def _tab_indented_lines(text: str) -> dict[int, str]:
     """Find the lines that are indented with tabs.
 
     Return a mapping from the zero-based line number to the line with spaces instead of tabs.
     """
-    found = {}
+    corrected = {}
     for number, line in enumerate(text.splitlines()):
         indentation = line[: len(line) - len(line.lstrip())]
         if "\t" in indentation and line.strip():
-            found[number] = indentation.replace("\t", "  ") + line.strip()
-    return found
+            corrected[number] = indentation.replace("\t", "  ") + line.strip()
+    return corrected
 
 
 def _without_tabs(text: str, path: str, notes: list[str]) -> str:
     """If tabs prevent ``text`` from parsing, replace them with spaces and record an error for each such line."""
-    tabbed = _tabbed(text)
+    tabbed = _tab_indented_lines(text)
     if not tabbed:
         return text
     try:
         parse_yaml(text)
     except yaml.YAMLError:
-        notes += [f"{path}:{number + 1}: {_TAB}; write `{masked_line(line)}`" for number, line in tabbed.items()]
+        notes += [
+            f"{path}:{number + 1}: {_TAB_MESSAGE}; write `{masked_line(line)}`" for number, line in tabbed.items()
+        ]
         return "\n".join(tabbed.get(number, line) for number, line in enumerate(text.splitlines()))
     except (ValueError, RecursionError):
         pass  # the caller reports this when it parses the text
@@ -220,14 +230,15 @@ def _yaml_line(node: yaml.Node | None, path: Path) -> int | None:
     """Return the line number of the value at ``path``, or of its closest existing ancestor."""
     line = None
     for step in path:
-        found = None
+        entry = None
         if isinstance(node, yaml.MappingNode):
-            found = next((pair for pair in node.value if getattr(pair[0], "value", None) == step), None)
+            entry = next((pair for pair in node.value if getattr(pair[0], "value", None) == step), None)
         elif isinstance(node, yaml.SequenceNode) and isinstance(step, int) and step < len(node.value):
-            found = (node.value[step], node.value[step])
-        if found is None:
+            entry = (node.value[step], node.value[step])
+        if entry is None:
             break
-        line, node = found[0].start_mark.line + 1, found[1]
+        key, node = entry
+        line = key.start_mark.line + 1
     return line
 
 
@@ -235,7 +246,7 @@ def _no_line(path: Path) -> int | None:
     return None
 
 
-def _json(text: str) -> tuple[Tree, Line]:
+def _read_json(text: str) -> tuple[Tree, Line]:
     try:
         tree = parse_json(text) if text.strip() else None
     except json.JSONDecodeError as error:
@@ -243,23 +254,23 @@ def _json(text: str) -> tuple[Tree, Line]:
     return tree, _no_line
 
 
-def _toml(text: str) -> tuple[Tree, Line]:
+def _read_toml(text: str) -> tuple[Tree, Line]:
     try:
         return tomllib.loads(text), _no_line
     except tomllib.TOMLDecodeError as error:
         raise ConfigError(f": {error}") from None
 
 
-def _xml(text: str, settings: type[msgspec.Struct] | None = Config) -> tuple[Tree, Line]:
+def _read_xml(text: str, settings: type[msgspec.Struct] | None = Config) -> tuple[Tree, Line]:
     from relay.config.loader.xml_file import parse_xml  # only needed for XML files
 
     return parse_xml(text, None if settings is None else struct(settings))
 
 
 _PARSERS: Final[dict[str, Callable[[str], tuple[Tree, Line]]]] = {
-    ".yaml": _yaml,
-    ".yml": _yaml,
-    ".json": _json,
-    ".toml": _toml,
-    ".xml": _xml,
+    ".yaml": _read_yaml,
+    ".yml": _read_yaml,
+    ".json": _read_json,
+    ".toml": _read_toml,
+    ".xml": _read_xml,
 }

@@ -56,8 +56,11 @@ def found(path: str, environ: Mapping[str, str], folder: str = "") -> str:
         text = os.path.expanduser(text)
         if text.startswith("~"):
             raise ConfigError(f"{path}: there is no home directory of {text[1:].partition('/')[0] or 'this user'}")
+
     relative_to_file = os.path.join(folder, text)
-    return relative_to_file if folder and not os.path.lexists(text) and os.path.lexists(relative_to_file) else text
+    if folder and not os.path.lexists(text) and os.path.lexists(relative_to_file):
+        return relative_to_file
+    return text
 
 
 def located(value: Section, environ: Mapping[str, str], folder: str = "") -> Section:
@@ -68,7 +71,7 @@ def located(value: Section, environ: Mapping[str, str], folder: str = "") -> Sec
         if isinstance(old, msgspec.Struct):
             new = located(old, environ, folder)
         elif isinstance(old, tuple):
-            new = tuple(located(each, environ, folder) if isinstance(each, msgspec.Struct) else each for each in old)
+            new = tuple(located(item, environ, folder) if isinstance(item, msgspec.Struct) else item for item in old)
         elif name in READ.get(type(value), ()):
             new = found(old, environ, folder)
         elif name in MADE.get(type(value), ()):

@@ -35,24 +35,24 @@ _structs: dict[type[msgspec.Struct], inspect.StructType] = {}
 def struct(cls: type[msgspec.Struct]) -> inspect.StructType:
     """Return the type information for a section class."""
     if cls not in _structs:
-        _remember(inspect.type_info(cls))
+        _cache_sections(inspect.type_info(cls))
     return _structs[cls]
 
 
-def _remember(type_info: inspect.Type) -> None:
+def _cache_sections(type_info: inspect.Type) -> None:
     """Cache the type information of every section within ``type_info``.
 
     Otherwise each later lookup of a section would evaluate all of its annotations again.
     """
-    for each in choices(type_info):
-        if isinstance(each, inspect.StructType) and each.cls not in _structs:
-            _structs[each.cls] = each
-            for setting in each.fields:
-                _remember(setting.type)
-        elif isinstance(each, inspect.VarTupleType):
-            _remember(each.item_type)
-        elif isinstance(each, inspect.DictType):
-            _remember(each.value_type)
+    for choice in choices(type_info):
+        if isinstance(choice, inspect.StructType) and choice.cls not in _structs:
+            _structs[choice.cls] = choice
+            for setting in choice.fields:
+                _cache_sections(setting.type)
+        elif isinstance(choice, inspect.VarTupleType):
+            _cache_sections(choice.item_type)
+        elif isinstance(choice, inspect.DictType):
+            _cache_sections(choice.value_type)
 
 
 def root() -> inspect.StructType:
@@ -70,7 +70,12 @@ def dotted(path: Path) -> str:
     """Format ``path`` in dotted form, such as ``listeners[0].tls``."""
     text = ""
     for step in path:
-        text += f"[{step}]" if isinstance(step, int) else f".{step}" if text else step
+        if isinstance(step, int):
+            text += f"[{step}]"
+        elif text:
+            text += f".{step}"
+        else:
+            text = step
     return text
 
 
@@ -90,24 +95,24 @@ def description(shape: inspect.Type) -> str:
 
 def choices(shape: inspect.Type) -> list[inspect.Type]:
     """Return the members of a union type, or a list with just the type itself."""
-    found = bare(shape)
-    return [bare(each) for each in found.types] if isinstance(found, inspect.UnionType) else [found]
+    type_info = bare(shape)
+    return [bare(member) for member in type_info.types] if isinstance(type_info, inspect.UnionType) else [type_info]
 
 
 def section(shape: inspect.Type) -> inspect.StructType | None:
     """If ``shape`` is a struct type or a union that contains one, return that struct type. Otherwise return None."""
-    return next((each for each in choices(shape) if isinstance(each, inspect.StructType)), None)
+    return next((choice for choice in choices(shape) if isinstance(choice, inspect.StructType)), None)
 
 
 def is_secret(shape: inspect.Type) -> bool:
     """Return whether ``shape`` is the type of a secret, whose value must never appear in a message."""
-    found = section(shape)
-    return found is not None and found.cls is SecretRef
+    struct_type = section(shape)
+    return struct_type is not None and struct_type.cls is SecretRef
 
 
 def field(shape: inspect.StructType, name: str) -> inspect.Field | None:
     """Return a section's setting ``name``, or None."""
-    return next((each for each in shape.fields if each.encode_name == name), None)
+    return next((setting for setting in shape.fields if setting.encode_name == name), None)
 
 
 def default(setting: inspect.Field) -> object:
@@ -121,47 +126,51 @@ def default(setting: inspect.Field) -> object:
 
 def child(shape: inspect.Type, step: str | int) -> inspect.Type | None:
     """Return the type of a field or entry of ``shape``, or None if there is none."""
-    for each in choices(shape):
-        if isinstance(each, inspect.StructType) and isinstance(step, str):
-            found = field(each, step)
-            if found is not None:
-                return found.type
-        if isinstance(each, inspect.VarTupleType) and isinstance(step, int):
-            return each.item_type
-        if isinstance(each, inspect.DictType) and isinstance(step, str):
-            return each.value_type
+    for choice in choices(shape):
+        if isinstance(choice, inspect.StructType) and isinstance(step, str):
+            setting = field(choice, step)
+            if setting is not None:
+                return setting.type
+        if isinstance(choice, inspect.VarTupleType) and isinstance(step, int):
+            return choice.item_type
+        if isinstance(choice, inspect.DictType) and isinstance(step, str):
+            return choice.value_type
     return None
 
 
 def sample(shape: inspect.Type) -> object:
     """Return an arbitrary valid value for ``shape``, as plain data."""
-    found = choices(shape)[0]
-    match found:
+    type_info = choices(shape)[0]
+    match type_info:
         case inspect.BoolType():
             return False
         case inspect.IntType() | inspect.FloatType():
-            minimum = found.ge if found.ge is not None else found.gt + 1 if found.gt is not None else 1
-            return minimum if found.le is None else min(minimum, found.le)
+            minimum: float = 1
+            if type_info.ge is not None:
+                minimum = type_info.ge
+            elif type_info.gt is not None:
+                minimum = type_info.gt + 1
+            return minimum if type_info.le is None else min(minimum, type_info.le)
         case inspect.LiteralType():
-            return found.values[0]
+            return type_info.values[0]
         case inspect.VarTupleType():
-            return [sample(found.item_type) for _ in range(found.min_length or 0)]
+            return [sample(type_info.item_type) for _ in range(type_info.min_length or 0)]
         case inspect.StructType():
-            return {each.encode_name: sample(each.type) for each in found.fields if each.required}
+            return {setting.encode_name: sample(setting.type) for setting in type_info.fields if setting.required}
         case inspect.DictType():
             return {}
         case inspect.StrType():
-            pattern = found.pattern or ""
-            return next((each for each in SAMPLES if re.search(pattern, each)), "")
+            pattern = type_info.pattern or ""
+            return next((text for text in SAMPLES if re.search(pattern, text)), "")
     return None
 
 
 def at(path: Path) -> inspect.Type | None:
     """Return the type of the setting at ``path``, or None if it does not exist."""
-    found: inspect.Type | None = root()
+    type_info: inspect.Type | None = root()
     for step in path:
-        found = child(found, step) if found is not None else None
-    return found
+        type_info = child(type_info, step) if type_info is not None else None
+    return type_info
 
 
 def words(shape: inspect.Type) -> str:
@@ -169,11 +178,11 @@ def words(shape: inspect.Type) -> str:
     if is_secret(shape):
         kinds = ["text", "{file: PATH}", "{env: NAME}"]
     else:
-        kinds = [_words(each) for each in choices(shape)]
+        kinds = [_describe_type(choice) for choice in choices(shape)]
     return kinds[0] if len(kinds) == 1 else f"{', '.join(kinds[:-1])} or {kinds[-1]}"
 
 
-def _words(type_info: inspect.Type) -> str:
+def _describe_type(type_info: inspect.Type) -> str:
     match type_info:
         case inspect.BoolType():
             return "true or false"
@@ -182,7 +191,7 @@ def _words(type_info: inspect.Type) -> str:
         case inspect.FloatType():
             return f"a number{bounds(type_info)}"
         case inspect.StrType():
-            return f"text{_length(type_info)}"
+            return f"text{_describe_text_constraints(type_info)}"
         case inspect.LiteralType():
             return f"one of {', '.join(map(str, type_info.values))}"
         case inspect.VarTupleType():
@@ -200,19 +209,19 @@ def _words(type_info: inspect.Type) -> str:
 
 def bounds(shape: inspect.IntType | inspect.FloatType) -> str:
     """Describe a number's bounds, as a suffix such as " of at least 1"."""
-    minimum = f" above {_number(shape.gt)}" if shape.gt is not None else ""
+    minimum = f" above {_format_number(shape.gt)}" if shape.gt is not None else ""
     if shape.ge is not None:
-        minimum = f" of at least {_number(shape.ge)}"
+        minimum = f" of at least {_format_number(shape.ge)}"
     if shape.le is None or shape.le == WHOLE_MAX:
         return minimum
-    return f"{minimum}{' and' if minimum else ''} at most {_number(shape.le)}"
+    return f"{minimum}{' and' if minimum else ''} at most {_format_number(shape.le)}"
 
 
-def _number(value: float) -> str:
+def _format_number(value: float) -> str:
     return str(int(value)) if math.isfinite(value) and value == int(value) else str(value)
 
 
-def _length(type_info: inspect.StrType) -> str:
+def _describe_text_constraints(type_info: inspect.StrType) -> str:
     if type_info.pattern is not None:
         return f" that matches {type_info.pattern}"
     if type_info.max_length is not None:

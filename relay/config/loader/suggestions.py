@@ -19,7 +19,7 @@ import msgspec.inspect as inspect
 import yaml
 
 from relay.config.endpoints import endpoint_for
-from relay.config.loader import schema as shapes
+from relay.config.loader import schema
 from relay.config.loader.redaction import masked
 from relay.config.loader.schema import Path
 
@@ -39,7 +39,8 @@ HOSTS: Final = ("host", "interface", "ip", "bind_address")
 def line_for(name: str, value: object) -> str:
     """Format ``name: value`` as one line of YAML. Return "" if it is too long for a hint."""
     text = str(yaml.safe_dump(masked(value), allow_unicode=True, default_flow_style=True, width=1000))
-    line = f"{name}: {text.removesuffix('...' + chr(10)).strip()}"
+    text = text.removesuffix("...\n").strip()
+    line = f"{name}: {text}"
     return "" if "\n" in line or len(line) > LINE_CHARACTERS_MAX else line
 
 
@@ -49,14 +50,20 @@ def corrected_value(path: Path, shape: inspect.Type, value: object, around: obje
     ``around`` is ignored. It is accepted for callers that were written for 0.2.
     """
     name = next((step for step in reversed(path) if isinstance(step, str)), "")
-    if not name or shapes.is_secret(shape):
+    if not name or schema.is_secret(shape):
         return ""
-    if path[:1] == ("listeners",) and len(path) <= 2 and (address := endpoint_for(value)):
-        return line_for("- address" if len(path) == 2 else "listeners: [{address", address) + "}]" * (len(path) == 1)
-    for each in shapes.choices(shape):
-        if isinstance(each, inspect.StrType) and isinstance(value, int | float) and each.pattern is None:
+
+    if path[:1] == ("listeners",) and len(path) <= 2:
+        address = endpoint_for(value)
+        if address and len(path) == 2:
+            return line_for("- address", address)
+        if address:
+            return line_for("listeners: [{address", address) + "}]"
+
+    for choice in schema.choices(shape):
+        if isinstance(choice, inspect.StrType) and isinstance(value, int | float) and choice.pattern is None:
             return line_for(name, str(value)) if name == path[-1] else f"'{value}'"
-        if isinstance(each, inspect.VarTupleType) and isinstance(value, str) and not shapes.section(each.item_type):
+        if isinstance(choice, inspect.VarTupleType) and isinstance(value, str) and not schema.section(choice.item_type):
             return line_for(name, re.findall(r"[^\s,\[\]]+", value))
     return ""
 
@@ -74,24 +81,34 @@ def corrected_name(path: Path, beside: Any) -> str:
         return ""
     value = beside.get(name)
     if path[:1] == ("listeners",) and len(path) == 3 and name in (*PORTS, *HOSTS):
-        return _address(beside)
-    if len(path) == 1 and name in PORTS and (address := endpoint_for(value, _host(beside))):
-        return f"write `{line_for('listeners', [{'address': address, 'protocols': ['http', 'websocket']}])}`"
+        return _address_hint(beside)
+    if len(path) == 1 and name in PORTS:
+        address = endpoint_for(value, _host(beside))
+        if address:
+            return f"write `{line_for('listeners', [{'address': address, 'protocols': ['http', 'websocket']}])}`"
+
     sections = _sections_by_setting().get(name, ())
-    if len(sections) > 1 and len(path) > 1 and (parent := shapes.section(shapes.at(path[:-1]) or shapes.root())):
+    parent = schema.section(schema.at(path[:-1]) or schema.root())
+    if len(sections) > 1 and len(path) > 1 and parent is not None:
         # Several sections have this name, so it is more likely a guess or a typo than a misplaced setting.
-        names = [each.encode_name for each in parent.fields]
+        names = [setting.encode_name for setting in parent.fields]
         if difflib.get_close_matches(name, names, 1, TYPO_SIMILARITY_MIN):
             return ""
-        return f"the settings of {shapes.dotted(path[:-1])} are {', '.join(names)}"
+        return f"the settings of {schema.dotted(path[:-1])} are {', '.join(names)}"
+    return _misplaced_setting_hint(name, value, sections)
+
+
+def _misplaced_setting_hint(name: str, value: object, sections: tuple[str, ...]) -> str:
+    """Return a hint that the setting ``name`` belongs in one of ``sections``."""
     if not 0 < len(sections) <= SECTIONS_MAX:
         return ""
     if sections == ("",):
         return "it belongs to the top level: write it without indentation"
-    locations = [f"each of {each[:-2]}" if each.endswith("[]") else each or "the top level" for each in sections]
+    locations = [_describe_section(section) for section in sections]
     hint = f"it belongs to {' or '.join(locations)}"
     if len(sections) > 1 or "[" in sections[0]:
         return hint
+
     first, *inner = sections[0].split(".")
     written: object = {name: value}
     for section in reversed(inner):
@@ -100,9 +117,15 @@ def corrected_name(path: Path, beside: Any) -> str:
     return f"{hint}: write `{line}`" if line else hint
 
 
-def _address(listener: dict[str, Any]) -> str:
+def _describe_section(section: str) -> str:
+    if section.endswith("[]"):
+        return f"each of {section.removesuffix('[]')}"
+    return section or "the top level"
+
+
+def _address_hint(listener: dict[str, Any]) -> str:
     """Return a hint for a listener that has separate host and port settings."""
-    port = next((listener[each] for each in PORTS if each in listener), None)
+    port = next((listener[name] for name in PORTS if name in listener), None)
     address = endpoint_for(port, _host(listener))
     return f"write `{line_for('address', address)}`" if address else "write it into address: tcp:PORT:interface=IP"
 
@@ -118,26 +141,28 @@ def without_parts(listener: dict[str, Any]) -> None:
 
 
 def _host(section: dict[str, Any]) -> str:
-    return next((str(section[each]) for each in HOSTS if each in section), "")
+    return next((str(section[name]) for name in HOSTS if name in section), "")
 
 
 @functools.cache
 def _sections_by_setting() -> dict[str, tuple[str, ...]]:
     """Map each setting name to the sections that have it. "" is the top level."""
-    found: dict[str, dict[str, None]] = {}
-    for section, name in _settings(shapes.root(), ""):
+    index: dict[str, dict[str, None]] = {}
+    for section, name in _walk_settings(schema.root(), ""):
         if not section.startswith("standby_listeners"):  # it only repeats the settings of ``listeners``
-            found.setdefault(name, {})[section] = None
-    return {name: tuple(sections) for name, sections in found.items()}
+            index.setdefault(name, {})[section] = None
+    return {name: tuple(sections) for name, sections in index.items()}
 
 
-def _settings(type_info: inspect.StructType, section: str) -> Iterator[tuple[str, str]]:
+def _walk_settings(type_info: inspect.StructType, section: str) -> Iterator[tuple[str, str]]:
     for field in type_info.fields:
         yield section, field.encode_name
-        inner, setting_path = field.type, f"{section}.{field.encode_name}" if section else field.encode_name
-        for each in shapes.choices(inner):
-            if isinstance(each, inspect.VarTupleType):
-                inner, setting_path = each.item_type, f"{setting_path}[]"
-        found = shapes.section(inner)
-        if found is not None and not shapes.is_secret(inner):
-            yield from _settings(found, setting_path)
+        inner = field.type
+        setting_path = f"{section}.{field.encode_name}" if section else field.encode_name
+        for choice in schema.choices(inner):
+            if isinstance(choice, inspect.VarTupleType):
+                inner = choice.item_type
+                setting_path += "[]"
+        subsection = schema.section(inner)
+        if subsection is not None and not schema.is_secret(inner):
+            yield from _walk_settings(subsection, setting_path)

@@ -36,7 +36,7 @@ class _Element:
     line: int
     text: str = ""
     chunks: list[str] = attrs.field(factory=list)
-    null: bool = False
+    is_null: bool = False
     children: list[_Element] = attrs.field(factory=list)
 
 
@@ -54,10 +54,13 @@ def parse_xml(text: str, shape: inspect.Type | None) -> tuple[Any, Callable[[sch
     def line(path: schema.Path) -> int | None:
         return next((lines[path[:end]] for end in range(len(path), 0, -1) if path[:end] in lines), None)
 
-    return (_value(_root(text), shape, (), lines) or None) if text.strip() else None, line
+    if not text.strip():
+        return None, line
+    settings = _convert_element(_parse_elements(text), shape, (), lines)
+    return settings or None, line
 
 
-def _root(text: str) -> _Element:
+def _parse_elements(text: str) -> _Element:
     parser = expat.ParserCreate()
     parser.buffer_text = True
     stack = [_Element("", 0)]
@@ -65,9 +68,11 @@ def _root(text: str) -> _Element:
     def start(name: str, attributes: dict[str, str]) -> None:
         number = parser.CurrentLineNumber
         element = _Element(attributes.pop("key", name) if name == ENTRY else name, number)
-        element.null = attributes.pop("xsi:nil", "") == "true"
-        settings = (each for each in attributes.items() if each[0].partition(":")[0] not in ("xmlns", "xsi"))
-        element.children = [_Element(key, number, value) for key, value in settings]
+        element.is_null = attributes.pop("xsi:nil", "") == "true"
+        for key, value in attributes.items():
+            namespace = key.partition(":")[0]
+            if namespace not in ("xmlns", "xsi"):
+                element.children.append(_Element(key, number, value))
         stack[-1].children.append(element)
         stack.append(element)
 
@@ -83,8 +88,10 @@ def _root(text: str) -> _Element:
     def doctype(*_: object) -> None:
         raise ConfigError(f":{parser.CurrentLineNumber}: a DOCTYPE is not allowed, because it can define entities")
 
-    parser.StartElementHandler, parser.EndElementHandler = start, end
-    parser.CharacterDataHandler, parser.StartDoctypeDeclHandler = characters, doctype
+    parser.StartElementHandler = start
+    parser.EndElementHandler = end
+    parser.CharacterDataHandler = characters
+    parser.StartDoctypeDeclHandler = doctype
     try:
         parser.Parse(text, True)
     except expat.ExpatError as error:
@@ -92,39 +99,43 @@ def _root(text: str) -> _Element:
     return stack[0].children[0]
 
 
-def _value(element: _Element, type_info: inspect.Type | None, path: schema.Path, lines: dict[schema.Path, int]) -> Any:
+def _convert_element(
+    element: _Element, type_info: inspect.Type | None, path: schema.Path, lines: dict[schema.Path, int]
+) -> Any:
     lines[path] = element.line
-    if element.null:
+    if element.is_null:
         return None
     if not element.children:
-        is_section = _allows(type_info, inspect.StructType, inspect.DictType) and not _allows(
-            type_info, inspect.StrType
-        )
-        return {} if is_section and not element.text else element.text
+        if element.text or _allows(type_info, inspect.StrType):
+            return element.text
+        return {} if _allows(type_info, inspect.StructType, inspect.DictType) else ""
+
     groups: dict[str, list[_Element]] = {}
-    for each in element.children:
-        groups.setdefault(each.name, []).append(each)
+    for child in element.children:
+        groups.setdefault(child.name, []).append(child)
     return {
-        name: _setting(group, type_info and schema.child(type_info, name), (*path, name), lines)
+        name: _convert_siblings(group, type_info and schema.child(type_info, name), (*path, name), lines)
         for name, group in groups.items()
     }
 
 
-def _setting(
+def _convert_siblings(
     group: list[_Element], type_info: inspect.Type | None, path: schema.Path, lines: dict[schema.Path, int]
 ) -> Any:
     """Convert a group of sibling elements with the same name to the value of one setting."""
-    first, is_list = group[0], _allows(type_info, inspect.VarTupleType)
-    if len(group) == 1 and (first.null or not is_list):
-        return _value(first, type_info, path, lines)
+    first = group[0]
+    is_list = _allows(type_info, inspect.VarTupleType)
+    if len(group) == 1 and (first.is_null or not is_list):
+        return _convert_element(first, type_info, path, lines)
     if not (is_list or type_info is None or _allows(type_info, inspect.AnyType)):
         raise ConfigError(f":{group[1].line}: {first.name} is given twice, first in line {first.line}")
+
     lines[path] = first.line
     if len(group) == 1 and not (first.text or first.children):
         return []
-    item = type_info and schema.child(type_info, 0)
-    return [_value(each, item, (*path, index), lines) for index, each in enumerate(group)]
+    item_type = type_info and schema.child(type_info, 0)
+    return [_convert_element(element, item_type, (*path, index), lines) for index, element in enumerate(group)]
 
 
 def _allows(type_info: inspect.Type | None, *kinds: type) -> bool:
-    return type_info is not None and any(isinstance(each, kinds) for each in schema.choices(type_info))
+    return type_info is not None and any(isinstance(choice, kinds) for choice in schema.choices(type_info))

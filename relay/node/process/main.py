@@ -44,7 +44,7 @@ if TYPE_CHECKING:
 
 log = Logger(namespace="relay.tap")
 
-GIVE_UP_S: Final = 5.0
+ABORT_TIMEOUT_S: Final = 5.0
 """How long a node that failed to start waits for its services to stop."""
 CONSOLE_LINK_S: Final = 3600.0
 """The lifetime of the single-use console sign-in link that is printed at start-up."""
@@ -77,11 +77,11 @@ class Node(RelayService):
         self.user: int | None = None
         self.group: int | None = None
         """The user and group that twistd switches to after starting as root."""
-        self._banner = banner
-        self._daemon = daemon
+        self._shows_banner = banner
+        self._is_daemon = daemon
         self._logfile = logfile
-        written = config.log.file or logfile
-        self._written = os.path.abspath(written) if written else ""  # twistd changes its directory later
+        log_path = config.log.file or logfile
+        self._log_path = os.path.abspath(log_path) if log_path else ""  # twistd changes its directory later
         self._ports = ports
         self._terminal: DaemonStartupTerminal | None = None
         self._signals: Signals | None = None
@@ -99,7 +99,7 @@ class Node(RelayService):
             # the process.
             signal.signal(signal.SIGUSR1, signal.SIG_IGN)
             signal.signal(signal.SIGHUP, self._defer_reload)
-            if self._daemon:
+            if self._is_daemon:
                 self._terminal = DaemonStartupTerminal()
 
     def _defer_reload(self, number: int, frame: FrameType | None) -> None:
@@ -115,6 +115,7 @@ class Node(RelayService):
         shorten_switch_interval()
         raise_fd_limit(self.config.limits.connections_max if self.path is not None else 0)
         add_config_directory_to_path(self.path)
+
         with self._exit_on_config_error():
             _reject_external(self.config)
             super().privilegedStartService()
@@ -141,7 +142,7 @@ class Node(RelayService):
             return None
         from relay.node.workers.identity import first
 
-        return first(self.config, self.path, self._written)
+        return first(self.config, self.path, self._log_path)
 
     def startService(self) -> None:
         """Start the services, the periodic tick and signal handling."""
@@ -149,6 +150,7 @@ class Node(RelayService):
             self.privilegedStartService()
         with self._exit_on_config_error():
             super().startService()
+
         reactor = self.reactor
         self._signals = Signals(reactor, self._drain, self._reload, self._reopen_log)
         reactor.callWhenRunning(self._signals.install)
@@ -175,9 +177,9 @@ class Node(RelayService):
     def _abort_startup(self, parts: NodeServices) -> None:
         """Stop the services after a failed start. The reactor will never run, so this method iterates it manually."""
         reactor = parts.reactor
-        ended = parts.stopService()
-        until = reactor.seconds() + GIVE_UP_S
-        while not ended.called and reactor.seconds() < until:
+        stopped = parts.stopService()
+        deadline = reactor.seconds() + ABORT_TIMEOUT_S
+        while not stopped.called and reactor.seconds() < deadline:
             reactor.iterate(0.01)
 
     def _finish_startup(self) -> None:
@@ -189,7 +191,8 @@ class Node(RelayService):
             log.info(WITHOUT_EXTENSION)
         for file in unreadable_certificates(self.config):
             log.warn("{file}", file=file)
-        if self._banner:
+
+        if self._shows_banner:
             self._print_banner(self.parts)
         if self._terminal is not None:
             self._terminal.release()
@@ -204,10 +207,11 @@ class Node(RelayService):
             # Never write the ticket to a file, where anyone who read it later could sign in.
             keys = parts[AdminService].api.keys
             ticket = "#" + keys.issue(Caller(name="the start-up link"), CONSOLE_LINK_S, once=True)
+
         text = banner(self.config, ticket, self.path or "")
         if isinstance(output, DaemonStartupTerminal):
             output.write_line(text)
-        elif not ticket and self.config.log.format == "json" and not self._written:
+        elif not ticket and self.config.log.format == "json" and not self._log_path:
             log.info("{banner}", banner=text)  # A log collector expects every line of the output to be JSON.
         else:
             print(text, file=output, flush=True)

@@ -28,29 +28,29 @@ class DaemonStartupTerminal:
 
     def __init__(self) -> None:
         terminal = sys.__stderr__
-        self._file: int | None = None
+        self._fd: int | None = None
         if terminal is not None:
-            self._file = os.dup(terminal.fileno())
-            setattr(sys, "__stderr__", _Terse(terminal))  # noqa: B010 - its type is final
+            self._fd = os.dup(terminal.fileno())
+            setattr(sys, "__stderr__", _ConfigErrorFilter(terminal))  # noqa: B010 - its type is final
 
     def isatty(self) -> bool:
         """Return whether a person sees the lines, rather than a file or a pipe."""
-        return self._file is not None and os.isatty(self._file)
+        return self._fd is not None and os.isatty(self._fd)
 
     def write_line(self, line: str) -> None:
         """Write a line to the terminal."""
-        if self._file is not None:
+        if self._fd is not None:
             with suppress(OSError):
-                os.write(self._file, f"{line}\n".encode())
+                os.write(self._fd, f"{line}\n".encode())
 
     def release(self) -> None:
         """Close the terminal once the daemon is running, so that the daemon does not hold it open."""
-        if self._file is not None:
-            os.close(self._file)
-            self._file = None
+        if self._fd is not None:
+            os.close(self._fd)
+            self._fd = None
 
 
-class _Terse:
+class _ConfigErrorFilter:
     """Wraps standard error so that a ``ConfigError`` is printed only once. twistd would add a truncated copy."""
 
     def __init__(self, stream: TextIO) -> None:
@@ -69,9 +69,12 @@ def chown_files(config: Config, logfile: str, uid: int, gid: int | None) -> None
     log = config.log.file or logfile
     try:
         group = pwd.getpwuid(uid).pw_gid if gid is None else gid
-        for path in (data, *data.rglob("*"), *([Path(log)] if log else [])):
-            found = path.lstat()
-            if found.st_uid == 0 and (stat.S_ISDIR(found.st_mode) or stat.S_ISREG(found.st_mode)):
+        paths = [data, *data.rglob("*")]
+        if log:
+            paths.append(Path(log))
+        for path in paths:
+            status = path.lstat()
+            if status.st_uid == 0 and (stat.S_ISDIR(status.st_mode) or stat.S_ISREG(status.st_mode)):
                 os.chown(path, uid, group, follow_symlinks=False)
     except KeyError:
         raise ConfigError(f"--uid {uid}: there is no such user; give --gid, too") from None
@@ -83,7 +86,9 @@ def unreadable_certificates(config: Config) -> Iterator[str]:
     """Yield a warning for each certificate file that the current user cannot read."""
     for listener in config.listeners:
         tls = listener.tls
-        for path in (tls.certificate, tls.key, tls.client_ca) if tls is not None else ():
+        if tls is None:
+            continue
+        for path in (tls.certificate, tls.key, tls.client_ca):
             if path and not os.access(path, os.R_OK):
                 yield (
                     f"listener {listener.label}: user {os.getuid()} may not read {path}: when the certificate is "
