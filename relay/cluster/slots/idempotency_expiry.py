@@ -44,12 +44,15 @@ class IdempotencyExpiry:
     def __init__(self, group: IRaftGroup, store: ReplicaStore, window_s: float, keys_max: int) -> None:
         self._group = group
         self._store = store
-        self._window_s = window_s
         self._keys_max = keys_max
-        self._checkpoint_interval_s = min(
-            max(CHECKPOINT_INTERVAL_S, window_s / CHECKPOINTS_MAX), window_s / CHECKPOINTS_MIN
-        )
         self._checkpoints: deque[_Checkpoint] = deque()
+        self.set_window(window_s)
+
+    def set_window(self, window_s: float) -> None:
+        """Change the lifetime of all keys, including the existing ones."""
+        self._window_s = window_s
+        interval_s = max(CHECKPOINT_INTERVAL_S, window_s / CHECKPOINTS_MAX)
+        self._checkpoint_interval_s = min(interval_s, window_s / CHECKPOINTS_MIN)
 
     def poll(self, now_s: float) -> ForgetKeys | None:
         """Return the expiry command to propose, if one is due. Call this once a second."""

@@ -447,6 +447,12 @@ class SlotManager:
         if not unfinished(self._keys):
             self._start_serving()
 
+    def set_idempotency_window(self, window_s: float) -> None:
+        """Change how long the present and future groups keep idempotency keys."""
+        self._options = attrs.evolve(self._options, keys_s=window_s)
+        for slot in self.by_number.values():
+            slot.ages.set_window(window_s)
+
     def _start_group(self, groups: MultiRaft, number: int) -> SlotGroup:
         store = self._open_store(number)
         machine = SlotMachine(store, self._on_publication, self._clock.seconds)

@@ -267,6 +267,11 @@ class ClusterNodeService(NodeService):
         store = self._config.store
         return [] if store.kind == "memory" else [str(Path(self._config.data) / store.file)]
 
+    def reconfigure(self, config: Config) -> None:
+        """Apply the settings outside the ``cluster`` section that the replicated stores depend on."""
+        if self.stores is not None:
+            self.stores.reconfigure(config)
+
     def tick(self, now_s: float) -> None:
         """Check whether the Raft groups have leaders, and whether this node has caught up with them.
 

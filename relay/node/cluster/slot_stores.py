@@ -115,9 +115,7 @@ class SlotStores:
         self._reactor = reactor
         self._directory = str(slots_directory(data))
         self._options = config.store
-        history_kinds = {rule.history.kind for rule in config.channels if rule.history is not None}
-        self._has_durable_history = "durable" in history_kinds
-        self._has_memory_history = "memory" in history_kinds
+        self._history_kinds = _history_kinds(config)
         self._memory: MemoryNode | None = None
         self._now_ms = lambda: int(time.now() * 1000)
         self._age_clock = AgeClock(self._now_ms, lambda: int(reactor.seconds() * 1000))
@@ -248,19 +246,24 @@ class SlotStores:
         if self._memory is not None and self._memory.leader is not None:
             await self._memory.leader.hand_over()
 
+    def reconfigure(self, config: Config) -> None:
+        """Apply new channel rules and idempotency windows."""
+        self._history_kinds = _history_kinds(config)
+        self.slots.set_idempotency_window(_idempotency_window_s(config))
+
     def catch_up(self, callback: Callable[[bool], object]) -> None:
         """Call ``callback(True)`` once local clients have been sent everything that any node has stored so far.
 
         Call ``callback(False)`` instead on an error or a timeout.
         """
-        if self._memory is not None and self._has_memory_history:
+        if self._memory is not None and "memory" in self._history_kinds:
             self._memory.settle(lambda: self._catch_up_replicas(callback))
         else:
             self._catch_up_replicas(callback)
 
     def _catch_up_replicas(self, callback: Callable[[bool], object]) -> None:
         groups = list(self.slots)
-        if not self._has_durable_history:
+        if "durable" not in self._history_kinds:
             callback(True)
             return
         if not groups:
@@ -369,6 +372,10 @@ def _wait_until_caught_up(slot: SlotGroup) -> Deferred[RelayError | None]:
     waiting: Deferred[RelayError | None] = Deferred()
     slot.catch_up(waiting.callback)
     return waiting
+
+
+def _history_kinds(config: Config) -> set[str]:
+    return {rule.history.kind for rule in config.channels if rule.history is not None}
 
 
 def _idempotency_window_s(config: Config) -> float:
