@@ -2,7 +2,7 @@
 
 from typing import Annotated, Literal
 
-from msgspec import Meta
+from msgspec import UNSET, Meta, UnsetType
 
 from relay.config._markers import INPUT_PATH, NEEDS_RESTART
 from relay.config.types import Name, Positive, PositiveSeconds, Seconds, Secret, Section, Text
@@ -19,7 +19,9 @@ class Permit(Section, frozen=True, kw_only=True):
 
     publish: Annotated[tuple[Name, ...], Meta(description="channels to publish to")] = ()
     subscribe: Annotated[tuple[Name, ...], Meta(description="channels and patterns to subscribe to")] = ()
-    push: Annotated[tuple[Name, ...], Meta(description="users, procedures and queues to push to")] = ()
+    push: Annotated[
+        tuple[Name, ...], Meta(description="users and procedures to push to, and queues unless `enqueue` is set")
+    ] = ()
     call: Annotated[tuple[Name, ...], Meta(description="procedures and users to call")] = ()
     register: Annotated[tuple[Name, ...], Meta(description="procedures to register")] = ()
     broadcast: Annotated[tuple[Name, ...], Meta(description="names of pushes to all sessions of the realm")] = ()
@@ -36,6 +38,14 @@ class Permit(Section, frozen=True, kw_only=True):
         tuple[Name, ...], Meta(description="users to open direct paths to; each side learns the other's address")
     ] = ()
     expose: Annotated[tuple[Name, ...], Meta(description="names of tunnels to open, on a node that has `tunnels`")] = ()
+    # Unlike None, UNSET is not serialized, so nodes of version 0.3 can still read permissions that do not use this.
+    enqueue: Annotated[
+        tuple[Name, ...] | UnsetType, Meta(description="queues to add messages to; if it is not set, `push` decides")
+    ] = UNSET
+
+    def __repr__(self) -> str:
+        # Sessions identify their API key by a digest of this text, which must be the same in every version.
+        return super().__repr__().replace(", enqueue=UNSET)", ")")
 
 
 EVERYTHING = Permit(

@@ -25,6 +25,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final, Literal, NamedTuple, Protocol
 
+from msgspec import UNSET
+
 from relay.core.permissions import Action, Permissions, Rule, covers
 from relay.errors import Denied
 from relay.wire import kinds, names
@@ -113,6 +115,12 @@ def authorize(session: Session, action: Action, kind: TargetKind, name: str) -> 
         return
     if not session_may(session, action, kind, name):
         raise _denial(rule, action, kind, name)
+
+
+def authorize_enqueue(session: Session, queue: str) -> None:
+    """Raise ``Denied``, naming the list of patterns that decided, unless ``session`` may add messages to ``queue``."""
+    has_own_list = session.identity.permissions.permit.enqueue is not UNSET
+    authorize(session, "enqueue" if has_own_list else "push", "queue", queue)
 
 
 async def authorize_async(session: Session, action: Action, kind: TargetKind, name: str) -> None:

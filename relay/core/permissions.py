@@ -29,6 +29,8 @@ from __future__ import annotations
 import functools
 from typing import Final, Literal, get_args
 
+from msgspec import UNSET, UnsetType
+
 from relay.config.auth import Permit
 from relay.errors import Denied
 from relay.wire.names import NAME_BYTES_MAX, to_segment
@@ -46,8 +48,11 @@ Action = Literal[
     "manage",
     "direct",
     "expose",
+    "enqueue",
 ]
-ACTIONS: Final[tuple[Action, ...]] = get_args(Action)
+_ALL_ACTIONS: Final[tuple[Action, ...]] = get_args(Action)
+ACTIONS: Final[tuple[Action, ...]] = tuple(action for action in _ALL_ACTIONS if action != "enqueue")
+"""The actions for which every ``Permit`` has a list. Without a list for ``enqueue``, the one for ``push`` applies."""
 
 # Results cached per action. A session rarely uses more names than this; if it does, the cache is cleared.
 VERDICTS_MAX: Final = 512
@@ -57,7 +62,7 @@ SHOWN_MAX: Final = 10
 SHARED_MAX: Final = 1024
 OWN_NAME: Final = "{user}"
 OWN_ROOM: Final = "{room}"
-IN_ROOMS: Final = ("publish", "subscribe", "presence", "push", "call")
+IN_ROOMS: Final = ("publish", "subscribe", "presence", "push", "call", "enqueue")
 """The actions whose patterns may contain ``{room}``.
 
 The other actions have effects that would continue after the session has left the room.
@@ -248,7 +253,8 @@ class Permissions:
 
     def patterns(self, action: Action) -> tuple[str, ...]:
         """Return the patterns for ``action``, with ``{room}`` expanded and ``{user}`` left as it is."""
-        return _expand_rooms(getattr(self.permit, action), self.rooms if action in IN_ROOMS else ())
+        rooms = self.rooms if action in IN_ROOMS else ()
+        return _expand_rooms(_patterns_of(self.permit, action), rooms)
 
     def bound_to(self, user: str) -> Permissions:
         """Return these permissions compiled for another user, as needed after ``bind``."""
@@ -258,9 +264,14 @@ class Permissions:
         """Return these permissions with ``{room}`` expanded to ``rooms``, or ``self`` if that changes nothing."""
         if rooms == self.rooms:
             return self
-        if any(OWN_ROOM in pattern for action in IN_ROOMS for pattern in getattr(self.permit, action)):
+        if any(OWN_ROOM in pattern for action in IN_ROOMS for pattern in _patterns_of(self.permit, action)):
             return Permissions(self.permit, self.user, rooms)
         return self
+
+
+def _patterns_of(permit: Permit, action: Action) -> tuple[str, ...]:
+    patterns: tuple[str, ...] | UnsetType = getattr(permit, action)
+    return permit.push if patterns is UNSET else patterns
 
 
 def _expand_rooms(patterns: tuple[str, ...], rooms: tuple[str, ...]) -> tuple[str, ...]:
@@ -291,11 +302,11 @@ def _compile(permit: Permit) -> tuple[dict[str, Rule], tuple[Action, ...]]:
         The shared rules by action, and the remaining actions, whose patterns contain ``{user}`` or ``{room}``.
     """
     shared_rules: dict[str, Rule] = {}
-    for action in ACTIONS:
-        patterns = getattr(permit, action)
+    for action in _ALL_ACTIONS:
+        patterns = _patterns_of(permit, action)
         if not any(OWN_NAME in pattern or OWN_ROOM in pattern for pattern in patterns):
             shared_rules[action] = _shared_rule(patterns)
-    return shared_rules, tuple(action for action in ACTIONS if action not in shared_rules)
+    return shared_rules, tuple(action for action in _ALL_ACTIONS if action not in shared_rules)
 
 
 @functools.lru_cache(maxsize=SHARED_MAX)
@@ -305,7 +316,7 @@ def _shared_permissions(permit: Permit) -> Permissions:
 
 @functools.lru_cache(maxsize=SHARED_MAX)
 def _depends_on_user(permit: Permit) -> bool:
-    return any(OWN_NAME in pattern for action in ACTIONS for pattern in getattr(permit, action))
+    return any(OWN_NAME in pattern for action in _ALL_ACTIONS for pattern in _patterns_of(permit, action))
 
 
 def permissions_for(permit: Permit, user: str) -> Permissions:

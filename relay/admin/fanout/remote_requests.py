@@ -29,7 +29,7 @@ from relay.admin.schema.catalog import OPERATIONS
 from relay.admin.schema.sessions import SessionsChanged
 from relay.config.auth import Permit
 from relay.core.hub import error_message
-from relay.core.permissions import ACTIONS, permissions_for
+from relay.core.permissions import permissions_for
 from relay.interfaces import IRemoteAdmin
 from relay.util.node_ids import NodeMask
 from relay.wire import internode, kinds
@@ -87,7 +87,7 @@ def encode_request(
         who=caller.name,
         address=caller.address,
         realm=caller.realm,
-        may={action: getattr(permissions.permit, action) for action in ACTIONS},
+        may=msgspec.to_builtins(permissions.permit),
         user=permissions.user,
         only=only,
     )
@@ -201,7 +201,9 @@ class RemoteRequestHandler:
         except msgspec.MsgspecError as error:
             raise errors.BadBody(f"this node's version does not understand the request: {error}") from None
 
-        permit = Permit(**{action: forwarded.may.get(action, ()) for action in ACTIONS})
+        permit = Permit(
+            **{action: forwarded.may[action] for action in Permit.__struct_fields__ if action in forwarded.may}
+        )
         caller = Caller(
             name=forwarded.who,
             address=forwarded.address,

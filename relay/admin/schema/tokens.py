@@ -22,6 +22,7 @@ Action = Literal[
     "manage",
     "direct",
     "expose",
+    "enqueue",
 ]
 Pattern = Annotated[str, field(0, "a name or pattern", pattern=PATTERN_PATTERN, max_length=NAME_BYTES_MAX)]
 PATTERNS_MAX: Final = 100

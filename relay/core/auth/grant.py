@@ -126,6 +126,7 @@ def _shared_permit(permit: Permit) -> Permit:
     """Validate and intern ``permit``. Most users of an issuer have equal permissions, which take about 1 KB."""
     for action in ACTIONS:
         _check_patterns(getattr(permit, action), PATTERNS_MAX)
+    _check_patterns(permit.enqueue or (), PATTERNS_MAX)
     return permit
 
 
@@ -160,6 +161,7 @@ def check_permit(permit: Permit, label: str) -> None:
     """Raise ``ConfigError`` if any permission pattern is malformed."""
     for action in ACTIONS:
         check_configured(getattr(permit, action), f"{label}.{action}")
+    check_configured(permit.enqueue or (), f"{label}.enqueue")
 
 
 def check_configured(patterns: Iterable[str], label: str) -> None:

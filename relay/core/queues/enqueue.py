@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Final
 from relay import errors
 from relay.config import Config
 from relay.core.auth.grant import check_user
-from relay.core.authorization import authorize
+from relay.core.authorization import authorize, authorize_enqueue
 from relay.core.frame_order import QUEUE, FrameSequencer
 from relay.core.hub import FORWARDED_FLAGS
 from relay.core.idempotency import KEY_BYTES_MAX, check_key, digest_of
@@ -83,7 +83,7 @@ class EnqueueHandler:
         if queue is not None:
             names.check_name(queue)
             names.refuse_own(queue)
-            authorize(session, "push", "queue", queue)
+            authorize_enqueue(session, queue)
             return str(queue)
 
         user = fields.get(kinds.USER)

@@ -1,0 +1,38 @@
+"""Tests for the permission ``enqueue``, which falls back to ``push``."""
+
+import msgspec
+from twisted.trial.unittest import SynchronousTestCase
+
+from relay.config.auth import Permit
+from relay.core.auth.grant import check_permit
+from relay.errors import ConfigError
+from relay.test.support.fixtures.queue import QueueCore
+from relay.wire import kinds
+
+
+def may_enqueue(permit, queue):
+    core = QueueCore(permit=permit)
+    return core.put(core.guest("bob"), queue).kind == kinds.REPLY
+
+
+class EnqueuePermissionTests(SynchronousTestCase):
+    def test_push_decides_if_there_is_no_list(self):
+        self.assertTrue(may_enqueue(Permit(push=("jobs",)), "jobs"))
+        self.assertFalse(may_enqueue(Permit(push=("jobs",)), "mail"))
+
+    def test_empty_list_overrides_push(self):
+        self.assertFalse(may_enqueue(Permit(push=("**",), enqueue=()), "jobs"))
+
+    def test_list_can_name_the_user_and_needs_no_push(self):
+        self.assertTrue(may_enqueue(Permit(enqueue=("jobs.{user}",)), "jobs.bob"))
+        self.assertFalse(may_enqueue(Permit(enqueue=("jobs.{user}",)), "jobs.ann"))
+
+    def test_malformed_pattern_is_rejected(self):
+        self.assertRaises(ConfigError, check_permit, Permit(enqueue=("**.jobs",)), "permissions")
+
+    def test_absent_list_is_invisible_to_older_nodes(self):
+        self.assertNotIn(b"enqueue", msgspec.msgpack.encode(Permit()))
+        self.assertNotIn("enqueue", repr(Permit()))
+
+    def test_empty_list_survives_serialization(self):
+        self.assertEqual(msgspec.msgpack.decode(msgspec.msgpack.encode(Permit(enqueue=())), type=Permit).enqueue, ())
