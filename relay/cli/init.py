@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import hashlib
 import os
 import secrets
 import shlex
+import subprocess
 from pathlib import Path
 from typing import Final
 
@@ -16,6 +18,10 @@ from relay.errors import ConfigError
 from relay.node.checks.preflight import ports
 
 SECRET_BYTES: Final = 32
+SECRETS_DIRECTORY: Final = "relay-secrets"
+GIT_TIMEOUT_S: Final = 10
+SAMPLE_SHA256: Final = "ee96ba2f76f87fc81c7b3168192ed870a64d0842b3c4e69258b013849407bdd2"
+"""The digest of the ``relay.yaml`` in relay's repository, which is the only file that this command replaces."""
 TEXT: Final = """\
 # A relay node: relay run --config={name}
 # Validate this file with "relay config check {name}". See all settings with "relay config show {name}".
@@ -25,12 +31,12 @@ data: {data}                 # the data directory
 listeners:                          # local only; for remote clients use tcp:8000 with tls
   - name: web                       # the demo app, HTTP and WebSocket
     address: tcp:8080:interface=127.0.0.1
-    protocols: [http, websocket]
+    protocols: [http, websocket, wamp]    # wamp is for Autobahn; add mqtt or centrifuge for their clients
     # Pages from other origins, such as your front end's development server, must be listed:
     # websocket: {{origins: ["http://localhost:5173"]}}
   - name: stream                    # TCP clients
     address: tcp:8000:interface=127.0.0.1
-    protocols: [relay]
+    protocols: [relay, wamp]        # add mqtt for MQTT clients, which send their token as the password
 
 auth:                               # every client needs a token: relay token create ann
   order: [jwt]
@@ -43,6 +49,7 @@ auth:                               # every client needs a token: relay token cr
         subscribe: [lobby, "room.**", "user.{{user}}.**"]
         presence: [lobby, "room.**"]
         push: ["**"]
+        enqueue: []                 # queues that users may add jobs to; the back end's key may use all
         call: ["**"]
         register: ["hello.{{user}}"]
 
@@ -68,28 +75,39 @@ def init(file: str) -> None:
 
     The file contains a new secret for signing tokens. It also sets up two API keys, one for a back end and one for an
     operator. The keys are printed only once. The configuration always uses the ports 8080 and 8000.
+
+    If git would track FILE, the secret goes into the directory relay-secrets beside it, which git ignores.
     """
     path = Path(file)
     if path.suffix not in (".yaml", ".yml"):
         raise ConfigError(f"{file}: the file name must end in .yaml or .yml")
-    backend_key, operator_key = (PREFIX + secrets.token_urlsafe(KEY_BYTES) for _ in range(2))
+    replaces_sample = _is_unmodified_sample(path)
+    if os.path.lexists(path) and not replaces_sample:
+        raise ConfigError(f"{file} already exists; choose another name or remove it")
+
+    secret = secrets.token_urlsafe(SECRET_BYTES)
+    written = file
+    if replaces_sample or _would_git_track(path):
+        secret_file = _write_ignored_secret(path, secret)
+        secret = f"{{file: {SECRETS_DIRECTORY}/{secret_file.name}}}"
+        written = f"{file}, and its signing secret to {secret_file}, which git ignores"
+
+    backend_key = PREFIX + secrets.token_urlsafe(KEY_BYTES)
+    operator_key = PREFIX + secrets.token_urlsafe(KEY_BYTES)
     text = TEXT.format(
         name=path.name,
         data="./relay-data",
-        secret=secrets.token_urlsafe(SECRET_BYTES),
+        secret=secret,
         backend_hash=hash_of(backend_key),
         operator_hash=hash_of(operator_key),
     )
-    try:
-        # Anyone who can read the file can create tokens.
-        descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
-    except FileExistsError:
-        raise ConfigError(f"{file} already exists; choose another name or remove it") from None
-    with open(descriptor, "w", encoding="utf-8") as out:
-        out.write(text)
+    if replaces_sample:
+        path.unlink()
+    _create_private_file(path, text)
+
     quoted = shlex.quote(file)
     click.echo(
-        f"wrote {file}\n"
+        f"wrote {written}\n"
         f"  start the node   relay run --config={quoted}\n"
         f"  create a token   relay token create ann --config={quoted}\n"
         "  sign in with it  http://127.0.0.1:8080/, under “Token and realm”\n"
@@ -101,3 +119,42 @@ def init(file: str) -> None:
     )
     for reason in ports(Config()):  # The file has the default addresses.
         click.echo(f"\nnote: before you start the node: {reason}", err=True)
+
+
+def _is_unmodified_sample(path: Path) -> bool:
+    if not path.is_file():
+        return False
+    content = path.read_bytes().replace(b"\r\n", b"\n")  # git may have converted the line endings.
+    return hashlib.sha256(content).hexdigest() == SAMPLE_SHA256
+
+
+def _would_git_track(path: Path) -> bool:
+    """Return whether ``path`` is in a git working tree and is not ignored there."""
+    path = path.resolve()
+    if not any((directory / ".git").exists() for directory in path.parents):
+        return False
+    command = ["git", "check-ignore", "--quiet", "--", path.name]
+    try:
+        result = subprocess.run(command, cwd=path.parent, capture_output=True, timeout=GIT_TIMEOUT_S)
+    except (OSError, subprocess.TimeoutExpired):
+        return True  # Without an answer, keeping the secret apart is the safe choice.
+    return result.returncode != 0
+
+
+def _write_ignored_secret(config_path: Path, secret: str) -> Path:
+    """Write ``secret`` to a new file that git ignores, near the configuration, and return its path."""
+    directory = config_path.parent / SECRETS_DIRECTORY
+    directory.mkdir(mode=0o700, exist_ok=True)
+    (directory / ".gitignore").write_text("*\n", "utf-8")
+
+    # The name is unique, because another configuration may still use an earlier secret.
+    path = directory / f"jwt-{secrets.token_hex(4)}"
+    _create_private_file(path, f"{secret}\n")
+    return path
+
+
+def _create_private_file(path: Path, text: str) -> None:
+    """Create a file that only its owner can read, because anyone who has the secret can create tokens."""
+    descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
+    with open(descriptor, "w", encoding="utf-8") as file:
+        file.write(text)

@@ -84,8 +84,6 @@ def _sign_in_hint(config: Config, path: str) -> str:
     names = [key.name for key in config.api.keys if key.role != "publish"]
     if names:
         return f"sign in with the API key of {' or '.join(names[:3])}"
-    if config.api.this_machine in ("read", "operate", "admin"):
-        return "needs no API key on this machine"
     if path:
         return f"needs an API key: {_relay_command()} key api operator --role admin"
     return f"needs an API key: {_relay_command()} init writes a configuration file with one"

@@ -5,6 +5,7 @@ from __future__ import annotations
 import errno
 import re
 import shutil
+import subprocess
 import tempfile
 from pathlib import Path
 
@@ -14,8 +15,11 @@ from twisted.trial.unittest import SynchronousTestCase
 from relay.admin.auth import hash_of
 from relay.cli.config_check import examine
 from relay.cli.main import cli
+from relay.config import Api, Config
 from relay.config.loader import load as config_load
+from relay.errors import ConfigError
 from relay.node.checks import preflight
+from relay.test.support.paths import ROOT
 from relay.test.support.requirements import require
 
 
@@ -39,6 +43,36 @@ class InitTests(CopyCase):
         self.assertEqual(len(secrets), 2)
         again = runner.invoke(cli, ["init", str(self.folder / "one.yaml")])
         self.assertIn("already exists", str(again.exception))
+
+    def test_init_replaces_only_the_unmodified_sample(self):
+        file = self.folder / "relay.yaml"
+        sample = (ROOT / "relay.yaml").read_text("utf-8")
+        file.write_text(f"{sample}workers: 2\n")
+        self.assertIn("already exists", str(CliRunner().invoke(cli, ["init", str(file)]).exception))
+
+        file.write_text(sample, newline="\r\n")
+        self.assertIsNone(CliRunner().invoke(cli, ["init", str(file)]).exception, "is SAMPLE_SHA256 up to date?")
+        self.assertNotIn(config_load.load(str(file), {}).auth.jwt[0].secret, file.read_text())
+
+    def test_init_keeps_the_secret_out_of_git(self):
+        def git(*arguments):
+            return subprocess.check_output([require("git"), *arguments], cwd=self.folder, text=True)
+
+        git("init", "--quiet")
+        file = self.folder / "relay.yaml"
+        CliRunner().invoke(cli, ["init", str(file)])
+        git("add", "--all")
+
+        staged = git("diff", "--cached")
+        self.assertIn("algorithms: [HS256]", staged)
+        self.assertNotIn(config_load.load(str(file), {}).auth.jwt[0].secret, staged)
+
+    def test_sample_has_the_settings_of_a_node_without_a_file(self):
+        self.assertEqual(config_load.load(str(ROOT / "relay.yaml"), {}), Config(api=Api(this_machine="publish")))
+
+    def test_missing_file_error_names_init(self):
+        error = self.assertRaises(ConfigError, config_load.load, str(self.folder / "relay.yaml"), {})
+        self.assertIn("relay init", str(error))
 
     def test_init_writes_keys_and_origins(self) -> None:
         """The printed keys match the hashes in the file, and the ``origins`` line is valid once it is uncommented."""

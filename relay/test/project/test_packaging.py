@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import atexit
 import functools
 import os
 import re
@@ -12,17 +11,16 @@ import subprocess
 import sys
 import tarfile
 import tempfile
-import tomllib
 import urllib.request
 import venv
 import zipfile
-from importlib import metadata as installed_metadata
 from pathlib import Path
 
 from packaging.requirements import Requirement
 from twisted.trial.unittest import SynchronousTestCase
 
 from relay.admin.site import STATIC
+from relay.test.support.installing import link_dependencies, project, scratch_directory
 from relay.test.support.paths import ROOT
 from relay.test.support.requirements import find
 from relay.test.support.servers.node_process import NodeProcess
@@ -78,13 +76,6 @@ def run(*arguments: str, cwd: Path | None = None, **environment: str) -> None:
     command = [sys.executable, *arguments]
     done = subprocess.run(command, cwd=cwd, capture_output=True, text=True, timeout=300, env=os.environ | environment)
     assert done.returncode == 0, done.stdout + done.stderr
-
-
-def scratch_directory() -> Path:
-    """Create a directory that lasts until the process exits, so that tests can share a build."""
-    directory = Path(tempfile.mkdtemp(prefix="relay-packaging-"))
-    atexit.register(shutil.rmtree, directory)
-    return directory
 
 
 @functools.cache
@@ -210,21 +201,6 @@ def build_client_wheel() -> Path:
     run("-m", "pip", "wheel", *options, str(sdist), CC="false")
     (wheel,) = directory.glob("*.whl")
     return wheel
-
-
-def project(directory: Path) -> dict:
-    return tomllib.loads((directory / "pyproject.toml").read_text())["project"]
-
-
-def link_dependencies(requirements: list[str], target: Path, extras: frozenset[str] = frozenset()) -> None:
-    """Link installed distributions and their dependencies into ``target``, so that no package index is needed."""
-    for requirement in map(Requirement, requirements):
-        if requirement.marker is None or any(requirement.marker.evaluate({"extra": each}) for each in ("", *extras)):
-            distribution = installed_metadata.distribution(requirement.name)
-            for name in {file.parts[0] for file in distribution.files} - {"..", "__pycache__"}:
-                if not (target / name).exists():
-                    (target / name).symlink_to(distribution.locate_file(name))
-            link_dependencies(distribution.requires or [], target, frozenset(requirement.extras))
 
 
 CLIENT_PROGRAM = """

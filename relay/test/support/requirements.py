@@ -161,6 +161,7 @@ REQUIREMENTS = {
     "haproxy": _program("haproxy", "haproxy", label="HAProxy"),
     "nginx": _program("nginx", "nginx-light"),
     # Other projects' clients.
+    "git": _program("git", "git"),
     "curl": _program("curl", "curl"),
     "kcptun": _program("kcptun-server", "kcptun", "kcptun-client", label="kcptun"),
     "libnice": Requirement("libnice", _libnice, "python3-gi gir1.2-nice-0.1"),

@@ -46,6 +46,7 @@ MODULES: Final = (
     "relay.tap",
     "relay.backend",
     "relay.testing",
+    "relay.integration",
 )
 """Public modules and packages. Every module directly under ``relay`` is recorded as well."""
 CALLED: Final = (
@@ -56,7 +57,7 @@ CALLED: Final = (
     "relay.client.tunnels.tunnels", "relay.wire.kinds", "relay.wire.message", "relay.wire.names", "relay.wire.filters",
     "relay.wire.bodies", "relay.wire.contracts", "relay.wire.events", "relay.wire.handshake", "relay.config",
     "relay.config_auth", "relay.core.identity", "relay.core.permissions", "relay.reactor.uv", "relay.rooms",
-    "relay.tap", "relay.backend", "relay.testing",
+    "relay.tap", "relay.backend", "relay.testing", "relay.integration",
 )  # fmt: skip
 """Modules that applications and plugins call. Their signatures and class members are recorded, not only their names."""
 REEXPORTING: Final = ("relay.config",)

@@ -63,6 +63,7 @@ PLUGIN_SECTIONS: Final = {
         "relay.core.permissions:permissions_for",
     ),
     "Messages and errors": ("relay.wire.message:Message", "relay.errors:ApplicationError"),
+    "Protocol plugins": ("relay.integration:Integration",),
     "Game rooms": ("relay.rooms:Room", "relay.rooms:Member", "relay.rooms:Grid"),
 }
 INTERNAL: Final = {
