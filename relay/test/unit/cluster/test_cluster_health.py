@@ -25,7 +25,7 @@ class ClusterHealthTests(SynchronousTestCase):
         self.addCleanup(self.cluster.close)
         self.health = {node: self.monitor(node) for node in self.cluster.nodes}
         self.cluster.publish(1, "c", b"1")
-        self.cluster.until(lambda: not any(map(self.kinds, (1, 2, 3))))
+        self.cluster.until(lambda: not any(map(self.problem_kinds, (1, 2, 3))))
 
     def monitor(self, node):
         groups = self.cluster.groups
@@ -44,10 +44,10 @@ class ClusterHealthTests(SynchronousTestCase):
         poller.start(0.5)
         return health
 
-    def kinds(self, node):
+    def problem_kinds(self, node):
         problems = list(self.health[node].problems())
-        self.assertTrue(all(each.unready for each in problems))
-        return [each.kind for each in problems]
+        self.assertTrue(all(problem.unready for problem in problems))
+        return [problem.kind for problem in problems]
 
     def set_links(self, change):
         for other in (1, 2, 4):
@@ -57,12 +57,13 @@ class ClusterHealthTests(SynchronousTestCase):
         groups = self.cluster.groups
         self.set_links(groups.cut)
         groups.run(UNREADY_AFTER_S - 1)
-        self.assertEqual(self.kinds(3), [])
+        self.assertEqual(self.problem_kinds(3), [])
         groups.run(5.0)
-        self.assertEqual([self.kinds(node) for node in (1, 2, 3)], [[], [], ["majority"]])
+        self.assertEqual([self.problem_kinds(node) for node in (1, 2, 3)], [[], [], ["majority"]])
+
         self.cluster.publish(1, "c", b"2")
         self.set_links(groups.mend)
-        self.cluster.until(lambda: not self.kinds(3))
+        self.cluster.until(lambda: not self.problem_kinds(3))
         self.assertEqual(self.cluster.nodes[3].told["c"], [(1, b"1"), (2, b"2")])
 
     def test_election_leaves_the_other_nodes_ready(self):
@@ -70,26 +71,28 @@ class ClusterHealthTests(SynchronousTestCase):
         self.cluster.kill(leader)
         for _ in range(100):
             self.cluster.groups.run(0.1)
-            self.assertEqual([self.kinds(node) for node in (1, 2, 3) if node != leader], [[], []])
+            self.assertEqual([self.problem_kinds(node) for node in (1, 2, 3) if node != leader], [[], []])
 
     def test_new_node_is_unready_and_rejects_reads_until_it_has_the_data(self):
         cluster = self.cluster
         self.assertIn("relay raft member add 4", next(self.health[4].problems()).message)
+
         cluster.groups.call(cluster.groups.elect().group().add_learner, 4)
         cluster.until(lambda: cluster.nodes[4].views)
         for view in cluster.nodes[4].views:
             view.held = True
         cluster.until(lambda: cluster.ready(4))
         cluster.groups.run(2 * UNREADY_AFTER_S)
-        self.assertEqual(self.kinds(4), ["catching-up"])
+        self.assertEqual(self.problem_kinds(4), ["catching-up"])
+
         pages = []
         for limit in (0, 10):
             cluster.nodes[4].history.read(HistoryQuery("r", "c", limit=limit), pages.append)
         for view in cluster.nodes[4].views:
             view.held = False
             view.later(0.0, view._work)
-        cluster.until(lambda: len(pages) == 2 and not self.kinds(4))
-        self.assertEqual([(each.last, each.stale) for each in pages], [(1, False)] * 2)
+        cluster.until(lambda: len(pages) == 2 and not self.problem_kinds(4))
+        self.assertEqual([(page.last, page.stale) for page in pages], [(1, False)] * 2)
 
     def test_node_without_its_first_entries_returns_no_empty_history(self):
         cluster = self.cluster
@@ -102,27 +105,33 @@ class ClusterHealthTests(SynchronousTestCase):
 
     def test_forked_key_value_log_is_reported(self):
         """A follower has committed entries that the others have forgotten, as if one had been restored from a copy."""
-        cluster, groups = self.cluster, self.cluster.groups
+        cluster = self.cluster
+        groups = self.cluster.groups
         leader = cluster.nodes[1].keys.group.leader
         victim = leader % 3 + 1
         replica = groups[victim].groups.replicas[FIRST]
-        log, term = replica.raw.raft.log, replica.raw.raft.term
+        log = replica.raw.raft.log
+        term = replica.raw.raft.term
         index = log.last_index
+
         groups.cut(victim, leader)
         entries = tuple(Entry(term=term, index=index + at) for at in range(1, 6))
         replica.receive(Message(MSG_APP, victim, leader, term, term, index, entries, index + len(entries)))
         groups.run(0.02)
+
         groups.mend(victim, leader)
         cluster.nodes[leader].keys.propose_unnumbered(Txn(()), lambda result, error: None)
-        cluster.until(lambda: self.kinds(victim))
-        self.assertEqual({node: self.kinds(node) for node in (1, 2, 3) if self.kinds(node)}, {victim: ["divergence"]})
+        cluster.until(lambda: self.problem_kinds(victim))
+        self.assertEqual(
+            {node: self.problem_kinds(node) for node in (1, 2, 3) if self.problem_kinds(node)}, {victim: ["divergence"]}
+        )
 
     def test_removed_node_reports_its_removal(self):
         leader = self.cluster.groups.elect()
         removed = next(node for node in (1, 2, 3) if node != leader.node)
         self.cluster.groups.call(leader.group().remove, removed)
-        self.cluster.until(lambda: self.kinds(removed) == ["removed"])
-        self.assertEqual(self.kinds(leader.node), [])
+        self.cluster.until(lambda: self.problem_kinds(removed) == ["removed"])
+        self.assertEqual(self.problem_kinds(leader.node), [])
 
     def test_unconfirmed_pages_are_stale_and_never_empty(self):
         cluster = self.cluster
@@ -144,4 +153,4 @@ class ClusterHealthTests(SynchronousTestCase):
             server.handle_read(1, (0, HistoryQuery("r", "c", limit=10)), lambda row, error: rows.append(row))
             self.cluster.groups.run(1.0)
         pages = [page_of(msgspec.msgpack.decode(msgspec.msgpack.encode(row), type=PageRow), None) for row in rows]
-        self.assertEqual(([each.stale for each in pages], len(rows[0])), ([False, True], 7))
+        self.assertEqual(([page.stale for page in pages], len(rows[0])), ([False, True], 7))

@@ -22,8 +22,6 @@ from relay.test.support.fixtures.kv import GIVE_UP_S
 
 
 class RaftElectionTests(SynchronousTestCase):
-    """Three nodes, each with its elections."""
-
     def setUp(self) -> None:
         self.clock = Clock()
         self.cluster = FakeCluster(self.clock, write_timeout_s=1.0)
@@ -31,7 +29,7 @@ class RaftElectionTests(SynchronousTestCase):
         self.changes: list[tuple[str, str]] = []
 
     def campaign(self, node: int, election: str = "job") -> Any:
-        """Let a node campaign; what becomes of it is noted."""
+        """Start a candidacy on ``node``, and record its state changes."""
 
         def changed(candidacy: ICandidacy) -> None:
             self.changes.append((f"n{node}", candidacy.state))
@@ -39,13 +37,11 @@ class RaftElectionTests(SynchronousTestCase):
         return self.elections[node].campaign(election, changed)
 
     def test_classes_provide_their_interfaces(self) -> None:
-        """The classes keep what their interfaces promise; so does the fake group."""
         verifyObject(IElections, self.elections[1])
         verifyObject(ICandidacy, self.campaign(1))
         verifyObject(IRaftGroup, self.cluster.members[1])
 
     def test_first_is_on_duty(self) -> None:
-        """Busy until the state has spoken; then the first is on duty and the others stand by."""
         first, second = self.campaign(1), self.campaign(2)
         self.assertEqual((first.state, second.state), (BUSY, BUSY))
         self.cluster.run(0.1)
@@ -54,14 +50,12 @@ class RaftElectionTests(SynchronousTestCase):
         self.assertIsNone(second.token)
 
     def test_elections_are_independent(self) -> None:
-        """Elections do not concern one another."""
-        some = [self.campaign(node, f"job.{n}") for n in range(20) for node in (n % 3 + 1, (n + 1) % 3 + 1)]
+        candidacies = [self.campaign(node, f"job.{n}") for n in range(20) for node in (n % 3 + 1, (n + 1) % 3 + 1)]
         self.cluster.run(0.2)
-        for pair in zip(some[::2], some[1::2], strict=True):
-            self.assertEqual(sorted(each.state for each in pair), [ELECTED, STANDBY])
+        for pair in zip(candidacies[::2], candidacies[1::2], strict=True):
+            self.assertEqual(sorted(candidacy.state for candidacy in pair), [ELECTED, STANDBY])
 
     def test_failing_callback_harms_no_other_candidate(self) -> None:
-        """A candidate whose own code fails harms no other one, of this node either."""
 
         def fail(candidacy: ICandidacy) -> None:
             raise SystemExit
@@ -73,10 +67,10 @@ class RaftElectionTests(SynchronousTestCase):
         self.assertTrue(self.flushLoggedErrors(SystemExit))
 
     def test_resigning_hands_over_within_100_ms(self) -> None:
-        """After giving up the next is on duty, within 100 ms, with a larger token; never two at once."""
         first, second, third = self.campaign(1), self.campaign(2), self.campaign(3)
         self.cluster.run(0.2)
         tokens = [first.token]
+
         began_s = self.clock.seconds()
         first.give_up()
         self.assertEqual(first.state, OUT)
@@ -85,13 +79,13 @@ class RaftElectionTests(SynchronousTestCase):
             self.clock.advance(0.001)
         tokens.append(second.token)
         self.assertEqual((third.state, third.duty), (STANDBY, "n2"))
+
         second.give_up()
         self.cluster.run(0.1)
         tokens.append(third.token)
         self.assertEqual(tokens, sorted({*tokens}))
 
     def test_resigned_candidate_rejoins_at_the_end(self) -> None:
-        """Who gave up may campaign again at once, and begins at the end."""
         first, second = self.campaign(1), self.campaign(2)
         self.cluster.run(0.1)
         first.give_up()
@@ -100,37 +94,36 @@ class RaftElectionTests(SynchronousTestCase):
         self.assertEqual((second.state, again.state, first.state), (ELECTED, STANDBY, OUT))
 
     def test_crashed_leader_is_replaced_after_lease(self) -> None:
-        """The lease of a node that is gone ends by the leader's time, not before it is over; then the next follows."""
         first = self.campaign(3)
         self.cluster.run(0.1)
         second = self.campaign(2)
         self.cluster.run(0.1)
         self.assertEqual((first.state, second.state), (ELECTED, STANDBY))
+
         self.cluster.cut.add(3)
         self.cluster.run(1.0)
         self.assertEqual(second.state, STANDBY)
         while second.state != ELECTED:
             self.assertLess(self.clock.seconds(), 10)
             self.clock.advance(0.01)
-            # The one that is cut off does not believe to be on duty any more when the other is.
+            # The isolated candidate steps down before the other is elected.
             self.assertFalse(first.state == second.state == ELECTED)
         self.assertEqual(first.state, BUSY)
 
     def test_returning_node_rejoins_at_the_end(self) -> None:
-        """A node that comes back after its lease ended is a candidate again, behind the others."""
         first = self.campaign(3)
         self.cluster.run(0.1)
         second = self.campaign(2)
         self.cluster.run(0.1)
         self.cluster.cut.add(3)
         self.cluster.run(4.0)
+
         self.cluster.cut.clear()
         self.cluster.spread()
         self.cluster.run(2.0)
         self.assertEqual((first.state, second.state), (STANDBY, ELECTED))
 
     def test_raft_leader_change_keeps_elected_leader(self) -> None:
-        """A change of the group's leader, and a while without any, changes no duty while leases last."""
         first, second = self.campaign(1), self.campaign(2)
         self.cluster.run(0.1)
         token = first.token
@@ -141,13 +134,15 @@ class RaftElectionTests(SynchronousTestCase):
         self.assertEqual((first.state, first.token, second.state), (ELECTED, token, STANDBY))
 
     def test_long_outage_suspends_leadership(self) -> None:
-        """Longer than the lease without a leader: nobody can say who is on duty; then it is the same one again."""
+        """The Raft group has no leader for longer than the lease. Afterwards, the same candidate leads again."""
         first, second = self.campaign(1), self.campaign(2)
         self.cluster.run(0.1)
         token = first.token
+
         self.cluster.lead(0)
         self.cluster.run(5.0)
         self.assertEqual((first.state, first.token), (BUSY, None))
+
         self.cluster.lead(2)
         self.cluster.run(1.5)
         self.assertEqual((first.state, first.token, second.state), (ELECTED, token, STANDBY))
@@ -155,12 +150,12 @@ class RaftElectionTests(SynchronousTestCase):
         self.assertEqual((first.state, first.token), (ELECTED, token))
 
     def test_suspended_leader_does_not_assume_leadership(self) -> None:
-        """Who slept does not believe to be on duty any more when it wakes up, until the state has said so again."""
         slept_s = [0.0]
         keys = self.cluster.keys[1]
         candidacy = RaftElections(keys, "sleeper", 2.0, suspended_s=lambda: slept_s[0]).campaign("job", lambda _: None)
         self.cluster.run(0.3)
         self.assertEqual(candidacy.state, ELECTED)
+
         slept_s[0] = 3600.0
         self.clock.advance(POLL_INTERVAL_S)
         self.assertEqual(candidacy.state, BUSY)
@@ -168,7 +163,6 @@ class RaftElectionTests(SynchronousTestCase):
         self.assertEqual(candidacy.state, ELECTED)
 
     def test_former_candidate_releases_lease(self) -> None:
-        """A node that is no candidate any more keeps no lease, and can become one again."""
         candidacy = self.campaign(1)
         self.cluster.run(0.1)
         candidacy.give_up()
@@ -179,12 +173,12 @@ class RaftElectionTests(SynchronousTestCase):
         self.assertEqual(candidacy.state, ELECTED)
 
     def test_lost_replies_do_not_change_result(self) -> None:
-        """Answers and proposals that are lost change nothing in the end."""
         self.cluster.lose_answers = 2
         first = self.campaign(1)
         self.cluster.lose_proposals = 1
         self.cluster.run(1.0)
         self.assertEqual(first.state, ELECTED)
+
         self.cluster.lose_answers = 1
         first.give_up()
         self.cluster.run(0.5)
@@ -193,9 +187,9 @@ class RaftElectionTests(SynchronousTestCase):
         self.assertEqual(second.state, ELECTED)
 
     def test_snapshot_refreshes_election_state(self) -> None:
-        """A state that came as a snapshot is looked at anew."""
         first, second = self.campaign(1), self.campaign(2)
         self.cluster.run(0.1)
+
         second_group = self.cluster.members[2]
         self.cluster.cut.add(2)
         first.give_up()
@@ -207,7 +201,6 @@ class RaftElectionTests(SynchronousTestCase):
         self.assertEqual(second.state, ELECTED)
 
     def test_stopping_node_hands_over_leadership(self) -> None:
-        """A node that stops hands everything over and ends its lease."""
         first, second = self.campaign(1), self.campaign(2)
         self.cluster.run(0.1)
         stopped: list[object] = []
@@ -217,7 +210,6 @@ class RaftElectionTests(SynchronousTestCase):
         self.assertEqual(len(self.cluster.members[2].machine.state.leases), 1)
 
     def test_invalid_candidacies_are_refused(self) -> None:
-        """A candidate once in each election, names by the grammar, no more candidacies than allowed."""
         elections = RaftElections(self.cluster.keys[1], "n1", candidacies_max=1)
         self.assertRaises(BadName, elections.campaign, "a/b", print)
         self.assertRaises(BadName, elections.campaign, "", print)
@@ -226,7 +218,6 @@ class RaftElectionTests(SynchronousTestCase):
         self.assertRaises(LimitExceeded, elections.campaign, "other", print)
 
     def test_expired_session_is_reopened(self) -> None:
-        """When the state has let a node's session go, the node opens another and nothing is lost."""
         first = self.campaign(1)
         self.cluster.run(0.1)
         for session in self.cluster.members[1].machine.state.sessions.all():
@@ -240,94 +231,86 @@ class RaftElectionTests(SynchronousTestCase):
 
 
 class HeartbeatElectionTests(SynchronousTestCase):
-    """Candidates that hear one another, or do not."""
-
     def setUp(self) -> None:
         self.clock = Clock()
-        self.deaf: set[tuple[str, str]] = set()
+        self.cut_links: set[tuple[str, str]] = set()
         self.elections = {name: HeartbeatElections(name, self.clock, self.sender(name)) for name in ("a", "b", "c")}
 
     def sender(self, name: str) -> Any:
-        """Brings what ``name`` says to all others that can hear it, in a later turn."""
+        """Return a function that broadcasts from ``name`` to the candidates that it can reach."""
 
         def send(data: bytes) -> None:
             for other, elections in self.elections.items():
-                if other != name and (name, other) not in self.deaf:
+                if other != name and (name, other) not in self.cut_links:
                     self.clock.callLater(0.001, elections.receive, data)
 
         return send
 
     def run_for(self, seconds: float) -> None:
-        """Time passes."""
         for _ in range(round(seconds / 0.05)):
             self.clock.advance(0.05)
 
-    def part(self, *names: str) -> None:
+    def partition(self, *names: str) -> None:
         """Cut ``names`` off from the others."""
-        self.deaf = {(a, b) for a in self.elections for b in self.elections if (a in names) != (b in names)}
+        self.cut_links = {(a, b) for a in self.elections for b in self.elections if (a in names) != (b in names)}
 
-    def states(self, some: list[Any]) -> list[str]:
-        """Of several candidacies."""
-        return [each.state for each in some]
+    def states(self, candidacies: list[Any]) -> list[str]:
+        return [candidacy.state for candidacy in candidacies]
 
     def test_classes_provide_their_interfaces(self) -> None:
-        """The same interface as the other kind."""
         verifyObject(IElections, self.elections["a"])
         verifyObject(ICandidacy, self.elections["a"].campaign("job", print))
 
     def test_first_candidate_leads_and_later_ones_wait(self) -> None:
-        """After listening for a while one is on duty; one who comes later stands by, whatever its name."""
-        some = [self.elections[name].campaign("job", id) for name in "bc"]
+        candidacies = [self.elections[name].campaign("job", id) for name in "bc"]
         self.run_for(1.0)
-        self.assertEqual(self.states(some), [BUSY, BUSY])
+        self.assertEqual(self.states(candidacies), [BUSY, BUSY])
         self.run_for(1.5)
-        self.assertEqual(self.states(some), [ELECTED, STANDBY])
+        self.assertEqual(self.states(candidacies), [ELECTED, STANDBY])
+
         late = self.elections["a"].campaign("job", id)
         self.run_for(5)
-        self.assertEqual(self.states([*some, late]), [ELECTED, STANDBY, STANDBY])
+        self.assertEqual(self.states([*candidacies, late]), [ELECTED, STANDBY, STANDBY])
 
     def test_resigning_hands_over_within_100_ms(self) -> None:
-        """Giving up is told, the next does not wait for a time-out: it is on duty within 100 ms."""
-        some = [self.elections[name].campaign("job", id) for name in "abc"]
+        candidacies = [self.elections[name].campaign("job", id) for name in "abc"]
         self.run_for(3)
-        some[0].give_up()
-        self.assertEqual(some[0].state, OUT)
+        candidacies[0].give_up()
+        self.assertEqual(candidacies[0].state, OUT)
         began_s = self.clock.seconds()
-        while some[1].state != ELECTED:
+        while candidacies[1].state != ELECTED:
             self.assertLess(self.clock.seconds() - began_s, GIVE_UP_S)
             self.clock.advance(0.001)
         self.run_for(3)
-        self.assertEqual(self.states(some), [OUT, ELECTED, STANDBY])
+        self.assertEqual(self.states(candidacies), [OUT, ELECTED, STANDBY])
 
     def test_silent_leader_is_replaced(self) -> None:
-        """One who is not heard any more is succeeded."""
-        some = [self.elections[name].campaign("job", id) for name in "abc"]
+        candidacies = [self.elections[name].campaign("job", id) for name in "abc"]
         self.run_for(3)
-        self.part("a")
+        self.partition("a")
         self.run_for(3)
-        self.assertEqual(self.states(some[1:]), [ELECTED, STANDBY])
+        self.assertEqual(self.states(candidacies[1:]), [ELECTED, STANDBY])
 
     def test_partition_has_two_leaders_until_healed(self) -> None:
-        """As documented: under a partition two are on duty. When it ends, one steps back and tokens have grown."""
-        some = [self.elections[name].campaign("job", id) for name in "abc"]
+        candidacies = [self.elections[name].campaign("job", id) for name in "abc"]
         self.run_for(3)
-        before: Any = some[0].token
-        self.part("a")
+        before: Any = candidacies[0].token
+
+        self.partition("a")
         self.run_for(3)
-        self.assertEqual(self.states(some), [ELECTED, ELECTED, STANDBY])
-        self.part()
+        self.assertEqual(self.states(candidacies), [ELECTED, ELECTED, STANDBY])
+
+        self.partition()
         self.run_for(2)
-        self.assertEqual(self.states(some), [STANDBY, ELECTED, STANDBY])
-        self.assertGreater(some[1].token, before)
+        self.assertEqual(self.states(candidacies), [STANDBY, ELECTED, STANDBY])
+        self.assertGreater(candidacies[1].token, before)
 
     def test_garbage_is_protocol_error(self) -> None:
-        """What is no heartbeat is a protocol error; those of unknown elections are not remembered."""
         for data in (b"", b"\x00", b"\xc1", b"\x95\x02\xa1a\xa1b\x00\xa4busy"):
             self.assertRaises(RemoteProtocolError, self.elections["a"].receive, data)
         self.elections["a"].receive(b"\x95\x01\xa1a\xa1b\x00\xa4busy")
 
     def test_invalid_candidacies_are_refused(self) -> None:
-        """As the other kind."""
         elections = HeartbeatElections("a", self.clock, id, candidacies_max=1)
         self.assertRaises(BadName, elections.campaign, "", print)
         elections.campaign("job", print)
@@ -335,7 +318,6 @@ class HeartbeatElectionTests(SynchronousTestCase):
         self.assertRaises(LimitExceeded, elections.campaign, "other", print)
 
     def test_candidates_over_limit_are_ignored(self) -> None:
-        """More candidates than are remembered are not heard."""
         self.patch(heartbeat_elections, "OTHERS_MAX", 2)
         candidacy: Any = self.elections["a"].campaign("job", id)
         for number in range(5):
@@ -345,7 +327,6 @@ class HeartbeatElectionTests(SynchronousTestCase):
         self.assertEqual(candidacy.state, BUSY)
 
     def test_stop_leaves_nothing_pending(self) -> None:
-        """Nothing is under way afterwards."""
         candidacy = self.elections["a"].campaign("job", id)
         self.successResultOf(self.elections["a"].stop())
         self.assertEqual(candidacy.state, OUT)

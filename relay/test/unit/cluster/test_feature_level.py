@@ -31,36 +31,38 @@ class NegotiationTests(SynchronousTestCase):
             self.negotiations.append(LevelNegotiation(level, keys, lambda: self.announced))
         self.leader = self.cluster.elect()
 
-    def settle(self):
+    def negotiate(self):
         for _ in range(3):
-            for each in self.negotiations:
-                each.poll()
+            for negotiation in self.negotiations:
+                negotiation.poll()
             self.cluster.run(0.1)
         return {level.active for level in self.levels.values()}
 
     def test_waits_for_an_old_or_absent_voter(self):
         follower = self.leader.node % 3 + 1
         self.announced[follower] = 0
-        self.assertEqual(self.settle(), {0})
+        self.assertEqual(self.negotiate(), {0})
         del self.announced[follower]
-        self.assertEqual(self.settle(), {0})
+        self.assertEqual(self.negotiate(), {0})
         self.announced[follower] = SUPPORTED_LEVEL
-        self.assertEqual(self.settle(), {SUPPORTED_LEVEL})
+        self.assertEqual(self.negotiate(), {SUPPORTED_LEVEL})
 
     def test_waits_for_a_learner(self):
         self.cluster.run(0.1)
         self.cluster.call(self.leader.group().add_learner, 4)
-        self.assertEqual(self.settle(), {0})
+        self.assertEqual(self.negotiate(), {0})
         self.announced[4] = SUPPORTED_LEVEL + 1
-        self.assertEqual(self.settle(), {SUPPORTED_LEVEL})
+        self.assertEqual(self.negotiate(), {SUPPORTED_LEVEL})
 
 
 class LevelTests(SynchronousTestCase):
     def test_older_nodes_are_refused_once_the_level_is_raised(self):
-        level, raised = FeatureLevel(0), []
+        level = FeatureLevel(0)
+        raised = []
         level.on_raised.append(lambda: raised.append(level.active))
         self.assertEqual(level.refusal(hello()), "")
         self.assertRaises(Unavailable, level.require, LEVEL_1, "a backup")
+
         level.raise_to(LEVEL_1)
         level.raise_to(0)
         self.assertEqual(raised, [LEVEL_1])
@@ -73,9 +75,11 @@ class LevelTests(SynchronousTestCase):
         directory = Path(self.mktemp())
         identity = load_identity(directory, "relay", 1, os.urandom)
         self.assertEqual(json.loads(identity.path.read_text())["version"], 1)
+
         identity.record_level(SUPPORTED_LEVEL)
         self.assertEqual(json.loads(identity.path.read_text())["version"], 2)
         self.assertEqual(load_identity(directory, "relay", 1, os.urandom).level, SUPPORTED_LEVEL)
+
         identity.record_level(SUPPORTED_LEVEL + 1)
         error = self.assertRaises(ConfigError, load_identity, directory, "relay", 1, os.urandom)
         self.assertIn("upgrade relay", str(error))

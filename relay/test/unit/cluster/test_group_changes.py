@@ -24,10 +24,7 @@ def last_index(member: Member) -> int:
 
 
 class MemberTests(SynchronousTestCase):
-    """Changes of membership while the group runs."""
-
     def test_learner_catches_up_and_is_promoted(self):
-        """A learner catches up, from a snapshot as nothing else reaches back, and is promoted."""
         cluster = GroupCluster(4, founders=3)
         leader = cluster.elect()
         for number in range(5):
@@ -36,13 +33,13 @@ class MemberTests(SynchronousTestCase):
         self.assertEqual((members.voters, members.learners), ((1, 2, 3), (4,)))
         cluster.until(lambda: cluster.commands(4) == cluster.commands(leader.node))
         self.assertEqual(cluster[4].machines[1].restored, 1)
+
         cluster.run(0.2)
         members = cluster.call(leader.group().promote, 4)
         self.assertEqual((members.voters, members.learners), ((1, 2, 3, 4), ()))
         cluster.call(cluster[4].group().propose, b"from the new one")
 
     def test_lagging_learner_is_not_promoted(self):
-        """A learner that lacks entries, or is not there, is not promoted."""
         cluster = GroupCluster(4, founders=3)
         leader = cluster.elect()
         cluster.kill(4)
@@ -51,7 +48,6 @@ class MemberTests(SynchronousTestCase):
         self.assertTrue(error.temporary)
 
     def test_learner_does_not_count(self):
-        """With a learner and one voter of three left nothing is committed."""
         cluster = GroupCluster(4, founders=3, request_ticks=20)
         leader = cluster.elect()
         cluster.call(leader.group().add_learner, 4)
@@ -62,7 +58,7 @@ class MemberTests(SynchronousTestCase):
         self.assertRaises(DeadlineExceeded, cluster.call, leader.group().propose, b"x")
 
     def test_removed_leader_keeps_running_other_groups(self):
-        """A leader that is removed before its own disk is done goes on with its other groups."""
+        """The removal commits while the leader's own disk write is still pending."""
         cluster = GroupCluster()
         leader = cluster.elect()
         cluster.call(leader.group().propose, b"first")
@@ -70,9 +66,12 @@ class MemberTests(SynchronousTestCase):
         leader.group().remove(leader.node, lambda result, error: removed.append((result, error)))
         log = leader.log.group(1)
         cluster.until(lambda: log.last_index() == last_index(leader))
-        write_soon, leader.log.on_work = leader.log.on_work, lambda: None  # its disk becomes slow
+
+        write_soon = leader.log.on_work
+        leader.log.on_work = lambda: None
         cluster.propose(leader, b"behind the removal")
         cluster.until(lambda: removed)
+
         leader.log.on_work = write_soon
         write_soon()
         cluster.run(0.05)
@@ -80,15 +79,13 @@ class MemberTests(SynchronousTestCase):
         self.assertNotIn(leader.node, removed[0][0].voters)
 
     def test_any_member_can_be_removed_including_leader(self):
-        """A removed node is a member no more, and the leader may remove itself."""
         cluster = GroupCluster()
         leader = cluster.elect()
         members = cluster.call(leader.group().remove, leader.node)
-        self.assertEqual(members.voters, tuple(each.node for each in others(cluster, leader)))
+        self.assertEqual(members.voters, tuple(member.node for member in others(cluster, leader)))
         cluster.until(lambda: cluster.leader() not in (None, leader))
 
     def test_invalid_membership_changes_are_refused(self):
-        """On followers, for members that are there or are not, and one at a time."""
         cluster = GroupCluster()
         leader = cluster.elect()
         cluster.run(0.1)
@@ -101,7 +98,6 @@ class MemberTests(SynchronousTestCase):
         self.assertRaises(Conflict, cluster.call, leader.group().add_learner, 5)
 
     def test_change_over_uncommitted_limit_is_refused(self):
-        """A change that the leader has no room for is refused; whoever asked for it is told so."""
         cluster = GroupCluster(uncommitted_bytes_max=1000)
         leader = cluster.elect()
         cluster.run(0.1)
@@ -117,14 +113,12 @@ class MemberTests(SynchronousTestCase):
 
 
 class SnapshotTests(SynchronousTestCase):
-    """Snapshots and compaction."""
-
     def fill(self, cluster: GroupCluster, member: Member, count: int) -> None:
         outcomes = [cluster.propose(member, b"%05d" % number + b"x" * 500) for number in range(count)]
         cluster.until(lambda: all(outcomes))
 
     def test_log_is_compacted_by_size(self):
-        """By size: the log is cut behind the older of two snapshots, and a restart begins at the newer one."""
+        """The log is truncated at the older of two snapshots, and a restart loads the newer one."""
         cluster = GroupCluster(snapshot_log_bytes=20_000)
         leader = cluster.elect()
         for _ in range(4):
@@ -134,6 +128,7 @@ class SnapshotTests(SynchronousTestCase):
         self.assertGreater(status.snapshot, 100)
         self.assertGreater(status.first, 50)
         self.assertLessEqual(status.first - 1, status.snapshot)
+
         node = leader.node
         before = list(cluster.commands(node))
         cluster.kill(node)
@@ -142,7 +137,6 @@ class SnapshotTests(SynchronousTestCase):
         cluster.until(lambda: cluster.commands(node) == before)
 
     def test_requested_snapshot_reports_its_index(self):
-        """``take_snapshot`` tells the index, twice the same without anything new."""
         cluster = GroupCluster()
         leader = cluster.elect()
         self.fill(cluster, leader, 3)
@@ -151,18 +145,17 @@ class SnapshotTests(SynchronousTestCase):
         self.assertEqual(cluster.call(leader.group().take_snapshot), index)
 
     def test_snapshot_fails_on_full_disk(self):
-        """A snapshot that does not fit has failed, and says so; the next one may fit."""
         cluster = GroupCluster()
         leader = cluster.elect()
         self.fill(cluster, leader, 3)
         capacity = leader.disk.capacity_bytes
         leader.disk.capacity_bytes = 0
         self.assertRaises(Full, cluster.call, leader.group().take_snapshot)
+
         leader.disk.capacity_bytes = capacity
         self.assertEqual(cluster.call(leader.group().take_snapshot), leader.group().applied)
 
     def test_failing_state_machine_snapshot_stops_node(self):
-        """A machine that cannot show its state ends the node."""
         cluster = GroupCluster()
         leader = cluster.elect()
         self.fill(cluster, leader, 3)
@@ -171,102 +164,103 @@ class SnapshotTests(SynchronousTestCase):
             yield b"one"
             raise ValueError("no more")
 
-        leader.machines[1].snapshot = broken  # type: ignore[method-assign]  # a broken one
+        leader.machines[1].snapshot = broken
         leader.group().take_snapshot(lambda index, error: None)
         cluster.until(lambda: leader.fatal)
 
-    def lagging(self, **options: Any) -> tuple[GroupCluster, Member, Member]:
+    def with_lagging_follower(self, **options: Any) -> tuple[GroupCluster, Member, Member]:
         """A cluster with a follower that needs a snapshot of 200 kB as soon as it comes back."""
         cluster = GroupCluster(snapshot_log_bytes=30_000, snapshot_chunk_bytes=4096, **options)
         leader = cluster.elect()
-        behind = others(cluster, leader)[0]
-        cluster.kill(behind.node)
+        follower = others(cluster, leader)[0]
+        cluster.kill(follower.node)
         for _ in range(4):
             self.fill(cluster, leader, 100)
             cluster.run(0.5)
-        return cluster, leader, behind
+        return cluster, leader, follower
 
     def test_snapshot_transfer_does_not_delay_heartbeats(self):
-        """Chunks on a slow link hold up neither heartbeats nor commits, and nobody campaigns."""
-        cluster, leader, behind = self.lagging()
+        cluster, leader, follower = self.with_lagging_follower()
         term = leader.group().term
         cluster.delay_s = lambda lane, frame: 0.05 if lane == SNAPSHOT else 0.001
-        cluster.restart(behind.node)
+        cluster.restart(follower.node)
+
         first = len(cluster.frames)
         committed = 0
-        while not behind.machines[1].restored:
+        while not follower.machines[1].restored:
             cluster.call(leader.group().propose, b"meanwhile")
             committed += 1
             self.assertLess(committed, 10_000)
-        sent = [(lane, frame) for source, node, lane, frame in cluster.frames[first:] if node == behind.node]
+
+        sent = [(lane, frame) for source, node, lane, frame in cluster.frames[first:] if node == follower.node]
         chunks = [number for number, (lane, _) in enumerate(sent) if lane == SNAPSHOT]
         self.assertGreater(len(chunks), 20)
         urgent = [number for number, (lane, _) in enumerate(sent) if lane == URGENT]
         self.assertTrue([number for number in urgent if chunks[0] < number < chunks[-1]])
         self.assertGreater(committed, 20)
-        self.assertEqual(behind.machines[1].restored, 1)
+        self.assertEqual(follower.machines[1].restored, 1)
         self.assertEqual(leader.group().term, term)
 
     def test_chunks_in_flight_are_limited(self):
-        """No more than ``snapshot_window`` chunks are on their way."""
-        cluster, _, behind = self.lagging(snapshot_window=3)
+        cluster, _, follower = self.with_lagging_follower(snapshot_window=3)
         cluster.delay_s = lambda lane, frame: 0.2 if lane == SNAPSHOT else 0.001
-        cluster.restart(behind.node)
+        cluster.restart(follower.node)
         first = len(cluster.frames)
-        cluster.until(lambda: [each for each in cluster.frames[first:] if each[2] == SNAPSHOT])
+        cluster.until(lambda: [sent for sent in cluster.frames[first:] if sent[2] == SNAPSHOT])
         cluster.run(0.1)
-        self.assertEqual(len([each for each in cluster.frames[first:] if each[2] == SNAPSHOT]), 3)
+        self.assertEqual(len([sent for sent in cluster.frames[first:] if sent[2] == SNAPSHOT]), 3)
 
     def test_interrupted_snapshot_is_resent(self):
-        """A snapshot that was cut short is sent again, from its beginning."""
-        cluster, leader, behind = self.lagging()
+        cluster, leader, follower = self.with_lagging_follower()
         cluster.delay_s = lambda lane, frame: 0.02 if lane == SNAPSHOT else 0.001
-        cluster.restart(behind.node)
+        cluster.restart(follower.node)
         first = len(cluster.frames)
-        cluster.until(lambda: len([each for each in cluster.frames[first:] if each[2] == SNAPSHOT]) > 10)
-        cluster.cut(leader.node, behind.node)
-        cluster.mend(leader.node, behind.node)
-        cluster.until(lambda: cluster.commands(behind.node) == cluster.commands(leader.node))
+        cluster.until(lambda: len([sent for sent in cluster.frames[first:] if sent[2] == SNAPSHOT]) > 10)
+
+        cluster.cut(leader.node, follower.node)
+        cluster.mend(leader.node, follower.node)
+        cluster.until(lambda: cluster.commands(follower.node) == cluster.commands(leader.node))
         numbers = [decode_chunk(frame).number for *_, lane, frame in cluster.frames[first:] if lane == SNAPSHOT]
         self.assertEqual(numbers.count(0), 2)
         cluster.run(0.1)
-        assert leader.groups is not None and behind.groups is not None
-        self.assertEqual((leader.groups.batcher.sending, behind.groups.batcher.receiving), (0, 0))
+        assert leader.groups is not None and follower.groups is not None
+        self.assertEqual((leader.groups.batcher.sending, follower.groups.batcher.receiving), (0, 0))
 
     def test_snapshot_is_resent_after_receiver_crash(self):
-        """One that dies while it receives comes back without it, and gets it then."""
-        cluster, leader, behind = self.lagging()
+        cluster, leader, follower = self.with_lagging_follower()
         cluster.delay_s = lambda lane, frame: 0.02 if lane == SNAPSHOT else 0.001
-        cluster.restart(behind.node)
+        cluster.restart(follower.node)
         first = len(cluster.frames)
-        cluster.until(lambda: len([each for each in cluster.frames[first:] if each[2] == SNAPSHOT]) > 10)
-        cluster.kill(behind.node)
-        cluster.restart(behind.node)
-        cluster.until(lambda: cluster.commands(behind.node) == cluster.commands(leader.node))
+        cluster.until(lambda: len([sent for sent in cluster.frames[first:] if sent[2] == SNAPSHOT]) > 10)
+        cluster.kill(follower.node)
+        cluster.restart(follower.node)
+        cluster.until(lambda: cluster.commands(follower.node) == cluster.commands(leader.node))
 
     def test_older_snapshot_does_not_replace_newer(self):
-        """A snapshot that is still being taken when the leader's later one arrives does not take its place."""
-        cluster, leader, behind = self.lagging()
-        cluster.restart(behind.node)
-        taking = behind.groups.snapshots[1].builder  # type: ignore[union-attr]  # it runs
-        background = behind.groups.batcher.stores.background  # type: ignore[union-attr]  # as above
+        """The follower is still taking its own snapshot when the leader's newer one arrives."""
+        cluster, leader, follower = self.with_lagging_follower()
+        cluster.restart(follower.node)
+        builder = follower.groups.snapshots[1].builder
+        background = follower.groups.batcher.stores.background
         self.fill(cluster, leader, 1)
+
         slow: list[Any] = []
-        object.__setattr__(taking._stores, "background", lambda work, done: slow.append((work, done)))
-        taking.take()
+        object.__setattr__(builder._stores, "background", lambda work, done: slow.append((work, done)))
+        builder.take()
         self.assertEqual(len(slow), 1)
-        object.__setattr__(taking._stores, "background", background)
-        cluster.until(lambda: cluster.commands(behind.node) == cluster.commands(leader.node))
-        newest = taking.newest_index
+
+        object.__setattr__(builder._stores, "background", background)
+        cluster.until(lambda: cluster.commands(follower.node) == cluster.commands(leader.node))
+        newest = builder.newest_index
         self.assertGreater(newest, 100)
+
         for work, done in slow:
             background(work, done)
         cluster.run(1.0)
-        self.assertEqual(taking.newest_index, newest)
-        self.assertIsNone(taking._waiters)
+        self.assertEqual(builder.newest_index, newest)
+        self.assertIsNone(builder._waiters)
 
     def test_invalid_chunks_are_ignored_or_rejected(self):
-        """Chunks without their beginning are ignored, a first one without its message is no frame of ours."""
         cluster = GroupCluster()
         cluster.elect()
         groups = cluster[1].groups
@@ -279,14 +273,11 @@ class SnapshotTests(SynchronousTestCase):
 
 
 class DiskTests(SynchronousTestCase):
-    """The log is full, or fails."""
-
     def test_proposals_wait_while_log_is_full(self):
-        """Proposals wait while the log has no room; what the core handed out is written when it has."""
         cluster = GroupCluster(1)
         leader = cluster.elect()
         log = leader.log
-        real = log.submit
+        real_submit = log.submit
         refused: list[object] = []
 
         def submit(writes: Any, done: Any = None, *, must_sync: bool = True) -> None:
@@ -294,18 +285,18 @@ class DiskTests(SynchronousTestCase):
             raise Full
 
         log.submit = submit  # type: ignore[method-assign]  # a full log
-        first, second = cluster.propose(leader, b"first"), None
+        first = cluster.propose(leader, b"first")
         cluster.run(0.2)
         second = cluster.propose(leader, b"second")
         cluster.run(0.2)
         self.assertEqual((first, second), ([], []))
         self.assertTrue(refused)
-        log.submit = real  # type: ignore[method-assign]  # there is room again
+
+        log.submit = real_submit  # type: ignore[method-assign]  # there is room again
         cluster.until(lambda: first and second)
         self.assertEqual((first, second), ([1, None], [2, None]))
 
     def test_leader_with_full_disk_hands_over(self):
-        """A leader whose disk is full lets another one lead, so that the group goes on; with room it follows."""
         cluster = GroupCluster()
         full = cluster.elect()
         cluster.run(1.0)
@@ -315,16 +306,19 @@ class DiskTests(SynchronousTestCase):
             cluster.run(0.02)
             if full.log.disk_full is not None and not full.group().leading:
                 break
-        other = cluster.until(lambda: next((each for each in others(cluster, full) if each.group().leading), None))
+
+        other = cluster.until(
+            lambda: next((member for member in others(cluster, full) if member.group().leading), None)
+        )
         outcome = cluster.propose(other, b"on")
         cluster.until(lambda: outcome)
         self.assertIsNone(outcome[1])
+
         full.disk.capacity_bytes = 1 << 28
         full.log.maintain()
         cluster.until(lambda: cluster.commands(full.node) == cluster.commands(other.node))
 
     def test_failed_log_stops_the_node(self):
-        """A log that failed is the end of the node: nothing is acknowledged."""
         cluster = GroupCluster(1)
         leader = cluster.elect()
         cluster.run(0.5)
@@ -336,15 +330,12 @@ class DiskTests(SynchronousTestCase):
 
 
 class InboundTests(SynchronousTestCase):
-    """Frames that mean nothing."""
-
     def setUp(self) -> None:
         self.cluster = GroupCluster()
         self.groups = self.cluster[1].groups
         assert self.groups is not None
 
     def test_wrong_sender_ends_link(self):
-        """Messages from or to another node than the link's, and kinds that do not come this way, end the link."""
         assert self.groups is not None
         for message in (
             Message(MSG_APP_RESP, 1, 3, 5),
@@ -357,7 +348,6 @@ class InboundTests(SynchronousTestCase):
             self.assertRaises(RemoteProtocolError, self.groups.received, 2, frame)
 
     def test_unknown_group_is_counted_and_ignored(self):
-        """A message for a group that is not here is counted, and the link stays."""
         assert self.groups is not None
         self.groups.received(2, encode_raft([raft_part(77, encode_message(Message(MSG_APP_RESP, 1, 2, 5)))]))
         self.groups.received(2, frames.encode_heartbeats([Heartbeat(77, 1, 0, b"", False)]))
@@ -365,13 +355,12 @@ class InboundTests(SynchronousTestCase):
 
     @given(st.integers(0, 9), st.binary(max_size=64))
     def test_garbage_never_stops_node(self, kind: int, rest: bytes) -> None:
-        """Garbage is a RemoteProtocolError or nothing, and never the end of the node."""
-        groups = GARBAGE.groups
+        groups = FUZZED_NODE.groups
         assert groups is not None
         with contextlib.suppress(RemoteProtocolError):
             groups.received(2, bytes([kind]) + rest if kind else rest)
-        self.assertEqual(GARBAGE.fatal, [])
+        self.assertEqual(FUZZED_NODE.fatal, [])
 
 
-GARBAGE = GroupCluster()[1]
-"""One node for all that Hypothesis thinks of."""
+FUZZED_NODE = GroupCluster()[1]
+"""The node that all Hypothesis examples share."""

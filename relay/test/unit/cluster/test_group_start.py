@@ -38,16 +38,16 @@ class Disk:
 
     def __init__(self) -> None:
         self.files = SimulatedFiles(1 << 28)
-        self.dice = Random(1)
+        self.rng = Random(1)
         self.reopen()
 
-    def reopen(self, *, power: bool = False) -> None:
-        """After a loss of power; with ``power`` only the process was killed."""
-        if power:
+    def reopen(self, *, keep_power: bool = False) -> None:
+        """Reopen after a power cut, or with ``keep_power`` after only the process was killed."""
+        if keep_power:
             self.files.kill()
         else:
-            self.files.crash(self.dice)
-        self.log = WriteAheadLog(self.files, "wal", LOG_OPTIONS, random_bytes=self.dice.randbytes)
+            self.files.crash(self.rng)
+        self.log = WriteAheadLog(self.files, "wal", LOG_OPTIONS, random_bytes=self.rng.randbytes)
         self.log.open()
         snapshots = SnapshotStore(self.files, "snapshots")
         snapshots.open()
@@ -74,25 +74,24 @@ class Disk:
 
 
 class PrepareTests(SynchronousTestCase):
-    """The table of the module."""
+    """Reconciling the log with the snapshots at start-up."""
 
     def setUp(self) -> None:
         self.disk = Disk()
 
     def prepare(self, founders: tuple[int, ...] = VOTERS) -> int:
-        """How many writes were needed; they are durable."""
+        """Prepare the group, persist the resulting writes, and return their number."""
         writes = prepare(self.disk.stores, 1, founders)
         self.disk.write(*writes)
         return len(writes)
 
-    def refused(self, *words: str) -> None:
+    def assert_refused(self, *words: str) -> None:
         error = str(self.assertRaises(ConfigError, prepare, self.disk.stores, 1, VOTERS))
         self.assertNotIn("\n", error)
         for word in words:
             self.assertIn(word, error)
 
     def test_empty_log_gets_founding_voters(self):
-        """An empty log gets the founding voters, once, the same on all nodes; they are there after a crash."""
         self.assertEqual(self.prepare(), 1)
         self.disk.reopen()
         self.assertEqual(self.prepare(), 0)
@@ -101,65 +100,66 @@ class PrepareTests(SynchronousTestCase):
         self.assertEqual(self.disk.log.group(1).term(FOUNDING_INDEX), 1)
 
     def test_non_founder_starts_empty(self):
-        """A node that is no founder begins with nothing, and waits."""
         self.assertEqual(self.prepare(()), 0)
         start = begin(self.disk.stores, 1, ListMachine())
         self.assertEqual((start.applied, start.conf_state), (0, ConfState()))
 
     def test_state_is_restored_from_newest_snapshot(self):
-        """The machine is restored from the newest snapshot, with the configuration that holds there."""
         self.prepare()
         self.disk.entries(2, 10)
         self.disk.snapshot(5, voters=(1, 2))
         self.disk.snapshot(8)
+
         self.assertEqual(self.prepare(), 0)
         machine = ListMachine()
         start = begin(self.disk.stores, 1, machine)
         self.assertEqual((start.applied, machine.commands, start.conf_state.voters), (8, [b"s"], VOTERS))
 
     def test_damaged_snapshot_falls_back_to_previous(self):
-        """When the newest is damaged the one before does, with its own configuration."""
         self.prepare()
         self.disk.entries(2, 10)
         self.disk.snapshot(5, voters=(1, 2))
         self.disk.snapshot(8)
+
         name = f"snapshots/{self.disk.stores.snapshots.kept(1)[0].file_name}"
         content = bytearray(self.disk.files.content(name))
         content[-1] ^= 1
         self.disk.files.damage(name, bytes(content))
+
         self.assertEqual(self.prepare(), 0)
         start = begin(self.disk.stores, 1, ListMachine())
         self.assertEqual((start.applied, start.conf_state.voters), (5, (1, 2)))
 
     def test_received_snapshot_replaces_log_after_crash(self):
-        """A snapshot that was received before a crash, and not recorded, takes the log's place."""
         self.prepare()
         self.disk.entries(2, 3)
         self.disk.snapshot(50, term=7)
         self.assertEqual(self.prepare(), 1)
+
         self.disk.reopen()
         log = self.disk.log.group(1)
         self.assertEqual((log.first_index(), log.last_index(), log.initial_state()[0]), (51, 50, HardState(7, 0, 50)))
         self.assertEqual(begin(self.disk.stores, 1, ListMachine()).applied, 50)
 
     def test_received_inside_of_a_tail(self):
-        """… and that of a tail that a former leader has not committed."""
+        """A received snapshot also replaces an uncommitted tail from a former leader."""
         self.prepare()
         self.disk.entries(2, 3)
         tail = tuple(Entry(0, 1, index, b"") for index in range(5, 12))
         self.disk.write(GroupWrite(1, tail))
         self.disk.snapshot(8, term=3)
         self.assertEqual(self.prepare(), 1)
+
         self.disk.reopen()
         log = self.disk.log.group(1)
         self.assertEqual((log.first_index(), log.last_index(), log.initial_state()[0]), (9, 8, HardState(3, 0, 8)))
         self.assertEqual(begin(self.disk.stores, 1, ListMachine()).applied, 8)
 
     def test_received_snapshot_survives_later_power_cut(self):
-        """… also when the process was killed before the snapshot's name was durable, and the power fails later."""
+        """The process is killed before the snapshot's directory entry is durable, and the power fails later."""
         for seed in range(8):
             self.disk = Disk()
-            self.disk.dice = Random(seed)
+            self.disk.rng = Random(seed)
             self.prepare()
             self.disk.entries(2, 3)
 
@@ -170,14 +170,15 @@ class PrepareTests(SynchronousTestCase):
             self.disk.files.on_call = stop
             self.assertRaises(SimulatedCrash, self.disk.snapshot, 50, 7)
             self.disk.files.on_call = lambda name, path: None
-            self.disk.reopen(power=True)
+
+            self.disk.reopen(keep_power=True)
             self.assertEqual(self.prepare(), 1)
             self.disk.reopen()
             self.assertEqual(self.prepare(), 0)
             self.assertEqual(begin(self.disk.stores, 1, ListMachine()).applied, 50)
 
     def test_received_keeps_the_vote(self):
-        """… without forgetting a vote of the same or a later term."""
+        """Adopting a received snapshot preserves a vote of the same or a later term."""
         self.prepare()
         self.disk.write(GroupWrite(1, hard_state=HardState(9, 2, 1)))
         self.disk.snapshot(50, term=7)
@@ -185,43 +186,39 @@ class PrepareTests(SynchronousTestCase):
         self.assertEqual(self.disk.log.group(1).initial_state()[0], HardState(9, 2, 50))
 
     def test_log_with_missing_entries_is_refused(self):
-        """A log that begins behind the newest snapshot is refused, and one without any."""
         self.prepare()
         self.disk.entries(2, 10)
         self.disk.write(GroupWrite(1, compact=8))
-        self.refused("begins at 9", "no snapshot")
+        self.assert_refused("begins at 9", "no snapshot")
         self.disk.snapshot(5)
-        self.refused("begins at 9", "ends at 5")
+        self.assert_refused("begins at 9", "ends at 5")
 
     def test_snapshot_of_other_log_is_refused(self):
-        """A snapshot of another log is refused."""
         self.prepare()
         self.disk.entries(2, 10)
         self.disk.snapshot(5, term=3)
-        self.refused("entry 5", "term 1")
+        self.assert_refused("entry 5", "term 1")
 
 
 class MarkTests(SynchronousTestCase):
-    """The log belongs to its directory."""
+    """A marker in the log ties it to one data directory."""
 
     def setUp(self) -> None:
         self.disk = Disk()
 
     def test_new_log_is_marked_durably(self):
-        """A new log is marked once; the mark is there after a crash."""
         self.disk.write(*mark_log(self.disk.stores, 1, 1 << 100, used=False))
         self.disk.reopen()
         self.assertEqual(mark_log(self.disk.stores, 1, 1 << 100, used=True), [])
         self.assertEqual(self.disk.log.group(MARKER).last_index(), 0)
 
     def test_foreign_log_is_refused(self):
-        """Another node's log, or that of another directory, is refused."""
         self.disk.write(*mark_log(self.disk.stores, 1, 5, used=False))
         for node, incarnation in ((2, 5), (1, 6)):
             self.assertRaises(ConfigError, mark_log, self.disk.stores, node, incarnation, used=True)
 
     def test_missing_log_is_refused(self):
-        """A log that was there and is not any more is refused: it held votes and acknowledgements."""
+        """The log held votes and acknowledgements, which the node must not forget."""
         error = self.assertRaises(ConfigError, mark_log, self.disk.stores, 1, 5, used=True)
         self.assertIn("cannot return", str(error))
 
@@ -238,7 +235,6 @@ class AuditTests(SynchronousTestCase):
         audit(1, self.disk.log.group(1), start.conf_state, start.applied, file=file)
 
     def test_matching_voter_list_is_accepted(self):
-        """The founders, or what changes in the log made of them, or may have."""
         self.audit(1, 2, 3)
         self.audit(3, 2, 1)
         self.disk.change(2, ADD_LEARNER_NODE, 4)
@@ -250,7 +246,6 @@ class AuditTests(SynchronousTestCase):
         self.audit(2, 3, 4)
 
     def test_different_voter_list_is_refused(self):
-        """Any other list is refused in one line that says both."""
         for file in ((1, 2), (1, 2, 4), (1, 2, 3, 4)):
             error = str(self.assertRaises(ConfigError, self.audit, *file))
             self.assertIn("1, 2, 3", error)
@@ -259,17 +254,14 @@ class AuditTests(SynchronousTestCase):
 
 
 class IdentityTests(SynchronousTestCase):
-    """Who a directory is."""
-
     def setUp(self) -> None:
         self.directory = Path(self.mktemp())
-        self.dice = Random(2)
+        self.rng = Random(2)
 
     def load(self, cluster: str = "c", node: int = 1) -> Any:
-        return load_identity(self.directory, cluster, node, self.dice.randbytes)
+        return load_identity(self.directory, cluster, node, self.rng.randbytes)
 
     def test_identity_persists(self):
-        """It is made once, and comes back with all it knows."""
         first = self.load()
         first.record_peer(2, b"2" * 16)
         first.record_founders((2, 1))
@@ -279,32 +271,31 @@ class IdentityTests(SynchronousTestCase):
         self.assertEqual((second.founders, second.peer_incarnations, second.used), ((1, 2), {2: b"2" * 16}, True))
 
     def test_names_are_durable(self):
-        """The names of the directory and of those above it are synced before the file is made, and only then."""
+        """Parent directories are synced once, before the identity file is created."""
         synced: list[int] = []
-        real = os.fsync
+        real_fsync = os.fsync
 
         def fsync(fd: int) -> None:
             synced.append(os.fstat(fd).st_ino)
-            real(fd)
+            real_fsync(fd)
 
         self.patch(os, "fsync", fsync)
         self.directory = Path(self.mktemp()) / "data" / "cluster"
         self.load()
-        above = [path.stat().st_ino for path in self.directory.resolve().parents[:3]]
-        self.assertEqual(synced[:3], above)
+        parent_inodes = [path.stat().st_ino for path in self.directory.resolve().parents[:3]]
+        self.assertEqual(synced[:3], parent_inodes)
         self.assertEqual(synced[-2:], [(self.directory / FILE).stat().st_ino, self.directory.stat().st_ino])
+
         synced.clear()
         self.load()
         self.assertEqual(synced, [])
 
     def test_emptied_directory_gets_new_identity(self):
-        """An emptied directory is another one."""
         first = self.load()
         (self.directory / FILE).unlink()
         self.assertNotEqual(self.load().incarnation, first.incarnation)
 
     def test_foreign_directory_is_refused(self):
-        """A directory of another cluster or node is refused in one line, and so is a file that is none."""
         self.load()
         self.assertIn("'c'", str(self.assertRaises(ConfigError, self.load, "d")))
         self.assertIn("node 1", str(self.assertRaises(ConfigError, self.load, "c", 2)))
@@ -314,7 +305,6 @@ class IdentityTests(SynchronousTestCase):
             self.assertIn(FILE, str(self.assertRaises(ConfigError, self.load)))
 
     def test_wiped_node_is_refused(self):
-        """Who comes back with another directory is refused; the same one, and strangers, are not."""
         identity = self.load()
         identity.record_peer(3, b"3" * 16)
         self.assertIn("new id", identity.refusal(3, b"4" * 16))
@@ -322,101 +312,91 @@ class IdentityTests(SynchronousTestCase):
         self.assertEqual(identity.refusal(4, b"4" * 16), "")
 
     def test_known_nodes_are_limited(self):
-        """So many nodes are remembered, and no more are let in."""
         identity = self.load()
         identity.peer_incarnations = dict.fromkeys(range(2, KNOWN_MAX + 2), b"x" * 16)
         self.assertIn("known", identity.refusal(1000, b"x" * 16))
 
 
 class ProposalTests(SynchronousTestCase):
-    """Outcomes by index and term."""
-
     def setUp(self) -> None:
         self.outcomes: list[Outcome] = []
         self.proposals = Proposals(self.outcomes)
-        self.told: list[tuple[int, Any, str]] = []
+        self.results: list[tuple[int, Any, str]] = []
 
     def add(self, *numbers: int) -> list[Any]:
         for number in numbers:
-            self.proposals.add(b"x", partial(self.note, number), 0)
+            self.proposals.add(b"x", partial(self.record_result, number), 0)
         return self.proposals.pop_batch(1 << 20)[1]
 
-    def note(self, number: int, result: Any, error: Any) -> None:
-        self.told.append((number, result, error.outcome if error is not None else ""))
+    def record_result(self, number: int, result: Any, error: Any) -> None:
+        self.results.append((number, result, error.outcome if error is not None else ""))
 
     def apply(self, first: int, *terms: int) -> None:
         entries = [Entry(0, term, index, b"x") for index, term in enumerate(terms, first)]
         self.proposals.applied(entries, [f"r{entry.index}" for entry in entries])
-        self.tell()
+        self.run_callbacks()
 
-    def tell(self) -> None:
+    def run_callbacks(self) -> None:
         for done, result, error in self.outcomes:
             done(result, error)
         self.outcomes.clear()
 
     def test_block_is_applied_in_any_pieces(self):
-        """A block is applied in any number of pieces, with others' entries around it."""
         self.proposals.appended(5, 2, self.add(1, 2, 3), 0)
         self.apply(3, 1, 2, 2)
-        self.assertEqual(self.told, [(1, "r5", "")])
+        self.assertEqual(self.results, [(1, "r5", "")])
         self.apply(6, 2)
         self.apply(7, 2, 2, 2)
-        self.assertEqual(self.told[1:], [(2, "r6", ""), (3, "r7", "")])
+        self.assertEqual(self.results[1:], [(2, "r6", ""), (3, "r7", "")])
         self.assertEqual(self.proposals.count, 0)
 
     def test_replaced_entry_is_not_done(self):
-        """Another term's entry at its index: not done; the beginning may be kept all the same."""
         self.proposals.appended(5, 2, self.add(1, 2, 3), 0)
         self.apply(5, 2, 3, 3)
-        self.assertEqual(self.told, [(1, "r5", ""), (2, None, "not_done"), (3, None, "not_done")])
+        self.assertEqual(self.results, [(1, "r5", ""), (2, None, "not_done"), (3, None, "not_done")])
 
     def test_blocks_of_two_leaders_may_overlap(self):
-        """A block of an earlier leadership, and one of a later leader at the same indexes."""
         self.proposals.appended(5, 2, self.add(1, 2), 0)
         number = self.proposals.forwarded(9, self.add(3), 0)
         self.proposals.leader_responded(number, 5, 3, 4, 0)
         self.apply(5, 3, 3)
-        self.assertEqual(sorted(self.told), [(1, None, "not_done"), (2, None, "not_done"), (3, "r5", "")])
+        self.assertEqual(sorted(self.results), [(1, None, "not_done"), (2, None, "not_done"), (3, "r5", "")])
 
     def test_late_response_gives_unknown_outcome(self):
-        """The place is told after it was applied: the result is gone, the outcome unknown."""
+        """The leader reports the entry's index only after it was applied, when its result is gone."""
         number = self.proposals.forwarded(9, self.add(1), 0)
         self.proposals.leader_responded(number, 5, 3, 5, 0)
         self.proposals.leader_responded(number, 6, 3, 5, 0)
-        self.tell()
-        self.assertEqual(self.told, [(1, None, "unknown")])
+        self.run_callbacks()
+        self.assertEqual(self.results, [(1, None, "unknown")])
 
     def test_entries_skipped_by_snapshot_are_unknown(self):
-        """A snapshot over them: unknown up to its index, the rest go on."""
         self.proposals.appended(5, 2, self.add(1, 2, 3), 0)
         self.proposals.skipped(6)
-        self.tell()
+        self.run_callbacks()
         self.apply(7, 2)
-        self.assertEqual(self.told, [(1, None, "unknown"), (2, None, "unknown"), (3, "r7", "")])
+        self.assertEqual(self.results, [(1, None, "unknown"), (2, None, "unknown"), (3, "r7", "")])
 
     def test_proposals_are_batched_by_size(self):
-        """They are taken up to a size, but at least one."""
         for size in (5, 6, 100, 1):
             self.proposals.add(b"x" * size, lambda result, error: None, 0)
-        taken = [[len(data) for data in self.proposals.pop_batch(11)[0]] for _ in range(3)]
-        self.assertEqual(taken, [[5, 6], [100], [1]])
+        batch_sizes = [[len(data) for data in self.proposals.pop_batch(11)[0]] for _ in range(3)]
+        self.assertEqual(batch_sizes, [[5, 6], [100], [1]])
 
 
 class ReadTests(SynchronousTestCase):
-    """Reads by request and index."""
-
     def setUp(self) -> None:
         self.outcomes: list[Outcome] = []
         self.reads = PendingReads(self.outcomes, boot=7)
 
     def test_later_reads_wait_for_next_request(self):
-        """What came before a request is served by it; what came after waits for the next."""
         first, second = object(), object()
-        self.reads.add(first, 0)  # type: ignore[arg-type]  # only carried
+        self.reads.add(first, 0)
         context = self.reads.start_request(0, 6)
         assert context is not None
-        self.reads.add(second, 0)  # type: ignore[arg-type]  # as above
+        self.reads.add(second, 0)
         self.assertIsNone(self.reads.start_request(1, 6))
+
         self.reads.index_received(context, 5, 1)
         self.reads.applied(4)
         self.assertEqual(self.outcomes, [])
@@ -425,14 +405,14 @@ class ReadTests(SynchronousTestCase):
         self.assertNotEqual(self.reads.start_request(2, 6), context)
 
     def test_stale_responses_serve_no_reads(self):
-        """The answer to an earlier request, or to another life of the process, serves nothing."""
-        self.reads.add(object(), 0)  # type: ignore[arg-type]  # as above
+        self.reads.add(object(), 0)
         context = self.reads.start_request(0, 6)
         assert context is not None
         self.assertNotEqual(self.reads.start_request(6, 6), context)
         self.reads.index_received(context, 5, 6)
+
         other = PendingReads([], boot=8)
-        other.add(object(), 0)  # type: ignore[arg-type]  # as above
+        other.add(object(), 0)
         foreign = other.start_request(0, 6)
         assert foreign is not None
         self.reads.index_received(foreign, 5, 6)
@@ -440,8 +420,7 @@ class ReadTests(SynchronousTestCase):
         self.assertEqual(self.outcomes, [])
 
     def test_retry_does_not_extend_deadline(self):
-        """Asking again does not prolong the wait."""
-        self.reads.add(object(), 0)  # type: ignore[arg-type]  # as above
+        self.reads.add(object(), 0)
         for tick in (0, 6, 12):
             self.reads.start_request(tick, 6)
         self.reads.expire(1)
@@ -449,21 +428,17 @@ class ReadTests(SynchronousTestCase):
 
 
 class ForwarderTests(SynchronousTestCase):
-    """Forwarded proposals are appended once, changes told once."""
-
     def test_forwarded_proposals_are_deduplicated(self):
-        """By node, life of it and number."""
-        seen = ForwardedProposalFilter()
-        self.assertTrue(seen.is_new(2, 100, 1, 5))
-        self.assertFalse(seen.is_new(2, 100, 1, 5))
-        self.assertFalse(seen.is_new(2, 100, 5, 1))
-        self.assertTrue(seen.is_new(2, 100, 6, 1))
-        self.assertTrue(seen.is_new(2, 101, 1, 1))
-        self.assertFalse(seen.is_new(2, 100, 6, 1))
-        self.assertTrue(seen.is_new(3, 100, 6, 1))
+        duplicates = ForwardedProposalFilter()
+        self.assertTrue(duplicates.is_new(2, 100, 1, 5))
+        self.assertFalse(duplicates.is_new(2, 100, 1, 5))
+        self.assertFalse(duplicates.is_new(2, 100, 5, 1))
+        self.assertTrue(duplicates.is_new(2, 100, 6, 1))
+        self.assertTrue(duplicates.is_new(2, 101, 1, 1))
+        self.assertFalse(duplicates.is_new(2, 100, 6, 1))
+        self.assertTrue(duplicates.is_new(3, 100, 6, 1))
 
     def test_replaced_membership_change_is_not_done(self):
-        """A change of membership whose place another entry took has failed for certain."""
         outcomes: list[Outcome] = []
         changes = PendingConfChanges(outcomes)
         changes.proposed(5, 2, lambda result, error: None)

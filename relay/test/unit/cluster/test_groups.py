@@ -15,10 +15,7 @@ from relay.test.support.clusters.group_cluster import GroupCluster, ListMachine,
 
 
 class InterfaceTests(SynchronousTestCase):
-    """The promises of ``relay.interfaces``."""
-
     def test_classes_provide_their_interfaces(self):
-        """Groups, group, transport and machine have all that their interfaces name."""
         member = GroupCluster(1)[1]
         verifyObject(IRaftReceiver, member.groups)
         verifyObject(IRaftGroup, member.group())
@@ -27,10 +24,7 @@ class InterfaceTests(SynchronousTestCase):
 
 
 class CommitTests(SynchronousTestCase):
-    """Proposals and reads."""
-
     def test_proposal_is_applied_everywhere(self):
-        """The leader's proposal is applied everywhere, and its result told once."""
         cluster = GroupCluster()
         leader = cluster.elect()
         outcome = cluster.propose(leader, b"a")
@@ -38,58 +32,55 @@ class CommitTests(SynchronousTestCase):
         self.assertEqual(outcome, [1, None])
 
     def test_follower_forwards_proposals(self):
-        """A follower's proposals are forwarded; each gets what its own node's machine returned."""
         cluster = GroupCluster()
         leader = cluster.elect()
-        cluster.until(lambda: all(each.group().leader == leader.node for each in cluster.running()))
+        cluster.until(lambda: all(member.group().leader == leader.node for member in cluster.running()))
+
         follower = others(cluster, leader)[0]
         outcomes = [cluster.propose(follower, b"%d" % number) for number in range(10)]
         cluster.until(lambda: all(outcomes))
         self.assertEqual(outcomes, [[number + 1, None] for number in range(10)])
-        proposes = [each for each in cluster.frames if each[3][0] == frames.PROPOSE]
-        self.assertEqual(len(proposes), 1, "what is proposed in one turn goes in one frame")
+        forwarded = [frame for *_, frame in cluster.frames if frame[0] == frames.PROPOSE]
+        self.assertEqual(len(forwarded), 1, "the proposals of one reactor iteration share a frame")
 
     def test_proposals_of_one_iteration_share_one_write(self):
-        """What is proposed in one turn is one append and one write of the log."""
         cluster = GroupCluster()
         leader = cluster.elect()
         cluster.run(0.2)
         before = leader.log.counters.batches
-        sent = len([each for each in cluster.frames if each[2] == BULK])
+        sent = sum(lane == BULK for _, _, lane, _ in cluster.frames)
+
         outcomes = [cluster.propose(leader, b"x" * 100) for _ in range(50)]
         cluster.until(lambda: all(outcomes))
         self.assertEqual(leader.log.counters.batches - before, 1)
-        with_entries = [each for each in cluster.frames if each[2] == BULK][sent:]
-        self.assertEqual(len([each for each in with_entries if len(each[3]) > 5000]), 2)
+        with_entries = [frame for _, _, lane, frame in cluster.frames if lane == BULK][sent:]
+        self.assertEqual(sum(len(frame) > 5000 for frame in with_entries), 2)
 
     def test_read_sees_acknowledged_writes(self):
-        """A read on any node shows what was acknowledged before it."""
         cluster = GroupCluster()
         leader = cluster.elect()
-        cluster.until(lambda: all(each.group().leader for each in cluster.running()))
+        cluster.until(lambda: all(member.group().leader for member in cluster.running()))
         self.assertEqual(cluster.call(leader.group().propose, b"a"), 1)
         for member in cluster.running():
-            self.assertEqual(self.seen(cluster, member), [b"a"])
+            self.assertEqual(self.read_commands(cluster, member), [b"a"])
 
-    def seen(self, cluster: GroupCluster, member: Member) -> list[bytes]:
-        """The commands that a read on ``member`` sees."""
+    def read_commands(self, cluster: GroupCluster, member: Member) -> list[bytes]:
+        """Return the commands that a linearizable read on ``member`` sees."""
         seen: list[list[bytes]] = []
         member.group().read_index(lambda _, error: seen.append(list(member.machines[1].commands)))
         cluster.until(lambda: seen)
         return seen[0]
 
     def test_no_read_without_quorum(self):
-        """A leader without its followers confirms no read, and steps down."""
         cluster = GroupCluster()
         leader = cluster.elect()
         for other in others(cluster, leader):
             cluster.cut(leader.node, other.node)
-        failed = self.assertRaises(DeadlineExceeded, cluster.call, leader.group().read_index)
-        self.assertEqual(failed.outcome, "not_done")
+        error = self.assertRaises(DeadlineExceeded, cluster.call, leader.group().read_index)
+        self.assertEqual(error.outcome, "not_done")
         self.assertFalse(leader.group().leading)
 
     def test_empty_and_oversized_proposals_are_refused(self):
-        """An empty proposal and one over ``proposal_bytes_max`` are refused for certain."""
         cluster = GroupCluster(proposal_bytes_max=1000)
         leader = cluster.elect()
         for data in (b"", b"x" * 1001):
@@ -97,7 +88,6 @@ class CommitTests(SynchronousTestCase):
         self.assertEqual(cluster.call(leader.group().propose, b"x" * 1000), 1)
 
     def test_pending_proposals_and_reads_are_limited(self):
-        """More than ``proposals_max`` proposals and ``reads_max`` reads that wait are refused."""
         cluster = GroupCluster(proposals_max=3, reads_max=2)
         leader = cluster.elect()
         outcomes = [cluster.propose(leader, b"x") for _ in range(4)]
@@ -110,12 +100,12 @@ class CommitTests(SynchronousTestCase):
         self.assertEqual(sorted(type(error).__name__ for error in reads), ["Full", "NoneType", "NoneType"])
 
     def test_uncommitted_bytes_are_limited(self):
-        """A leader takes no more than ``uncommitted_bytes_max`` that no majority has."""
         cluster = GroupCluster(uncommitted_bytes_max=1000)
         leader = cluster.elect()
         cluster.run(0.1)
         for other in others(cluster, leader):
             cluster.cut(leader.node, other.node)
+
         first = cluster.propose(leader, b"x" * 900)
         cluster.run(0.01)
         second = cluster.propose(leader, b"x" * 900)
@@ -124,25 +114,23 @@ class CommitTests(SynchronousTestCase):
         self.assertEqual((second[1].outcome, first), ("not_done", []))
 
     def test_waits_for_a_leader(self):
-        """Without a leader a proposal waits, and is done when there is one."""
         cluster = GroupCluster()
         outcome = cluster.propose(cluster[1], b"early")
         cluster.until(lambda: outcome)
         self.assertEqual(outcome, [1, None])
 
     def test_proposal_without_leader_is_not_done(self):
-        """Where none is found in time, it has failed for certain."""
         cluster = GroupCluster(request_ticks=20)
         cluster.kill(2)
         cluster.kill(3)
-        failed = self.assertRaises(DeadlineExceeded, cluster.call, cluster[1].group().propose, b"x")
-        self.assertEqual(failed.outcome, "not_done")
+        error = self.assertRaises(DeadlineExceeded, cluster.call, cluster[1].group().propose, b"x")
+        self.assertEqual(error.outcome, "not_done")
 
     def test_overwritten_proposal_is_not_done(self):
-        """What another leader's entry replaced has failed for certain; what is not settled in time is unknown."""
         cluster = GroupCluster()
         leader = cluster.elect()
         cluster.run(0.1)
+
         for other in others(cluster, leader):
             cluster.cut(leader.node, other.node)
         lost = cluster.propose(leader, b"lost")
@@ -151,6 +139,7 @@ class CommitTests(SynchronousTestCase):
         assert new is not None
         self.assertEqual(cluster.call(new.group().propose, b"kept"), 1)
         self.assertEqual(lost, [])
+
         for other in others(cluster, leader):
             cluster.mend(leader.node, other.node)
         cluster.until(lambda: lost)
@@ -158,20 +147,18 @@ class CommitTests(SynchronousTestCase):
         cluster.until(lambda: cluster.commands(leader.node) == [b"kept"])
 
     def test_timed_out_proposal_is_unknown(self):
-        """A proposal that is neither committed nor replaced when time is up is unknown."""
         cluster = GroupCluster(request_ticks=20)
         leader = cluster.elect()
         cluster.run(0.1)
         for other in others(cluster, leader):
             cluster.cut(leader.node, other.node)
-        failed = self.assertRaises(DeadlineExceeded, cluster.call, leader.group().propose, b"x")
-        self.assertEqual(failed.outcome, "unknown")
+        error = self.assertRaises(DeadlineExceeded, cluster.call, leader.group().propose, b"x")
+        self.assertEqual(error.outcome, "unknown")
 
     def test_forwarded_proposal_is_unknown_if_leader_dies(self):
-        """A follower's proposal whose leader vanishes before it answers is unknown at once."""
         cluster = GroupCluster()
         leader = cluster.elect()
-        cluster.until(lambda: all(each.group().leader for each in cluster.running()))
+        cluster.until(lambda: all(member.group().leader for member in cluster.running()))
         outcome = cluster.propose(others(cluster, leader)[0], b"x")
         cluster.clock.advance(0)
         cluster.kill(leader.node)
@@ -179,7 +166,6 @@ class CommitTests(SynchronousTestCase):
         self.assertEqual(outcome[1].outcome, "unknown")
 
     def test_forwarded_proposal_is_unknown_if_leader_is_silent(self):
-        """… and at the latest when another one leads, if it only says nothing."""
         cluster = GroupCluster()
         leader = cluster.elect()
         cluster.run(0.1)
@@ -191,28 +177,27 @@ class CommitTests(SynchronousTestCase):
         self.assertNotIn(follower.group().leader, (0, leader.node))
 
     def test_duplicated_forward_is_appended_once(self):
-        """A forwarded proposal that the network delivers twice is appended once."""
         cluster = GroupCluster()
         leader = cluster.elect()
-        cluster.until(lambda: all(each.group().leader for each in cluster.running()))
+        cluster.until(lambda: all(member.group().leader for member in cluster.running()))
         follower = others(cluster, leader)[0]
         cluster.call(follower.group().propose, b"once")
-        (frame,) = [each[3] for each in cluster.frames if each[3][0] == frames.PROPOSE]
+
+        (frame,) = [frame for *_, frame in cluster.frames if frame[0] == frames.PROPOSE]
         assert leader.groups is not None
         leader.groups.received(follower.node, frame)
         cluster.run(0.1)
         self.assertEqual(cluster.commands(leader.node), [b"once"])
 
     def test_failing_state_machine_stops_node(self):
-        """A machine that raises ends the node: members would differ."""
+        """Otherwise its state would diverge from that of the other members."""
         cluster = GroupCluster()
         leader = cluster.elect()
-        leader.machines[1].apply = lambda entries: []  # type: ignore[method-assign]  # a broken one
+        leader.machines[1].apply = lambda entries: []
         cluster.propose(leader, b"x")
         cluster.until(lambda: leader.fatal)
 
     def test_stop_fails_pending_and_later_requests(self):
-        """Who waits when a node stops is told; what comes later is refused."""
         cluster = GroupCluster()
         member = cluster[1]
         outcome = cluster.propose(member, b"x")
@@ -222,17 +207,18 @@ class CommitTests(SynchronousTestCase):
         self.assertIsInstance(self.assertRaises(Unavailable, cluster.call, member.group().propose, b"y"), RelayError)
 
     def test_writes_completing_after_stop_are_ignored(self) -> None:
-        """What becomes durable while a node stops is nobody's any more: the log, then closed, is asked for nothing."""
         cluster = GroupCluster()
         member = cluster.elect()
         cluster.cut(member.node, others(cluster, member)[0].node)
         cluster.run(0.1)
-        member.log.on_work = lambda: None  # a slow disk: what is missing for a majority
+        member.log.on_work = lambda: None  # stall the disk write that the majority depends on
         outcome = cluster.propose(member, b"late")
         cluster.run(0.02)
+
         assert member.groups is not None
         member.groups.stop()
         self.assertEqual(outcome[1].outcome, "unknown")
+
         while member.log.run_once():  # "late" becomes durable, and would be counted
             pass
         member.log.close()
@@ -243,71 +229,62 @@ class CommitTests(SynchronousTestCase):
 
 
 class QuietTests(SynchronousTestCase):
-    """Heartbeats: few, and none where nothing happens."""
-
-    def beats(self, cluster: GroupCluster, seconds: float) -> list[list[Heartbeat]]:
+    def heartbeats_during(self, cluster: GroupCluster, seconds: float) -> list[list[Heartbeat]]:
         before = len(cluster.frames)
         cluster.run(seconds)
         return [decode_heartbeats(frame) for *_, frame in cluster.frames[before:] if frame[0] == frames.HEARTBEATS]
 
     def test_heartbeats_are_coalesced_per_node(self):
-        """Heartbeats of all groups to a node are one frame a tick."""
         cluster = GroupCluster(numbers=range(1, 21), quiet_ticks=10_000, balance_ticks=10_000)
         for number in range(1, 21):
             cluster.elect(number)
         cluster.run(0.2)
-        found = self.beats(cluster, 1.0)
-        self.assertLessEqual(len(found), 20 * 6 + 6, "one frame a tick for each pair")
-        self.assertGreaterEqual(sum(len(each) for each in found), 20 * 2 * 18, "and every group's beat in them")
+        batches = self.heartbeats_during(cluster, 1.0)
+        self.assertLessEqual(len(batches), 20 * 6 + 6, "one frame a tick for each pair")
+        self.assertGreaterEqual(sum(len(batch) for batch in batches), 20 * 2 * 18, "and every group's beat in them")
 
     def test_idle_groups_stop_ticking(self):
-        """Idle groups stop: only the nodes' own beats are left, and no ticks."""
         cluster = GroupCluster(numbers=range(1, 11), balance_ticks=10_000)
         cluster.run(3.0)
         for member in cluster.running():
             self.assertTrue(all(member.group(number).status().quiet for number in range(1, 11)))
             assert member.groups is not None
             self.assertEqual(member.groups.batcher.active, {})
-        self.assertEqual({len(each) for each in self.beats(cluster, 1.0)}, {0})
+        self.assertEqual({len(batch) for batch in self.heartbeats_during(cluster, 1.0)}, {0})
 
     def test_idle_group_holds_no_elections(self):
-        """Nobody campaigns in a quiet group, however long."""
         cluster = GroupCluster()
         cluster.run(3.0)
         term = cluster[1].group().term
         cluster.run(20.0)
-        self.assertEqual({each.group().term for each in cluster.running()}, {term})
+        self.assertEqual({member.group().term for member in cluster.running()}, {term})
 
     def test_proposal_wakes_idle_group(self):
-        """A proposal on any node wakes the group, which becomes quiet again."""
         cluster = GroupCluster()
         for node in (1, 2, 3):
             cluster.run(3.0)
             self.assertTrue(cluster[node].group().status().quiet)
             cluster.call(cluster[node].group().propose, b"x")
         cluster.run(3.0)
-        self.assertTrue(all(each.group().status().quiet for each in cluster.running()))
+        self.assertTrue(all(member.group().status().quiet for member in cluster.running()))
 
     def test_idle_group_replaces_dead_leader_quickly(self):
-        """A quiet group whose leader's process is gone has another one sooner than by an election time-out."""
         cluster = GroupCluster()
         cluster.run(3.0)
         leader = cluster.elect()
-        begun = cluster.clock.seconds()
+        killed_at_s = cluster.clock.seconds()
         cluster.kill(leader.node)
         cluster.elect()
-        self.assertLess(cluster.clock.seconds() - begun, 0.3)
+        self.assertLess(cluster.clock.seconds() - killed_at_s, 0.3)
 
     def test_idle_group_replaces_silent_leader(self):
-        """… and one whose node says nothing any more, too: nodes' beats are enough to find out."""
         cluster = GroupCluster()
         cluster.run(3.0)
         leader = cluster.elect()
         cluster.delay_s = lambda lane, frame: 1e9 if cluster.frames[-1][0] == leader.node else 0.001
-        cluster.until(lambda: any(each.group().leading for each in others(cluster, leader)), 2.0)
+        cluster.until(lambda: any(member.group().leading for member in others(cluster, leader)), 2.0)
 
     def test_group_becomes_idle_with_one_node_down(self):
-        """With one node gone the others' group becomes quiet all the same; when it comes back it catches up."""
         cluster = GroupCluster()
         leader = cluster.elect()
         gone = others(cluster, leader)[0].node
@@ -315,18 +292,17 @@ class QuietTests(SynchronousTestCase):
         cluster.call(leader.group().propose, b"x")
         cluster.run(3.0)
         self.assertTrue(leader.group().status().quiet)
+
         cluster.restart(gone)
         cluster.until(lambda: cluster.commands(gone) == [b"x"])
 
 
 class LeaderTests(SynchronousTestCase):
-    """Leadership: handed over, spread, looked for."""
-
     def test_transfer_keeps_concurrent_proposals(self):
-        """Leadership goes to the node named, and the proposals made meanwhile are done."""
         cluster = GroupCluster()
         leader = cluster.elect()
         target = others(cluster, leader)[0]
+
         outcome = cluster.propose(leader, b"before")
         done: list[Any] = []
         leader.group().transfer(target.node, lambda result, error: done.append(error))
@@ -336,7 +312,6 @@ class LeaderTests(SynchronousTestCase):
         self.assertIs(cluster.leader(), target)
 
     def test_transfer_to_invalid_target_is_refused(self):
-        """Not to oneself, a stranger, or nobody known."""
         cluster = GroupCluster()
         leader = cluster.elect()
         for node in (leader.node, 9):
@@ -345,11 +320,11 @@ class LeaderTests(SynchronousTestCase):
         self.assertRaises(Unavailable, cluster.call, follower.group().transfer, 0)
 
     def test_stopping_node_transfers_all_leadership(self):
-        """A node that is about to stop hands over all it leads."""
         cluster = GroupCluster(numbers=range(1, 7), balance_ticks=10_000)
         for number in range(1, 7):
             cluster.elect(number)
         leader = cluster.elect()
+
         done: list[bool] = []
         assert leader.groups is not None
         leader.groups.retire(lambda: done.append(True))
@@ -359,7 +334,6 @@ class LeaderTests(SynchronousTestCase):
             self.assertIsNot(cluster.elect(number), leader)
 
     def test_node_without_successor_stops_anyway(self):
-        """Where nobody can take over, that does not hold it up."""
         cluster = GroupCluster(1)
         cluster.elect()
         done: list[bool] = []
@@ -369,13 +343,12 @@ class LeaderTests(SynchronousTestCase):
         self.assertEqual(done, [True])
 
     def test_leadership_is_spread_evenly(self):
-        """Leaderships are spread evenly over the nodes that run."""
         cluster = GroupCluster(numbers=range(1, 13), balance_ticks=10)
         for node in (2, 3):
             cluster.kill(node)
             cluster.restart(node)
         cluster.run(8.0)
-        led = [sum(each.group(number).leading for number in range(1, 13)) for each in cluster.running()]
+        led = [sum(member.group(number).leading for number in range(1, 13)) for member in cluster.running()]
         self.assertEqual(led, [4, 4, 4])
 
     def test_retry_does_not_interrupt_a_slow_election(self):
@@ -386,22 +359,24 @@ class LeaderTests(SynchronousTestCase):
         candidate, voter = others(cluster, leader)
         raft = candidate.groups.batcher.replicas[1].raw.raft
         term = raft.term
+
         cluster.delay_s = lambda lane, frame: 0.065
-        for each in (candidate, voter):
-            cluster.cut(leader.node, each.node)
+        for member in (candidate, voter):
+            cluster.cut(leader.node, member.node)
         voter.groups.batcher.replicas[1].raw.forget_leader()
         candidate.groups.unreachable(leader.node)
         cluster.run(0.4)
         self.assertEqual((raft.lead, raft.term), (candidate.node, term + 1))
 
     def test_campaigns_are_limited(self):
-        """A link that breaks again and again makes a follower campaign once in an election time-out."""
+        """A flapping link triggers only one round of campaigns per election timeout."""
         cluster = GroupCluster()
         leader = cluster.elect()
         cluster.run(0.1)
         follower = others(cluster, leader)[0]
         groups = follower.groups
         assert groups is not None
+
         for _ in range(10):
             groups.unreachable(leader.node)
             cluster.run(0.01)

@@ -16,8 +16,8 @@ from relay.test.support.fixtures.kv import digest
 
 KEYS = ("a", "a/1", "a/2", "ab", "b", "ü")
 LEASES = (2, 3, 5)
-FIRST = [c.Command(c.Grant(100)), c.Command(c.Grant(250))]
-"""So that there are leases 2 and 3."""
+INITIAL_GRANTS = [c.Command(c.Grant(100)), c.Command(c.Grant(250))]
+"""Commands that create leases 2 and 3."""
 
 keys = st.sampled_from(KEYS)
 values = st.binary(max_size=3)
@@ -59,7 +59,7 @@ leased = st.one_of(
 
 
 class Model:
-    """The same, naively: every key's value and numbers in a dict, every event ever."""
+    """A naive reference implementation that keeps its keys in a dict and never discards an event."""
 
     def __init__(self) -> None:
         self.pairs: dict[str, c.Pair] = {}
@@ -88,6 +88,7 @@ class Model:
         if isinstance(result, str):
             self.pairs = before
             return c.Result(self.revision, result)  # type: ignore[arg-type]  # one of the labels
+
         changed = [key for key in sorted({*before, *self.pairs}) if before.get(key) is not self.pairs.get(key)]
         if changed:
             self.revision += 1
@@ -101,12 +102,13 @@ class Model:
         return c.Result(self.revision, "", "", result[0], result[1], result[2])
 
     def do_txn(self, index: int, txn: c.Txn) -> Any:
-        held = all(map(self.holds, txn.compare))
+        succeeded = all(map(self.holds, txn.compare))
         before = dict(self.pairs)
         written: list[str] = []
         outputs: list[Any] = []
-        prefixes = [step.prefix for step in (txn.then if held else txn.otherwise) if isinstance(step, c.DeletePrefix)]
-        for step in txn.then if held else txn.otherwise:
+        branch = txn.then if succeeded else txn.otherwise
+        prefixes = [step.prefix for step in branch if isinstance(step, c.DeletePrefix)]
+        for step in branch:
             if isinstance(step, c.Get):
                 outputs.append(before.get(step.key))
             elif isinstance(step, c.Put):
@@ -118,16 +120,21 @@ class Model:
                 outputs.append(old.mod_revision if old else 0)
                 written.append(step.key)
             else:
-                match = step.key.__eq__ if isinstance(step, c.Delete) else lambda key, p=step.prefix: key.startswith(p)
-                gone = [key for key in self.pairs if match(key)]
-                for key in gone:
+                if isinstance(step, c.Delete):
+                    deleted_keys = [key for key in self.pairs if key == step.key]
+                    written.append(step.key)
+                else:
+                    deleted_keys = [key for key in self.pairs if key.startswith(step.prefix)]
+                for key in deleted_keys:
                     del self.pairs[key]
-                outputs.append(len(gone))
-                written += [step.key] if isinstance(step, c.Delete) else []
-        twice = len(written) != len(set(written)) or any(key.startswith(each) for key in written for each in prefixes)
+                outputs.append(len(deleted_keys))
+
+        writes_key_twice = len(written) != len(set(written)) or any(
+            key.startswith(prefix) for key in written for prefix in prefixes
+        )
         if len(prefixes) > 1:
             return "limit"
-        return "invalid" if twice else (held, tuple(outputs), ())
+        return "invalid" if writes_key_twice else (succeeded, tuple(outputs), ())
 
     def holds(self, compare: c.Compare) -> bool:
         pair = self.pairs.get(compare.key)
@@ -135,12 +142,14 @@ class Model:
         if compare.what == "value":
             if pair is None:
                 return compare.relation == "!="
-            found: Any = pair.value
+            actual: Any = pair.value
         else:
-            found = getattr(pair, names.get(compare.what, compare.what), 0)
-        wanted: Any = compare.operand
+            actual = getattr(pair, names.get(compare.what, compare.what), 0)
+        operand: Any = compare.operand
         return bool(
-            {"=": found == wanted, "!=": found != wanted, "<": found < wanted, ">": found > wanted}[compare.relation]
+            {"=": actual == operand, "!=": actual != operand, "<": actual < operand, ">": actual > operand}[
+                compare.relation
+            ]
         )
 
     def do_grant(self, index: int, grant: c.Grant) -> Any:
@@ -178,7 +187,7 @@ class Model:
 
 
 def restored(machine: KeyValueMachine, size: int = 7) -> KeyValueMachine:
-    """Another machine with the same state, from chunks cut elsewhere."""
+    """Return a copy of ``machine``, restored from a snapshot in chunks of ``size`` bytes."""
     data = b"".join(machine.snapshot())
     other = KeyValueMachine()
     other.restore(data[place : place + size] for place in range(0, len(data), size))
@@ -186,72 +195,78 @@ def restored(machine: KeyValueMachine, size: int = 7) -> KeyValueMachine:
 
 
 class ModelTests(SynchronousTestCase):
-    """Any commands: the same results, keys and events as the model."""
-
     @settings(max_examples=150, deadline=None)
     @given(st.lists(commands, max_size=40), st.integers(0, 40), st.integers(1, 50))
     def test_state_machine_matches_model(self, given_commands: list[c.Command], restart_at: int, chunk: int) -> None:
-        """Results, pairs, revisions and what a watch from any revision sees agree; a snapshot changes nothing."""
         self.compare(given_commands, restart_at, chunk)
 
     @settings(max_examples=300, deadline=None)
     @given(st.lists(leased, max_size=14), st.integers(0, 16))
     def test_leases_match_model(self, given_commands: list[c.Command], restart_at: int) -> None:
-        """The same for commands that mostly concern two leases."""
         self.compare(given_commands, restart_at, 50)
 
     def compare(self, given_commands: list[c.Command], restart_at: int, chunk: int) -> None:
-        """Apply the commands to both."""
-        machine, model = KeyValueMachine(), Model()
+        """Apply the commands to the machine and to the model, and assert that they agree."""
+        machine = KeyValueMachine()
+        model = Model()
         machine.apply([Entry(index=1, term=1, data=c.encode(c.Command(c.OpenSession())))])
-        for index, command in enumerate(FIRST + given_commands, 2):
+        for index, command in enumerate(INITIAL_GRANTS + given_commands, 2):
             if index == restart_at:
                 machine = restored(machine, chunk)
             (result,) = machine.apply([Entry(index=index, term=1, data=c.encode(command))])
             expected = model.command(index, command)
-            # Of several mistakes in one command, which is told is nobody's business.
+            # If a command has several errors, either side may report any of them.
             self.assertEqual((result.error == "", result.revision), (expected.error == "", expected.revision))
             if not expected.error:
                 self.assertEqual(result, expected)
             self.assertEqual(machine.state.keys.pairs(), [model.pairs[key] for key in sorted(model.pairs)])
+
         for revision in range(1, model.revision + 2):
-            found, following, _ = machine.state.keys.history.since(revision, "a", 1000)
-            wanted = [each for each in model.events if each.revision >= revision and each.pair.key.startswith("a")]
-            self.assertEqual(sorted(found, key=order), wanted)
+            events, following, _ = machine.state.keys.history.since(revision, "a", 1000)
+            expected_events = [
+                event for event in model.events if event.revision >= revision and event.pair.key.startswith("a")
+            ]
+            self.assertEqual(sorted(events, key=order), expected_events)
             self.assertEqual(following, model.revision + 1)
         self.assertEqual(digest(machine), digest(restored(machine)))
 
     @settings(max_examples=50, deadline=None)
     @given(st.lists(commands, max_size=30), st.integers(1, 8))
     def test_batching_does_not_change_results(self, given_commands: list[c.Command], size: int) -> None:
-        """How entries are batched changes nothing."""
-        entries = [Entry(index=n, term=1, data=c.encode(each)) for n, each in enumerate(FIRST + given_commands, 2)]
-        one, many = KeyValueMachine(), KeyValueMachine()
+        entries = [
+            Entry(index=n, term=1, data=c.encode(command))
+            for n, command in enumerate(INITIAL_GRANTS + given_commands, 2)
+        ]
+        one = KeyValueMachine()
+        many = KeyValueMachine()
         results = [result for entry in entries for result in one.apply([entry])]
-        batches = [entries[place : place + size] for place in range(0, len(entries), size)]
+        batches = [entries[start : start + size] for start in range(0, len(entries), size)]
         self.assertEqual([result for batch in batches for result in many.apply(batch)], results)
         self.assertEqual(digest(one), digest(many))
 
     @settings(max_examples=50, deadline=None)
     @given(st.lists(commands, max_size=30), st.integers(1, 5), st.integers(1, 12))
     def test_watch_in_pieces(self, given_commands: list[c.Command], events_max: int, kept: int) -> None:
-        """A watch that reads in pieces sees each event once, in order; when it is too late it is told."""
         machine = KeyValueMachine()
         limits = c.Limits(history_events_max=kept)
         machine.apply([Entry(index=1, term=1, data=c.encode(c.Command(c.SetLimits(limits))))])
         seen: list[c.Event] = []
         machine.on_change = lambda events: seen.extend(events or [])
-        for index, command in enumerate(FIRST + given_commands, 2):
+        for index, command in enumerate(INITIAL_GRANTS + given_commands, 2):
             machine.apply([Entry(index=index, term=1, data=c.encode(command))])
+
         history = machine.state.keys.history
         self.assertLessEqual(len(history), kept)
         self.assertRaises(Gone, history.since, history.compacted, "", events_max)
-        following, skip, found = history.compacted + 1, 0, []
+
+        following = history.compacted + 1
+        skip = 0
+        events = []
         while following <= machine.state.keys.revision:
-            some, following, skip = history.since(following, "", events_max, 200, skip)
-            self.assertLessEqual(len(some), events_max)
-            found += some
-        self.assertEqual(found, [each for each in seen if each.revision > history.compacted])
+            page, following, skip = history.since(following, "", events_max, 200, skip)
+            self.assertLessEqual(len(page), events_max)
+            events += page
+        self.assertEqual(events, [event for event in seen if event.revision > history.compacted])
 
 
 def order(event: c.Event) -> tuple[int, str]:

@@ -11,30 +11,38 @@ from relay.core.permissions import permissions_for
 from relay.test.support.clusters.message_cases import PullTestCase
 from relay.test.support.fixtures.core import Guest
 from relay.test.support.fixtures.wamp import WampClient, WampNode
+from relay.test.support.samples.wamp_codes import (
+    CALL,
+    CANCEL,
+    ERROR,
+    INTERRUPT,
+    INVOCATION,
+    REGISTER,
+    REGISTERED,
+    RESULT,
+    YIELD,
+)
 from relay.test.support.samples.wamp_options import PARTS
 from relay.wire import kinds
 from relay.wire.message import Message
 
 
 class ProcedureTests(PullTestCase):
-    """One provider, on another node."""
-
     def test_remote_provider_streams_replies_in_order(self):
-        """The provider sees who asks; progressive replies come in order, then the last one."""
         provider = self.provider(2)
         seq = self.pull(metadata={"k": "v"}, deadline_ms=5000)
-        (asked,) = provider.take(kinds.PULL)
-        self.assertEqual((asked.name, asked.body, asked.get(kinds.FROM_USER)), ("add", b"?", "ann"))
-        self.assertEqual((asked.get(kinds.METADATA), asked.get(kinds.DEADLINE_MS)), ({"k": "v"}, 5000))
-        self.reply(provider, asked, b"1", flags=kinds.MORE)
-        self.reply(provider, asked, b"2", flags=kinds.MORE)
-        self.reply(provider, asked, b"3")
-        replies = [(each.body, each.flags & kinds.MORE) for each in self.ann.got if each.seq == seq]
+        (request,) = provider.take(kinds.PULL)
+        self.assertEqual((request.name, request.body, request.get(kinds.FROM_USER)), ("add", b"?", "ann"))
+        self.assertEqual((request.get(kinds.METADATA), request.get(kinds.DEADLINE_MS)), ({"k": "v"}, 5000))
+
+        self.reply(provider, request, b"1", flags=kinds.MORE)
+        self.reply(provider, request, b"2", flags=kinds.MORE)
+        self.reply(provider, request, b"3")
+        replies = [(message.body, message.flags & kinds.MORE) for message in self.ann.got if message.seq == seq]
         self.assertEqual(replies, [(b"1", 1), (b"2", 1), (b"3", 0)])
         self.nothing_is_left()
 
     def test_streamed_call_is_refused_by_plain_provider(self):
-        """A call that is to come in parts is not carried out with the first of them by who takes it as a whole."""
         provider = self.provider(2)
         answer = self.ann.answer(self.pull(flags=kinds.MORE))
         self.assertEqual(self.code(answer), errors.Unsupported.code)
@@ -42,25 +50,24 @@ class ProcedureTests(PullTestCase):
         self.nothing_is_left()
 
     def test_provider_error_reaches_caller(self):
-        """An error of the provider is the caller's."""
         provider = self.provider(2)
         seq = self.pull()
-        (asked,) = provider.take(kinds.PULL)
-        provider.send(kinds.ERROR, "", b"no", codec=kinds.TEXT, seq=asked.seq, error=1234)
+        (request,) = provider.take(kinds.PULL)
+        provider.send(kinds.ERROR, "", b"no", codec=kinds.TEXT, seq=request.seq, error=1234)
         self.all.settle()
         answer = self.ann.answer(seq)
         self.assertEqual((self.code(answer), answer.body), (1234, b"no"))
         self.nothing_is_left()
 
     def test_cancel_reaches_remote_provider(self):
-        """A pull that is taken back, and one whose caller leaves, is cancelled at the provider."""
         provider = self.provider(2)
         seq = self.pull()
-        (asked,) = provider.take(kinds.PULL)
+        (request,) = provider.take(kinds.PULL)
         self.ann.send(kinds.CANCEL, seq=seq)
         self.all.settle()
         self.assertEqual(self.code(self.ann.answer(seq)), errors.Cancelled.code)
-        self.assertEqual([each.seq for each in provider.take(kinds.CANCEL)], [asked.seq])
+        self.assertEqual([message.seq for message in provider.take(kinds.CANCEL)], [request.seq])
+
         self.pull()
         provider.take()
         self.all.cores[1].sessions.close(self.ann.connection.session, kinds.KICKED)
@@ -69,16 +76,14 @@ class ProcedureTests(PullTestCase):
         self.nothing_is_left()
 
     def test_callers_node_enforces_deadline(self):
-        """The caller's node owns the deadline."""
         provider = self.provider(2)
         seq = self.pull(deadline_ms=300)
         self.all.settle(0.5)
         self.assertEqual(self.code(self.ann.answer(seq)), errors.DeadlineExceeded.code)
-        self.assertEqual([each.kind for each in provider.take()], [kinds.PULL, kinds.CANCEL])
+        self.assertEqual([message.kind for message in provider.take()], [kinds.PULL, kinds.CANCEL])
         self.nothing_is_left()
 
     def test_outcome_depends_on_when_provider_left(self):
-        """One that goes while it works may have done it; one that is gone before is not asked."""
         provider = self.provider(2)
         seq = self.pull()
         provider.core.sessions.close(provider.connection.session, kinds.KICKED)
@@ -109,20 +114,20 @@ class ProcedureTests(PullTestCase):
             self.assertEqual(self.code(self.ask(eve, kind, "add", user="shop")), errors.Denied.code)
             eve.send(kind, "hello", user="shop")
             self.all.settle()
-            self.assertEqual([each.name for each in provider.take()], ["hello"])
+            self.assertEqual([message.name for message in provider.take()], ["hello"])
 
     def test_node_is_lost(self):
-        """With its node likewise; the provider of a lost caller is told to stop."""
+        """The caller gets ``ProviderLost``, and the call is cancelled at the provider."""
         provider = self.provider(2)
         seq = self.pull()
         self.all.part(1)
         answer = self.ann.answer(seq)
         self.assertEqual((self.code(answer), answer.get(kinds.OUTCOME)), (errors.ProviderLost.code, "unknown"))
-        self.assertEqual([each.kind for each in provider.take()], [kinds.PULL, kinds.CANCEL])
+        self.assertEqual([message.kind for message in provider.take()], [kinds.PULL, kinds.CANCEL])
         self.nothing_is_left()
 
     def test_link_back_is_lost(self):
-        """Only the provider's node has noticed, and dropped the call: the caller hears so with its next link."""
+        """Only the provider's node notices and drops the call. The caller learns of it when the link returns."""
         self.provider(2)
         seq = self.pull()
         self.all.transports[2].cut(1)
@@ -132,146 +137,142 @@ class ProcedureTests(PullTestCase):
         self.nothing_is_left()
 
     def test_call_permission_applies_to_remote_providers(self):
-        """Who may not call may not call elsewhere."""
         self.provider(2)
         identity = self.ann.connection.session.identity
         object.__setattr__(identity, "permissions", permissions_for(Permit(), "ann"))
         self.assertEqual(self.code(self.ann.answer(self.pull())), errors.Denied.code)
 
     def test_push_reaches_remote_provider(self):
-        """A push to a procedure reaches its provider."""
         provider = self.provider(2)
         answer = self.ask(self.ann, kinds.PUSH, "add", b"x")
         self.assertEqual((answer.get(kinds.ADDRESSED), answer.get(kinds.REACHED)), (1, 1))
-        self.assertEqual([each.body for each in provider.take(kinds.PUSH)], [b"x"])
+        self.assertEqual([message.body for message in provider.take(kinds.PUSH)], [b"x"])
 
     def test_remote_users_and_sessions_can_be_called(self):
-        """A user and a session are asked wherever they are."""
         bob = self.all.guest(3, "bob")
         for target in ({"user": "bob"}, {"session": bob.connection.session.id}):
             seq = self.pull("how", **target)
-            (asked,) = bob.take(kinds.PULL)
-            self.reply(bob, asked, b"fine")
+            (request,) = bob.take(kinds.PULL)
+            self.reply(bob, request, b"fine")
             self.assertEqual(self.ann.answer(seq).body, b"fine")
         self.assertEqual(self.code(self.ann.answer(self.pull("how", user="eve"))), errors.NoReceiver.code)
         self.nothing_is_left()
 
 
 class PartsTests(PullTestCase):
-    """Calls in parts, as WAMP has them, whose callee is on another node."""
+    """WAMP progressive calls to a callee on another node."""
 
     def setUp(self) -> None:
         super().setUp()
         self.caller = WampNode(self.all.cores[1]).client()
         self.callee = WampNode(self.all.cores[2]).client(PARTS)
-        self.callee.say(64, 1, {}, "p")
-        self.assertEqual(self.heard(self.callee)[0][0], 65)
+        self.callee.say(REGISTER, 1, {}, "p")
+        self.assertEqual(self.received_by(self.callee)[0][0], REGISTERED)
 
-    def heard(self, client: WampClient) -> list[list[Any]]:
-        """What came, when all has arrived."""
+    def received_by(self, client: WampClient) -> list[list[Any]]:
+        """Let all messages arrive, and return those for ``client``."""
         self.all.settle()
         return client.heard()
 
     def test_parts_arrive_in_order_as_one_call(self) -> None:
-        """All parts come in order, under one number, with results between them."""
-        self.caller.say(48, 7, {"progress": True, "receive_progress": True}, "p", [1])
-        ((_, request, _, details, args),) = self.heard(self.callee)
+        self.caller.say(CALL, 7, {"progress": True, "receive_progress": True}, "p", [1])
+        ((_, request, _, details, args),) = self.received_by(self.callee)
         self.assertEqual((details, args), ({"progress": True, "receive_progress": True}, [1]))
-        self.callee.say(70, request, {"progress": True}, ["a"])
-        self.assertEqual(self.heard(self.caller), [[50, 7, {"progress": True}, ["a"]]])
-        self.caller.say(48, 7, {"progress": True}, "p", [2])
-        self.caller.say(48, 7, {}, "p", [3])
-        found = self.heard(self.callee)
-        self.assertEqual([each[1] for each in found], [request, request])
-        self.assertEqual([each[3:] for each in found], [[{"progress": True}, [2]], [{}, [3]]])
-        self.callee.say(70, request, {}, ["end"])
-        self.assertEqual(self.heard(self.caller), [[50, 7, {}, ["end"]]])
+        self.callee.say(YIELD, request, {"progress": True}, ["a"])
+        self.assertEqual(self.received_by(self.caller), [[RESULT, 7, {"progress": True}, ["a"]]])
+
+        self.caller.say(CALL, 7, {"progress": True}, "p", [2])
+        self.caller.say(CALL, 7, {}, "p", [3])
+        invocations = self.received_by(self.callee)
+        self.assertEqual([message[1] for message in invocations], [request, request])
+        self.assertEqual([message[3:] for message in invocations], [[{"progress": True}, [2]], [{}, [3]]])
+
+        self.callee.say(YIELD, request, {}, ["end"])
+        self.assertEqual(self.received_by(self.caller), [[RESULT, 7, {}, ["end"]]])
         self.nothing_is_left()
 
     def test_parts_after_reply_are_dropped(self) -> None:
-        """What comes after the answer is dropped, also when the answer is on its way."""
-        self.caller.say(48, 7, {"progress": True}, "p")
-        self.callee.say(8, 68, self.heard(self.callee)[0][1], {}, "com.enough")
-        self.caller.say(48, 7, {"progress": True}, "p")
-        self.assertEqual(self.heard(self.caller)[0][4], "com.enough")
-        self.caller.say(48, 7, {}, "p")
-        self.assertEqual((self.heard(self.caller), self.heard(self.callee)), ([], []))
-        self.caller.say(48, 8, {"progress": True}, "p")
-        self.caller.say(48, 8, {"progress": True}, "p")
-        self.caller.say(49, 8, {})
-        self.assertEqual([each[0] for each in self.heard(self.callee)], [68, 68, 69])
+        self.caller.say(CALL, 7, {"progress": True}, "p")
+        self.callee.say(ERROR, INVOCATION, self.received_by(self.callee)[0][1], {}, "com.enough")
+        self.caller.say(CALL, 7, {"progress": True}, "p")
+        self.assertEqual(self.received_by(self.caller)[0][4], "com.enough")
+        self.caller.say(CALL, 7, {}, "p")
+        self.assertEqual((self.received_by(self.caller), self.received_by(self.callee)), ([], []))
+
+        self.caller.say(CALL, 8, {"progress": True}, "p")
+        self.caller.say(CALL, 8, {"progress": True}, "p")
+        self.caller.say(CANCEL, 8, {})
+        self.assertEqual([message[0] for message in self.received_by(self.callee)], [INVOCATION, INVOCATION, INTERRUPT])
         self.nothing_is_left()
 
     def test_unavailable_provider_is_skipped(self) -> None:
-        """Who cannot answer now leaves the call to the next one, wherever that is, and is not asked again."""
         callees = {}
         for name, node in (("a", 1), ("b", 1), ("c", 2), ("d", 3)):
             callees[name] = client = WampNode(self.all.cores[node]).client()
-            client.say(64, 1, {"invoke": "roundrobin"}, "q")
-            self.assertEqual(self.heard(client)[0][0], 65)
-        for request in range(1, 5):  # the first is another one each time
-            self.caller.say(48, request, {}, "q", [request])
-            left = dict(callees)
-            while left:
-                ((name, found),) = ((name, found) for name, each in left.items() if (found := self.heard(each)))
-                self.assertEqual([each[4] for each in found], [[request]])
-                del left[name]
-                self.assertEqual(self.heard(self.caller), [])
-                if request == 4 and not left:
-                    callees[name].say(70, found[0][1], {}, [name])
+            client.say(REGISTER, 1, {"invoke": "roundrobin"}, "q")
+            self.assertEqual(self.received_by(client)[0][0], REGISTERED)
+
+        for request in range(1, 5):  # each call starts with a different callee
+            self.caller.say(CALL, request, {}, "q", [request])
+            untried = dict(callees)
+            while untried:
+                received = {name: self.received_by(callee) for name, callee in untried.items()}
+                (name,) = [name for name in untried if received[name]]
+                invocations = received[name]
+                self.assertEqual([message[4] for message in invocations], [[request]])
+                del untried[name]
+                self.assertEqual(self.received_by(self.caller), [])
+                if request == 4 and not untried:
+                    callees[name].say(YIELD, invocations[0][1], {}, [name])
                 else:
-                    callees[name].say(8, 68, found[0][1], {}, "wamp.error.unavailable")
-            answer = self.heard(self.caller)[0]
-            self.assertEqual(
-                answer[4] if request < 4 else answer[:2], "wamp.error.no_available_callee" if request < 4 else [50, 4]
-            )
-        self.assertEqual([self.heard(each) for each in callees.values()], [[], [], [], []])
+                    callees[name].say(ERROR, INVOCATION, invocations[0][1], {}, "wamp.error.unavailable")
+
+            answer = self.received_by(self.caller)[0]
+            if request < 4:
+                self.assertEqual(answer[4], "wamp.error.no_available_callee")
+            else:
+                self.assertEqual(answer[:2], [RESULT, 4])
+
+        self.assertEqual([self.received_by(callee) for callee in callees.values()], [[], [], [], []])
         self.nothing_is_left()
 
     def test_older_node_receives_no_streamed_calls(self) -> None:
-        """Where a node knows nothing of parts, only a callee on the caller's node gets them."""
         self.patch(self.all.messages[1].delivery, "knows", lambda what: False)
-        self.caller.say(48, 7, {"progress": True}, "p")
-        self.assertEqual(self.heard(self.caller)[0][4], "wamp.error.feature_not_supported")
-        self.assertEqual(self.heard(self.callee), [])
+        self.caller.say(CALL, 7, {"progress": True}, "p")
+        self.assertEqual(self.received_by(self.caller)[0][4], "wamp.error.feature_not_supported")
+        self.assertEqual(self.received_by(self.callee), [])
         self.nothing_is_left()
 
 
 class PolicyTests(PullTestCase):
-    """Several providers."""
-
-    def share(self, providers: dict[int, Guest], pulls: int = 60, **more: Any) -> list[int]:
-        """How many pulls each provider gets; all are answered."""
+    def distribution(self, providers: dict[int, Guest], pulls: int = 60, **more: Any) -> list[int]:
+        """Make ``pulls`` calls, reply to them all, and return how many each provider received."""
         counts = dict.fromkeys(providers, 0)
         for _ in range(pulls):
             seq = self.pull(**more)
             for node, provider in providers.items():
-                for asked in provider.take(kinds.PULL):
+                for request in provider.take(kinds.PULL):
                     counts[node] += 1
-                    self.reply(provider, asked)
+                    self.reply(provider, request)
             self.assertEqual(self.ann.answer(seq).kind, kinds.REPLY)
             self.ann.got.clear()
         self.nothing_is_left()
         return list(counts.values())
 
     def test_round_robin_spans_nodes(self):
-        """Each in turn, wherever it is: a node with two providers gets two shares."""
         providers = {node: self.provider(node, policy="round_robin") for node in (1, 2, 3)}
         second = self.provider(3, user="second", policy="round_robin")
-        self.assertEqual(self.share({**providers, 4: second}), [15, 15, 15, 15])
+        self.assertEqual(self.distribution({**providers, 4: second}), [15, 15, 15, 15])
 
     def test_weighted_policy_follows_weights(self):
-        """As the weights say."""
         providers = {node: self.provider(node, policy="weighted", weight=node) for node in (1, 2, 3)}
-        self.assertEqual(self.share(providers), [10, 20, 30])
+        self.assertEqual(self.distribution(providers), [10, 20, 30])
 
     def test_random_policy_reaches_all_providers(self):
-        """All get some."""
         providers = {node: self.provider(node, policy="random") for node in (1, 2, 3)}
-        self.assertGreater(min(self.share(providers)), 8)
+        self.assertGreater(min(self.distribution(providers)), 8)
 
     def test_least_pending_avoids_slow_provider(self):
-        """Who does not answer gets less."""
         providers = {node: self.provider(node, policy="least_pending") for node in (2, 3)}
         for _ in range(20):
             self.pull()
@@ -279,7 +280,6 @@ class PolicyTests(PullTestCase):
         self.assertEqual(counts, [10, 10])
 
     def test_least_pending_counts_all_names_of_pattern(self):
-        """All names of a pattern count."""
         providers = {node: self.provider(node, "add.*", policy="least_pending") for node in (2, 3)}
         for number in range(20):
             self.pull(f"add.n{number}")
@@ -287,10 +287,9 @@ class PolicyTests(PullTestCase):
         self.assertEqual(counts, [10, 10])
 
     def test_sticky_key_agrees_across_nodes(self):
-        """A key finds the same provider from every node."""
         providers = {node: self.provider(node, policy="sticky") for node in (1, 2, 3)}
         callers = [self.ann, self.all.guest(2, "bob"), self.all.guest(3, "eve")]
-        found = set()
+        used_nodes = set()
         for key in "abcdefghij":
             nodes = set()
             for caller in callers:
@@ -298,11 +297,10 @@ class PolicyTests(PullTestCase):
                 self.all.settle()
                 nodes |= {node for node, provider in providers.items() if provider.take(kinds.PULL)}
             self.assertEqual(len(nodes), 1)
-            found |= nodes
-        self.assertGreater(len(found), 1)
+            used_nodes |= nodes
+        self.assertGreater(len(used_nodes), 1)
 
     def test_single_provider_is_unique_in_cluster(self):
-        """There is one in all; other policies do not mix either."""
         self.provider(2)
         self.provider(2, "shared", policy="random")
         other = self.all.guest(3)
@@ -311,7 +309,6 @@ class PolicyTests(PullTestCase):
             self.assertEqual(self.code(answer), errors.Conflict.code)
 
     def test_narrowest_pattern_wins_across_nodes(self):
-        """The narrowest counts, wherever it is."""
         wide, narrow = self.provider(1, "math.**"), self.provider(2, "math.add")
         middle = self.provider(3, "math.*")
         for name, provider in (("math.add", narrow), ("math.sub", middle), ("math.a.b", wide)):
@@ -319,20 +316,19 @@ class PolicyTests(PullTestCase):
             self.assertEqual(len(provider.take(kinds.PULL)), 1, name)
 
     def test_longest_prefix_wins_across_nodes(self):
-        """A registration may take of a pattern's names only those that begin so: the longest beginning counts."""
         providers = {}
-        for node, (name, beginning) in enumerate((("math.*", ""), ("math.*", "math.a"), ("math.*", "math.ad")), 1):
-            providers[beginning] = guest = self.all.guest(node)
-            fields = {kinds.BEYOND: beginning} if beginning else None
+        for node, (name, prefix) in enumerate((("math.*", ""), ("math.*", "math.a"), ("math.*", "math.ad")), 1):
+            providers[prefix] = guest = self.all.guest(node)
+            fields = {kinds.BEYOND: prefix} if prefix else None
             guest.connection.receive(Message(kinds.REGISTER, name, seq=1, fields=fields))
             self.all.settle()
             self.assertEqual(guest.answer(1).kind, kinds.REPLY)
-        for name, beginning in (("math.sub", ""), ("math.abs", "math.a"), ("math.add", "math.ad")):
+
+        for name, prefix in (("math.sub", ""), ("math.abs", "math.a"), ("math.add", "math.ad")):
             self.pull(name)
-            self.assertEqual(len(providers[beginning].take(kinds.PULL)), 1, name)
+            self.assertEqual(len(providers[prefix].take(kinds.PULL)), 1, name)
 
     def test_first_and_last_policies_span_nodes(self):
-        """Who registered first, or last, wherever that was; then the next."""
         for policy, order in (("first", (2, 3, 1)), ("last", (1, 3, 2))):
             providers = {}
             for node in (2, 3, 1):
@@ -344,12 +340,11 @@ class PolicyTests(PullTestCase):
                 self.ask(providers[node], kinds.UNREGISTER, policy)
 
     def test_disconnected_provider_is_skipped(self):
-        """A node whose provider has lost its connection is passed over, also for the one here."""
         gone = self.provider(2, policy="round_robin", user="gone")
         gone.connection.session.unacked = None
         other = self.provider(3, policy="round_robin")
-        here = self.provider(1, policy="round_robin")
+        local = self.provider(1, policy="round_robin")
         gone.connection.session.peer = None
-        counts = self.share({3: other, 1: here}, 30)
+        counts = self.distribution({3: other, 1: local}, 30)
         self.assertEqual(sum(counts), 30)
         self.assertGreater(min(counts), 8)

@@ -24,7 +24,6 @@ class PublishTests(MessageTestCase):
     """Channels without history."""
 
     def test_components_provide_their_interfaces(self):
-        """Each part is what the other side of its border expects."""
         messages = self.cluster(2).messages[1]
         verifyObject(IRemoteNodes, messages.delivery)
         verifyObject(IDirectory, messages.announcements)
@@ -38,6 +37,7 @@ class PublishTests(MessageTestCase):
         ann, bob, eve = (cluster.guest(node, user) for node, user in ((1, "ann"), (2, "bob"), (3, "eve")))
         self.ask(bob, kinds.SUBSCRIBE, "room.1")
         self.ask(eve, kinds.SUBSCRIBE, "room.*")
+
         ops = cluster.transports[1].ops
         ops.clear()
         answer = self.ask(ann, kinds.PUBLISH, "room.1", b"hello")
@@ -47,11 +47,11 @@ class PublishTests(MessageTestCase):
             (event,) = guest.take(kinds.EVENT)
             self.assertEqual((event.name, event.body, event.get(kinds.FROM_USER)), ("room.1", b"hello", "ann"))
             self.assertEqual(event.get(kinds.FROM_SESSION), ann.connection.session.id)
+
         self.ask(ann, kinds.PUBLISH, "other", b"x")
         self.assertEqual(sum(ops[node, EVENT] for node in (2, 3, 4)), 2)
 
     def test_publications_arrive_once_in_order(self):
-        """What one client publishes arrives in its order, and once."""
         cluster = self.cluster()
         ann, bob = cluster.guest(1, "ann"), cluster.guest(2, "bob")
         self.ask(bob, kinds.SUBSCRIBE, "a")
@@ -62,7 +62,7 @@ class PublishTests(MessageTestCase):
         self.assertEqual(self.bodies(bob, kinds.EVENT), [str(number).encode() for number in range(50)])
 
     def test_member_is_known_at_once(self):
-        """Who has the answer to its subscribe is reached from every node, whoever tells that node of it."""
+        """Once a subscription is confirmed, publications from every node reach it."""
         cluster = self.cluster()
         ann, bob = cluster.guest(1, "ann"), cluster.guest(2, "bob")
         seq = bob.send(kinds.SUBSCRIBE, "new")
@@ -74,7 +74,6 @@ class PublishTests(MessageTestCase):
         self.assertEqual(self.bodies(bob, kinds.EVENT), [b"x"])
 
     def test_publisher_gets_own_event_at_most_once(self):
-        """The publisher gets its own event once, or not at all."""
         cluster = self.cluster(2)
         ann, bob = cluster.guest(1, "ann"), cluster.guest(2, "bob")
         for guest in (ann, bob):
@@ -84,17 +83,19 @@ class PublishTests(MessageTestCase):
         self.assertEqual((self.bodies(ann, kinds.EVENT), self.bodies(bob, kinds.EVENT)), ([b"1"], [b"1", b"2"]))
 
     def test_nodes_that_come_and_go(self):
-        """A node that is new takes the place of one that was forgotten: messages for it are its own."""
+        """A new node reuses the bit of a forgotten node, but does not inherit its subscriptions."""
         cluster = self.cluster()
         old = cluster.guest(3, "eve")
         self.ask(old, kinds.SUBSCRIBE, "a")
+
         cluster.part(3)
         cluster.settle(12.0)
         cluster.begin(4)
         cluster.transports[4].link(1)
         cluster.transports[1].link(4)
         cluster.settle()
-        self.assertEqual([each.node for each in cluster.messages[1].peers.all], [2, 4])
+        self.assertEqual([peer.node for peer in cluster.messages[1].peers.all], [2, 4])
+
         ann, new = cluster.guest(1, "ann"), cluster.guest(4, "new")
         self.assertEqual(self.ask(ann, kinds.PUBLISH, "a", b"1").get(kinds.REACHED), 0)
         self.ask(new, kinds.SUBSCRIBE, "a")
@@ -102,7 +103,6 @@ class PublishTests(MessageTestCase):
         self.assertEqual(self.bodies(new, kinds.EVENT), [b"2"])
 
     def test_node_without_subscribers_gets_nothing(self):
-        """Where the last member has left, nothing is sent any more."""
         cluster = self.cluster(2)
         ann, bob = cluster.guest(1, "ann"), cluster.guest(2, "bob")
         self.ask(bob, kinds.SUBSCRIBE, "a")
@@ -112,11 +112,11 @@ class PublishTests(MessageTestCase):
         self.assertEqual(cluster.transports[1].ops[2, EVENT], 0)
 
     def test_lost_node_is_reported_as_unsure(self):
-        """One that is lost before it has counted is told as unsure; the others count."""
         cluster = self.cluster()
         ann, bob, eve = (cluster.guest(node, user) for node, user in ((1, "ann"), (2, "bob"), (3, "eve")))
         for guest in (bob, eve):
             self.ask(guest, kinds.SUBSCRIBE, "a")
+
         cluster.transports[1].held.add(2)
         seq = ann.send(kinds.PUBLISH, "a", b"1")
         cluster.settle()
@@ -124,11 +124,11 @@ class PublishTests(MessageTestCase):
         cluster.part(2)
         answer = ann.answer(seq)
         self.assertEqual((answer.get(kinds.REACHED), answer.get(kinds.UNSURE)), (1, 1))
+
         answer = self.ask(ann, kinds.PUBLISH, "a", b"2")
         self.assertEqual((answer.get(kinds.REACHED), answer.get(kinds.UNSURE)), (1, None))
 
     def test_silent_node_is_not_waited_for(self):
-        """Nor is a node waited for that does not answer in time."""
         cluster = self.cluster(2)
         ann, bob = cluster.guest(1, "ann"), cluster.guest(2, "bob")
         self.ask(bob, kinds.SUBSCRIBE, "a")
@@ -139,7 +139,6 @@ class PublishTests(MessageTestCase):
         self.assertEqual(len(cluster.messages[1].delivery.queries), 0)
 
     def test_handler_publication_reaches_all_nodes(self):
-        """What a handler publishes reaches all nodes; the number is this node's."""
         cluster = self.cluster(2)
         bob = cluster.guest(2, "bob")
         self.ask(bob, kinds.SUBSCRIBE, "a")
@@ -150,8 +149,6 @@ class PublishTests(MessageTestCase):
 
 
 class PushTests(MessageTestCase):
-    """Users and sessions."""
-
     def setUp(self):
         self.cluster()
         self.ann, self.bob, self.bob2 = (
@@ -159,12 +156,11 @@ class PushTests(MessageTestCase):
         )
 
     def counts(self, answer: Message) -> tuple[Any, Any]:
-        """Addressed and reached."""
+        """Return the numbers of sessions addressed and reached."""
         self.assertEqual(answer.kind, kinds.REPLY, answer.body)
         return answer.get(kinds.ADDRESSED), answer.get(kinds.REACHED)
 
     def test_push_reaches_user_on_every_node(self):
-        """All sessions of a user, wherever they are; nodes without any hear nothing."""
         self.all.transports[1].ops.clear()
         self.assertEqual(self.counts(self.ask(self.ann, kinds.PUSH, "hi", b"x", user="bob")), (2, 2))
         self.assertEqual((self.bodies(self.bob), self.bodies(self.bob2)), ([b"x"], [b"x"]))
@@ -173,7 +169,6 @@ class PushTests(MessageTestCase):
         self.assertEqual(self.all.transports[1].ops[2, TARGETED], 1)
 
     def test_welcomed_client_is_reachable_from_every_node(self):
-        """Who has its welcome is reached from every node."""
         eve = Guest(self.all.cores[2])
         eve.send(kinds.HELLO, "", {"user": "eve"}, seq=0)
         self.assertEqual(eve.got, [])
@@ -182,7 +177,6 @@ class PushTests(MessageTestCase):
         self.assertEqual(self.counts(self.ask(self.ann, kinds.PUSH, "hi", b"x", user="eve")), (1, 1))
 
     def test_leaving_before_welcome_leaves_no_state(self):
-        """A client that leaves while the others are told leaves nothing behind."""
         eve = Guest(self.all.cores[2])
         eve.send(kinds.HELLO, "", {"user": "eve"}, seq=0)
         eve.vanish()
@@ -191,12 +185,12 @@ class PushTests(MessageTestCase):
         self.assertEqual(len(self.all.cores[2].hub.sessions), 1)
 
     def test_session_push_is_authorized_by_its_node(self):
-        """By the id of a session; its own node decides whether the sender may."""
         session = self.bob.connection.session.id
         self.assertEqual(self.counts(self.ask(self.ann, kinds.PUSH, "hi", b"x", session=session)), (1, 1))
         self.assertEqual(self.bodies(self.bob), [b"x"])
         answer = self.ask(self.ann, kinds.PUSH, "hi", b"x", session=session + "0")
         self.assertEqual(answer.get(kinds.ERROR_CODE), errors.NoReceiver.code)
+
         identity = self.ann.connection.session.identity
         for permit, allowed in ((Permit(push=("bob",)), True), (Permit(push=("eve", "{user}")), False)):
             object.__setattr__(identity, "permissions", permissions_for(permit, "ann"))
@@ -204,33 +198,29 @@ class PushTests(MessageTestCase):
             self.assertEqual(answer.get(kinds.ERROR_CODE), None if allowed else errors.Denied.code)
 
     def test_broadcast_reaches_whole_realm(self):
-        """A broadcast reaches every session of the realm."""
         other = self.all.guest(3, "eve", realm="other")
         self.assertEqual(self.counts(self.ask(self.ann, kinds.PUSH, "hi", b"x", all=True)), (3, 3))
         self.assertEqual((self.bodies(self.bob2), self.bodies(other)), ([b"x"], []))
 
     def test_operator_ends_sessions_on_any_node(self):
-        """The sessions that are meant end on whatever node they are."""
-        desks = Desks(self.all)
+        dispatchers = Desks(self.all)
         first = self.all.guest(3, "eve")
         eves = [self.all.guest(node, "eve") for node in (1, 2)]
-        for wanted, count in (({"session": first.connection.session.id}, 1), ({"user": "eve"}, 2)):
-            self.assertEqual(desks.ask(1, "session.end", **wanted).sessions, count)
-        self.assertEqual([each.peer.closed for each in (first, *eves)], [kinds.KICKED] * 3)
+        for selector, count in (({"session": first.connection.session.id}, 1), ({"user": "eve"}, 2)):
+            self.assertEqual(dispatchers.ask(1, "session.end", **selector).sessions, count)
+        self.assertEqual([client.peer.closed for client in (first, *eves)], [kinds.KICKED] * 3)
         self.assertIsNone(self.bob.peer.closed)
         for method, count in (("never", 0), ("test", 3)):
-            self.assertEqual(desks.ask(1, "session.end", method=method).sessions, count)
+            self.assertEqual(dispatchers.ask(1, "session.end", method=method).sessions, count)
 
     def test_operator_refreshes_sessions_on_any_node(self):
-        """Clients on all nodes are asked for a new proof of identity, by whatever says which."""
-        desks = Desks(self.all)
+        dispatchers = Desks(self.all)
         eves = [self.all.guest(node, "eve") for node in (1, 2, 3)]
         for user, count in (("eve", 3), ("zoe", 0)):
-            self.assertEqual(desks.ask(1, "session.refresh", user=user, within_s=5).sessions, count)
-        self.assertEqual([len(each.take(kinds.REFRESH)) for each in (*eves, self.bob)], [1, 1, 1, 0])
+            self.assertEqual(dispatchers.ask(1, "session.refresh", user=user, within_s=5).sessions, count)
+        self.assertEqual([len(client.take(kinds.REFRESH)) for client in (*eves, self.bob)], [1, 1, 1, 0])
 
     def test_handler_push_counts_remote_node_as_one(self):
-        """For a handler another node counts as one."""
         push = Message(kinds.PUSH, "hi", b"x")
         self.assertEqual(self.all.cores[1].node.push_user("default", "bob", "", push), (2, 2))
         self.all.settle()
@@ -238,31 +228,30 @@ class PushTests(MessageTestCase):
 
 
 class DeviceTests(MessageTestCase):
-    """A device has one session, on whatever node."""
+    """A device has at most one session in the cluster."""
 
     def connect(self, node: int, device: str = "phone") -> Guest:
-        """Ann's device says hello."""
+        """Connect one of Ann's devices to ``node``."""
         guest = Guest(self.all.cores[node])
         guest.send(kinds.HELLO, "", {"user": "ann", "device": device}, seq=0)
         return guest
 
     def sessions(self) -> list[int]:
-        """The nodes with a session of ann's."""
+        """Return the node of each session."""
         return [node for node, core in self.all.cores.items() for _ in core.hub.sessions]
 
     def test_new_session_replaces_same_device_on_other_node(self):
-        """It connects to another node: the session that it had there ends, those of other devices stay."""
         self.cluster()
         one, other = self.connect(1), self.connect(1, "tablet")
         self.all.settle()
         two = self.connect(2)
         self.all.settle()
         self.assertEqual(one.goodbye().reason, kinds.REPLACED)
-        self.assertEqual([each.peer.closed for each in (two, other)], [None, None])
+        self.assertEqual([client.peer.closed for client in (two, other)], [None, None])
         self.assertEqual(self.sessions(), [1, 2])
 
     def test_late_refusal_of_claim_ends_session(self):
-        """A node has not waited for the refusal of its claim: its session ends when the link carries again."""
+        """Node 1 times out waiting for the response to its claim, and admits the device meanwhile."""
         cluster = self.cluster()
         cluster.transports[3].held.add(2)
         self.connect(3)
@@ -271,34 +260,33 @@ class DeviceTests(MessageTestCase):
         self.connect(1)
         cluster.settle(0.5)
         self.assertEqual(self.sessions(), [1, 3])
+
         cluster.transports[3].held.clear()
         cluster.settle(1.5)
         self.assertEqual(self.sessions(), [3])
 
     def test_second_session_is_refused_while_first_is_connected(self):
-        """Where the second is to be refused, it is, unless the first has lost its connection."""
         self.cluster(config=Config(auth=Auth(duplicate_device="refuse")))
         one = self.connect(1)
         self.all.settle()
         two = self.connect(2)
         self.all.settle()
         self.assertEqual((one.peer.closed, two.goodbye().reason), (None, kinds.UNAUTHORIZED))
+
         one.vanish()
         self.connect(2)
         self.all.settle()
         self.assertIn(2, self.sessions())
 
     def test_one_of_two_simultaneous_sessions_survives(self):
-        """Of two that come at once one stays."""
         self.cluster()
         guests = [self.connect(node) for node in (1, 2, 3)]
         self.all.settle()
-        self.assertEqual(sum(each.peer.closed is None for each in guests), 1)
+        self.assertEqual(sum(client.peer.closed is None for client in guests), 1)
         self.assertEqual(len(self.sessions()), 1)
-        self.assertEqual([len(each.delivery.claims) for each in self.all.messages.values()], [0, 0, 0])
+        self.assertEqual([len(exchange.delivery.claims) for exchange in self.all.messages.values()], [0, 0, 0])
 
     def test_newer_session_wins_after_partition(self):
-        """Both sides have one: the younger stays."""
         self.cluster()
         one = self.connect(1)
         self.all.part(2)
@@ -306,6 +294,7 @@ class DeviceTests(MessageTestCase):
         two = self.connect(2)
         self.all.settle(0.5)
         self.assertEqual(self.sessions(), [1, 2])
+
         self.all.join(2)
         self.all.settle()
         self.assertEqual((one.goodbye().reason, two.peer.closed), (kinds.REPLACED, None))
@@ -317,10 +306,12 @@ class DeviceTests(MessageTestCase):
             cluster.transports[source].held.add(target)
             cluster.guest(source, f"early{source}")
         cluster.settle(7)
+
         one = self.connect(1)
         cluster.settle(0.5)
         two = self.connect(2)
         cluster.settle(0.5)
+
         for source, target in ((1, 2), (2, 1)):
             cluster.transports[source].held.clear()
             cluster.transports[source].carry(target)
@@ -332,7 +323,6 @@ class HistoryTests(MessageTestCase):
     """Channels with history: each node has its own."""
 
     def test_publication_is_stored_on_every_node(self):
-        """A publication is stored on all nodes, and delivered with the offset of the node."""
         for name in ("mem.a", "disk.a"):
             cluster = self.cluster(config=KEPT)
             ann, bob = cluster.guest(1, "ann"), cluster.guest(2, "bob")
@@ -342,37 +332,38 @@ class HistoryTests(MessageTestCase):
                 for core in cluster.cores.values():
                     core.store()
                 cluster.settle()
+
             answer = ann.answer(seqs[0])
             self.assertEqual((answer.get(kinds.REACHED), answer.get(kinds.OFFSET)), (1, 1), name)
             self.assertEqual(ann.answer(seqs[1]).get(kinds.OFFSET), 1)
             (event,) = bob.take(kinds.EVENT)
             self.assertEqual((event.body, event.get(kinds.OFFSET), event.get(kinds.FROM_USER)), (b"1", 1, "ann"))
+
             late = cluster.guest(3, "late")
             seq = late.send(kinds.HISTORY, name)
             cluster.settle()
             cluster.cores[3].store()
-            replies = [each.body for each in late.got if each.seq == seq and each.flags & kinds.MORE]
+            replies = [message.body for message in late.got if message.seq == seq and message.flags & kinds.MORE]
             self.assertEqual(replies, [b"1"], name)
 
 
 class LinkTests(MessageTestCase):
-    """Links that come and go."""
-
     def test_nodes_resynchronize_after_partition(self):
-        """Each side goes on by itself; afterwards both know what changed meanwhile."""
         cluster = self.cluster()
         ann, bob, eve = (cluster.guest(node, user) for node, user in ((1, "ann"), (2, "bob"), (3, "eve")))
         self.ask(bob, kinds.SUBSCRIBE, "old")
+
         cluster.part(1)
         self.ask(bob, kinds.UNSUBSCRIBE, "old")
         self.ask(bob, kinds.SUBSCRIBE, "new")
         self.assertEqual(self.ask(ann, kinds.PUBLISH, "new", b"1").get(kinds.REACHED), 0)
         self.assertEqual(self.ask(eve, kinds.PUBLISH, "new", b"2").get(kinds.REACHED), 1)
+
         cluster.join(1)
         cluster.settle()
         self.assertEqual(self.ask(ann, kinds.PUBLISH, "new", b"3").get(kinds.REACHED), 1)
         self.assertEqual(self.ask(ann, kinds.PUBLISH, "old", b"4").get(kinds.REACHED), 0)
-        self.check_directories()
+        self.assert_directories_agree()
 
     def test_one_provider_remains_after_links_stalled_both_ways(self):
         cluster = self.cluster(2)
@@ -382,6 +373,7 @@ class LinkTests(MessageTestCase):
         cluster.settle(7)
         for node in (1, 2):
             self.ask(cluster.guest(node, f"provider{node}"), kinds.REGISTER, "add", {"policy": "single"})
+
         for source, target in ((1, 2), (2, 1)):
             cluster.transports[source].held.clear()
             cluster.transports[source].carry(target)
@@ -392,6 +384,7 @@ class LinkTests(MessageTestCase):
         """Node 2's link to node 1 stays up, so it does not introduce itself again."""
         cluster = self.cluster(2)
         ann, bob = cluster.guest(1, "ann"), cluster.guest(2, "bob")
+
         cluster.transports[1].cut(2)
         cluster.transports[2].held.add(1)
         cluster.settle(15)
@@ -399,6 +392,7 @@ class LinkTests(MessageTestCase):
         cluster.join(3)
         cluster.settle()
         self.assertNotIn(2, cluster.messages[1].peers.by_node)
+
         cluster.transports[2].held.clear()
         cluster.join(1)
         cluster.settle(2)
@@ -407,12 +401,12 @@ class LinkTests(MessageTestCase):
             self.assertEqual(self.ask(sender, kinds.PUBLISH, channel, b"1").get(kinds.REACHED), 1)
 
     def test_restarted_node_is_resynchronized(self):
-        """A node that comes back knows and has nothing, and is told all."""
         cluster = self.cluster()
         bob = cluster.guest(2, "bob")
         eve = cluster.guest(3, "eve")
         for guest in (bob, eve):
             self.ask(guest, kinds.SUBSCRIBE, "a")
+
         cluster.part(2)
         cluster.begin(2)
         cluster.join(2)
@@ -420,22 +414,22 @@ class LinkTests(MessageTestCase):
         ann = cluster.guest(2, "ann")
         self.assertEqual(self.ask(ann, kinds.PUBLISH, "a", b"1").get(kinds.REACHED), 1)
         cluster.settle(0.2)
-        self.check_directories()
+        self.assert_directories_agree()
 
     def test_silent_node_is_unused_until_it_responds(self):
-        """A node that says nothing for a while is not used; when it speaks again it is."""
         cluster = self.cluster(2)
         ann, bob = cluster.guest(1, "ann"), cluster.guest(2, "bob")
         self.ask(bob, kinds.SUBSCRIBE, "a")
         cluster.transports[2].held.add(1)
         cluster.settle(7)
         self.assertEqual(self.ask(ann, kinds.PUBLISH, "a", b"1").get(kinds.REACHED), 0)
+
         cluster.transports[2].held.clear()
         cluster.settle(1.5)
         self.assertEqual(self.ask(ann, kinds.PUBLISH, "a", b"1").get(kinds.REACHED), 1)
 
     def test_updates_from_dropped_node_are_discarded(self):
-        """What comes of a node that was given up again meanwhile is not kept: nothing would take it away."""
+        """Nothing would ever remove them."""
         cluster = self.cluster(2)
         cluster.guest(2, "bob")
         cluster.transports[1].cut(2)
@@ -449,12 +443,12 @@ class LinkTests(MessageTestCase):
         cluster.settle(1.5)
         self.assertEqual(cluster.messages[1].directory.realms, {})
 
-    def check_directories(self) -> None:
-        """What each node knows of each other is what that one has."""
+    def assert_directories_agree(self) -> None:
+        """Assert that every node has an accurate copy of every peer's interest."""
         for messages in self.all.messages.values():
-            for neighbour in messages.peers.all:
-                theirs = self.all.messages[neighbour.node].interest
-                self.assertEqual(neighbour.interest.bits, theirs.bits)
+            for peer in messages.peers.all:
+                theirs = self.all.messages[peer.node].interest
+                self.assertEqual(peer.interest.bits, theirs.bits)
 
     def test_congestion_keeps_the_latest_message_for_each_target(self):
         cluster = self.cluster(2, queue_bytes_max=10_000)
@@ -464,27 +458,30 @@ class LinkTests(MessageTestCase):
             for user in receivers:
                 ann.send(kinds.PUSH, "position", bytes([number]) * 1000, seq=0, flags=kinds.LATEST, user=user)
             cluster.settle()
+
         cluster.transports[1].held.clear()
         cluster.transports[1].carry(2)
         cluster.settle(0.5)
-        self.assertEqual([self.bodies(each, kinds.PUSH)[-1][0] for each in receivers.values()], [29, 29])
+        self.assertEqual([self.bodies(client, kinds.PUSH)[-1][0] for client in receivers.values()], [29, 29])
 
     def test_full_link_slows_senders_then_drops_events(self):
-        """A node that takes nothing: its senders slow down, then events are left out, the newest of a key kept."""
         cluster = self.cluster(2, queue_bytes_max=10_000)
         ann, bob = cluster.guest(1, "ann"), cluster.guest(2, "bob")
         self.ask(bob, kinds.SUBSCRIBE, "a")
+
         cluster.transports[1].held.add(2)
         for number in range(30):
             ann.send(kinds.PUBLISH, "a", bytes([number]) * 1000, seq=0, flags=kinds.LATEST)
             cluster.settle()
         self.assertIn("link", ann.peer.pauses)
         self.assertGreater(cluster.messages[1].peers.all[0].dropped, 10)
+
         seq = ann.send(kinds.PUSH, "hi", bytes(1000), user="bob")
         cluster.settle(0.1)
         answer = ann.answer(seq)
         self.assertEqual(answer.get(kinds.ERROR_CODE), errors.Unavailable.code)
         self.assertEqual(answer.get(kinds.OUTCOME), "not_done")
+
         cluster.transports[1].held.clear()
         cluster.transports[1].carry(2)
         cluster.settle(0.5)

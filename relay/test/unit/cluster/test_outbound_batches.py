@@ -16,7 +16,7 @@ PEER = 2
 
 
 def append(after: int, count: int, commit: int = 0) -> Message:
-    entries = tuple(Entry(term=TERM, index=after + 1 + each, data=b"x" * 100) for each in range(count))
+    entries = tuple(Entry(term=TERM, index=after + 1 + offset, data=b"x" * 100) for offset in range(count))
     return Message(MSG_APP, PEER, 1, TERM, TERM if after > 10 else TERM - 1, after, entries, commit)
 
 
@@ -43,8 +43,9 @@ class CombiningTests(SynchronousTestCase):
         for message in messages:
             self.batches.send(1, message)
         self.assertEqual(self.batches.flush(), [])
-        found, self.transport.sent = self.transport.sent, []
-        return [message for _, message in found]
+        sent = self.transport.sent
+        self.transport.sent = []
+        return [message for _, message in sent]
 
     def assert_all_sent(self, *messages: Message) -> None:
         self.assertEqual(self.sent(*messages), list(messages))

@@ -18,7 +18,7 @@ QUEUE_BYTES = 10_000
 BODY = bytes(4000)
 
 
-class Narrow(MemoryTransport):
+class BoundedTransport(MemoryTransport):
     """Refuses frames when its lane is full, as a link does."""
 
     def send(self, node: int, lane: int, frame: bytes) -> bool:
@@ -26,7 +26,7 @@ class Narrow(MemoryTransport):
 
 
 @implementer(IQueueRouting)
-class Nodes(QueueTransport):
+class FixedLeaderTransport(QueueTransport):
     """Node 1 leads."""
 
     def leader(self, realm: str, queue: str) -> int:
@@ -44,14 +44,14 @@ class Cluster(MessageCluster):
         cores = first, QueueCore(clock=first.clock, prefix="s2")
         super().__init__(2, made=cores, queue_bytes_max=QUEUE_BYTES)
         for node, core in enumerate(cores, 1):
-            nodes = Nodes(node, self.messages[node])
+            nodes = FixedLeaderTransport(node, self.messages[node])
             clients = QueueProxy(core.hub, nodes, core.queues.hosted, core.router.behind, f"s{node}")
             host = QueueLeader(core.hub, nodes, core.queues)
             nodes.attach(host, clients, core.hub.wheel)
             core.queues.join(clients)
 
     def transport(self, node: int) -> MemoryTransport:
-        return Narrow(self, node)
+        return BoundedTransport(self, node)
 
 
 class Links(SynchronousTestCase):
@@ -59,10 +59,11 @@ class Links(SynchronousTestCase):
 
     def setUp(self) -> None:
         self.cluster = Cluster()
-        self.ann, self.bob = self.cluster.guest(1, "ann"), self.cluster.guest(2, "bob")
+        self.ann = self.cluster.guest(1, "ann")
+        self.bob = self.cluster.guest(2, "bob")
 
-    def held(self, node: int, seconds: float) -> None:
-        """Nothing leaves ``node`` for so long; then time passes."""
+    def stall(self, node: int, seconds: float) -> None:
+        """Stall the link from ``node`` for ``seconds``, and then let it catch up."""
         transport = self.cluster.transports[node]
         transport.held.add(3 - node)
         self.cluster.settle(seconds)
@@ -71,7 +72,7 @@ class Links(SynchronousTestCase):
         self.cluster.settle(3.0)
 
     def put(self, guest: Guest, count: int) -> list[int]:
-        """One in each turn; their ``seq``."""
+        """Enqueue ``count`` messages, one per reactor iteration, and return their sequence numbers."""
         seqs = []
         for _ in range(count):
             seqs.append(guest.send(kinds.PUSH, "job", BODY, queue="jobs"))
@@ -79,53 +80,50 @@ class Links(SynchronousTestCase):
         return seqs
 
     def consume(self) -> None:
-        """Bob begins."""
         self.bob.send(kinds.CONSUME, "jobs", credits=100)
         self.cluster.settle()
 
-    def got(self) -> list[int]:
-        """The numbers of bob's messages."""
-        return [each.get(kinds.OFFSET) for each in self.bob.take(kinds.PUSH)]
+    def delivered_offsets(self) -> list[int]:
+        """Return the offsets of the messages that Bob received."""
+        return [message.get(kinds.OFFSET) for message in self.bob.take(kinds.PUSH)]
 
     def test_puts_survive_congested_link(self):
-        """More than the link takes are all stored, in order."""
         self.cluster.transports[2].held.add(1)
         seqs = self.put(self.bob, 20)
-        self.held(2, 0.2)
+        self.stall(2, 0.2)
         self.assertEqual([self.bob.answer(seq).get(kinds.OFFSET) for seq in seqs], list(range(1, 21)))
 
     def test_deliveries_survive_congested_link(self):
-        """The same the other way."""
         self.consume()
         self.cluster.transports[1].held.add(2)
         self.put(self.ann, 20)
-        self.held(1, 0.2)
-        self.assertEqual(self.got(), list(range(1, 21)))
+        self.stall(1, 0.2)
+        self.assertEqual(self.delivered_offsets(), list(range(1, 21)))
 
     def test_backlog_is_full(self):
-        """Both nodes go on as after a lost link."""
+        """When the backlog overflows, both nodes recover as they do from a lost link."""
         count = BACKLOG_QUEUES * QUEUE_BYTES // len(BODY) + 10
         self.consume()
         self.cluster.transports[1].held.add(2)
         self.put(self.ann, count)
-        self.held(1, 0.2)
-        self.assertEqual(self.got(), list(range(1, count + 1)))
+        self.stall(1, 0.2)
+        self.assertEqual(self.delivered_offsets(), list(range(1, count + 1)))
 
     def test_consumer_recovers_after_leader_drops_it(self):
-        """It has given up a consumer whose node never missed it: that one goes on all the same."""
+        """The stall is one-way, so the consumer's node never notices that the leader dropped it."""
         self.consume()
-        self.held(2, 7.0)
+        self.stall(2, 7.0)
         self.put(self.ann, 1)
-        self.assertEqual(self.got(), [1])
+        self.assertEqual(self.delivered_offsets(), [1])
 
     def test_ended_sessions_messages_are_redelivered_early(self):
-        """A session has ended where the leader was given up: others get what it held before its lease is over."""
+        """The session ends while its node cannot hear the leader. Its lease has not yet expired."""
         self.consume()
         self.put(self.ann, 1)
         self.cluster.transports[1].held.add(2)
         self.cluster.settle(7.0)
         self.bob.send(kinds.GOODBYE, "", seq=0)
-        self.held(1, 11.0)
+        self.stall(1, 11.0)
         self.ann.send(kinds.CONSUME, "jobs")
         self.cluster.settle(6.0)
         self.assertEqual(len(self.ann.take(kinds.PUSH)), 1)

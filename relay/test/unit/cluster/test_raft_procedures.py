@@ -27,7 +27,7 @@ from relay.wire.bodies import decode_body
 
 
 class AccessTests(SynchronousTestCase):
-    """``KeyValue``: what becomes of writes when answers, leaders and sessions are lost."""
+    """``KeyValueClient`` when responses, leaders and sessions are lost."""
 
     def setUp(self) -> None:
         self.clock = Clock()
@@ -35,7 +35,6 @@ class AccessTests(SynchronousTestCase):
         self.keys = self.cluster.keys[2]
 
     def start(self, coroutine: Any) -> Deferred[Any]:
-        """Let it go on in the background."""
         return Deferred.fromCoroutine(coroutine)
 
     def put(self, key: str = "a", value: bytes = b"") -> Deferred[Any]:
@@ -43,12 +42,11 @@ class AccessTests(SynchronousTestCase):
         return self.start(self.keys.execute(Txn((Put(key, value),))))
 
     def version(self, key: str = "a") -> int:
-        """How often the key was written."""
+        """Return how often ``key`` was written."""
         pair = self.cluster.keys[1].state.keys.get(key)
         return 0 if pair is None else pair.version
 
     def test_retried_write_is_applied_once(self) -> None:
-        """A write whose answer is lost is proposed again and done once; so is one that was lost itself."""
         for lost in ("lose_answers", "lose_proposals"):
             self.successResultOf(self.run_for(0.1, self.put("warm")))
             setattr(self.cluster, lost, 2)
@@ -57,35 +55,35 @@ class AccessTests(SynchronousTestCase):
         self.assertEqual(self.version(), 2)
 
     def test_one_slow_write_does_not_block_others(self) -> None:
-        """Results that the state keeps because one write waits do not have the others refused."""
+        """Results that cannot be acknowledged behind the slow write must not exhaust the session's limit."""
         limits = Limits(session_results_max=16)
         self.cluster = FakeCluster(self.clock, write_timeout_s=1.0, limits=limits)
         self.keys = self.cluster.keys[2]
         self.successResultOf(self.run_for(0.5, self.put("warm")))  # the limits are the state's
+
         self.cluster.lose_proposals = 1
         writes = [self.put("late"), *(self.put(f"k{number}") for number in range(40))]
         self.cluster.run(0.5)
-        self.assertEqual([self.successResultOf(each).error for each in writes], [""] * 41)
+        self.assertEqual([self.successResultOf(write).error for write in writes], [""] * 41)
         self.assertEqual((self.version("late"), self.version("k39")), (1, 1))
 
     def test_failing_listener_affects_no_one_else(self) -> None:
-        """It costs neither the write nor those who listen, too."""
-        heard: list[object] = []
+        events: list[object] = []
         self.keys.listen("", lambda events: sys.exit(f"{events}"))
-        self.keys.listen("a", heard.append)
+        self.keys.listen("a", events.append)
         self.assertEqual(self.successResultOf(self.run_for(0.1, self.put())).error, "")
-        self.assertEqual((len(heard), len(self.flushLoggedErrors(SystemExit))), (1, 1))
+        self.assertEqual((len(events), len(self.flushLoggedErrors(SystemExit))), (1, 1))
 
     def run_for(self, seconds: float, waiting: Deferred[Any]) -> Deferred[Any]:
-        """Let time pass."""
+        """Advance the clock, and return ``waiting``."""
         self.cluster.run(seconds)
         return waiting
 
     def test_write_without_leader_waits_or_is_not_done(self) -> None:
-        """Without a leader it ends as not done, for certain; when one comes in time it is done."""
         self.cluster.lead(0)
         error = self.failureResultOf(self.run_for(2, self.put()), errors.Unavailable).value
         self.assertEqual(error.outcome, "not_done")
+
         waiting = self.put()
         self.cluster.run(0.5)
         self.cluster.lead(3)
@@ -93,7 +91,6 @@ class AccessTests(SynchronousTestCase):
         self.assertEqual(self.version(), 1)
 
     def test_partition_during_write_gives_unknown_outcome(self) -> None:
-        """When the node is cut off with a write under way the end is unknown, also if later attempts surely failed."""
         self.successResultOf(self.run_for(0.1, self.put()))
         waiting = self.put()
         self.cluster.cut.add(2)
@@ -101,11 +98,11 @@ class AccessTests(SynchronousTestCase):
         self.assertEqual(error.outcome, "unknown")
 
     def test_time_of_a_former_leader(self) -> None:
-        """A leader that was cut off, and says its time before it hears of the next one, ends no lease: its clock went
-        on while nobody led, and the group's time did not."""
+        """A deposed leader's clock ran on while the group's time stood still, so it must not expire leases."""
         waiting = self.start(self.keys.execute(Grant(2000)))
         (lease,) = self.successResultOf(self.run_for(0.1, waiting)).ids
         self.cluster.run(0.5)
+
         self.cluster.cut.add(1)
         self.cluster.lead(0)
         self.cluster.run(5)
@@ -113,17 +110,16 @@ class AccessTests(SynchronousTestCase):
         self.cluster.cut.clear()
         self.cluster.run(0.5)
         self.assertIsNotNone(self.keys.state.leases.get(lease))
+
         self.cluster.run(2)
         self.assertIsNone(self.keys.state.leases.get(lease))
 
     def test_rejected_write_is_not_retried(self) -> None:
-        """What the state refuses is an error that was not done, and is not tried again."""
         waiting = self.start(self.keys.execute(Grant(1)))
         error = self.failureResultOf(self.run_for(0.1, waiting), errors.LimitExceeded).value
         self.assertEqual(error.outcome, "not_done")
 
     def test_expired_session_is_reopened(self) -> None:
-        """A node whose session the state has let go opens another."""
         self.successResultOf(self.run_for(0.1, self.put()))
         (session,) = self.cluster.keys[1].state.sessions.all()
         self.successResultOf(self.run_for(0.1, self.start(self.cluster.keys[1].execute(CloseSession(session.id)))))
@@ -131,7 +127,6 @@ class AccessTests(SynchronousTestCase):
         self.assertEqual(self.version(), 2)
 
     def test_session_expiry_between_attempts_is_unknown(self) -> None:
-        """When it goes between two attempts of a write, the end is unknown."""
         self.successResultOf(self.run_for(0.1, self.put()))
         (session,) = self.cluster.keys[1].state.sessions.all()
         self.cluster.lose_answers = 1
@@ -142,70 +137,69 @@ class AccessTests(SynchronousTestCase):
         self.assertEqual(error.outcome, "unknown")
 
     def test_clients_session_gone_in_between(self) -> None:
-        """… also of a client's own session, and when it has no room for another result meanwhile."""
-        for what in ("gone", "full"):
+        """The outcome is unknown if the client's session closes or fills up between two attempts."""
+        for session_state in ("gone", "full"):
             limits = Limits(session_results_max=1)
             self.cluster = FakeCluster(self.clock, write_timeout_s=1.0, limits=limits)
             self.keys = self.cluster.keys[2]
             self.successResultOf(self.run_for(0.5, self.put("warm")))  # the limits are the state's
             (client,) = self.successResultOf(self.run_for(0.1, self.start(self.keys.execute(OpenSession())))).ids
+
             self.cluster.lose_proposals = 1
             waiting = self.start(self.keys.execute_for(Txn((Put("a", b""),)), client, 2, 0))
             self.cluster.run(0.004)
-            if what == "gone":
+            if session_state == "gone":
                 self.cluster.keys[1].propose_unnumbered(CloseSession(client), lambda *_: None)
             else:
                 self.start(self.cluster.keys[1].execute_for(Txn((Put("b", b""),)), client, 1, 0))
             error = self.failureResultOf(self.run_for(0.5, waiting), errors.RelayError).value
-            self.assertEqual((error.label, error.outcome), ("not_found" if what == "gone" else "full", "unknown"))
+            self.assertEqual(
+                (error.label, error.outcome), ("not_found" if session_state == "gone" else "full", "unknown")
+            )
 
     def test_acknowledged_results_are_discarded(self) -> None:
-        """Results are not kept for ever: each write says what has arrived."""
         for _ in range(5):
             self.successResultOf(self.run_for(0.1, self.put()))
         (session,) = self.cluster.keys[1].state.sessions.all()
         self.assertEqual((len(session.results), session.floor), (1, 4))
 
     def test_concurrent_writes_are_limited(self) -> None:
-        """More writes at once than allowed are refused."""
         self.successResultOf(self.run_for(0.1, self.put()))
-        some = [self.put() for _ in range(4)]
-        self.failureResultOf(some[3], errors.Full)
+        writes = [self.put() for _ in range(4)]
+        self.failureResultOf(writes[3], errors.Full)
         self.cluster.run(0.1)
-        for each in some[:3]:
-            self.successResultOf(each)
+        for write in writes[:3]:
+            self.successResultOf(write)
 
     def test_concurrent_writes_share_one_session(self) -> None:
-        """Writes that begin together share one session."""
-        for each in [self.put() for _ in range(3)]:
-            self.run_for(0.1, each)
-            self.successResultOf(each)
+        for write in [self.put() for _ in range(3)]:
+            self.run_for(0.1, write)
+            self.successResultOf(write)
         self.assertEqual(len(self.keys.state.sessions), 1)
 
     def test_writes_waiting_for_session_time_out_together(self) -> None:
-        """Writes that wait for the node's session end when their time is over, not one after another."""
         self.cluster.lead(0)
-        some = [self.put() for _ in range(3)]
+        writes = [self.put() for _ in range(3)]
         self.cluster.run(1.2)
-        for each in some:
-            self.assertEqual(self.failureResultOf(each, errors.Unavailable).value.outcome, "not_done")
+        for write in writes:
+            self.assertEqual(self.failureResultOf(write, errors.Unavailable).value.outcome, "not_done")
 
     def test_waiting_for_a_session_max(self) -> None:
-        """Neither do more than that wait for the session; it is opened for all of them at once."""
+        """``writes_max`` also limits the writes that wait for the node's session to open."""
         self.cluster.lead(0)
-        some = [self.put(str(number)) for number in range(3)]
-        for _ in range(5):  # who does not wait any more makes room
-            some.pop().addErrback(lambda failure: failure.trap(CancelledError)).cancel()
-            some.append(self.put("c"))
+        writes = [self.put(str(number)) for number in range(3)]
+        for _ in range(5):  # a cancelled write frees its place
+            writes.pop().addErrback(lambda failure: failure.trap(CancelledError)).cancel()
+            writes.append(self.put("c"))
         self.failureResultOf(self.put("d"), errors.Full)
+
         self.cluster.lead(1)
         self.cluster.run(0.1)
-        for each in some:
-            self.successResultOf(each)
+        for write in writes:
+            self.successResultOf(write)
         self.assertEqual(len(self.keys.state.sessions), 1)
 
     def test_cancelled_write_leaves_no_state(self) -> None:
-        """A write that nobody waits for leaves nothing behind."""
         self.successResultOf(self.run_for(0.1, self.put()))
         waiting = self.put()
         waiting.cancel()
@@ -215,23 +209,23 @@ class AccessTests(SynchronousTestCase):
         self.assertEqual(len(session.results), 1)
 
     def test_watch_resumes_without_gaps(self) -> None:
-        """From a revision without a gap; what happens while nobody reads is not lost; too far back is gone."""
         self.successResultOf(self.run_for(0.1, self.put("a", b"1")))
         watch = self.keys.watch("a", 1)
         read = self.start(watch.read(10))
         self.assertEqual([event.pair.value for event in self.successResultOf(read)], [b"1"])
+
         read = self.start(watch.read(10))
         self.assertNoResult(read)
         self.run_for(0.1, self.put("b"))
         self.run_for(0.1, self.put("a", b"2"))
         self.run_for(0.1, self.put("a", b"3"))
         self.assertEqual([event.pair.value for event in self.successResultOf(read)], [b"2"])
-        self.assertEqual([each.pair.value for each in self.successResultOf(self.start(watch.read(10)))], [b"3"])
+        self.assertEqual([event.pair.value for event in self.successResultOf(self.start(watch.read(10)))], [b"3"])
+
         self.cluster.members[2].machine.state.keys.history.compacted = 9
         self.failureResultOf(self.start(watch.read(10)), errors.Gone)
 
     def test_watches_are_limited(self) -> None:
-        """More watches than allowed are refused; one that is closed makes room."""
         first = self.keys.watch("", 0)
         self.keys.watch("", 0)
         self.assertRaises(errors.LimitExceeded, self.keys.watch, "", 0)
@@ -239,11 +233,11 @@ class AccessTests(SynchronousTestCase):
         self.keys.watch("", 0)
 
     def test_leases_expire_unless_renewed(self) -> None:
-        """The leader proposes its time while there are leases, and none without; a lease is kept by renewals."""
         lease = self.successResultOf(self.run_for(0.1, self.start(self.keys.execute(Grant(500))))).ids[0]
         for _ in range(5):
             self.run_for(0.3, self.start(self.keys.execute(KeepAlive((lease,)))))
         self.assertIsNotNone(self.keys.state.leases.get(lease))
+
         self.cluster.run(1.0)
         self.assertIsNone(self.keys.state.leases.get(lease))
         length = len(self.cluster.log)
@@ -251,7 +245,6 @@ class AccessTests(SynchronousTestCase):
         self.assertEqual(len(self.cluster.log), length)
 
     def test_new_leader_continues_lease_time(self) -> None:
-        """Another leader's time goes on from the last that was proposed, whatever its own clock says."""
         lease = self.successResultOf(self.run_for(0.3, self.start(self.keys.execute(Grant(2000))))).ids[0]
         self.cluster.members[1].machine.state.leases.time_ms = 0  # would be wrong if a clock counted
         self.cluster.lead(3)
@@ -261,7 +254,6 @@ class AccessTests(SynchronousTestCase):
         self.assertIsNone(self.keys.state.leases.get(lease))
 
     def test_leaders_limits_apply_to_state(self) -> None:
-        """The state's limits become those of the leader's configuration."""
         limits = Limits(keys_max=7)
         cluster = FakeCluster(self.clock, limits=limits)
         cluster.run(0.3)
@@ -286,14 +278,14 @@ class ProcedureTests(SynchronousTestCase):
         self.guest = self.member()
 
     def member(self, transport: str = "tcp", **more: Any) -> Guest:
-        """A client over a transport."""
+        """Connect a client over ``transport``."""
         guest = Guest(self.core)
         guest.peer.transport = transport
         guest.hello(**more)
         return guest
 
     def call(self, name: str, guest: Guest | None = None, **arguments: Any) -> Any:
-        """Call, let time pass; the answer, or the error's label."""
+        """Call a ``$raft`` procedure, and return its result or the label of its error."""
         guest = guest or self.guest
         seq = guest.send(kinds.PULL, f"$raft.{name}", arguments)
         self.cluster.run(0.1)
@@ -303,7 +295,6 @@ class ProcedureTests(SynchronousTestCase):
         return decode_body(answer.body, answer.codec, Any)
 
     def test_put_and_get(self) -> None:
-        """What was put is got, as text or as bytes, with its revisions."""
         self.assertEqual(self.call("put", key="a", value="ü"), {"revision": 1, "previous": 0})
         self.assertEqual(
             self.call("put", key="b", data=base64.b64encode(b"\xff").decode()), {"revision": 2, "previous": 0}
@@ -319,7 +310,7 @@ class ProcedureTests(SynchronousTestCase):
     def put_internal_keys(self) -> list[str]:
         """Write one key of each internal kind as the node itself does, and return their names."""
         names = ["relay.config.default/a", "relay.internal.x", "relay.level", "relay.shared.revoked.1", "relay.slots"]
-        written = Deferred.fromCoroutine(self.cluster.keys[2].execute(Txn(tuple(Put(each, b"1") for each in names))))
+        written = Deferred.fromCoroutine(self.cluster.keys[2].execute(Txn(tuple(Put(name, b"1") for name in names))))
         self.cluster.run(0.1)
         self.successResultOf(written)
         return names
@@ -340,15 +331,17 @@ class ProcedureTests(SynchronousTestCase):
         own = ["relay.a", "relay.slotsx", "z"]
         for key in own:
             self.call("put", key=key, value="1")
-        self.assertEqual([each["key"] for each in self.call("range")["pairs"]], own)
+
+        self.assertEqual([pair["key"] for pair in self.call("range")["pairs"]], own)
         self.assertEqual(self.call("range", limit=1)["next"], "relay.slotsx")
         events = self.successResultOf(Deferred.fromCoroutine(self.cluster.keys[2].watch("", 1).read(2)))
-        self.assertEqual([each.pair.key for each in events], ["relay.a"])
+        self.assertEqual([event.pair.key for event in events], ["relay.a"])
+
         self.assertEqual(self.call("delete", prefix="relay.shared.revoked.")["deleted"], 0)
         self.assertEqual(self.call("txn", then=[{"do": "delete_prefix", "key": "rel"}])["outputs"], [2])
         self.assertEqual(self.call("delete", prefix="", revision=1), "bad_body")
         self.assertEqual(self.call("delete", prefix="")["deleted"], 1)
-        self.assertEqual([each.key for each in self.cluster.keys[2].state.keys.pairs()], internal)
+        self.assertEqual([pair.key for pair in self.cluster.keys[2].state.keys.pairs()], internal)
 
     def test_deleting_around_internal_keys_waits_for_the_upgrade(self) -> None:
         """An older node could not apply the step. Other prefixes are not affected."""
@@ -357,7 +350,6 @@ class ProcedureTests(SynchronousTestCase):
         self.assertEqual(self.call("delete", prefix="jobs/")["deleted"], 0)
 
     def test_compare_and_swap(self) -> None:
-        """By absence, revision and value; a conflict otherwise."""
         self.assertEqual(self.call("put", key="a", value="1", absent=True)["revision"], 1)
         self.assertEqual(self.call("put", key="a", value="2", absent=True), "conflict")
         self.assertEqual(self.call("put", key="a", value="2", revision=7), "conflict")
@@ -369,7 +361,6 @@ class ProcedureTests(SynchronousTestCase):
         self.assertEqual(self.call("delete"), "bad_body")
 
     def test_transaction_takes_conditions_and_steps(self) -> None:
-        """As an object: conditions, steps, outputs."""
         answer = self.call(
             "txn",
             compare=[{"key": "a", "what": "create"}],
@@ -377,6 +368,7 @@ class ProcedureTests(SynchronousTestCase):
             otherwise=[{"do": "get", "key": "a"}],
         )
         self.assertEqual(answer, {"revision": 1, "succeeded": True, "outputs": [0]})
+
         answer = self.call(
             "txn",
             compare=[{"key": "a", "what": "value", "relation": "!=", "value": "1"}],
@@ -387,7 +379,6 @@ class ProcedureTests(SynchronousTestCase):
         self.assertEqual((answer["outputs"][0]["value"], answer["outputs"][2]), ("1", 0))
 
     def test_range_and_delete(self) -> None:
-        """In pieces; a prefix at once."""
         for key in ("a", "b/1", "b/2"):
             self.call("put", key=key, value=key)
         answer = self.call("range", prefix="b/", limit=1)
@@ -398,20 +389,19 @@ class ProcedureTests(SynchronousTestCase):
         self.assertEqual(self.call("delete", prefix="b"), {"revision": 4, "deleted": 2})
 
     def test_only_stale_read_works_without_leader(self) -> None:
-        """A linearizable read fails without a leader; a stale one shows what is here."""
         self.call("put", key="a", value="1")
         self.cluster.lead(0)
         self.assertEqual(self.call("get", key="a"), "unavailable")
         self.assertEqual(self.call("get", key="a", stale=True)["value"], "1")
 
     def test_watch_streams_changes_until_cancelled(self) -> None:
-        """The beginning, then each change; over when the client cancels; too old a revision is gone."""
         self.call("put", key="a/1", value="1")
         seq = self.guest.send(kinds.PULL, "$raft.watch", {"prefix": "a/", "revision": 1})
         self.call("put", key="a/2", value="2")
         self.call("put", key="b", value="2")
         self.call("delete", key="a/1")
-        answers = [decode_body(m.body, m.codec, Any) for m in self.guest.got if m.seq == seq]
+
+        answers = [decode_body(message.body, message.codec, Any) for message in self.guest.got if message.seq == seq]
         events = [event for answer in answers for event in answer["events"]]
         self.assertEqual(answers[0], {"revision": 1, "events": []})
         self.assertEqual(
@@ -424,22 +414,23 @@ class ProcedureTests(SynchronousTestCase):
         )
         self.assertEqual(answers[-1]["revision"], 5)
         self.assertEqual(self.application.running, 1)
+
         self.guest.send(kinds.CANCEL, seq=seq)
         self.cluster.run(0.1)
         self.assertEqual(self.application.running, 0)
         self.assertEqual(len(self.cluster.keys[2]._listeners), 0)
+
         self.cluster.members[2].machine.state.keys.history.compacted = 3
         seq = self.guest.send(kinds.PULL, "$raft.watch", {"prefix": "a/", "revision": 3})
-        errors_ = [m for m in self.guest.got if m.seq == seq and m.kind == kinds.ERROR]
-        self.assertEqual(errors_[0].get(kinds.ERROR_CODE), errors.Gone.code)
+        failures = [message for message in self.guest.got if message.seq == seq and message.kind == kinds.ERROR]
+        self.assertEqual(failures[0].get(kinds.ERROR_CODE), errors.Gone.code)
 
     def test_large_revision_is_split_across_watch_replies(self) -> None:
-        """A revision with many large changes comes in several answers, none of them too large, each change once."""
         self.patch(procedures, "ANSWER_BYTES_MAX", 1000)
         seq = self.guest.send(kinds.PULL, "$raft.watch", {"prefix": "", "revision": 1})
-        steps = [{"do": "put", "key": f"k{n:02}", "value": "x" * 300} for n in range(20)]
+        steps = [{"do": "put", "key": f"k{number:02}", "value": "x" * 300} for number in range(20)]
         self.call("txn", then=steps)
-        bodies = [m.body for m in self.guest.got if m.seq == seq]
+        bodies = [message.body for message in self.guest.got if message.seq == seq]
         self.assertLess(max(map(len, bodies)), 2000)
         answers = [decode_body(body, kinds.JSON, Any) for body in bodies]
         self.assertEqual(
@@ -448,22 +439,20 @@ class ProcedureTests(SynchronousTestCase):
         self.assertEqual(([*{answer["revision"] for answer in answers[:-1]}], answers[-1]["revision"]), ([1], 2))
 
     def test_range_is_paged_by_size(self) -> None:
-        """Also by size."""
         self.patch(procedures, "ANSWER_BYTES_MAX", 1000)
-        for n in range(4):
-            self.call("put", key=f"k{n}", value="x" * 400)
+        for number in range(4):
+            self.call("put", key=f"k{number}", value="x" * 400)
         answer = self.call("range")
         self.assertEqual((len(answer["pairs"]), answer["next"]), (2, "k2"))
 
     def test_control_characters_are_not_shown_as_text(self) -> None:
-        """What JSON would make six times as long is not shown as text."""
+        """JSON escapes would make them six times as long."""
         self.call("put", key="a", value="\x01\n")
         self.call("put", key="b", value="\t\n")
         self.assertEqual(self.call("get", key="a")["data"], base64.b64encode(b"\x01\n").decode())
         self.assertEqual(self.call("get", key="b")["value"], "\t\n")
 
     def test_leases_are_granted_renewed_and_revoked(self) -> None:
-        """Granted, kept, revoked."""
         lease = self.call("lease_grant", ttl_s=10)["lease"]
         self.call("put", key="a", value="1", lease=lease)
         self.assertEqual(self.call("lease_keep", leases=[lease, 999]), {"lost": [999]})
@@ -471,52 +460,50 @@ class ProcedureTests(SynchronousTestCase):
         self.assertEqual(self.call("lease_revoke", lease=lease), "not_found")
 
     def test_client_numbered_write_is_applied_once(self) -> None:
-        """A client's own numbers: done once, on any node."""
         client = self.call("session_open")["session"]
         for _ in range(2):
             self.assertEqual(self.call("put", key="a", value="1", client=client, seq=1)["revision"], 1)
         self.assertEqual(self.call("put", key="a", value="1", client=client, seq=1, ack=1), "bad_body")
         self.assertEqual(self.call("put", key="a", value="1", client=client, seq=2, ack=1)["revision"], 2)
         self.assertEqual(self.call("put", key="a", value="1", client=client, seq=1), "gone")
+
         node = self.cluster.keys[2].state.sessions.all()[0]
         self.assertLess(node.id, 0)
         self.assertEqual(self.call("put", key="a", value="1", client=node.id, seq=99), "bad_body")
         self.assertEqual(self.call("put", key="a", value="1", client=-node.id, seq=99), "not_found")
+
         self.call("session_close", session=client)
         self.assertEqual(self.call("put", key="a", value="1", client=client, seq=3), "not_found")
 
     def test_clients_can_be_candidates(self) -> None:
-        """Clients can be candidates, too."""
         lease = self.call("lease_grant", ttl_s=10)["lease"]
         answer = self.call("campaign", election="job", candidate="me", lease=lease, value="here")
         self.assertEqual((answer["state"], answer["value"]), ("on-duty", "here"))
         token = answer["token"]
         self.call("campaign", election="job", candidate="you", lease=lease)
         self.assertEqual(self.call("election", election="job", candidate="you")["state"], "standby")
+
         answer = self.call("resign", election="job", candidate="me")
         self.assertEqual((answer["state"], answer["candidate"], answer["candidates"]), ("out", "you", ["you"]))
         self.assertGreater(answer["token"], token)
 
     def test_group_procedures_reach_the_group(self) -> None:
-        """What concerns the group goes to it."""
         self.assertEqual(self.call("status"), {"node": 2})
         self.assertEqual(self.call("transfer", node=3), {"leader": 3})
         self.assertEqual(self.call("member_add", node=4), "unavailable")
         self.assertIn("index", self.call("snapshot"))
 
-    # --- the door -------------------------------------------------------------------------------------------------
+    # --- access checks --------------------------------------------------------------------------------------------
 
     def test_websocket_and_tls_clients_are_not_trusted(self) -> None:
-        """Over WebSocket and TLS this machine is nobody special, and neither is one that is elsewhere."""
         for transport in ("ws", "wss", "tls"):
             self.assertEqual(self.call("status", self.member(transport)), "denied")
-        far = self.member()
-        far.peer.local = False
-        self.assertEqual(self.call("status", far), "denied")
+        remote = self.member()
+        remote.peer.local = False
+        self.assertEqual(self.call("status", remote), "denied")
         self.assertEqual(self.call("status", self.member("unix")), {"node": 2})
 
     def test_local_tenant_session_is_denied(self) -> None:
-        """A tenant's session on this machine stays outside."""
         self.assertEqual(self.call("status", self.member(realm="tenant")), "denied")
 
     def test_no_permission_lets_a_tenant_back_up_all_realms(self) -> None:
@@ -529,25 +516,24 @@ class ProcedureTests(SynchronousTestCase):
         self.assertIn("all realms", str(self.assertRaises(errors.Denied, guard, tenant, "$backup.start")))
 
     def test_restricted_local_session_is_denied(self) -> None:
-        """A session that may not call everything may not call this, though it is on this machine."""
         self.core.permit = Permit(call=("math.**", "*.status"))
         self.assertEqual(self.call("status", self.member()), "denied")
 
     def test_raft_permission_must_be_explicit(self) -> None:
-        """With the door shut, only a permission that literally begins with $raft opens it, for what it names."""
         self.core.hub.guards["$raft"] = SystemProcedureGuard("$raft", local=False)
         self.core.permit = EVERYTHING
         self.assertEqual(self.call("status", self.member()), "denied")
+
         self.core.permit = Permit(call=("$raft.status", "$raft.lease_*", "**"))
-        far = self.member("wss")
-        far.peer.local = False
-        self.assertEqual(self.call("status", far), {"node": 2})
-        self.assertEqual(self.call("put", far, key="a", value="1"), "denied")
+        remote = self.member("wss")
+        remote.peer.local = False
+        self.assertEqual(self.call("status", remote), {"node": 2})
+        self.assertEqual(self.call("put", remote, key="a", value="1"), "denied")
+
         self.core.permit = Permit(call=("$raft.**",))
         self.assertEqual(self.call("put", self.member("wss"), key="a", value="1")["revision"], 1)
 
     def test_access_check_cannot_be_bypassed(self) -> None:
-        """Pushes and targets do not lead through the door, names without a door stay closed, nobody may provide one."""
         codes = []
         for kind, name, fields in (
             (kinds.PUSH, "$raft.status", {}),

@@ -18,19 +18,19 @@ from relay.test.support.fixtures.links import anybody, framed, hello_of, lines_s
 
 
 class MembershipTests(SynchronousTestCase):
-    """Who is dialled: the links are apart from the groups, which have their own in memory."""
+    """The transport under test is separate from the in-memory links that carry the Raft groups."""
 
     def setUp(self) -> None:
         self.cluster = GroupCluster(5, founders=3)
         self.leader = self.cluster.elect()
-        self.gone, self.stays = others(self.cluster, self.leader)[:2]
-        if self.gone.node > 3 or self.stays.node > 3:
+        self.removed, self.remaining = others(self.cluster, self.leader)[:2]
+        if self.removed.node > 3 or self.remaining.node > 3:
             self.fail("founders first")
-        self.links, self.membership = self.of(self.leader)
+        self.links, self.membership = self.start_links(self.leader)
         self.lines = lines_said(self)
 
-    def of(self, member: Member, *founders: int) -> tuple[TcpTransport, RemovedNodes]:
-        """What ``member`` has of links, to all five nodes as from its file."""
+    def start_links(self, member: Member, *founders: int) -> tuple[TcpTransport, RemovedNodes]:
+        """Start a transport for ``member`` that is configured with all five nodes."""
         links = transport(member.node)
         for node in range(1, 6):
             if node != member.node:
@@ -41,16 +41,17 @@ class MembershipTests(SynchronousTestCase):
         return links, RemovedNodes(member.node, member.groups.replicas, links, founders)
 
     def change(self, what: str, node: int) -> None:
-        """A change of membership, applied by all that run."""
+        """Change the membership, and wait until the running nodes have applied the change."""
         self.cluster.call(getattr(self.leader.group(), what), node)
         self.cluster.run(0.5)
 
-    def comes(self, node: int) -> Any:
-        """``node`` dials the leader."""
+    def accept_link(self, node: int) -> Any:
+        """Accept a link from ``node`` at the leader."""
         link: Any = AcceptFactory(self.links).buildProtocol(None)
         wire = StringTransport()
         link.makeConnection(wire)
-        dialler, deframer = side(b"", hello_of(node), anybody, self.leader.node), Deframer(HELLO_BYTES_MAX)
+        dialler = side(b"", hello_of(node), anybody, self.leader.node)
+        deframer = Deframer(HELLO_BYTES_MAX)
         link.dataReceived(framed(dialler.begin()))
         for _ in range(2):
             data = wire.value()
@@ -65,19 +66,18 @@ class MembershipTests(SynchronousTestCase):
         return set(self.links.dialers)
 
     def test_removed_node_is_not_dialled(self):
-        """A node that was removed is dialled no more, and has no metrics; nodes that may join are, and have."""
-        others_of = set(self.links.dialers)
-        self.assertEqual(self.dialled(), others_of)
-        self.change("remove", self.gone.node)
-        self.assertEqual(self.dialled(), others_of - {self.gone.node})
-        peers = {name for name in seen(self.leader, links=self.links) if f'peer="{self.gone.node}"' in name}
+        all_peers = set(self.links.dialers)
+        self.assertEqual(self.dialled(), all_peers)
+
+        self.change("remove", self.removed.node)
+        self.assertEqual(self.dialled(), all_peers - {self.removed.node})
+        peers = {name for name in seen(self.leader, links=self.links) if f'peer="{self.removed.node}"' in name}
         self.assertEqual({name for name in peers if "silent" not in name}, set())
-        self.assertIn(f"node {self.gone.node} was removed from the cluster", self.lines[-1])
-        self.assertEqual(self.dialled(), others_of - {self.gone.node})
+        self.assertIn(f"node {self.removed.node} was removed from the cluster", self.lines[-1])
+        self.assertEqual(self.dialled(), all_peers - {self.removed.node})
         self.assertEqual(len(self.lines), 1)
 
     def test_learner_is_dialled_until_removed(self):
-        """A learner is no other; it is one from the file before it is added, and again only when it is removed."""
         self.dialled()
         self.change("add_learner", 4)
         self.assertIn(4, self.dialled())
@@ -85,61 +85,62 @@ class MembershipTests(SynchronousTestCase):
         self.assertEqual({4, 5} & self.dialled(), {5})
 
     def test_readded_node_is_dialled_again(self):
-        """A node that is a member again is dialled again, where it was."""
         self.dialled()
-        self.change("remove", self.gone.node)
+        self.change("remove", self.removed.node)
         self.dialled()
-        self.change("add_learner", self.gone.node)
-        self.assertIn(self.gone.node, self.dialled())
-        self.assertEqual(self.links.dialers[self.gone.node].address, f"tcp:h{self.gone.node}:7400")
+        self.change("add_learner", self.removed.node)
+        self.assertIn(self.removed.node, self.dialled())
+        self.assertEqual(self.links.dialers[self.removed.node].address, f"tcp:h{self.removed.node}:7400")
 
     def test_removed_node_gets_replies_while_linked(self):
-        """A removed node that only lives is not dialled; one that says more gets its answers while it is linked."""
-        node = self.gone.node
+        """An empty heartbeat does not make the leader dial it, but any other frame does."""
+        node = self.removed.node
         self.dialled()
         self.change("remove", node)
         self.dialled()
-        link = self.comes(node)
+
+        link = self.accept_link(node)
         link.dataReceived(framed(NOTHING))
         self.assertNotIn(node, self.dialled())
+
         link.dataReceived(framed(b"may I lead?"))
         self.assertIn(node, self.links.dialers)
         self.assertIn(node, self.dialled())
+
         link.connectionLost(None)
         self.assertNotIn(node, self.dialled())
         self.assertEqual(len([line for line in self.lines if "was removed" in line]), 1)
 
     def test_node_reports_its_own_removal_once(self):
-        """The node itself says so once, when its log has it, and goes on to dial."""
-        links, membership = self.of(self.gone)
+        links, membership = self.start_links(self.removed)
         membership.poll()
-        self.change("remove", self.gone.node)
+        self.change("remove", self.removed.node)
         for _ in range(3):
             membership.poll()
-        self.assertEqual(self.lines, [f"this node, {self.gone.node}, was removed from the cluster: you can stop it"])
+        self.assertEqual(self.lines, [f"this node, {self.removed.node}, was removed from the cluster: you can stop it"])
         self.assertEqual(len(links.dialers), 4)
 
     def test_membership_is_known_after_restart(self):
-        """After a restart the founders are known, and whoever the log still has; not before the log is applied."""
         self.dialled()
         self.change("add_learner", 4)
         self.change("remove", 4)
-        self.change("remove", self.gone.node)
+        self.change("remove", self.removed.node)
+
         node = self.leader.node
         self.cluster.kill(node)
-        self.cluster.kill(self.stays.node)
+        self.cluster.kill(self.remaining.node)
         self.cluster.restart(node)
-        self.links, self.membership = self.of(self.cluster[node], 1, 2, 3)
+        self.links, self.membership = self.start_links(self.cluster[node], 1, 2, 3)
         self.assertEqual(len(self.dialled()), 4, "the log is not applied")
-        self.cluster.restart(self.stays.node)
+
+        self.cluster.restart(self.remaining.node)
         self.cluster.elect()
         self.cluster.run(1)
-        self.assertNotIn(self.gone.node, self.dialled())
+        self.assertNotIn(self.removed.node, self.dialled())
         self.assertIn(5, self.dialled())
 
     def test_joining_node_drops_no_peers(self):
-        """A node that joins knows no configuration, and drops nobody."""
-        links, membership = self.of(self.cluster[4], 1, 2, 3)
+        links, membership = self.start_links(self.cluster[4], 1, 2, 3)
         membership.poll()
         self.assertEqual(len(links.dialers), 4)
         self.assertEqual(self.lines, [])

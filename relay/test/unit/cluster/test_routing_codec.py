@@ -51,27 +51,25 @@ PATTERNS = st.builds(
 
 
 class BatchTests(SynchronousTestCase):
-    """Frames of records."""
-
     @runs(60)
     @given(st.lists(messages(), max_size=5), st.booleans(), st.binary(max_size=20), st.integers(0, 2**32 - 1))
     def test_messages_round_trip_in_order(self, sent: list[Message], stamped: bool, target: bytes, number: int) -> None:
-        """Messages come back as they were, in order, with their sender."""
         records = []
         for message in sent:
             message.sender = SENDER if stamped else None
             records.append(message_record(b"r", message, target, number))
+
         origins = OriginCache()
-        found = []
-        for op, _, at, end in records_of(frame := frame_of(records)):
+        decoded = []
+        frame = frame_of(records)
+        for op, _, at, end in records_of(frame):
             self.assertEqual(op, TARGETED if target else EVENT)
-            back, realm, message, to = origins.read(frame, at, end)
-            self.assertEqual((back, realm, to), (number, "r", target))
-            found.append(message)
-        self.assertEqual(found, sent)
+            decoded_number, realm, message, to = origins.read(frame, at, end)
+            self.assertEqual((decoded_number, realm, to), (number, "r", target))
+            decoded.append(message)
+        self.assertEqual(decoded, sent)
 
     def test_sender_is_shared(self):
-        """The sender of many messages is one object."""
         record = message_record(b"r", Message(kinds.EVENT, "a", sender=SENDER))
         frame = frame_of([record, record])
         origins = OriginCache()
@@ -80,7 +78,6 @@ class BatchTests(SynchronousTestCase):
         self.assertEqual(one, SENDER)
 
     def test_other_records_decode_and_unknown_ops_are_skipped(self):
-        """Counts, questions and what a node has; an op that nobody knows is passed over."""
         changes = [(CHANNEL, "r", "a", HERE), (USER, "r", "ann", 0)]
         unknown = b"\x05\x00\x00\x00\xfa\x00abc"
         frame = frame_of(
@@ -91,17 +88,16 @@ class BatchTests(SynchronousTestCase):
                 numbered_record(ASK, 8, 9),
             ]
         )
-        (_, _, *counts), (op, *_), (_, flags, *have), (_, _, *ask) = records_of(frame)
+        (_, _, *counts), (op, *_), (_, flags, *interest), (_, _, *ask) = records_of(frame)
         self.assertEqual(read_counts(frame, *counts), [(1, 2, 3), (4, 5, 6)])
         self.assertEqual(op, 0xFA)
-        self.assertEqual((flags, read_interest(frame, *have)), (1, (7, changes)))
+        self.assertEqual((flags, read_interest(frame, *interest)), (1, (7, changes)))
         number, packed = read_number(frame, *ask)
         self.assertEqual((number, bytes(packed)), (8, b"\x09"))
 
     @runs(300)
     @given(st.binary(max_size=60))
     def test_garbage_decodes_or_raises_protocol_error(self, data: bytes) -> None:
-        """Whatever comes is read, or a ``RemoteProtocolError``."""
         with contextlib.suppress(RemoteProtocolError):
             list(records_of(b"\x10" + data))
         for read in READERS:
@@ -110,8 +106,6 @@ class BatchTests(SynchronousTestCase):
 
 
 class InterestTests(SynchronousTestCase):
-    """One node tells another what it has."""
-
     keys = st.tuples(st.sampled_from((CHANNEL, USER)), st.sampled_from(("r", "q")), st.sampled_from("abcdefgh"))
     steps = st.lists(
         st.one_of(
@@ -124,99 +118,100 @@ class InterestTests(SynchronousTestCase):
     @runs(300)
     @given(steps)
     def test_interest_converges_despite_loss(self, steps: list[object]) -> None:
-        """Whatever is lost on the way, and however short the journal is: in the end the other node knows all, and was
-        told of each channel that began or ceased to be occupied."""
         occupied: set[Key] = set()
 
-        def turned(key: Key, now: bool) -> None:
-            (occupied.add if now else occupied.remove)(key)
+        def occupancy_changed(key: Key, is_occupied: bool) -> None:
+            if is_occupied:
+                occupied.add(key)
+            else:
+                occupied.remove(key)
 
         with mock.patch.object(interest_module, "CHANGES_MAX", 4):
             boot = 1
-            own = LocalInterest(boot)
-            known = PeerInterest(1)
-            directory = InterestDirectory(turned)
-            known.boot = boot
-            telling = InterestCursor(own, known.boot, known.version)
+            local = LocalInterest(boot)
+            replica = PeerInterest(1)
+            directory = InterestDirectory(occupancy_changed)
+            replica.boot = boot
+            cursor = InterestCursor(local, replica.boot, replica.version)
+
             for step in steps:
                 if isinstance(step, tuple):
-                    own.set(*step)
+                    local.set(*step)
                 elif step == "tell":
-                    directory.apply_changes(known, *telling.next(2))
+                    directory.apply_changes(replica, *cursor.next(2))
                 elif step == "lose":
-                    telling.next(2)  # on its way when the link broke
-                    telling = InterestCursor(own, known.boot, known.version)
+                    cursor.next(2)  # on its way when the link broke
+                    cursor = InterestCursor(local, replica.boot, replica.version)
                 elif step == "restart":
                     boot += 1
-                    own = LocalInterest(boot)
-                    known.boot, known.version = boot, 0
-                    telling = InterestCursor(own, boot, 0)
+                    local = LocalInterest(boot)
+                    replica.boot, replica.version = boot, 0
+                    cursor = InterestCursor(local, boot, 0)
                 elif step == "give up":
-                    directory.mark_stale(known)
-                    while directory.sweep(known, 3):
+                    directory.mark_stale(replica)
+                    while directory.sweep(replica, 3):
                         pass
-                    known.boot = boot
-                    telling = InterestCursor(own, boot, 0)
-                elif known.version:
-                    directory.sweep(known, 1)
-            while not telling.done:
-                directory.apply_changes(known, *telling.next(2))
-            while directory.sweep(known, 3):
+                    replica.boot = boot
+                    cursor = InterestCursor(local, boot, 0)
+                elif replica.version:
+                    directory.sweep(replica, 1)
+
+            while not cursor.done:
+                directory.apply_changes(replica, *cursor.next(2))
+            while directory.sweep(replica, 3):
                 pass
-        self.assertEqual(known.bits, own.bits)
-        self.assertEqual(occupied, {key for key, bits in own.bits.items() if bits & OCCUPIED and key[0] == CHANNEL})
+
+        self.assertEqual(replica.bits, local.bits)
+        self.assertEqual(occupied, {key for key, bits in local.bits.items() if bits & OCCUPIED and key[0] == CHANNEL})
 
     def test_journal_is_bounded_by_number_of_names(self) -> None:
-        """Names that come and go leave a journal as long as there are names, or twice that, not of all changes."""
-        own, names = LocalInterest(1), 2 * interest_module.CHANGES_MIN
+        local, names = LocalInterest(1), 2 * interest_module.CHANGES_MIN
         for number in range(10 * names):
-            own.put((CHANNEL, "r", str(number)), HERE)
-            own.put((CHANNEL, "r", str(number - names)), 0)
-        self.assertIn(own.version - own.oldest, range(names, 2 * names + 2))
-        self.assertEqual(own.since(own.version - 1, 1), (own.version, [(CHANNEL, "r", str(9 * names - 1), 0)]))
+            local.put((CHANNEL, "r", str(number)), HERE)
+            local.put((CHANNEL, "r", str(number - names)), 0)
+        self.assertIn(local.version - local.oldest, range(names, 2 * names + 2))
+        self.assertEqual(local.since(local.version - 1, 1), (local.version, [(CHANNEL, "r", str(9 * names - 1), 0)]))
 
     @given(st.lists(st.tuples(PATTERNS, st.integers(0, 2)), max_size=12), NAMES)
-    def test_lookup_finds_nodes_by_name_and_pattern(self, held: list[tuple[str, int]], name: str) -> None:
-        """The nodes found for a name are those that have it, or a pattern that it matches."""
+    def test_lookup_finds_nodes_by_name_and_pattern(self, subscriptions: list[tuple[str, int]], name: str) -> None:
         directory = InterestDirectory(lambda key, now: None)
         nodes = [PeerInterest(1 << number) for number in range(3)]
-        for wanted, node in held:
-            directory.apply_changes(nodes[node], 1, [(CHANNEL, "r", wanted, HERE)], False)
+        for pattern, node in subscriptions:
+            directory.apply_changes(nodes[node], 1, [(CHANNEL, "r", pattern, HERE)], False)
         expected = 0
-        for wanted, node in held:
-            expected |= (1 << node) if matches(wanted, name) else 0
+        for pattern, node in subscriptions:
+            expected |= (1 << node) if matches(pattern, name) else 0
         self.assertEqual(directory.members("r", name), expected)
 
 
 class PartedTests(SynchronousTestCase):
-    """The tables of the directory."""
-
     @given(st.lists(st.tuples(st.integers(0, 70), st.integers(0, 3), st.integers(0, 3)), max_size=60))
     def test_table_behaves_like_dict(self, changes: list[tuple[int, int, int]]) -> None:
-        """Whole or in parts it has what a dict would have; a copy gives up each key once, and changes nothing."""
         table: ShardedBitmaskDict[int] = ShardedBitmaskDict()
         plain: dict[int, int] = {}
         with mock.patch.object(parted_module, "UNSHARDED_MAX", 4):
-            for key, bits, of in changes:
+            for key, bits, mask in changes:
                 before = plain.pop(key, 0)
-                self.assertEqual(table.put(key, bits & of, of), before)
-                if after := before & ~of | bits & of:
+                self.assertEqual(table.put(key, bits & mask, mask), before)
+                after = (before & ~mask) | (bits & mask)
+                if after:
                     plain[key] = after
                 self.assertEqual((table.get(key), key in table, len(table)), (after, key in plain, len(plain)))
+
         copy = table.copy()
         self.assertEqual(sorted(copy.pop() for _ in plain), sorted(plain))
         self.assertEqual((len(copy), table), (0, plain))
 
     def test_table_grows_in_small_steps(self) -> None:
-        """No key makes a large table take memory in proportion to all of it, as a dict does when it grows."""
+        """A plain dict allocates memory in proportion to its whole size when it grows."""
         table: ShardedBitmaskDict[str] = ShardedBitmaskDict()
         plain: dict[str, int] = {}
-        most = 0
+        largest_step = 0
         tracemalloc.start()
         self.addCleanup(tracemalloc.stop)
         for name in map(str, range(25_000)):
             before = tracemalloc.get_traced_memory()[0]
             table.put(name, 1)
-            most = max(most, tracemalloc.get_traced_memory()[0] - before)
+            largest_step = max(largest_step, tracemalloc.get_traced_memory()[0] - before)
             plain[name] = 1
-        self.assertLess(most, sys.getsizeof(plain) / 8)
+        self.assertLess(largest_step, sys.getsizeof(plain) / 8)

@@ -27,8 +27,6 @@ from relay.wire import kinds
 
 
 class SharedTests(SynchronousTestCase):
-    """A core on each of three nodes."""
-
     def setUp(self) -> None:
         self.patch(group_cluster, "ListMachine", KeyValueMachine)
         self.cluster = group_cluster.GroupCluster()
@@ -36,18 +34,18 @@ class SharedTests(SynchronousTestCase):
         self.revocations: dict[int, Revocations] = {}
         self.shared: dict[int, ReplicatedTables] = {}
         for node in (1, 2, 3):
-            self.use(node)
+            self.attach_core(node)
         self.leader = self.cluster.elect().node
 
-    def use(self, node: int) -> None:
-        """A node that has just started: its core, and what it has of the others."""
+    def attach_core(self, node: int) -> None:
+        """Create the core and the replicated tables of a node that has just started."""
         member = self.cluster[node]
         machine: Any = member.machines[1]
         clock = self.cluster.clock_of(member)
         core = self.cores[node] = Core()
-        folder = Path(self.mktemp())
-        folder.mkdir()
-        self.revocations[node] = Revocations(folder, core.hub.wall, maybeDeferred)
+        directory = Path(self.mktemp())
+        directory.mkdir()
+        self.revocations[node] = Revocations(directory, core.hub.wall, maybeDeferred)
         shared = self.shared[node] = ReplicatedTables(
             clock, SharedTableSync(core.hub, core.sessions, self.revocations[node]).tables
         )
@@ -55,38 +53,39 @@ class SharedTests(SynchronousTestCase):
         shared.start(KeyValueClient(machine, member.group(), clock, write_timeout_s=2.0))
 
     def wait(self, coroutine: Any) -> Any:
-        """Let time pass until it has ended; its result, or a Failure."""
-        found: list[Any] = []
-        Deferred.fromCoroutine(coroutine).addBoth(found.append)
-        self.cluster.until(lambda: found)
-        return found[0]
+        """Run the cluster until ``coroutine`` finishes, and return its result or Failure."""
+        results: list[Any] = []
+        Deferred.fromCoroutine(coroutine).addBoth(results.append)
+        self.cluster.until(lambda: results)
+        return results[0]
 
     def members(self, node: int, user: str = "ann") -> dict[str, str]:
         """The memberships of a user, as a node knows them."""
         session: Any = SimpleNamespace(realm=SimpleNamespace(name="default"), user=user)
         return dict(self.cores[node].sessions.memberships.of(session))
 
-    def until_members(self, wanted: dict[str, str]) -> None:
-        """Until all nodes know these of ann's."""
-        self.cluster.until(lambda: all(self.members(node) == wanted for node in self.cores))
+    def until_members(self, expected: dict[str, str]) -> None:
+        """Wait until Ann's memberships are ``expected`` on every node."""
+        self.cluster.until(lambda: all(self.members(node) == expected for node in self.cores))
 
     def test_memberships_replicate_to_all_nodes(self) -> None:
-        """Made on one node they are on all, also on one that starts later, and end on all."""
         verifyObject(ISharedTables, self.shared[1])
         self.cores[1].node.subscribe_user("default", "ann", "news", "editor")
         self.until_members({"news": "editor"})
+
         self.cluster.kill(2)
         self.cluster.restart(2)
-        self.use(2)
+        self.attach_core(2)
         self.until_members({"news": "editor"})
+
         self.assertTrue(self.cores[3].node.unsubscribe_user("default", "ann", "news"))
         self.until_members({})
 
     def test_membership_replicates_once_majority_returns(self) -> None:
-        """A membership counts here at once, and on the others when there is a majority again."""
         others = [node for node in (1, 2, 3) if node != self.leader]
         for node in others:
             self.cluster.cut(node, self.leader)
+
         access = self.cores[self.leader].node
         access.subscribe_user("default", "ann", "news")
         access.subscribe_user("default", "ann", "old")
@@ -94,39 +93,41 @@ class SharedTests(SynchronousTestCase):
         self.assertEqual(self.members(self.leader), {"news": ""})
         self.cluster.run(5)
         self.assertEqual(self.members(others[0]), {})
+
         for other in others:
             self.cluster.mend(other, self.leader)
         self.until_members({"news": ""})
 
     def test_revocation_applies_on_all_nodes(self) -> None:
-        """A token that is revoked on one node is let in nowhere; its sessions end everywhere, others stay."""
         identity = Identity("ann", "default", permissions_for(EVERYTHING, "ann"), "jwt", token_id="t1")
-        stay = [core.guest("bob") for core in self.cores.values()]
+        unaffected = [core.guest("bob") for core in self.cores.values()]
         for core in self.cores.values():
             core.identify = lambda hello, peer: identity
         guests = [core.guest() for core in self.cores.values()]
-        line = msgspec.json.encode(Revocation(realm="default", token="t1"))
-        self.assertIsNone(self.wait(self.shared[1].put("revoked", "t1", line)))
+
+        revocation = msgspec.json.encode(Revocation(realm="default", token="t1"))
+        self.assertIsNone(self.wait(self.shared[1].put("revoked", "t1", revocation)))
         self.cluster.until(lambda: all(guest.peer.closed == kinds.REVOKED for guest in guests))
-        self.assertEqual([guest.peer.closed for guest in stay], [None, None, None])
+        self.assertEqual([guest.peer.closed for guest in unaffected], [None, None, None])
         for revocations in self.revocations.values():
             self.assertRaises(Unauthenticated, revocations.check, identity)
 
     def test_revoked_subscription_token_ends_subscriptions_everywhere(self) -> None:
-        """The subscriptions made with it end on every node, and their sessions stay open."""
         identity = Identity("ann", "default", permissions_for(EVERYTHING, "ann"), "jwt", token_id="t1", channel="a")
         guests = [core.guest("ann") for core in self.cores.values()]
         for guest, (node, core) in zip(guests, self.cores.items(), strict=True):
             core.identify = lambda hello, peer: identity
-            core.sessions.rights.reviewers[""] = lambda each, node=node: self.revocations[node].check(each) or each
+            core.sessions.rights.reviewers[""] = lambda token, node=node: self.revocations[node].check(token) or token
             self.assertEqual(guest.answer(guest.send(kinds.SUBSCRIBE, "a", {"token": "t"})).kind, kinds.REPLY)
-        line = msgspec.json.encode(Revocation(realm="default", token="t1"))
-        self.assertIsNone(self.wait(self.shared[1].put("revoked", "t1", line)))
+
+        revocation = msgspec.json.encode(Revocation(realm="default", token="t1"))
+        self.assertIsNone(self.wait(self.shared[1].put("revoked", "t1", revocation)))
         self.cluster.until(lambda: all(guest.got[-1].kind == kinds.UNSUBSCRIBE for guest in guests))
-        self.assertEqual([(each.got[-1].kind, each.peer.closed) for each in guests], [(kinds.UNSUBSCRIBE, None)] * 3)
+        self.assertEqual(
+            [(client.got[-1].kind, client.peer.closed) for client in guests], [(kinds.UNSUBSCRIBE, None)] * 3
+        )
 
     def test_writes_wait_until_cluster_starts(self) -> None:
-        """Before the cluster has begun nothing can be put, and what is wanted waits."""
         member: Any = self.cluster[1]
         clock = self.cluster.clock_of(member)
         shared = ReplicatedTables(clock, {})

@@ -23,14 +23,14 @@ from relay.wire.internode import node_of, process_of, worker_of
 
 Pair = tuple[int, int]
 WORKERS = {1: 3, 2: 2, 3: 1}
-"""By node."""
+"""The number of workers of each node."""
 
 
 class Links:
-    """Of one process, to other nodes or to the node's other workers. Any: of the production code."""
+    """One process's links, either to its node's other workers (``inner``) or to other nodes."""
 
-    def __init__(self, world: World, own: int, inner: bool) -> None:
-        self.world = world
+    def __init__(self, network: Network, own: int, inner: bool) -> None:
+        self.network = network
         self.own = own
         self.inner = inner
 
@@ -38,50 +38,50 @@ class Links:
         return self.own, process_of(node_of(self.own), number - 1) if self.inner else number
 
     def send(self, number: int, lane: int, frame: bytes) -> bool:
-        wire = self.world.wires.get(self.to(number))
-        if wire is None or self.to(number) in self.world.full:
+        wire = self.network.wires.get(self.to(number))
+        if wire is None or self.to(number) in self.network.full:
             return False
         wire.append(frame)
         return True
 
     def waiting_bytes(self, number: int, lane: int) -> int:
-        return sum(map(len, self.world.wires.get(self.to(number), ())))
+        return sum(map(len, self.network.wires.get(self.to(number), ())))
 
 
 class Process:
-    """It numbers what it sends on each way; ``got``: by sender."""
+    """Sends numbered frames, and records the (path id, sequence number) pairs received from each sender."""
 
-    def __init__(self, world: World, own: int) -> None:
-        self.ways: dict[int, list[int]] = {}
-        self.got: defaultdict[int, list[tuple[int, ...]]] = defaultdict(list)
-        self.world = world
-        inner: Any = Links(world, own, True)
-        outer: Any = Links(world, own, False)
-        self.under: Any = SecondaryWorkerTransport(node_of(own), inner)
+    def __init__(self, network: Network, own: int) -> None:
+        self.paths: dict[int, list[int]] = {}
+        self.inbox: defaultdict[int, list[tuple[int, ...]]] = defaultdict(list)
+        self.network = network
+        inner: Any = Links(network, own, True)
+        outer: Any = Links(network, own, False)
+        self.transport: Any = SecondaryWorkerTransport(node_of(own), inner)
         if not worker_of(own):
-            self.under = PrimaryWorkerTransport(own, outer, world.clock, 0)
+            self.transport = PrimaryWorkerTransport(own, outer, network.clock, 0)
             if WORKERS[own] > 1:
-                self.under.join(inner)
-        self.under.start(ReceiverCallbacks(self.linked, self.unlinked, self.received))
+                self.transport.join(inner)
+        self.transport.start(ReceiverCallbacks(self.linked, self.unlinked, self.received))
 
     def linked(self, process: int) -> None:
-        assert process not in self.ways
-        self.ways[process] = [next(self.world.numbers), 0]
+        assert process not in self.paths
+        self.paths[process] = [next(self.network.numbers), 0]
 
     def unlinked(self, process: int) -> None:
-        del self.ways[process]
+        del self.paths[process]
 
     def received(self, process: int, frame: bytes) -> None:
-        self.got[process].append(tuple(map(int, frame[8:].split())))
+        self.inbox[process].append(tuple(map(int, frame[8:].split())))
 
-    def say(self, process: int) -> None:
-        way = self.ways.get(process)
-        if way is not None and self.under.send(process, 0, frame_of([plain_record(1, f"{way[0]} {way[1]}")])):
-            way[1] += 1
+    def send_next(self, process: int) -> None:
+        path = self.paths.get(process)
+        if path is not None and self.transport.send(process, 0, frame_of([plain_record(1, f"{path[0]} {path[1]}")])):
+            path[1] += 1
 
 
-class World:
-    """``wires``: the links that stand, each one way; those in ``held`` deliver nothing, ``full`` ones take nothing."""
+class Network:
+    """Processes joined by one-way ``wires``. Those in ``held`` are stalled, and those in ``full`` reject frames."""
 
     def __init__(self) -> None:
         self.clock = Clock()
@@ -90,7 +90,7 @@ class World:
         self.held: set[Pair] = set()
         self.full: set[Pair] = set()
         numbers = [process_of(node, worker) for node, count in WORKERS.items() for worker in range(count)]
-        self.all = {each: Process(self, each) for each in numbers}
+        self.processes = {process: Process(self, process) for process in numbers}
         self.pairs = list(itertools.permutations(numbers, 2))
         self.links = [(a, b) for a, b in self.pairs if node_of(a) == node_of(b) or not (worker_of(a) or worker_of(b))]
         for pair in self.links:
@@ -98,9 +98,9 @@ class World:
         self.run(1)
 
     def side(self, own: int, other: int) -> tuple[Any, int]:
-        """Who hears at ``own`` of the link with ``other``, and under which number."""
-        under = self.all[own].under
-        return (under.workers, worker_of(other) + 1) if node_of(own) == node_of(other) else (under.nodes, other)
+        """Return the receiver at ``own`` for its link with ``other``, and the number by which it knows ``other``."""
+        transport = self.processes[own].transport
+        return (transport.workers, worker_of(other) + 1) if node_of(own) == node_of(other) else (transport.nodes, other)
 
     def link(self, pair: Pair) -> None:
         if pair not in self.wires:
@@ -122,64 +122,66 @@ class World:
                     side.received(number, wire.popleft())
 
     def reached(self) -> list[Pair]:
-        """Between whom a frame that is sent now arrives."""
-        before = {(a, b): len(self.all[b].got[a]) for a, b in self.pairs}
+        """Return the pairs between which a frame that is sent now arrives."""
+        before = {(a, b): len(self.processes[b].inbox[a]) for a, b in self.pairs}
         for source, target in self.pairs:
-            self.all[source].say(target)
+            self.processes[source].send_next(target)
         self.run(0.2)
-        return [(a, b) for a, b in self.pairs if len(self.all[b].got[a]) > before[a, b]]
+        return [(a, b) for a, b in self.pairs if len(self.processes[b].inbox[a]) > before[a, b]]
 
 
 class ProcessTests(SynchronousTestCase):
-    """Nodes with three, two and one process."""
-
     def test_paths_deliver_in_order_under_random_faults(self):
-        """Whatever happens: each way arrives in order from its beginning, ways in their order, and in the end all."""
+        """Each path delivers a prefix of its frames in order, and never after a newer path."""
         for seed in range(20):
-            dice, world = random.Random(seed), World()
-            self.assertEqual(world.reached(), world.pairs)
-            faults = [world.cut, *[world.link] * 3, world.held.add, world.full.add]
-            faults += [world.held.discard, world.full.discard] * 3
+            rng = random.Random(seed)
+            network = Network()
+            self.assertEqual(network.reached(), network.pairs)
+
+            faults = [network.cut, *[network.link] * 3, network.held.add, network.full.add]
+            faults += [network.held.discard, network.full.discard] * 3
             for _ in range(150):
-                dice.choice(faults)(dice.choice(world.links))
-                for source, target in world.pairs:
-                    world.all[source].say(target)
-                world.run(0.05)
-            world.held.clear()
-            world.full.clear()
-            for pair in world.links:
-                world.link(pair)
-            world.run(3)
-            self.assertEqual(world.reached(), world.pairs, seed)
-            for source, target in world.pairs:
-                for before, now in itertools.pairwise([(0, 0), *world.all[target].got[source]]):
+                rng.choice(faults)(rng.choice(network.links))
+                for source, target in network.pairs:
+                    network.processes[source].send_next(target)
+                network.run(0.05)
+
+            network.held.clear()
+            network.full.clear()
+            for pair in network.links:
+                network.link(pair)
+            network.run(3)
+
+            self.assertEqual(network.reached(), network.pairs, seed)
+            for source, target in network.pairs:
+                for before, now in itertools.pairwise([(0, 0), *network.processes[target].inbox[source]]):
                     follows = now == (before[0], before[1] + 1) or (now[0] > before[0] and now[1] == 0)
                     self.assertTrue(follows, (seed, source, target, before, now))
 
     def test_worker_sees_buffered_bytes_along_path(self):
-        """A worker learns how much waits on the way, between the nodes and behind them."""
         source, target = process_of(1, 2), process_of(2, 1)
         for held in ((1, 2), (2, target)):
-            world = World()
-            world.held.add(held)
+            network = Network()
+            network.held.add(held)
             for _ in range(100):
-                world.all[source].say(target)
-            world.run(0.3)
-            self.assertGreater(world.all[source].under.waiting_bytes(target, 0), 3000)
-            world.held.clear()
-            world.run(0.3)
-            self.assertLess(world.all[source].under.waiting_bytes(target, 0), 200)
+                network.processes[source].send_next(target)
+            network.run(0.3)
+            self.assertGreater(network.processes[source].transport.waiting_bytes(target, 0), 3000)
+
+            network.held.clear()
+            network.run(0.3)
+            self.assertLess(network.processes[source].transport.waiting_bytes(target, 0), 200)
 
     def test_unlisted_workers_are_dropped(self):
-        """Workers that their node names no more are gone."""
-        world = World()
-        world.held.add((1, 2))
-        world.run(SILENT_S + 2)
-        self.assertEqual([each for each in world.all[process_of(2, 1)].ways if node_of(each) == 1], [1])
+        network = Network()
+        network.held.add((1, 2))
+        network.run(SILENT_S + 2)
+        self.assertEqual(
+            [process for process in network.processes[process_of(2, 1)].paths if node_of(process) == 1], [1]
+        )
 
     def test_invalid_frame_ends_link(self):
-        """It ends the link."""
-        nodes = World().all[1].under.nodes
+        nodes = Network().processes[1].transport.nodes
         for frame in (
             forwarded_frame(3, 1, 0, b"x"),
             forwarded_frame(2, 1, 0, b""),

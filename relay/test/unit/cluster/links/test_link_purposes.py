@@ -26,8 +26,6 @@ from relay.test.support.fixtures.links import Receiver, anybody, framed, hello_o
 
 
 class PurposeTests(SynchronousTestCase):
-    """Node 1, with links for both purposes."""
-
     def setUp(self) -> None:
         self.reactor: Any = MemoryReactorClock()
         self.raft, self.messages = (self.transport(purpose) for purpose in (RAFT, MESSAGES))
@@ -52,8 +50,8 @@ class PurposeTests(SynchronousTestCase):
         self.addCleanup(transport.stop)
         return transport
 
-    def accepted(self, purpose: int) -> tuple[Any, StringTransport]:
-        """Node 2 dials, and shakes hands."""
+    def accept_link(self, purpose: int) -> tuple[Any, StringTransport]:
+        """Accept a link from node 2, and complete the handshake."""
         protocol: Any = AcceptFactory(self.raft).buildProtocol(None)
         wire = StringTransport()
         protocol.makeConnection(wire)
@@ -64,27 +62,25 @@ class PurposeTests(SynchronousTestCase):
         return protocol, wire
 
     def test_frames_are_routed_by_link_purpose(self):
-        """Frames go to whom the link is for, and that one dials the node, too."""
         for number, purpose in enumerate((RAFT, MESSAGES)):
-            link, _ = self.accepted(purpose)
+            link, _ = self.accept_link(purpose)
             link.dataReceived(framed(b"frame"))
             self.assertEqual(self.receivers[number].told, [("received", 2, b"frame")])
         self.assertEqual((list(self.raft.dialers), list(self.messages.dialers)), ([2], [2]))
 
     def test_removed_node_gets_no_message_links(self):
-        """A node that was removed has no links for messages, whoever dials."""
-        link, wire = self.accepted(MESSAGES)
+        link, wire = self.accept_link(MESSAGES)
         self.raft.add(2, "tcp:h2:1")
         self.raft.drop(2)
         self.assertTrue(wire.disconnecting and link.ended)
         self.assertEqual(self.messages.dialers, {})
-        self.assertTrue(self.accepted(MESSAGES)[0].ended)
-        self.assertFalse(self.accepted(RAFT)[0].ended)
+        self.assertTrue(self.accept_link(MESSAGES)[0].ended)
+        self.assertFalse(self.accept_link(RAFT)[0].ended)
 
     # --- version 2 --------------------------------------------------------------------------------------------------
 
-    def refuse(self) -> int:
-        """Whom this node dialled refuses its version, as nodes of version 2 do; the version that it was said."""
+    def refuse_version(self) -> int:
+        """Refuse the latest dial attempt as a version 2 node would, and return the version that it offered."""
         protocol = self.reactor.tcpClients[-1][2].buildProtocol(None)
         wire = StringTransport()
         protocol.makeConnection(wire)
@@ -96,14 +92,16 @@ class PurposeTests(SynchronousTestCase):
         return version
 
     def test_dials_an_old_node(self):
-        """For Raft it is dialled again at once, in its version; later in the newest again. For messages it waits."""
+        """A Raft link is retried at once with the old version, and later with the newest. A message link waits."""
         self.raft.add(2, "tcp:h2:1")
-        self.assertEqual([self.refuse(), self.refuse()], [VERSION, VERSION_MIN])
+        self.assertEqual([self.refuse_version(), self.refuse_version()], [VERSION, VERSION_MIN])
         self.assertEqual(len(self.reactor.tcpClients), 2)
+
         self.reactor.advance(1)
-        self.assertEqual(self.refuse(), VERSION)
+        self.assertEqual(self.refuse_version(), VERSION)
+
         attempts = len(self.reactor.tcpClients)
         self.raft.stop()
         self.messages.add(2, "tcp:h2:1")
-        self.assertEqual(self.refuse(), VERSION)
+        self.assertEqual(self.refuse_version(), VERSION)
         self.assertEqual(len(self.reactor.tcpClients), attempts + 1)

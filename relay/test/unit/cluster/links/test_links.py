@@ -35,13 +35,11 @@ from relay.cluster.links.link import LENGTH, Deframer, OutgoingLink
 from relay.errors import FrameTooLarge
 from relay.test.support.fixtures.links import anybody, framed, hello_of, side
 
-LANES = (1000, 2000, 500)
+LANE_BYTES_MAX = (1000, 2000, 500)
 
 
 class HandshakeTests(SynchronousTestCase):
-    """The handshake of both sides, without I/O."""
-
-    def shake(self, dialler: Handshake, acceptor: Handshake) -> None:
+    def run_handshake(self, dialler: Handshake, acceptor: Handshake) -> None:
         frame: bytes | None = dialler.begin()
         sides = (acceptor, dialler)
         turn = 0
@@ -50,24 +48,22 @@ class HandshakeTests(SynchronousTestCase):
             turn = 1 - turn
 
     def test_handshake_authenticates_both_sides(self):
-        """Both know the other, and that it knows the secret."""
         dialler = side(b"s", hello_of(1), anybody, 2)
         acceptor = side(b"s", hello_of(2), anybody)
-        self.shake(dialler, acceptor)
+        self.run_handshake(dialler, acceptor)
         self.assertTrue(dialler.done and acceptor.done)
         assert dialler.peer is not None and acceptor.peer is not None
         self.assertEqual((dialler.peer.node, acceptor.peer.node), (2, 1))
 
-    def refused(self, code: int, dialler: Handshake, acceptor: Handshake) -> None:
-        error = self.assertRaises(LinkRefused, self.shake, dialler, acceptor)
+    def assert_refused(self, code: int, dialler: Handshake, acceptor: Handshake) -> None:
+        error = self.assertRaises(LinkRefused, self.run_handshake, dialler, acceptor)
         self.assertEqual(error.refusal, code)
 
     def test_wrong_secret_is_refused(self):
-        """Another secret is refused, by the acceptor first."""
-        self.refused(REFUSED_SECRET, side(b"s", hello_of(1), anybody, 2), side(b"t", hello_of(2), anybody))
+        self.assert_refused(REFUSED_SECRET, side(b"s", hello_of(1), anybody, 2), side(b"t", hello_of(2), anybody))
 
     def test_acceptor_must_prove_secret(self):
-        """An acceptor that takes any proof and cannot give one is refused, too; so is a reflected one."""
+        """Reflecting the dialler's own proof does not work either."""
         dialler = side(b"s", hello_of(1), anybody, 2)
         dialler.begin()
         proof = dialler.receive(encode_hello(hello_of(2, key=b"k" * 32)(1)))
@@ -77,15 +73,13 @@ class HandshakeTests(SynchronousTestCase):
             self.assertEqual(error.refusal, REFUSED_SECRET)
 
     def test_wrong_version_is_refused_first(self):
-        """Another version is refused before anything else of the hello is looked at."""
-        self.refused(
+        self.assert_refused(
             REFUSED_VERSION,
             side(b"s", hello_of(1, version=9, least=9), anybody, 2),
             side(b"s", hello_of(2), lambda hello: self.fail("asked")),
         )
 
     def test_newer_peer_with_common_version_is_accepted(self):
-        """A newer one that still speaks an older one is taken, whatever it says behind what is known here."""
         hello = msgspec.msgpack.decode(side(b"s", hello_of(1), anybody, 2).begin())
         hello[1] = VERSION + 4
         acceptor = side(b"s", hello_of(2), anybody)
@@ -93,25 +87,23 @@ class HandshakeTests(SynchronousTestCase):
         self.assertEqual((answer[1], acceptor.peer and acceptor.peer.node), (VERSION, 1))
 
     def test_unknown_purpose_is_refused(self):
-        """Both know what the link is for; one for something unknown is refused."""
         dialler = Handshake(b"", b"", hello_of(1), anybody, 2, MESSAGES)
         acceptor = side(b"", hello_of(2), anybody)
-        self.shake(dialler, acceptor)
+        self.run_handshake(dialler, acceptor)
         assert dialler.peer is not None and acceptor.peer is not None
         self.assertEqual((dialler.peer.purpose, acceptor.peer.purpose), (MESSAGES, MESSAGES))
-        self.refused(REFUSED_PROTOCOL, Handshake(b"", b"", hello_of(1), anybody, 2, 9), side(b"", hello_of(2)))
+        self.assert_refused(REFUSED_PROTOCOL, Handshake(b"", b"", hello_of(1), anybody, 2, 9), side(b"", hello_of(2)))
 
     def test_unexpected_node_means_wrong_address(self):
-        """Where another node answers than the one that was dialled, the address is wrong."""
-        self.refused(REFUSED_NODE, side(b"s", hello_of(1), anybody, 3), side(b"s", hello_of(2), anybody))
+        self.assert_refused(REFUSED_NODE, side(b"s", hello_of(1), anybody, 3), side(b"s", hello_of(2), anybody))
 
     def test_refusal_reason_is_sent_to_peer(self):
-        """What the node has against a hello is told to the other side."""
         refused = (REFUSED_CLUSTER, "of cluster x")
-        self.refused(REFUSED_CLUSTER, side(b"s", hello_of(1), anybody, 2), side(b"s", hello_of(2), lambda _: refused))
+        self.assert_refused(
+            REFUSED_CLUSTER, side(b"s", hello_of(1), anybody, 2), side(b"s", hello_of(2), lambda _: refused)
+        )
 
     def test_out_of_order_messages_are_refused(self):
-        """A proof before a hello, or two hellos."""
         acceptor = side(b"s", hello_of(2), anybody)
         proof = msgspec.msgpack.encode(Proof(b"x" * 32))
         self.assertEqual(self.assertRaises(LinkRefused, acceptor.receive, proof).refusal, REFUSED_PROTOCOL)
@@ -121,12 +113,11 @@ class HandshakeTests(SynchronousTestCase):
 
     @given(st.binary(max_size=100))
     def test_garbage_is_refused(self, frame: bytes) -> None:
-        """Garbage is refused."""
         self.assertRaises(LinkRefused, side(b"s", hello_of(2), anybody).receive, frame)
 
 
 class OldHello(msgspec.Struct, array_like=True, tag=1, frozen=True, forbid_unknown_fields=True):
-    """As nodes of version 2 read it: they take nothing more and no other version."""
+    """The hello as version 2 nodes decode it. They reject additional fields."""
 
     version: int
     cluster: str
@@ -141,44 +132,38 @@ class OldHello(msgspec.Struct, array_like=True, tag=1, frozen=True, forbid_unkno
 
 
 class OldVersionTests(SynchronousTestCase):
-    """Links with nodes of version 2, for the time of an upgrade."""
+    """Links with version 2 nodes, as during a rolling upgrade."""
 
     def test_old_dialler_gets_readable_response(self):
-        """It gets an answer that it can read, with and without a secret."""
         for secret in (b"", b"s"):
             dialler = Handshake(secret, bytes(32) if secret else b"", hello_of(1), anybody, 2, RAFT, VERSION_MIN)
-            asked = dialler.begin()
-            self.assertEqual(msgspec.msgpack.decode(asked, type=OldHello).version, VERSION_MIN)
-            self.assertEqual(len(msgspec.msgpack.decode(asked)), 11 if secret else 10)
-            answer = side(secret, hello_of(2)).receive(asked)
+            hello = dialler.begin()
+            self.assertEqual(msgspec.msgpack.decode(hello, type=OldHello).version, VERSION_MIN)
+            self.assertEqual(len(msgspec.msgpack.decode(hello)), 11 if secret else 10)
+            answer = side(secret, hello_of(2)).receive(hello)
             self.assertEqual(msgspec.msgpack.decode(answer or b"", type=OldHello).version, VERSION_MIN)
             dialler.receive(answer or b"")
             self.assertIsNotNone(dialler.peer)
 
     def test_version_is_read_from_newer_hello(self):
-        """It reads the version of a newer array, as all that it needs to refuse it."""
-        asked = side(b"s", hello_of(1), anybody, 2).begin()
-        self.assertRaises(msgspec.DecodeError, msgspec.msgpack.decode, asked, type=OldHello)
-        self.assertEqual(msgspec.msgpack.decode(asked)[:2], [1, VERSION])
+        hello = side(b"s", hello_of(1), anybody, 2).begin()
+        self.assertRaises(msgspec.DecodeError, msgspec.msgpack.decode, hello, type=OldHello)
+        self.assertEqual(msgspec.msgpack.decode(hello)[:2], [1, VERSION])
 
 
 class DeframerTests(SynchronousTestCase):
-    """A stream into frames."""
-
     @given(st.lists(st.binary(min_size=1, max_size=20), max_size=8), st.lists(st.integers(1, 30), max_size=20))
     def test_frames_are_independent_of_chunking(self, frames: list[bytes], cuts: list[int]) -> None:
-        """However the stream is cut, the frames are the same."""
         stream = framed(*frames)
         deframer = Deframer(20)
-        found: list[bytes] = []
+        received: list[bytes] = []
         for size in cuts:
-            found += deframer.add(stream[:size]) if stream else []
+            received += deframer.add(stream[:size]) if stream else []
             stream = stream[size:]
-        found += deframer.add(stream)
-        self.assertEqual(found, frames)
+        received += deframer.add(stream)
+        self.assertEqual(received, frames)
 
     def test_oversized_or_empty_frame_is_refused_early(self):
-        """Longer than allowed, or empty: refused at its head, before anything of it is kept."""
         deframer = Deframer(20)
         self.assertEqual(deframer.add(framed(b"x" * 20)), [b"x" * 20])
         self.assertRaises(FrameTooLarge, deframer.add, LENGTH.pack(21))
@@ -189,13 +174,13 @@ class DeframerTests(SynchronousTestCase):
 
 
 class OutgoingTests(SynchronousTestCase):
-    """The end that sends; without a secret, so that what it writes can be read here."""
+    """The link has no secret, so that the tests can read its output."""
 
     def setUp(self) -> None:
         self.events: list[Any] = []
         self.link = OutgoingLink(
             side(b"", hello_of(1), anybody, 2),
-            LANES,
+            LANE_BYTES_MAX,
             lambda link, hello: self.events.append(("up", hello.node)),
             lambda link, why: self.events.append(("lost", str(why) if why else "")),
         )
@@ -206,37 +191,35 @@ class OutgoingTests(SynchronousTestCase):
         acceptor = side(b"", hello_of(2), anybody)
         deframer = Deframer(HELLO_BYTES_MAX)
         for _ in range(2):
-            for frame in deframer.add(self.taken()):
+            for frame in deframer.add(self.take_output()):
                 answer = acceptor.receive(frame)
                 assert answer is not None
                 self.link.dataReceived(framed(answer))
 
-    def taken(self) -> bytes:
+    def take_output(self) -> bytes:
         data: bytes = self.transport.value()
         self.transport.clear()
         return data
 
     def test_frames_are_written_after_handshake(self):
-        """Frames are taken behind the handshake, and written at once."""
         self.assertFalse(self.link.send(URGENT, b"early"))
         self.up()
         self.assertEqual(self.events, [("up", 2)])
         self.assertTrue(self.link.send(BULK, b"frame"))
-        self.assertEqual(self.taken(), framed(b"frame"))
+        self.assertEqual(self.take_output(), framed(b"frame"))
 
     def test_frames_leave_in_priority_order(self):
-        """What waits leaves lane by lane: heartbeats before entries before snapshots."""
         self.up()
         self.link.pauseProducing()
         for lane, frame in ((SNAPSHOT, b"s1"), (BULK, b"b1"), (URGENT, b"u1"), (BULK, b"b2"), (URGENT, b"u2")):
             self.assertTrue(self.link.send(lane, frame))
-        self.assertEqual((self.taken(), self.link.lane_bytes), (b"", [4, 4, 2]))
+        self.assertEqual((self.take_output(), self.link.lane_bytes), (b"", [4, 4, 2]))
+
         self.link.resumeProducing()
-        self.assertEqual(self.taken(), framed(b"u1", b"u2", b"b1", b"b2", b"s1"))
+        self.assertEqual(self.take_output(), framed(b"u1", b"u2", b"b1", b"b2", b"s1"))
         self.assertEqual(self.link.lane_bytes, [0, 0, 0])
 
     def test_backpressure_applies_after_each_frame(self):
-        """A transport that has enough after one frame gets one frame; a heartbeat that came then is the next."""
         self.up()
         self.link.pauseProducing()
         for number in range(3):
@@ -251,18 +234,16 @@ class OutgoingTests(SynchronousTestCase):
         self.link.resumeProducing()
         self.link.send(URGENT, b"u")
         self.link.resumeProducing()
-        self.assertEqual(self.taken(), framed(b"s0", b"u"))
+        self.assertEqual(self.take_output(), framed(b"s0", b"u"))
 
     def test_full_lane_does_not_block_others(self):
-        """A full lane takes no more, the others do."""
         self.up()
         self.link.pauseProducing()
-        for lane, size in enumerate(LANES):
+        for lane, size in enumerate(LANE_BYTES_MAX):
             self.assertTrue(self.link.send(lane, b"x" * size))
             self.assertFalse(self.link.send(lane, b"x"))
 
     def test_acceptor_may_not_send_after_handshake(self):
-        """An acceptor has nothing to say behind the handshake."""
         self.up()
         self.link.dataReceived(framed(b"hello?"))
         self.link.connectionLost(Failure(ConnectionDone()))
@@ -270,10 +251,9 @@ class OutgoingTests(SynchronousTestCase):
         self.assertIn("after the handshake", self.events[1][1])
 
     def test_refusal_closes_link_without_reply(self):
-        """A refusal ends the link with its reason, and is not answered."""
-        self.taken()
+        self.take_output()
         self.link.dataReceived(framed(msgspec.msgpack.encode(Refusal(REFUSED_INCARNATION, "emptied"))))
-        self.assertEqual(self.taken(), b"")
+        self.assertEqual(self.take_output(), b"")
         self.assertTrue(self.transport.disconnecting)
         self.link.connectionLost(Failure(ConnectionDone()))
         self.assertEqual(self.events, [("lost", "emptied")])

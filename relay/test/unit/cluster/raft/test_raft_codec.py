@@ -39,36 +39,33 @@ kinds = [kind for kind in range(len(MESSAGE_NAMES)) if kind not in LOCAL_MESSAGE
 
 @st.composite
 def messages(draw: st.DrawFn) -> Message:
-    """Anything that may cross the network."""
+    """Generate any message that may be sent over the network."""
     kind = draw(st.sampled_from(kinds))
     index = draw(st.integers(0, 2**63))
     content = tuple(draw(st.lists(entry, max_size=3)))
     if kind == MSG_APP:
-        content = tuple(Entry(e.type, e.term, index + 1 + at, e.data) for at, e in enumerate(content))
+        content = tuple(Entry(e.type, e.term, index + 1 + position, e.data) for position, e in enumerate(content))
     return Message(
         kind,
-        draw(number),
-        draw(number),
-        draw(number),
-        draw(number),
-        index,
-        content,
-        draw(number),
-        draw(number),
-        draw(st.booleans()),
-        draw(number),
-        draw(data),
-        draw(st.none() | snapshot),
+        to=draw(number),
+        from_=draw(number),
+        term=draw(number),
+        log_term=draw(number),
+        index=index,
+        entries=content,
+        commit=draw(number),
+        vote=draw(number),
+        reject=draw(st.booleans()),
+        reject_hint=draw(number),
+        context=draw(data),
+        snapshot=draw(st.none() | snapshot),
     )
 
 
 class MessageTests(SynchronousTestCase):
-    """Messages."""
-
     @settings(max_examples=60, deadline=None)
     @given(messages())
     def test_messages_round_trip(self, message: Message) -> None:
-        """What is decoded is what was encoded, from bytes and from a view of a larger buffer."""
         encoded = encode_message(message)
         self.assertEqual(decode_message(encoded), message)
         self.assertEqual(decode_message(memoryview(b"x" + encoded + b"y")[1:-1]), message)
@@ -76,7 +73,6 @@ class MessageTests(SynchronousTestCase):
     @settings(max_examples=100, deadline=None)
     @given(st.binary(max_size=60))
     def test_garbage_decodes_or_raises_codec_error(self, garbage: bytes) -> None:
-        """Arbitrary bytes are a message or a CodecError, nothing else."""
         try:
             message = decode_message(garbage)
         except CodecError:
@@ -86,11 +82,10 @@ class MessageTests(SynchronousTestCase):
     @settings(max_examples=100, deadline=None)
     @given(messages(), st.data())
     def test_corrupt_message_decodes_or_raises_codec_error(self, message: Message, choice: st.DataObject) -> None:
-        """A message with a byte changed or an end cut off is another message or a CodecError."""
         encoded = bytearray(encode_message(message))
-        at = choice.draw(st.integers(0, len(encoded) - 1))
-        encoded[at] ^= choice.draw(st.integers(1, 255))
-        for damaged in (bytes(encoded), bytes(encoded[:at])):
+        position = choice.draw(st.integers(0, len(encoded) - 1))
+        encoded[position] ^= choice.draw(st.integers(1, 255))
+        for damaged in (bytes(encoded), bytes(encoded[:position])):
             try:
                 decode_message(damaged)
             except CodecError:
@@ -98,39 +93,38 @@ class MessageTests(SynchronousTestCase):
 
     def test_what_does_not_cross_the_network(self) -> None:
         """Local messages, messages with responses and unknown kinds are refused."""
-        good = encode_message(Message(MSG_HEARTBEAT, 1, 2, 3))
+        good = encode_message(Message(MSG_HEARTBEAT, to=1, from_=2, term=3))
         for kind in (*LOCAL_MESSAGES, MSG_FORGET_LEADER, len(MESSAGE_NAMES), 127):
             self.assertRaises(CodecError, decode_message, good[:1] + bytes([kind]) + good[2:])
         self.assertRaises(CodecError, decode_message, good[:-1] + b"\x91" + good)
-        for ours in (Message(MSG_HUP), Message(MSG_STORAGE_APPEND, LOCAL_APPLY_THREAD, 1)):
-            self.assertRaises(AssertionError, encode_message, ours)
+        for local_message in (Message(MSG_HUP), Message(MSG_STORAGE_APPEND, to=LOCAL_APPLY_THREAD, from_=1)):
+            self.assertRaises(AssertionError, encode_message, local_message)
 
     def test_entries_of_an_append_follow_each_other(self) -> None:
-        """An append whose entries do not begin behind its index, or have a gap, is refused."""
         for indexes in ((6,), (5, 7), (5, 5)):
             entries = tuple(Entry(term=1, index=index) for index in indexes)
-            self.assertRaises(CodecError, decode_message, encode_message(Message(MSG_APP, 1, 2, 3, 1, 4, entries)))
+            self.assertRaises(
+                CodecError,
+                decode_message,
+                encode_message(Message(MSG_APP, to=1, from_=2, term=3, log_term=1, index=4, entries=entries)),
+            )
 
     def test_entries_are_of_a_known_kind(self) -> None:
-        """Another kind would be applied by nobody."""
-        message = Message(MSG_PROP, 1, 2, entries=(Entry(type=3),))
+        message = Message(MSG_PROP, to=1, from_=2, entries=(Entry(type=3),))
         self.assertRaises(CodecError, decode_message, encode_message(message))
 
     def test_a_large_claim_costs_nothing(self) -> None:
-        """A length without the bytes is refused at once."""
+        """A huge length prefix without the data is refused at once."""
         self.assertRaises(CodecError, decode_message, b"\xdd\xff\xff\xff\xff")
         start = encode_message(Message(MSG_APP))[:7]
         self.assertRaises(CodecError, decode_message, start[:7] + b"\xdd\xff\xff\xff\xff")
 
     def test_deep_nesting_does_not_exhaust_stack(self) -> None:
-        """Responses within responses do not exhaust the stack."""
         head = encode_message(Message(MSG_HEARTBEAT))[:-1]
         self.assertRaises(CodecError, decode_message, (head + b"\x91") * 20000 + head + b"\x90")
 
 
 class ConfChangeTests(SynchronousTestCase):
-    """Changes of membership."""
-
     @settings(max_examples=60, deadline=None)
     @given(
         st.one_of(
@@ -144,12 +138,10 @@ class ConfChangeTests(SynchronousTestCase):
         )
     )
     def test_conf_changes_round_trip(self, change: ConfChange | ConfChangeV2) -> None:
-        """Both formats."""
         kind, payload = encode_conf_change(change)
         self.assertEqual(decode_conf_change(Entry(kind, 1, 1, payload)), change)
 
     def test_empty_change_has_no_payload(self) -> None:
-        """No payload at all: it counts nothing against limits."""
         self.assertEqual(encode_conf_change(None), (ENTRY_CONF_CHANGE_V2, b""))
         self.assertEqual(decode_conf_change(Entry(ENTRY_CONF_CHANGE_V2)), ConfChangeV2())
         self.assertEqual(decode_conf_change(Entry(ENTRY_CONF_CHANGE)), ConfChange())
@@ -157,7 +149,6 @@ class ConfChangeTests(SynchronousTestCase):
     @settings(max_examples=60, deadline=None)
     @given(st.sampled_from([ENTRY_CONF_CHANGE, ENTRY_CONF_CHANGE_V2]), st.binary(max_size=20))
     def test_garbage_decodes_or_raises_codec_error(self, kind: int, garbage: bytes) -> None:
-        """Arbitrary bytes are a change of known steps or a CodecError."""
         try:
             change = decode_conf_change(Entry(kind, 1, 1, garbage))
         except CodecError:
@@ -165,7 +156,6 @@ class ConfChangeTests(SynchronousTestCase):
         self.assertEqual(encode_conf_change(change)[0], kind)
 
     def test_unknown_steps_and_transitions(self) -> None:
-        """They are refused."""
         for change in (ConfChange(4, 1), ConfChangeV2(3), ConfChangeV2(0, (ConfChangeSingle(4, 1),))):
             kind, payload = encode_conf_change(change)
             self.assertRaises(CodecError, decode_conf_change, Entry(kind, 1, 1, payload))

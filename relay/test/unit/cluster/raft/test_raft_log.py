@@ -17,7 +17,7 @@ logs = st.lists(st.integers(1, 4), max_size=8).map(sorted)
 
 
 def log_over(storage: MemoryStorage, unstable: tuple[Entry, ...] = (), size_max: int = NO_LIMIT) -> RaftLog:
-    """A log with a tail that is not durable."""
+    """Return a log on ``storage`` that ends with the ``unstable`` entries."""
     log = RaftLog(storage, SilentLogger(), size_max)
     if unstable:
         log.append(unstable)
@@ -25,13 +25,11 @@ def log_over(storage: MemoryStorage, unstable: tuple[Entry, ...] = (), size_max:
 
 
 def terms(log: RaftLog) -> list[int]:
-    """The terms of everything from the first index on."""
+    """Return the term of each entry."""
     return [entry.term for entry in log.slice(log.first_index(), log.last_index + 1, NO_LIMIT)]
 
 
 class LogTests(SynchronousTestCase):
-    """The log, wherever its parts are."""
-
     @settings(max_examples=120, deadline=None)
     @given(logs, st.integers(0, 8), st.integers(0, 8))
     def test_it_does_not_matter_what_is_durable(self, content: list[int], durable: int, cut: int) -> None:
@@ -49,18 +47,21 @@ class LogTests(SynchronousTestCase):
     @settings(max_examples=120, deadline=None)
     @given(logs, st.integers(0, 8), logs, st.integers(0, 8), st.booleans())
     def test_append_against_a_list(self, ours: list[int], durable: int, theirs: list[int], at: int, fits: bool) -> None:
-        """An append that fits leaves the log that the paper's rules leave; one that does not leaves it as it was."""
-        durable, at = min(durable, len(ours)), min(at, len(theirs))
+        """A matching append follows the paper's rules. Any other append leaves the log unchanged."""
+        durable = min(durable, len(ours))
+        at = min(at, len(theirs))
         if fits:
             theirs = [*ours[:at], *theirs[at:]]
             at = min(at, len(ours), len(theirs))
         log = log_over(stored(entries(*ours[:durable])), entries(*ours)[durable:])
         previous = theirs[at - 1] if at else 0
         last = log.maybe_append(previous, at, entries(*theirs[at:], first=at + 1), 0)
+
         if at > len(ours) or (at and ours[at - 1] != previous):
             self.assertIsNone(last)
             self.assertEqual(terms(log), ours)
             return
+
         expected = list(ours)
         for position, term in enumerate(theirs[at:], at):
             if position >= len(expected) or expected[position] != term:
@@ -70,17 +71,15 @@ class LogTests(SynchronousTestCase):
     @settings(max_examples=100, deadline=None)
     @given(logs, st.integers(0, 9), st.integers(0, 5))
     def test_highest_possible_match_is_found(self, content: list[int], index: int, term: int) -> None:
-        """The highest position at or below the index whose term is not above the one given."""
         log = log_over(stored(entries(*content)))
-        found = find_conflict_by_term(log, index, term)
+        conflict = find_conflict_by_term(log, index, term)
         if index > len(content):
-            self.assertEqual(found, (index, 0))
+            self.assertEqual(conflict, (index, 0))
             return
-        wanted = max((at for at in range(1, index + 1) if content[at - 1] <= term), default=0)
-        self.assertEqual(found, (wanted, content[wanted - 1] if wanted else 0))
+        expected_index = max((at for at in range(1, index + 1) if content[at - 1] <= term), default=0)
+        self.assertEqual(conflict, (expected_index, content[expected_index - 1] if expected_index else 0))
 
     def test_last_compacted_term_stays_known(self) -> None:
-        """They are gone, but the term of the last of them is known."""
         storage = stored(entries(1, 1, 2, 2))
         storage.compact(2)
         log = log_over(storage)
@@ -91,7 +90,6 @@ class LogTests(SynchronousTestCase):
         self.assertEqual(find_conflict_by_term(log, 3, 0), (1, 0))
 
     def test_commit_and_apply_only_move_on(self) -> None:
-        """Nothing is committed that is not there, nothing applied that is not committed, and nothing is taken back."""
         log = log_over(stored(entries(1, 1, 1)))
         log.commit_to(2)
         log.commit_to(1)
@@ -103,43 +101,41 @@ class LogTests(SynchronousTestCase):
         self.assertRaises(RaftInvariantError, log.accept_applying, 3, 0, True)
 
     def test_committed_entries_stay(self) -> None:
-        """An append that would replace one is a contradiction somewhere."""
         log = log_over(stored(entries(1, 1, 1)))
         log.commit_to(2)
         self.assertRaises(RaftInvariantError, log.append, entries(2, first=2))
         self.assertRaises(RaftInvariantError, log.maybe_append, 1, 1, entries(2, first=2), 0)
 
     def test_only_durable_entries_are_applied_asynchronously(self) -> None:
-        """With asynchronous writes only what is durable; never while a snapshot waits."""
         log = log_over(stored(entries(1)), entries(1, first=2))
         log.commit_to(2)
         self.assertEqual(len(log.next_committed_entries(True)), 2)
         self.assertEqual(len(log.next_committed_entries(False)), 1)
+
         log.accept_applying(1, 0, False)
         self.assertFalse(log.has_next_committed_entries(False))
         self.assertTrue(log.has_next_committed_entries(True))
+
         log.restore(Snapshot(b"", 9, 3))
         self.assertFalse(log.has_next_committed_entries(True))
         self.assertEqual((log.last_index, log.last_term, log.first_index(), log.committed), (9, 3, 10, 9))
         self.assertEqual((log.term(9), log.snapshot().index), (3, 9))
 
     def test_scan_visits_entries_page_by_page(self) -> None:
-        """Every entry is looked at, a page at a time, until one is found."""
         log = log_over(stored(entries(1, 1, 1)), entries(2, 2, first=4))
-        seen: list[int] = []
+        visited: list[int] = []
 
-        def looks_at(entry: Entry) -> bool:
-            seen.append(entry.index)
+        def visit(entry: Entry) -> bool:
+            visited.append(entry.index)
             return entry.index == 4
 
-        self.assertTrue(scan(log, 1, 6, 1, looks_at))
-        self.assertEqual(seen, [1, 2, 3, 4])
-        self.assertFalse(scan(log, 1, 4, NO_LIMIT, looks_at))
+        self.assertTrue(scan(log, 1, 6, 1, visit))
+        self.assertEqual(visited, [1, 2, 3, 4])
+        self.assertFalse(scan(log, 1, 4, NO_LIMIT, visit))
 
     @settings(max_examples=100, deadline=None)
     @given(st.lists(st.binary(max_size=5), max_size=6), st.integers(0, 200))
     def test_size_limit_keeps_at_least_one_entry(self, payloads: list[bytes], size_max: int) -> None:
-        """The longest prefix within the limit, and at least one entry."""
         all_entries = tuple(Entry(data=payload) for payload in payloads)
         cut = limit_size(all_entries, size_max)
         self.assertEqual(cut, all_entries[: len(cut)])
@@ -149,10 +145,7 @@ class LogTests(SynchronousTestCase):
 
 
 class UnstableTests(SynchronousTestCase):
-    """The tail that is not durable yet."""
-
     def test_entries_are_handed_out_once(self) -> None:
-        """What is being written is not handed out again; what comes later is."""
         log = log_over(stored(), entries(1, 1))
         tail = log.unstable
         self.assertEqual(len(tail.next_entries()), 2)
@@ -162,7 +155,6 @@ class UnstableTests(SynchronousTestCase):
         self.assertEqual([entry.index for entry in tail.next_entries()], [3])
 
     def test_replaced_entries_are_handed_out_again(self) -> None:
-        """A write under way above the cut counts for nothing."""
         log = log_over(stored(), entries(1, 1, 1))
         log.unstable.accept_in_progress()
         log.append(entries(2, first=2))
@@ -172,7 +164,6 @@ class UnstableTests(SynchronousTestCase):
         self.assertEqual([(entry.term, entry.index) for entry in log.unstable.next_entries()], [(3, 1)])
 
     def test_stable_to_drops_only_stored_prefix(self) -> None:
-        """The prefix that the storage has goes; an entry of another term, or one that is not here, means nothing."""
         storage = stored()
         log = log_over(storage, entries(1, 1, 2))
         tail = log.unstable
@@ -180,21 +171,23 @@ class UnstableTests(SynchronousTestCase):
         tail.stable_to(1, 3)
         tail.stable_to(2, 9)
         self.assertEqual((tail.offset, len(tail.entries)), (1, 3))
+
         storage.append(entries(1, 1, 2))
         tail.stable_to(1, 2)
         self.assertEqual((tail.offset, len(tail.entries), tail.offset_in_progress), (3, 1, 4))
+
         tail.stable_to(1, 1)
         tail.stable_to(2, 3)
         self.assertEqual((tail.offset, tail.entries, terms(log)), (4, [], [1, 1, 2]))
 
     def test_snapshot_is_handed_out_once(self) -> None:
-        """It is handed out once, and goes when the storage has it; another one that came since stays."""
         log = log_over(stored(entries(1)))
         tail = log.unstable
         log.restore(Snapshot(b"", 5, 2))
         self.assertIsNotNone(tail.next_snapshot())
         tail.accept_in_progress()
         self.assertIsNone(tail.next_snapshot())
+
         tail.stable_to(2, 5)
         log.restore(Snapshot(b"", 7, 2))
         tail.stable_snapshot_to(5)
@@ -203,51 +196,48 @@ class UnstableTests(SynchronousTestCase):
         self.assertIsNone(tail.snapshot)
 
     def test_out_of_bounds_access_fails(self) -> None:
-        """What is not here cannot be had."""
         tail = log_over(stored(), entries(1, 1)).unstable
         for low, high in ((0, 1), (1, 4), (3, 2)):
             self.assertRaises(RaftInvariantError, tail.slice, low, high)
 
 
 class MemoryStorageTests(SynchronousTestCase):
-    """The storage in memory."""
-
     @settings(max_examples=100, deadline=None)
     @given(
         st.lists(st.tuples(st.sampled_from(["append", "compact"]), st.integers(1, 9), st.integers(1, 4)), max_size=12)
     )
     def test_storage_matches_list_model(self, operations: list[tuple[str, int, int]]) -> None:
-        """Appending replaces from the first index on; compacting drops up to an index."""
-        storage, twin, gone, term = MemoryStorage(), [0], 0, 1
+        storage = MemoryStorage()
+        model = [0]
+        compacted_index = 0
+        term = 1
         for kind, index, count in operations:
             if kind == "compact":
-                if gone < index < len(twin):
+                if compacted_index < index < len(model):
                     storage.compact(index)
-                    gone = index
-                elif index <= gone:
+                    compacted_index = index
+                elif index <= compacted_index:
                     self.assertRaises(Compacted, storage.compact, index)
                 else:
                     self.assertRaises(RaftInvariantError, storage.compact, index)
-            elif index > len(twin):
+            elif index > len(model):
                 self.assertRaises(RaftInvariantError, storage.append, entries(term, first=index))
             else:
                 term += 1
                 storage.append(entries(*[term] * count, first=index))
-                kept = twin[: max(index, gone + 1)]
-                twin = (
-                    kept + [term] * (index + count - len(kept))
-                    if index + count > len(kept)
-                    else kept + twin[len(kept) :]
-                )
-            self.assertEqual((storage.first_index(), storage.last_index()), (gone + 1, len(twin) - 1))
-            self.assertEqual([storage.term(at) for at in range(gone, len(twin))], twin[gone:])
+                kept = model[: max(index, compacted_index + 1)]
+                if index + count > len(kept):
+                    model = kept + [term] * (index + count - len(kept))
+
+            self.assertEqual((storage.first_index(), storage.last_index()), (compacted_index + 1, len(model) - 1))
+            self.assertEqual([storage.term(at) for at in range(compacted_index, len(model))], model[compacted_index:])
 
     def test_entries_checks_range_and_size(self) -> None:
-        """What is compacted or not there is refused; sizes are limited."""
         storage = stored(entries(1, 1, 1))
         self.assertEqual(storage.entries(1, 4, NO_LIMIT), entries(1, 1, 1))
         self.assertEqual(storage.entries(1, 4, 0), entries(1))
         self.assertRaises(RaftInvariantError, storage.entries, 1, 5, NO_LIMIT)
+
         storage.compact(3)
         self.assertRaises(Compacted, storage.entries, 3, 4, NO_LIMIT)
         self.assertRaises(Compacted, storage.term, 2)
@@ -255,19 +245,18 @@ class MemoryStorageTests(SynchronousTestCase):
         self.assertRaises(Unavailable, storage.entries, 4, 4, NO_LIMIT)
 
     def test_only_newer_snapshot_replaces_log(self) -> None:
-        """One is made of an entry that is there, taken only if it is newer, and replaces the log."""
         storage = stored(entries(1, 2))
-        made = storage.create_snapshot(2, None, b"s")
-        self.assertEqual((made.index, made.term, made.conf_state.voters), (2, 2, (1, 2, 3)))
+        snapshot = storage.create_snapshot(2, None, b"s")
+        self.assertEqual((snapshot.index, snapshot.term, snapshot.conf_state.voters), (2, 2, (1, 2, 3)))
         self.assertRaises(SnapshotOutOfDate, storage.create_snapshot, 2, None, b"s")
         self.assertRaises(RaftInvariantError, storage.create_snapshot, 3, None, b"s")
         self.assertRaises(SnapshotOutOfDate, storage.apply_snapshot, Snapshot(b"", 2, 2))
+
         storage.apply_snapshot(Snapshot(b"t", 7, 3, ConfState((1,))))
         self.assertEqual((storage.first_index(), storage.last_index(), storage.term(7)), (8, 7, 3))
         self.assertEqual(storage.initial_state()[1].voters, (1,))
 
     def test_empty_snapshot_sets_first_configuration(self) -> None:
-        """A snapshot of nothing may bring it."""
         storage = MemoryStorage()
         storage.apply_snapshot(Snapshot(b"", 0, 0, ConfState((1, 2))))
         self.assertEqual((storage.initial_state()[1].voters, storage.first_index()), ((1, 2), 1))

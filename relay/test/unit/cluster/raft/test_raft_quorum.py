@@ -30,59 +30,64 @@ acknowledged = st.dictionaries(st.integers(1, 8), st.integers(0, 6))
 votes = st.dictionaries(st.integers(1, 8), st.booleans())
 
 
-def majorities(of: frozenset[int]) -> list[set[int]]:
-    """Every set of more than half."""
-    return [set(chosen) for size in range(len(of) // 2 + 1, len(of) + 1) for chosen in combinations(sorted(of), size)]
+def majorities(nodes: frozenset[int]) -> list[set[int]]:
+    """Return every subset that has more than half of the nodes."""
+    return [
+        set(chosen)
+        for size in range(len(nodes) // 2 + 1, len(nodes) + 1)
+        for chosen in combinations(sorted(nodes), size)
+    ]
 
 
-def committed_by_definition(of: frozenset[int], indexes: dict[int, int]) -> int:
+def committed_by_definition(nodes: frozenset[int], indexes: dict[int, int]) -> int:
     """The greatest index that all of some majority have reached."""
-    if not of:
+    if not nodes:
         return EVERY_INDEX
-    return max(min(indexes.get(node, 0) for node in majority) for majority in majorities(of))
+    return max(min(indexes.get(node, 0) for node in majority) for majority in majorities(nodes))
 
 
-def vote_by_definition(of: frozenset[int], given_votes: dict[int, bool]) -> int:
-    """Won if a majority said yes; pending if one still may have; else lost."""
-    if not of or any(all(given_votes.get(node) for node in majority) for majority in majorities(of)):
+def vote_by_definition(nodes: frozenset[int], ballots: dict[int, bool]) -> int:
+    """A vote is won if a majority agreed, pending if a majority still can, and otherwise lost."""
+    if not nodes or any(all(ballots.get(node) for node in majority) for majority in majorities(nodes)):
         return VOTE_WON
-    if any(all(given_votes.get(node, True) for node in majority) for majority in majorities(of)):
+    if any(all(ballots.get(node, True) for node in majority) for majority in majorities(nodes)):
         return VOTE_PENDING
     return VOTE_LOST
 
 
 class QuorumTests(SynchronousTestCase):
-    """Counting."""
-
     @settings(max_examples=100, deadline=None)
     @given(voters, acknowledged)
-    def test_committed_index_is_highest_on_a_majority(self, of: frozenset[int], indexes: dict[int, int]) -> None:
-        """The index that some majority has reached, and no majority a greater one."""
-        self.assertEqual(committed_index(of, indexes.get), committed_by_definition(of, indexes))
+    def test_committed_index_is_highest_on_a_majority(self, nodes: frozenset[int], indexes: dict[int, int]) -> None:
+        self.assertEqual(committed_index(nodes, indexes.get), committed_by_definition(nodes, indexes))
 
     @settings(max_examples=100, deadline=None)
     @given(voters, votes)
-    def test_vote_is_won_lost_or_pending(self, of: frozenset[int], given_votes: dict[int, bool]) -> None:
-        """Won, lost or open."""
-        self.assertEqual(vote_result(of, given_votes), vote_by_definition(of, given_votes))
+    def test_vote_is_won_lost_or_pending(self, nodes: frozenset[int], ballots: dict[int, bool]) -> None:
+        self.assertEqual(vote_result(nodes, ballots), vote_by_definition(nodes, ballots))
 
     @settings(max_examples=100, deadline=None)
     @given(voters, voters, acknowledged, votes)
     def test_joint_quorum_needs_both_majorities(
-        self, new: frozenset[int], old: frozenset[int], indexes: dict[int, int], given_votes: dict[int, bool]
+        self, new: frozenset[int], old: frozenset[int], indexes: dict[int, int], ballots: dict[int, bool]
     ) -> None:
-        """A joint configuration decides what both halves decide, in either order."""
         expected = min(committed_by_definition(new, indexes), committed_by_definition(old, indexes))
         self.assertEqual(joint_committed_index(new, old, indexes.get), expected)
         self.assertEqual(joint_committed_index(old, new, indexes.get), expected)
-        halves = {vote_by_definition(new, given_votes), vote_by_definition(old, given_votes)}
-        result = VOTE_LOST if VOTE_LOST in halves else VOTE_PENDING if VOTE_PENDING in halves else VOTE_WON
-        self.assertEqual(joint_vote_result(new, old, given_votes), result)
+
+        halves = {vote_by_definition(new, ballots), vote_by_definition(old, ballots)}
+        if VOTE_LOST in halves:
+            result = VOTE_LOST
+        elif VOTE_PENDING in halves:
+            result = VOTE_PENDING
+        else:
+            result = VOTE_WON
+        self.assertEqual(joint_vote_result(new, old, ballots), result)
 
     @settings(max_examples=100, deadline=None)
     @given(st.lists(st.integers(0, 9), max_size=6))
     def test_the_leaders_own_count(self, matches: list[int]) -> None:
-        """The count over progress objects, which avoids the look-ups, is the same as the count by id."""
+        """The leader's optimized count over ``Progress`` objects agrees with ``committed_index``."""
         members = tuple(Progress(Inflights(1), match=match, next=match + 1) for match in matches)
         indexes = dict(enumerate(matches, 1))
         self.assertEqual(_median_match(members), committed_index(frozenset(indexes), indexes.get))
@@ -99,7 +104,6 @@ steps = st.lists(
 
 
 def changer(configuration: Configuration | None = None, progress: Members | None = None) -> Changer:
-    """For one change."""
     return Changer(configuration or Configuration(), progress or {}, 7, 10, 0)
 
 
@@ -109,42 +113,38 @@ def learners_of(members: Members) -> dict[int, bool]:
 
 
 class ConfigurationTests(SynchronousTestCase):
-    """Changes of the configuration."""
-
     @settings(max_examples=100, deadline=None)
     @given(steps)
     def test_changes_keep_configuration_valid(self, sequence: list[tuple[str, bool, list[ConfChangeSingle]]]) -> None:
-        """Each change is refused without a trace or leads to a sound configuration, whose stored form restores it."""
-        here = changer()
+        current = changer()
         for kind, auto_leave, changes in [("simple", False, [ConfChangeSingle(ADD_NODE, 1)]), *sequence]:
-            before, learners = here.configuration, learners_of(here.progress)
+            before, learners = current.configuration, learners_of(current.progress)
             try:
                 if kind == "simple":
-                    result = here.simple(changes)
+                    result = current.simple(changes)
                     self.assertLessEqual(len(result[0].incoming ^ before.incoming), 1)
                 elif kind == "enter":
-                    result = here.enter_joint(auto_leave, changes)
+                    result = current.enter_joint(auto_leave, changes)
                     self.assertEqual(result[0].outgoing, before.incoming)
                 else:
-                    result = here.leave_joint()
+                    result = current.leave_joint()
                     self.assertFalse(result[0].outgoing)
             except BadConfChange:
-                self.assertEqual(here.configuration, before)
-                self.assertEqual(learners_of(here.progress), learners)
+                self.assertEqual(current.configuration, before)
+                self.assertEqual(learners_of(current.progress), learners)
                 continue
-            here.adopt(result)
+
+            current.adopt(result)
             check_invariants(*result)
             self.assertEqual(list(result[1]), sorted(result[1]))
-            again, members = restore(changer(), result[0].conf_state())
-            self.assertEqual(again, result[0])
-            self.assertEqual(
-                {n: p.is_learner for n, p in members.items()}, {n: p.is_learner for n, p in result[1].items()}
-            )
+            restored, members = restore(changer(), result[0].conf_state())
+            self.assertEqual(restored, result[0])
+            self.assertEqual(learners_of(members), learners_of(result[1]))
 
     @settings(max_examples=100, deadline=None)
     @given(st.frozensets(st.integers(1, 6), min_size=1), singles)
     def test_a_simple_change_keeps_majorities_in_touch(self, before: frozenset[int], single: ConfChangeSingle) -> None:
-        """Every majority before and every majority after have a member in common (thesis 4.1)."""
+        """Every old majority overlaps every new majority (thesis 4.1)."""
         members = {node: Progress(Inflights(1)) for node in sorted(before)}
         try:
             after, _progress = changer(Configuration(before), members).simple((single,))
@@ -155,7 +155,6 @@ class ConfigurationTests(SynchronousTestCase):
                 self.assertTrue(old & new)
 
     def test_change_notation_round_trips(self) -> None:
-        """``v1 l2 r3 u4`` and back; anything else is refused."""
         text = "v1 l2 r3 u4"
         self.assertEqual(describe_conf_changes(parse_conf_changes(text)), text)
         self.assertEqual(parse_conf_changes(" "), ())
@@ -163,29 +162,25 @@ class ConfigurationTests(SynchronousTestCase):
             self.assertRaises(BadConfChange, parse_conf_changes, wrong)
 
     def test_a_configuration_that_contradicts_itself(self) -> None:
-        """Whatever is wrong with it is found before a change is tried."""
-        one = Progress(Inflights(1))
+        voter = Progress(Inflights(1))
         learner = Progress(Inflights(1), is_learner=True)
         node = frozenset({1})
         for configuration, progress in (
             (Configuration(node), {}),
             (Configuration(node, learners=node), {1: learner}),
-            (Configuration(learners=node), {1: one}),
+            (Configuration(learners=node), {1: voter}),
             (Configuration(outgoing=node, learners=node), {1: learner}),
-            (Configuration(node, learners_next=node), {1: one}),
+            (Configuration(node, learners_next=node), {1: voter}),
             (Configuration(node, node, learners_next=node), {1: learner}),
-            (Configuration(node, auto_leave=True), {1: one}),
+            (Configuration(node, auto_leave=True), {1: voter}),
         ):
             self.assertRaises(BadConfChange, changer(configuration, progress).simple, ())
 
     def test_unknown_step_is_rejected(self) -> None:
-        """It is refused."""
         self.assertRaises(BadConfChange, changer().simple, (ConfChangeSingle(9, 1),))
 
 
 class InflightsTests(SynchronousTestCase):
-    """The window of messages in flight."""
-
     @settings(max_examples=100, deadline=None)
     @given(
         st.integers(1, 4),
@@ -197,19 +192,20 @@ class InflightsTests(SynchronousTestCase):
     def test_against_a_list(self, count_max: int, bytes_max: int, operations: list[tuple[str, int]]) -> None:
         """It is full exactly when a limit is reached, and refuses to be filled further."""
         window = Inflights(count_max, bytes_max)
-        twin: list[tuple[int, int]] = []
+        model: list[tuple[int, int]] = []
         index = 0
         for kind, value in operations:
-            full = len(twin) >= count_max or (bytes_max > 0 and sum(size for _index, size in twin) >= bytes_max)
-            self.assertEqual((window.full, window.count()), (full, len(twin)))
+            full = len(model) >= count_max or (bytes_max > 0 and sum(size for _index, size in model) >= bytes_max)
+            self.assertEqual((window.full, window.count()), (full, len(model)))
             if kind == "free":
                 window.free_le(value)
-                twin = [one for one in twin if one[0] > value]
+                model = [message for message in model if message[0] > value]
             elif full:
                 self.assertRaises(RaftInvariantError, window.add, index + 1, value)
             else:
                 index += 1
                 window.add(index, value)
-                twin.append((index, value))
+                model.append((index, value))
+
         window.reset()
         self.assertEqual((window.full, window.count()), (False, 0))

@@ -48,23 +48,27 @@ from relay.test.support.clusters.raft_text import describe_entry, describe_ready
 
 def appends(messages: list[Message], to: int) -> list[list[bytes]]:
     """The payloads of the appends to a node."""
-    return [[entry.data for entry in m.entries] for m in messages if m.type == MSG_APP and m.to == to]
+    return [
+        [entry.data for entry in message.entries]
+        for message in messages
+        if message.type == MSG_APP and message.to == to
+    ]
 
 
 class LimitTests(SynchronousTestCase):
-    """What a leader keeps within bounds."""
-
     def test_uncommitted_payload_is_limited(self) -> None:
-        """Over the limit proposals are dropped; what is applied makes room; anything fits into an empty tail."""
+        """A proposal of any size is accepted if nothing else is uncommitted."""
         cluster = Cluster(uncommitted_size_max=10)
         leader = cluster.elect(1)
         leader.raw.propose(b"x" * 50)
         self.assertRaises(ProposalDropped, leader.raw.propose, b"y")
         leader.raw.propose(b"")
+
         cluster.settle()
         leader.raw.propose(b"x" * 6)
         leader.raw.propose(b"x" * 4)
         self.assertRaises(ProposalDropped, leader.raw.propose, b"y")
+
         cluster.settle()
         leader.raw.propose(b"z")
         cluster.settle()
@@ -89,106 +93,102 @@ class LimitTests(SynchronousTestCase):
         self.assertEqual(leader.raw.raft.log.last_index, 3)
 
     def test_messages_in_flight_are_limited(self) -> None:
-        """No more than the limit are in flight to a node; an acknowledgement lets the next ones go."""
         leader = Cluster(inflight_max=2).elect(1)
         for data in (b"a", b"b", b"c"):
             leader.raw.propose(data)
         self.assertEqual(appends(leader.handle(), 2), [[b"a"], [b"b"]])
-        leader.raw.step(Message(MSG_APP_RESP, 1, 2, 1, 0, 2))
+        leader.raw.step(Message(MSG_APP_RESP, to=1, from_=2, term=1, log_term=0, index=2))
         self.assertEqual([sent for sent in appends(leader.handle(), 2) if sent], [[b"c"]])
 
     def test_bytes_in_flight_are_limited(self) -> None:
-        """The byte limit may be passed by one message and then holds."""
+        """The last message may exceed the limit."""
         leader = Cluster(inflight_size_max=10, message_size_max=10).elect(1)
         for data in (b"a" * 6, b"b" * 6, b"c"):
             leader.raw.propose(data)
         self.assertEqual(appends(leader.handle(), 2), [[b"a" * 6], [b"b" * 6]])
-        leader.raw.step(Message(MSG_APP_RESP, 1, 2, 1, 0, 3))
+        leader.raw.step(Message(MSG_APP_RESP, to=1, from_=2, term=1, log_term=0, index=3))
         self.assertEqual([sent for sent in appends(leader.handle(), 2) if sent], [[b"c"]])
 
     def test_a_full_window_is_probed(self) -> None:
-        """After a heartbeat's answer one empty append goes out, and no second one before the next answer."""
         leader = Cluster(inflight_max=1).elect(1)
         leader.raw.propose(b"a")
         leader.raw.propose(b"b")
         leader.handle()
         for _ in range(2):
-            leader.raw.step(Message(MSG_HEARTBEAT_RESP, 1, 2, 1))
+            leader.raw.step(Message(MSG_HEARTBEAT_RESP, to=1, from_=2, term=1))
             self.assertEqual(appends(leader.handle(), 2), [[]])
         leader.raw.propose(b"c")
         self.assertEqual(appends(leader.handle(), 2), [])
 
     def test_append_size_is_limited(self) -> None:
-        """Entries are cut to the limit, at least one in each message."""
         limit = 2 * (ENTRY_OVERHEAD_BYTES + 1)
         cluster = Cluster(message_size_max=limit)
         leader = cluster.elect(1)
         for data in (b"a", b"b", b"c", b"d" * 200, b"e"):
             leader.raw.propose(data)
         cluster.settle(without(3))
+
         leader.raw.report_unreachable(3)
         cluster.tick()
-        cluster.settle(lambda m: m.type not in (MSG_APP, MSG_APP_RESP))
-        leader.raw.step(Message(MSG_APP_RESP, 1, 3, 1, 0, 1))
-        sent = [one for one in appends(leader.handle(), 3) if one]
+        cluster.settle(lambda message: message.type not in (MSG_APP, MSG_APP_RESP))
+        leader.raw.step(Message(MSG_APP_RESP, to=1, from_=3, term=1, log_term=0, index=1))
+        sent = [payloads for payloads in appends(leader.handle(), 3) if payloads]
         self.assertEqual(sent, [[b"a", b"b"], [b"c"], [b"d" * 200], [b"e"]])
 
     def test_committed_entries_are_handed_out_up_to_limit(self) -> None:
-        """Committed entries are handed out up to the limit, and the rest after those are applied."""
         cluster = Cluster(committed_size_max=2 * (ENTRY_OVERHEAD_BYTES + 1))
         leader = cluster.elect(1)
         for data in (b"a", b"b", b"c"):
             leader.raw.propose(data)
         leader.handle()
-        leader.raw.step(Message(MSG_APP_RESP, 1, 2, 1, 0, 4))
+        leader.raw.step(Message(MSG_APP_RESP, to=1, from_=2, term=1, log_term=0, index=4))
         rounds = []
         while leader.raw.has_ready():
             rounds.append([entry.data for entry in leader.handle_one().committed_entries])
-        self.assertEqual([one for one in rounds if one], [[b"a", b"b"], [b"c"]])
+        self.assertEqual([payloads for payloads in rounds if payloads], [[b"a", b"b"], [b"c"]])
 
 
 class ProgressTests(SynchronousTestCase):
-    """What a leader does about a node that is behind or gone."""
-
     def test_a_probe_is_sent_once(self) -> None:
-        """In probe state a second proposal waits for the answer to the first append."""
         leader = Cluster().elect(1)
         leader.raw.report_unreachable(2)
         leader.raw.propose(b"a")
         leader.raw.propose(b"b")
         self.assertEqual(appends(leader.handle(), 2), [[b"a"]])
         self.assertEqual(leader.raw.raft.progress[2].state, PROBE)
-        leader.raw.step(Message(MSG_APP_RESP, 1, 2, 1, 0, 2))
-        self.assertEqual([one for one in appends(leader.handle(), 2) if one], [[b"b"]])
+
+        leader.raw.step(Message(MSG_APP_RESP, to=1, from_=2, term=1, log_term=0, index=2))
+        self.assertEqual([payloads for payloads in appends(leader.handle(), 2) if payloads], [[b"b"]])
         self.assertEqual(leader.raw.raft.progress[2].state, REPLICATE)
 
     def test_rejections_skip_terms(self) -> None:
         """Two logs that differ in a long tail of few terms meet after few messages (paper 5.3)."""
-        ours, theirs = (1, *[3] * 40, 5), (1, *[2] * 60)
+        ours = (1, *[3] * 40, 5)
+        theirs = (1, *[2] * 60)
         storages = {1: stored(entries(*ours), term=5), 2: stored(entries(*theirs), term=5)}
         cluster = Cluster(storages=storages)
         cluster[1].raw.campaign()
+
         rejected = 0
         cluster.collect()
         while cluster.network:
-            rejected += sum(m.type == MSG_APP_RESP and m.reject for m in cluster.network)
+            rejected += sum(message.type == MSG_APP_RESP and message.reject for message in cluster.network)
             cluster.deliver()
             cluster.collect()
         self.assertEqual(cluster[2].log(), cluster[1].log())
         self.assertLessEqual(rejected, 2)
 
     def test_a_stale_rejection_is_ignored(self) -> None:
-        """A rejection of something that was acknowledged since does not move the leader back."""
         cluster = Cluster()
         leader = cluster.elect(1)
         leader.raw.propose(b"x")
         cluster.settle()
-        leader.raw.step(Message(MSG_APP_RESP, 1, 2, 1, 0, 1, (), 0, 0, True, 0))
+        leader.raw.step(Message(MSG_APP_RESP, to=1, from_=2, term=1, log_term=0, index=1, reject=True, reject_hint=0))
         self.assertEqual(leader.handle(), [])
         self.assertEqual(leader.raw.raft.progress[2].next, 3)
 
     def _leader_with_snapshot(self) -> Member:
-        """A leader that has sent 3 a snapshot at 3."""
+        """Return a leader that has sent node 3 a snapshot at index 3."""
         cluster = Cluster()
         leader = cluster.elect(1)
         for data in (b"a", b"b"):
@@ -197,42 +197,39 @@ class ProgressTests(SynchronousTestCase):
         leader.storage.create_snapshot(3, None, b"")
         leader.storage.compact(3)
         leader.raw.report_unreachable(3)
-        leader.raw.step(Message(MSG_HEARTBEAT_RESP, 1, 3, 1))
-        self.assertEqual([m.type for m in leader.handle()], [MSG_SNAP])
+        leader.raw.step(Message(MSG_HEARTBEAT_RESP, to=1, from_=3, term=1))
+        self.assertEqual([message.type for message in leader.handle()], [MSG_SNAP])
         return leader
 
     def test_a_snapshot_stops_appends(self) -> None:
-        """Until it is heard of, nothing is sent."""
         leader = self._leader_with_snapshot()
         self.assertEqual(leader.raw.raft.progress[3].state, SNAPSHOT)
         leader.raw.propose(b"c")
-        leader.raw.step(Message(MSG_HEARTBEAT_RESP, 1, 3, 1))
+        leader.raw.step(Message(MSG_HEARTBEAT_RESP, to=1, from_=3, term=1))
         self.assertEqual(appends(leader.handle(), 3), [])
 
     def test_delivered_snapshot_is_followed_by_probe(self) -> None:
-        """Reported as delivered, it is probed behind it, after the next heartbeat's answer."""
         leader = self._leader_with_snapshot()
         leader.raw.report_snapshot(3, failed=False)
-        pr = leader.raw.raft.progress[3]
-        self.assertEqual((pr.state, pr.next, pr.is_paused()), (PROBE, 4, True))
+        progress = leader.raw.raft.progress[3]
+        self.assertEqual((progress.state, progress.next, progress.is_paused()), (PROBE, 4, True))
         leader.raw.report_snapshot(3, failed=True)
-        self.assertEqual(pr.next, 4)
+        self.assertEqual(progress.next, 4)
 
     def test_failed_snapshot_is_resent_after_heartbeat(self) -> None:
-        """It is sent again after the next heartbeat's answer, not before."""
         leader = self._leader_with_snapshot()
         leader.raw.report_snapshot(3, failed=True)
-        pr = leader.raw.raft.progress[3]
-        self.assertEqual((pr.state, pr.next), (PROBE, 2))
+        progress = leader.raw.raft.progress[3]
+        self.assertEqual((progress.state, progress.next), (PROBE, 2))
         leader.raw.propose(b"c")
-        self.assertNotIn(MSG_SNAP, [m.type for m in leader.handle()])
-        leader.raw.step(Message(MSG_HEARTBEAT_RESP, 1, 3, 1))
-        self.assertIn(MSG_SNAP, [m.type for m in leader.handle()])
+        self.assertNotIn(MSG_SNAP, [message.type for message in leader.handle()])
+        leader.raw.step(Message(MSG_HEARTBEAT_RESP, to=1, from_=3, term=1))
+        self.assertIn(MSG_SNAP, [message.type for message in leader.handle()])
 
     def test_a_snapshot_that_is_being_made(self) -> None:
-        """The storage says so, and is asked again with the next heartbeat's answer."""
+        """The leader asks the storage again after the next heartbeat response."""
 
-        class Busy(MemoryStorage):
+        class BusyStorage(MemoryStorage):
             busy = True
 
             def snapshot(self) -> Snapshot:
@@ -240,21 +237,23 @@ class ProgressTests(SynchronousTestCase):
                     raise SnapshotUnavailable
                 return super().snapshot()
 
-        storage = Busy()
+        storage = BusyStorage()
         storage.apply_snapshot(Snapshot(b"", 5, 1, ConfState((1, 2))))
         leader = Member(1, storage)
         leader.raw.campaign()
         leader.handle()
-        leader.raw.step(Message(MSG_VOTE_RESP, 1, 2, 1))
+        leader.raw.step(Message(MSG_VOTE_RESP, to=1, from_=2, term=1))
         leader.handle()
-        leader.raw.step(Message(MSG_APP_RESP, 1, 2, 1, 0, 5, (), 0, 0, True, 0))
+
+        leader.raw.step(Message(MSG_APP_RESP, to=1, from_=2, term=1, log_term=0, index=5, reject=True, reject_hint=0))
         self.assertEqual(leader.handle(), [])
+
         storage.busy = False
-        leader.raw.step(Message(MSG_HEARTBEAT_RESP, 1, 2, 1))
-        self.assertEqual([m.type for m in leader.handle()], [MSG_SNAP])
+        leader.raw.step(Message(MSG_HEARTBEAT_RESP, to=1, from_=2, term=1))
+        self.assertEqual([message.type for message in leader.handle()], [MSG_SNAP])
 
     def test_a_new_member_is_counted_as_heard_from(self) -> None:
-        """A check of the quorum right after a change does not depose the leader for the silence of a new member."""
+        """Otherwise, a quorum check right after the change would depose the leader."""
         cluster = Cluster(2, check_quorum=True)
         leader = cluster.elect(1)
         for _ in range(9):
@@ -267,23 +266,18 @@ class ProgressTests(SynchronousTestCase):
 
 
 class DoorTests(SynchronousTestCase):
-    """RawNode."""
-
     def test_local_messages_do_not_come_from_outside(self) -> None:
-        """They are refused, whoever says to have sent them."""
         member = Member(1, stored())
         for kind in LOCAL_MESSAGES:
-            self.assertRaises(CannotStepLocal, member.raw.step, Message(kind, 1, 2, 1))
+            self.assertRaises(CannotStepLocal, member.raw.step, Message(kind, to=1, from_=2, term=1))
 
     def test_answers_of_strangers_are_refused(self) -> None:
-        """Only members answer; a storage thread may too."""
         member = Member(1, stored())
         for kind in RESPONSE_MESSAGES - LOCAL_MESSAGES:
-            self.assertRaises(PeerNotFound, member.raw.step, Message(kind, 1, 9, 1))
-            member.raw.step(Message(kind, 1, LOCAL_APPEND_THREAD, 0))
+            self.assertRaises(PeerNotFound, member.raw.step, Message(kind, to=1, from_=9, term=1))
+            member.raw.step(Message(kind, to=1, from_=LOCAL_APPEND_THREAD, term=0))
 
     def test_ready_and_advance_alternate(self) -> None:
-        """A second Ready before the first was dealt with is a mistake of the caller's."""
         raw = Member(1, stored()).raw
         raw.campaign()
         raw.ready()
@@ -292,27 +286,23 @@ class DoorTests(SynchronousTestCase):
         raw.advance()
 
     def test_there_is_no_advance_with_asynchronous_writes(self) -> None:
-        """The answers of the threads take its place."""
         raw = Member(1, stored(), async_storage_writes=True).raw
         raw.campaign()
         raw.ready()
         self.assertRaises(RaftInvariantError, raw.advance)
 
     def test_idle_follower_has_no_ready(self) -> None:
-        """A node that follows in silence has no Ready, and an empty one if asked."""
         raw = Member(1, stored()).raw
         self.assertFalse(raw.has_ready())
         self.assertEqual(describe_ready(raw.ready()), "<empty Ready>")
 
     def test_proposal_forwarding_can_be_disabled(self) -> None:
-        """Then a proposal at a follower is dropped."""
         cluster = Cluster(disable_proposal_forwarding=True)
         cluster.elect(1)
         self.assertRaises(ProposalDropped, cluster[2].raw.propose, b"x")
         self.assertEqual(cluster[2].handle(), [])
 
     def test_a_forwarded_proposal_keeps_its_proposer(self) -> None:
-        """The leader sees who proposed; the message has no term."""
         cluster = Cluster()
         cluster.elect(1)
         cluster[2].raw.propose(b"x")
@@ -320,7 +310,6 @@ class DoorTests(SynchronousTestCase):
         self.assertEqual((message.type, message.from_, message.to, message.term), (MSG_PROP, 2, 1, 0))
 
     def test_a_proposal_delivered_twice_is_two_entries(self) -> None:
-        """The entries of a message are not changed by appending them, so the second is as good as the first."""
         cluster = Cluster()
         cluster.elect(1)
         cluster[2].raw.propose(b"x")
@@ -331,7 +320,6 @@ class DoorTests(SynchronousTestCase):
         self.assertEqual(cluster[1].data, [b"x", b"x"])
 
     def test_status_shows_progress_only_on_leader(self) -> None:
-        """A picture of the leader with its members; a follower shows no progress."""
         cluster = Cluster()
         status = cluster.elect(1).raw.status()
         cluster[1].raw.propose(b"later")
@@ -354,10 +342,7 @@ class DoorTests(SynchronousTestCase):
 
 
 class StartTests(SynchronousTestCase):
-    """What a node begins with."""
-
     def test_options_are_checked(self) -> None:
-        """Each mistake is refused in a sentence."""
         storage = stored()
         good = {"id": 1, "storage": storage, "random_below": lambda count: 0}
         for wrong in (
@@ -372,52 +357,44 @@ class StartTests(SynchronousTestCase):
             self.assertRaises(ConfigError, RawNode, Options(**(good | wrong)))  # type: ignore[arg-type]
 
     def test_what_was_applied_was_committed(self) -> None:
-        """A commit index that was lost in a crash, for it need not be durable, does not hold a restart up."""
+        """The commit index need not be durable, so after a crash it can be lower than the applied index."""
         member = Member(1, stored(entries(1, 1, 1), term=1, commit=1), applied=3)
         self.assertEqual((member.raw.raft.log.committed, member.handle(), member.applied), (3, [], []))
 
     def test_a_commit_index_beyond_the_log_is_refused(self) -> None:
-        """Part of the log is lost: the node must not start."""
         self.assertRaises(RaftInvariantError, Member, 1, stored(entries(1), term=1, commit=2))
         self.assertRaises(RaftInvariantError, Member, 1, stored(entries(1), term=1), applied=2)
 
     def test_a_commit_beyond_the_log_is_a_lost_log(self) -> None:
-        """The leader knows that this node had acknowledged more than it has now."""
         member = Member(1, stored(entries(1), term=1))
-        self.assertRaises(RaftInvariantError, member.raw.step, Message(MSG_HEARTBEAT, 1, 2, 1, commit=5))
+        self.assertRaises(RaftInvariantError, member.raw.step, Message(MSG_HEARTBEAT, to=1, from_=2, term=1, commit=5))
 
     def test_the_stored_configuration_is_taken(self) -> None:
-        """Also a joint one."""
         state = ConfState((2, 3), (5,), (1, 2, 4), (4,), True)
         storage = MemoryStorage(state)
         storage.set_hard_state(HardState(3, 2, 0))
-        r = Member(1, storage).raw.raft
-        self.assertEqual(r.configuration.conf_state(), state)
-        self.assertEqual((r.term, r.vote, list(r.progress)), (3, 2, [1, 2, 3, 4, 5]))
+        raft = Member(1, storage).raw.raft
+        self.assertEqual(raft.configuration.conf_state(), state)
+        self.assertEqual((raft.term, raft.vote, list(raft.progress)), (3, 2, [1, 2, 3, 4, 5]))
 
 
 class TextTests(SynchronousTestCase):
-    """What the core says about itself."""
-
     def test_disabled_log_level_formats_nothing(self) -> None:
-        """Below the level of the logger nothing is formatted."""
 
-        class Unspeakable:
+        class Unformattable:
             def __str__(self) -> str:
                 raise AssertionError("formatted")
 
-        class Deaf:
+        class DisabledLogger:
             level = SILENT
 
             def write(self, level: int, line: str) -> None:
                 raise AssertionError("written")
 
-        emit(Deaf(), DEBUG, "%s", Unspeakable())
+        emit(DisabledLogger(), DEBUG, "%s", Unformattable())
 
     def test_payloads_are_quoted(self) -> None:
-        """Printable text as it is, everything else escaped."""
         self.assertEqual(quote(b'a"b\\\n\x00\xff\xc3\xa9\xe2\x80\xa8'), '"a\\"b\\\\\\n\\x00\\xffé\\u2028"')
 
     def test_a_change_that_cannot_be_read(self) -> None:
-        """Its entry is described all the same."""
         self.assertIn("no membership change", describe_entry(Entry(ENTRY_CONF_CHANGE_V2, 1, 2, b"\xff")))

@@ -14,7 +14,7 @@ from relay.test.tools.raft_scenarios import first_difference, main, run_file, wi
 
 SCENARIOS = DATA / "raft"
 
-GOOD = """\
+PASSING_SCENARIO = """\
 log-level info
 ----
 ok
@@ -33,8 +33,6 @@ INFO 1 became candidate at term 1
 
 
 class ScenarioFileTests(SynchronousTestCase):
-    """The files under data/raft."""
-
     def _check(self, prefix: str, at_least: int) -> None:
         files = sorted(path for path in SCENARIOS.glob("*.txt") if path.name.startswith(prefix))
         self.assertGreaterEqual(len(files), at_least)
@@ -46,21 +44,17 @@ class ScenarioFileTests(SynchronousTestCase):
         self.assertEqual(failures, [])
 
     def test_all_files_hold_to_the_byte(self) -> None:
-        """Every scenario holds at the strict level."""
         self._check("", 35)
 
     def test_log_lines_are_not_needed_at_protocol_level(self) -> None:
-        """What holds to the byte also holds without the log lines."""
         for path in sorted(SCENARIOS.glob("*.txt")):
             _passed, _total, lines = run_file(path, "protocol")
             self.assertEqual(lines, [], path.name)
 
 
 class CommandTests(SynchronousTestCase):
-    """``python -m relay.test.tools.raft_scenarios``."""
-
     def run_main(self, text: str, *options: str) -> tuple[int, str]:
-        """The exit status and the output for a file with that text."""
+        """Run a scenario file that contains ``text``, and return the exit status and the output."""
         path = Path(self.mktemp())
         path.write_text(text)
         output = io.StringIO()
@@ -69,31 +63,30 @@ class CommandTests(SynchronousTestCase):
         return status, output.getvalue().replace(str(path), "FILE")
 
     def test_passing_file_prints_summary(self) -> None:
-        """One line with the numbers, exit status 0."""
-        self.assertEqual(self.run_main(GOOD, "--level", "strict"), (0, "FILE 3/3\n"))
+        self.assertEqual(self.run_main(PASSING_SCENARIO, "--level", "strict"), (0, "FILE 3/3\n"))
 
     def test_a_difference_is_shown_and_fails(self) -> None:
-        """The first line that differs is named, and the status is 1."""
-        status, output = self.run_main(GOOD.replace("candidate at term 1", "candidate at term 2"), "--level", "strict")
+        status, output = self.run_main(
+            PASSING_SCENARIO.replace("candidate at term 1", "candidate at term 2"), "--level", "strict"
+        )
         self.assertEqual(status, 1)
         self.assertIn("FILE 2/3\n", output)
         self.assertIn("line 11, campaign: output line 2: expected 'INFO 1 became candidate at term 2'", output)
 
     def test_log_lines_are_ignored_by_default(self) -> None:
-        """At protocol level a different log line, or none at all, is no difference; another kind of line is."""
-        changed = GOOD.replace("INFO 1 became candidate at term 1\n", "")
+        changed = PASSING_SCENARIO.replace("INFO 1 became candidate at term 1\n", "")
         self.assertEqual(self.run_main(changed)[0], 0)
         self.assertEqual(self.run_main(changed, "--level", "strict")[0], 1)
-        self.assertEqual(self.run_main(GOOD.replace("INFO 1 became candidate at term 1", "something"))[0], 1)
+        self.assertEqual(
+            self.run_main(PASSING_SCENARIO.replace("INFO 1 became candidate at term 1", "something"))[0], 1
+        )
 
     def test_a_file_that_is_not_of_the_format(self) -> None:
-        """It is told, and fails."""
         status, output = self.run_main("campaign 1\n")
         self.assertEqual(status, 1)
         self.assertIn("FILE: line 1: no ---- after the command", output)
 
     def test_a_lost_invariant_is_an_output(self) -> None:
-        """A node that gives up is shown as such, and the file goes on."""
         text = "add-nodes 1 voters=(1) index=2\n----\nok\n\ncompact 1 9\n----\nok\n"
         status, output = self.run_main("log-level none\n----\nok\n\n" + text)
         self.assertEqual(status, 1)
@@ -101,17 +94,13 @@ class CommandTests(SynchronousTestCase):
         self.assertIn("panic: compact 9 is out of bound lastindex(2)", output)
 
     def test_a_node_that_is_not_there(self) -> None:
-        """A command to it fails alone."""
         status, output = self.run_main("campaign 7\n----\nok\n")
         self.assertEqual(status, 1)
         self.assertIn("error: no node 7", output)
 
 
 class FormatTests(SynchronousTestCase):
-    """The format of the files."""
-
     def test_flags_values_and_lists_are_parsed(self) -> None:
-        """Flags, single values, lists with and without spaces, and the empty list."""
         command, arguments = parse_command("do 1 a=b c=(1, 2,3) d=()")
         self.assertEqual(command, "do")
         self.assertEqual(
@@ -120,25 +109,23 @@ class FormatTests(SynchronousTestCase):
         )
 
     def test_comments_input_and_continuation(self) -> None:
-        """Comments and blank lines are skipped between directives; a backslash joins lines; input ends at the rule."""
         text = "# one\n\nfirst a \\\n  b\nx y\nz\n----\nout\n\n# two\nsecond\n----\n\n"
         first, second = parse_scenario(text)
-        self.assertEqual((first.line, first.command, [one.key for one in first.arguments]), (3, "first", ["a", "b"]))
+        self.assertEqual(
+            (first.line, first.command, [argument.key for argument in first.arguments]), (3, "first", ["a", "b"])
+        )
         self.assertEqual((first.input, first.expected), ("x y\nz", "out\n"))
         self.assertEqual((second.command, second.expected), ("second", ""))
 
     def test_output_with_blank_lines(self) -> None:
-        """Between two double rules an output may have blank lines."""
         (only,) = parse_scenario("do\n----\n----\na\n\nb\n----\n----\n")
         self.assertEqual(only.expected, "a\n\nb\n")
         self.assertRaises(ScenarioError, list, parse_scenario("do\n----\n----\na\n\nb\n----\n"))
 
     def test_log_lines_are_stripped(self) -> None:
-        """Lines of the four levels go, at any depth of indentation; nothing left stands as ok."""
         self.assertEqual(without_log_lines("> 1 x\n  INFO a\n  b\nWARN c\nDEBUG d\nERROR e\n"), "> 1 x\n  b\n")
         self.assertEqual(without_log_lines("INFO a\n"), "ok\n")
 
     def test_first_difference_is_found(self) -> None:
-        """Also where one text is the beginning of the other."""
         self.assertIn("line 2", first_difference("a\nb\n", "a\nc\n"))
         self.assertIn("line 2", first_difference("a\n", "a\nb\n"))

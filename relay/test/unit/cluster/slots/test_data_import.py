@@ -64,20 +64,20 @@ class ImportCase(SynchronousTestCase):
     def start_import(self, node, data, level=None, own_keys=()):
         member = self.cluster.nodes[node]
         staged = StagedData.find(str(slots_directory(data)))
-        found = DataImport(staged, member.slots, member.keys.clock, self.in_thread(node), COMMAND_BYTES_MAX)
-        found.start(member.keys, level or FeatureLevel(), own_keys)
-        self.addCleanup(found.stop)
-        return found
+        importer = DataImport(staged, member.slots, member.keys.clock, self.in_thread(node), COMMAND_BYTES_MAX)
+        importer.start(member.keys, level or FeatureLevel(), own_keys)
+        self.addCleanup(importer.stop)
+        return importer
 
     def finish(self, *imports):
-        self.cluster.until(lambda: not any(each.staged for each in imports), 60)
-        self.cluster.until(lambda: all(each.slots.serving for each in self.cluster.nodes.values()))
+        self.cluster.until(lambda: not any(importer.staged for importer in imports), 60)
+        self.cluster.until(lambda: all(node.slots.serving for node in self.cluster.nodes.values()))
 
     def outcome(self, start):
         """Call ``start`` with a callback, and return the first argument that the callback receives."""
-        found = []
-        start(lambda result, *_: found.append(result))
-        return self.cluster.until(lambda: found)[0]
+        results = []
+        start(lambda result, *_: results.append(result))
+        return self.cluster.until(lambda: results)[0]
 
     def run_coroutine(self, coroutine):
         results = []
@@ -88,7 +88,9 @@ class ImportCase(SynchronousTestCase):
         return result
 
     def history(self, node, channel):
-        return [(each.offset, each.frame) for each in self.cluster.read(node, channel).publications]
+        return [
+            (publication.offset, publication.frame) for publication in self.cluster.read(node, channel).publications
+        ]
 
     def enqueue(self, node, queue, frame, **fields):
         put = QueuePut("r", queue, frame, NOW_MS, **fields)
@@ -115,6 +117,7 @@ class GrowthTests(ImportCase):
             for number, frame in enumerate(frames(channel, tag))
         ]
         store.history.append(batch, lambda stored: None)
+
         puts = [QueuePut("r", "jobs", b"%d" % number, NOW_MS, ordering_key="k") for number in range(4)]
         keyed = QueuePut("r", "cron", b"ran", NOW_MS, key="nightly", key_until_ms=NOW_MS + 60_000)
         store.queues.put([*puts, keyed, QueuePut("r", "$webhook.out", b"x", NOW_MS)], lambda stored: None)
@@ -128,9 +131,10 @@ class GrowthTests(ImportCase):
             None,
         )
         store.queues.pause("r", "idle", True, lambda error: None)
+
         store.run_once()
         store.stop()
-        self.epochs = {each.channel: each.epoch for each in batch}
+        self.epochs = {publication.channel: publication.epoch for publication in batch}
         self.assertEqual(stage_for_import(path, str(slots_directory(data))), (len(CHANNELS), 3))
         return data
 
@@ -139,9 +143,14 @@ class GrowthTests(ImportCase):
             page = self.cluster.read(node, channel)
             self.assertEqual((page.epoch, page.retained.offset), (self.epochs[channel], 4))
             self.assertEqual(self.history(node, channel), list(enumerate(frames(channel), 1)))
-        waiting = [(each.number, each.frame, each.deliveries, each.due_ms) for each in self.messages(node, "jobs")]
+        waiting = [
+            (message.number, message.frame, message.deliveries, message.due_ms)
+            for message in self.messages(node, "jobs")
+        ]
         self.assertEqual(waiting, [(3, b"2", 2, 5), (4, b"3", 0, 0)])
-        dead = [(each.number, each.deliveries, each.reason) for each in self.messages(node, "jobs", dead=True)]
+        dead = [
+            (message.number, message.deliveries, message.reason) for message in self.messages(node, "jobs", dead=True)
+        ]
         self.assertEqual(dead, [(2, 7, "broken")])
 
     def test_only_local_data_stays_in_the_nodes_own_store(self):
@@ -158,27 +167,31 @@ class GrowthTests(ImportCase):
         self.assertEqual(held_by(StagedData.find(str(directory)).path), (len(CHANNELS), 3))
 
     def test_requests_are_rejected_until_the_import_has_finished(self):
-        data, cluster = self.standalone(), self.new_cluster(importers=[1])
+        data = self.standalone()
+        cluster = self.new_cluster(importers=[1])
         observer = self.start_import(2, self.mktemp())
         (early,) = cluster.publish(2, "c0", b"early")
         self.assertIsInstance(early.error, Unavailable)
         self.assertIsInstance(self.enqueue(3, "jobs", b"early").error, Unavailable)
         self.assertIsInstance(cluster.read(3, "c0").error, Unavailable)
-        self.assertEqual([(each.kind, each.unready) for each in observer.problems()], [("import", True)])
+        self.assertEqual([(problem.kind, problem.unready) for problem in observer.problems()], [("import", True)])
+
         running = self.start_import(1, data)
         cluster.until(lambda: " 0%" not in next(observer.problems()).message)
         self.finish(running)
         self.assertEqual([*observer.problems(), *running.problems()], [])
         self.assert_imported(3)
+
         self.assertEqual(cluster.publish(2, "c0", b"new")[0].offset, COUNT + 1)
         self.assertEqual(self.enqueue(2, "jobs", b"new").number, 5)
         self.assertTrue(self.enqueue(2, "cron", b"ran", key="nightly").repeated)
         states = self.outcome(cluster.slot(2, "idle").view.queues.states)
-        self.assertEqual([each.queue for each in states if each.paused], ["idle"])
+        self.assertEqual([state.queue for state in states if state.paused], ["idle"])
         self.assertFalse(os.listdir(slots_directory(data)))
 
     def test_crashes_during_the_import_lose_and_duplicate_nothing(self):
-        data, cluster = self.standalone(), self.new_cluster(importers=[1])
+        data = self.standalone()
+        cluster = self.new_cluster(importers=[1])
         for percent in (10, 45, 80):
             running = self.start_import(1, data)
             cluster.until(lambda running=running, percent=percent: running._percent >= percent, 60)
@@ -187,61 +200,74 @@ class GrowthTests(ImportCase):
             running.stop()
             cluster.kill(1)
             cluster.restart(1)
+
         self.finish(self.start_import(1, data))
         for node in cluster.nodes:
             self.assert_imported(node)
 
     def test_finished_import_is_not_repeated(self):
         """The node crashed before it could delete the file."""
-        data, cluster = self.standalone(), self.new_cluster(importers=[1])
+        data = self.standalone()
+        cluster = self.new_cluster(importers=[1])
         path = slots_directory(data) / "import.db"
         content = path.read_bytes()
         self.finish(self.start_import(1, data))
         self.outcome(lambda done: cluster.nodes[2].history.purge("r", "c0", done))
+
         path.write_bytes(content)
         self.finish(self.start_import(1, data))
         self.assertEqual(self.history(1, "c0"), [])
 
     def test_several_founders_import_in_turn(self):
-        second, first = self.standalone(b"other"), self.standalone()
+        second = self.standalone(b"other")
+        first = self.standalone()
         self.new_cluster(importers=[1, 2])
         self.finish(self.start_import(2, second), self.start_import(1, first))
         self.assertEqual(self.history(3, "c1"), list(enumerate(frames("c1") + frames("c1", b"other"), 1)))
-        self.assertEqual([each.frame for each in self.messages(3, "jobs")], [b"2", b"3"] * 2)
+        self.assertEqual([message.frame for message in self.messages(3, "jobs")], [b"2", b"3"] * 2)
 
     def test_late_import_is_appended_while_clients_publish(self):
-        data, cluster = self.standalone(), self.new_cluster()
+        data = self.standalone()
+        cluster = self.new_cluster()
         running = self.start_import(3, data)
         new = []
         while running.staged is not None:
-            self.assertEqual([each.unready for each in running.problems()], [False])
+            self.assertEqual([problem.unready for problem in running.problems()], [False])
             new += cluster.publish(1, "c2", b"new %d" % len(new))
-        found = self.history(2, "c2")
-        self.assertEqual([frame for _, frame in found if frame.startswith(b"old")], frames("c2"))
-        self.assertEqual([row for row in found if row[1].startswith(b"new")], [(e.offset, e.frame) for e in new])
+
+        history = self.history(2, "c2")
+        self.assertEqual([frame for _, frame in history if frame.startswith(b"old")], frames("c2"))
+        self.assertEqual(
+            [row for row in history if row[1].startswith(b"new")], [(append.offset, append.frame) for append in new]
+        )
         self.assertNotEqual(cluster.read(2, "c3").epoch, self.epochs["c3"])
 
     def test_late_import_keeps_a_retained_message_that_outlived_its_history(self):
-        data, cluster = self.standalone(), self.new_cluster()
+        data = self.standalone()
+        cluster = self.new_cluster()
         with closing(sqlite3.connect(slots_directory(data) / "import.db")) as file, file:
             file.execute("DELETE FROM publications")
         self.finish(self.start_import(3, data))
         self.assertEqual(cluster.read(1, "c1").retained.frame, frames("c1")[3])
 
     def test_damaged_data_is_neither_staged_nor_imported(self):
-        data, cluster = self.standalone(), self.new_cluster(importers=[1])
+        data = self.standalone()
+        cluster = self.new_cluster(importers=[1])
         staged = slots_directory(data) / "import.db"
         staged.write_bytes(staged.read_bytes().replace(b"old c0 7 ", b"odd c0 7 "))
         path = os.path.join(data, "damaged.db")
         Path(path).write_bytes(staged.read_bytes())
         self.assertIn("fails its checksum", str(self.assertRaises(ConfigError, stage_for_import, path, self.mktemp())))
         self.assertEqual(held_by(path), (len(CHANNELS), 3))
+
         running = self.start_import(1, data)
         cluster.until(lambda: "fails its checksum" in next(running.problems()).message)
         self.assertFalse(cluster.nodes[1].slots.serving)
 
     def test_import_waits_for_the_feature_level(self):
-        data, cluster, level = self.standalone(), self.new_cluster(importers=[1]), FeatureLevel(0)
+        data = self.standalone()
+        cluster = self.new_cluster(importers=[1])
+        level = FeatureLevel(0)
         running = self.start_import(1, data, level)
         cluster.groups.run(2)
         self.assertIn("upgraded", next(running.problems()).message)
@@ -258,7 +284,7 @@ class GrowthTests(ImportCase):
         self.run_coroutine(keys.execute(Txn((Put("relay.shared.revoked.0", b"newer"),))))
         own = [KeyRecord(f"relay.shared.revoked.{number}", b"own") for number in range(200)]
         self.start_import(1, self.mktemp(), own_keys=own)
-        self.cluster.until(lambda: all(keys.state.keys.get(each.key) for each in own))
+        self.cluster.until(lambda: all(keys.state.keys.get(record.key) for record in own))
         self.assertEqual(keys.state.keys.get("relay.shared.revoked.0").value, b"newer")
 
     def test_plan_needs_every_voters_announcement(self):
@@ -273,17 +299,18 @@ class BackupTests(ImportCase):
         member = self.cluster.nodes[node]
 
         async def paths(stale):
-            return [each.path for each in member.views]
+            return [view.path for view in member.views]
 
         self.cluster.groups.run(0.5)
         self.patch(backup, "READ_BYTES", 5000)
         config = Config(cluster=Cluster(name="c"))
-        found = BackupProcedures(config, member.keys, list, paths, self.in_thread(node), lambda: NOW_MS / 1000)
-        self.addCleanup(found.stop)
-        return found
+        procedures = BackupProcedures(config, member.keys, list, paths, self.in_thread(node), lambda: NOW_MS / 1000)
+        self.addCleanup(procedures.stop)
+        return procedures
 
     def download(self, node, meanwhile=lambda: None):
-        procedures, content = self.procedures(node), b""
+        procedures = self.procedures(node)
+        content = b""
         name = self.run_coroutine(procedures.start())["backup"]
         meanwhile()
         while part := self.run_coroutine(procedures.read(name, len(content))):
@@ -306,10 +333,13 @@ class BackupTests(ImportCase):
         self.outcome(
             lambda done: old.slot(1, "v").proposer.send(SetLastValues([ValueRow("r", "v", b"on", NOW_MS)]), done)
         )
-        device, waiting = ("r", "ann", "phone"), frames("session")
+
+        device = ("r", "ann", "phone")
+        waiting = frames("session")
         row = SessionRow(77, ("mqtt", *device), True, {"will": b"bye"}, [(at + 1, at) for at in range(COUNT)])
         line = slot_of(old.nodes[1].slots, device).proposer
         self.outcome(lambda done: line.send(UpdateSessions("n", waiting, [row]), done))
+
         lease = self.run_coroutine(old.nodes[1].keys.execute(Grant(60_000))).ids[0]
         puts = (Put("colour", b"blue"), Put("relay.shared.revoked.1", b"{}"), Put("lock", b"", lease))
         self.run_coroutine(old.nodes[1].keys.execute(Txn(puts)))
@@ -321,21 +351,25 @@ class BackupTests(ImportCase):
             "480 publications in 4 channels; 1 messages and 0 dead letters in 1 queues; 1 last values; 1 sessions; "
             "2 keys",
         )
-        new, member = self.cluster, self.cluster.nodes[5]
+
+        new = self.cluster
+        member = self.cluster.nodes[5]
         for channel in CHANNELS:
             self.assertEqual(self.history(5, channel), list(enumerate(frames(channel), 1)))
             self.assertNotIn(new.read(5, channel).epoch, ("", epochs[channel]))
         self.assertNotEqual(new.read(5, "unused").forgotten, old.read(1, "unused").forgotten)
-        self.assertEqual([(each.number, each.frame) for each in self.messages(5, "jobs")], [(1, b"job")])
+
+        self.assertEqual([(stored.number, stored.frame) for stored in self.messages(5, "jobs")], [(1, b"job")])
         self.assertTrue(self.enqueue(5, "jobs", b"job", key="once", digest=9).repeated)
         self.assertEqual(self.enqueue(5, "jobs", b"next").number, NUMBERS_SKIPPED + 2)
         self.assertEqual(self.enqueue(5, "unused", b"next").number, NUMBERS_SKIPPED + 1)
-        self.assertEqual([each.frame for each in self.outcome(new.slot(5, "v").view.last_values.read)], [b"on"])
+        self.assertEqual([stored.frame for stored in self.outcome(new.slot(5, "v").view.last_values.read)], [b"on"])
+
         sessions = slot_of(member.slots, device).view.held_sessions
         (session,) = self.outcome(lambda done: sessions.read([77], HOLDER, done))
         self.assertEqual((session.parts, session.messages), ({"will": b"bye"}, list(enumerate(waiting, 1))))
         keys = member.keys.state.keys
-        self.assertEqual([keys.get(each.key) and keys.get(each.key).value for each in puts], [b"blue", b"{}", None])
+        self.assertEqual([keys.get(put.key) and keys.get(put.key).value for put in puts], [b"blue", b"{}", None])
         self.assertEqual(len(set(msgspec.json.decode(keys.get(KEY).value, type=SlotMap).groups)), 5)
 
     def test_restored_sessions_continue_in_the_new_epochs(self):
@@ -348,13 +382,14 @@ class BackupTests(ImportCase):
         for number, device in enumerate(devices, 1):
             row = SessionRow(number, ("mqtt", *device), True, {"positions.0": msgspec.msgpack.encode(stored)}, [])
             self.outcome(partial(slot_of(old.nodes[1].slots, device).proposer.send, UpdateSessions("n", [], [row])))
+
         self.restore(self.download(2), 3)
         new = {channel: self.cluster.read(1, channel).epoch for channel in CHANNELS}
         for number, device in enumerate(devices, 1):
             sessions = slot_of(self.cluster.nodes[1].slots, device).view.held_sessions
             (session,) = self.outcome(partial(sessions.read, [number], HOLDER))
-            found = [each[:2] for each in msgspec.msgpack.decode(session.parts["positions.0"]).values()]
-            self.assertEqual(found, [["purged", 2], [new["c1"], 2], [new["c2"], 3], [new["c3"], 3]])
+            restored = [position[:2] for position in msgspec.msgpack.decode(session.parts["positions.0"]).values()]
+            self.assertEqual(restored, [["purged", 2], [new["c1"], 2], [new["c2"], 3], [new["c3"], 3]])
 
     def test_backup_reads_only_what_it_contains(self):
         """A scan of the whole file in one step would outlast the caller's timeout, and block ``cancel``."""
@@ -365,7 +400,8 @@ class BackupTests(ImportCase):
         self.assertIn("1 publications", str(self.restore(self.download(1), 3)))
 
     def test_backup_is_not_merged_into_a_running_cluster(self):
-        cluster, data = self.new_cluster(), self.mktemp()
+        cluster = self.new_cluster()
+        data = self.mktemp()
         cluster.publish(1, "c0", b"once")
         stage_backup(self.download(1), data, lambda *progress: None)
         running = self.start_import(3, data)
@@ -387,6 +423,7 @@ class BackupTests(ImportCase):
         self.assertRaises(Full, self.run_coroutine, procedures.start())
         self.assertRaises(LimitExceeded, self.run_coroutine, procedures.read(names[0], 0))
         self.assertRaises(Conflict, self.run_coroutine, procedures.read(names[1], 7))
+
         self.patch(backup, "IDLE_S", 0.5)
         idle = self.run_coroutine(procedures.start())["backup"]
         self.cluster.groups.run(1)

@@ -9,6 +9,10 @@ from relay.interfaces.records import StoredSession
 from relay.test.support.clusters.stored_session_case import Case
 from relay.test.support.fixtures.mqtt import MqttNode, Published, ack, publish, subscribe, unsubscribe
 
+PUBREC = 0x50
+PUBREL = 0x62
+PUBCOMP = 0x70
+
 
 class GapFillTests(Case):
     """``ann`` subscribes on node 1, and ``bob`` publishes on node 2."""
@@ -17,7 +21,7 @@ class GapFillTests(Case):
         self.begin()
         for node in self.all.cores:
             self.all.share_histories(node)
-        self.ids = 0
+        self.last_packet_id = 0
         self.delivered = []
         self.unreleased = set()
 
@@ -27,23 +31,23 @@ class GapFillTests(Case):
 
     def send(self, *payloads, topic="disk/a"):
         for payload in payloads:
-            self.ids += 1
-            self.bob.raw(publish(topic, payload, 2, self.ids))
-            self.assertEqual(self.all.until(self.bob.heard), [(0x50, self.ids, 0)])
+            self.last_packet_id += 1
+            self.bob.raw(publish(topic, payload, 2, self.last_packet_id))
+            self.assertEqual(self.all.until(self.bob.heard), [(PUBREC, self.last_packet_id, 0)])
 
     def receive(self, packets):
         """Play the receiver's part of QoS 2 until the server is silent."""
         while packets:
             answers = []
-            for each in packets:
-                if isinstance(each, Published):
-                    if each.id not in self.unreleased:
-                        self.delivered.append(each.payload)
-                    self.unreleased.add(each.id)
-                    answers.append(ack(0x50, each.id))
-                elif each[0] == 0x62:
-                    self.unreleased.discard(each[1])
-                    answers.append(ack(0x70, each[1]))
+            for packet in packets:
+                if isinstance(packet, Published):
+                    if packet.id not in self.unreleased:
+                        self.delivered.append(packet.payload)
+                    self.unreleased.add(packet.id)
+                    answers.append(ack(PUBREC, packet.id))
+                elif packet[0] == PUBREL:
+                    self.unreleased.discard(packet[1])
+                    answers.append(ack(PUBCOMP, packet[1]))
             packets = self.said(self.ann, *answers)
 
     def reconnect(self, node=3, **more):
@@ -64,6 +68,7 @@ class GapFillTests(Case):
         self.send(b"1")
         self.receive(self.said(self.ann))
         self.send(b"2")
+
         self.all.kill(1)
         self.send(b"3", b"4")
         self.reconnect()
@@ -85,10 +90,10 @@ class GapFillTests(Case):
         self.ann.lose()
         self.send(b"1")
         self.all.run(0.2)
-        (session,) = [each for each in self.all.cores[1].hub.sessions.values() if each.stored is not None]
+        (session,) = [session for session in self.all.cores[1].hub.sessions.values() if session.stored is not None]
         parts = positions.renewed(session.stored.dump_positions(), lambda channel, epoch: ("new", 1))
         session.stored.restored(StoredSession(1, "mqtt", "", "", "", 1, parts, []), 60, 1)
-        self.assertEqual([each[:2] for _, each in session.stored.positions], [("new", 1)])
+        self.assertEqual([position[:2] for _, position in session.stored.positions], [("new", 1)])
 
     def test_session_survives_the_rebuild_of_its_nodes_replica(self):
         """The copy that replaces the replica produces no events, and the session has messages waiting."""
@@ -96,6 +101,7 @@ class GapFillTests(Case):
         self.ann.lose()
         self.send(b"1")
         self.all.run(0.1)
+
         self.send_during_rebuild(b"2")
         self.reconnect(1)
         self.send(b"3")
@@ -120,6 +126,7 @@ class GapFillTests(Case):
                 self.all.part(1)
             self.all.run(0.03)
             self.receive(self.ann.heard())
+
         self.all.run(9)
         self.receive(self.ann.heard())
         self.reconnect()
@@ -129,9 +136,11 @@ class GapFillTests(Case):
         """The client stays on the isolated node, which compares devices with the others before it catches up."""
         self.ann = self.connected(1, "ann", clean=False, user="ann")
         self.said(self.ann, subscribe(1, "disk/a", options=2))
+
         self.all.part(1)
         self.all.run(2.5)
         self.send(b"1")
+
         self.all.messages.join(1)
         self.all.run(1)
         self.all.join(1)
@@ -144,12 +153,15 @@ class GapFillTests(Case):
         self.listen("disk/a")
         self.ann.lose()
         self.all.run(0.1)
+
         self.all.part(1)
         self.all.run(2.5)
         self.send(b"1")
+
         self.all.messages.join(1)
         self.all.run(0.5)
         self.assertEqual(self.connected(1, "ann", clean=False).welcome[2], 3)
+
         self.all.join(1)
         self.all.run(4)
         self.reconnect(1)
@@ -161,6 +173,7 @@ class GapFillTests(Case):
         self.listen("disk/#")
         self.send(b"a1")
         self.receive(self.said(self.ann))
+
         self.all.kill(1)
         for name in "abc":
             self.send(name.encode() + b"2", topic=f"disk/{name}")
@@ -186,6 +199,7 @@ class GapFillTests(Case):
         self.said(self.ann, unsubscribe(2, "disk/a"))
         self.send(b"unwanted")
         self.said(self.ann, subscribe(3, "disk/a", options=2))
+
         self.all.kill(1)
         self.send(b"2")
         self.reconnect()
@@ -198,8 +212,9 @@ class GapFillTests(Case):
         self.ann.lose()
         self.reconnect(3)
         self.all.run(0.5)
-        (session,) = [each for each in self.all.cores[3].hub.sessions.values() if each.device == "ann"]
-        self.assertEqual([(name, each.offset) for name, each in session.stored.positions], [("disk.a", 1)])
+        (session,) = [session for session in self.all.cores[3].hub.sessions.values() if session.device == "ann"]
+        self.assertEqual([(name, position.offset) for name, position in session.stored.positions], [("disk.a", 1)])
+
         self.all.kill(3)
         self.send(b"2")
         self.reconnect(1)
@@ -208,14 +223,17 @@ class GapFillTests(Case):
     def test_migration_to_a_node_that_learns_late_of_what_the_client_has(self):
         """After a leader's death, a node may apply a publication only once the session has begun to move there."""
         self.listen("disk/#")
-        late, deliver = [], self.all.slots.nodes[3].on_told
+        late = []
+        deliver = self.all.slots.nodes[3].on_told
         self.all.slots.nodes[3].on_told = [lambda *publication: late.append(publication)]
         self.send(b"1")
         self.receive(self.said(self.ann))
         self.ann.lose()
+
         core = self.all.cores[3]
         self.ann = MqttNode(core=core).client("ann", clean=False)
-        self.all.until(lambda: any(each.subscriptions for each in core.hub.sessions.values()))
+        self.all.until(lambda: any(session.subscriptions for session in core.hub.sessions.values()))
+
         self.all.slots.nodes[3].on_told = deliver
         core.histories.deliver_locally(*late.pop())
         _, *packets = self.all.until(self.ann.heard)
@@ -243,13 +261,16 @@ class GapFillTests(Case):
                 lambda self: {name: part for name, part in dump(self).items() if name != session_state.KEYS},
             ),
         ]
+
         self.listen("disk/a")
         self.send(b"1")
         self.receive(self.said(self.ann))
         self.all.kill(1)
-        for each in patches:
-            each.restore()
+
+        for patch in patches:
+            patch.restore()
         self.reconnect(3)
+
         self.all.restart(1)
         self.all.share_histories(1)
         self.all.kill(3)
@@ -272,11 +293,13 @@ class GapFillTests(Case):
         self.patch(self.all.cores[1].sessions.stored, "submit", lambda: None)
         ann.raw(publish("disk/a", b"x", 2, 7))
         self.assertEqual(len(self.all.until(self.bob.heard)), 1)
+
         self.all.kill(1)
         ann = self.connected(3, "ann", clean=False)
         ann.raw(publish("disk/a", b"x", 2, 7, again=True))
-        self.assertEqual(self.all.until(ann.heard), [(0x50, 7, 0)])
+        self.assertEqual(self.all.until(ann.heard), [(PUBREC, 7, 0)])
         self.assertEqual(self.said(self.bob), [])
-        self.assertEqual(self.said(ann, ack(0x62, 7)), [(0x70, 7, 0)])
+
+        self.assertEqual(self.said(ann, ack(PUBREL, 7)), [(PUBCOMP, 7, 0)])
         self.said(ann, publish("disk/a", b"x", 2, 7))
         self.assertEqual(len(self.bob.heard()), 1, "the same payload with a released ID is a new message")

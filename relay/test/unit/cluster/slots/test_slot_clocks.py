@@ -1,4 +1,4 @@
-"""Tests that one node's wrong clock never deletes data, and that data expires by the time that the majority agrees on."""
+"""Tests that data expires by the majority's time, so that one node's wrong clock never deletes any."""
 
 from twisted.trial.unittest import SynchronousTestCase
 
@@ -15,23 +15,24 @@ TOMORROW_MS = NOW_MS + DAY_S * 1000
 
 class ClockTests(SynchronousTestCase):
     def setUp(self):
-        self.wall_s, self.steady_s = 1_000_000.0, 0.0
+        self.wall_s = 1_000_000.0
+        self.steady_s = 0.0
         self.clock = ClusterClock(1, lambda: self.wall_s, lambda: self.steady_s)
         self.clock.compare((1, 2, 3))
 
-    def hear(self, node, now_s):
+    def receive_reading(self, node, now_s):
         self.clock.reading_received(node, int(now_s * 1000))
         self.clock.compare((1, 2, 3))
 
     def problems(self):
-        return [(each.message, each.unready) for each in self.clock.problems()]
+        return [(problem.message, problem.unready) for problem in self.clock.problems()]
 
     def test_a_majority_supports_the_agreed_time(self):
         self.assertIsNone(self.clock.agreed_ms())
-        self.hear(2, self.wall_s + DAY_S)
+        self.receive_reading(2, self.wall_s + DAY_S)
         self.assertIsNone(self.clock.agreed_ms())
         self.assertEqual([unready for _, unready in self.problems()], [True])
-        self.hear(3, self.wall_s - 2)
+        self.receive_reading(3, self.wall_s - 2)
         self.assertEqual((self.clock.agreed_ms(), self.clock.now(), self.problems()), (999_998_000, 1_000_000, []))
 
     def test_an_outvoted_node_uses_the_time_of_the_others(self):
@@ -41,19 +42,20 @@ class ClockTests(SynchronousTestCase):
         self.assertIn("500000 s ahead of", self.problems()[0][0])
 
     def test_a_jump_is_ignored_at_once_and_without_a_third_node(self):
-        self.hear(2, self.wall_s)
-        self.wall_s, self.steady_s = self.wall_s - DAY_S, 1.0
+        self.receive_reading(2, self.wall_s)
+        self.wall_s = self.wall_s - DAY_S
+        self.steady_s = 1.0
         self.assertEqual(self.clock.now(), 1_000_001)
-        self.hear(2, 1_000_001)
+        self.receive_reading(2, 1_000_001)
         self.assertEqual(self.clock.now(), 1_000_001)
         self.assertIn("behind", self.problems()[0][0])
 
     def test_delayed_readings_and_non_voters_do_not_count(self):
         for now_s in (self.wall_s, self.wall_s - 20):
             for node in (2, 3):
-                self.hear(node, now_s)
+                self.receive_reading(node, now_s)
         for node in (4, 5, 6):
-            self.hear(node, self.wall_s + DAY_S)
+            self.receive_reading(node, self.wall_s + DAY_S)
         self.assertEqual((self.clock.agreed_ms(), self.problems()), (1_000_000_000, []))
 
 
@@ -76,8 +78,9 @@ class ExpiryTests(SynchronousTestCase):
             for view in views:
                 view.tick()
         self.cluster.groups.run(0.1)
-        queries = [f"SELECT count(*) FROM {each}" for each in ("publications", "retained", "messages", "last_values")]
-        return {tuple(view.writer.connection.execute(each).fetchone()[0] for each in queries) for view in views}
+
+        queries = [f"SELECT count(*) FROM {table}" for table in ("publications", "retained", "messages", "last_values")]
+        return {tuple(view.writer.connection.execute(query).fetchone()[0] for query in queries) for view in views}
 
     def test_a_leader_that_is_days_ahead_deletes_nothing(self):
         cluster = self.cluster
@@ -88,12 +91,13 @@ class ExpiryTests(SynchronousTestCase):
         cluster.slot(3, "c").view.last_values.keep([LastValue("r", "v", b"", 0, TOMORROW_MS)], id)
         self.assertEqual(self.trim(), {(3, 1, 1, 1)})
         self.assertIsNotNone(cluster.read(3, "c").retained)
-        self.assertEqual([each.kind for each in cluster.nodes[3].time.problems()], ["clock"])
+        self.assertEqual([problem.kind for problem in cluster.nodes[3].time.problems()], ["clock"])
 
     def test_data_expires_everywhere_although_a_node_is_days_behind(self):
         self.cluster.skew_s[self.cluster.leader("c")] = -2 * DAY_S
         self.cluster.ahead_s = DAY_S + 60
         self.assertEqual(self.trim(), {(0, 0, 0, 0)})
+
         applied = self.cluster.slot(1, "c").group.applied
         self.trim()
         self.assertEqual(self.cluster.slot(1, "c").group.applied, applied, "an idle group must stay idle")

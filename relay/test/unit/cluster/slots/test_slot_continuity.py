@@ -31,8 +31,9 @@ class ContinuityTests(SynchronousTestCase):
             self.all.share_histories(node)
         (self.leader,) = self.all.until(lambda: [node for node in self.all.cores if self.group(node).leading])
         self.second, self.third = self.all.cores.keys() - {self.leader}
-        self.place = self.third
-        self.ann = Traveller("ann", lambda: self.all.cores[self.place])
+
+        self.anns_node = self.third
+        self.ann = Traveller("ann", lambda: self.all.cores[self.anns_node])
         self.ann.connect()
         self.got = []
 
@@ -44,21 +45,21 @@ class ContinuityTests(SynchronousTestCase):
         self.all.until(lambda: list(self.ann.read()))
 
     def publish(self, node, count):
-        guest = self.all.messages.guest(node)
+        publisher = self.all.messages.guest(node)
         for _ in range(count):
-            guest.send(kinds.PUBLISH, self.name, b"x")
-        self.all.until(lambda: len(guest.got) == count)
-        self.assertEqual({each.kind for each in guest.got}, {kinds.REPLY})
+            publisher.send(kinds.PUBLISH, self.name, b"x")
+        self.all.until(lambda: len(publisher.got) == count)
+        self.assertEqual({message.kind for message in publisher.got}, {kinds.REPLY})
 
     def offsets(self):
         self.all.run(0.2)
         self.got += self.ann.read()
-        return [each.get(kinds.OFFSET) for each in self.got if each.kind == kinds.EVENT]
+        return [message.get(kinds.OFFSET) for message in self.got if message.kind == kinds.EVENT]
 
     def move(self, node):
         self.offsets()
         self.ann.drop().vanish()
-        self.place = node
+        self.anns_node = node
         self.ann.connect()
         self.all.until(lambda: self.got.extend(self.ann.read()) or self.ann.here)
 
@@ -67,13 +68,16 @@ class ContinuityTests(SynchronousTestCase):
         self.subscribe()
         self.publish(self.leader, 1)
         self.assertEqual(self.offsets(), [1])
+
         link = self.all.messages.transports[self.leader]
         link.held.add(self.third)
         self.publish(self.leader, 3)
+
         self.group(self.leader).transfer(self.second, lambda result, error: None)
         self.all.until(lambda: self.group(self.second).leading)
         self.publish(self.second, 1)
         self.all.run(0.1)
+
         link.held.clear()
         link.carry(self.third)
 

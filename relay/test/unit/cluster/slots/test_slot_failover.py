@@ -27,7 +27,7 @@ class Failover(SynchronousTestCase):
         cluster.publish(self.a, "c", b"first")
 
     def stream(self, count: int) -> list[HistoryAppend]:
-        """Publications, each while those before are under way."""
+        """Start ``count`` publications without waiting for their results."""
         sent = []
         for _ in range(count):
             sent += self.cluster.begin(self.a, "c", b"x")
@@ -35,19 +35,22 @@ class Failover(SynchronousTestCase):
         return sent
 
     def test_steady_publisher_recovers_after_gap(self):
-        """Who goes on publishing does not stay behind the gap: each publication is one entry again."""
-        cluster, group = self.cluster, self.cluster.slot(self.a, "c").group
+        """After the failover, each publication again takes only one log entry."""
+        cluster = self.cluster
+        group = self.cluster.slot(self.a, "c").group
         sent = self.stream(5)
         cluster.kill(self.leader)
         sent += self.stream(round(0.3 / STEP_S))
-        before, offset = group.applied, cluster.nodes[self.a].told["c"][-1][0]
+
+        before = group.applied
+        offset = cluster.nodes[self.a].told["c"][-1][0]
         sent += self.stream(50)
-        cluster.until(lambda: all(each.context for each in sent))
-        self.assertEqual([each.offset for each in sent], list(range(2, len(sent) + 2)))
+        cluster.until(lambda: all(write.context for write in sent))
+        self.assertEqual([write.offset for write in sent], list(range(2, len(sent) + 2)))
         self.assertLess(group.applied - before, sent[-1].offset - offset + 5)
 
     def test_placed_behind_the_next_leaders_log(self):
-        """The leader has said where they stand, and dies before anybody has them. Nothing else comes to the group."""
+        """The leader assigns log positions and dies before replicating them. The group has no other traffic."""
         cluster = self.cluster
         carry = cluster.groups.carry
         self.patch(
@@ -57,36 +60,42 @@ class Failover(SynchronousTestCase):
                 (source.node, lane) == (self.leader, BULK) or carry(source, node, lane, frame)
             ),
         )
+
         cluster.begin(self.leader, "c", b"lost with its node")
         sent = self.stream(6)
         cluster.groups.run(0.02)
         cluster.kill(self.leader)
-        cluster.until(lambda: all(each.context for each in sent), 1.0)
-        self.assertEqual([each.offset for each in sent], [2, 3, 4, 5, 6, 7])
+        cluster.until(lambda: all(write.context for write in sent), 1.0)
+        self.assertEqual([write.offset for write in sent], [2, 3, 4, 5, 6, 7])
 
     def test_publications_are_reported_in_channel_order(self):
-        """A publication is reported behind an earlier one of its channel, whose batch waits for a slower group: groups
-        of subscribers get them as they are reported. Other groups do not wait."""
-        cluster, history = self.cluster, self.cluster.nodes[1].history
+        """A publication waits for an earlier one of its channel whose batch also involves a slow Raft group.
+
+        This matters because shared subscriptions receive publications in the order in which they are reported.
+        """
+        cluster = self.cluster
+        history = self.cluster.nodes[1].history
         names = list({cluster.slot(1, name).number: name for name in "abcdefghijk"}.values())
         slow: Any = cluster.slot(1, names[1]).view
         slow.held = True
         reported: list[HistoryAppend] = []
-        for number, some in enumerate((names[:2], names[:1], names[2:])):
+        for number, channels in enumerate((names[:2], names[:1], names[2:])):
             history.append(
-                [HistoryAppend("r", name, b"%d" % number, NOW_MS, cluster.retention) for name in some], reported.extend
+                [HistoryAppend("r", name, b"%d" % number, NOW_MS, cluster.retention) for name in channels],
+                reported.extend,
             )
+
         cluster.groups.run(0.2)
         slow.held = False
         slow.run_once()
-        self.assertEqual([each.frame for each in reported], [b"2", b"0", b"0", b"1"])
+        self.assertEqual([write.frame for write in reported], [b"2", b"0", b"0", b"1"])
 
 
 class OverTheLimit(SynchronousTestCase):
-    """Room is looked at before a command is proposed, so those under way take a store over its limit."""
+    """Capacity is checked before a command is proposed, so commands in flight can exceed a store's limit."""
 
-    def drains(self, store: Store) -> None:
-        """It takes no more puts, but acknowledgements, and then puts again."""
+    def assert_recovers_when_drained(self, store: Store) -> None:
+        """Assert that a full store rejects puts, accepts acknowledgements, and then accepts puts again."""
         cluster = SlotCluster(self.mktemp(), store=store)
         self.addCleanup(cluster.close)
         queues = cluster.nodes[1].queues
@@ -96,7 +105,7 @@ class OverTheLimit(SynchronousTestCase):
             method(batch, done.append)
             cluster.until(lambda: done)
             cluster.groups.run(0.01)
-            return {type(each.error) for each in batch if each.error is not None}
+            return {type(write.error) for write in batch if write.error is not None}
 
         def put(count: int) -> set[type]:
             return stored(queues.put, [QueuePut("r", "q", bytes(30_000), NOW_MS) for _ in range(count)])
@@ -105,8 +114,9 @@ class OverTheLimit(SynchronousTestCase):
         while not put(7):
             count += 7
         self.assertEqual(put(1), {Full})
+
         self.assertEqual(
-            stored(queues.settle, [QueueSettlement("r", "q", each + 1, ACKED) for each in range(count)]), set()
+            stored(queues.settle, [QueueSettlement("r", "q", index + 1, ACKED) for index in range(count)]), set()
         )
         for view in cluster.nodes[1].views:
             view.tick()
@@ -114,12 +124,10 @@ class OverTheLimit(SynchronousTestCase):
         self.assertEqual(put(1), set())
 
     def test_group_recovers_from_realm_byte_limit(self):
-        """``realm_bytes_max``."""
-        self.drains(Store(realm_bytes_max=100_000))
+        self.assert_recovers_when_drained(Store(realm_bytes_max=100_000))
 
     def test_group_recovers_from_file_byte_limit(self):
-        """``file_bytes_max``."""
-        self.drains(Store(file_bytes_max=1 << 20))
+        self.assert_recovers_when_drained(Store(file_bytes_max=1 << 20))
 
 
 class Keys(SynchronousTestCase):
@@ -130,32 +138,29 @@ class Keys(SynchronousTestCase):
         self.group = group
         self.view: Any = SimpleNamespace(keys=0)
         self.ages = IdempotencyExpiry(group, self.view, 86_400.0, 600)
-        self.over = 0
+        self.expired_index = 0
 
-    def kept(self, seconds: int, each: int = 1) -> list[int]:
-        """How many seconds' keys there are after each of these."""
-        found = []
+    def kept(self, seconds: int, keys_per_second: int = 1) -> list[int]:
+        """Run for ``seconds``, and return how many seconds' worth of keys remain after each second."""
+        retained_s = []
         for _ in range(seconds):
             self.group.applied += 1
-            self.view.keys = (self.group.applied - self.over) * each
+            self.view.keys = (self.group.applied - self.expired_index) * keys_per_second
             forget = self.ages.poll(float(self.group.applied))
-            self.over = self.over if forget is None else forget.index
-            found.append(self.group.applied - self.over)
-        return found
+            self.expired_index = self.expired_index if forget is None else forget.index
+            retained_s.append(self.group.applied - self.expired_index)
+        return retained_s
 
     def test_oldest_keys_are_evicted_first(self):
-        """Over the limit the oldest go, not all."""
         kept = self.kept(2000)[600:]
         self.assertEqual((min(kept) > 550, max(kept)), (True, 600))
 
     def test_new_leader_knows_key_ages(self):
-        """It knows their ages."""
         self.group.leading = False
         self.kept(590)
         self.group.leading = True
         self.assertGreater(min(self.kept(100)), 550)
 
     def test_retryable_keys_survive_flood(self):
-        """Keys of puts that may still be asked for again stay, however many there are."""
-        kept = self.kept(200, each=1000)[60:]
+        kept = self.kept(200, keys_per_second=1000)[60:]
         self.assertTrue(CHECKPOINT_INTERVAL_S <= min(kept) <= max(kept) <= 2 * CHECKPOINT_INTERVAL_S, kept)

@@ -22,24 +22,22 @@ CONFIG = Config(channels=(ChannelRule(pattern="kept.**", history=ChannelHistory(
 NAME = "kept.a"
 
 
-def places(events: list[Message]) -> list[tuple[str, int, bytes]]:
-    """Epoch, offset and body of each."""
-    return [(each.get(kinds.EPOCH), each.get(kinds.OFFSET), each.body) for each in events]
+def positions(events: list[Message]) -> list[tuple[str, int, bytes]]:
+    """Return the epoch, offset and body of each event."""
+    return [(message.get(kinds.EPOCH), message.get(kinds.OFFSET), message.body) for message in events]
 
 
 class MemoryTests(SynchronousTestCase):
-    """Three nodes."""
-
     def setUp(self):
         self.all = WholeCluster(self.mktemp(), CONFIG)
         self.addCleanup(self.all.close)
-        self.leader = self.leads()
+        self.leader = self.find_leader()
         self.second, self.third = self.all.cores.keys() - {self.leader}
 
     def group(self, node: int) -> Any:
         return self.all.slots.nodes[node].slots.group_for("default", NAME).group
 
-    def leads(self) -> int:
+    def find_leader(self) -> int:
         return int(self.all.until(lambda: [node for node in self.all.cores if self.group(node).leading])[0])
 
     def guest(self, node: int) -> Guest:
@@ -51,7 +49,7 @@ class MemoryTests(SynchronousTestCase):
 
     def ask(self, guest: Guest, kind: int, body: object = None, **more: Any) -> Message:
         seq = guest.send(kind, NAME, body, **more)
-        self.all.until(lambda: any(each.seq == seq for each in guest.got))
+        self.all.until(lambda: any(message.seq == seq for message in guest.got))
         return guest.answer(seq)
 
     def subscriber(self, node: int, **options: Any) -> tuple[Guest, dict[str, Any]]:
@@ -61,122 +59,130 @@ class MemoryTests(SynchronousTestCase):
         return guest, msgspec.json.decode(answer.body)
 
     def test_all_nodes_share_one_history(self):
-        """Publications of all nodes have one order, and who comes back at another node recovers."""
-        hearers = [self.subscriber(node)[0] for node in (1, 2, 3)]
+        subscribers = [self.subscriber(node)[0] for node in (1, 2, 3)]
         publishers = [self.guest(node) for node in (1, 2, 3)]
         for turn in range(3):
-            for node, each in enumerate(publishers):
-                each.send(kinds.PUBLISH, NAME, b"%d.%d" % (node, turn))
+            for node, client in enumerate(publishers):
+                client.send(kinds.PUBLISH, NAME, b"%d.%d" % (node, turn))
         self.all.run(0.1)
-        heard = [places(each.take(kinds.EVENT)) for each in hearers]
-        self.assertEqual([offset for _, offset, _ in heard[0]], list(range(1, 10)))
-        self.assertEqual(heard, [heard[0]] * 3)
-        back, said = self.subscriber(self.third, since={"offset": 4, "epoch": heard[0][0][0]})
-        self.assertEqual((said["recovered"], places(back.take(kinds.EVENT))), (True, heard[0][4:]))
+
+        received = [positions(client.take(kinds.EVENT)) for client in subscribers]
+        self.assertEqual([offset for _, offset, _ in received[0]], list(range(1, 10)))
+        self.assertEqual(received, [received[0]] * 3)
+
+        returning, reply = self.subscriber(self.third, since={"offset": 4, "epoch": received[0][0][0]})
+        self.assertEqual((reply["recovered"], positions(returning.take(kinds.EVENT))), (True, received[0][4:]))
 
     def test_history_is_handed_to_new_leader(self):
-        """Another leader has it all, in several pieces: publications, keys, and what stands for an empty channel."""
+        """The transfer takes several pieces, and includes idempotency keys and the epoch of empty channels."""
         self.patch(history_transfer, "PIECE_BYTES", 300)
         _, empty = self.subscriber(self.third)
         ann = self.guest(self.third)
-        first = [self.ask(ann, kinds.PUBLISH, b"%d" % each, idempotency_key=f"k{each}") for each in range(5)]
+        first = [self.ask(ann, kinds.PUBLISH, b"%d" % number, idempotency_key=f"k{number}") for number in range(5)]
+
         self.group(self.leader).transfer(self.second, lambda result, error: None)
         self.all.until(lambda: self.group(self.third).leader == self.second)
         again = self.ask(ann, kinds.PUBLISH, b"2", idempotency_key="k2")
-        self.assertEqual((places([again]), again.get(kinds.REPEATED)), (places([first[2]]), True))
-        back, said = self.subscriber(self.leader, since={"offset": 0, "epoch": empty["epoch"]})
-        self.assertEqual((said["recovered"], len(back.take(kinds.EVENT))), (True, 5))
+        self.assertEqual((positions([again]), again.get(kinds.REPEATED)), (positions([first[2]]), True))
+
+        returning, reply = self.subscriber(self.leader, since={"offset": 0, "epoch": empty["epoch"]})
+        self.assertEqual((reply["recovered"], len(returning.take(kinds.EVENT))), (True, 5))
         self.assertEqual(self.all.stores[self.leader].statistics(), {"memory_bytes": 0})
 
     def test_stopping_leader_waits_for_handover(self):
-        """A leader that stops stays until the next one has it all, also while nobody leads for a moment."""
         first = self.ask(self.guest(self.third), kinds.PUBLISH, b"1")
-        group, leader = self.group(self.leader), self.all.leaders[self.leader]
+        group = self.group(self.leader)
+        leader = self.all.leaders[self.leader]
         with mock.patch.object(type(group), "leader", 0):
-            over = Deferred.fromCoroutine(leader.hand_over())
-            self.assertNoResult(over)
-        self.all.until(lambda: over.called)
+            handover = Deferred.fromCoroutine(leader.hand_over())
+            self.assertNoResult(handover)
+        self.all.until(lambda: handover.called)
+
         self.all.kill(self.leader)
         second = self.ask(self.guest(self.third), kinds.PUBLISH, b"2")
-        self.assertEqual(places([second])[0][:2], (first.get(kinds.EPOCH), 2))
+        self.assertEqual(positions([second])[0][:2], (first.get(kinds.EPOCH), 2))
 
     def test_leader_without_data_stops_immediately(self):
-        """One that has nothing need not stay, and serves as long as it does."""
         self.successResultOf(Deferred.fromCoroutine(self.all.leaders[self.leader].hand_over()))
         self.assertEqual(self.ask(self.guest(self.third), kinds.PUBLISH, b"1").get(kinds.OFFSET), 1)
 
     def test_leader_changes_lose_nothing(self):
-        """However often, under publications of all nodes: none is refused, lost, doubled or out of order."""
-        dice = random.Random(5)
-        hearers = [self.subscriber(node)[0] for node in (1, 2, 3)]
+        rng = random.Random(5)
+        subscribers = [self.subscriber(node)[0] for node in (1, 2, 3)]
         publishers = [self.guest(node) for node in (1, 2, 3)]
+
         for turn in range(200):
-            for node, each in enumerate(publishers):
-                each.send(kinds.PUBLISH, NAME, b"%d.%03d" % (node, turn))
-            if dice.random() < 0.2:
-                self.group(dice.randint(1, 3)).transfer(0, lambda result, error: None)
-            self.all.run(dice.random() * 0.004)
+            for node, client in enumerate(publishers):
+                client.send(kinds.PUBLISH, NAME, b"%d.%03d" % (node, turn))
+            if rng.random() < 0.2:
+                self.group(rng.randint(1, 3)).transfer(0, lambda result, error: None)
+            self.all.run(rng.random() * 0.004)
         self.all.run(1.5)
+
         self.assertGreater(self.group(1).term, 5)
-        self.assertEqual([len(each.take(kinds.REPLY)) for each in publishers], [200] * 3)
-        heard = [places(each.take(kinds.EVENT)) for each in hearers]
-        self.assertEqual([place[:2] for place in heard[0]], [(heard[0][0][0], at) for at in range(1, 601)])
-        self.assertEqual(heard, [heard[0]] * 3)
-        bodies = [body for *_, body in heard[0]]
+        self.assertEqual([len(client.take(kinds.REPLY)) for client in publishers], [200] * 3)
+        received = [positions(client.take(kinds.EVENT)) for client in subscribers]
+        self.assertEqual([place[:2] for place in received[0]], [(received[0][0][0], at) for at in range(1, 601)])
+        self.assertEqual(received, [received[0]] * 3)
+        bodies = [body for *_, body in received[0]]
         self.assertEqual(sorted(bodies, key=lambda body: body[0]), sorted(bodies))
 
     def test_leader_death_starts_new_epoch(self):
-        """A publication waits for the next one. The history begins anew, and who was away is told so."""
         ann = self.guest(self.third)
-        hearer, _ = self.subscriber(self.second)
+        subscriber, _ = self.subscriber(self.second)
         before = self.ask(ann, kinds.PUBLISH, b"1")
         self.all.run(0.01)
+
         self.all.kill(self.leader)
         after = self.ask(ann, kinds.PUBLISH, b"2")
         self.assertEqual(after.get(kinds.OFFSET), 1)
         self.assertNotEqual(after.get(kinds.EPOCH), before.get(kinds.EPOCH))
-        _, said = self.subscriber(self.third, since={"offset": 1, "epoch": before.get(kinds.EPOCH)})
-        self.assertEqual((said["recovered"], [each.body for each in hearer.take(kinds.EVENT)]), (False, [b"1", b"2"]))
+        _, reply = self.subscriber(self.third, since={"offset": 1, "epoch": before.get(kinds.EPOCH)})
+        self.assertEqual(
+            (reply["recovered"], [event.body for event in subscriber.take(kinds.EVENT)]), (False, [b"1", b"2"])
+        )
 
     def test_isolated_node_rejects_and_discards_its_history(self):
-        """Alone a node refuses. What it had as the leader is void when it is back, and its subscribers are sent away
-        to recover."""
-        ann, bob = self.guest(self.leader), self.guest(self.third)
-        hearer, _ = self.subscriber(self.leader)
+        ann = self.guest(self.leader)
+        bob = self.guest(self.third)
+        subscriber, _ = self.subscriber(self.leader)
         before = self.ask(ann, kinds.PUBLISH, b"1")
+
         self.all.part(self.leader)
         self.all.run(1.5)
         refused = self.ask(ann, kinds.PUBLISH, b"x")
         self.assertEqual((refused.kind, refused.get(kinds.OUTCOME)), (kinds.ERROR, "not_done"))
         during = self.ask(bob, kinds.PUBLISH, b"2")
+
         self.all.join(self.leader)
         self.all.run(1.0)
-        self.assertEqual(hearer.goodbye().reason, kinds.UNAVAILABLE)
+        self.assertEqual(subscriber.goodbye().reason, kinds.UNAVAILABLE)
         self.assertEqual(self.all.stores[self.leader].statistics(), {"memory_bytes": 0})
+
         after = self.ask(ann, kinds.PUBLISH, b"3")
         self.assertNotEqual(during.get(kinds.EPOCH), before.get(kinds.EPOCH))
         self.assertEqual((after.get(kinds.EPOCH), after.get(kinds.OFFSET)), (during.get(kinds.EPOCH), 2))
 
     def test_unanswered_publication_has_unknown_outcome(self):
-        """A publication whose answer does not come ends as unknown."""
         ann = self.guest(self.third)
         self.ask(ann, kinds.PUBLISH, b"1")
         self.all.messages.transports[self.leader].held.add(self.third)
         self.assertEqual(self.ask(ann, kinds.PUBLISH, b"2").get(kinds.OUTCOME), "unknown")
 
     def test_migrating_session_gets_each_publication_once(self):
-        """Under publications: its client gets each once, with the same epoch."""
-        ann, bob = Guest(self.all.cores[self.second]), self.guest(self.leader)
+        ann = Guest(self.all.cores[self.second])
+        bob = self.guest(self.leader)
         ann.send(kinds.HELLO, "", {"features": ["resume"]}, seq=0)
         welcome = msgspec.json.decode(self.all.until(lambda: ann.got).pop().body)
         self.ask(ann, kinds.SUBSCRIBE, {})
         ann.vanish()
-        back = Guest(self.all.cores[self.third])
+
+        returning = Guest(self.all.cores[self.third])
         for turn in range(40):
             bob.send(kinds.PUBLISH, NAME, b"x")
             if turn == 5:
                 resume = {"session": welcome["session"], "secret": welcome["secret"], "received": 1}
-                back.send(kinds.HELLO, "", {"features": ["resume"], "resume": resume}, seq=0)
+                returning.send(kinds.HELLO, "", {"features": ["resume"], "resume": resume}, seq=0)
             self.all.run(0.002)
         self.all.run(0.5)
-        self.assertEqual([each.get(kinds.OFFSET) for each in back.take(kinds.EVENT)], list(range(1, 41)))
+        self.assertEqual([event.get(kinds.OFFSET) for event in returning.take(kinds.EVENT)], list(range(1, 41)))

@@ -15,59 +15,59 @@ from relay.wire import kinds
 
 
 class NodeTests(ThreeNodes):
-    """Three nodes."""
-
     def test_put_and_consume_work_on_any_node(self):
-        """Put at one node, taken at another, led by a third; each client's answers have its own numbers."""
         ann, bob = self.guest(2, "ann"), self.guest(3, "bob")
         self.consume(bob)
-        self.assertEqual([each.get(kinds.OFFSET) for each in self.put(ann, b"1", b"2")], [1, 2])
+        self.assertEqual([reply.get(kinds.OFFSET) for reply in self.put(ann, b"1", b"2")], [1, 2])
         self.assertEqual(self.got(bob), [(1, b"1", 1), (2, b"2", 1)])
         self.assertEqual(self.ack(bob, 1).kind, kinds.REPLY)
         self.assertEqual(self.ack(bob, 1).kind, kinds.ERROR)
         self.assertEqual(self.waiting(1), 1)
 
     def test_lease_survives_leader_change(self):
-        """Who holds a message holds it still: nobody else gets it, and its acknowledgement counts."""
         ann, bob, eve = self.guest(2, "ann"), self.guest(3, "bob"), self.guest(2, "eve")
         self.consume(bob, 2)
         self.put(ann, b"1", b"2", b"3")
         self.assertEqual(len(self.got(bob)), 2)
+
         self.cluster.lead(2)
         self.consume(eve)
         self.cluster.run(CLAIMS_S + 0.1)
         self.assertEqual((self.got(bob), self.got(eve)), ([], [(3, b"3", 1)]))
-        self.assertEqual([self.ack(bob, each).kind for each in (1, 2)], [kinds.REPLY] * 2)
+        self.assertEqual([self.ack(bob, offset).kind for offset in (1, 2)], [kinds.REPLY] * 2)
         self.assertEqual(self.ack(eve, 3).kind, kinds.REPLY)
         self.assertEqual(self.waiting(2), 0)
+
         self.put(ann, b"4", b"5", b"6")
         self.assertEqual(len(self.got(bob) + self.got(eve)), 3)
 
     def test_leader_changes_before_an_answer(self):
-        """An acknowledgement that the one before had taken is answered all the same."""
+        """An acknowledgement that the previous leader accepted is still answered."""
         ann, bob = self.guest(2, "ann"), self.guest(3, "bob")
         self.consume(bob)
         self.put(ann, b"1")
         self.assertEqual(len(self.got(bob)), 1)
         bob.take()
+
         stored = self.patch(self.cluster.store, "settle", lambda batch, done: None)
         acked = bob.send(kinds.ACK, "jobs", offset=1)
         self.cluster.run()
         stored.restore()
         self.assertEqual(bob.got, [])
+
         self.cluster.lead(2)
         self.cluster.run(CLAIMS_S + 0.2)
         self.assertEqual(bob.answer(acked).kind, kinds.REPLY)
         self.assertEqual(self.waiting(2), 0)
 
     def test_requests_complete_once_after_leader_dies(self):
-        """What was asked meanwhile is done once, by the next leader; an acknowledgement, too."""
         ann, bob = self.guest(2, "ann"), self.guest(3, "bob")
         self.consume(bob, 1)
         self.put(ann, b"1")
         self.assertEqual(self.got(bob), [(1, b"1", 1)])
         ann.take()
         bob.take()
+
         self.cluster.mute.add(1)  # the message is stored, the answer is lost
         seq = ann.send(kinds.PUSH, "job", b"2", queue="jobs")
         self.cluster.run()
@@ -75,6 +75,7 @@ class NodeTests(ThreeNodes):
         acked = bob.send(kinds.ACK, "jobs", offset=1)
         self.cluster.run(0.5)
         self.assertEqual([*ann.got, *bob.got], [])
+
         self.cluster.lead(3)
         self.cluster.run(CLAIMS_S + 0.2)
         self.assertEqual(bob.answer(acked).kind, kinds.REPLY, bob.answer(acked))
@@ -83,21 +84,20 @@ class NodeTests(ThreeNodes):
         self.assertEqual(self.got(bob), [(2, b"2", 1)])
 
     def test_reelected_leader_regains_consumers(self):
-        """A node that did not lead for a moment, which others may not have seen, has its consumers again."""
         ann, bob = self.guest(2, "ann"), self.guest(3, "bob")
         self.consume(bob, 2)
         self.put(ann, b"1")
         self.assertEqual(len(self.got(bob)), 1)
-        here = self.cluster.nodes[1].leadership
-        here.hand_over(lambda realm, name: True)
+
+        leadership = self.cluster.nodes[1].leadership
+        leadership.hand_over(lambda realm, name: True)
         self.cluster.store.states(partial(take_over, self.cluster.nodes[1]))
         self.cluster.run(CLAIMS_S + 0.2)
         self.put(ann, b"2")
         self.assertEqual(self.got(bob), [(2, b"2", 1)])
-        self.assertEqual([self.ack(bob, each).kind for each in (1, 2)], [kinds.REPLY] * 2)
+        self.assertEqual([self.ack(bob, offset).kind for offset in (1, 2)], [kinds.REPLY] * 2)
 
     def test_request_without_leader_fails_as_not_done(self):
-        """After some time a client hears that nothing was done."""
         self.cluster.lead(0)
         ann = self.guest(2, "ann")
         seq = ann.send(kinds.PUSH, "job", b"1", queue="jobs")
@@ -106,24 +106,24 @@ class NodeTests(ThreeNodes):
         self.assertEqual((refused.kind, refused.get(kinds.OUTCOME)), (kinds.ERROR, "not_done"))
 
     def test_unconsume_works_without_leader(self):
-        """Who wants no more messages gets none from the next leader, and hears so at once."""
         ann, bob = self.guest(1, "ann"), self.guest(3, "bob")
         self.consume(bob)
         self.cluster.lead(0)
         self.cluster.run()
         seq = bob.send(kinds.UNCONSUME, "jobs")
         self.assertEqual(bob.answer(seq).kind, kinds.REPLY)
+
         self.cluster.lead(2)
         self.put(ann, b"1")
         self.cluster.run(2)
         self.assertEqual(self.got(bob), [])
 
     def test_dead_nodes_messages_are_redelivered(self):
-        """What its sessions held goes to others."""
         ann, bob, eve = self.guest(1, "ann"), self.guest(3, "bob"), self.guest(2, "eve")
         self.consume(bob)
         self.put(ann, b"1")
         self.consume(eve)
+
         self.cluster.kill(3)
         self.cluster.run(1)
         self.assertEqual(self.got(eve), [])
@@ -131,7 +131,6 @@ class NodeTests(ThreeNodes):
         self.assertEqual(self.got(eve), [(1, b"1", 2)])
 
     def test_inbox_is_same_on_all_nodes(self):
-        """A user's inbox is the same on all nodes."""
         ann, bob = self.guest(2, "ann"), self.guest(3, "bob")
         seq = ann.send(kinds.PUSH, "note", b"hello", user="bob", level=1)
         self.cluster.run()
@@ -142,10 +141,7 @@ class NodeTests(ThreeNodes):
 
 
 class RefusedElsewhere(SynchronousTestCase):
-    """The leader keeps a list of what it refuses, for operators."""
-
     def test_ack_of_unheld_message_is_refused(self):
-        """One of a message that the session does not hold is in it, and is answered."""
         cluster = Cluster(2, QueueRule(pattern="**"), leader=1)
         refusals = RejectionLog(lambda: 0.0, 10)
         cluster.nodes[1].core.hub.on_refused = refusals.request
@@ -154,20 +150,20 @@ class RefusedElsewhere(SynchronousTestCase):
         cluster.run()
         seq = guest.send(kinds.ACK, "jobs", offset=7)
         cluster.run()
-        self.assertEqual((guest.answer(seq).kind, [each.user for each in refusals]), (kinds.ERROR, ["ann"]))
+        self.assertEqual((guest.answer(seq).kind, [refusal.user for refusal in refusals]), (kinds.ERROR, ["ann"]))
 
 
 class SettledLate(SynchronousTestCase):
-    """The store answers when the queue is another node's."""
+    """The store completes a write after the queue has moved to another leader."""
 
     def test_late_ack_prevents_redelivery(self):
-        """It is answered, and the message does not come again."""
         cluster = Cluster(2, QueueRule(pattern="**"), leader=1)
         guest = cluster.nodes[1].core.guest("ann")
         guest.send(kinds.CONSUME, "jobs")
         guest.send(kinds.PUSH, "job", b"x", queue="jobs")
         cluster.run(0.1)
         (got,) = guest.take(kinds.PUSH)
+
         seq = guest.send(kinds.ACK, "jobs", offset=got.get(kinds.OFFSET))
         cluster.lead(0)
         cluster.run(0.1)

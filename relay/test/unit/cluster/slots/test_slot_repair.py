@@ -36,14 +36,14 @@ class RepairTests(SynchronousTestCase):
         self.path = Path(cluster.slot(self.victim, "c").view.path)
 
     def tearDown(self):
-        self.assertEqual([each.fatal for each in self.cluster.groups.members.values()], [[], [], []])
+        self.assertEqual([member.fatal for member in self.cluster.groups.members.values()], [[], [], []])
 
     def problems(self, node):
         return [*self.cluster.slot(node, "c").supervisor.problems()]
 
     def frames(self, node):
         page = self.cluster.read(node, "c")
-        return page.error or [each.frame for each in page.publications]
+        return page.error or [publication.frame for publication in page.publications]
 
     def snapshot(self, node):
         for _ in range(2):
@@ -56,14 +56,15 @@ class RepairTests(SynchronousTestCase):
             connection.execute(statement)
 
     def assert_rebuilt(self, node, kind):
-        (problem,) = self.cluster.until(lambda: [each for each in self.problems(node) if each.unready])
+        (problem,) = self.cluster.until(lambda: [problem for problem in self.problems(node) if problem.unready])
         self.assertEqual(problem.kind, kind)
         self.assertIn(self.cluster.slot(node, "c").view.path, problem.message)
+
         self.cluster.until(lambda: not self.problems(node))
         self.assertIsNone(self.cluster.publish(node, "c", b"after")[0].error)
-        found = [self.frames(each) for each in self.cluster.nodes]
-        self.assertEqual(found, [found[0]] * len(found))
-        self.assertEqual(found[0][: len(PAYMENTS)], PAYMENTS)
+        histories = [self.frames(member) for member in self.cluster.nodes]
+        self.assertEqual(histories, [histories[0]] * len(histories))
+        self.assertEqual(histories[0][: len(PAYMENTS)], PAYMENTS)
 
     def test_a_flipped_bit_is_not_served(self):
         self.cluster.kill(self.victim)
@@ -73,18 +74,21 @@ class RepairTests(SynchronousTestCase):
         self.assert_rebuilt(self.victim, "damage")
 
     def test_a_flipped_bit_in_a_queue_is_not_delivered(self):
-        cluster, found = self.cluster, []
+        cluster = self.cluster
+        results = []
         cluster.nodes[1].queues.put([QueuePut("r", "c", b"job-100", NOW_MS)], list)
         cluster.groups.run(0.1)
+
         cluster.kill(self.victim)
         self.path.write_bytes(self.path.read_bytes().replace(b"job-100", b"job-900"))
         cluster.restart(self.victim)
-        cluster.nodes[self.victim].queues.load("r", "c", 0, 10, False, found.append)
+
+        cluster.nodes[self.victim].queues.load("r", "c", 0, 10, False, results.append)
         self.assert_rebuilt(self.victim, "damage")
-        cluster.nodes[self.victim].queues.load("r", "c", 0, 10, False, found.append)
+        cluster.nodes[self.victim].queues.load("r", "c", 0, 10, False, results.append)
         cluster.groups.run(0.1)
-        self.assertIsInstance(found[0], Unavailable)
-        self.assertEqual([each.frame for each in found[1]], [b"job-100"])
+        self.assertIsInstance(results[0], Unavailable)
+        self.assertEqual([message.frame for message in results[1]], [b"job-100"])
 
     def test_a_zeroed_page_is_found_without_a_read(self):
         self.cluster.kill(self.victim)
@@ -111,23 +115,25 @@ class RepairTests(SynchronousTestCase):
         self.assert_rebuilt(self.victim, "damage")
 
     def test_a_slow_copy_is_made_once(self):
-        cluster, asked = self.cluster, []
+        cluster = self.cluster
+        export_times_s = []
 
         def slow_export(export, *arguments, **options):
-            asked.append(cluster.groups.clock.seconds())
+            export_times_s.append(cluster.groups.clock.seconds())
             return export(*arguments, **options)
 
         def delayed(background, work, done):
-            delay_s = max(0, asked[0] + 12 - cluster.groups.clock.seconds()) if asked else 0
+            delay_s = max(0, export_times_s[0] + 12 - cluster.groups.clock.seconds()) if export_times_s else 0
             cluster.groups.clock.callLater(delay_s, background, work, done)
 
         for node in set(cluster.nodes) - {self.victim}:
-            view, stores = cluster.slot(node, "c").view, cluster.groups[node].stores
+            view = cluster.slot(node, "c").view
+            stores = cluster.groups[node].stores
             self.patch(view, "export", partial(slow_export, view.export))
             object.__setattr__(stores, "background", partial(delayed, stores.background))
         cluster.slot(self.victim, "c").view.reject("is damaged")
         self.assert_rebuilt(self.victim, "damage")
-        self.assertEqual(len(asked), 1)
+        self.assertEqual(len(export_times_s), 1)
 
     def test_a_damaged_leader_sends_no_copy(self):
         cluster = self.cluster
@@ -135,6 +141,7 @@ class RepairTests(SynchronousTestCase):
         cluster.kill(self.victim)
         self.snapshot(self.leader)
         self.sql(self.leader, "UPDATE publications SET frame = CAST('pay-900' || substr(hex(frame), 1, 504) AS BLOB)")
+
         del cluster.groups.frames[:]
         cluster.start(self.victim)
         self.assert_rebuilt(self.leader, "damage")
@@ -155,25 +162,32 @@ class RepairTests(SynchronousTestCase):
         self.assert_rebuilt(self.victim, "divergence")
 
     def test_a_log_that_forked_below_the_commit_index_is_replaced(self):
-        cluster, other = self.cluster, self.victim % 3 + 1
+        cluster = self.cluster
+        other = self.victim % 3 + 1
         cluster.groups.run(3)
         slot = cluster.slot(self.victim, "c")
         replica = cluster.groups[self.victim].groups.replicas[slot.number]
         for node in (self.leader, other):
             cluster.groups.cut(self.victim, node)
+
         # The victim commits entries that the others have forgotten, as if one of them had been restored from a copy.
-        log, term = replica.raw.raft.log, slot.group.term
+        log = replica.raw.raft.log
+        term = slot.group.term
         last = log.slice(log.last_index, log.last_index + 1, 1 << 20)[0]
-        lost = appends_of(structs.replace(each, frame=b"lost") for each in cluster.publish(self.leader, "c", b"kept"))
+        lost = appends_of(
+            structs.replace(append, frame=b"lost") for append in cluster.publish(self.leader, "c", b"kept")
+        )
         entries = tuple(
             structs.replace(last, index=last.index + at, data=encode(Command(7, at, lost))) for at in range(1, 21)
         )
         replica.receive(Message(MSG_APP, self.victim, self.leader, term, term, last.index, entries, last.index + 20))
         cluster.groups.run(0.1)
+
         for node in (self.leader, other):
             cluster.groups.mend(self.victim, node)
         self.assert_rebuilt(self.victim, "divergence")
         self.assertEqual(self.frames(self.victim)[len(PAYMENTS) :], [b"kept", b"after"])
+
         cluster.kill(self.victim)
         cluster.restart(self.victim)
         self.assertEqual(self.frames(self.victim), self.frames(self.leader))
@@ -188,6 +202,7 @@ class RepairTests(SynchronousTestCase):
         cluster.groups.run(2)
         cluster.publish(1, "c", b"more")
         cluster.groups.run(5)
+
         digests = {cluster.slot(node, "c").view.digest for node in cluster.nodes}
         self.assertEqual((len(digests), None in digests), (1, False))
         self.assertFalse(any(frame[0] == frames.REBUILD for *_, frame in cluster.groups.frames))
@@ -214,10 +229,12 @@ class RepairTests(SynchronousTestCase):
         cluster.groups[self.victim].groups.level.active = 0
         cluster.groups.run(3)
         self.assertEqual(self.frames(self.victim), self.frames(self.leader))
+
         sent = [frame for *_, frame in cluster.groups.frames]
         self.assertFalse(any(b"\xa5audit" in frame or frame[0] > frames.BROADCAST for frame in sent))
+
         copy = Path(self.mktemp())
-        copy.write_bytes(b"".join(frames.decode_chunk(each).data for each in sent if each[0] == frames.CHUNK)[12:])
+        copy.write_bytes(b"".join(frames.decode_chunk(frame).data for frame in sent if frame[0] == frames.CHUNK)[12:])
         with closing(sqlite3.connect(copy)) as connection:
             self.assertEqual(connection.execute("PRAGMA user_version").fetchone(), (4,))
             columns = {row[1] for table in TABLES for row in connection.execute(f"PRAGMA table_info({table})")}

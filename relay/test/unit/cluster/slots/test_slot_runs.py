@@ -22,11 +22,14 @@ class RunTests(SynchronousTestCase):
     def test_every_node_stores_and_delivers_each_frame(self):
         cluster = self.cluster
         runs = [cluster.publish(node, "c", FRAMES[0], more=FRAMES[1:])[0] for node in (1, 2)]
-        self.assertEqual([(each.offset, each.error) for each in runs], [(1, None), (11, None)])
-        wanted = list(enumerate(FRAMES * 2, 1))
+        self.assertEqual([(publication.offset, publication.error) for publication in runs], [(1, None), (11, None)])
+        expected = list(enumerate(FRAMES * 2, 1))
         for node in cluster.nodes:
-            self.assertEqual([(each.offset, each.frame) for each in cluster.read(node, "c").publications], wanted)
-            self.assertEqual(cluster.nodes[node].told["c"], wanted)
+            self.assertEqual(
+                [(publication.offset, publication.frame) for publication in cluster.read(node, "c").publications],
+                expected,
+            )
+            self.assertEqual(cluster.nodes[node].told["c"], expected)
 
     def test_runs_need_the_feature_level(self):
         history = self.cluster.nodes[1].history

@@ -12,12 +12,12 @@ from relay.test.support.fixtures.mqtt import MqttNode, Published, ack, publish, 
 from relay.test.support.fixtures.session_store import Disk
 from relay.wire import kinds
 
+PUBREC = 0x50
+PUBREL = 0x62
 WILL = ("status", b"gone", 1, False)
 
 
 class SessionTests(Case):
-    """Sessions of MQTT."""
-
     def setUp(self):
         self.begin()
 
@@ -61,17 +61,17 @@ class SessionTests(Case):
         self.assertEqual((ann.welcome[1:], self.payloads(ann)), ((1, 0), [b"1"]))
 
     def test_session_is_found_before_it_is_adopted(self):
-        """A client that is at another node before anybody has adopted its session finds all of it: subscriptions, what
-        waits, and ids under way in both directions."""
+        """The client gets its subscriptions, its waiting messages, and the packet IDs in flight in both directions."""
         ann = self.connected(1, "ann", clean=False)
         self.said(ann, subscribe(1, "t", options=2))
         self.said(self.bob, subscribe(1, "in"))
         for number, qos in enumerate((1, 2, 2), 1):
             self.said(self.bob, publish("t", b"%d" % number, qos, number))
         one, two, three = ann.heard()
-        self.assertEqual(self.said(ann, ack(0x50, two.id)), [(0x62, two.id, 0)])
-        self.assertEqual(self.said(ann, publish("in", b"x", 2, 7)), [(0x50, 7, 0)])
-        self.assertEqual([each.payload for each in self.bob.heard()], [b"x"])
+        self.assertEqual(self.said(ann, ack(PUBREC, two.id)), [(PUBREL, two.id, 0)])
+        self.assertEqual(self.said(ann, publish("in", b"x", 2, 7)), [(PUBREC, 7, 0)])
+        self.assertEqual([packet.payload for packet in self.bob.heard()], [b"x"])
+
         self.all.kill(1)
         ann = self.connected(3, "ann", clean=False)
         self.assertEqual(
@@ -80,19 +80,19 @@ class SessionTests(Case):
                 1,
                 [
                     Published("t", b"1", 1, False, True, one.id),
-                    (0x62, two.id, 0),
+                    (PUBREL, two.id, 0),
                     Published("t", b"3", 2, False, True, three.id),
                 ],
             ),
         )
-        self.assertEqual(self.said(ann, publish("in", b"x", 2, 7, again=True)), [(0x50, 7, 0)])
+
+        self.assertEqual(self.said(ann, publish("in", b"x", 2, 7, again=True)), [(PUBREC, 7, 0)])
         self.assertEqual(self.said(self.bob, publish("t", b"4")), [])
-        self.assertEqual([each.payload for each in self.all.until(ann.heard)], [b"4"])
+        self.assertEqual([packet.payload for packet in self.all.until(ann.heard)], [b"4"])
         self.all.run(3)
         self.assertEqual(self.holders("ann"), [3])
 
     def test_acknowledged_message_survives_node_death(self):
-        """What a publisher on another node was told is not lost, though the node dies in that moment."""
         self.away()
         self.bob.raw(publish("t", b"1", 1, 1))
         self.all.until(self.bob.heard)
@@ -100,24 +100,25 @@ class SessionTests(Case):
         self.assertEqual(self.payloads(self.connected(3, "ann", clean=False)), [b"1"])
 
     def test_sessions_are_adopted_by_other_nodes(self):
-        """Sessions go on collecting at other nodes, one node each, also over the death of the next."""
         names = [f"c{number}" for number in range(6)]
         for name in names:
             self.away(name)
         self.said(self.bob, publish("t", b"1", 1, 1))
+
         self.all.kill(1)
         self.all.run(1.5)
         self.said(self.bob, publish("t", b"2", 1, 2))
+
         self.all.restart(1)
         self.all.kill(3)
         self.all.run(3.5)
         self.assertEqual([len(self.holders(name)) for name in names], [1] * 6)
+
         self.said(self.bob, publish("t", b"3", 1, 3))
         for name in names:
             self.assertEqual(self.payloads(self.connected(1, name, clean=False)), [b"1", b"2", b"3"])
 
     def test_failed_read_of_adopted_session_is_retried(self):
-        """A node that cannot read what it has adopted reads it later: the session is not left without a node."""
         self.away()
         failing = self.patch(
             ReplicaSessions, "read", lambda *arguments: arguments[-1](Unavailable("the store is busy"))
@@ -125,13 +126,14 @@ class SessionTests(Case):
         self.all.kill(1)
         self.all.run(1.5)
         self.assertEqual(self.holders("ann"), [])
+
         failing.restore()
         self.all.run(1.5)
         self.said(self.bob, publish("t", b"1", 1, 1))
         self.assertEqual(self.payloads(self.connected(3, "ann", clean=False)), [b"1"])
 
     def test_large_backlog_moves_with_session(self):
-        """More than a command holds waits for a session that moves; the next node has it all, too."""
+        """The backlog is larger than one Raft command."""
         self.away()
         bodies = [bytes((number,)) * (COMMAND_BYTES_MAX // 3) for number in range(10)]
         self.said(self.bob, *[publish("t", body, 1, number) for number, body in enumerate(bodies, 1)])
@@ -141,7 +143,6 @@ class SessionTests(Case):
         self.assertEqual(self.payloads(self.connected(1, "ann", clean=False)), bodies)
 
     def test_sessions_survive_restart_of_all_nodes(self):
-        """They are there when all nodes have died."""
         self.away()
         self.said(self.bob, publish("t", b"1", 1, 1))
         for node in (1, 2, 3):
@@ -151,7 +152,6 @@ class SessionTests(Case):
         self.assertEqual(self.payloads(self.connected(2, "ann", clean=False)), [b"1"])
 
     def test_clean_start_ends_dead_nodes_session(self):
-        """It ends the session that a dead node had."""
         self.away()
         self.all.kill(1)
         self.connected(3, "ann").lose()
@@ -160,13 +160,14 @@ class SessionTests(Case):
         self.assertEqual(self.connected(2, "ann", clean=False).welcome[1], 0)
 
     def test_majority_adopts_isolated_nodes_session(self):
-        """The majority takes it over. The other node's copy ends when it is back, and its client finds what came."""
         ann = self.connected(1, "ann", clean=False)
         self.said(ann, subscribe(1, "t", options=1))
+
         self.all.part(1)
         self.all.run(2.5)
         self.said(ann, subscribe(2, "u"))
         self.said(self.bob, publish("t", b"1", 1, 1))
+
         self.all.join(1)
         self.all.run(4)
         self.assertTrue(ann.ended)
@@ -174,12 +175,12 @@ class SessionTests(Case):
         self.assertEqual(self.payloads(self.connected(1, "ann", clean=False)), [b"1"])
 
     def test_stored_session_is_refused_without_majority(self):
-        """A client whose session cannot be had is refused, not given a new one; one without a session gets in."""
         self.away(node=3)
         self.all.part(1)
         self.all.run(2)
         self.assertEqual(self.connected(1, "ann", clean=False).welcome[2], 3)
         self.assertEqual(self.connected(1, "new", clean=False).welcome[1:3], (0, 0))
+
         self.all.join(1)
         self.all.run(3)
         self.all.kill(1)
@@ -187,10 +188,9 @@ class SessionTests(Case):
 
 
 class JoiningTests(Case):
-    """What a node has stored by itself."""
+    """A node joins a cluster with sessions that it stored while standalone."""
 
     def test_local_session_moves_to_cluster(self):
-        """It goes to the cluster, and leaves the node's own store."""
         disk = Disk()
         alone = MqttNode(disk)
         alone.connected("ann", clean=False).subscribe("t", options=1)
@@ -201,7 +201,7 @@ class JoiningTests(Case):
         self.assertEqual(self.payloads(self.connected(3, "ann", clean=False)), [b"1"])
 
     def test_first_session_waits_for_unknown_node_version(self):
-        """The first session waits for a node that was not heard: an earlier version would lose its place in the log."""
+        """The absent node might run an earlier release, which could not apply the session's log entry."""
         self.begin()
         self.all.kill(3)
         self.all.kill(1)
@@ -214,48 +214,45 @@ class JoiningTests(Case):
 
 
 class WillTests(Case):
-    """Of sessions that are not stored."""
+    """Wills of sessions that are not stored."""
 
     def setUp(self):
         self.begin()
         self.said(self.bob, subscribe(1, "status"))
 
-    def told(self, seconds: float = 4.0) -> list[bytes]:
+    def published_within(self, seconds: float = 4.0) -> list[bytes]:
         self.all.run(seconds)
-        return [each.payload for each in self.bob.heard()]
+        return [packet.payload for packet in self.bob.heard()]
 
     def test_will_is_published_once_when_node_dies(self):
-        """It is published, once; not that of a client that had left."""
         self.connected(1, "ann", will=WILL)
         self.said(self.connected(1, "left", will=WILL), b"\xe0\x00")
         self.all.kill(1)
-        self.assertEqual(self.told(1.5), [b"gone"])
+        self.assertEqual(self.published_within(1.5), [b"gone"])
         self.all.restart(1)
         self.all.kill(3)
-        self.assertEqual(self.told(), [])
+        self.assertEqual(self.published_within(), [])
 
     def test_will_does_not_follow_next_session(self):
-        """What a client says when it is back is not followed by its will."""
         self.connected(1, "ann", will=WILL)
         self.all.kill(1)
         self.said(self.connected(3, "ann", will=WILL), publish("status", b"here"))
-        self.assertEqual(self.told(), [b"gone", b"here"])
+        self.assertEqual(self.published_within(), [b"gone", b"here"])
 
     def test_majority_publishes_isolated_nodes_will(self):
-        """The majority publishes it; the client is sent away when its node is back, so that it says again who it is."""
+        """When the node rejoins, it disconnects the client, so that the client announces itself again."""
         ann = self.connected(1, "ann", will=WILL)
         self.all.part(1)
-        self.assertEqual(self.told(), [b"gone"])
+        self.assertEqual(self.published_within(), [b"gone"])
         self.all.join(1)
-        self.assertEqual(self.told(), [])
+        self.assertEqual(self.published_within(), [])
         self.assertTrue(ann.ended)
 
     def test_will_waits_for_its_delay(self):
-        """A will of relay's own protocol waits as long as it says."""
         guest = Guest(self.all.cores[1])
         guest.send(kinds.HELLO, "", {"user": "eve", "features": ["resume"]}, seq=0)
         self.all.run(0.3)
         guest.send(kinds.WILL, "status", b"late", delay_ms=3000)
         self.all.run(0.1)
         self.all.kill(1)
-        self.assertEqual((self.told(2.5), self.told(2.5)), ([], [b"late"]))
+        self.assertEqual((self.published_within(2.5), self.published_within(2.5)), ([], [b"late"]))

@@ -15,35 +15,33 @@ from relay.test.support.clusters.slot_cluster import COMMAND_BYTES_MAX, NOW_MS, 
 
 
 def frames_of(page: HistoryResult) -> list[tuple[int, bytes]]:
-    """Offsets and frames."""
-    return [(each.offset, each.frame) for each in page.publications]
+    return [(publication.offset, publication.frame) for publication in page.publications]
 
 
 class SlotTests(SynchronousTestCase):
-    """Three nodes."""
-
     def setUp(self) -> None:
         self.cluster = SlotCluster(self.mktemp())
         self.addCleanup(self.cluster.close)
 
     def test_all_nodes_share_one_history(self):
-        """Publications of all nodes have offsets 1, 2, 3 …, and every node has and tells the same."""
         cluster = self.cluster
         batches = [cluster.begin(node, "c", b"%d a" % node, b"%d b" % node) for node in (1, 2, 3)]
-        cluster.until(lambda: all(each.context for batch in batches for each in batch))
-        told = [each for batch in batches for each in batch]
-        self.assertEqual([each.error for each in told], [None] * 6)
-        self.assertEqual(sorted(each.offset for each in told), [1, 2, 3, 4, 5, 6])
-        self.assertEqual(len({each.epoch for each in told}), 1)
-        wanted = sorted((each.offset, each.frame) for each in told)
+        cluster.until(lambda: all(publication.context for batch in batches for publication in batch))
+
+        appends = [publication for batch in batches for publication in batch]
+        self.assertEqual([publication.error for publication in appends], [None] * 6)
+        self.assertEqual(sorted(publication.offset for publication in appends), [1, 2, 3, 4, 5, 6])
+        self.assertEqual(len({publication.epoch for publication in appends}), 1)
+
+        expected = sorted((publication.offset, publication.frame) for publication in appends)
         for node in (1, 2, 3):
             page = cluster.read(node, "c")
-            self.assertEqual(frames_of(page), wanted)
-            self.assertEqual(page.epoch, told[0].epoch)
-            self.assertEqual(cluster.nodes[node].told["c"], wanted)
+            self.assertEqual(frames_of(page), expected)
+            self.assertEqual(page.epoch, appends[0].epoch)
+            self.assertEqual(cluster.nodes[node].told["c"], expected)
 
     def test_finished_catch_up_is_released(self):
-        """Who has waited for the store, as each session that moves does, is not kept until the collector comes."""
+        """The callback is freed without the garbage collector. Every session migration creates one."""
         self.addCleanup(gc.enable)
         gc.disable()
         errors: list[object] = []
@@ -59,74 +57,73 @@ class SlotTests(SynchronousTestCase):
         self.assertEqual(errors, [None])
 
     def test_there_is_one_group_per_voter(self):
-        """There are as many groups as voters, and channels of each."""
         slots = self.cluster.nodes[1].slots
-        self.assertEqual([each.number for each in slots], [2, 3, 4])
-        self.assertEqual({slots.group_for("r", f"c{n}").number for n in range(50)}, {2, 3, 4})
+        self.assertEqual([slot.number for slot in slots], [2, 3, 4])
+        self.assertEqual({slots.group_for("r", f"c{number}").number for number in range(50)}, {2, 3, 4})
 
     def test_slow_disk_leaves_backlog_in_log(self):
-        """A node whose disk does not keep up leaves in its log what is over the limit, and goes on when it does."""
         self.cluster.close()
         cluster = self.cluster = SlotCluster(self.mktemp(), store=Store(waiting_bytes_max=400_000))
         leader = cluster.leader("c")
         slow = next(node for node in cluster.nodes if node != leader)
         views = cluster.nodes[slow].views
-        for each in views:
-            each.held = True
+        for view in views:
+            view.held = True
+
         frames = [b"%d" % number + bytes(10_000) for number in range(200)]
         for frame in frames:
             cluster.publish(leader, "c", frame)
         cluster.groups.run(1.0)
-        waiting = max(each.waiting_bytes for each in views)
+        waiting = max(view.waiting_bytes for view in views)
         self.assertGreater(waiting, 100_000)
         self.assertLess(waiting, 400_000)
-        for each in views:
-            each.held = False
-            each.later(0.0, each._work)
+
+        for view in views:
+            view.held = False
+            view.later(0.0, view._work)
         page = cluster.until(lambda: len(cluster.nodes[slow].told["c"]) == 200 and cluster.read(slow, "c"))
-        self.assertEqual([each[1] for each in frames_of(page)], frames)
+        self.assertEqual([frame for _, frame in frames_of(page)], frames)
 
     def test_pending_writes_survive_leader_death(self):
-        """What was under way when the leader died is stored once, in the order in which it came; nobody hears
-        ``unknown``."""
         cluster = self.cluster
         leader = cluster.leader("c")
         a, b = (node for node in (1, 2, 3) if node != leader)
         cluster.publish(a, "c", b"first")
+
         in_flight = []
-        for n in range(40):
-            in_flight += cluster.begin(a, "c", b"a %d" % n)
-            in_flight += cluster.begin(b, "c", b"b %d" % n)
-            if n == 20:
+        for number in range(40):
+            in_flight += cluster.begin(a, "c", b"a %d" % number)
+            in_flight += cluster.begin(b, "c", b"b %d" % number)
+            if number == 20:
                 cluster.kill(leader)
             cluster.groups.run(0.002)
-        cluster.until(lambda: all(each.context for each in in_flight))
-        self.assertEqual({each.error for each in in_flight}, {None})
-        self.assertEqual({len(each.context) for each in in_flight}, {1})
+        cluster.until(lambda: all(append.context for append in in_flight))
+
+        self.assertEqual({append.error for append in in_flight}, {None})
+        self.assertEqual({len(append.context) for append in in_flight}, {1})
         page = frames_of(cluster.read(a, "c"))
         self.assertEqual(page, frames_of(cluster.read(b, "c")))
         self.assertEqual([offset for offset, _ in page], list(range(1, 82)))
         for publisher in (b"a", b"b"):
             mine = [frame for _, frame in page if frame.startswith(publisher + b" ")]
-            self.assertEqual(mine, [b"%b %d" % (publisher, n) for n in range(40)])
+            self.assertEqual(mine, [b"%b %d" % (publisher, number) for number in range(40)])
         for node in (a, b):
             self.assertEqual(cluster.nodes[node].told["c"], page)
 
     def test_returning_node_catches_up_without_duplicates(self):
-        """A node that was away has what it missed, and tells nothing twice that its store has."""
         cluster = self.cluster
-        away = next(node for node in (1, 2, 3) if node != cluster.leader("c"))
-        here = next(node for node in (1, 2, 3) if node != away)
-        cluster.publish(here, "c", b"1", b"2")
-        cluster.until(lambda: len(cluster.nodes[away].told["c"]) == 2)
-        cluster.kill(away)
-        cluster.publish(here, "c", b"3")
-        cluster.restart(away)
-        self.assertEqual(frames_of(cluster.read(away, "c")), [(1, b"1"), (2, b"2"), (3, b"3")])
-        self.assertEqual(cluster.nodes[away].told["c"], [(3, b"3")])
+        absent = next(node for node in (1, 2, 3) if node != cluster.leader("c"))
+        present = next(node for node in (1, 2, 3) if node != absent)
+        cluster.publish(present, "c", b"1", b"2")
+        cluster.until(lambda: len(cluster.nodes[absent].told["c"]) == 2)
+
+        cluster.kill(absent)
+        cluster.publish(present, "c", b"3")
+        cluster.restart(absent)
+        self.assertEqual(frames_of(cluster.read(absent, "c")), [(1, b"1"), (2, b"2"), (3, b"3")])
+        self.assertEqual(cluster.nodes[absent].told["c"], [(3, b"3")])
 
     def test_lagging_node_catches_up_before_replying(self):
-        """Who has seen more than a node has is answered when that node has caught up."""
         cluster = self.cluster
         leader = cluster.leader("c")
         behind, other = (node for node in (1, 2, 3) if node != leader)
@@ -137,17 +134,18 @@ class SlotTests(SynchronousTestCase):
         found: list[HistoryResult] = []
         slot = cluster.slot(behind, "c")
         self.assertLess(slot.group.applied, cluster.slot(leader, "c").group.applied)
+
         cluster.groups.mend(behind, leader)
         cluster.groups.mend(behind, other)
         page = cluster.read(behind, "c", after=last.offset)
         self.assertEqual((page.error, page.last, found), (None, 3, []))
 
     def test_isolated_node_fails_writes_immediately(self):
-        """A node that is cut off says that nothing was done, at once; it goes on when it is back."""
         cluster = self.cluster
         alone = cluster.leader("c")
         others = [node for node in (1, 2, 3) if node != alone]
         cluster.publish(alone, "c", b"1")
+
         for other in others:
             cluster.groups.cut(alone, other)
         cluster.groups.run(2.5)
@@ -155,6 +153,7 @@ class SlotTests(SynchronousTestCase):
         assert isinstance(refused.error, Unavailable)
         self.assertEqual(refused.error.outcome, "not_done")
         self.assertEqual(frames_of(cluster.read(alone, "c")), [(1, b"1")])  # what it has can be read
+
         cluster.publish(others[0], "c", b"2")
         for other in others:
             cluster.groups.mend(alone, other)
@@ -163,7 +162,6 @@ class SlotTests(SynchronousTestCase):
         self.assertEqual(frames_of(cluster.read(alone, "c")), [(1, b"1"), (2, b"2"), (3, b"3")])
 
     def test_idempotency_keys_apply_on_every_node(self):
-        """An idempotency key stands for one publication, on whatever node it is used again."""
         cluster = self.cluster
         (first,) = cluster.publish(1, "c", b"1", key="k", digest=5)
         (again,) = cluster.publish(2, "c", b"1", key="k", digest=5)
@@ -173,14 +171,12 @@ class SlotTests(SynchronousTestCase):
         self.assertEqual(cluster.nodes[1].told["c"], [(1, b"1")])
 
     def test_oversized_publication_is_rejected_alone(self):
-        """A publication that the groups do not take is refused, with the setting; those beside it are stored."""
         batch = self.cluster.publish(1, "c", b"1", bytes(COMMAND_BYTES_MAX), b"2")
-        self.assertEqual([each.offset for each in batch], [1, 0, 2])
+        self.assertEqual([append.offset for append in batch], [1, 0, 2])
         self.assertIsInstance(batch[1].error, LimitExceeded)
         self.assertIn("cluster.proposal_bytes_max", str(batch[1].error))
 
     def test_purge_starts_same_epoch_on_all_nodes(self):
-        """A purged channel begins another epoch, the same on all nodes."""
         cluster = self.cluster
         (first,) = cluster.publish(1, "c", b"1")
         done: list[object] = []
@@ -192,10 +188,10 @@ class SlotTests(SynchronousTestCase):
         self.assertEqual({cluster.read(node, "c").epoch for node in (1, 2, 3)}, {second.epoch})
 
     def test_idle_channel_is_deleted_on_all_nodes(self):
-        """A channel that keeps nothing and was idle for long is forgotten by all nodes; one that is used is not."""
         cluster = self.cluster
         (first,) = cluster.publish(1, "c", b"1", expires_ms=NOW_MS + 1000)
         (used,) = cluster.publish(1, "d", b"1")
+
         cluster.ahead_s = 4000.0
         for node in cluster.nodes.values():
             for view in node.views:
@@ -203,106 +199,113 @@ class SlotTests(SynchronousTestCase):
         cluster.groups.run(62)
         self.assertEqual([cluster.read(node, "c").epoch for node in (1, 2, 3)], ["", "", ""])
         self.assertEqual({cluster.read(node, "d").epoch for node in (1, 2, 3)}, {used.epoch})
+
         (second,) = cluster.publish(2, "c", b"2")
         self.assertEqual(second.offset, 1)
         self.assertNotEqual(second.epoch, first.epoch)
 
     def test_lagging_node_receives_snapshot(self):
-        """A node that lacks more than the log has gets the file of another."""
         cluster = self.cluster
-        away = next(node for node in (1, 2, 3) if node != cluster.leader("c"))
-        here = next(node for node in (1, 2, 3) if node != away)
-        cluster.publish(here, "c", b"1", key="k")
-        cluster.kill(away)
-        for n in range(3):
-            cluster.publish(here, "c", b"%d" % n, bytes(3000))
+        absent = next(node for node in (1, 2, 3) if node != cluster.leader("c"))
+        present = next(node for node in (1, 2, 3) if node != absent)
+        cluster.publish(present, "c", b"1", key="k")
+
+        cluster.kill(absent)
+        for number in range(3):
+            cluster.publish(present, "c", b"%d" % number, bytes(3000))
             for node in cluster.nodes:
                 cluster.groups.call(cluster.slot(node, "c").group.take_snapshot)
-        cluster.restart(away)
-        wanted = frames_of(cluster.read(here, "c"))
-        self.assertEqual(len(wanted), 7)
-        cluster.until(lambda: frames_of(cluster.read(away, "c")) == wanted)
-        self.assertTrue(cluster.publish(away, "c", b"1", key="k")[0].repeated)
-        self.assertEqual(cluster.publish(away, "c", b"more")[0].offset, 8)
-        self.assertEqual(cluster.nodes[away].told["c"], [(8, b"more")])
+
+        cluster.restart(absent)
+        expected = frames_of(cluster.read(present, "c"))
+        self.assertEqual(len(expected), 7)
+        cluster.until(lambda: frames_of(cluster.read(absent, "c")) == expected)
+        self.assertTrue(cluster.publish(absent, "c", b"1", key="k")[0].repeated)
+        self.assertEqual(cluster.publish(absent, "c", b"more")[0].offset, 8)
+        self.assertEqual(cluster.nodes[absent].told["c"], [(8, b"more")])
 
     def test_snapshot_is_reported_as_gap(self):
-        """Of what came with the file of another a node tells its clients nothing; whoever has them hears so."""
         cluster = self.cluster
-        away = next(node for node in (1, 2, 3) if node != cluster.leader("c"))
-        here, other = (node for node in (1, 2, 3) if node != away)
-        heard: list[Callable[[str, str], bool]] = []
-        cluster.nodes[away].slots.on_skipped.append(heard.append)
-        cluster.publish(here, "c", b"0")
-        cluster.until(lambda: cluster.nodes[away].told["c"])
-        for node in (here, other):
-            cluster.groups.cut(away, node)
-        for n in range(1, 4):
-            cluster.publish(here, "c", b"%d" % n, bytes(3000))
-            for node in (here, other):
+        absent = next(node for node in (1, 2, 3) if node != cluster.leader("c"))
+        present, other = (node for node in (1, 2, 3) if node != absent)
+        gap_filters: list[Callable[[str, str], bool]] = []
+        cluster.nodes[absent].slots.on_skipped.append(gap_filters.append)
+        cluster.publish(present, "c", b"0")
+        cluster.until(lambda: cluster.nodes[absent].told["c"])
+
+        for node in (present, other):
+            cluster.groups.cut(absent, node)
+        for number in range(1, 4):
+            cluster.publish(present, "c", b"%d" % number, bytes(3000))
+            for node in (present, other):
                 cluster.groups.call(cluster.slot(node, "c").group.take_snapshot)
-        for node in (here, other):
-            cluster.groups.mend(away, node)
-        cluster.until(lambda: heard)
-        slot = cluster.slot(away, "c")
-        names = [f"x{n}" for n in range(20)]
-        self.assertEqual([heard[0]("r", name) for name in names], [cluster.slot(away, name) is slot for name in names])
-        self.assertTrue(heard[0]("r", "c"))
-        self.assertEqual(cluster.publish(here, "c", b"more")[0].offset, 8)
-        cluster.until(lambda: len(cluster.nodes[away].told["c"]) > 1)
-        self.assertEqual(cluster.nodes[away].told["c"], [(1, b"0"), (8, b"more")])
+
+        for node in (present, other):
+            cluster.groups.mend(absent, node)
+        cluster.until(lambda: gap_filters)
+        slot = cluster.slot(absent, "c")
+        names = [f"x{number}" for number in range(20)]
+        self.assertEqual(
+            [gap_filters[0]("r", name) for name in names], [cluster.slot(absent, name) is slot for name in names]
+        )
+        self.assertTrue(gap_filters[0]("r", "c"))
+
+        self.assertEqual(cluster.publish(present, "c", b"more")[0].offset, 8)
+        cluster.until(lambda: len(cluster.nodes[absent].told["c"]) > 1)
+        self.assertEqual(cluster.nodes[absent].told["c"], [(1, b"0"), (8, b"more")])
 
 
 class FullDiskTests(SynchronousTestCase):
-    """One of three nodes has no room."""
+    """One of three nodes has a full disk."""
 
     def setUp(self) -> None:
         self.cluster = SlotCluster(self.mktemp(), balance_ticks=40)
         self.addCleanup(self.cluster.close)
 
     def store_full(self, node: int, full: bool = True) -> None:
-        """Its stores wait for room, or go on."""
-        for each in self.cluster.nodes[node].views:
-            each.held, each.writer.full = full, "the disk is full" if full else ""
-            each.later(0.0, each._work)
+        """Simulate a full disk for the node's stores, or free it again."""
+        for view in self.cluster.nodes[node].views:
+            view.held = full
+            view.writer.full = "the disk is full" if full else ""
+            view.later(0.0, view._work)
 
     def test_full_store_rejects_writes_and_recovers(self):
-        """What waits there ends, what comes is refused, the others lead; with room the node has all of it."""
         cluster = self.cluster
         full = cluster.leader("c")
         cluster.publish(full, "c", b"1")
         (in_flight,) = cluster.begin(full, "c", b"2")
         pages: list[HistoryResult] = []
         cluster.nodes[full].history.read(HistoryQuery("r", "c", 2, limit=10), pages.append)
+
         self.store_full(full)
         cluster.groups.run(1.5)
         assert in_flight.error is not None
         self.assertEqual((in_flight.error.outcome, "disk is full" in str(in_flight.error)), ("unknown", True))
-        self.assertEqual([each.number for each in cluster.nodes[full].slots if each.group.leading], [])
+        self.assertEqual([slot.number for slot in cluster.nodes[full].slots if slot.group.leading], [])
+
         self.assertIsInstance(cluster.publish(full, "c", b"no")[0].error, Full)
         cluster.nodes[full].history.purge("r", "c", lambda error: self.assertIsInstance(error, Full))
         caught_up: list[object] = []
         cluster.slot(full, "c").catch_up(caught_up.append)
         self.assertIsInstance(caught_up[0], Unavailable)
         self.assertEqual(cluster.publish(cluster.leader("c"), "c", b"3")[0].offset, 3)
+
         self.store_full(full, False)
         cluster.groups.run(1.5)
         self.assertEqual((cluster.publish(full, "c", b"4")[0].offset, len(pages)), (4, 1))
 
     def test_leadership_is_not_returned_to_full_node(self):
-        """The node that leads too much then finds another one than the full one, and it is quiet."""
         cluster = self.cluster
         self.store_full(3)
         for slot in (*cluster.nodes[2].slots, *cluster.nodes[3].slots):
             slot.group.transfer(1, lambda result, error: None)
         cluster.groups[2].group().transfer(1, lambda result, error: None)
         cluster.groups.run(9.0)
-        terms = [each.group.term for each in cluster.nodes[1].slots]
+        terms = [slot.group.term for slot in cluster.nodes[1].slots]
         cluster.groups.run(4.5)
-        self.assertEqual([each.group.term for each in cluster.nodes[1].slots], terms)
+        self.assertEqual([slot.group.term for slot in cluster.nodes[1].slots], terms)
 
     def test_follower_with_full_log_refuses_immediately(self):
-        """A follower whose log takes nothing refuses at once."""
         cluster = self.cluster
         leader = cluster.leader("c")
         full = next(node for node in cluster.nodes if node != leader)
@@ -316,13 +319,13 @@ class FullDiskTests(SynchronousTestCase):
 
 
 class RoomTests(SynchronousTestCase):
-    """The log of all groups."""
-
     def test_idle_group_does_not_pin_log(self):
-        """One that has something, and gets nothing more, does not keep all that others write behind it."""
         cluster = SlotCluster(self.mktemp(), snapshot_log_bytes=200_000)
         self.addCleanup(cluster.close)
-        idle, busy = "c0", next(f"c{n}" for n in range(99) if cluster.slot(1, f"c{n}") is not cluster.slot(1, "c0"))
+        idle, busy = (
+            "c0",
+            next(f"c{number}" for number in range(99) if cluster.slot(1, f"c{number}") is not cluster.slot(1, "c0")),
+        )
         for _ in range(30):
             cluster.publish(1, idle, *[bytes(25_000)] * 2)
         cluster.retention = Retention(10)
@@ -330,6 +333,7 @@ class RoomTests(SynchronousTestCase):
             cluster.publish(1, busy, *[bytes(30_000)] * 3)
         log = cluster.groups[1].log
         before = log.counters.segments
+
         cluster.groups.run(25)
         for _ in range(30):
             cluster.publish(1, busy, *[bytes(30_000)] * 3)
@@ -339,10 +343,7 @@ class RoomTests(SynchronousTestCase):
 
 
 class MemberTests(SynchronousTestCase):
-    """The groups of slots have the members of the first one."""
-
     def test_replacement_node_gets_histories_and_vote(self):
-        """A node that joins the first group has the histories and a vote on them; one that is removed has neither."""
         cluster = SlotCluster(self.mktemp(), 4, founders=3)
         self.addCleanup(cluster.close)
         cluster.publish(1, "c", b"1")
@@ -350,10 +351,11 @@ class MemberTests(SynchronousTestCase):
         cluster.groups.call(first.group().add_learner, 4)
         cluster.until(lambda: cluster.ready(4))
         self.assertEqual(frames_of(cluster.read(4, "c")), [(1, b"1")])
+
         cluster.groups.call(first.group().promote, 4)
         removed = next(node for node in (1, 2, 3) if node != first.node)
         cluster.groups.call(first.group().remove, removed)
         voters = tuple(sorted({1, 2, 3, 4} - {removed}))
-        here = first.node
-        cluster.until(lambda: all(each.group.status().voters == voters for each in cluster.nodes[here].slots))
+        present = first.node
+        cluster.until(lambda: all(slot.group.status().voters == voters for slot in cluster.nodes[present].slots))
         self.assertEqual(cluster.publish(4, "c", b"2")[0].offset, 2)
