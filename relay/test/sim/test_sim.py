@@ -24,16 +24,12 @@ SECONDS = 5.0
 
 
 class SeedTests(SynchronousTestCase):
-    """Complete runs of the Raft simulation."""
-
     def test_same_seed_gives_same_run(self) -> None:
-        """The same seed gives the same events, frame by frame, and the same outcomes; another seed gives others."""
         first, again, other = (World(Recipe(seed, seconds=SECONDS)).run() for seed in (3, 3, 4))
         self.assertEqual(first, again)
         self.assertNotEqual(first.digest, other.digest)
 
     def test_production_code_violates_nothing(self) -> None:
-        """Production code passes, with faults of many kinds and operations of every outcome."""
         reports = [World(Recipe(seed, seconds=SECONDS)).run() for seed in (1, 2, 5)]
         self.assertEqual([report.violation for report in reports], ["", "", ""])
         faults: Counter[str] = sum((report.faults for report in reports), Counter())
@@ -44,44 +40,36 @@ class SeedTests(SynchronousTestCase):
         self.assertEqual(outcomes["undecided"], 0)
 
     def test_all_operations_succeed_without_faults(self) -> None:
-        """Without faults every operation is done."""
         report = World(Recipe(7, seconds=2.0, kinds=())).run()
         self.assertEqual((report.violation, set(report.outcomes)), ("", {"ok"}))
         self.assertFalse(report.faults)
 
     def test_command_reports_success_and_rejects_unknown_faults(self) -> None:
-        """The command ends with 0 when nothing is violated, and refuses kinds that there are not."""
-        said = io.StringIO()
-        with contextlib.redirect_stdout(said), contextlib.redirect_stderr(said):
+        output = io.StringIO()
+        with contextlib.redirect_stdout(output), contextlib.redirect_stderr(output):
             self.assertEqual(main(["--seed", "9", "--seconds", "1"]), 0)
-            self.assertIn("violations   0", said.getvalue())
+            self.assertIn("violations   0", output.getvalue())
             self.assertRaises(SystemExit, main, ["--seed", "9", "--faults", "flood"])
 
 
 class PlantTests(SynchronousTestCase):
-    """The mutants apply cleanly, and the simulator catches them."""
-
     def caught(self, name: str) -> str:
         """Run the simulator against a mutant in a child process, and return the violation that it reports."""
         command = [sys.executable, "-m", "relay.test.sim.until_caught", "--plant", name, "1-8", "5"]
         done = subprocess.run(command, capture_output=True, text=True, check=True, cwd=ROOT, timeout=300)
-        found: str = json.loads(done.stdout.splitlines()[-1])["caught"]
-        return found
+        violation: str = json.loads(done.stdout.splitlines()[-1])["caught"]
+        return violation
 
     def test_ack_before_sync_is_caught(self) -> None:
-        """An acknowledgement that leaves before its entries are synced is seen when it leaves."""
         self.assertIn("durable first", self.caught("ack-before-fsync"))
 
     def test_commit_without_majority_is_caught(self) -> None:
-        """Half of four voters are no majority."""
         self.assertIn("on a quorum", self.caught("commit-half-of-even"))
 
     def test_stale_read_is_caught(self) -> None:
-        """A read without a word with the leader is not linearizable."""
         self.assertIn("not linearizable", self.caught("read-without-barrier"))
 
     def test_every_mutant_applies_and_compiles(self) -> None:
-        """Each plant stands in its module once, is a change of three lines at most, and compiles."""
         for plant in PLANTS.values():
             source = (ROOT / (plant.module.replace(".", "/") + ".py")).read_text("utf-8")
             changed = plant.apply(source)
@@ -90,36 +78,30 @@ class PlantTests(SynchronousTestCase):
             compile(changed, plant.name, "exec")
 
     def test_fingerprint_depends_only_on_behaviour(self) -> None:
-        """What a module says and where it is changes no fingerprint; what it does changes it."""
         source = 'from a import b\nlog = Logger()\ndef f(x):\n    """One."""\n    raise E(f"too {x} big", "key")\n'
         same = (
             source.replace("from a", "from a.c").replace("One", "Two").replace("too", "far too"),
             source.replace("Logger()", 'Logger(namespace="a")').replace("{x} big", "big"),
         )
         other = (source.replace('"key"', '"other"'), source.replace("raise E", "return E"))
-        self.assertEqual({behaviour(each) for each in same}, {behaviour(source)})
-        self.assertNotIn(behaviour(source), {behaviour(each) for each in other})
+        self.assertEqual({behaviour(variant) for variant in same}, {behaviour(source)})
+        self.assertNotIn(behaviour(source), {behaviour(variant) for variant in other})
 
 
 class ShrinkTests(SynchronousTestCase):
-    """Minimizing a failing recipe."""
-
     def test_unneeded_faults_time_and_load_are_removed(self) -> None:
-        """What is not needed for the failure is left out: kinds of faults, time and operations."""
 
         def run(recipe: Recipe) -> Report:
             fails = {"power", "stall"} <= set(recipe.kinds) and recipe.seconds >= 3 and recipe.rate >= 20
             return Report(recipe, violation="one leader" if fails else "", simulated_s=min(recipe.seconds, 9.0))
 
-        least = shrink(run(Recipe(1)), run=run).recipe
-        self.assertEqual((set(least.kinds), least.rate), ({"power", "stall"}, 30.0))
-        self.assertLess(least.seconds, 3.5)
-        self.assertIn("--faults power,stall", command_of(attrs.evolve(least, kinds=("power", "stall"))))
+        minimal = shrink(run(Recipe(1)), run=run).recipe
+        self.assertEqual((set(minimal.kinds), minimal.rate), ({"power", "stall"}, 30.0))
+        self.assertLess(minimal.seconds, 3.5)
+        self.assertIn("--faults power,stall", command_of(attrs.evolve(minimal, kinds=("power", "stall"))))
 
 
 class HistoryTests(SynchronousTestCase):
-    """The linearizability check of one key's history."""
-
     def put(self, value: bytes, before: tuple[bytes, int] | None, called: int, returned: int | None) -> Operation:
         """Build a write whose reply showed ``before`` as the previous state."""
         return Operation("put", (value,), before, called, returned)
@@ -129,7 +111,6 @@ class HistoryTests(SynchronousTestCase):
         return Operation("get", None, (value, version), called, called + 1)
 
     def test_unanswered_write_may_or_may_not_happen(self) -> None:
-        """A write without an answer may have happened or not."""
         first = self.put(b"1", (b"", 0), 0, 1)
         unknown = self.put(b"2", None, 2, None)
         self.assertTrue(explained([first, unknown, self.get(b"1", 1, 10)]))
@@ -139,14 +120,11 @@ class HistoryTests(SynchronousTestCase):
         self.assertTrue(explained([first, unknown, later, self.get(b"3", 3, 10)]))
 
     def test_lost_write_is_detected(self) -> None:
-        """An acknowledged write that is not there."""
         self.assertFalse(explained([self.put(b"1", (b"", 0), 0, 1), self.get(b"", 0, 10)]))
 
     def test_duplicate_write_is_detected(self) -> None:
-        """A write that was done twice shows in the version."""
         self.assertFalse(explained([self.put(b"1", (b"", 0), 0, 1), self.get(b"1", 2, 10)]))
 
     def test_stale_read_is_detected(self) -> None:
-        """A read of what was overwritten before it began."""
         writes = [self.put(b"1", (b"", 0), 0, 1), self.put(b"2", (b"1", 1), 2, 3)]
         self.assertFalse(explained([*writes, self.get(b"1", 1, 10)]))

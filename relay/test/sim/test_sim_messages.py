@@ -16,11 +16,10 @@ class MessageSimulation(SynchronousTestCase):
     """Runs a few seeds; ``python -m relay.test.sim.messages`` runs more."""
 
     def test_seeds_violate_nothing(self):
-        """Nothing is violated, whatever links and nodes do."""
-        found = {seed: violations for seed in SEEDS if (violations := World(seed).run())}
-        self.assertEqual(found, {})
+        failures = {seed: violations for seed in SEEDS if (violations := World(seed).run())}
+        self.assertEqual(failures, {})
 
     def test_a_bug_is_found(self):
-        """Nodes that do not compare what they have, when one was away, are noticed soon."""
+        """The simulation notices if nodes do not reconcile their state after an outage."""
         with mock.patch.object(PeerNodes, "_report_if_ready", lambda *_: None):
             self.assertTrue(any(World(seed).run() for seed in SEEDS))

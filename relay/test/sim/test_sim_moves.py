@@ -16,11 +16,10 @@ class MoveSimulation(SynchronousTestCase):
     """Runs a few seeds; ``python -m relay.test.sim.moves`` runs more."""
 
     def test_seeds_violate_nothing(self):
-        """Nothing is lost, doubled or out of order, whoever moves and whichever node is restarted."""
-        found = {seed: violations for seed in SEEDS if (violations := World(seed).run())}
-        self.assertEqual(found, {})
+        failures = {seed: violations for seed in SEEDS if (violations := World(seed).run())}
+        self.assertEqual(failures, {})
 
     def test_a_bug_is_found(self):
-        """Nodes that serve clients before they have links are noticed soon."""
+        """The simulation notices if nodes serve clients before their links are up."""
         with mock.patch.object(StartupSync, "begin", lambda *_: None):
             self.assertTrue(any(World(seed).run() for seed in SEEDS))

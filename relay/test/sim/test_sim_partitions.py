@@ -19,8 +19,8 @@ SEEDS = range(1, 4)
 class PartitionSimulation(SynchronousTestCase):
     def test_seeds_violate_nothing(self):
         """Events stay in order, and everything converges after the faults."""
-        found = {seed: violations for seed in SEEDS if (violations := World(seed).run())}
-        self.assertEqual(found, {})
+        failures = {seed: violations for seed in SEEDS if (violations := World(seed).run())}
+        self.assertEqual(failures, {})
 
     def test_a_bug_is_found(self):
         """The simulation notices if offsets are not checked."""
@@ -39,6 +39,7 @@ class ConvergenceTests(SynchronousTestCase):
         ann = world.cluster.messages.guest(3)
         ann.send(kinds.PUBLISH, "state", b"agreed", flags=kinds.RETAINED)
         world.pass_time(0.5)
+
         world.cluster.part(3)
         world.pass_time(8.0)
         for name in ("state", "new"):
@@ -47,6 +48,7 @@ class ConvergenceTests(SynchronousTestCase):
         revoking = Deferred.fromCoroutine(replicate(world.shared[3], Revocation(realm="default", token="t"), clock))
         world.pass_time(REPLICATE_S + 0.1)
         self.assertEqual(self.failureResultOf(revoking, Unavailable).value.outcome, "unknown")
+
         world.pass_time(12.0)
         world.heal()
         world.pass_time(8.0)

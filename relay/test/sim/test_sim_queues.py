@@ -16,11 +16,10 @@ class QueueSimulation(SynchronousTestCase):
     """Runs a few seeds; ``python -m relay.test.sim.queues`` runs more."""
 
     def test_seeds_violate_nothing(self):
-        """Nothing is lost, left or done twice, whoever leads."""
-        found = {seed: violations for seed in SEEDS if (violations := World(seed).run())}
-        self.assertEqual(found, {})
+        failures = {seed: violations for seed in SEEDS if (violations := World(seed).run())}
+        self.assertEqual(failures, {})
 
     def test_a_bug_is_found(self):
-        """Consumers that do not look for another leader are noticed."""
+        """The simulation notices if consumers do not follow a change of leader."""
         with mock.patch.object(QueueProxy, "_check_leaders", lambda self: None):
             self.assertTrue(any(World(seed).run() for seed in SEEDS))

@@ -14,11 +14,10 @@ class SlotSimulation(SynchronousTestCase):
     """Runs two seeds; ``python -m relay.test.sim.slots`` runs more."""
 
     def test_seeds_violate_nothing(self):
-        """Nothing acknowledged is lost, doubled or out of order, whatever nodes and links do."""
-        found = {seed: violations for seed in (1, 2) if (violations := World(seed).run())}
-        self.assertEqual(found, {})
+        failures = {seed: violations for seed in (1, 2) if (violations := World(seed).run())}
+        self.assertEqual(failures, {})
 
     def test_a_bug_is_found(self):
-        """Keys that nobody remembers are noticed."""
+        """The simulation notices if idempotency keys are ignored."""
         with mock.patch.object(ReplicaIdempotencyKeys, "find", lambda *_: None):
             self.assertTrue(World(1).run())

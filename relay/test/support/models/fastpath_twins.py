@@ -122,7 +122,7 @@ class Joining(WireTransport):
 
 
 class Side:
-    """One of the two nodes. ``routed`` counts session frames on the Python path, and ``waiting`` has pending handlers."""
+    """One of the two nodes. ``routed`` counts session frames on the Python path; ``waiting`` has pending handlers."""
 
     def __init__(self, config: Config, compiled: bool) -> None:
         core = self.core = Core(config, ANYTHING)

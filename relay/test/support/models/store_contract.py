@@ -32,7 +32,7 @@ from relay.interfaces.records import (
 from relay.store.quota import OVERHEAD_BYTES, READ_BYTES_MAX
 
 NOW_MS = 1_800_000_000_000
-KEEP = Retention()
+UNLIMITED = Retention()
 ODD_FRAMES = [b"", b"\x00", b"\xff\xfe\x00,'\n", bytes(range(256)), b"," * 5000]
 
 
@@ -66,27 +66,27 @@ class Contract(_Case):
 
     def publication(self, body: bytes = b"x", channel: str = "c", realm: str = "r", **fields: Any) -> HistoryAppend:
         """Build a publication with the current time."""
-        fields.setdefault("retention", KEEP)
+        fields.setdefault("retention", UNLIMITED)
         fields.setdefault("at_ms", self.now_ms)
         return HistoryAppend(realm, channel, body, **fields)
 
     async def append(self, store: Any, *batch: HistoryAppend) -> list[int]:
         """Append the publications, assert that none fails, and return their offsets."""
         await self.ask(store, store.history.append, batch)
-        self.assertEqual([each.error for each in batch], [None] * len(batch))
-        return [each.offset for each in batch]
+        self.assertEqual([publication.error for publication in batch], [None] * len(batch))
+        return [publication.offset for publication in batch]
 
-    async def page(self, store: Any, channel: str = "c", realm: str = "r", **wanted: Any) -> HistoryResult:
+    async def page(self, store: Any, channel: str = "c", realm: str = "r", **query: Any) -> HistoryResult:
         """Read a channel."""
-        wanted.setdefault("limit", 100)
-        page: HistoryResult = await self.ask(store, store.history.read, HistoryQuery(realm, channel, **wanted))
+        query.setdefault("limit", 100)
+        page: HistoryResult = await self.ask(store, store.history.read, HistoryQuery(realm, channel, **query))
         self.assertEqual(page.error, None)
         return page
 
-    async def offsets(self, store: Any, channel: str = "c", realm: str = "r", **wanted: Any) -> list[int]:
+    async def offsets(self, store: Any, channel: str = "c", realm: str = "r", **query: Any) -> list[int]:
         """Read a channel, and return the page's offsets."""
-        page = await self.page(store, channel, realm, **wanted)
-        return [each.offset for each in page.publications]
+        page = await self.page(store, channel, realm, **query)
+        return [publication.offset for publication in page.publications]
 
     # --- queues ---------------------------------------------------------------------------------------------------
 
@@ -97,8 +97,8 @@ class Contract(_Case):
     async def put(self, store: Any, *batch: QueuePut) -> list[int]:
         """Store the messages, assert that none fails, and return their numbers."""
         await self.ask(store, store.queues.put, batch)
-        self.assertEqual([each.error for each in batch], [None] * len(batch))
-        return [each.number for each in batch]
+        self.assertEqual([put.error for put in batch], [None] * len(batch))
+        return [put.number for put in batch]
 
     async def settle(self, store: Any, number: int, action: int, queue: str = "q", **fields: Any) -> QueueSettlement:
         """Settle one message."""
@@ -110,49 +110,51 @@ class Contract(_Case):
         """Return a queue's messages."""
         return await self.ask(store, store.queues.load, "r", queue, after, limit, dead)
 
-    async def numbers(self, store: Any, dead: bool = False, queue: str = "q", **wanted: int) -> list[int]:
+    async def numbers(self, store: Any, dead: bool = False, queue: str = "q", **query: int) -> list[int]:
         """Return the numbers of a queue's messages."""
-        return [each.number for each in await self.load(store, dead, queue, **wanted)]
+        return [message.number for message in await self.load(store, dead, queue, **query)]
 
     async def states(self, store: Any) -> dict[tuple[str, str], QueueState]:
         """Return the state of every queue, by realm and name."""
-        return {(each.realm, each.queue): each for each in await self.ask(store, store.queues.states)}
+        return {(state.realm, state.queue): state for state in await self.ask(store, store.queues.states)}
 
 
 class LogContract(Contract):
     """The contract of every ``IHistory`` implementation."""
 
     async def test_history_interface(self) -> None:
-        """The history provides ``IHistory``."""
         verifyObject(IHistory, self.store().history)
 
     async def test_offsets_have_no_gaps(self) -> None:
-        """A channel's offsets are 1, 2, 3 … in submission order, regardless of other channels and realms."""
         store = self.store()
         batch = [self.publication(b"%d" % n, "ab"[n % 2], "rs"[n % 3 == 0]) for n in range(60)]
         await self.append(store, *batch[:7])
         await self.append(store, *batch[7:])
+
         for realm in "rs":
             for channel in "ab":
-                mine = [each for each in batch if (each.realm, each.channel) == (realm, channel)]
-                self.assertEqual([each.offset for each in mine], list(range(1, len(mine) + 1)))
+                appended = [
+                    publication for publication in batch if (publication.realm, publication.channel) == (realm, channel)
+                ]
+                self.assertEqual([publication.offset for publication in appended], list(range(1, len(appended) + 1)))
                 page = await self.page(store, channel, realm)
-                self.assertEqual([each.frame for each in page.publications], [each.frame for each in mine])
-                self.assertEqual((page.first, page.last), (1, len(mine)))
+                self.assertEqual(
+                    [publication.frame for publication in page.publications],
+                    [publication.frame for publication in appended],
+                )
+                self.assertEqual((page.first, page.last), (1, len(appended)))
 
     async def test_batch_returns_its_own_objects(self) -> None:
-        """The batch's own objects are returned with their results and the channel's epoch filled in."""
         store = self.store()
         batch = [self.publication(context=n) for n in range(3)]
         answer = await self.ask(store, store.history.append, batch)
-        self.assertEqual([id(each) for each in answer], [id(each) for each in batch])
+        self.assertEqual([id(publication) for publication in answer], [id(publication) for publication in batch])
         page = await self.page(store)
-        self.assertEqual({each.epoch for each in batch}, {page.epoch})
+        self.assertEqual({publication.epoch for publication in batch}, {page.epoch})
         self.assertTrue(page.epoch)
-        self.assertEqual([each.context for each in batch], [0, 1, 2])
+        self.assertEqual([publication.context for publication in batch], [0, 1, 2])
 
     async def test_unknown_channel_is_empty(self) -> None:
-        """A channel with no publications has an empty epoch and a last offset of 0."""
         store = self.store()
         await self.append(store, self.publication())
         for realm, channel in (("r", "other"), ("other", "c")):
@@ -160,20 +162,24 @@ class LogContract(Contract):
             self.assertEqual((page.epoch, page.first, page.last, page.publications), ("", 1, 0, ()))
 
     async def test_frames_and_fields_round_trip(self) -> None:
-        """Arbitrary frames and all fields are read back unchanged."""
         store = self.store()
         batch = [
             self.publication(frame, at_ms=self.now_ms + n, expires_ms=(self.now_ms + 10**6 + n) * (n % 2))
             for n, frame in enumerate(ODD_FRAMES)
         ]
         await self.append(store, *batch)
+
         page = await self.page(store)
-        expected = [(each.offset, each.at_ms, each.expires_ms, each.frame) for each in batch]
-        found = [(each.offset, each.at_ms, each.expires_ms, each.frame) for each in page.publications]
-        self.assertEqual(found, expected)
+        expected = [
+            (publication.offset, publication.at_ms, publication.expires_ms, publication.frame) for publication in batch
+        ]
+        actual = [
+            (publication.offset, publication.at_ms, publication.expires_ms, publication.frame)
+            for publication in page.publications
+        ]
+        self.assertEqual(actual, expected)
 
     async def test_read_respects_range_and_limit(self) -> None:
-        """A read returns at most ``limit`` offsets between ``after`` and ``before``, in either direction."""
         store = self.store()
         await self.append(store, *[self.publication() for _ in range(10)])
         self.assertEqual(await self.offsets(store, after=3, limit=4), [4, 5, 6, 7])
@@ -187,17 +193,17 @@ class LogContract(Contract):
         self.assertEqual((await self.page(store, limit=0)).last, 10)
 
     async def test_paging_returns_each_publication_once(self) -> None:
-        """Paging through a channel in either direction returns each publication once."""
         store = self.store()
         await self.append(store, *[self.publication() for _ in range(25)])
-        found: list[int] = []
-        while page := await self.offsets(store, after=found[-1] if found else 0, limit=4):
-            found += page
-        self.assertEqual(found, list(range(1, 26)))
-        found = []
-        while page := await self.offsets(store, before=found[-1] if found else 0, limit=4, backwards=True):
-            found += page
-        self.assertEqual(found, list(range(25, 0, -1)))
+        offsets: list[int] = []
+        while page := await self.offsets(store, after=offsets[-1] if offsets else 0, limit=4):
+            offsets += page
+        self.assertEqual(offsets, list(range(1, 26)))
+
+        offsets = []
+        while page := await self.offsets(store, before=offsets[-1] if offsets else 0, limit=4, backwards=True):
+            offsets += page
+        self.assertEqual(offsets, list(range(25, 0, -1)))
 
     async def test_page_respects_byte_limit(self) -> None:
         """A page ends once it exceeds ``bytes_max``, but always has at least one publication."""
@@ -208,14 +214,12 @@ class LogContract(Contract):
         self.assertEqual(await self.offsets(store, bytes_max=250, backwards=True), [10, 9, 8])
 
     async def test_page_has_default_byte_limit(self) -> None:
-        """Without ``bytes_max``, a page ends at ``READ_BYTES_MAX``, and the next page has the rest."""
         store = self.store()
         await self.append(store, *[self.publication(bytes(READ_BYTES_MAX // 4)) for _ in range(6)])
         self.assertEqual(await self.offsets(store), [1, 2, 3, 4])
         self.assertEqual(await self.offsets(store, after=4), [5, 6])
 
     async def test_since_selects_by_time(self) -> None:
-        """``since_ms`` selects the publications accepted at or after that time."""
         store = self.store()
         await self.append(store, *[self.publication(at_ms=self.now_ms + n * 10) for n in range(10)])
         self.assertEqual(await self.offsets(store, since_ms=self.now_ms + 45), [6, 7, 8, 9, 10])
@@ -226,29 +230,27 @@ class LogContract(Contract):
         self.assertEqual(await self.offsets(store, since_ms=self.now_ms + 91), [])
 
     async def test_retention_limits_count(self) -> None:
-        """The oldest publications are removed when there are too many, and offsets continue."""
         store = self.store()
         few = Retention(messages_max=5)
         for n in range(40):
             await self.append(store, self.publication(b"%d" % n, retention=few))
         await self.trimmed(store)
         page = await self.page(store)
-        self.assertEqual([each.offset for each in page.publications], [36, 37, 38, 39, 40])
+        self.assertEqual([publication.offset for publication in page.publications], [36, 37, 38, 39, 40])
         self.assertEqual((page.first, page.last), (36, 40))
 
     async def test_retention_limits_bytes(self) -> None:
-        """Publications are removed when their frames exceed the byte limit."""
         store = self.store()
         await self.append(store, *[self.publication(bytes(100), retention=Retention(bytes_max=350)) for _ in range(9)])
         await self.trimmed(store)
         self.assertEqual(await self.offsets(store), [7, 8, 9])
+
         await self.append(store, self.publication(bytes(400), retention=Retention(bytes_max=350)))
         await self.trimmed(store)
         page = await self.page(store)
         self.assertEqual((page.publications, page.first, page.last), ((), 11, 10))
 
     async def test_retention_limits_age(self) -> None:
-        """Old publications are removed even if nothing new is published."""
         store = self.store()
         short = Retention(age_ms_max=1000)
         for _ in range(4):
@@ -256,16 +258,17 @@ class LogContract(Contract):
             self.now_ms += 400
         await self.trimmed(store)
         self.assertEqual(await self.offsets(store), [3, 4])
+
         self.now_ms += 10_000
         await self.trimmed(store)
         page = await self.page(store)
         self.assertEqual((page.publications, page.first, page.last), ((), 5, 4))
 
     async def test_offsets_are_never_reused(self) -> None:
-        """A channel keeps its offsets and epoch after all its publications have been removed."""
         store = self.store()
         await self.append(store, *[self.publication(retention=Retention(age_ms_max=10)) for _ in range(3)])
         epoch = (await self.page(store)).epoch
+
         self.now_ms += 1000
         await self.trimmed(store)
         self.assertEqual(await self.append(store, self.publication()), [4])
@@ -277,9 +280,11 @@ class LogContract(Contract):
         store = self.store(channel_idle_s=100.0)
         await self.append(store, self.publication(retention=Retention(age_ms_max=10)))
         epoch = (await self.page(store)).epoch
+
         self.now_ms += 90_000
         await self.trimmed(store)
         self.assertEqual((await self.page(store)).epoch, epoch)
+
         self.now_ms += 20_000
         await self.trimmed(store)
         self.assertEqual((await self.page(store)).epoch, "")
@@ -287,21 +292,23 @@ class LogContract(Contract):
         self.assertNotEqual((await self.page(store)).epoch, epoch)
 
     async def test_expired_publication_is_skipped(self) -> None:
-        """An expired publication is skipped immediately, wherever it is, and removed later."""
         store = self.store()
         batch = [self.publication(expires_ms=(self.now_ms + 100) * (n in (0, 2, 3))) for n in range(5)]
         await self.append(store, *batch)
         self.now_ms += 99
         self.assertEqual(await self.offsets(store), [1, 2, 3, 4, 5])
+
         self.now_ms += 1
         page = await self.page(store)
-        self.assertEqual(([each.offset for each in page.publications], page.first, page.last), ([2, 5], 2, 5))
+        self.assertEqual(
+            ([publication.offset for publication in page.publications], page.first, page.last), ([2, 5], 2, 5)
+        )
         self.assertEqual(await self.offsets(store, backwards=True, limit=1, before=5), [2])
+
         await self.trimmed(store)
         self.assertEqual(await self.offsets(store), [2, 5])
 
     async def test_fully_expired_channel_starts_at_next_offset(self) -> None:
-        """When every publication has expired, the first offset is the next one to be assigned."""
         store = self.store()
         await self.append(store, *[self.publication(expires_ms=self.now_ms + 1) for _ in range(3)])
         self.now_ms += 1
@@ -311,7 +318,6 @@ class LogContract(Contract):
             await self.trimmed(store)
 
     async def test_last_value_outlives_history(self) -> None:
-        """The last value is the latest retained publication, even after it has left the history."""
         store = self.store()
         one = Retention(messages_max=1)
         await self.append(store, self.publication(b"1", retained=True), self.publication(b"2", retained=True))
@@ -320,10 +326,9 @@ class LogContract(Contract):
         page = await self.page(store)
         assert page.retained is not None
         self.assertEqual((page.retained.offset, page.retained.frame), (2, b"2"))
-        self.assertEqual([each.offset for each in page.publications], [5])
+        self.assertEqual([publication.offset for publication in page.publications], [5])
 
     async def test_last_value_expires(self) -> None:
-        """A last value expires like any other publication."""
         store = self.store()
         await self.append(store, self.publication(retained=True, expires_ms=self.now_ms + 5))
         self.assertNotEqual((await self.page(store)).retained, None)
@@ -333,15 +338,17 @@ class LogContract(Contract):
         self.assertEqual((await self.page(store)).retained, None)
 
     async def test_repeated_key_returns_first_offset(self) -> None:
-        """Repeating an idempotency key within its window returns the first offset and stores nothing."""
         store = self.store()
         until = self.now_ms + 1000
         first = self.publication(b"first", key="k", key_until_ms=until)
         await self.append(store, self.publication(), first, self.publication())
+
         again = self.publication(b"again", key="k", key_until_ms=until)
         self.assertEqual(await self.append(store, again), [2])
         self.assertEqual((first.repeated, again.repeated, again.epoch), (False, True, first.epoch))
-        self.assertEqual([each.frame for each in (await self.page(store)).publications], [b"x", b"first", b"x"])
+        self.assertEqual(
+            [publication.frame for publication in (await self.page(store)).publications], [b"x", b"first", b"x"]
+        )
 
     async def test_key_reused_for_other_content_is_rejected(self) -> None:
         """Reusing a key for different content is rejected. If either digest is unknown, it counts as a repeat."""
@@ -349,6 +356,7 @@ class LogContract(Contract):
         until = self.now_ms + 1000
         await self.append(store, self.publication(key="k", key_until_ms=until, digest=7))
         await self.append(store, self.publication(key="old", key_until_ms=until))
+
         for key, digest, repeated in (("k", 7, True), ("k", 8, False), ("k", 0, True), ("old", 7, True)):
             again = self.publication(key=key, key_until_ms=until, digest=digest)
             await self.ask(store, store.history.append, [again])
@@ -356,11 +364,10 @@ class LogContract(Contract):
         self.assertEqual(len((await self.page(store)).publications), 2)
 
     async def test_key_repeated_in_batch_is_deduplicated(self) -> None:
-        """A key repeated within one batch is deduplicated without leaving a gap in the offsets."""
         store = self.store()
         batch = [self.publication(key=key, key_until_ms=self.now_ms + 9) for key in ("a", "a", "b", "a")]
         self.assertEqual(await self.append(store, *batch), [1, 1, 2, 1])
-        self.assertEqual([each.repeated for each in batch], [False, True, False, True])
+        self.assertEqual([publication.repeated for publication in batch], [False, True, False, True])
 
     async def test_key_is_of_its_channel(self) -> None:
         """Idempotency keys are scoped to their realm and channel."""
@@ -371,7 +378,6 @@ class LogContract(Contract):
             self.assertEqual(append.repeated, False)
 
     async def test_key_can_be_reused_after_window(self) -> None:
-        """A key can be reused after its window."""
         store = self.store()
         await self.append(store, self.publication(key="k", key_until_ms=self.now_ms + 100))
         self.now_ms += 100
@@ -381,23 +387,23 @@ class LogContract(Contract):
         self.assertEqual(await self.append(store, self.publication(key="k", key_until_ms=self.now_ms + 100)), [2])
 
     async def test_purge_starts_new_epoch(self) -> None:
-        """A purge deletes all of a channel's data, and the next publication starts a new epoch at offset 1."""
         store = self.store()
         fields: dict[str, Any] = {"key": "k", "key_until_ms": self.now_ms + 10**6, "retained": True}
         await self.append(store, self.publication(**fields), self.publication(), self.publication(channel="other"))
         epoch = (await self.page(store)).epoch
+
         self.assertEqual(await self.ask(store, store.history.purge, "r", "c"), None)
         page = await self.page(store)
         self.assertEqual((page.epoch, page.first, page.last, page.retained), ("", 1, 0, None))
+
         await self.trimmed(store)
         self.assertEqual(await self.append(store, self.publication(b"new", **fields)), [1])
         page = await self.page(store)
-        self.assertEqual([each.frame for each in page.publications], [b"new"])
+        self.assertEqual([publication.frame for publication in page.publications], [b"new"])
         self.assertNotIn(page.epoch, ("", epoch))
         self.assertEqual(await self.offsets(store, "other"), [1])
 
     async def test_page_reveals_deleted_channel(self) -> None:
-        """A page reveals that its channel has been deleted in the meantime, and other channels are unaffected."""
         store = self.store()
         before = await self.page(store)
         other = await self.page(store, "other")
@@ -417,7 +423,6 @@ class LogContract(Contract):
         self.assertEqual(await self.append(store, self.publication(channel="d")), [1])
 
     async def test_batches_complete_in_order(self) -> None:
-        """Batches complete once each and in submission order, whether they succeed or fail."""
         store = self.store(channels_max=1)
         order: list[int] = []
         for n in range(50):
@@ -429,7 +434,6 @@ class LogContract(Contract):
         self.assertEqual(order, list(range(50)))
 
     async def test_callback_may_submit_more_work(self) -> None:
-        """A completion callback may submit more work."""
         store = self.store()
         offsets: list[int] = []
 
@@ -450,7 +454,6 @@ class HistoryContract(LogContract):
     """The contract of histories in a node's store, which has its own limits."""
 
     async def test_oldest_keys_are_evicted_at_limit(self) -> None:
-        """The oldest idempotency keys are evicted when there are too many."""
         store = self.store(keys_max=3)
         for n in range(5):
             await self.append(store, self.publication(key=f"k{n}", key_until_ms=self.now_ms + 1000 + n))
@@ -459,15 +462,15 @@ class HistoryContract(LogContract):
         self.assertEqual(await self.append(store, self.publication(key="k0", key_until_ms=self.now_ms + 2000)), [6])
 
     async def test_channel_over_limit_is_rejected(self) -> None:
-        """A channel over the limit is rejected with a temporary, definite error, and existing channels still work."""
         store = self.store(channels_max=2)
-        batch = [self.publication(channel=each) for each in "abcab"]
+        batch = [self.publication(channel=channel) for channel in "abcab"]
         await self.ask(store, store.history.append, batch)
-        self.assertEqual([each.offset for each in batch], [1, 1, 0, 2, 2])
+        self.assertEqual([publication.offset for publication in batch], [1, 1, 0, 2, 2])
         error = batch[2].error
         self.assertIsInstance(error, Full)
         assert error is not None
         self.assertEqual((error.temporary, error.outcome), (True, "not_done"))
+
         await self.ask(store, store.history.purge, "r", "a")
         self.assertEqual(await self.append(store, self.publication(channel="c")), [1])
 
@@ -476,9 +479,10 @@ class HistoryContract(LogContract):
         store = self.store(realm_bytes_max=3 * (OVERHEAD_BYTES + 100))
         batch = [self.publication(bytes(100)) for _ in range(5)]
         await self.ask(store, store.history.append, batch)
-        self.assertEqual([each.offset for each in batch], [1, 2, 3, 0, 0])
-        self.assertEqual([type(each.error) for each in batch[3:]], [Full, Full])
+        self.assertEqual([publication.offset for publication in batch], [1, 2, 3, 0, 0])
+        self.assertEqual([type(publication.error) for publication in batch[3:]], [Full, Full])
         self.assertEqual(await self.append(store, self.publication(bytes(100), realm="s")), [1])
+
         await self.ask(store, store.history.purge, "r", "c")
         self.assertEqual(await self.append(store, self.publication(bytes(100))), [1])
 

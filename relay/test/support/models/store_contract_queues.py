@@ -17,22 +17,19 @@ class QueueContract(Contract):
     """The contract of every ``IQueueStore`` implementation."""
 
     async def test_queue_interface(self) -> None:
-        """The store provides ``IQueueStore``."""
         verifyObject(IQueueStore, self.store().queues)
 
     async def test_messages_are_numbered_per_queue_and_realm(self) -> None:
-        """A queue's messages are numbered 1, 2, 3 …, separately in each realm."""
         store = self.store()
         batch = [self.message(b"%d" % n, "qp"[n % 2], "rs"[n % 3 == 0]) for n in range(30)]
         await self.put(store, *batch[:11])
         await self.put(store, *batch[11:])
         for realm in "rs":
             for queue in "qp":
-                mine = [each for each in batch if (each.realm, each.queue) == (realm, queue)]
-                self.assertEqual([each.number for each in mine], list(range(1, len(mine) + 1)))
+                puts = [put for put in batch if (put.realm, put.queue) == (realm, queue)]
+                self.assertEqual([put.number for put in puts], list(range(1, len(puts) + 1)))
 
     async def test_fields_round_trip(self) -> None:
-        """Every field is read back unchanged."""
         store = self.store()
         later = self.now_ms + 10**6
         batch = [
@@ -40,6 +37,7 @@ class QueueContract(Contract):
             for n, frame in enumerate(ODD_FRAMES)
         ]
         await self.put(store, *batch, self.message(b"plain"))
+
         items = await self.load(store)
         for item, put in zip(items, batch, strict=False):
             self.assertEqual(
@@ -50,7 +48,6 @@ class QueueContract(Contract):
         self.assertEqual((items[-1].priority, items[-1].frame), (PRIORITY_DEFAULT, b"plain"))
 
     async def test_load_respects_range_and_limit(self) -> None:
-        """``load`` returns at most ``limit`` messages numbered above ``after``, in ascending order."""
         store = self.store()
         await self.put(store, *[self.message() for _ in range(9)])
         self.assertEqual(await self.numbers(store, after=2, limit=3), [3, 4, 5])
@@ -59,7 +56,6 @@ class QueueContract(Contract):
         self.assertEqual(await self.numbers(store, queue="other"), [])
 
     async def test_acknowledged_message_is_removed(self) -> None:
-        """An acknowledged message is removed, and its number is not reused."""
         store = self.store()
         await self.put(store, *[self.message() for _ in range(3)])
         for number in (2, 1, 3):
@@ -68,31 +64,29 @@ class QueueContract(Contract):
         self.assertEqual(await self.put(store, self.message()), [4])
 
     async def test_one_batch_settles_many_queues(self) -> None:
-        """One batch can settle messages in many queues with different actions."""
         store = self.store()
         await self.put(store, *[self.message(queue=f"q{n % 5}") for n in range(50)])
         batch = [
             QueueSettlement("r", f"q{n % 5}", n // 5 + 1, (ACKED, RETRY, DEAD)[n % 3], reason="r") for n in range(45)
         ]
         await self.ask(store, store.queues.settle, batch)
-        self.assertEqual([each.error for each in batch], [None] * 45)
-        left: dict[str, list[int]] = {f"q{n}": [] for n in range(5)}
+        self.assertEqual([settlement.error for settlement in batch], [None] * 45)
+
+        remaining: dict[str, list[int]] = {f"q{n}": [] for n in range(5)}
         for n in range(50):
             if n >= 45 or n % 3 == 1:
-                left[f"q{n % 5}"].append(n // 5 + 1)
-        self.assertEqual({queue: await self.numbers(store, queue=queue) for queue in left}, left)
+                remaining[f"q{n % 5}"].append(n // 5 + 1)
+        self.assertEqual({queue: await self.numbers(store, queue=queue) for queue in remaining}, remaining)
 
     async def test_second_settlement_is_not_found(self) -> None:
-        """Settling a message twice reports it as not found, even within one batch."""
         store = self.store()
         await self.put(store, self.message())
         batch = [QueueSettlement("r", "q", 1, ACKED), QueueSettlement("r", "q", 1, ACKED)]
         await self.ask(store, store.queues.settle, batch)
-        self.assertEqual([type(each.error) for each in batch], [type(None), NotFound])
+        self.assertEqual([type(settlement.error) for settlement in batch], [type(None), NotFound])
         self.assertIsInstance((await self.settle(store, 1, ACKED)).error, NotFound)
 
     async def test_unknown_message_is_not_found(self) -> None:
-        """Unknown queues and message numbers are reported as not found, whatever the number."""
         store = self.store()
         await self.put(store, self.message())
         for action in (ACKED, RETRY, DEAD, REVIVED, REMOVED):
@@ -102,7 +96,6 @@ class QueueContract(Contract):
         self.assertEqual(await self.numbers(store), [1])
 
     async def test_settle_callback_is_optional(self) -> None:
-        """The ``done`` callback is optional when settling."""
         store = self.store()
         await self.put(store, self.message(), self.message())
         store.queues.settle([QueueSettlement("r", "q", 1, ACKED)], None)
@@ -110,7 +103,6 @@ class QueueContract(Contract):
         self.assertEqual(await self.numbers(store), [])
 
     async def test_postponed_message_stays_queued(self) -> None:
-        """A postponed message stays in the queue with the given due time and delivery count."""
         store = self.store()
         await self.put(store, self.message(b"m"), self.message())
         await self.settle(store, 1, RETRY, deliveries=3, due_ms=self.now_ms + 500)
@@ -119,9 +111,6 @@ class QueueContract(Contract):
         self.assertEqual((other.deliveries, other.due_ms), (0, 0))
 
     async def test_dead_letter_is_stored_and_revived(self) -> None:
-        """A dead letter is stored separately with its reason. Reviving it restores its number and resets its
-        deliveries.
-        """
         store = self.store()
         await self.put(store, self.message(b"m", ordering_key="o", priority=2), self.message())
         self.assertEqual((await self.settle(store, 1, DEAD, deliveries=5, reason="too often")).error, None)
@@ -129,6 +118,7 @@ class QueueContract(Contract):
         (item,) = await self.load(store, dead=True)
         self.assertEqual((item.number, item.deliveries, item.reason, item.frame), (1, 5, "too often", b"m"))
         self.assertIsInstance((await self.settle(store, 1, ACKED)).error, NotFound)
+
         self.assertEqual((await self.settle(store, 1, REVIVED)).error, None)
         self.assertEqual(await self.numbers(store, dead=True), [])
         item, _ = await self.load(store)
@@ -136,7 +126,6 @@ class QueueContract(Contract):
         self.assertEqual((item.priority, item.frame), (2, b"m"))
 
     async def test_remove_deletes_only_dead_letters(self) -> None:
-        """The remove action deletes dead letters, but not waiting messages."""
         store = self.store()
         await self.put(store, self.message(), self.message())
         self.assertIsInstance((await self.settle(store, 1, REMOVED)).error, NotFound)
@@ -153,17 +142,18 @@ class QueueContract(Contract):
         self.now_ms += 10
         self.assertEqual(await self.numbers(store), [4])
         self.assertEqual((await self.settle(store, 2, DEAD, reason="expired")).error, None)
+
         self.now_ms += 60_000
         await self.trimmed(store)
         self.assertEqual((await self.states(store))["r", "q"].waiting, 1)
         self.assertIsInstance((await self.settle(store, 3, ACKED)).error, NotFound)
         self.assertEqual(await self.numbers(store, dead=True), [1, 2])
+
         await self.settle(store, 1, REVIVED)
         await self.trimmed(store)
         self.assertEqual(await self.numbers(store), [1, 4])
 
     async def test_states_list_nonempty_and_paused_queues(self) -> None:
-        """``states`` lists every queue that is non-empty or paused, with its counts."""
         store = self.store()
         await self.put(store, *[self.message(bytes(10)) for _ in range(4)], self.message(queue="p", realm="s"))
         await self.put(store, self.message(queue="empty"))
@@ -192,18 +182,20 @@ class QueueContract(Contract):
         self.assertIsInstance(await self.ask(store, store.queues.pause, "r", "p", True), Full)
 
     async def test_purge_removes_waiting_or_dead_messages(self) -> None:
-        """A purge removes all waiting or all dead messages and returns the count, and numbering continues."""
         store = self.store()
         await self.put(store, *[self.message() for _ in range(6)])
         for number in (2, 3):
             await self.settle(store, number, DEAD)
+
         self.assertEqual(await self.ask(store, store.queues.purge, "r", "q", False), 4)
         self.assertEqual(await self.numbers(store), [])
         self.assertEqual(await self.numbers(store, dead=True), [2, 3])
+
         await self.settle(store, 3, REVIVED)
         self.assertEqual(await self.put(store, self.message()), [7])
         await self.trimmed(store)
         self.assertEqual(await self.numbers(store), [3, 7])
+
         self.assertEqual(await self.ask(store, store.queues.purge, "r", "q", True), 1)
         await self.trimmed(store)
         self.assertEqual(await self.numbers(store, dead=True), [])
@@ -220,16 +212,16 @@ class QueueContract(Contract):
         self.assertEqual(await self.put(store, again), [2])
         self.assertEqual(again.repeated, True)
         self.assertEqual(await self.numbers(store), [1])
+
         self.now_ms += 1000
         self.assertEqual(await self.put(store, self.message(key="k", key_until_ms=self.now_ms + 9)), [3])
 
     async def test_key_reused_for_other_content_is_rejected(self) -> None:
-        """Reusing a key for different content is rejected, even within one batch."""
         store = self.store()
         until = self.now_ms + 1000
-        batch = [self.message(key="k", key_until_ms=until, digest=each) for each in (7, 7, 8, 0)]
+        batch = [self.message(key="k", key_until_ms=until, digest=digest) for digest in (7, 7, 8, 0)]
         await self.ask(store, store.queues.put, batch)
-        self.assertEqual([each.repeated for each in batch], [False, True, False, True])
+        self.assertEqual([put.repeated for put in batch], [False, True, False, True])
         self.assertIsInstance(batch[2].error, Conflict)
         self.assertEqual(await self.numbers(store), [1])
 
@@ -239,36 +231,36 @@ class QueueContract(Contract):
         limit = 2 * (OVERHEAD_BYTES + 50)
         batch = [self.message(bytes(50), queue_bytes_max=limit) for _ in range(3)]
         await self.ask(store, store.queues.put, batch)
-        self.assertEqual([each.number for each in batch], [1, 2, 0])
+        self.assertEqual([put.number for put in batch], [1, 2, 0])
         self.assertIsInstance(batch[2].error, Full)
+
         await self.settle(store, 1, DEAD)
         refused = self.message(bytes(50), queue_bytes_max=limit)
         await self.ask(store, store.queues.put, [refused])
         self.assertIsInstance(refused.error, Full)
         self.assertEqual(await self.put(store, self.message(bytes(50), "other", queue_bytes_max=limit)), [1])
+
         await self.settle(store, 2, ACKED)
         self.assertEqual(await self.put(store, self.message(bytes(50), queue_bytes_max=limit)), [3])
 
     async def test_queues_and_histories_share_realm_limit(self) -> None:
-        """A realm's queues and histories share its byte limit."""
         store = self.store(realm_bytes_max=3 * (OVERHEAD_BYTES + 100))
         await self.append(store, self.publication(bytes(100)))
         batch = [self.message(bytes(100)) for _ in range(3)]
         await self.ask(store, store.queues.put, batch)
-        self.assertEqual([each.number for each in batch], [1, 2, 0])
+        self.assertEqual([put.number for put in batch], [1, 2, 0])
         self.assertIsInstance(batch[2].error, Full)
         await self.settle(store, 1, ACKED)
         self.assertEqual(await self.append(store, self.publication(bytes(100))), [2])
 
     async def test_queue_over_limit_is_rejected(self) -> None:
-        """A queue over the limit is rejected."""
         store = self.store(queues_max=2)
-        batch = [self.message(queue=each) for each in "abc"]
+        batch = [self.message(queue=name) for name in "abc"]
         await self.ask(store, store.queues.put, batch)
-        self.assertEqual([type(each.error) for each in batch], [type(None), type(None), Full])
+        self.assertEqual([type(put.error) for put in batch], [type(None), type(None), Full])
 
     async def test_empty_queues_are_evicted(self) -> None:
-        """Near ``queues_max``, empty queues are evicted unless they are paused or have keys. Numbers are never reused."""
+        """Near ``queues_max``, empty queues are evicted unless paused or holding keys. Numbers are never reused."""
         store = self.store(queues_max=10)
         await self.put(store, *[self.message(queue=f"q{n % 8}") for n in range(24)], self.message(queue="full"))
         key: dict[str, Any] = {"key": "k", "key_until_ms": self.now_ms + 1000}
@@ -278,9 +270,11 @@ class QueueContract(Contract):
             for number in (1, 2, 3):
                 await self.settle(store, number, ACKED, f"q{n}")
         await self.ask(store, store.queues.pause, "r", "q0", True)
+
         refused = self.message(queue="new")
         await self.ask(store, store.queues.put, [refused])
         self.assertIsInstance(refused.error, Full)
+
         await self.trimmed(store)
         self.assertEqual(await self.put(store, self.message(queue="new"), self.message(queue="q3")), [4, 4])
         self.assertEqual(await self.put(store, self.message(queue="q0"), self.message(queue="full")), [4, 2])
@@ -288,7 +282,6 @@ class QueueContract(Contract):
         self.assertEqual((await self.states(store))["r", "q0"].paused, True)
 
     async def test_operations_complete_in_order(self) -> None:
-        """Puts and settlements complete in submission order."""
         store = self.store()
         await self.put(store, *[self.message() for _ in range(20)])
         order: list[int] = []
@@ -307,11 +300,9 @@ class PresenceContract(Contract):
     """The contract of every ``IPresence`` implementation."""
 
     async def test_presence_interface(self) -> None:
-        """The store provides ``IPresence``."""
         verifyObject(IPresence, self.store().presence)
 
     async def test_latest_seen_time_is_returned(self) -> None:
-        """The store returns each user's latest time in each realm, or 0 for an unknown user."""
         store = self.store()
         store.presence.seen([("r", "u", 5), ("r", "v", 6), ("s", "u", 7), ("r", "u", 4)])
         for _ in range(2):
@@ -323,10 +314,9 @@ class PresenceContract(Contract):
         self.assertEqual(await self.ask(store, store.presence.last_seen, "r", "u"), 9)
 
     async def test_least_recently_seen_users_are_evicted(self) -> None:
-        """When a realm has too many users, the least recently seen are evicted."""
         store = self.store(users_max=3)
         store.presence.seen([("r", f"u{n}", 100 + n) for n in range(5)] + [("s", "u", 1)])
         await self.trimmed(store)
-        found = [await self.ask(store, store.presence.last_seen, "r", f"u{n}") for n in range(5)]
-        self.assertEqual(found, [0, 0, 102, 103, 104])
+        times_ms = [await self.ask(store, store.presence.last_seen, "r", f"u{n}") for n in range(5)]
+        self.assertEqual(times_ms, [0, 0, 102, 103, 104])
         self.assertEqual(await self.ask(store, store.presence.last_seen, "s", "u"), 1)

@@ -1,4 +1,4 @@
-"""A simple reference model of the write-ahead log (``relay.store.wal.log``), and a random workload for comparing them."""
+"""A reference model of the write-ahead log (``relay.store.wal.log``), and a random workload for comparing them."""
 
 from __future__ import annotations
 

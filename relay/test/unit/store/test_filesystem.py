@@ -11,11 +11,11 @@ from relay.store.filesystem import OsFileSystem
 
 
 class Killed(BaseException):
-    """The process ends here."""
+    """Simulates the death of the process."""
 
 
-class NotingFiles(OsFileSystem):
-    """Notes which directories are synced; ``killed``: the process ends before it can."""
+class RecordingFileSystem(OsFileSystem):
+    """Records which directories are synced, and can simulate a crash or a permission error."""
 
     def __init__(self) -> None:
         self.synced: list[str] = []
@@ -32,23 +32,19 @@ class NotingFiles(OsFileSystem):
 
 
 class DirectoryTests(SynchronousTestCase):
-    """``OsFileSystem.make_directory``."""
-
     def setUp(self) -> None:
-        self.files = NotingFiles()
+        self.files = RecordingFileSystem()
         self.top = self.mktemp()
         os.makedirs(self.top)
         Path(self.top, "file").touch()
         self.inner = os.path.join(self.top, "a", "b")
 
     def test_parent_directories_are_synced_outermost_first(self):
-        """Each directory that got a new name in it is synced, the outermost first."""
         self.files.make_directory(self.inner)
         self.assertEqual(self.files.synced, [self.top, os.path.dirname(self.inner)])
         self.assertEqual(os.stat(self.inner).st_mode & 0o777, 0o700)
 
     def test_unsynced_directory_is_synced_at_next_start(self):
-        """A name that the process made and did not live to sync is synced by the next start."""
         self.files.killed = True
         self.assertRaises(Killed, self.files.make_directory, self.inner)
         self.files.killed = False
@@ -56,7 +52,6 @@ class DirectoryTests(SynchronousTestCase):
         self.assertEqual(self.files.synced, [self.top, os.path.dirname(self.inner)])
 
     def test_nonempty_directory_needs_no_sync(self):
-        """One that holds something costs no sync."""
         self.files.make_directory(self.inner)
         Path(self.inner, "file").touch()
         self.files.synced.clear()
@@ -64,7 +59,7 @@ class DirectoryTests(SynchronousTestCase):
         self.assertEqual(self.files.synced, [])
 
     def test_directory_in_unreadable_parent_is_accepted(self):
-        """An empty directory in one that may not be read was made by somebody else: it is taken as it is."""
+        """This process cannot have created such a directory, so it need not sync it."""
         self.files.make_directory(self.inner)
         self.files.unreadable = True
         self.files.make_directory(self.inner)

@@ -28,7 +28,9 @@ class NoThreads:
 class BufferingTests(SynchronousTestCase):
     def setUp(self):
         self.patch(sqlite_store, "SqliteThreads", NoThreads)
-        self.log, self.reported, self.calls = Log(), [], []
+        self.log = Log()
+        self.reported = []
+        self.calls = []
         self.view = self.open()
         self.view.start(lambda *call: self.calls.append(partial(*call)))
         self.apply(Audit(NOW_MS))
@@ -52,7 +54,7 @@ class BufferingTests(SynchronousTestCase):
         while self.calls:
             self.calls.pop(0)()
 
-    def in_file(self):
+    def applied_in_file(self):
         with closing(sqlite3.connect(self.view.path)) as connection:
             return applied_in(connection)
 
@@ -62,13 +64,15 @@ class BufferingTests(SynchronousTestCase):
         return pages
 
     def assert_same_as_unbuffered(self):
-        other, expected = self.open(), []
+        other = self.open()
+        expected = []
         for index, data in enumerate(self.log.entries, 1):
             other.apply(index, data, expected.append)
         other.run_once()
+
         self.view.settle(list)
         self.view.run_once()
-        outcomes = [[(op.index, op.taken, op.batch) for op in each] for each in (self.reported, expected)]
+        outcomes = [[(op.index, op.taken, op.batch) for op in reports] for reports in (self.reported, expected)]
         self.assertEqual(*outcomes)
         self.assertEqual(digest_of(self.view.writer.connection), digest_of(other.writer.connection))
         verify(self.view.writer.connection)
@@ -76,11 +80,12 @@ class BufferingTests(SynchronousTestCase):
     def test_a_read_sees_what_was_reported(self):
         self.publish(b"2", more=[b"3"])
         self.run_reactor()
-        self.assertEqual((self.reported[-1].batch[0].offset, self.in_file()), (2, 2))
+        self.assertEqual((self.reported[-1].batch[0].offset, self.applied_in_file()), (2, 2))
+
         pages = self.read()
         self.assertEqual(len(self.view.pending_reads), 0)  # the reader thread must not overtake the writer
         self.view.run_once()
-        self.assertEqual([each.frame for each in pages[0].publications], [b"1", b"2", b"3"])
+        self.assertEqual([publication.frame for publication in pages[0].publications], [b"1", b"2", b"3"])
 
     def test_order_among_entries_that_need_the_file(self):
         """Reports stay in log order even if the writer finishes before the reactor reports the buffered entries."""
@@ -105,7 +110,8 @@ class BufferingTests(SynchronousTestCase):
         connection.execute(f"PRAGMA max_page_count = {connection.execute('PRAGMA page_count').fetchone()[0]}")
         self.publish(bytes(100_000))
         self.run_reactor()
-        pages, released = self.read(), []
+        pages = self.read()
+        released = []
 
         def wait(seconds):
             self.view.tick()
@@ -124,4 +130,4 @@ class BufferingTests(SynchronousTestCase):
             self.assertEqual(len(self.view.waiting), 0)
             trigger()
             self.view.run_once()
-            self.assertEqual(self.in_file(), len(self.log.entries))
+            self.assertEqual(self.applied_in_file(), len(self.log.entries))

@@ -25,30 +25,29 @@ from relay.wire.message import Message, Sender
 
 
 class MemoryHistoryTests(InMemory, HistoryContract, TestCase):
-    """Histories in memory."""
-
     async def test_memory_limit_rejects_new_publications(self) -> None:
-        """At ``memory_bytes_max`` what is new is refused, but in channels that let go of something for it."""
+        """A channel that evicts an old publication for each new one can still publish."""
         store = self.store(memory_bytes_max=4 * (OVERHEAD_BYTES + 100))
         few = Retention(messages_max=2)
         await self.append(store, *[self.publication(bytes(100), retention=few) for _ in range(5)])
         await self.append(store, *[self.publication(bytes(100), channel="d") for _ in range(2)])
+
         for refused in (self.publication(bytes(100), channel="d"), self.publication(bytes(100), channel="e")):
             await self.ask(store, store.history.append, [refused])
             self.assertIsInstance(refused.error, Full)
         put = self.message(bytes(100))
         await self.ask(store, store.queues.put, [put])
         self.assertIsInstance(put.error, Full)
+
         self.assertEqual(await self.append(store, self.publication(bytes(100), retention=few)), [6])
         await self.ask(store, store.history.purge, "r", "d")
         self.assertEqual(await self.append(store, self.publication(bytes(100), channel="e")), [1])
 
 
 class KeptEventsTests(TestCase):
-    """``keep``, beside its plain twin: ``append`` of the same event as a frame."""
+    """``keep`` must behave like ``append`` with the encoded event."""
 
     def test_store_provides_its_interface(self) -> None:
-        """It is what it says."""
         verifyObject(IEventHistory, MemoryStore(Store(), lambda: NOW_MS, os.urandom).history)
 
     @settings(max_examples=150, deadline=None)
@@ -62,15 +61,14 @@ class KeptEventsTests(TestCase):
         st.sampled_from([1, 3000, 1 << 20]),
     )
     def test_matches_model(self, steps: Any, retention: Retention, realm_bytes_max: int, memory_bytes_max: int) -> None:
-        """Whatever is published where and when, under whatever limits: the same offsets, refusals and pages, and in the
-        end the same is counted."""
         self.now_ms = NOW_MS
         limits = Store(realm_bytes_max=realm_bytes_max, memory_bytes_max=memory_bytes_max)
         stores = [MemoryStore(limits, lambda: self.now_ms, lambda size: bytes(size)) for _ in range(2)]
         senders = [None, Sender("r", "u", "s", "", b"\x06\x00\x01u", b"")]
-        for channel, size, later_ms, sent, look in steps:
+
+        for channel, size, later_ms, has_sender, skip_comparison in steps:
             self.now_ms += later_ms
-            event = Message(kinds.EVENT, channel, bytes(size), kinds.JSON, kinds.LATEST, 0, None, senders[sent])
+            event = Message(kinds.EVENT, channel, bytes(size), kinds.JSON, kinds.LATEST, 0, None, senders[has_sender])
             append = HistoryAppend("r", channel, encode_frame(event), self.now_ms, retention)
             stores[0].history.append([append], lambda _: None)
             try:
@@ -80,13 +78,14 @@ class KeptEventsTests(TestCase):
                 self.assertIsNone(event.fields)
             else:
                 self.assertEqual(event.fields, {kinds.OFFSET: append.offset, kinds.EPOCH: append.epoch})
-            if not look:
-                self._same(stores)
-        self._same(stores)
+            if not skip_comparison:
+                self.assert_same_pages(stores)
+
+        self.assert_same_pages(stores)
         self.assertEqual(stores[0].budget.bytes, stores[1].budget.bytes)
         self.assertEqual(stores[0].budget.realms, stores[1].budget.realms)
 
-    def _same(self, stores: list[MemoryStore]) -> None:
+    def assert_same_pages(self, stores: list[MemoryStore]) -> None:
         for channel in "ab":
             pages: list[Any] = []
             for store in stores:
@@ -94,19 +93,20 @@ class KeptEventsTests(TestCase):
             self.assertEqual(*pages)
 
     def test_slack_is_bounded(self) -> None:
-        """What ``keep`` has not cut off yet is at most an eighth, and at most 64 publications and 64 KiB."""
-        for retention, size, most in (
+        """``keep`` trims lazily, but exceeds a limit by no more than an eighth, 64 publications or 64 KiB."""
+        for retention, size, count_max in (
             (Retention(messages_max=16), 10, 18),
             (Retention(messages_max=2000), 10, 2064),
             (Retention(bytes_max=2000), 80, 2250 // 93),
             (Retention(bytes_max=1_000_000), 980, 1_065_536 // 993),
         ):
             store = MemoryStore(Store(), lambda: NOW_MS, os.urandom)
-            held = []
-            for _ in range(3 * most):
+            used_bytes = []
+            for _ in range(3 * count_max):
                 store.history.keep("r", Message(kinds.EVENT, "c", bytes(size)), NOW_MS, retention)
-                held.append(store.budget.bytes)
-            self.assertLessEqual(max(held), (most + 1) * (size + 13 + OVERHEAD_BYTES))
+                used_bytes.append(store.budget.bytes)
+            self.assertLessEqual(max(used_bytes), (count_max + 1) * (size + 13 + OVERHEAD_BYTES))
+
             store.history.read(HistoryQuery("r", "c", limit=1), lambda _: None)
             frames = store.budget.bytes // (size + 13 + OVERHEAD_BYTES)
             self.assertLessEqual(frames, retention.messages_max or retention.bytes_max // (size + 13))
@@ -121,10 +121,8 @@ class MemoryPresenceTests(InMemory, PresenceContract, TestCase):
 
 
 class SqliteHistoryTests(HistoryContract, InFile):
-    """Histories in a file."""
-
     async def test_messages_per_commit_are_limited(self) -> None:
-        """A commit takes so many messages, at least one batch; the others wait for the next."""
+        """A batch is never split, even if it exceeds the limit."""
         store = self.store(commit_messages_max=10)
         commits = store.writer.counters.commits
         batches = [[self.publication() for _ in range(count)] for count in (4, 6, 1, 30, 1)]
@@ -132,7 +130,7 @@ class SqliteHistoryTests(HistoryContract, InFile):
             store.history.append(batch, lambda _: None)
         store.run_once()
         self.assertEqual(store.writer.counters.commits - commits, 4)
-        self.assertEqual([each.offset for batch in batches for each in batch], list(range(1, 43)))
+        self.assertEqual([append.offset for batch in batches for append in batch], list(range(1, 43)))
 
 
 class SqliteQueueTests(QueueContract, InFile):

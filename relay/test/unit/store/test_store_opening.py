@@ -65,94 +65,95 @@ INSERT INTO messages VALUES (1, 4, 1, 3, 1000, 0, 0, 1, 2, '', x'6d');
 
 
 class OpenTests(FileCase):
-    """The file at the start."""
-
-    def refused(self, pattern: str, **settings: Any) -> None:
-        """It is, with one line."""
+    def assert_refused(self, pattern: str, **settings: Any) -> None:
+        """Assert that opening the store fails with a one-line error that matches ``pattern``."""
         error = self.assertRaises(ConfigError, self.opened, **settings)
         self.assertRegex(str(error), pattern)
         self.assertNotIn("\n", str(error))
 
     async def test_file_in_use_is_refused(self) -> None:
-        """A second store on the same file is refused, until the first is closed."""
         store = self.store()
-        self.refused("relay.db is in use by another process: is a node running")
+        self.assert_refused("relay.db is in use by another process: is a node running")
         self.restarted(store)
 
     async def test_non_database_file_is_refused(self) -> None:
-        """A file that is no database is refused."""
         self.path = os.path.join(self.mktemp())
         self.write(b"garbage " * 1000)
-        self.refused(r"is damaged \(file is not a database\): see `relay store check`")
+        self.assert_refused(r"is damaged \(file is not a database\): see `relay store check`")
 
     def content(self) -> bytes:
-        """The file."""
         return Path(self.path).read_bytes()
 
     async def test_any_corrupt_page_is_refused(self) -> None:
-        """A file with a broken page is refused, whichever page it is."""
         store = self.store()
         await self.append(store, *[self.publication(bytes(300), f"c{n}") for n in range(200)])
         await self.put(store, *[self.message(bytes(300), f"q{n}") for n in range(200)])
         store.stop()
-        sound = self.content()
-        for page in range(2, len(sound) // 4096, 5):
-            damaged = bytearray(sound)
+        intact = self.content()
+
+        for page in range(2, len(intact) // 4096, 5):
+            damaged = bytearray(intact)
             damaged[page * 4096 : page * 4096 + 100] = b"\xa5" * 100
             self.write(bytes(damaged))
-            self.refused(r"is damaged \(")
-        self.write(sound[: len(sound) // 2])
-        self.refused(r"is damaged \(")
-        self.write(sound)
+            self.assert_refused(r"is damaged \(")
+
+        self.write(intact[: len(intact) // 2])
+        self.assert_refused(r"is damaged \(")
+
+        self.write(intact)
         self.assertEqual(await self.append(self.opened(), self.publication(channel="c7")), [2])
 
     async def test_foreign_or_newer_database_is_refused(self) -> None:
-        """A database that is no store, or of a later version, or without a table, is refused and left alone."""
         self.path = self.mktemp()
         with sqlite3.connect(self.path) as connection:
             connection.execute("CREATE TABLE something (x)")
-        self.refused("is not a relay store$")
+        self.assert_refused("is not a relay store$")
+
         store = self.store()
         store.stop()
         with sqlite3.connect(self.path) as connection:
             connection.execute(f"PRAGMA user_version = {VERSION + 1}")
-        self.refused(f"has version {VERSION + 1}, from a newer relay; this one supports up to {VERSION}$")
+        self.assert_refused(f"has version {VERSION + 1}, from a newer relay; this one supports up to {VERSION}$")
+
         with sqlite3.connect(self.path) as connection:
             connection.execute(f"PRAGMA user_version = {VERSION}")
             connection.execute("DROP TABLE keys")
-        self.refused(r"is damaged \(table keys is missing\)")
+        self.assert_refused(r"is damaged \(table keys is missing\)")
 
     async def test_version_1_file_is_upgraded(self) -> None:
-        """A file of version 1 becomes one of this version, with everything in it."""
         self.path = self.mktemp()
         connection = sqlite3.connect(self.path)
         connection.executescript(SCHEMA_1)
         connection.close()
+
         store = self.opened()
         page = await self.page(store)
         self.assertEqual((page.epoch, page.first, page.last), ("first epoch", 7, 8))
-        self.assertEqual([each.frame for each in page.publications], [b"a", b"bbc"])
+        self.assertEqual([publication.frame for publication in page.publications], [b"a", b"bbc"])
         self.assertEqual(await self.append(store, self.publication(b"", retained=True)), [9])
         self.assertEqual(await self.append(store, self.publication(channel="gone")), [1])
         self.assertNotIn((await self.page(store, "gone")).epoch, ("", "other epoch"))
+
         (item,) = await self.load(store)
         self.assertEqual((item.number, item.deliveries, item.frame), (3, 2, b"m"))
         self.assertEqual(await self.put(store, self.message()), [4])
-        fresh = self.schema(self.path)
+
+        upgraded_schema = self.schema(self.path)
         self.store()
-        self.assertEqual(fresh, self.schema(self.path))
+        self.assertEqual(upgraded_schema, self.schema(self.path))
 
     async def test_keys_of_version_2(self) -> None:
-        """An idempotency key of a file that did not know its content still stands for a repetition; a new one for its
-        content. A damaged file keeps its keys, too, when it is copied."""
+        """A key from schema 2 has no digest, so it matches any content. Keys also survive the repair's copy."""
         store = self.store()
         until = self.now_ms + 1000
         await self.append(store, self.publication(key="k", key_until_ms=until, digest=7))
         store.stop()
+
         connection = sqlite3.connect(self.path)
         connection.executescript("ALTER TABLE keys DROP COLUMN digest; PRAGMA user_version = 2;")
         connection.close()
         _copy(self.path, "a test")
+
         store = self.opened()
         again, new = (self.publication(key=key, key_until_ms=until, digest=8) for key in "kn")
         self.assertEqual(await self.append(store, again, new), [1, 2])
@@ -161,17 +162,16 @@ class OpenTests(FileCase):
         self.assertEqual((again.repeated, type(other.error)), (True, Conflict))
 
     def schema(self, path: str) -> set[tuple[str, str]]:
-        """Tables, indexes and their columns."""
-        found = set()
+        """Return the tables and indexes with their columns."""
+        objects = set()
         connection = sqlite3.connect(path)
         for name, kind in connection.execute("SELECT name, type FROM sqlite_master").fetchall():
             pragma = "table_info" if kind == "table" else "index_info"
-            found.add((name, repr(connection.execute(f"PRAGMA {pragma}({name})").fetchall())))
+            objects.add((name, repr(connection.execute(f"PRAGMA {pragma}({name})").fetchall())))
         connection.close()
-        return found
+        return objects
 
     async def test_file_is_synced_and_private(self) -> None:
-        """Commits are synced, in the log's mode; the file is for its owner only."""
         store = self.store()
         store.stop()
         store = SqliteStore(self.path, Store(), lambda: self.now_ms, os.urandom)
@@ -183,18 +183,18 @@ class OpenTests(FileCase):
         self.assertEqual(os.stat(self.path).st_mode & 0o077, 0)
 
     async def test_only_affected_sqlite_versions_are_noted(self) -> None:
-        """The start notes a SQLite that loses pages, and of no other."""
-        told: list[str] = []
-        self.patch(sqlite.log, "debug", lambda text, **fields: told.append(text.format(**fields)))
+        """Some SQLite versions have a bug that can lose pages."""
+        lines: list[str] = []
+        self.patch(sqlite.log, "debug", lambda text, **fields: lines.append(text.format(**fields)))
         affected = ["3.7.0", "3.40.1", "3.44.5", "3.45.0", "3.50.6", "3.51.2"]
         for version in [*affected, "3.44.6", "3.50.7", "3.51.3", "3.53.0", "4.0.0"]:
             self.patch(sqlite3, "sqlite_version", version)
             self.patch(sqlite3, "sqlite_version_info", tuple(map(int, version.split("."))))
             self.store().stop()
-        self.assertEqual([each.split(" ")[1] for each in told], affected)
+        self.assertEqual([line.split(" ")[1] for line in lines], affected)
 
     async def test_large_page_needs_no_temporary_file(self) -> None:
-        """A page of large frames needs no temporary file: its directory may be full."""
+        """The temporary directory may be full."""
         store = self.store(cache_bytes=1_048_576)
         await self.append(store, *[self.publication(bytes(100_000)) for _ in range(150)])
         await self.put(store, *[self.message(bytes(100_000)) for _ in range(150)])

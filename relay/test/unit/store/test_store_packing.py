@@ -43,13 +43,13 @@ class PackingTests(SynchronousTestCase):
     def append(self, store, *batch):
         store.history.append(batch, id)
         store.run_once()
-        return [(each.offset, each.epoch, type(each.error)) for run in batch for each in run.split()]
+        return [(single.offset, single.epoch, type(single.error)) for run in batch for single in run.split()]
 
     def read(self, store, channel="all", **query):
-        found = []
-        store.history.read(HistoryQuery("r", channel, **query), found.append)
+        pages = []
+        store.history.read(HistoryQuery("r", channel, **query), pages.append)
         store.run_once()
-        return found[0]
+        return pages[0]
 
     def rows(self, store):
         return store.writer.connection.execute("SELECT count(*) FROM publications").fetchone()[0]
@@ -60,43 +60,50 @@ class PackingTests(SynchronousTestCase):
 
     def test_same_results_as_single_appends(self):
         """Offsets, pages, retention, expiry, counters, dumps and backups do not depend on how rows are packed."""
-        dice, packed, plain = random.Random(1), self.open(), self.open()
+        rng = random.Random(1)
+        packed = self.open()
+        plain = self.open()
         for _ in range(60):
             runs = [
                 self.run_of(
-                    [dice.randbytes(dice.randint(1, most)) for _ in range(dice.randint(1, 20))],
-                    dice.choice(list(RETENTIONS)),
-                    dice.choice((0, 0, self.now_ms + 2500)),
+                    [rng.randbytes(rng.randint(1, size_max)) for _ in range(rng.randint(1, 20))],
+                    rng.choice(list(RETENTIONS)),
+                    rng.choice((0, 0, self.now_ms + 2500)),
                 )
-                for most in dice.choices((50, 300, 4000), (8, 4, 1), k=dice.randint(1, 6))
+                for size_max in rng.choices((50, 300, 4000), (8, 4, 1), k=rng.randint(1, 6))
             ]
             # An expired publication counts against a limit until it is deleted, which the stores do at different times.
             runs = [run for run in runs if run.channel == "all" or not run.expires_ms]
             singles = [
-                each
+                single
                 for run in runs
-                for each in self.run_of([run.frame, *run.more], run.channel, run.expires_ms).split()
+                for single in self.run_of([run.frame, *run.more], run.channel, run.expires_ms).split()
             ]
             self.assertEqual(self.append(packed, *runs), self.append(plain, *singles))
-            self.now_ms += dice.choice((0, 1, 1000))
+
+            self.now_ms += rng.choice((0, 1, 1000))
             for store in (packed, plain, packed, plain):  # a sweep that has reached the end restarts at the next tick
                 store.tick()
                 store.run_once()
+
             for channel in RETENTIONS:
                 page = self.read(plain, channel)
                 for _ in range(6):
                     query = {
-                        "after": dice.choice((0, dice.randint(page.first - 1, page.last + 1))),
-                        "before": dice.choice((0, dice.randint(page.first, page.last + 2))),
-                        "limit": dice.choice((1, 3, 15, 1000)),
-                        "bytes_max": dice.choice((0, 1, 500)),
-                        "backwards": dice.random() < 0.5,
-                        "since_ms": dice.choice((0, 0, self.now_ms - 3000)),
+                        "after": rng.choice((0, rng.randint(page.first - 1, page.last + 1))),
+                        "before": rng.choice((0, rng.randint(page.first, page.last + 2))),
+                        "limit": rng.choice((1, 3, 15, 1000)),
+                        "bytes_max": rng.choice((0, 1, 500)),
+                        "backwards": rng.random() < 0.5,
+                        "since_ms": rng.choice((0, 0, self.now_ms - 3000)),
                     }
-                    got, wanted = (self.read(store, channel, **query) for store in (packed, plain))
+                    actual, expected = (self.read(store, channel, **query) for store in (packed, plain))
                     self.assertEqual(
-                        (got.first, got.last, got.publications), (wanted.first, wanted.last, wanted.publications), query
+                        (actual.first, actual.last, actual.publications),
+                        (expected.first, expected.last, expected.publications),
+                        query,
                     )
+
         self.assertEqual(self.exported(packed), self.exported(plain))
         self.assertEqual(packed.writer.budget.bytes, plain.writer.budget.bytes)
         report = examine(packed.path)
@@ -124,6 +131,7 @@ class PackingTests(SynchronousTestCase):
             run = self.run_of(FRAMES, "young")
             self.append(store, run)
         self.assertIsNotNone(run.error)
+
         self.append(store, self.run_of(FRAMES))
         self.assertEqual(self.rows(store), 1)
 
@@ -131,7 +139,7 @@ class PackingTests(SynchronousTestCase):
         for count, size in ((10, 140), (10, 210), (10, 260), (3, 700), (10, 340), (10, 620)):
             store = self.open()
             empty = store.writer.room.used_bytes
-            runs = [self.run_of([bytes(size)] * count, expires_ms=self.now_ms + 1 + each) for each in range(100)]
+            runs = [self.run_of([bytes(size)] * count, expires_ms=self.now_ms + 1 + number) for number in range(100)]
             self.append(store, *runs)
             self.assertLess(store.writer.room.used_bytes - empty, 1.45 * 100 * count * size, (count, size))
 
@@ -146,6 +154,7 @@ class PackingTests(SynchronousTestCase):
         store = self.open(realm_bytes_max=4 * size)
         results = [(offset, error) for offset, _, error in self.append(store, self.run_of(FRAMES))]
         self.assertEqual(results, [(offset, type(None)) for offset in (1, 2, 3, 4)] + [(0, Full)] * 6)
+
         store = self.open(realm_bytes_max=8 * size)  # a channel at its own limit makes room instead
         self.assertEqual([offset for offset, *_ in self.append(store, self.run_of(FRAMES, "few"))], [*range(1, 11)])
 
@@ -154,21 +163,26 @@ class PackingTests(SynchronousTestCase):
         store = self.open()
         self.append(store, self.run_of(FRAMES, "few"), self.run_of(FRAMES))
         store.stop()
+
         path = Path(store.path)
         with closing(sqlite3.connect(path)) as connection, connection:
             connection.execute(
                 "UPDATE publications SET frame = CAST(substr(frame, 1, length(frame) - 1) || 'X' AS BLOB)"
                 " WHERE channel = (SELECT channel FROM channel_names WHERE name = 'few')"
             )
+
         store = self.open(store.path)
         store.tick()
         store.run_once()
         self.assertEqual(examine(store.path).publications, 17)
         self.assertIsInstance(self.read(store, "few", limit=1).error, InternalError)
+
         store.stop()
         self.assertEqual(repair(store.path).rows["publications"], 10)
         self.assertEqual(examine(store.path).problems, [])
-        self.assertEqual([each.frame for each in self.read(self.open(store.path), limit=99).publications], FRAMES)
+        self.assertEqual(
+            [publication.frame for publication in self.read(self.open(store.path), limit=99).publications], FRAMES
+        )
 
     def test_a_wrong_count_is_damage(self):
         store = self.open()
@@ -190,11 +204,13 @@ class PackingTests(SynchronousTestCase):
             report = examine(path)
             self.assertEqual((report.version, report.publications, report.problems), (version, 10, []))
             with closing(opened(path, readonly=True)) as connection:
-                self.assertEqual([each["frame"] for each in dump.publications(connection, None, None)], FRAMES)
+                self.assertEqual(
+                    [publication["frame"] for publication in dump.publications(connection, None, None)], FRAMES
+                )
 
     def test_files_of_older_schemas_accept_runs(self):
         for version in (4, 5):
             store = self.open(self.older_file(version))
             self.append(store, self.run_of(FRAMES))
-            self.assertEqual([each.frame for each in self.read(store, limit=99).publications], FRAMES * 2)
+            self.assertEqual([publication.frame for publication in self.read(store, limit=99).publications], FRAMES * 2)
             self.assertEqual(examine(store.path).problems, [])

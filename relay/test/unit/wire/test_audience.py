@@ -19,7 +19,7 @@ from relay.wire.message import Message
 
 
 class Subscriber(msgspec.Struct):
-    """A session."""
+    """The parts of a session that an audience reads."""
 
     id: str
     user: str
@@ -27,22 +27,20 @@ class Subscriber(msgspec.Struct):
 
     @property
     def identity(self) -> Identity:
-        """As the core's session has it."""
         return Identity(self.user, "default", permissions_for(EVERYTHING, self.user), "test", authrole=self.own_role)
 
 
 class WampOptions(SynchronousTestCase):
-    """What a WAMP publisher may say."""
-
     def test_exclude_and_eligible_lists_combine(self) -> None:
-        """Excluded is who is on any such list, eligible who is on all; an empty list excludes nobody, or makes nobody
-        eligible."""
-        ann, eve, guest = Subscriber("s1", "ann"), Subscriber("s2", "eve"), Subscriber("s3", "")
+        """A subscriber must be on every ``eligible`` list and on no ``exclude`` list."""
+        ann = Subscriber("s1", "ann")
+        eve = Subscriber("s2", "eve")
+        guest = Subscriber("s3", "")
         boss = Subscriber("s4", "boss", "admin")
-        one = number_of("s1")
+        ann_id = number_of("s1")
         cases: list[tuple[dict[str, Any], str]] = [
-            ({"exclude": [one]}, "eve,,boss"),
-            ({"eligible": [one]}, "ann"),
+            ({"exclude": [ann_id]}, "eve,,boss"),
+            ({"eligible": [ann_id]}, "ann"),
             ({"eligible": []}, "none"),
             ({"exclude_authid": ["eve"]}, "ann,,boss"),
             ({"eligible_authid": ["ann", "eve"]}, "ann,eve"),
@@ -52,35 +50,34 @@ class WampOptions(SynchronousTestCase):
             ({"exclude_authrole": ["admin"]}, "ann,eve,"),
             ({"exclude_authrole": ["user"]}, ",boss"),
             ({"eligible_authrole": ["nosuch"]}, "none"),
-            ({"exclude": [one], "eligible_authrole": ["user"]}, "eve"),
+            ({"exclude": [ann_id], "eligible_authrole": ["user"]}, "eve"),
         ]
-        for options, wanted in cases:
+
+        for options, expected in cases:
             audience = audience_of(PublishOptions(**options))
             assert audience is not None
-            again = msgspec.msgpack.decode(msgspec.msgpack.encode(audience), type=Audience)
-            for each in (audience, again):
-                found = [session.user for session in (ann, eve, guest, boss) if each(session)]
-                self.assertEqual(",".join(found) if found else "none", wanted, options)
+            decoded = msgspec.msgpack.decode(msgspec.msgpack.encode(audience), type=Audience)
+            for includes in (audience, decoded):
+                users = [session.user for session in (ann, eve, guest, boss) if includes(session)]
+                self.assertEqual(",".join(users) if users else "none", expected, options)
+
         for nothing in (PublishOptions(), PublishOptions(exclude=[], exclude_authid=[], exclude_authrole=[])):
             self.assertIsNone(audience_of(nothing))
 
     def test_unknown_audience_excludes_everyone(self) -> None:
-        """What is not understood leaves everybody out."""
         for wanted in (True, False):
             self.assertFalse(Audience((AudienceList(77, wanted, frozenset((1,))),))(Subscriber("s1", "ann")))
 
 
 class AudienceInCluster(MessageTestCase):
-    """Subscribers on several nodes."""
-
     def test_audience_applies_across_nodes(self) -> None:
-        """Only who is meant gets it, wherever it is, from channels with history, too."""
         cluster = self.cluster(3, KEPT)
         ann, bob, eve = (cluster.guest(node, user) for node, user in enumerate(("ann", "bob", "eve"), 1))
-        here = cluster.guest(1, "eve")
+        local_eve = cluster.guest(1, "eve")
         audience = Audience((AudienceList(2, True, frozenset(("eve",))),))
+
         for seq, name in enumerate(("plain", "mem.1", "disk.1"), 100):
-            for guest in (ann, bob, eve, here):
+            for guest in (ann, bob, eve, local_eve):
                 self.ask(guest, kinds.SUBSCRIBE, name)
                 guest.take()
             ann.connection.receive(Message(kinds.PUBLISH, name, b"x", seq=seq, fields={kinds.AUDIENCE: audience}))
@@ -89,11 +86,10 @@ class AudienceInCluster(MessageTestCase):
                 for core in cluster.cores.values():
                     core.store()
             self.assertEqual(ann.answer(seq).get(kinds.REACHED), 2, name)
-            found = [self.bodies(guest, kinds.EVENT) for guest in (ann, bob, eve, here)]
-            self.assertEqual(found, [[], [], [b"x"], [b"x"]], name)
+            bodies = [self.bodies(guest, kinds.EVENT) for guest in (ann, bob, eve, local_eve)]
+            self.assertEqual(bodies, [[], [], [b"x"], [b"x"]], name)
 
     def test_local_predicate_reaches_no_remote_node(self) -> None:
-        """One that only this process understands reaches nobody elsewhere."""
         cluster = self.cluster(2)
         ann, bob = cluster.guest(1, "ann"), cluster.guest(2, "bob")
         self.ask(bob, kinds.SUBSCRIBE, "a")

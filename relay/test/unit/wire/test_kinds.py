@@ -14,7 +14,7 @@ SPECIFICATION = DOCS / "reference/protocol.md"
 
 
 def table(heading: str) -> list[list[str]]:
-    """The rows of the first table after ``heading``, without its head."""
+    """Return the rows of the first table after ``heading``, without its header."""
     text = SPECIFICATION.read_text(encoding="utf-8").split(heading, 1)[1]
     lines = text.splitlines()
     start = next(at for at, line in enumerate(lines) if line.startswith("|"))
@@ -27,56 +27,50 @@ def table(heading: str) -> list[list[str]]:
 
 
 def halves(rows: list[list[str]], width: int) -> list[list[str]]:
-    """Rows of two tables side by side, as rows of one."""
+    """Merge the rows of two tables that are printed side by side."""
     left = [row[:width] for row in rows]
     right = [row[-width:] for row in rows if len(row) > width]
     return [row for row in left + right if row[0]]
 
 
 class Tables(TestCase):
-    """Numbers are never given twice."""
-
     def test_kinds_match_documentation(self) -> None:
-        """Section 3: numbers and names of kinds."""
-        written = {int(row[0]): row[1] for row in table("## 3. Kinds") if row[0].isdigit()}
-        self.assertEqual(written, kinds.KINDS)
+        documented = {int(row[0]): row[1] for row in table("## 3. Kinds") if row[0].isdigit()}
+        self.assertEqual(documented, kinds.KINDS)
 
     def test_flags_match_documentation(self) -> None:
-        """Bits and names of flags."""
         self.assertEqual({int(row[0], 16): row[1] for row in table("### Flags")}, kinds.FLAGS)
 
     def test_fields_match_documentation(self) -> None:
-        """Ids, names and types of fields."""
-        written = {int(row[0]): (row[1], row[2]) for row in halves(table("### Fields"), 3)}
-        self.assertEqual(written, kinds.FIELDS)
+        documented = {int(row[0]): (row[1], row[2]) for row in halves(table("### Fields"), 3)}
+        self.assertEqual(documented, kinds.FIELDS)
 
     def test_errors_match_documentation(self) -> None:
-        """Section 8: number, name, temporary and outcome of errors; the configuration's never leaves the node."""
-        written = {
+        """``ConfigError`` is not documented there, because it is never sent to clients."""
+        documented = {
             int(row[0]): (row[1], row[2] == "yes", row[3]) for row in halves(table("## 8. Errors and close reasons"), 4)
         }
-        ours = {
-            code: (each.label, each.temporary, each.outcome)
-            for code, each in errors.BY_CODE.items()
-            if each is not errors.ConfigError
+        implemented = {
+            code: (error.label, error.temporary, error.outcome)
+            for code, error in errors.BY_CODE.items()
+            if error is not errors.ConfigError
         }
-        self.assertEqual(written, ours)
+        self.assertEqual(documented, implemented)
 
     def test_close_reasons_match_documentation(self) -> None:
-        """Section 8: number, name and reconnect of close reasons."""
         rows = halves(table("Numbers from 1000 on belong to applications."), 3)
         self.assertEqual({int(row[0]): (row[1], row[2] == "yes") for row in rows}, kinds.CLOSE_REASONS)
 
     def test_codecs_and_filters_match_documentation(self) -> None:
-        """Section 4 lists them in sentences."""
         text = SPECIFICATION.read_text(encoding="utf-8")
         codecs = text.split("Codecs: ", 1)[1].split(";", 1)[0]
-        self.assertEqual({int(n): name for n, name in re.findall(r"(\d+) (\w+)", codecs)}, kinds.CODECS)
+        self.assertEqual({int(number): name for number, name in re.findall(r"(\d+) (\w+)", codecs)}, kinds.CODECS)
         filters = re.sub(r"\([^)]*\)", "", text.split("first in the list: ", 1)[1].split(";", 1)[0])
-        self.assertEqual({int(n): name for n, name in re.findall(r"(\d+) (\w+)", filters)}, kinds.FILTER_NAMES)
+        self.assertEqual(
+            {int(number): name for number, name in re.findall(r"(\d+) (\w+)", filters)}, kinds.FILTER_NAMES
+        )
 
     def test_names_lead_back_to_their_numbers(self) -> None:
-        """No name is given twice."""
         for numbers, names in (
             (kinds.KIND_NUMBERS, kinds.KINDS),
             (kinds.FLAG_NUMBERS, kinds.FLAGS),

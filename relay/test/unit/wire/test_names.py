@@ -35,15 +35,15 @@ def passes(check: object, text: str) -> bool:
     return True
 
 
-def below(node: names._Node[T]) -> Iterator[names._Node[T]]:
-    """All nodes of a table under ``node``."""
+def descendants(node: names._Node[T]) -> Iterator[names._Node[T]]:
+    """Yield all descendants of ``node``."""
     for following in node.following.values():
         yield following
-        yield from below(following)
+        yield from descendants(following)
 
 
-def counted(table: PatternTable[str]) -> list[str]:
-    """The look-ups that ``table`` makes in its nodes from now on."""
+def record_lookups(table: PatternTable[str]) -> list[str]:
+    """Return a list that records every look-up that ``table`` makes from now on."""
     visits: list[str] = []
 
     class Counting(dict[str, "names._Node[str]"]):
@@ -51,7 +51,7 @@ def counted(table: PatternTable[str]) -> list[str]:
             visits.append(key)
             return super().get(key, default)
 
-    for node in (table._root, *below(table._root)):
+    for node in (table._root, *descendants(table._root)):
         node.following = Counting(node.following)
     return visits
 
@@ -60,7 +60,6 @@ class Grammar(TestCase):
     """docs/reference/protocol.md section 4."""
 
     def test_names_are_validated(self) -> None:
-        """1-255 bytes of UTF-8, no control characters, segments joined by dots, also empty ones."""
         for text in ("a", "room.1", "zürich.日本", ".", "a..b", "a*b", "***", "$relay.x", "n" * 255, "é" * 127):
             check_name(text)
             check_pattern(text)
@@ -70,7 +69,6 @@ class Grammar(TestCase):
             self.assertRaises(BadName, check_pattern, text)
 
     def test_wildcards_are_valid_only_in_patterns(self) -> None:
-        """A segment * anywhere, ** as the last one only; neither in a name."""
         for text in ("*", "**", "a.*", "*.a", "a.*.b", "a.**", "*.**", ".**", "*."):
             check_pattern(text)
             self.assertTrue(is_pattern(text))
@@ -82,9 +80,9 @@ class Grammar(TestCase):
     @given(st.sampled_from(PROTOCOLS), st.text(LETTERS, max_size=12), st.text(LETTERS, max_size=12))
     @runs(400)
     def test_texts_of_other_protocols(self, protocol: tuple[str, str], text: str, other: str) -> None:
-        """Text, name, text is exact, so two texts never share a name; a name is one, and never the server's own."""
+        """A foreign topic round-trips through a relay name, which is valid, unique and never reserved."""
         separator, forbidden = protocol
-        text, other = (each.translate(dict.fromkeys(map(ord, forbidden))) for each in (text, other))
+        text, other = (raw.translate(dict.fromkeys(map(ord, forbidden))) for raw in (text, other))
         name = names.to_name(text, separator)
         self.assertEqual(names.to_text(name, separator, forbidden), text)
         self.assertEqual(name == names.to_name(other, separator), text == other)
@@ -96,7 +94,7 @@ class Grammar(TestCase):
     @given(st.sampled_from(PROTOCOLS), st.text(LETTERS, min_size=1, max_size=12))
     @runs(400)
     def test_names_in_other_protocols(self, protocol: tuple[str, str], name: str) -> None:
-        """Every name has a text that the protocol can carry, with the same segments."""
+        """Every relay name maps to a valid foreign topic with the same segments."""
         assume(passes(check_name, name))
         separator, forbidden = protocol
         text = names.to_text(name, separator, forbidden)
@@ -104,7 +102,6 @@ class Grammar(TestCase):
         self.assertEqual(set(text) & set(forbidden), set())
 
     def test_examples_of_texts(self) -> None:
-        """Those of the module; wildcards of a pattern are the caller's to name."""
         for text, separator, name in (
             ("news/a.b", "/", "news.a%2Eb"),
             ("100%/$x/*", "/", "100%25.$x.%2A"),
@@ -116,9 +113,11 @@ class Grammar(TestCase):
         ):
             self.assertEqual(names.to_name(text, separator), name)
             self.assertEqual(names.to_text(name, separator), text)
+
         wildcards = {"+": "*", "#": "**"}
         self.assertEqual(names.to_name("a/+/*/#", "/", wildcards), "a.*.%2A.**")
-        # What cannot be addressed there: the separator, what is forbidden, and escapes of what needs none.
+
+        # The separator, forbidden characters and needless escapes stay escaped.
         for name, separator, text in (
             ("a/b.c+", "/", "a%2Fb/c%2B"),
             ("a%2Eb", ".", "a%2Eb"),
@@ -135,26 +134,24 @@ class Grammar(TestCase):
     @given(st.one_of(dotted, st.text(max_size=70), st.text(alphabet="aé日😀\x7f\x80*.\ud800", max_size=70)))
     @runs(300)
     def test_the_short_cut_agrees_with_the_rules(self, text: str) -> None:
-        """A name is let through exactly when every rule by itself lets it through."""
+        """The fast path of ``check_name`` accepts exactly the names that satisfy every rule."""
         try:
-            sized = 1 <= len(text.encode()) <= 255
+            has_valid_size = 1 <= len(text.encode()) <= 255
         except UnicodeEncodeError:
-            sized = False
-        controls = any(ord(each) < 32 or 127 <= ord(each) < 160 for each in text)
-        wild = any(segment in ("*", "**") for segment in text.split("."))
-        self.assertEqual(passes(check_name, text), sized and not controls and not wild)
+            has_valid_size = False
+        has_controls = any(ord(char) < 32 or 127 <= ord(char) < 160 for char in text)
+        has_wildcard = any(segment in ("*", "**") for segment in text.split("."))
+        self.assertEqual(passes(check_name, text), has_valid_size and not has_controls and not has_wildcard)
 
     @given(dotted)
     @runs(300)
     def test_every_pattern_is_a_name_or_has_a_wildcard(self, text: str) -> None:
-        """What ``check_pattern`` lets through is a name exactly when ``is_pattern`` says no."""
         if passes(check_pattern, text):
             self.assertEqual(passes(check_name, text), not is_pattern(text))
         else:
             self.assertFalse(passes(check_name, text))
 
     def test_wildcards_match_segments(self) -> None:
-        """* is one segment, also an empty one; ** is one or more."""
         cases = {
             "a.b": {"a.b": True, "a": False, "a.b.c": False},
             "*": {"a": True, "a.b": False, "": True},
@@ -165,41 +162,38 @@ class Grammar(TestCase):
             "*.**": {"a": False, "a.b": True},
             "a*": {"ab": False},
         }
-        for pattern, name, expected in ((p, n, e) for p, found in cases.items() for n, e in found.items()):
-            self.assertEqual(matches(pattern, name), expected, (pattern, name))
+        for pattern, expectations in cases.items():
+            for name, expected in expectations.items():
+                self.assertEqual(matches(pattern, name), expected, (pattern, name))
 
 
 class Table(TestCase):
-    """``PatternTable``."""
-
     patterns = dotted.filter(lambda text: passes(check_pattern, text))
     plain_names = dotted.filter(lambda text: passes(check_name, text))
     changes = st.lists(st.tuples(st.booleans(), patterns, st.integers(0, 2)), max_size=20)
 
     @given(changes, st.lists(plain_names, min_size=1, max_size=4))
     @runs(300)
-    def test_it_finds_what_brute_force_finds(self, changes: list[tuple[bool, str, int]], asked: list[str]) -> None:
-        """After every change, for every name, the values are those of the patterns that match."""
+    def test_it_finds_what_brute_force_finds(self, changes: list[tuple[bool, str, int]], queries: list[str]) -> None:
         table: PatternTable[tuple[str, int]] = PatternTable()
-        held: set[tuple[str, int]] = set()
+        model: set[tuple[str, int]] = set()
         for added, pattern, number in changes:
             pair = (pattern, number)
             if added:
-                self.assertEqual(table.add(pattern, pair), pair not in held)
-                held.add(pair)
+                self.assertEqual(table.add(pattern, pair), pair not in model)
+                model.add(pair)
             else:
-                self.assertEqual(table.remove(pattern, pair), pair in held)
-                held.discard(pair)
-            self.assertEqual(len(table), len(held))
-            for name in asked:
-                expected = sorted(pair for pair in held if matches(pair[0], name))
+                self.assertEqual(table.remove(pattern, pair), pair in model)
+                model.discard(pair)
+            self.assertEqual(len(table), len(model))
+            for name in queries:
+                expected = sorted(pair for pair in model if matches(pair[0], name))
                 self.assertEqual(sorted(table.match(name)), expected)
                 self.assertEqual(sorted(table.match(name)), expected)
 
     @given(changes)
     @runs(100)
     def test_it_keeps_nothing_of_what_was_removed(self, changes: list[tuple[bool, str, int]]) -> None:
-        """An empty table has no nodes but its root."""
         table: PatternTable[int] = PatternTable()
         for _, pattern, number in changes:
             table.add(pattern, number)
@@ -213,35 +207,35 @@ class Table(TestCase):
     def test_a_node_is_kept_for_a_pattern_or_a_fork(self, changes: list[tuple[bool, str, int]]) -> None:
         """After every change there are at most two nodes per pattern, beside the root."""
         table: PatternTable[int] = PatternTable()
-        held: set[tuple[str, int]] = set()
+        model: set[tuple[str, int]] = set()
         for added, pattern, number in changes:
             if added:
                 table.add(pattern, number)
-                held.add((pattern, number))
+                model.add((pattern, number))
             else:
                 table.remove(pattern, number)
-                held.discard((pattern, number))
-            nodes = list(below(table._root))
+                model.discard((pattern, number))
+            nodes = list(descendants(table._root))
             for node in nodes:
                 self.assertTrue(node.ending or node.deep or len(node.following) > 1, node.segments)
-            self.assertLessEqual(len(nodes), 2 * len({pattern for pattern, _ in held}))
+            self.assertLessEqual(len(nodes), 2 * len({pattern for pattern, _ in model}))
 
     def test_a_match_takes_few_steps_for_each_pattern(self) -> None:
-        """All beginnings made of a and * before long tails that fail late: two look-ups for each of two nodes."""
+        """In this worst case, every prefix matches and the long tails fail only at their last segment."""
         for tail in (["a"] * 100, ["a", "*"] * 50):
             table: PatternTable[str] = PatternTable()
             patterns = [".".join([*start, *tail, last]) for start in product("a*", repeat=8) for last in "xy"]
             for pattern in patterns:
                 table.add(pattern, pattern)
-            visits = counted(table)
+
+            visits = record_lookups(table)
             self.assertEqual(table.match(".".join("a" * 109)), [])
             self.assertGreater(len(visits), len(patterns) // 2)
             self.assertLessEqual(len(visits), 4 * len(patterns))
-            found = table.match(".".join("a" * 108 + "x"))
-            self.assertEqual(sorted(found), sorted(pattern for pattern in patterns if pattern.endswith("x")))
+            matched = table.match(".".join("a" * 108 + "x"))
+            self.assertEqual(sorted(matched), sorted(pattern for pattern in patterns if pattern.endswith("x")))
 
     def test_unrelated_patterns_are_not_visited(self) -> None:
-        """The nodes that a match reaches are as many among ten thousand other patterns as without them."""
         table: PatternTable[str] = PatternTable()
         for pattern in ("room.*.chat", "room.**", "*.1.*"):
             table.add(pattern, pattern)
@@ -250,20 +244,20 @@ class Table(TestCase):
             for number in range(others):
                 table.add(f"other{number}.*.x", "other")
                 table.add(f"room.{number + 5}.x", "other")
-            visits = counted(table)
+            visits = record_lookups(table)
             self.assertEqual(sorted(table.match("room.1.chat")), ["*.1.*", "room.**", "room.*.chat"])
             costs.append(len(visits))
         self.assertGreater(costs[0], 0)
         self.assertEqual(costs[0], costs[1])
 
     def test_the_memory_of_results_is_bounded(self) -> None:
-        """Neither many names nor many values per name are remembered without end."""
         table: PatternTable[int] = PatternTable()
         for number in range(100):
             table.add("**", number)
         for number in range(names.CACHED_NAMES_MAX + 100):
             self.assertEqual(len(table.match(f"n{number}")), 100)
             self.assertLessEqual(sum(map(len, table._cache.values())), names.CACHED_VALUES_MAX)
+
         small: PatternTable[int] = PatternTable()
         for number in range(names.CACHED_NAMES_MAX + 100):
             small.match(f"n{number}")

@@ -25,7 +25,7 @@ from relay.wire.secure_records import (
 )
 
 VECTORS = json.loads((DOCS / "secure-vectors.json").read_text())["handshakes"]
-SERVER, CLIENT, MALLORY = (hashlib.sha256(each).digest() for each in (b"server", b"client", b"mallory"))
+SERVER, CLIENT, MALLORY = (hashlib.sha256(name).digest() for name in (b"server", b"client", b"mallory"))
 SECRET = bytes(range(32))
 
 
@@ -35,74 +35,71 @@ def key(name: str) -> bytes:
 
 
 def trusting(private: bytes) -> secure.Trust:
-    """Trust in the identity of ``private`` alone."""
+    """Return a trust function that accepts only the identity of ``private``."""
     return lambda identity: identity == public_identity(private)
 
 
 def handshake(client: ClientHandshake, server: ServerHandshake) -> tuple[ChannelKeys, ChannelKeys]:
-    """Both sides' keys."""
+    """Run a handshake, and return the client's and the server's keys."""
     keys = server.finish(client.receive(server.receive(client.hello)))
     assert client.keys is not None
     return client.keys, keys
 
 
-def disturbed(which: str, bit: int) -> None:
-    """A handshake on whose way one bit of one message is turned over."""
+def tampered_handshake(which: str, bit: int) -> None:
+    """Run a handshake in which one bit of the message ``which`` is flipped."""
 
-    def passes(name: str, message: bytes) -> bytes:
+    def transmit(name: str, message: bytes) -> bytes:
         return (int.from_bytes(message) ^ 1 << bit).to_bytes(len(message)) if name == which else message
 
-    client, server = ClientHandshake(key("c"), trusting(SERVER), CLIENT), ServerHandshake(SERVER, key("s"))
-    answer = server.receive(passes("hello", client.hello))
-    server.finish(passes("finish", client.receive(passes("answer", answer))))
+    client = ClientHandshake(key("c"), trusting(SERVER), CLIENT)
+    server = ServerHandshake(SERVER, key("s"))
+    answer = server.receive(transmit("hello", client.hello))
+    server.finish(transmit("finish", client.receive(transmit("answer", answer))))
 
 
 class Vectors(SynchronousTestCase):
-    """What the page says, byte for byte."""
-
     def test_handshake_matches_vectors(self):
-        """Every message of the handshakes, and the secrets of both directions."""
         for vector in VECTORS:
-            given = {name: bytes.fromhex(value) for name, value in vector.items() if isinstance(value, str)}
+            values = {name: bytes.fromhex(value) for name, value in vector.items() if isinstance(value, str)}
             client = ClientHandshake(
-                given["client_ephemeral"], trusting(given["server_key"]), given["client_key"], vector["offered"]
+                values["client_ephemeral"], trusting(values["server_key"]), values["client_key"], vector["offered"]
             )
-            server = ServerHandshake(given["server_key"], given["server_ephemeral"])
-            self.assertEqual(client.hello, given["hello"])
-            self.assertEqual(server.receive(client.hello), given["answer"])
-            self.assertEqual(client.receive(given["answer"]), given["finish"])
-            keys = server.finish(given["finish"])
+            server = ServerHandshake(values["server_key"], values["server_ephemeral"])
+
+            self.assertEqual(client.hello, values["hello"])
+            self.assertEqual(server.receive(client.hello), values["answer"])
+            self.assertEqual(client.receive(values["answer"]), values["finish"])
+            keys = server.finish(values["finish"])
             assert client.keys is not None
-            self.assertEqual((keys.receiving, keys.sending), (given["client_secret"], given["server_secret"]))
+            self.assertEqual((keys.receiving, keys.sending), (values["client_secret"], values["server_secret"]))
             self.assertEqual((client.keys.sending, client.keys.receiving), (keys.receiving, keys.sending))
-            self.assertEqual(keys.peer, public_identity(given["client_key"]) if given["client_key"] else b"")
+            self.assertEqual(keys.peer, public_identity(values["client_key"]) if values["client_key"] else b"")
 
     def test_records_match_vectors(self):
-        """A stream across a change of keys, and datagrams of two epochs."""
         for vector in VECTORS:
             records = vector["from_client"]
-            plain = [bytes.fromhex(each) for each in records["plain"]]
+            plain = [bytes.fromhex(chunk) for chunk in records["plain"]]
             secret, suite = bytes.fromhex(vector["client_secret"]), vector["suite"]
+
             sealer = StreamSealer(suite, secret)
             stream = sealer.seal(plain[0]) + sealer.rekey() + sealer.seal(plain[1]) + sealer.end()
             self.assertEqual(stream.hex(), records["stream"])
             opener = StreamOpener(suite, secret)
             self.assertEqual(list(opener.receive(stream)), plain)
             self.assertTrue(opener.ended)
-            datagrams = [bytes.fromhex(each) for each in records["datagrams"]]
+
+            datagrams = [bytes.fromhex(chunk) for chunk in records["datagrams"]]
             sender = DatagramSealer(suite, secret)
             sent = [sender.seal(plain[0], b"cid"), sender.seal(plain[1], b"cid")]
             sender.rekey()
             self.assertEqual([*sent, sender.seal(plain[0], b"cid")], datagrams)
             receiver = DatagramOpener(suite, secret)
-            self.assertEqual([receiver.open(each, b"cid") for each in datagrams], [plain[0], plain[1], plain[0]])
+            self.assertEqual([receiver.open(chunk, b"cid") for chunk in datagrams], [plain[0], plain[1], plain[0]])
 
 
 class Attacks(SynchronousTestCase):
-    """Who is on the way gets nothing but a refusal."""
-
     def test_man_in_the_middle_is_rejected(self):
-        """An attacker who answers with an identity of his own is refused before the client says anything."""
         client = ClientHandshake(key("c"), trusting(SERVER), CLIENT)
         mallory = ServerHandshake(MALLORY, key("m"))
         error = self.assertRaises(WrongIdentity, client.receive, mallory.receive(client.hello))
@@ -112,12 +109,12 @@ class Attacks(SynchronousTestCase):
     def test_forwarded_proof_is_rejected(self):
         """A server cannot pass on a client's proof to another server."""
         client = ClientHandshake(key("c"), trusting(MALLORY), CLIENT)
-        mallory, server = ServerHandshake(MALLORY, key("m")), ServerHandshake(SERVER, key("s"))
+        mallory = ServerHandshake(MALLORY, key("m"))
+        server = ServerHandshake(SERVER, key("s"))
         server.receive(client.hello)
         self.assertRaises(RemoteProtocolError, server.finish, client.receive(mallory.receive(client.hello)))
 
     def test_replayed_handshake_fails(self):
-        """Yesterday's messages open nothing today, though the client's are the same."""
         client = ClientHandshake(key("c"), trusting(SERVER), CLIENT)
         finish = client.receive(ServerHandshake(SERVER, key("s")).receive(client.hello))
         today = ServerHandshake(SERVER, key("another"))
@@ -125,26 +122,23 @@ class Attacks(SynchronousTestCase):
         self.assertRaises(RemoteProtocolError, today.finish, finish)
 
     def test_downgrade_is_detected(self):
-        """A suite taken out of the list, or put first, on its way is noticed."""
+        """A cipher suite is removed from the hello, or the suites are reordered."""
         for changed in (b"\x01\x01\x02", b"\x01\x02\x02\x01"):
             client = ClientHandshake(key("c"), trusting(SERVER))
             answer = ServerHandshake(SERVER, key("s")).receive(changed + client.hello[4:])
             self.assertRaises(RemoteProtocolError, client.receive, answer)
 
     def test_any_flipped_bit_fails_handshake(self):
-        """Every bit of every message, turned over, ends the handshake, on one side or the other."""
         for which, length in (("hello", 36), ("answer", 146), ("finish", 112)):
             for bit in range(length * 8):
-                self.assertRaises((RemoteProtocolError, WrongIdentity), disturbed, which, bit)
+                self.assertRaises((RemoteProtocolError, WrongIdentity), tampered_handshake, which, bit)
 
     def test_low_order_point_is_rejected(self):
-        """A public key that gives everybody the same secret is refused."""
         server = ServerHandshake(SERVER, key("s"))
         self.assertRaises(RemoteProtocolError, server.receive, b"\x01\x01\x01" + bytes(32))
 
     @given(st.binary(max_size=200))
     def test_garbage_is_protocol_error(self, data: bytes):
-        """Garbage as any message is a protocol error and nothing else."""
         self.assertRaises(RemoteProtocolError, ClientHandshake(key("c"), trusting(SERVER)).receive, data)
         server = ServerHandshake(SERVER, key("s"))
         server.receive(ClientHandshake(key("c"), trusting(SERVER)).hello)
@@ -153,7 +147,6 @@ class Attacks(SynchronousTestCase):
             ServerHandshake(SERVER, key("s")).receive(b"\x00" + data)
 
     def test_oversized_hello_is_rejected(self):
-        """A hello over the limit is refused; one with something for later versions is not."""
         hello = ClientHandshake(key("c"), trusting(SERVER)).hello
         fits = hello + bytes(secure.MESSAGE_BYTES_MAX - len(hello))
         ServerHandshake(SERVER, key("s")).receive(fits)
@@ -161,63 +154,59 @@ class Attacks(SynchronousTestCase):
 
 
 class Streams(SynchronousTestCase):
-    """Records of a stream."""
-
     @given(
         st.lists(st.binary(max_size=300), max_size=12), st.integers(1, 5), st.integers(1, 400), st.sampled_from((1, 2))
     )
-    def test_stream_is_independent_of_chunking(self, datas: list[bytes], records_max: int, size: int, suite: int):
-        """Whatever the chunks, and however often keys change, the same bytes come out."""
-        sealer, opener = StreamSealer(suite, SECRET, records_max + 1), StreamOpener(suite, SECRET)
-        sent = b"".join(sealer.seal(data) for data in datas) + sealer.end()
-        got = [each for at in range(0, len(sent), size) for each in opener.receive(sent[at : at + size])]
-        self.assertEqual(got, datas)
+    def test_stream_is_independent_of_chunking(self, payloads: list[bytes], records_max: int, size: int, suite: int):
+        sealer = StreamSealer(suite, SECRET, records_max + 1)
+        opener = StreamOpener(suite, SECRET)
+        sent = b"".join(sealer.seal(data) for data in payloads) + sealer.end()
+        received = [chunk for at in range(0, len(sent), size) for chunk in opener.receive(sent[at : at + size])]
+        self.assertEqual(received, payloads)
         self.assertTrue(opener.ended)
 
     def test_large_message_spans_records(self):
-        """What is larger than a record goes in several."""
         data = bytes(range(256)) * 200
         records = StreamSealer(1, SECRET).seal(data)
-        got = list(StreamOpener(1, SECRET).receive(records))
-        self.assertEqual([len(each) for each in got], [RECORD_BYTES_MAX] * 3 + [len(data) - 3 * RECORD_BYTES_MAX])
-        self.assertEqual(b"".join(got), data)
+        received = list(StreamOpener(1, SECRET).receive(records))
+        self.assertEqual(
+            [len(chunk) for chunk in received], [RECORD_BYTES_MAX] * 3 + [len(data) - 3 * RECORD_BYTES_MAX]
+        )
+        self.assertEqual(b"".join(received), data)
 
     @given(st.integers(0, 8 * 70 - 1))
     def test_flipped_bit_never_yields_other_bytes(self, bit: int):
-        """A bit turned over in a record gives an error, or waits for what will give one; never other bytes."""
         record = StreamSealer(1, SECRET).seal(b"x" * 52)
         changed = (int.from_bytes(record) ^ 1 << bit).to_bytes(len(record))
-        got: list[bytes] = []
+        received: list[bytes] = []
         with self.assertRaises(RemoteProtocolError):
-            got.extend(StreamOpener(1, SECRET).receive(changed + bytes(2 * RECORD_BYTES_MAX)))
-        self.assertEqual(got, [])
+            received.extend(StreamOpener(1, SECRET).receive(changed + bytes(2 * RECORD_BYTES_MAX)))
+        self.assertEqual(received, [])
 
     def test_dropped_replayed_or_reordered_record_ends_stream(self):
-        """A record that is lost, doubled or out of its place ends the stream behind the last good one."""
         sealer = StreamSealer(1, SECRET)
-        one, two, three = (sealer.seal(each) for each in (b"1", b"2", b"3"))
+        one, two, three = (sealer.seal(chunk) for chunk in (b"1", b"2", b"3"))
         for sent, good in (
             (one + three, [b"1"]),
             (one + one, [b"1"]),
             (two + one, []),
             (one + two + two, [b"1", b"2"]),
         ):
-            got: list[bytes] = []
+            received: list[bytes] = []
             with self.assertRaises(RemoteProtocolError):
-                got.extend(StreamOpener(1, SECRET).receive(sent))
-            self.assertEqual(got, good)
+                received.extend(StreamOpener(1, SECRET).receive(sent))
+            self.assertEqual(received, good)
 
     def test_nothing_is_accepted_after_end(self):
-        """Nothing follows the end; an unknown control record is no end."""
         sealer = StreamSealer(1, SECRET)
-        end, more = sealer.end(), sealer.seal(b"more")
+        end = sealer.end()
+        more = sealer.seal(b"more")
         self.assertRaises(RemoteProtocolError, list, StreamOpener(1, SECRET).receive(end + more))
         unknown = b"".join(StreamSealer(1, SECRET)._sealed(b"\x09", 0x8000))
         self.assertRaises(RemoteProtocolError, list, StreamOpener(1, SECRET).receive(unknown))
 
     @given(st.binary(max_size=400))
     def test_garbage_buffers_at_most_one_record(self, data: bytes):
-        """Garbage is a protocol error or too short to tell, and holds back at most a record."""
         opener = StreamOpener(1, SECRET)
         try:
             self.assertEqual(list(opener.receive(data)), [])
@@ -227,28 +216,27 @@ class Streams(SynchronousTestCase):
 
 
 class Datagrams(SynchronousTestCase):
-    """Records that may be lost, doubled and out of order."""
-
     @given(st.data())
     def test_each_datagram_opens_once_in_any_order(self, data: Any):
-        """Lost, doubled and reordered within the window: each opens exactly once, changed ones never."""
         count = data.draw(st.integers(1, 40))
-        every = data.draw(st.integers(20, 50))
-        sealer, opener = DatagramSealer(1, SECRET, every), DatagramOpener(1, SECRET)
+        rekey_interval = data.draw(st.integers(20, 50))
+        sealer = DatagramSealer(1, SECRET, rekey_interval)
+        opener = DatagramOpener(1, SECRET)
         sent = [sealer.seal(bytes([number])) for number in range(count)]
-        near = data.draw(st.lists(st.integers(0, count - 1), max_size=80))
-        got = []
-        for number in near:
+
+        arrivals = data.draw(st.lists(st.integers(0, count - 1), max_size=80))
+        received = []
+        for number in arrivals:
             opened = opener.open(sent[number])
             if opened is not None:
-                got.append(opened)
-        self.assertEqual(len(set(got)), len(got))
-        self.assertLessEqual(set(got), {bytes([number]) for number in near})
-        if count <= every:
-            self.assertEqual(set(got), {bytes([number]) for number in near})
+                received.append(opened)
+
+        self.assertEqual(len(set(received)), len(received))
+        self.assertLessEqual(set(received), {bytes([number]) for number in arrivals})
+        if count <= rekey_interval:
+            self.assertEqual(set(received), {bytes([number]) for number in arrivals})
 
     def test_number_outside_replay_window_is_refused(self):
-        """A number behind the window is refused; one just inside is not."""
         sealer, opener = DatagramSealer(1, SECRET), DatagramOpener(1, SECRET)
         sent = [sealer.seal(b"") for _ in range(REPLAY_WINDOW + 2)]
         self.assertEqual(opener.open(sent[-1]), b"")
@@ -258,20 +246,19 @@ class Datagrams(SynchronousTestCase):
         self.assertEqual(opener.refused, 2)
 
     def test_forged_epoch_changes_nothing(self):
-        """The epoch before is still read; a forged next epoch changes nothing."""
         sealer, opener = DatagramSealer(2, SECRET), DatagramOpener(2, SECRET)
         late = sealer.seal(b"late")
         sealer.rekey()
         self.assertIsNone(opener.open(b"\x01" + bytes(40)))
         self.assertEqual(opener.open(sealer.seal(b"new")), b"new")
         self.assertEqual(opener.open(late), b"late")
+
         for _ in range(300):
             sealer.rekey()
             self.assertEqual(opener.open(sealer.seal(b"on")), b"on")
         self.assertIsNone(opener.open(late))
 
     def test_associated_data_is_authenticated(self):
-        """What goes in clear beside it may not be changed."""
         sealer, opener = DatagramSealer(1, SECRET), DatagramOpener(1, SECRET)
         datagram = sealer.seal(b"x", b"one")
         self.assertIsNone(opener.open(datagram, b"two"))
@@ -279,7 +266,6 @@ class Datagrams(SynchronousTestCase):
 
     @given(st.binary(max_size=80), st.integers(0, 2**63))
     def test_garbage_is_ignored(self, data: bytes, jump: int):
-        """Garbage is ignored, and what was sent still opens."""
         opener = DatagramOpener(1, SECRET)
         self.assertIsNone(opener.open(data))
         self.assertIsNone(opener.open(jump.to_bytes(8) + data))

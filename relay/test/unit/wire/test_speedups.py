@@ -26,9 +26,11 @@ from relay.wire.websocket import WebSocketMachine, client_frame
 HEADER = struct.Struct(">IBBHIBBH")
 
 
-def frame_of(kind: int, codec: int, flags: int, seq: int, name: bytes, fields: bytes, body: bytes, more: int) -> bytes:
-    """A frame; its length is wrong by ``more``."""
-    length = max(0, min(0xFFFFFFFF, 12 + len(name) + len(fields) + len(body) + more))
+def frame_of(
+    kind: int, codec: int, flags: int, seq: int, name: bytes, fields: bytes, body: bytes, length_error: int
+) -> bytes:
+    """Build a frame whose length field is off by ``length_error``."""
+    length = max(0, min(0xFFFFFFFF, 12 + len(name) + len(fields) + len(body) + length_error))
     return HEADER.pack(length, kind, codec, flags, seq, len(name), 0, len(fields)) + name + fields + body
 
 
@@ -69,11 +71,13 @@ websockets = st.lists(
 ).map(b"".join)
 
 
-def plain_take(data: bytes, at: int, length_max: int, make: Callable[..., Any], messages: list[Any]) -> int:
-    """The plain twin of ``take``, step by step."""
+def reference_take(data: bytes, at: int, length_max: int, make: Callable[..., Any], messages: list[Any]) -> int:
+    """A reference implementation of ``take``."""
     while len(data) - at >= 16:
         length, kind, codec, flags, seq, name_bytes, _, field_bytes = HEADER.unpack_from(data, at)
-        end, name_at, body_at = at + 4 + length, at + 16, at + 16 + name_bytes
+        end = at + 4 + length
+        name_at = at + 16
+        body_at = at + 16 + name_bytes
         if end > len(data) or length > length_max or body_at > end or flags > 0xFF or field_bytes:
             break
         try:
@@ -86,20 +90,18 @@ def plain_take(data: bytes, at: int, length_max: int, make: Callable[..., Any], 
 
 
 def outcome(call: Callable[[], Any]) -> tuple[str, Any]:
-    """What comes of a call: its result, or the error that a peer or a caller would see."""
+    """Return the result of ``call``, or the type and text of its error."""
     try:
         return "result", call()
     except RelayError as error:
         return type(error).__name__, str(error)
 
 
-class Odd(str):
-    """A text that is not exactly one."""
+class StrSubclass(str):
+    """A string whose type is not exactly ``str``."""
 
 
 class PlainTests(SynchronousTestCase):
-    """The compiled functions give what pure Python gives."""
-
     def setUp(self) -> None:
         require("extensions")
         self.take = speedups.take
@@ -108,31 +110,29 @@ class PlainTests(SynchronousTestCase):
     @settings(max_examples=500, deadline=None)
     @given(streams, st.integers(0, 30), st.sampled_from([-1, 0, 12, 30, 1 << 20, sys.maxsize]))
     def test_frame_parsing_matches_python(self, data: bytes, at: int, length_max: int) -> None:
-        """Any bytes, from anywhere in them: the same messages, and the same place where it ends."""
         at = min(at, len(data))
-        found: list[Message] = []
+        decoded: list[Message] = []
         expected: list[Message] = []
-        end = self.take(data, at, length_max, Message, found)
-        self.assertEqual(end, plain_take(data, at, length_max, Message, expected))
-        self.assertEqual(found, expected)
+        end = self.take(data, at, length_max, Message, decoded)
+        self.assertEqual(end, reference_take(data, at, length_max, Message, expected))
+        self.assertEqual(decoded, expected)
 
     @settings(max_examples=300, deadline=None)
     @given(streams, st.lists(st.integers(0, 200), max_size=6), st.sampled_from([16, 60, 1 << 20]))
     def test_decoder_matches_python(self, data: bytes, cuts: list[int], length_max: int) -> None:
-        """A decoder with compiled code and one without: the same messages, error and rest, however the bytes come."""
         edges = [0, *sorted(min(cut, len(data)) for cut in cuts), len(data)]
 
         def decoded() -> tuple[Any, ...]:
             decoder = BinaryDecoder(length_max)
-            found = []
+            decoded = []
             for start, stop in itertools.pairwise(edges):
                 if decoder.failed is None:
-                    found.append(decoder.receive(data[start:stop]))
-            return found, type(decoder.failed), str(decoder.failed), bytes(decoder.held)
+                    decoded.append(decoder.receive(data[start:stop]))
+            return decoded, type(decoder.failed), str(decoder.failed), bytes(decoder.held)
 
-        short = decoded()
+        compiled = decoded()
         with mock.patch.object(binary, "compiled_take", None):
-            self.assertEqual(short, decoded())
+            self.assertEqual(compiled, decoded())
 
     @settings(max_examples=500, deadline=None)
     @given(
@@ -142,7 +142,9 @@ class PlainTests(SynchronousTestCase):
             codec=st.one_of(st.integers(0, 255), st.sampled_from([256, -1, 2**64])),
             flags=st.one_of(st.integers(0, 0xFFFF), st.sampled_from([0x10000, -1])),
             seq=st.one_of(st.integers(0, 0xFFFFFFFF), st.sampled_from([2**32, -1])),
-            name=st.one_of(st.text(max_size=12), st.sampled_from(["\ud800", "ü" * 127, "ü" * 128, Odd("odd"), "\0"])),
+            name=st.one_of(
+                st.text(max_size=12), st.sampled_from(["\ud800", "ü" * 127, "ü" * 128, StrSubclass("odd"), "\0"])
+            ),
             body=st.binary(max_size=30),
             fields=st.one_of(
                 st.sampled_from([None, None, {}, {kinds.TTL_MS: 5}, {kinds.OFFSET: 1, kinds.TTL_MS: 5}]),
@@ -152,7 +154,9 @@ class PlainTests(SynchronousTestCase):
                         st.integers(0, 2**64 - 1),
                         st.integers(0, 300),
                         st.text(max_size=20),
-                        st.sampled_from([-1, 2**64, True, None, 1.5, "\ud800", Odd("odd"), "e" * 0x10000, b"e"]),
+                        st.sampled_from(
+                            [-1, 2**64, True, None, 1.5, "\ud800", StrSubclass("odd"), "e" * 0x10000, b"e"]
+                        ),
                     ),
                 ),
                 st.builds(
@@ -175,14 +179,13 @@ class PlainTests(SynchronousTestCase):
     )
     @example(Message(1, "n", bytearray(b"x")))  # type: ignore[arg-type]  # what is not exactly bytes
     def test_encoder_matches_python(self, message: Message) -> None:
-        """Any message, also one that cannot be written: the same bytes, or the same error."""
         for encode in (encode_stream, encode_frame, encode_websocket):
-            short = outcome(partial(encode, message))
+            compiled = outcome(partial(encode, message))
             with mock.patch.object(binary, "compiled_frame", None):
-                self.assertEqual(short, outcome(partial(encode, message)))
+                self.assertEqual(compiled, outcome(partial(encode, message)))
 
     def test_sizes_in_a_websocket(self) -> None:
-        """At each border between the forms of a length."""
+        """The sizes are at the boundaries between WebSocket's length encodings."""
         for size in (125, 126, 65_535, 65_536):
             message = Message(kinds.EVENT, "", bytes(size - 12))
             self.assertEqual(encode_websocket(message), websocket.server_frame(websocket.BINARY, encode_frame(message)))
@@ -190,30 +193,30 @@ class PlainTests(SynchronousTestCase):
     @settings(max_examples=200, deadline=None)
     @given(websockets, st.lists(st.integers(0, 200), max_size=3), st.sampled_from([10, 125, 1 << 20]))
     def test_websocket_parser_matches_python(self, data: bytes, cuts: list[int], size_max: int) -> None:
-        """A server's side with compiled code and one without: the same events and error, however the bytes come."""
         edges = [0, *sorted(min(cut, len(data)) for cut in cuts), len(data)]
 
         def read() -> tuple[Any, ...]:
             machine = WebSocketMachine(True, size_max)
-            found = [machine.receive(data[at:to]) for at, to in itertools.pairwise(edges) if machine.failed is None]
-            return found, str(machine.failed), machine.close_code, machine.owed()
+            decoded = [machine.receive(data[at:to]) for at, to in itertools.pairwise(edges) if machine.failed is None]
+            return decoded, str(machine.failed), machine.close_code, machine.owed()
 
-        short = read()
+        compiled = read()
         with mock.patch.multiple(websocket, compiled_mask=None, compiled_messages=None):
-            self.assertEqual(short, read())
+            self.assertEqual(compiled, read())
 
     def test_usual_messages_are_compiled(self) -> None:
-        """A message without fields needs no Python, in either direction; nor does an event or answer with a place."""
         message = Message(kinds.PULL, "a.b", b"body", kinds.TEXT, kinds.MORE, 7)
         data = self.frame(kinds.PULL, kinds.TEXT, kinds.MORE, 7, "a.b", b"body", None, None)
-        found: list[Message] = []
+        decoded: list[Message] = []
         assert data is not None
-        self.assertEqual((self.take(data * 3, 0, 100, Message, found), found), (len(data) * 3, [message] * 3))
-        for place in ({kinds.OFFSET: 70_000, kinds.EPOCH: "e"}, {kinds.REACHED: 3, kinds.OFFSET: 1, kinds.EPOCH: "e"}):
-            self.assertIsNotNone(self.frame(kinds.EVENT, 0, 0, 0, "a.b", b"body", b"\x06\x00\x01u", place))
+        self.assertEqual((self.take(data * 3, 0, 100, Message, decoded), decoded), (len(data) * 3, [message] * 3))
+        for position in (
+            {kinds.OFFSET: 70_000, kinds.EPOCH: "e"},
+            {kinds.REACHED: 3, kinds.OFFSET: 1, kinds.EPOCH: "e"},
+        ):
+            self.assertIsNotNone(self.frame(kinds.EVENT, 0, 0, 0, "a.b", b"body", b"\x06\x00\x01u", position))
 
     def test_wrong_arguments_raise_type_error(self) -> None:
-        """Anything but the types that they are made for is a TypeError, and nothing is read."""
         take: Any = self.take
         frame: Any = self.frame
         wrong: tuple[Any, ...]
@@ -225,28 +228,27 @@ class PlainTests(SynchronousTestCase):
         self.assertRaises(OverflowError, take, b"", 2**70, 1, Message, [])
 
     def test_an_error_of_make_is_raised(self) -> None:
-        """What ``make`` raises comes out; messages before it stay."""
         data = frame_of(1, 0, 0, 0, b"", b"", b"", 0)
-        found: list[Any] = []
+        decoded: list[Any] = []
 
         def make(*fields: Any) -> Any:
-            if found:
+            if decoded:
                 raise ZeroDivisionError
             return fields
 
-        self.assertRaises(ZeroDivisionError, self.take, data * 3, 0, 100, make, found)
-        self.assertEqual(found, [(1, "", b"", 0, 0, 0)])
+        self.assertRaises(ZeroDivisionError, self.take, data * 3, 0, 100, make, decoded)
+        self.assertEqual(decoded, [(1, "", b"", 0, 0, 0)])
 
     def test_no_references_leak(self) -> None:
-        """No reference is lost or kept, whatever way a call ends."""
         good = frame_of(18, 200, 0xFF, 2**31, b"name", b"", b"body" * 100, 0)
         cases = (good * 2, good + good[:-1], frame_of(1, 0, 0, 0, b"\xff", b"", b"", 0), good + b"\xff" * 20)
-        body, name = b"body" * 100, "näme" * 2
+        body = b"body" * 100
+        name = "näme" * 2
 
         def fail(*_: Any) -> Any:
             raise ZeroDivisionError
 
-        def round_() -> None:
+        def exercise() -> None:
             wrong: tuple[Any, ...]
             for data in cases:
                 self.take(data, 0, 1 << 20, Message, [])
@@ -264,29 +266,25 @@ class PlainTests(SynchronousTestCase):
             ):
                 self.frame(*fields)
 
-        round_()
+        exercise()
         tracemalloc.start()
         self.addCleanup(tracemalloc.stop)
-        counts = [sys.getrefcount(each) for each in (*cases, body, name, Message)]
+        counts = [sys.getrefcount(value) for value in (*cases, body, name, Message)]
         before = tracemalloc.get_traced_memory()[0]
         for _ in range(500):
-            round_()
+            exercise()
         self.assertLess(tracemalloc.get_traced_memory()[0] - before, 20_000)
-        self.assertEqual([sys.getrefcount(each) for each in (*cases, body, name, Message)], counts)
+        self.assertEqual([sys.getrefcount(value) for value in (*cases, body, name, Message)], counts)
 
 
 class ChoiceTests(SynchronousTestCase):
-    """When compiled code is used."""
-
     def test_relay_pure_or_other_version_disables_extension(self) -> None:
-        """``RELAY_PURE`` turns it off; so does a build of another version."""
         with mock.patch.dict("os.environ", {"RELAY_PURE": "1"}):
             self.assertIsNone(speedups.compiled("relay.wire._plain", speedups.VERSION))
         self.assertIsNone(speedups.compiled("relay.wire._plain", 0))
         self.assertIsNone(speedups.compiled("relay.wire._missing", speedups.VERSION))
 
     def test_everything_works_without_extension(self) -> None:
-        """Without it everything is there."""
         with mock.patch.multiple(binary, compiled_take=None, compiled_frame=None):
             message = Message(kinds.PUSH, "n", b"b")
             self.assertEqual(BinaryDecoder().receive(encode_stream(message)), [message])

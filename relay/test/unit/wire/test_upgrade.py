@@ -15,7 +15,9 @@ from relay.wire import kinds, upgrade
 from relay.wire.websocket import CLOSE, client_frame, close_payload
 
 KEY = "AQIDBAUGBwgJCgsMDQ4PEC=="
-AFTER = websocket_frames(publication("one"), publication("two")) + client_frame(CLOSE, close_payload(1000, ""), MASK)
+TRAILING_FRAMES = websocket_frames(publication("one"), publication("two")) + client_frame(
+    CLOSE, close_payload(1000, ""), MASK
+)
 
 CHROME = """GET /ws?x=1 HTTP/1.1
 Host: localhost:8080
@@ -133,93 +135,102 @@ ORIGINS = [(), ("http://relay.*", "https://a"), ("*",)]
 
 @st.composite
 def heads(draw: st.DrawFn) -> bytes:
-    """A request head: what is common, with few or many things that are not."""
+    """Generate a typical request head with up to three unusual headers."""
     lines = list(USUAL.items())
     for _ in range(draw(st.integers(0, 3))):
         name = draw(st.sampled_from(list(VALUES)))
         value = draw(st.one_of(st.sampled_from(VALUES[name]), odd))
         change = draw(st.sampled_from(["replace", "replace", "replace", "again", "leave out"]))
         if change != "again":
-            lines = [each for each in lines if each[0] != name]
+            lines = [line for line in lines if line[0] != name]
         if change != "leave out":
             lines.insert(draw(st.integers(0, len(lines))), (name, value))
+
     colon = draw(st.sampled_from([": "] * 6 + [":", " : ", ":\t", ""]))
     end = draw(st.sampled_from(["\r\n"] * 12 + ["\n", "\r", "\x0b", "\r\n "]))
     fold = draw(st.sampled_from([str] * 4 + [str.lower, str.upper]))
-    usual, others = st.just(REQUESTS[0]), odd.map(lambda text: f"GET /ws{text} HTTP/1.1")
+    usual = st.just(REQUESTS[0])
+    others = odd.map(lambda text: f"GET /ws{text} HTTP/1.1")
     request = draw(st.one_of(usual, usual, usual, st.sampled_from(REQUESTS), others))
     text = request + "\r\n" + "".join(fold(name) + colon + value + end for name, value in lines) + "\r\n"
     return text.encode("utf-8", "replace")
 
 
-def transcript(case: SynchronousTestCase, data: bytes, short: object, **options: Any) -> tuple[list[Any], bool]:
-    """All that client and core see of a connection, and whether Autobahn was asked."""
-    asked: list[Any] = []
-    door = Door("websocket", **options)
-    factory = door.listener_context.websockets
+def transcript(case: SynchronousTestCase, data: bytes, use_fast_path: object, **options: Any) -> tuple[list[Any], bool]:
+    """Return what the client and the core observe of a connection, and whether Autobahn handled it."""
+    fallbacks: list[Any] = []
+    listener = Door("websocket", **options)
+    factory = listener.listener_context.websockets
     assert factory is not None
-    made = factory.opening
+    real_opening = factory.opening
 
     def opening(arrival: Any) -> AutobahnProtocol:
-        asked.append(arrival)
-        return made(arrival)
+        fallbacks.append(arrival)
+        return real_opening(arrival)
 
     case.patch(factory, "opening", opening)
-    case.patch(upgrade, "read", READ if short else lambda head: None)
-    transport = door.connect()
+    case.patch(upgrade, "read", REAL_READ if use_fast_path else lambda head: None)
+    transport = listener.connect()
     transport.feed(data)
-    door.turn()
-    seen: list[Any] = [
+    listener.turn()
+
+    observed: list[Any] = [
         transport.take(),
         transport.ended,
-        door.listener_context.refused,
+        listener.listener_context.refused,
         type(transport.protocol).__name__,
     ]
-    seen += [
-        [each.names, each.peer.transport, each.peer.dialect, each.peer.ended, len(each.errors)]
-        for each in door.gate.connections
+    observed += [
+        [
+            connection.names,
+            connection.peer.transport,
+            connection.peer.dialect,
+            connection.peer.ended,
+            len(connection.errors),
+        ]
+        for connection in listener.gate.connections
     ]
     transport.lose()
-    seen += [door.listener_context.open, len(door.wheel)]
-    return seen, bool(asked)
+    observed += [listener.listener_context.open, len(listener.wheel)]
+    return observed, bool(fallbacks)
 
 
-READ = upgrade.read
+REAL_READ = upgrade.read
 
 
 class UpgradeTests(SynchronousTestCase):
-    """Our handshake is Autobahn's, for fewer requests."""
-
     @settings(max_examples=500, deadline=None)
     @given(heads(), st.booleans(), st.sampled_from(ORIGINS), st.booleans())
     @example(request_head(), False, (), False)
-    def test_as_its_plain_twin(self, head: bytes, compression: bool, origins: tuple[str, ...], more: bool) -> None:
-        """Whatever is asked: the bytes and the conversation that Autobahn alone would give."""
+    def test_as_its_plain_twin(
+        self, head: bytes, compression: bool, origins: tuple[str, ...], with_frames: bool
+    ) -> None:
+        """The fast handshake behaves exactly like Autobahn's for any request."""
         options = WebSocket(compression=compression, origins=origins)
-        data = head + AFTER if more else head
-        short, _ = transcript(self, data, True, websocket=options)
-        self.assertEqual(short, transcript(self, data, False, websocket=options)[0])
+        data = head + TRAILING_FRAMES if with_frames else head
+        fast, _ = transcript(self, data, True, websocket=options)
+        self.assertEqual(fast, transcript(self, data, False, websocket=options)[0])
 
     def test_each_header_value_matches_autobahn(self) -> None:
-        """The same for one thing at a time, each once."""
         heads = [request_head(headers={name: value}) for name, values in VALUES.items() for value in values]
-        heads += [request_head().replace(REQUESTS[0].encode(), each.encode()) for each in REQUESTS]
+        heads += [request_head().replace(REQUESTS[0].encode(), line.encode()) for line in REQUESTS]
         for head in heads:
             for origins in ORIGINS:
-                short, long = (transcript(self, head, each, websocket=WebSocket(origins=origins)) for each in (1, 0))
-                self.assertEqual(short[0], long[0], head)
+                fast, _ = transcript(self, head, True, websocket=WebSocket(origins=origins))
+                reference, _ = transcript(self, head, False, websocket=WebSocket(origins=origins))
+                self.assertEqual(fast, reference, head)
 
     def test_usual_clients_take_fast_path(self) -> None:
-        """Browsers and plain clients need no Autobahn; one that offers to compress does where that is wanted."""
         for text in (CHROME, FIREFOX, BARE):
             for compression in (False, True):
                 options = WebSocket(compression=compression, origins=("http://localhost*",))
-                seen, asked = transcript(self, head_of(text), True, websocket=options)
-                self.assertIn(b" 101 ", seen[0])
-                self.assertEqual(asked, (compression and "deflate;" in text) or (compression and text is FIREFOX))
+                observed, used_autobahn = transcript(self, head_of(text), True, websocket=options)
+                self.assertIn(b" 101 ", observed[0])
+                self.assertEqual(
+                    used_autobahn, (compression and "deflate;" in text) or (compression and text is FIREFOX)
+                )
 
     def test_request_fields_are_parsed(self) -> None:
-        """What is read: path without query, host, origin, subprotocols in order, key."""
         self.assertEqual(
             upgrade.read(head_of(FIREFOX.replace("/ws", "/a/b?c"))),
             upgrade.Request(
@@ -233,11 +244,10 @@ class UpgradeTests(SynchronousTestCase):
         )
 
     def test_accept_key_matches_rfc_example(self) -> None:
-        """The response proves that the key was read (the example of RFC 6455 section 1.3)."""
         request = upgrade.Request("/", "a", "", ["p"], "dGhlIHNhbXBsZSBub25jZQ==", False)
         self.assertIn(b"\r\nSec-WebSocket-Accept: s3pPLMBiTxaQ9kYGzzhZRbK+xOo=\r\n", upgrade.response(request, "p"))
 
     def test_long_heads_take_no_time(self) -> None:
-        """The pattern reads each byte once: heads at the limit of their size, nearly right, are refused at once."""
+        """The regular expression must not backtrack on long, nearly valid heads."""
         for filler in (b"a" * 60_000, b"X: y\r\n" * 10_000 + b"Z", b"X:" + b" " * 60_000, b":" * 60_000):
             self.assertIsNone(upgrade.read(b"GET /ws HTTP/1.1\r\n" + filler + b"\x00\r\n\r\n"))

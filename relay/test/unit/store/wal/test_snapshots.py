@@ -24,15 +24,14 @@ DIRECTORY = "/snapshots"
 MEMBERS = ConfState((1, 2, 3), (4,))
 
 
-def opened(files: SimulatedFiles) -> SnapshotStore:
-    """The store on this disk."""
+def open_store(files: SimulatedFiles) -> SnapshotStore:
     store = SnapshotStore(files, DIRECTORY, on_fatal=die)
     store.open()
     return store
 
 
-def stored(store: SnapshotStore, index: int, chunks: list[bytes], group: int = 7) -> SnapshotInfo:
-    """A finished snapshot."""
+def write_snapshot(store: SnapshotStore, index: int, chunks: list[bytes], group: int = 7) -> SnapshotInfo:
+    """Write and commit a snapshot."""
     writer = store.create(group, index, 2, MEMBERS)
     for chunk in chunks:
         writer.write(chunk)
@@ -40,31 +39,28 @@ def stored(store: SnapshotStore, index: int, chunks: list[bytes], group: int = 7
 
 
 def power_lost_after(calls: int) -> Callable[[str, str], None]:
-    """For ``on_call``: so many calls are made, in the next one power is lost."""
-    left = calls
+    """Return an ``on_call`` hook that cuts the power after ``calls`` calls."""
+    remaining = calls
 
     def stop(name: str, path: str) -> None:
-        nonlocal left
-        left -= 1
-        if left < 0:
+        nonlocal remaining
+        remaining -= 1
+        if remaining < 0:
             raise SimulatedCrash(name)
 
     return stop
 
 
 class SnapshotTests(unittest.TestCase):
-    """While the disk works."""
-
     def setUp(self):
         self.files = SimulatedFiles()
-        self.store = opened(self.files)
+        self.store = open_store(self.files)
 
     @settings(deadline=None, max_examples=40)
     @given(st.lists(st.binary(min_size=1, max_size=50), max_size=5), st.integers(1, 2**64 - 1))
     def test_round_trip(self, chunks, index):
-        """Chunks come back as they were given, with members, index and term; the digest is of the whole."""
-        store = opened(SimulatedFiles())
-        info = stored(store, index, chunks)
+        store = open_store(SimulatedFiles())
+        info = write_snapshot(store, index, chunks)
         reader = store.read(info.id)
         self.assertEqual((list(reader), reader.conf_state, reader.info), (chunks, MEMBERS, info))
         reader.close()
@@ -72,35 +68,35 @@ class SnapshotTests(unittest.TestCase):
         self.assertEqual(info.as_raft(b"x"), Snapshot(b"x", index, 2, MEMBERS))
 
     def test_round_trip_on_real_disk(self):
-        """The same on the machine's own disk."""
         directory = self.mktemp()
         store = SnapshotStore(OsFileSystem(), directory, on_fatal=die)
         store.open()
         chunks = [Random(1).randbytes(CHUNK_BYTES_MAX), b"end"]
-        info = stored(store, 10, chunks)
-        again = SnapshotStore(OsFileSystem(), directory, on_fatal=die)
-        again.open()
-        self.assertEqual(again.newest(7), (info, []))
-        self.assertEqual(list(again.read(info.id)), chunks)
+        info = write_snapshot(store, 10, chunks)
+
+        reopened = SnapshotStore(OsFileSystem(), directory, on_fatal=die)
+        reopened.open()
+        self.assertEqual(reopened.newest(7), (info, []))
+        self.assertEqual(list(reopened.read(info.id)), chunks)
 
     def test_newest_two_snapshots_are_kept(self):
-        """The newest two of each group stay; the log may be compacted up to the older one."""
         for index in (10, 20, 30):
             self.assertEqual(self.store.oldest_kept(7), {10: 0, 20: 0, 30: 10}[index])
-            stored(self.store, index, [b"a"])
-        stored(self.store, 5, [b"b"], group=8)
+            write_snapshot(self.store, index, [b"a"])
+        write_snapshot(self.store, 5, [b"b"], group=8)
         self.assertEqual([identity.position for identity in self.store.kept(7)], [30, 20])
         self.assertEqual([identity.position for identity in self.store.kept(8)], [5])
         self.assertEqual(self.store.oldest_kept(7), 20)
 
     def test_uncommitted_snapshot_is_invisible(self):
-        """A snapshot that is being written, or was given up, is none; what a stop left behind is removed."""
         writer = self.store.create(7, 10, 1, MEMBERS)
         writer.write(b"chunk")
         self.assertEqual(self.store.kept(7), [])
+
         self.files.kill()
-        opened(self.files)
+        open_store(self.files)
         self.assertEqual(self.files.list(DIRECTORY), [])
+
         writer = self.store.create(7, 10, 1, MEMBERS)
         writer.abort()
         writer.abort()
@@ -108,7 +104,6 @@ class SnapshotTests(unittest.TestCase):
         self.assertRaises(LogStopped, writer.write, b"more")
 
     def test_concurrent_writers_of_one_snapshot_both_finish(self):
-        """One that is taken while the same one is received: both become whole, and giving one up leaves the other."""
         taken, received, another = (self.store.create(7, 10, 2, MEMBERS) for _ in range(3))
         for writer in (taken, received, another):
             writer.write(b"state")
@@ -116,14 +111,14 @@ class SnapshotTests(unittest.TestCase):
         another.abort()
         received.write(b" and more")
         self.assertEqual(self.store.verify(SnapshotId(7, 10, 2)).length, 5)
+
         received.commit()
         self.assertEqual(self.store.verify(SnapshotId(7, 10, 2)).length, 14)
         self.assertEqual(self.files.list(DIRECTORY), [SnapshotId(7, 10, 2).file_name])
 
     def test_commit_syncs_before_removing_older_snapshot(self):
-        """Synced, renamed, and then the directory synced; only then an older one is removed."""
         for index in (10, 20):
-            stored(self.store, index, [b"a"])
+            write_snapshot(self.store, index, [b"a"])
         writer = self.store.create(7, 30, 2, MEMBERS)
         self.files.calls.clear()
         writer.commit()
@@ -131,75 +126,67 @@ class SnapshotTests(unittest.TestCase):
         self.assertEqual(calls, ["sync", "rename", "sync_directory", "unlink", "sync_directory"])
 
     def test_open_syncs_once(self):
-        """Opening syncs the directory once, whatever is in it, and not at all while it is empty."""
         for name in ("a", "b"):
             self.files.create(f"{DIRECTORY}/{name}.tmp")
         for syncs in (1, 0):
             self.files.kill()
-            opened(self.files)
+            open_store(self.files)
             self.assertEqual([call for call, _ in self.files.calls].count("sync_directory"), syncs)
             self.assertEqual(self.files.list(DIRECTORY), [])
-        stored(self.store, 10, [b"a"])
+
+        write_snapshot(self.store, 10, [b"a"])
         self.files.kill()
-        opened(self.files)
+        open_store(self.files)
         self.assertEqual([call for call, _ in self.files.calls], ["list", "sync_directory"])
 
     def test_chunk_and_configuration_sizes_are_limited(self):
-        """Chunks of none or too many bytes, and a configuration that is too large."""
         writer = self.store.create(7, 10, 1, MEMBERS)
         self.assertRaises(ValueError, writer.write, b"")
         self.assertRaises(ValueError, writer.write, bytes(CHUNK_BYTES_MAX + 1))
         self.assertRaises(ValueError, self.store.create, 7, 10, 1, ConfState(tuple(range(1 << 32, (1 << 32) + 9000))))
 
     def test_other_files_are_ignored(self):
-        """Other files in the directory are no snapshots."""
         for name in ("x", "1-2-3.snap", "00000007-000000000000000a.snap", SnapshotId(7, 10, 1).file_name + ".tmp"):
             self.assertIsNone(SnapshotId.from_name(name))
         self.assertEqual(SnapshotId.from_name(SnapshotId(7, 10, 1).file_name), SnapshotId(7, 10, 1))
 
 
 class DamageTests(unittest.TestCase):
-    """While it does not."""
-
     def setUp(self):
         self.files = SimulatedFiles()
-        self.store = opened(self.files)
-        self.old = stored(self.store, 10, [b"old"])
-        self.new = stored(self.store, 20, [b"new", b"chunks"])
+        self.store = open_store(self.files)
+        self.old = write_snapshot(self.store, 10, [b"old"])
+        self.new = write_snapshot(self.store, 20, [b"new", b"chunks"])
         self.path = f"{DIRECTORY}/{self.new.id.file_name}"
         self.content = self.files.content(self.path)
 
     def damaged(self, content: bytes) -> tuple[SnapshotInfo | None, list[LogDamaged], list[str]]:
-        """What is found when the newer file has ``content``, and the names afterwards."""
-        twin = self.files.copy()
-        twin.damage(self.path, content)
-        found, errors = opened(twin).newest(7)
-        return found, errors, twin.list(DIRECTORY)
+        """Replace the newer file's content, and return the newest valid snapshot, the errors and the file names."""
+        disk = self.files.copy()
+        disk.damage(self.path, content)
+        newest, errors = open_store(disk).newest(7)
+        return newest, errors, disk.list(DIRECTORY)
 
     def test_any_flipped_bit_falls_back_to_previous(self):
-        """Any wrong bit is noticed, the damaged file is set aside, and the snapshot before it is found."""
         for bit in range(len(self.content) * 8):
             content = bytearray(self.content)
             content[bit // 8] ^= 1 << bit % 8
-            found, errors, names = self.damaged(bytes(content))
-            self.assertEqual((found, len(errors), errors[0].path), (self.old, 1, self.path), bit)
+            newest, errors, names = self.damaged(bytes(content))
+            self.assertEqual((newest, len(errors), errors[0].path), (self.old, 1, self.path), bit)
             self.assertIn(self.new.id.file_name + ".damaged", names)
 
     def test_wrong_file_length_is_detected(self):
-        """So is a file that is too short or too long."""
         for length in range(len(self.content)):
             self.assertEqual(self.damaged(self.content[:length])[0], self.old, length)
         self.assertEqual(self.damaged(self.content + b"\0")[0], self.old)
 
     def test_renamed_file_is_rejected(self):
-        """A file that was given the name of another snapshot is not it."""
         self.files.rename(self.path, f"{DIRECTORY}/{SnapshotId(7, 30, 2).file_name}")
-        found, errors = self.store.newest(7)
-        self.assertEqual(found, self.old)
+        newest, errors = self.store.newest(7)
+        self.assertEqual(newest, self.old)
         self.assertIn("the name of another snapshot", str(errors[0]))
 
     def test_full_disk_fails_snapshot_cleanly(self):
-        """Without room the snapshot fails, temporarily, and leaves nothing behind."""
         self.files.capacity_bytes = 2000
         writer = self.store.create(7, 30, 2, MEMBERS)
         with self.assertRaises(SnapshotFull) as caught:
@@ -210,10 +197,9 @@ class DamageTests(unittest.TestCase):
         self.assertEqual(self.store.newest(7), (self.new, []))
 
     def test_failed_sync_is_fatal(self):
-        """An error of syncing the file, the name or the directory is fatal."""
         for failing in ("sync", "rename", "sync_directory", "unlink"):
             files = self.files.copy()
-            store = opened(files)
+            store = open_store(files)
             writer = store.create(7, 30, 2, MEMBERS)
 
             def fail(name: str, path: str, failing: str = failing) -> None:
@@ -224,39 +210,40 @@ class DamageTests(unittest.TestCase):
             self.assertRaises(Died, writer.commit)
 
     def test_recovered_snapshot_survives_power_cut(self):
-        """What a start has shown after the process was killed at any point is there after a loss of power, too: the
-        log may have let go of entries for it."""
+        """The log may already have discarded the entries that the recovered snapshot covers."""
         for calls in range(12):
             for seed in range(8):
                 files = self.files.copy()
-                store = opened(files)
+                store = open_store(files)
                 files.on_call = power_lost_after(calls)
                 with contextlib.suppress(SimulatedCrash):
-                    stored(store, 30, [b"third"])
+                    write_snapshot(store, 30, [b"third"])
                 files.on_call = lambda name, path: None
+
                 files.kill()
-                shown = opened(files).newest(7)
+                recovered = open_store(files).newest(7)
                 names = files.list(DIRECTORY)
+
                 files.crash(Random(seed))
                 self.assertEqual(files.list(DIRECTORY), names)
-                self.assertEqual(opened(files).newest(7), shown)
+                self.assertEqual(open_store(files).newest(7), recovered)
 
     def test_any_crash_leaves_two_snapshots(self):
-        """Wherever power fails, two whole snapshots are there: the two before, or the new one and the one before."""
         for calls in range(12):
             for seed in range(8):
                 files = self.files.copy()
-                store = opened(files)
+                store = open_store(files)
                 finished = False
                 files.on_call = power_lost_after(calls)
                 try:
-                    third = stored(store, 30, [b"third"])
+                    third = write_snapshot(store, 30, [b"third"])
                     finished = True
                 except SimulatedCrash:
                     pass
                 files.on_call = lambda name, path: None
+
                 files.crash(Random(seed))
-                store = opened(files)
+                store = open_store(files)
                 newest, errors = store.newest(7)
                 assert newest is not None
                 self.assertEqual(errors, [])

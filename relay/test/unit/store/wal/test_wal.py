@@ -47,103 +47,98 @@ from relay.test.support.faults.simulated_files import SimulatedFiles
 from relay.test.support.models.wal_model import DIRECTORY, SMALL, drain, entries, fill, opened
 from relay.test.support.paths import DOCS
 
-u8, u32, u64 = st.integers(0, 255), st.integers(0, 2**32 - 1), st.integers(0, 2**64 - 1)
-few = settings(deadline=None, max_examples=60)
+u8 = st.integers(0, 255)
+u32 = st.integers(0, 2**32 - 1)
+u64 = st.integers(0, 2**64 - 1)
+few_examples = settings(deadline=None, max_examples=60)
 kinds = st.sampled_from([int(kind) for kind in RecordType])
 
 
 class FormatTests(unittest.TestCase):
-    """Bytes of records, headers and the hint."""
-
-    @few
+    @few_examples
     @given(kinds, u32, u64, u64, st.binary(max_size=300), u64, st.integers(0, 2**30))
     def test_round_trip(self, kind, group, index, term, payload, salt, offset):
-        """A record is read as it was written, at its place and under its salt only."""
+        """A record is valid only at its own offset and with its own salt."""
         data = encode_record(salt, offset, kind, group, index, term, payload)
         expected = Record(kind, group, index, term, payload, offset, offset + len(data))
         self.assertEqual(decode_record(data, offset, salt, base=offset), expected)
         self.assertIsInstance(decode_record(data, offset + 1, salt, base=offset + 1), str)
         self.assertIsInstance(decode_record(data, offset, salt ^ 1, base=offset), str)
 
-    @few
+    @few_examples
     @given(st.binary(max_size=60), st.data())
     def test_flipped_bit_invalidates_record(self, payload, data):
-        """A record with one wrong bit is none."""
         encoded = bytearray(encode_record(1, 0, RecordType.ENTRY, 1, 2, 3, payload))
         bit = data.draw(st.integers(0, len(encoded) * 8 - 1))
         encoded[bit // 8] ^= 1 << bit % 8
         self.assertNotIsInstance(decode_record(bytes(encoded), 0, 1), Record)
 
-    @few
+    @few_examples
     @given(st.binary(max_size=200), u64)
     def test_garbage_is_reported_without_raising(self, data, salt):
-        """Bytes that are no record are called so and raise nothing."""
-        found = decode_record(data, 0, salt)
-        self.assertTrue(found is None or isinstance(found, str))
+        result = decode_record(data, 0, salt)
+        self.assertTrue(result is None or isinstance(result, str))
 
     def test_bytes_match_documentation(self):
-        """The bytes that the documentation shows."""
         salt = 0x1122334455667788
-        shown = [
+        examples = [
             encode_segment_header(SegmentHeader(1, salt, 64 << 20))[:44],
             encode_mark(salt, 4096, 1),
             encode_record(salt, 4133, RecordType.ENTRY, 7, 42, 3, b"relay"),
             encode_synced(SyncPosition(1, salt, 4167)),
         ]
         self.assertEqual(
-            shown[2].hex(" "),
+            examples[2].hex(" "),
             "1a 00 00 00 b6 2a 94 f0 01 07 00 00 00 2a 00 00 00 00 00 00 00 03 00 00 00 00 00 00 00 72 65 6c 61 79",
         )
         page = DOCS / "internals/write-ahead-log.md"
         if page.exists():  # not where relay is installed
             lines = page.read_text(encoding="utf-8").splitlines()
-            for data in shown:
+            for data in examples:
                 self.assertIn(data.hex(" "), lines)
 
-    @few
+    @few_examples
     @given(u64, st.lists(st.tuples(st.integers(0, 2), u64, u64, st.binary(max_size=40))), st.booleans())
     def test_batch_encoding_matches_single_entries(self, salt, rows, copies):
-        """The loop for many entries writes what encoding each of them writes."""
         batch = [Entry(*row) for row in rows]
         shift = RecordType.ENTRY + (COPY_OF_ENTRY if copies else 0)
         out: list[bytes] = []
-        places = array("Q")
-        end = encode_entries(out, places, salt, 5 << 32 | 4096, 9, batch, shift)
-        offset, plain, starts = 4096, b"", []
+        positions = array("Q")
+        end = encode_entries(out, positions, salt, 5 << 32 | 4096, 9, batch, shift)
+
+        offset = 4096
+        plain = b""
+        starts = []
         for entry in batch:
             starts.append(5 << 32 | offset)
             record = encode_record(salt, offset, entry.type + shift, 9, entry.index, entry.term, entry.data)
             plain += record
             offset += len(record)
-        self.assertEqual((b"".join(out), list(places), end), (plain, starts, 5 << 32 | offset))
+        self.assertEqual((b"".join(out), list(positions), end), (plain, starts, 5 << 32 | offset))
 
-    @few
+    @few_examples
     @given(u64, u64, u64)
     def test_header_and_hint_round_trip(self, sequence, salt, size):
-        """Headers and hints come back; the bytes of one are not taken for the other."""
-        header, hint = SegmentHeader(sequence, salt, size), SyncPosition(sequence, salt, size)
+        header = SegmentHeader(sequence, salt, size)
+        hint = SyncPosition(sequence, salt, size)
         self.assertEqual(decode_segment_header(encode_segment_header(header), "x"), header)
         self.assertEqual(decode_synced(encode_synced(hint)), hint)
         self.assertIsNone(decode_synced(encode_segment_header(header)[:40]))
         self.assertRaises(LogDamaged, decode_segment_header, encode_synced(hint).ljust(4096, b"\0"), "x")
 
-    @few
+    @few_examples
     @given(st.text(max_size=20) | u64.map(segment_name))
     def test_only_segment_names_are_recognized(self, name):
-        """Only names that a segment can have are taken for one."""
         sequence = segment_sequence(name)
         self.assertTrue(sequence is None or segment_name(sequence) == name)
 
 
 class GroupCommitTests(unittest.TestCase):
-    """What is written and synced together."""
-
     def setUp(self):
         self.disk = SimulatedFiles()
         self.log = opened(self.disk)
 
     def test_one_sync_for_all_that_waits(self):
-        """Submissions of several groups that wait together need one write and one sync of the segment."""
         done: list[int] = []
         for group in (1, 2, 3):
             self.log.submit([GroupWrite(group, entries(1, 2))], partial(done.append, group))
@@ -153,7 +148,6 @@ class GroupCommitTests(unittest.TestCase):
         self.assertEqual(done, [1, 2, 3])
 
     def test_nothing_is_acknowledged_or_seen_before_the_sync(self):
-        """Neither after the write nor after the sync alone, but when the loop has completed the batch."""
         done: list[bool] = []
         self.log.submit([GroupWrite(1, entries(1, 1))], lambda: done.append(True))
         batch = self.log.queue.take()
@@ -161,13 +155,15 @@ class GroupCommitTests(unittest.TestCase):
         self.log.write(batch)
         self.log.sync(batch)
         self.assertEqual((done, self.log.group(1).last_index()), ([], 0))
+
         self.log.complete(batch)
         self.assertEqual((done, self.log.group(1).last_index()), ([True], 1))
 
     def test_what_need_not_be_synced_waits_for_what_must(self):
-        """A commit index alone gives the writer no work; it goes along with the next entries."""
+        """A write with ``must_sync=False`` is deferred until the next write that needs a sync."""
         self.log.submit([GroupWrite(1, hard_state=HardState(1, 1, 0))], must_sync=False)
         self.assertFalse(self.log.queue.has_work())
+
         self.log.submit([GroupWrite(1, entries(1, 1))])
         self.assertTrue(self.log.queue.has_work())
         self.log.run_once()
@@ -175,7 +171,7 @@ class GroupCommitTests(unittest.TestCase):
         self.assertEqual(self.log.counters.batches, 1)
 
     def test_half_a_queue_is_enough_reason(self):
-        """Many submissions that need no sync are written before they fill the queue."""
+        """Writes that need no sync are flushed once they fill half of the queue."""
         for _ in range(SMALL.queue_length_max // 2):
             self.log.submit([GroupWrite(1, hard_state=HardState(1, 1, 0))], must_sync=False)
         self.assertFalse(self.log.queue.has_work())
@@ -183,7 +179,6 @@ class GroupCommitTests(unittest.TestCase):
         self.assertTrue(self.log.queue.has_work())
 
     def test_a_large_queue_becomes_several_batches(self):
-        """One write takes no more than batch_bytes_max."""
         for first in (1, 3, 5, 7):
             self.log.submit([GroupWrite(1, entries(first, 2, 800))])
         self.assertTrue(self.log.run_once())
@@ -193,45 +188,43 @@ class GroupCommitTests(unittest.TestCase):
         self.assertEqual(self.log.group(1).last_index(), 8)
 
     def test_failing_callback_does_not_skip_others(self):
-        """The others are called all the same; the mistake is raised after them."""
         done: list[bool] = []
 
-        def mistake() -> None:
+        def failing_callback() -> None:
             raise KeyError("ours")
 
-        self.log.submit([GroupWrite(1, entries(1, 1))], mistake)
+        self.log.submit([GroupWrite(1, entries(1, 1))], failing_callback)
         self.log.submit([GroupWrite(1, entries(2, 1))], lambda: done.append(True))
         self.assertRaises(KeyError, self.log.run_once)
         self.assertEqual(done, [True])
 
     def test_entries_are_written_before_hard_state(self):
-        """Entries stand before the hard state, so that a torn write never leaves a commit index without its entry."""
+        """A torn write must never leave a commit index without its entry."""
         self.log.submit([GroupWrite(1, entries(1, 1), HardState(1, 1, 1), Snapshot(b"", 0, 0, ConfState((1,))))])
         self.log.run_once()
         data = self.disk.content(f"{DIRECTORY}/{segment_name(1)}")
-        found, offset = [], 4096
+        record_kinds = []
+        offset = 4096
         while isinstance(record := decode_record(data, offset, decode_segment_header(data, "").salt), Record):
-            found.append(record.kind)
+            record_kinds.append(record.kind)
             offset = record.end
         self.assertEqual(
-            found, [RecordType.MARK, RecordType.FIRST, RecordType.RESTORE, RecordType.ENTRY, RecordType.HARD_STATE]
+            record_kinds,
+            [RecordType.MARK, RecordType.FIRST, RecordType.RESTORE, RecordType.ENTRY, RecordType.HARD_STATE],
         )
 
 
 class LimitTests(unittest.TestCase):
-    """Every limit, reached."""
-
     def setUp(self):
         self.disk = SimulatedFiles()
         self.log = opened(self.disk)
 
-    def refused(self, write: GroupWrite) -> None:
-        """``write`` is not queued, and the log goes on."""
+    def assert_refused(self, write: GroupWrite) -> None:
+        """Assert that ``write`` is rejected and nothing is queued."""
         self.assertRaises(ValueError, self.log.submit, [write])
         self.assertFalse(self.log.run_once())
 
     def test_queue_bytes_are_limited(self):
-        """A queue that is full says so, as a temporary error, and takes more once something was written."""
         for first in (1, 2, 3, 4):
             self.log.submit([GroupWrite(1, entries(first, 1, 1800))])
         write = GroupWrite(1, entries(5, 1, 1800))
@@ -240,33 +233,31 @@ class LimitTests(unittest.TestCase):
         self.assertTrue(caught.exception.temporary)
         self.assertEqual(caught.exception.outcome, "not_done")
         self.assertEqual(self.log.counters.refused, 1)
+
         self.log.run_once()
         self.log.submit([write])
 
     def test_queue_length_is_limited(self):
-        """As many submissions as the queue may have, however small."""
         for _ in range(SMALL.queue_length_max):
             self.log.submit([GroupWrite(1, hard_state=HardState(1, 1, 0))])
         self.assertRaises(LogFull, self.log.submit, [GroupWrite(1, hard_state=HardState(1, 1, 0))])
 
     def test_oversized_writes_are_refused(self):
-        """An entry, a submission and a configuration that are too large are refused for good."""
-        self.refused(GroupWrite(1, entries(1, 1, SMALL.record_bytes_max + 1)))
-        self.refused(GroupWrite(1, entries(1, 3, SMALL.record_bytes_max - 1)))
-        self.refused(GroupWrite(1, restore=Snapshot(b"", 1, 1, ConfState(tuple(range(100))))))
+        self.assert_refused(GroupWrite(1, entries(1, 1, SMALL.record_bytes_max + 1)))
+        self.assert_refused(GroupWrite(1, entries(1, 3, SMALL.record_bytes_max - 1)))
+        self.assert_refused(GroupWrite(1, restore=Snapshot(b"", 1, 1, ConfState(tuple(range(100))))))
         self.log.submit([GroupWrite(1, entries(1, 1, SMALL.record_bytes_max))])
 
     def test_invalid_writes_are_refused(self):
         """A hole, indexes out of order, an unknown type, compaction of what is not durable, a group of 33 bits."""
-        self.refused(GroupWrite(1, entries(2, 1)))
-        self.refused(GroupWrite(1, [Entry(0, 1, 1), Entry(0, 1, 3)]))
-        self.refused(GroupWrite(1, [Entry(3, 1, 1)]))
-        self.refused(GroupWrite(1, [Entry(0, 1, 0)]))
-        self.refused(GroupWrite(1, entries(1, 1), compact=1))
-        self.refused(GroupWrite(1 << 32))
+        self.assert_refused(GroupWrite(1, entries(2, 1)))
+        self.assert_refused(GroupWrite(1, [Entry(0, 1, 1), Entry(0, 1, 3)]))
+        self.assert_refused(GroupWrite(1, [Entry(3, 1, 1)]))
+        self.assert_refused(GroupWrite(1, [Entry(0, 1, 0)]))
+        self.assert_refused(GroupWrite(1, entries(1, 1), compact=1))
+        self.assert_refused(GroupWrite(1 << 32))
 
     def test_number_of_groups_is_limited(self):
-        """No more groups than a checkpoint has room for; a removed one makes room."""
         for group in range(SMALL.groups_max):
             self.log.submit([GroupWrite(group, entries(1, 1))])
         self.assertRaises(LimitExceeded, self.log.submit, [GroupWrite(99, entries(1, 1))])
@@ -275,7 +266,6 @@ class LimitTests(unittest.TestCase):
         self.log.submit([GroupWrite(99, entries(1, 1))])
 
     def test_inconsistent_options_are_refused(self):
-        """Options that could not be kept are refused."""
         for change in (
             {"segment_bytes": 1000},
             {"segment_bytes": 2 << 30},
@@ -286,7 +276,6 @@ class LimitTests(unittest.TestCase):
             self.assertRaises(ValueError, attrs.evolve, SMALL, **change)
 
     def test_full_disk_refuses_entries_but_allows_compaction(self):
-        """Without room for a segment entries are refused while there is still room to compact; then it goes on."""
         self.disk.capacity_bytes = 45_000  # two segments and the hint
         tail = 0
         with self.assertRaises(LogFull) as caught:
@@ -297,15 +286,16 @@ class LimitTests(unittest.TestCase):
         self.assertIn("No space left", str(caught.exception))
         self.assertIn("No space left", self.log.disk_full or "")
         self.assertEqual(self.log.holding_oldest(), [1])
+
         self.log.submit([GroupWrite(1, compact=tail)])
         drain(self.log)
         self.assertTrue(self.log.maintain())
         fill(self.log, 1, 3)
+
         self.disk.crash(Random(1))
         self.assertEqual(opened(self.disk).group(1).last_index(), tail + 3)
 
     def test_number_of_segments_is_limited(self):
-        """A log that nobody compacts stops growing."""
         with self.assertRaises(LogFull) as caught:
             fill(self.log, 1, 1000)
         self.assertIn("at its limit of 12 segments", str(caught.exception))
@@ -313,7 +303,7 @@ class LimitTests(unittest.TestCase):
         self.assertEqual(len(names), SMALL.segments_max)
 
     def test_write_waits_for_a_segment(self):
-        """With no next segment nothing of a batch is written, and it is still in the queue after run_once gave up."""
+        """The batch stays in the queue until there is space for the next segment."""
         self.log.maintain()
         self.disk.capacity_bytes = 0
         tail = 0
@@ -323,54 +313,52 @@ class LimitTests(unittest.TestCase):
                 self.log.run_once()
                 tail += 1
         self.assertEqual(self.log.group(1).hard_state.term, tail)
+
         self.disk.capacity_bytes = 1 << 30
         self.assertTrue(self.log.run_once())
         self.assertEqual(self.log.group(1).hard_state.term, tail + 1)
 
 
-class HeldFiles(OsFileSystem):
-    """Real files whose fdatasync waits until it is let go, so that a test knows what happens meanwhile."""
+class BlockingFileSystem(OsFileSystem):
+    """Real files whose ``fdatasync`` blocks until the test releases it."""
 
     def __init__(self) -> None:
         self.hold = False
         self.full = False
         self.entered = threading.Semaphore(0)
-        self.go = threading.Semaphore(0)
+        self.proceed = threading.Semaphore(0)
         self.error: OSError | None = None
 
     def create(self, path: str) -> File:
-        """As OsFiles."""
-        return HeldFile(self, os.open(path, os.O_RDWR | os.O_CREAT | os.O_TRUNC, 0o600))
+        return BlockingFile(self, os.open(path, os.O_RDWR | os.O_CREAT | os.O_TRUNC, 0o600))
 
 
-class HeldFile(OsFile):
-    """See HeldFiles."""
+class BlockingFile(OsFile):
+    """A file of ``BlockingFileSystem``."""
 
-    def __init__(self, files: HeldFiles, fd: int) -> None:
+    def __init__(self, files: BlockingFileSystem, fd: int) -> None:
         super().__init__(fd)
         self._files = files
 
     def zero_fill(self, length: int) -> None:
-        """As long as there is room."""
         if self._files.full:
             raise OSError(errno.ENOSPC, "No space left on device")
         super().zero_fill(length)
 
     def sync_data(self) -> None:
-        """Wait for the test."""
         if self._files.hold:
             self._files.entered.release()
-            self._files.go.acquire(timeout=30)
+            self._files.proceed.acquire(timeout=30)
             if self._files.error is not None:
                 raise self._files.error
         super().sync_data()
 
 
 class ThreadTests(unittest.TestCase):
-    """The same log with its two threads and real files."""
+    """The log with its two threads and real files."""
 
     def setUp(self):
-        self.files = HeldFiles()
+        self.files = BlockingFileSystem()
         self.directory = self.mktemp()
         self.fatal: SimpleQueue[BaseException] = SimpleQueue()
         self.calls: SimpleQueue[tuple[Callable[..., object], tuple[object, ...]]] = SimpleQueue()
@@ -386,49 +374,50 @@ class ThreadTests(unittest.TestCase):
     def stop(self) -> None:
         """Stop, whatever state the log is in."""
         self.files.hold = False
-        self.files.go.release()
+        self.files.proceed.release()
         stopped: list[bool] = []
         self.threads.stop(lambda: stopped.append(True))
         while not stopped:
-            self.turn()
+            self.run_next_call()
         self.log.close()
 
-    def turn(self) -> None:
-        """One call that came from a thread."""
+    def run_next_call(self) -> None:
+        """Wait for one call from the log's threads, and run it."""
         call, arguments = self.calls.get(timeout=30)
         call(*arguments)
 
-    def written(self, write: GroupWrite) -> None:
-        """Submit ``write`` and wait until it is durable; the log may have completed work of its own before."""
+    def write_and_wait(self, write: GroupWrite) -> None:
+        """Submit ``write``, and wait until it is durable."""
         done: list[bool] = []
         self.log.submit([write], lambda: done.append(True))
         while not done:
-            self.turn()
+            self.run_next_call()
 
     def test_submissions_during_sync_share_the_next(self):
-        """What is submitted during one sync is made durable by the next, all of it, with one completion."""
         self.files.hold = True
         done: list[int] = []
         self.log.submit([GroupWrite(1, entries(1, 1))], lambda: done.append(0))
         self.assertTrue(self.files.entered.acquire(timeout=30))
         for number in range(1, 11):
             self.log.submit([GroupWrite(1, entries(number + 1, 1))], partial(done.append, number))
-        self.files.go.release()
-        self.turn()
+
+        self.files.proceed.release()
+        self.run_next_call()
         self.assertEqual(done, [0])
+
         self.assertTrue(self.files.entered.acquire(timeout=30))
-        self.files.go.release()
-        self.turn()
+        self.files.proceed.release()
+        self.run_next_call()
         self.assertEqual(done, list(range(11)))
         self.assertEqual(self.log.counters.batches, 2)
         self.assertEqual((self.log.sync_times.sum_s, dict(self.log.sync_times.buckets())["1.024"]), (2.0, 2))
 
     def test_writer_keeps_up_across_many_segments(self):
-        """The writer goes on as fast as segments are made, and what is stopped is complete."""
         for number in range(200):
             compact = max(0, self.log.group(1).last_index() - 3)
-            self.written(GroupWrite(1, entries(number + 1, 1, 500), compact=compact))
+            self.write_and_wait(GroupWrite(1, entries(number + 1, 1, 500), compact=compact))
         self.assertGreater(self.log.counters.segments_removed, 3)
+
         self.stop()
         log = WriteAheadLog(OsFileSystem(), self.directory, SMALL)
         log.open()
@@ -436,39 +425,38 @@ class ThreadTests(unittest.TestCase):
         log.close()
 
     def test_full_disk_refuses_entries_but_allows_compaction(self):
-        """Entries are refused while there is no room for a segment; compaction is not, and once there is it goes on."""
         self.patch(threads, "ROOM_RETRY_S", 0.01)
         self.files.full = True
         tail = 0
         with self.assertRaises(LogFull):
             while True:
-                self.written(GroupWrite(1, entries(tail + 1, 1, 1000)))
+                self.write_and_wait(GroupWrite(1, entries(tail + 1, 1, 1000)))
                 tail += 1
-        self.written(GroupWrite(1, compact=tail - 1))
+
+        self.write_and_wait(GroupWrite(1, compact=tail - 1))
         self.files.full = False
         for term in range(1, 10_000):
             if self.log.disk_full is None:
                 break
-            self.written(GroupWrite(1, hard_state=HardState(term, 1, tail)))
+            self.write_and_wait(GroupWrite(1, hard_state=HardState(term, 1, tail)))
+
         for _ in range(30):
-            self.written(GroupWrite(1, entries(tail + 1, 1, 1000), compact=tail - 1))
+            self.write_and_wait(GroupWrite(1, entries(tail + 1, 1, 1000), compact=tail - 1))
             tail += 1
         self.assertEqual(self.log.group(1).last_index(), tail)
 
     def test_stop_writes_what_waits(self):
-        """What is queued when the log is stopped is written, also what needed no sync."""
         done: list[int] = []
         self.log.submit([GroupWrite(1, entries(1, 1))], lambda: done.append(1), must_sync=False)
         self.stop()
         self.assertEqual(done, [1])
 
     def test_failed_sync_is_fatal(self):
-        """An error of fdatasync in the thread is fatal, and is never followed by a completion."""
         self.files.hold = True
         self.files.error = OSError(errno.EIO, "Input/output error")
         done: list[int] = []
         self.log.submit([GroupWrite(1, entries(1, 1))], lambda: done.append(1))
-        self.files.go.release()
+        self.files.proceed.release()
         self.assertIs(self.fatal.get(timeout=30), self.files.error)
         self.stop()
         self.assertEqual(done, [])
@@ -476,22 +464,19 @@ class ThreadTests(unittest.TestCase):
 
 
 class FatalTests(unittest.TestCase):
-    """What on_fatal does by default."""
-
     def test_default_handler_exits_with_status_70(self):
-        """One line to standard error and exit status 70."""
-        said: list[tuple[int, bytes]] = []
-        left: list[int] = []
+        output: list[tuple[int, bytes]] = []
+        exit_statuses: list[int] = []
 
-        class Left(BaseException):
+        class Exited(BaseException):
             pass
 
-        def leave(status: int) -> None:
-            left.append(status)
-            raise Left
+        def fake_exit(status: int) -> None:
+            exit_statuses.append(status)
+            raise Exited
 
-        self.patch(os, "write", lambda fd, data: said.append((fd, data)))
-        self.patch(os, "_exit", leave)
-        self.assertRaises(Left, end_process, OSError(errno.EIO, "Input/output error"))
+        self.patch(os, "write", lambda fd, data: output.append((fd, data)))
+        self.patch(os, "_exit", fake_exit)
+        self.assertRaises(Exited, end_process, OSError(errno.EIO, "Input/output error"))
         line = b"relay: fatal: write-ahead log: OSError: [Errno 5] Input/output error\n"
-        self.assertEqual((said, left), ([(2, line)], [70]))
+        self.assertEqual((output, exit_statuses), ([(2, line)], [70]))

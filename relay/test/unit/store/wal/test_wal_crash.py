@@ -43,7 +43,10 @@ from relay.test.support.models.wal_model import (
 
 
 def small_log() -> tuple[SimulatedFiles, list[int], State]:
-    """A log that was killed with everything acknowledged: where its last three records start, its end; its state."""
+    """Write a small log, and kill its process.
+
+    Return the disk, the offsets of the last three records and of the end, and the log's state.
+    """
     disk = SimulatedFiles()
     log = opened(disk)
     for index in range(1, 7):
@@ -65,16 +68,16 @@ def fail_sync(name: str, path: str) -> None:
 
 
 class CutTests(unittest.TestCase):
-    """The file loses its end."""
+    """The end of a segment is lost."""
 
     def setUp(self):
-        self.disk, self.places, self.state = small_log()
+        self.disk, self.offsets, self.state = small_log()
         self.path = f"{DIRECTORY}/{segment_name(1)}"
         self.content = self.disk.content(self.path)
 
     def test_truncated_at_every_byte(self):
-        """A segment had its whole length before it had its name: a shorter one is damage, wherever it ends."""
-        for cut in range(self.places[0], self.places[-1] + 1):
+        """A segment is preallocated before it gets its name, so a shorter file is always damaged."""
+        for cut in range(self.offsets[0], self.offsets[-1] + 1):
             disk = self.disk.copy()
             disk.damage(self.path, self.content[:cut])
             with self.assertRaises(LogDamaged) as caught:
@@ -82,43 +85,46 @@ class CutTests(unittest.TestCase):
             self.assertEqual((caught.exception.path, caught.exception.offset), (self.path, cut))
 
     def test_acknowledged_records_zeroed_at_every_byte(self):
-        """What was acknowledged and is zero now is damage: the hint says that it was synced."""
-        for cut in range(self.places[0], self.places[-1]):
+        """The hint file proves that these records were synced, so the log is damaged."""
+        for cut in range(self.offsets[0], self.offsets[-1]):
             disk = self.disk.copy()
             disk.damage(self.path, self.content[:cut].ljust(len(self.content), b"\0"))
             with self.assertRaises(LogDamaged) as caught:
                 opened(disk)
-            self.assertIn(f"everything before offset {self.places[-1]} was synced", str(caught.exception))
+            self.assertIn(f"everything before offset {self.offsets[-1]} was synced", str(caught.exception))
 
     def test_unsynced_records_cut_at_every_byte(self):
-        """A write that only partly reached the disk: whole records of it are kept, the rest is cut, nothing refuses."""
+        """The complete records of a torn write are kept, and the rest is truncated."""
         log = opened(self.disk)
         log.submit([GroupWrite(1, [Entry(0, 3, index, b"unsynced") for index in (10, 11, 12)])])
         batch = log.queue.take()
         assert batch is not None
         log.write(batch)
+
         content = self.disk.content(self.path)
-        starts = [self.places[-1] + 37 + 37 * count for count in range(4)]
+        starts = [self.offsets[-1] + 37 + 37 * count for count in range(4)]
         for cut in range(starts[0], starts[3] + 1):
             disk = self.disk.copy()
             disk.damage(self.path, content[:cut].ljust(len(content), b"\0"))
-            found = opened(disk)
-            # A record whose last byte is cut off is there all the same when that byte was zero; these end in a letter.
+            recovered_log = opened(disk)
+            # These records end in a nonzero byte, so zeroing even the last byte invalidates them.
             whole = sum(start <= cut for start in starts[1:])
-            self.assertEqual(found.group(1).last_index(), 9 + whole, cut)
-            self.assertEqual(found.group(1).entries(1, 10), self.state[1][2])
+            self.assertEqual(recovered_log.group(1).last_index(), 9 + whole, cut)
+            self.assertEqual(recovered_log.group(1).entries(1, 10), self.state[1][2])
 
     def test_what_is_cut_does_not_come_back(self):
-        """After a torn tail was cut, records that end exactly where an old one began do not bring that one back."""
+        """A new record that ends exactly where a truncated one began must not revive it."""
         log = opened(self.disk)
         log.submit([GroupWrite(1, [Entry(0, 3, index, b"unsynced") for index in (10, 11, 12)])])
         batch = log.queue.take()
         assert batch is not None
         log.write(batch)
+
         content = bytearray(self.disk.content(self.path))
-        content[self.places[-1] + 37 + 10] ^= 1  # record 10 is torn, 11 and 12 are whole
+        content[self.offsets[-1] + 37 + 10] ^= 1  # record 10 is torn, 11 and 12 are whole
         disk = self.disk.copy()
         disk.damage(self.path, bytes(content))
+
         log = opened(disk)
         log.submit([GroupWrite(1, [Entry(0, 3, 10, b"UNSYNCED")])])
         log.run_once()
@@ -126,7 +132,7 @@ class CutTests(unittest.TestCase):
         self.assertEqual(opened(disk).group(1).last_index(), 10)
 
     def test_recovered_data_survives_power_cut(self):
-        """What a recovery after a kill has shown survives a power failure, though its first writer never synced it."""
+        """Recovery must sync what it reads, because the killed process may not have."""
         for seed in range(10):
             disk = SimulatedFiles()
             log = opened(disk)
@@ -140,17 +146,19 @@ class CutTests(unittest.TestCase):
             self.assertEqual(opened(disk).group(1).last_index(), 1)
 
     def test_what_was_read_stays_after_a_failed_sync(self):
-        """So it is when the first writer's sync failed: the kernel then takes for clean what is not on the disk."""
+        """After a failed sync, the kernel marks pages as clean although they are not on disk."""
         for seed in range(10):
             disk = SimulatedFiles()
             log = opened(disk)
             log.submit([GroupWrite(1, [Entry(0, 1, 1, b"durable")])])
             log.run_once()
+
             log.submit([GroupWrite(1, [Entry(0, 1, 2, b"sync failed " * 100)])])
             disk.on_call = fail_sync
             self.assertRaises(Died, log.run_once)
             disk.on_call = lambda name, path: None
             disk.kill()
+
             log = opened(disk)
             self.assertEqual(log.group(1).last_index(), 2)
             log.submit([GroupWrite(1, [Entry(0, 1, 3, b"acknowledged")])])
@@ -159,7 +167,7 @@ class CutTests(unittest.TestCase):
             self.assertEqual(opened(disk).group(1).last_index(), 3)
 
     def test_killed_before_the_end_record_was_synced(self):
-        """An end record that a killed process never synced is durable before the next segment is written."""
+        """Recovery makes the end record durable before the next segment is written."""
 
         def stop(name: str, path: str) -> None:
             if name == "sync_data":
@@ -179,6 +187,7 @@ class CutTests(unittest.TestCase):
                     disk.on_call = lambda name, path: None
                     log.sync(batch)
                     log.complete(batch)
+
             disk.on_call = lambda name, path: None
             disk.kill()
             log = opened(disk)
@@ -190,8 +199,6 @@ class CutTests(unittest.TestCase):
 
 
 class MissingTests(unittest.TestCase):
-    """Whole segments are gone or empty, with and without the hint."""
-
     def setUp(self):
         self.disk = SimulatedFiles()
         log = opened(self.disk)
@@ -204,82 +211,85 @@ class MissingTests(unittest.TestCase):
         self.paths = [f"{DIRECTORY}/{name}" for name in self.disk.list(DIRECTORY) if name.endswith(".wal")]
         self.assertEqual(len(self.paths), 5)
 
-    def refuses(self, gone: list[str], *, hint: bool = True) -> str:
-        """Without the files in ``gone``; what is said."""
-        twin = self.disk.copy()
-        for path in gone if hint else [*gone, f"{DIRECTORY}/synced"]:
-            twin.delete(path)
+    def assert_refused_without(self, missing: list[str], *, hint: bool = True) -> str:
+        """Delete the files in ``missing``, assert that the log refuses to open, and return the error's text."""
+        damaged_disk = self.disk.copy()
+        for path in missing if hint else [*missing, f"{DIRECTORY}/synced"]:
+            damaged_disk.delete(path)
         with self.assertRaises(LogDamaged) as caught:
-            opened(twin)
-        self.assertEqual(twin.opened, set())
+            opened(damaged_disk)
+        self.assertEqual(damaged_disk.opened, set())
         return str(caught.exception)
 
     def test_missing_middle_segment_is_detected(self):
-        """A gap in the numbers, even if nothing in the gap is missed by any group."""
         for hint in (True, False):
-            self.assertIn("segment 2 is missing between 1 and 3", self.refuses(self.paths[1:2], hint=hint))
+            self.assertIn(
+                "segment 2 is missing between 1 and 3", self.assert_refused_without(self.paths[1:2], hint=hint)
+            )
 
     def test_missing_last_segment_is_detected(self):
-        """The segment in use and the spare: the one before says that the log goes on."""
-        self.assertIn("segment 4 is missing", self.refuses(self.paths[3:], hint=True))
-        self.assertIn("segment 4 is missing: the log continues there", self.refuses(self.paths[3:], hint=False))
+        self.assertIn("segment 4 is missing", self.assert_refused_without(self.paths[3:], hint=True))
+        self.assertIn(
+            "segment 4 is missing: the log continues there", self.assert_refused_without(self.paths[3:], hint=False)
+        )
 
     def test_missing_first_segment_is_detected(self):
-        """A segment that a group still needs, though the group is not named in any later one; the spare alone."""
         for hint in (True, False):
-            self.assertIn("segment 1 is missing before it: it is still needed", self.refuses(self.paths[:1], hint=hint))
-            self.refuses(self.paths[:4], hint=hint)
+            self.assertIn(
+                "segment 1 is missing before it: it is still needed",
+                self.assert_refused_without(self.paths[:1], hint=hint),
+            )
+            self.assert_refused_without(self.paths[:4], hint=hint)
 
     def test_emptied_directory_is_not_a_new_log(self):
-        """An emptied directory is not a new log while the hint says that there was one."""
-        self.assertIn("segment 4 is missing: it was in use", self.refuses(self.paths))
+        self.assertIn("segment 4 is missing: it was in use", self.assert_refused_without(self.paths))
 
     def test_missing_end_record_is_detected(self):
-        """Records that stop without an end record, in a segment that others follow."""
-        twin = self.disk.copy()
-        twin.delete(f"{DIRECTORY}/synced")
-        content = twin.content(self.paths[1])
+        damaged_disk = self.disk.copy()
+        damaged_disk.delete(f"{DIRECTORY}/synced")
+        content = damaged_disk.content(self.paths[1])
         end = content.rfind(bytes([RecordType.END])) - 8
-        twin.damage(self.paths[1], content[:end].ljust(len(content), b"\0"))
+        damaged_disk.damage(self.paths[1], content[:end].ljust(len(content), b"\0"))
+
         with self.assertRaises(LogDamaged) as caught:
-            opened(twin)
+            opened(damaged_disk)
         self.assertEqual((caught.exception.path, caught.exception.offset), (self.paths[1], end))
         self.assertIn("the records end, but the log continues in segment 3", str(caught.exception))
 
     def test_the_last_records_of_two_segments(self):
-        """The end record and everything after it are zeros: the hint still knows of the next segment."""
-        twin = self.disk.copy()
-        content = twin.content(self.paths[2])
+        """The end record and everything after it are zeroed, but the hint still names the next segment."""
+        damaged_disk = self.disk.copy()
+        content = damaged_disk.content(self.paths[2])
         end = content.rfind(bytes([RecordType.END])) - 8
-        twin.damage(self.paths[2], content[:end].ljust(len(content), b"\0"))
-        content = twin.content(self.paths[3])
-        twin.damage(self.paths[3], content[:HEADER_BYTES].ljust(len(content), b"\0"))
+        damaged_disk.damage(self.paths[2], content[:end].ljust(len(content), b"\0"))
+        content = damaged_disk.content(self.paths[3])
+        damaged_disk.damage(self.paths[3], content[:HEADER_BYTES].ljust(len(content), b"\0"))
+
         with self.assertRaises(LogDamaged) as caught:
-            opened(twin)
+            opened(damaged_disk)
         self.assertIn("but the log continues in segment 4", str(caught.exception))
 
     def test_hint_of_another_log_is_detected(self):
-        """The hint's salt is not that of its segment: somebody mixed the files of two logs."""
-        twin = self.disk.copy()
-        hint = decode_synced(twin.content(f"{DIRECTORY}/synced"))
+        damaged_disk = self.disk.copy()
+        hint = decode_synced(damaged_disk.content(f"{DIRECTORY}/synced"))
         assert hint is not None
-        twin.damage(f"{DIRECTORY}/synced", encode_synced(hint._replace(salt=hint.salt ^ 1)))
+        damaged_disk.damage(f"{DIRECTORY}/synced", encode_synced(hint._replace(salt=hint.salt ^ 1)))
         with self.assertRaises(LogDamaged) as caught:
-            opened(twin)
+            opened(damaged_disk)
         self.assertIn("belongs to another log", str(caught.exception))
 
 
 def flipped(disk: SimulatedFiles, path: str, bit: int) -> SimulatedFiles:
-    """Another disk in which one bit of one file is another one."""
-    twin = disk.copy()
-    content = bytearray(twin.content(path))
+    """Return a copy of ``disk`` with one bit of one file flipped."""
+    damaged_disk = disk.copy()
+    content = bytearray(damaged_disk.content(path))
     content[bit // 8] ^= 1 << bit % 8
-    twin.damage(path, bytes(content))
-    return twin
+    damaged_disk.damage(path, bytes(content))
+    return damaged_disk
 
 
 def flip_matrix(disk: SimulatedFiles, state: State, path: str, bits: range) -> Counter[str]:
-    """Flip each of ``bits``: the log comes back as it was, or refuses naming the file. How often each."""
+    """Flip each of ``bits`` in turn, and count how often the log is recovered intact or refused."""
     outcome: Counter[str] = Counter()
     for bit in bits:
         try:
@@ -294,46 +304,39 @@ def flip_matrix(disk: SimulatedFiles, state: State, path: str, bits: range) -> C
 
 
 class FlipTests(unittest.TestCase):
-    """One bit of one file is wrong."""
-
     def setUp(self):
-        self.disk, self.places, self.state = small_log()
+        self.disk, self.offsets, self.state = small_log()
 
     def test_flipped_header_bit_is_refused(self):
-        """A flipped bit of a segment's header refuses, of the segment in use as of the spare one."""
         for number in (1, 2):
             path = f"{DIRECTORY}/{segment_name(number)}"
             self.assertEqual(flip_matrix(self.disk, self.state, path, range(44 * 8)), {"refused": 44 * 8})
 
     def test_flipped_record_bit_is_refused(self):
-        """A flipped bit of any record refuses: all of them were acknowledged."""
         path = f"{DIRECTORY}/{segment_name(1)}"
-        bits = range(HEADER_BYTES * 8, self.places[-1] * 8)
+        bits = range(HEADER_BYTES * 8, self.offsets[-1] * 8)
         self.assertEqual(flip_matrix(self.disk, self.state, path, bits), {"refused": len(bits)})
 
     def test_flipped_bit_in_unused_space_is_harmless(self):
-        """A flipped bit behind the last record, behind a header, or in the segment made ahead loses nothing."""
-        for number, end in ((1, self.places[-1]), (2, HEADER_BYTES)):
+        for number, end in ((1, self.offsets[-1]), (2, HEADER_BYTES)):
             path = f"{DIRECTORY}/{segment_name(number)}"
             for bits in (range(45 * 8, HEADER_BYTES * 8, 97), range(end * 8, SMALL.segment_bytes * 8, 97)):
                 self.assertEqual(flip_matrix(self.disk, self.state, path, bits), {"recovered": len(bits)})
 
     def test_flipped_hint_bit_loses_no_data(self):
-        """A flipped bit of the hint takes away its evidence and nothing else."""
         path = f"{DIRECTORY}/synced"
         bits = range(len(self.disk.content(path)) * 8)
         self.assertEqual(flip_matrix(self.disk, self.state, path, bits), {"recovered": len(bits)})
 
     def test_flipped_bit_is_detected_without_hint(self):
-        """Without the hint, a bit before the last mark still refuses: the write behind it was made after a sync."""
+        """A later mark record proves that the damaged record had been synced."""
         self.disk.delete(f"{DIRECTORY}/synced")
         path = f"{DIRECTORY}/{segment_name(1)}"
-        mark = self.places[0] - 37
+        mark = self.offsets[0] - 37
         bits = range(HEADER_BYTES * 8, mark * 8, 7)
         self.assertEqual(flip_matrix(self.disk, self.state, path, bits), {"refused": len(bits)})
 
     def test_flipped_bit_in_older_segment_is_detected(self):
-        """A flipped bit in a segment that others follow refuses, or is where nothing is."""
         disk = SimulatedFiles()
         log = opened(disk)
         for index in range(1, 60):
@@ -341,33 +344,36 @@ class FlipTests(unittest.TestCase):
             log.run_once()
         state = state_of(log)
         disk.kill()
+
         path = f"{DIRECTORY}/{segment_name(1)}"
         used = disk.content(path).rfind(bytes([RecordType.END])) + 21  # an end record ends in zeros
-        records, rest = range(HEADER_BYTES * 8, used * 8, 331), range(used * 8, SMALL.segment_bytes * 8, 331)
+        records = range(HEADER_BYTES * 8, used * 8, 331)
+        rest = range(used * 8, SMALL.segment_bytes * 8, 331)
         self.assertEqual(flip_matrix(disk, state, path, records), {"refused": len(records)})
         self.assertEqual(flip_matrix(disk, state, path, rest), {"recovered": len(rest)})
 
 
 class NonsenseTests(unittest.TestCase):
-    """Records that are whole and make no sense: a mistake of ours, never to be built upon."""
+    """Records that have valid checksums but are inconsistent, as a bug would write them."""
 
-    def refused(self, *records: tuple[int, int, int, int, bytes]) -> str:
-        """A log with these records (kind, group, index, term, payload); what is said of it."""
+    def assert_refused(self, *records: tuple[int, int, int, int, bytes]) -> str:
+        """Assert that a log of (kind, group, index, term, payload) records is refused, and return the error's text."""
         disk = SimulatedFiles()
         opened(disk).close()
         path = f"{DIRECTORY}/{segment_name(1)}"
         content = disk.content(path)
-        salt, data = decode_segment_header(content, path).salt, content[:HEADER_BYTES]
+        salt = decode_segment_header(content, path).salt
+        data = content[:HEADER_BYTES]
         for record in records:
             data += encode_record(salt, len(data), *record)
         disk.damage(path, data.ljust(len(content), b"\0"))
+
         with self.assertRaises(LogDamaged) as caught:
             opened(disk)
         self.assertEqual(caught.exception.path, path)
         return str(caught.exception)
 
     def test_inconsistent_records_are_refused(self):
-        """Each is refused with the group and the reason."""
         entry = (RecordType.ENTRY, 7, 1, 1, b"")
         for records, reason in (
             ([entry, (RecordType.ENTRY, 7, 3, 1, b"")], "group 7: the entries before 3 are missing"),
@@ -376,18 +382,18 @@ class NonsenseTests(unittest.TestCase):
             ([(RecordType.SNAPSHOT, 7, 1, 1, b"?")], "group 7: no configuration state"),
             ([(RecordType.RESTORE, 7, 1, 1, b"")], "group 7: no configuration state"),
         ):
-            self.assertIn(reason, self.refused(*records))
+            self.assertIn(reason, self.assert_refused(*records))
 
     def test_unknown_record_type_is_refused(self):
-        """A type of a later version: it is not cut, being whole, and not skipped, as what it says may matter."""
-        self.assertIn("unknown type 99", self.refused((99, 7, 1, 1, b"")))
+        """A record from a later version may matter, so it is neither truncated nor skipped."""
+        self.assertIn("unknown type 99", self.assert_refused((99, 7, 1, 1, b"")))
 
 
 class CrashTests(unittest.TestCase):
     """Power fails or the process ends at any operation; unsynced sectors are lost, torn and reordered."""
 
     def run_seeds(self, seeds: range) -> Counter[str]:
-        """Four lives and a last recovery for each seed."""
+        """Crash four times for each seed, recover once more, and return the summed counters."""
         total: Counter[str] = Counter()
         for seed in seeds:
             life = Life(seed)
@@ -401,13 +407,11 @@ class CrashTests(unittest.TestCase):
         return total
 
     def test_acknowledged_data_survives_any_crash(self):
-        """After any crash the log opens, with everything acknowledged and nothing that was not submitted."""
         total = self.run_seeds(range(60))
         for name in ("submissions", "copied_entries", "segments_begun", "segments_removed"):
             self.assertGreater(total[name], 0, f"the load never got to {name}")
 
     def test_kill_loses_no_written_data(self):
-        """After a kill nothing at all is lost that was written, synced or not."""
         for seed in range(20):
             disk = SimulatedFiles()
             life = Life(seed)
@@ -417,6 +421,7 @@ class CrashTests(unittest.TestCase):
             for _ in range(20):
                 life.submit(log, load)
                 log.run_once()
+
             life.submit(log, load)
             batch = log.queue.take()
             if batch is not None and not log.write(batch):
@@ -427,28 +432,25 @@ class CrashTests(unittest.TestCase):
 
 
 class DiskErrorTests(unittest.TestCase):
-    """The disk reports an error: the process ends, and nothing is acknowledged after it."""
-
     def test_any_failed_write_or_sync_is_fatal(self):
-        """Whichever write or sync fails first, on_fatal is called once, and nothing is written or acknowledged."""
         for failing in [*range(20), *range(100, 250, 2)]:  # the first segment ends at about 110
             with self.subTest(failing=failing):
                 self.fail_at(failing)
 
     def fail_at(self, failing: int) -> None:
-        """Let the operation of this number fail, among those that write or sync."""
+        """Fail the write or sync operation with the number ``failing``."""
         disk = SimulatedFiles()
         fatal: list[BaseException] = []
         log = WriteAheadLog(disk, DIRECTORY, SMALL, on_fatal=fatal.append, random_bytes=Random(1).randbytes)
         log.open()
-        seen = 0
+        operations = 0
 
         def fail(name: str, path: str) -> None:
-            nonlocal seen
+            nonlocal operations
             if name in ("write", "sync_data", "sync", "sync_directory", "zero_fill", "rename", "unlink"):
                 self.assertEqual(fatal, [], f"{name} after the error")
-                seen += 1
-                if seen > failing:
+                operations += 1
+                if operations > failing:
                     raise OSError(errno.EIO, "Input/output error")
 
         disk.on_call = fail
@@ -460,9 +462,11 @@ class DiskErrorTests(unittest.TestCase):
                 log.submit([write], partial(done.append, index))
                 log.run_once()
                 self.assertEqual(len(done), before + 1)
+
         self.assertEqual(len(fatal), 1)
         self.assertRaises(LogStopped, log.submit, [GroupWrite(1, [Entry(0, 1, 1, b"")])])
         self.assertRaises(LogStopped, log.maintain)
+
         acknowledged = len(done)
         log.close()
         disk.on_call = lambda name, path: None

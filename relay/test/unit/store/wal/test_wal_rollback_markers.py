@@ -22,20 +22,19 @@ OPTIONS = LogOptions(
 
 
 class LogMarkTests(TestCase):
-    """Directories copied and put back, as with the store."""
-
     def setUp(self) -> None:
         self.data = self.mktemp()
         self.directory = os.path.join(self.data, "cluster")
         self.log = os.path.join(self.directory, "log")
 
     def run_member(self, entries: int, *, incarnation: bytes = b"one incarnation", crash: bool = False) -> bool:
-        """Start, write so many entries more, and stop; whether it was content with the directory."""
-        told: list[str] = []
-        self.patch(rollback_markers.log, "warn", lambda _, directory: told.append(directory))
+        """Start a node, write ``entries`` entries and stop. Return whether it started without a warning."""
+        warnings: list[str] = []
+        self.patch(rollback_markers.log, "warn", lambda _, directory: warnings.append(directory))
         clock = Clock()
         wal = WriteAheadLog(OsFileSystem(), self.log, OPTIONS, on_fatal=self.fail)
         marks = LogRollbackMarkers(self.directory, self.log, incarnation, clock)
+
         wal.open()
         try:
             marks.begin()
@@ -48,30 +47,29 @@ class LogMarkTests(TestCase):
             clock.advance(rollback_markers.UPDATE_INTERVAL_S)
         finally:
             wal.close()
+
         if not crash:
             marks.close()
-        return not told
+        return not warnings
 
     def test_restart_or_crash_is_not_a_rollback(self) -> None:
-        """Restarts and crashes are none of that."""
         self.assertEqual([self.run_member(5), self.run_member(0), self.run_member(3, crash=True)], [True] * 3)
         self.assertTrue(self.run_member(1))
-        self.assertEqual(len([each for each in os.listdir(self.data) if ".mark-" in each]), 1)
+        self.assertEqual(len([name for name in os.listdir(self.data) if ".mark-" in name]), 1)
 
     def test_older_log_is_refused(self) -> None:
-        """An older log is refused, whatever came back with it."""
-        for over in ("cluster", "data"):
+        for restored in ("cluster", "data"):
             self.run_member(5)
-            source = self.directory if over == "cluster" else self.data
-            shutil.copytree(source, f"{self.data}.{over}")
+            source = self.directory if restored == "cluster" else self.data
+            shutil.copytree(source, f"{self.data}.{restored}")
             self.run_member(1)
-            shutil.copytree(f"{self.data}.{over}", source, dirs_exist_ok=True)
+            shutil.copytree(f"{self.data}.{restored}", source, dirs_exist_ok=True)
             with self.assertRaisesRegex(ConfigError, "/log was restored from an older copy"):
                 self.run_member(1)
             shutil.rmtree(self.data)
 
     def test_copied_directory_starts_with_warning(self) -> None:
-        """A directory that was copied as a whole may be the only one: it starts, and says so once."""
+        """The directory may simply have been moved to another disk."""
         self.run_member(5)
         shutil.copytree(self.data, f"{self.data}.copy")
         shutil.rmtree(self.data)
@@ -79,7 +77,6 @@ class LogMarkTests(TestCase):
         self.assertEqual([self.run_member(1), self.run_member(1)], [False, True])
 
     def test_replacement_member_ignores_old_markers(self) -> None:
-        """A new member in the place of an old one has nothing to do with its marks."""
         self.run_member(5)
         shutil.rmtree(self.directory)
         self.assertTrue(self.run_member(1, incarnation=b"another one"))
