@@ -19,34 +19,27 @@ def modules_after(statement):
 
 
 class ExportTests(SynchronousTestCase):
-    """The package exports the public API lazily."""
-
     def test_every_export_resolves(self):
-        """Each name in ``__all__`` is the class or function of that name, and ``dir`` lists it."""
         for name in relay.client.__all__:
             self.assertEqual(getattr(relay.client, name).__name__, name)
             self.assertIn(name, dir(relay.client))
         self.assertIs(relay.client.connect, aio.connect)
 
     def test_unknown_name_raises_attribute_error(self):
-        """An unknown name raises the usual AttributeError."""
         error = self.assertRaises(AttributeError, getattr, relay.client, "conect")
         self.assertEqual(str(error), "module 'relay.client' has no attribute 'conect'")
 
     def test_import_loads_nothing_else(self):
-        """Importing the package loads none of its modules and no third-party package."""
         loaded = {name for name in modules_after("import relay.client") if not name.startswith("importlib")}
         self.assertEqual(loaded - sys.stdlib_module_names, {"relay.client"})
         self.assertNotIn("asyncio", loaded)
 
     def test_exports_do_not_load_twisted(self):
-        """No exported name needs Twisted."""
         loaded = modules_after("from relay.client import *")
         self.assertIn("relay.client.aio", loaded)
         self.assertNotIn("twisted", loaded)
 
     def test_pull_is_an_alias_of_call(self):
-        """The names with "pull" refer to the same objects as those with "call"."""
         client = relay.client.Client
         self.assertEqual(
             [client.pull, client.pull_stream, client.on_pull, Direct.pull, events.Pull],

@@ -25,14 +25,16 @@ from relay.wire.message import Message
 MESSAGES = [Message(kinds.EVENT, "room.1", b"hello", kinds.TEXT), Message(kinds.PONG, seq=3)]
 
 
-def fixed(size: int) -> bytes:
-    """Random bytes that are not."""
+def fixed_bytes(size: int) -> bytes:
+    """Return predictable bytes in place of random ones."""
     return bytes(range(size))
 
 
-def answer(subprotocol: str, *, status: str = "101 Switching Protocols", accept: str = "", more: str = "") -> bytes:
-    """A server's answer to the WebSocket request that ``fixed`` makes."""
-    key = b64encode(fixed(16))
+def handshake_response(
+    subprotocol: str, *, status: str = "101 Switching Protocols", accept: str = "", more: str = ""
+) -> bytes:
+    """Build the server's response to a handshake whose key came from ``fixed_bytes``."""
+    key = b64encode(fixed_bytes(16))
     good = b64encode(hashlib.sha1(key + b"258EAFA5-E914-47DA-95CA-C5AB0DC85B11").digest()).decode()
     return (
         f"HTTP/1.1 {status}\r\nUpgrade: WebSocket\r\nConnection: Upgrade\r\nSec-WebSocket-Accept: {accept or good}\r\n"
@@ -41,10 +43,7 @@ def answer(subprotocol: str, *, status: str = "101 Switching Protocols", accept:
 
 
 class AddressTests(unittest.TestCase):
-    """URLs of servers."""
-
     def test_every_scheme_is_parsed(self) -> None:
-        """tcp, tls, unix, ws and wss, with their defaults."""
         for url, expected in {
             "tcp://h": Address("tcp", "h", 8000, ""),
             "tcp://[::1]:9/?form=json": Address("tcp", "::1", 9, "", "json"),
@@ -58,7 +57,6 @@ class AddressTests(unittest.TestCase):
             self.assertEqual(parse(str(expected)), Address(*expected.__reduce__()[1][:4]))
 
     def test_invalid_address_gives_clear_error(self) -> None:
-        """An address that cannot be used is one clear sentence."""
         for url, word in {
             "http://h": "tcp://",
             "h:8000": "tcp://",
@@ -72,51 +70,45 @@ class AddressTests(unittest.TestCase):
             self.assertIn(word, str(self.assertRaises(ConfigError, parse, url)))
 
     def test_limits_are_checked(self) -> None:
-        """A limit of nothing is a mistake."""
         for options in ({"request_timeout_s": 0.0}, {"pending_max": 0}, {"backoff_s_min": -1.0}):
             self.assertRaises(ConfigError, ClientOptions, **options)
 
 
 class StreamTests(unittest.TestCase):
-    """Both forms on a stream."""
-
     def test_each_encoding_has_its_opening_bytes(self) -> None:
-        """The binary form begins with the preface, the JSON form with its first object."""
         for form, opening, encode in (
             ("binary", kinds.PREFACE, binary.encode_stream),
             ("json", b"", text.encode_line),
         ):
-            framing = framing_for(Address("tcp", "h", 1, "", form), ClientOptions(frame_bytes_max=65_536), fixed)
+            framing = framing_for(Address("tcp", "h", 1, "", form), ClientOptions(frame_bytes_max=65_536), fixed_bytes)
             self.assertEqual((framing.opening, framing.ready), (opening, True))
             data = b"".join(map(encode, MESSAGES))
             self.assertEqual(framing.receive(data[:9]) + framing.receive(data[9:]), MESSAGES)
-            self.assertEqual([framing.encode(each) for each in MESSAGES], [encode(each) for each in MESSAGES])
+            self.assertEqual(
+                [framing.encode(message) for message in MESSAGES], [encode(message) for message in MESSAGES]
+            )
             self.assertEqual(framing.closing(), b"")
 
     def test_a_frame_over_the_limit_fails(self) -> None:
-        """frame_bytes_max bounds what a server may send."""
         framing = StreamFraming("binary", 1000)
         framing.receive(binary.encode_stream(Message(kinds.EVENT, "c", bytes(2000))))
         self.assertIsInstance(framing.failed, FrameTooLarge)
 
 
 class WebSocketTests(unittest.TestCase):
-    """RFC 6455, the client's side."""
-
     def framing(self, form: str = "binary") -> WebSocketFraming:
-        """One that waits for the server's answer."""
-        return WebSocketFraming(parse(f"ws://host:81/path?form={form}"), 65_536, fixed)
+        """Return a framing that is waiting for the handshake response."""
+        return WebSocketFraming(parse(f"ws://host:81/path?form={form}"), 65_536, fixed_bytes)
 
     def open(self, form: str = "binary") -> WebSocketFraming:
-        """One whose handshake is done."""
+        """Return a framing that has completed its handshake."""
         framing = self.framing(form)
         subprotocol = kinds.SUBPROTOCOL_JSON if form == "json" else kinds.SUBPROTOCOL_BINARY
-        self.assertEqual(framing.receive(answer(subprotocol)), [])
+        self.assertEqual(framing.receive(handshake_response(subprotocol)), [])
         self.assertTrue(framing.ready)
         return framing
 
     def test_handshake_request_has_required_headers(self) -> None:
-        """Section 4.1: the request names host, key, version and subprotocol."""
         lines = self.framing().opening.decode().split("\r\n")
         self.assertEqual(lines[0], "GET /path HTTP/1.1")
         for line in (
@@ -132,20 +124,20 @@ class WebSocketTests(unittest.TestCase):
     @settings(max_examples=100, deadline=None)
     @given(st.sampled_from(["binary", "json"]), st.lists(st.integers(0, 400), max_size=8))
     def test_any_chunking_gives_the_same(self, form: str, cuts: list[int]) -> None:
-        """Handshake, messages, ping and close in any pieces: the same messages, the same answers."""
         encode = text.encode_json if form == "json" else binary.encode_frame
         opcode = websocket.TEXT if form == "json" else websocket.BINARY
-        frames = [websocket.server_frame(opcode, encode(each)) for each in MESSAGES]
+        frames = [websocket.server_frame(opcode, encode(message)) for message in MESSAGES]
         close = websocket.close_payload(4002, "drain")
         data = b"".join(
             [
-                answer(kinds.SUBPROTOCOL_JSON if form == "json" else kinds.SUBPROTOCOL_BINARY),
+                handshake_response(kinds.SUBPROTOCOL_JSON if form == "json" else kinds.SUBPROTOCOL_BINARY),
                 frames[0],
                 websocket.server_frame(websocket.PING, b"hi"),
                 frames[1],
                 websocket.server_frame(websocket.CLOSE, close),
             ]
         )
+
         framing = self.framing(form)
         ends = sorted({min(cut, len(data)) for cut in cuts} | {0, len(data)})
         messages = []
@@ -153,12 +145,12 @@ class WebSocketTests(unittest.TestCase):
             messages += framing.receive(data[start:end])
         self.assertEqual(messages, MESSAGES)
         self.assertIsNone(framing.failed)
+
         server = websocket.WebSocketMachine(True, 1000)
         self.assertEqual(server.receive(framing.output), [(websocket.PONG, b"hi"), (websocket.CLOSE, close)])
         self.assertEqual(framing.closing(), b"")
 
     def test_messages_out_are_masked(self) -> None:
-        """A server's machine reads what the client writes, then the close."""
         framing = self.open()
         server = websocket.WebSocketMachine(True, 1000)
         events = server.receive(framing.encode(MESSAGES[0]) + framing.closing())
@@ -167,13 +159,12 @@ class WebSocketTests(unittest.TestCase):
         self.assertEqual(framing.closing(), b"")
 
     def test_answers_that_are_not_accepted(self) -> None:
-        """Another status, key, subprotocol, an extension, no HTTP, or a head without end."""
         good = kinds.SUBPROTOCOL_BINARY
         for data, error, word in (
-            (answer(good, status="403 Forbidden"), Unavailable, "403 Forbidden"),
-            (answer(good, accept="AAAA"), RemoteProtocolError, "WebSocket"),
-            (answer("chat"), Unavailable, "relay.v1.bin"),
-            (answer(good, more="Sec-WebSocket-Extensions: x\r\n"), RemoteProtocolError, "extension"),
+            (handshake_response(good, status="403 Forbidden"), Unavailable, "403 Forbidden"),
+            (handshake_response(good, accept="AAAA"), RemoteProtocolError, "WebSocket"),
+            (handshake_response("chat"), Unavailable, "relay.v1.bin"),
+            (handshake_response(good, more="Sec-WebSocket-Extensions: x\r\n"), RemoteProtocolError, "extension"),
             (b"SSH-2.0-x\r\n\r\n", RemoteProtocolError, "HTTP"),
             (b"HTTP/1.1 101 " + bytes(HEAD_BYTES_MAX), RemoteProtocolError, "too long"),
         ):
@@ -184,7 +175,6 @@ class WebSocketTests(unittest.TestCase):
             self.assertFalse(framing.ready)
 
     def test_the_wrong_type_of_message_fails(self) -> None:
-        """Text under the binary subprotocol breaks it."""
         framing = self.open()
         framing.receive(websocket.server_frame(websocket.TEXT, b"{}"))
         self.assertIsInstance(framing.failed, RemoteProtocolError)
@@ -192,7 +182,6 @@ class WebSocketTests(unittest.TestCase):
     @settings(max_examples=100, deadline=None)
     @given(st.lists(st.binary(max_size=200), max_size=5), st.booleans())
     def test_garbage_fails_and_nothing_else(self, chunks: list[bytes], opened: bool) -> None:
-        """Whatever a server sends, receive does not raise."""
         framing = self.open() if opened else self.framing()
         for chunk in chunks:
             if framing.failed is None:
@@ -201,23 +190,20 @@ class WebSocketTests(unittest.TestCase):
 
 
 class ComposeTests(unittest.TestCase):
-    """Values, fields and filters of an application as messages."""
-
     def test_values_and_fields_are_encoded(self) -> None:
-        """bytes raw, str text, all else JSON; fields by name."""
         from relay.client.events import Event, compose
 
         for value, codec in ((b"\xff", "raw"), ("héllo", "text"), ({"a": [1, None]}, "json"), (None, "json")):
             event = Event(compose(kinds.PUBLISH, "c", value, {"ttl_ms": 5, "metadata": {"k": "v"}, "all": False}))
             self.assertEqual((event.value, event.codec), (value, codec))
             self.assertEqual(event.fields, {"ttl_ms": 5, "metadata": {"k": "v"}})
+
         packed = Event(compose(kinds.PUBLISH, "c", {"a": 1}, {}, "msgpack", ("no_echo",), ("crc32c", "gzip")))
         self.assertEqual((packed.value, packed.message.flags), ({"a": 1}, kinds.NO_ECHO))
         self.assertEqual(packed.message.get(kinds.FILTERS), (kinds.CRC32C, kinds.GZIP))
         self.assertEqual(Event(compose(kinds.PUBLISH, "c", b"\x08\x01", {}, "protobuf")).value, b"\x08\x01")
 
     def test_unsendable_message_gives_clear_error(self) -> None:
-        """Unknown fields, flags, filters and codecs, and values that have no JSON."""
         from relay.client.events import compose
 
         for value, extras, codec, flags, filters in (
@@ -235,28 +221,32 @@ class ComposeTests(unittest.TestCase):
 
 
 class PageTests(unittest.TestCase):
-    """docs/guides/clients.md."""
+    """Checks of docs/guides/clients.md."""
 
     def test_every_option_is_there_with_its_default(self) -> None:
-        """The table of options names each one, and says the default that it has."""
         page = DOCS / "guides/clients.md"
         require("checkout")
-        told: dict[str, str] = {}
+        documented: dict[str, str] = {}
         for line in page.read_text().splitlines():
             cells = [cell.strip() for cell in line.split("|")]
             names = re.findall(r"`(\w+)`", cells[1]) if len(cells) > 3 else []
             values = cells[2].replace("\u00a0", " ").split(",") if names else []
             if len(names) == len(values):
-                told.update(zip(names, (value.strip().replace(" ", "") for value in values), strict=True))
+                documented.update(zip(names, (value.strip().replace(" ", "") for value in values), strict=True))
+
         for name in ClientOptions.__struct_fields__:
             default = getattr(ClientOptions(), name)
             words = {"filters": "none", "tls": "thesystem's", "secure": "nokey", "kcp": "nokey", "tracing": "none"}
             words["direct"] = "seethere"
-            shown = str(default).lower() if isinstance(default, bool) else words.get(name) or f"{default:.10g}"
-            self.assertEqual(told.get(name), shown, name)
+            if isinstance(default, bool):
+                shown = str(default).lower()
+            elif name in words:
+                shown = words[name]
+            else:
+                shown = f"{default:.10g}"
+            self.assertEqual(documented.get(name), shown, name)
 
     def test_documented_examples_compile(self) -> None:
-        """The examples compile, and use what there is."""
         page = DOCS / "guides/clients.md"
         require("checkout")
         programs = re.findall(r"```python\n(.*?)```", page.read_text(), re.DOTALL)

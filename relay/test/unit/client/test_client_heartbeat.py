@@ -11,17 +11,17 @@ from relay.wire.message import Message
 
 
 class HeartbeatTests(unittest.TestCase):
-    """Section 7."""
-
     def test_silence_is_asked_then_closed(self) -> None:
-        """After one heartbeat of silence a ping goes out, after two and a half the connection is given up."""
+        """The client pings after one silent heartbeat interval, and disconnects after two and a half."""
         bench = Bench().start(heartbeat_ms=10_000)
         bench.wait(9.9)
         self.assertEqual(bench.sent, [])
+
         bench.wait(0.2)
         ping = bench.last(kinds.PING)
         self.assertTrue(ping.seq)
         self.assertEqual(ping.fields, {kinds.RECEIVED: 0})
+
         bench.wait(14.8)
         self.assertEqual(bench.of(effects.Hangup), [])
         bench.wait(0.2)
@@ -29,30 +29,35 @@ class HeartbeatTests(unittest.TestCase):
         self.assertIn("waiting", bench.states)
 
     def test_a_busy_stream_falls_silent(self) -> None:
-        """It is asked after two seconds, given up after five more, and begun again beside what is not answered, for the
-        path may be back at any moment; the session goes on where the server answers first."""
+        """The client pings after two seconds and disconnects after five more.
+
+        It then starts overlapping attempts, and resumes on the first that connects.
+        """
         bench = Bench().start(heartbeat_ms=25_000)
         for _ in range(25):
             bench.wait(0.5)
             bench.say(event("state"))
+
         bench.wait(1.9)
         self.assertEqual(bench.sent, [])
         bench.wait(0.2)
         self.assertEqual(bench.sent_kinds(), ["ping"])
+
         bench.wait(5)
         self.assertEqual(bench.of(effects.Hangup), [effects.Hangup(1, True)])
+
         bench.wait(5.1)
         first, second, third = bench.of(effects.Connect)
         self.assertEqual(bench.states, ["waiting", "connecting"])
+
         bench.core.link.connected(second.attempt, bench.now)
         bench.take()
-        self.assertEqual({each.attempt for each in bench.of(effects.Hangup)}, {1, first.attempt, third.attempt})
+        self.assertEqual({hangup.attempt for hangup in bench.of(effects.Hangup)}, {1, first.attempt, third.attempt})
         hello = handshake.read(bench.last(kinds.HELLO), handshake.Hello)
         assert hello.resume is not None
         self.assertEqual(hello.resume.received, 25)
 
     def test_a_quiet_stream_is_left_alone(self) -> None:
-        """Where something comes now and then, only the heartbeat asks."""
         bench = Bench().start(heartbeat_ms=25_000)
         for _ in range(20):
             bench.wait(3)
@@ -61,43 +66,43 @@ class HeartbeatTests(unittest.TestCase):
         self.assertEqual(bench.sent, [])
 
     def test_datagrams_end_by_silence(self) -> None:
-        """No transport tells when the server is gone: it is asked soon after something happened, later more seldom, and
-        has ten seconds to answer."""
+        """UDP does not report a lost server, so the client pings at growing intervals and waits ten seconds."""
         bench = Bench("udp://one:1").start(heartbeat_ms=15_000)
-        asked = []
+        ping_delays_s = []
         for _ in range(5):
             before = bench.now
             while not bench.sent:
                 bench.wait(0.5)
-            asked.append(bench.now - before)
+            ping_delays_s.append(bench.now - before)
             bench.say(Message(kinds.PONG, seq=bench.last(kinds.PING).seq))
             bench.clear()
-        self.assertEqual(asked, [2, 4, 8, 15, 15])
+        self.assertEqual(ping_delays_s, [2, 4, 8, 15, 15])
+
         bench.say(event("a"))
         bench.wait(2)
         self.assertEqual(len(bench.sent), 1)
+
         bench.wait(9.9)
         self.assertEqual(bench.of(effects.Hangup), [])
         bench.wait(0.2)
         self.assertEqual(bench.of(effects.Hangup), [effects.Hangup(1, True)])
 
     def test_network_error_triggers_server_probe(self) -> None:
-        """What the network says of the server is asked of the server, who has a second to answer."""
         bench = Bench("kcp://one:1").start(heartbeat_ms=15_000)
-        for answers in (True, False):
+        for server_responds in (True, False):
             for _ in range(3):
                 bench.core.link.told(1, (), bench.now)
-            self.assertEqual([each.kind for each in bench.sent], [kinds.PING])
-            if answers:
+            self.assertEqual([message.kind for message in bench.sent], [kinds.PING])
+            if server_responds:
                 bench.say(Message(kinds.PONG, seq=bench.last(kinds.PING).seq))
                 bench.wait(1.5)
                 self.assertEqual(bench.of(effects.Hangup), [])
                 bench.clear()
+
         bench.wait(1.1)
         self.assertEqual(bench.of(effects.Hangup), [effects.Hangup(1, True)])
 
     def test_any_frame_is_a_sign_of_life(self) -> None:
-        """Whatever arrives puts the ping off."""
         bench = Bench().start(heartbeat_ms=10_000)
         for _ in range(5):
             bench.wait(9)
@@ -105,16 +110,14 @@ class HeartbeatTests(unittest.TestCase):
         self.assertEqual(bench.sent, [])
 
     def test_a_ping_is_answered_with_its_seq_and_the_count(self) -> None:
-        """pong: same seq, session frames received so far."""
         bench = Bench().start()
         bench.say(event("a"), event("b"), Message(kinds.PING, seq=9))
         self.assertEqual(bench.sent, [Message(kinds.PONG, seq=9, fields={kinds.RECEIVED: 2})])
 
     def test_the_count_is_reported_after_so_many_bytes(self) -> None:
-        """At the latest after resume_ack_bytes of session frames comes an unasked pong."""
         bench = Bench().start(resume_ack_bytes=1000)
         for _ in range(10):
             bench.say(event("a", bytes(200)))
-        reports = [each.get(kinds.RECEIVED) for each in bench.sent]
+        reports = [message.get(kinds.RECEIVED) for message in bench.sent]
         self.assertGreaterEqual(len(reports), 2)
         self.assertTrue(all(later - earlier <= 5 for earlier, later in zip([0, *reports], reports, strict=False)))

@@ -13,16 +13,13 @@ from relay.errors import BadBody
 
 
 class DueTests(SynchronousTestCase):
-    """``deliver_at`` and ``delay_s``."""
-
     def due(self, **fields: Any) -> Any:
-        """What goes to the server."""
+        """Return the ``deliver_at`` field that is sent for these arguments."""
         set_due(fields)
         self.assertNotIn("delay_s", fields)
         return fields.get("deliver_at")
 
     def test_number_datetime_and_delay_become_milliseconds(self) -> None:
-        """A number stays, a datetime of any zone becomes ms, a delay counts from now."""
         self.patch(time, "time", lambda: 1_790_000_000.5)
         self.assertEqual(self.due(deliver_at=1_790_000_000_123), 1_790_000_000_123)
         at = datetime(2026, 9, 21, 16, 13, 20, 250_000, timezone(timedelta(hours=2)))
@@ -31,7 +28,6 @@ class DueTests(SynchronousTestCase):
         self.assertEqual([self.due(delay_s=0), self.due(delay_s=None), self.due()], [None] * 3)
 
     def test_ambiguous_time_is_refused(self) -> None:
-        """What leaves the time open."""
         for wrong in (
             {"deliver_at": datetime(2026, 9, 21)},
             {"deliver_at": 5, "delay_s": 5},

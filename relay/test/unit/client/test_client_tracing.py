@@ -21,128 +21,120 @@ from relay.wire.message import Message
 
 
 def event(traceparent: str = SAMPLED) -> Event:
-    """One that came."""
+    """Build a received event with a trace context."""
     return Event(Message(kinds.EVENT, "a", b"x", fields={kinds.TRACEPARENT: traceparent, kinds.TRACESTATE: "a=1"}))
 
 
 class HandlerTests(SynchronousTestCase):
-    """Handlers of all kinds."""
-
     def setUp(self) -> None:
         self.memory = Memory()
         self.tracing = Tracing(self.memory.tracer)
 
-    def only(self) -> ReadableSpan:
-        """The one span that there is; and forget it."""
-        (found,) = self.memory.exporter.get_finished_spans()
+    def take_span(self) -> ReadableSpan:
+        """Remove and return the only finished span."""
+        (span,) = self.memory.exporter.get_finished_spans()
         self.memory.exporter.clear()
-        return found
+        return span
 
-    def inside(self) -> str:
-        """The ``traceparent`` of what is sent now."""
+    def current_traceparent(self) -> str:
+        """Return the ``traceparent`` that a message sent now would carry."""
         message = Message(kinds.PUBLISH, "b")
         self.tracing.send(message)
-        found: str = message.get(kinds.TRACEPARENT, "")
-        return found
+        traceparent: str = message.get(kinds.TRACEPARENT, "")
+        return traceparent
 
-    def check(self, sent: str) -> None:
-        """``sent`` within the handler is a part of its span, and that of the event's."""
-        span = self.only()
+    def assert_sent_in_handler_span(self, sent: str) -> None:
+        """Assert that ``sent`` names the handler's span, which is a child of the event's span and has ended."""
+        span = self.take_span()
         self.assertEqual((sent, parent_of(span)), (f"00-{TRACE}-{id_of(span)}-01", CALLER))
-        self.assertEqual(self.inside(), "", "it is over")
+        self.assertEqual(self.current_traceparent(), "", "it is over")
 
     def test_function_handler_is_traced(self):
-        """A function, also one that raises."""
-        self.check(self.tracing.handler(lambda event: self.inside())(event()))
+        self.assert_sent_in_handler_span(self.tracing.handler(lambda event: self.current_traceparent())(event()))
 
         def broken(event: Event) -> None:
             raise ValueError("no tea")
 
         self.assertRaises(ValueError, self.tracing.handler(broken), event())
-        self.assertIn("no tea", self.only().status.description or "")
+        self.assertIn("no tea", self.take_span().status.description or "")
 
     def test_coroutine_handler_stays_a_coroutine(self):
         """A coroutine function stays one, so that its messages are handled one after the other."""
 
         async def handle(event: Event) -> str:
             await asyncio.sleep(0)
-            return self.inside()
+            return self.current_traceparent()
 
         traced = self.tracing.handler(handle)
         self.assertTrue(asyncio.iscoroutinefunction(traced))
-        self.check(asyncio.run(traced(event())))
+        self.assert_sent_in_handler_span(asyncio.run(traced(event())))
 
     def test_span_does_not_leak_while_deferred_waits(self):
-        """On Twisted: what others do while it waits is no part of it."""
         waiting: Deferred[None] = Deferred()
 
         async def handle(event: Event) -> str:
             await waiting
-            return self.inside()
+            return self.current_traceparent()
 
         done = Deferred.fromCoroutine(self.tracing.handler(handle)(event()))
-        self.assertEqual(self.inside(), "")
+        self.assertEqual(self.current_traceparent(), "")
         waiting.callback(None)
-        self.check(self.successResultOf(done))
+        self.assert_sent_in_handler_span(self.successResultOf(done))
 
     def test_returns_what_it_waits_for(self):
-        """A function that returns a Deferred has one span, until that has fired."""
+        """The span of a handler that returns a Deferred lasts until the Deferred fires."""
         waiting: Deferred[str] = Deferred()
         sent: list[str] = []
 
         def handle(event: Event) -> Deferred[str]:
-            sent.append(self.inside())
+            sent.append(self.current_traceparent())
             return waiting.addCallback(lambda result: result + "!")
 
         done = Deferred.fromCoroutine(self.tracing.handler(handle)(event()))
         self.assertEqual(self.memory.exporter.get_finished_spans(), ())
         waiting.callback("tea")
         self.assertEqual(self.successResultOf(done), "tea!")
-        self.check(sent[0])
+        self.assert_sent_in_handler_span(sent[0])
 
     def test_generator_handler_is_traced(self):
-        """Several answers."""
 
         async def handle(event: Event) -> AsyncIterator[str]:
-            yield self.inside()
-            yield self.inside()
+            yield self.current_traceparent()
+            yield self.current_traceparent()
 
         async def take() -> list[str]:
-            return [each async for each in self.tracing.handler(handle)(event())]
+            return [reply async for reply in self.tracing.handler(handle)(event())]
 
         first, second = asyncio.run(take())
         self.assertEqual(first, second)
-        self.check(first)
+        self.assert_sent_in_handler_span(first)
 
     def test_event_without_trace_starts_new_one(self):
-        """An event without a trace, or with a bad one, begins another."""
         for text in ("", "x"):
             with self.tracing.span(event(text)):
-                self.assertNotIn(TRACE, self.inside())
-            self.assertEqual(parent_of(self.only()), "")
+                self.assertNotIn(TRACE, self.current_traceparent())
+            self.assertEqual(parent_of(self.take_span()), "")
 
 
 class SendTests(SynchronousTestCase):
-    """What the client's core sends."""
-
     def test_requests_carry_current_trace(self):
-        """Requests within a span have its trace, unless they name one; nothing is added outside."""
         memory = Memory()
         server = Core()
         bob = server.guest("bob")
         bob.send(kinds.SUBSCRIBE, "a")
         client = JoinedClient(server, tracing=Tracing(memory.tracer))
+
         client.publish("a", b"1")
         with memory.tracer.start_as_current_span("work") as span:
             client.publish("a", b"2")
             other: Any = Message(kinds.PUBLISH, "a", b"3", fields={kinds.TRACEPARENT: SAMPLED})
             client.client.requests.tell(other, server.now)
             client.pump()
-        found = [each.get(kinds.TRACEPARENT, "") for each in bob.take(kinds.EVENT)]
-        self.assertEqual([found[0], found[2]], ["", SAMPLED])
-        self.assertIn(f"{span.get_span_context().span_id:016x}", found[1])
+
+        traceparents = [message.get(kinds.TRACEPARENT, "") for message in bob.take(kinds.EVENT)]
+        self.assertEqual([traceparents[0], traceparents[2]], ["", SAMPLED])
+        self.assertIn(f"{span.get_span_context().span_id:016x}", traceparents[1])
 
     def test_handler_is_unwrapped_when_off(self):
-        """Without the option a handler is itself."""
         self.assertIs(ClientOptions().traced(print), print)
         self.assertIsNone(ClientOptions(tracing=Tracing()).traced(None))

@@ -13,32 +13,26 @@ from relay.wire import udp_packets as packets
 
 
 class Runtime:
-    """A client's event loop that does nothing by itself."""
+    """An event loop with a fixed time and fixed random bytes, whose timers never fire."""
 
     def now(self) -> float:
-        """Always."""
         return 1.0
 
     def call_at(self, at: float, call: Any) -> Any:
-        """Nothing is called."""
         return self
 
     def cancel(self) -> None:
-        """Nothing was."""
+        """Do nothing. The runtime also serves as its own timer handle."""
 
     def random_bytes(self, size: int) -> bytes:
-        """The same ones."""
         return bytes(range(size))
 
 
 class ClientSide(SynchronousTestCase):
-    """``relay.client.transports.udp`` before the server has answered."""
-
     def test_forged_datagrams_are_ignored(self):
-        """Nobody who does not know the nonce or the connection ends an attempt, or makes it go on."""
         for secure in ("", "?key=first-use"):
             sent: list[bytes] = []
-            shut: list[bool] = []
+            closed: list[bool] = []
             line: Any = None  # nothing is to reach it
             runtime: Any = Runtime()
             connection = UdpConnection(
@@ -47,9 +41,10 @@ class ClientSide(SynchronousTestCase):
                 runtime,
                 line,
                 sent.extend,
-                lambda: shut.append(True),  # noqa: B023 - this round's
+                lambda: closed.append(True),  # noqa: B023 - this round's
             )
             connection.start()
+
             for forged in (
                 bytes((packets.GONE,)),
                 bytes((packets.GONE,)) + bytes(8),
@@ -61,6 +56,7 @@ class ClientSide(SynchronousTestCase):
                 packets.encode_hello(packets.Hello(bytes(range(8)))),
             ):
                 connection.datagram(forged)
-            self.assertEqual((len(sent), shut, connection.link), (1, [], None))
+            self.assertEqual((len(sent), closed, connection.link), (1, [], None))
+
             connection.abort()
-            self.assertEqual(shut, [True])
+            self.assertEqual(closed, [True])

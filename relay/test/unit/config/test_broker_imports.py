@@ -31,13 +31,14 @@ SECURED = "listener 1883\npassword_file passwords\nacl_file acl\n"
 SECRET = "s" * 32
 
 
-def door_for(listener, **options):
+def harness_for(listener, **options):
     return Door(*listener.protocols, websocket=listener.websocket, centrifuge=listener.centrifuge, **options)
 
 
-def upgrades(listener):
+def accepted_upgrades(listener):
     """Return the kinds of WebSocket that ``listener`` accepts."""
-    door, accepted = door_for(listener), []
+    harness = harness_for(listener)
+    accepted = []
     for name, path, subprotocol in (
         ("binary", "/ws", kinds.SUBPROTOCOL_BINARY),
         ("json", "/ws", kinds.SUBPROTOCOL_JSON),
@@ -46,9 +47,9 @@ def upgrades(listener):
         ("websocket", "/connection/websocket", ""),
         ("uni", "/connection/uni_websocket", ""),
     ):
-        transport = door.connect()
+        transport = harness.connect()
         transport.feed(request_head(path, subprotocol))
-        door.turn()
+        harness.turn()
         if transport.take().startswith(b"HTTP/1.1 101"):
             accepted.append(name)
     return accepted
@@ -57,16 +58,18 @@ def upgrades(listener):
 class ImportCase(CommandCase):
     def convert(self, server, files):
         """Import the first of ``files``, and return the checked configuration and its comments."""
-        folder = Path(self.mktemp())
+        directory = Path(self.mktemp())
         for name, text in files.items():
-            (folder / name).parent.mkdir(parents=True, exist_ok=True)
-            (folder / name).write_text(text, "utf-8")
-        result = self.run_command("import", server, str(folder / next(iter(files))))
+            (directory / name).parent.mkdir(parents=True, exist_ok=True)
+            (directory / name).write_text(text, "utf-8")
+
+        result = self.run_command("import", server, str(directory / next(iter(files))))
         if result.exception is not None:
             raise result.exception
+
         config = load(self.file(result.output), {})
         self.assertEqual(problems(config), [])
-        return config, "\n".join(each for each in result.output.splitlines() if each.startswith("#"))
+        return config, "\n".join(line for line in result.output.splitlines() if line.startswith("#"))
 
 
 class MosquittoTests(ImportCase):
@@ -75,9 +78,11 @@ class MosquittoTests(ImportCase):
 
     def test_passwords_keep_working(self):
         config, notes = self.mosquitto("listener 1883\npassword_file passwords\nlog_dest stdout")
-        self.assertEqual([each.name for each in config.auth.static], ["ann", "b.b"])
+        self.assertEqual([user.name for user in config.auth.static], ["ann", "b.b"])
         for user in config.auth.static:
-            self.assertEqual([parse(user.password_scrypt).verify(each) for each in ("secret", "x")], [True, False])
+            self.assertEqual(
+                [parse(user.password_scrypt).verify(password) for password in ("secret", "x")], [True, False]
+            )
         self.assertIsNone(config.listeners[0].anonymous)
         self.assertIn("passwords:4: not a valid user", notes)
         self.assertIn("log_dest is not converted", notes)
@@ -90,8 +95,9 @@ class MosquittoTests(ImportCase):
     def test_acl_becomes_permissions(self):
         acl = "topic read news/+\nuser ann\ntopic a b\npattern write dev/%u/#\npattern read ids/%c\n"
         self.assertRaises(ConfigError, self.mosquitto, SECURED, acl)
+
         config, notes = self.mosquitto(SECURED + "allow_anonymous true", acl.replace("a b", "read a b"))
-        ann, bob = (each.permissions for each in config.auth.static)
+        ann, bob = (user.permissions for user in config.auth.static)
         self.assertEqual(config.listeners[0].anonymous.permissions, Permit(subscribe=("news.*",)))
         self.assertEqual(ann, Permit(publish=("dev.ann.**", "dev.ann"), subscribe=("a b",)))
         self.assertEqual(bob, Permit(publish=("dev.b%2Eb.**", "dev.b%2Eb")))
@@ -122,7 +128,7 @@ class MosquittoTests(ImportCase):
     def test_user_of_one_listener_cannot_use_another(self):
         text = f"per_listener_settings true\n{SECURED}listener 1884\npassword_file other"
         config, notes = self.mosquitto(text, other=f"ann:{SHA512}")
-        self.assertEqual([each.name for each in config.auth.static], ["ann"])
+        self.assertEqual([user.name for user in config.auth.static], ["ann"])
         self.assertIn("user b.b is left out", notes)
 
     def test_unknown_restriction_closes_the_listener(self):
@@ -156,7 +162,7 @@ class MosquittoTests(ImportCase):
 
     def test_user_with_two_passwords_is_left_out(self):
         config, notes = self.mosquitto(SECURED, passwords=f"{PASSWORDS}ann:{PBKDF2}\nplain:{SHA512}")
-        self.assertEqual([each.name for each in config.auth.static], ["b.b"])
+        self.assertEqual([user.name for user in config.auth.static], ["b.b"])
         self.assertIn("passwords:5: ", notes)
 
     def test_local_clients_need_a_rule_for_statistics(self):
@@ -171,7 +177,7 @@ class MosquittoTests(ImportCase):
 
     def test_websocket_listener_accepts_only_mqtt(self):
         (listener,) = self.mosquitto(SECURED + "protocol websockets")[0].listeners
-        self.assertEqual(upgrades(listener), ["mqtt"])
+        self.assertEqual(accepted_upgrades(listener), ["mqtt"])
 
     def test_missing_acl_file_is_an_error(self):
         self.assertIn(":2: gone", str(self.assertRaises(ConfigError, self.mosquitto, "listener 1\nacl_file gone")))
@@ -190,8 +196,8 @@ class CentrifugoTests(ImportCase):
             "centrifugo",
             {
                 "config.yaml": (
-                    f"{{port: '9000', token_hmac_secret_key: {SECRET}, Token_Audience: a, api_key: k, admin_password: hunter2,"
-                    f" allowed_origins: ['https://a'], namespaces: [{{{options}}}]}}"
+                    f"{{port: '9000', token_hmac_secret_key: {SECRET}, Token_Audience: a, api_key: k,"
+                    f" admin_password: hunter2, allowed_origins: ['https://a'], namespaces: [{{{options}}}]}}"
                 )
             },
         )
@@ -200,11 +206,13 @@ class CentrifugoTests(ImportCase):
             {
                 "config.toml": (
                     f"http_server.port = 9000\nhttp_api.key = 'k'\nclient.allowed_origins = ['https://a']\n"
-                    f"client.token = {{hmac_secret_key = '{SECRET}', audience = 'a'}}\n[[channel.namespaces]]\nname = 'chat'\n"
+                    f"client.token = {{hmac_secret_key = '{SECRET}', audience = 'a'}}\n"
+                    "[[channel.namespaces]]\nname = 'chat'\n"
                     "allow_subscribe_for_client = true\nhistory_size = 9\nhistory_ttl = '300s'\nforce_recovery = true"
                 )
             },
         )
+
         self.assertEqual(old, new)
         self.assertEqual((new.auth.jwt[0].permissions, new.auth.jwt[0].audience), (Permit(subscribe=("chat.**",)), "a"))
         self.assertEqual((new.listeners[0].address, new.listeners[0].anonymous), ("tcp:9000", None))
@@ -213,7 +221,8 @@ class CentrifugoTests(ImportCase):
         self.assertNotIn("hunter2", notes)
 
     def test_namespace_options_become_permissions(self):
-        read, both = Permit(subscribe=("n.**",)), Permit(subscribe=("n.**",), publish=("n.**",))
+        read = Permit(subscribe=("n.**",))
+        both = Permit(subscribe=("n.**",), publish=("n.**",))
         subscribe = {"allow_subscribe_for_client": True}
         for options, users, guests in (
             ({}, Permit(), Permit()),
@@ -230,42 +239,51 @@ class CentrifugoTests(ImportCase):
         options = {"presence": True, "history_size": 5, "history_ttl": "1h"}
         rule = self.namespace(**options)[2]
         self.assertEqual((rule.presence, rule.history), (False, None))
+
         rule = self.namespace(**options, allow_presence_for_subscriber=True, allow_history_for_subscriber=True)[2]
         self.assertEqual((rule.presence, rule.history.messages_max), (True, 5))
 
     def test_restrictions_survive(self):
         tree = {"internal_port": 9000, "token_hmac_secret_key": SECRET, "token_issuer_regex": "a", "tls_autocert": True}
         config, _ = self.convert("centrifugo", {"config.json": json.dumps(tree)})
-        self.assertEqual([(each.http.api, len(each.deny)) for each in config.listeners], [(False, 2), (True, 2)])
+        self.assertEqual(
+            [(listener.http.api, len(listener.deny)) for listener in config.listeners], [(False, 2), (True, 2)]
+        )
         self.assertEqual(config.auth.jwt, ())
 
     def centrifugo(self, **tree):
         return self.convert("centrifugo", {"config.json": json.dumps({"token_hmac_secret_key": SECRET} | tree)})[0]
 
     def test_only_the_enabled_websockets_are_accepted(self):
-        self.assertEqual([upgrades(each) for each in self.centrifugo(internal_port=9).listeners], [["websocket"], []])
-        self.assertEqual(upgrades(self.centrifugo(websocket_disable=True, uni_websocket=True).listeners[0]), ["uni"])
+        self.assertEqual(
+            [accepted_upgrades(listener) for listener in self.centrifugo(internal_port=9).listeners],
+            [["websocket"], []],
+        )
+        self.assertEqual(
+            accepted_upgrades(self.centrifugo(websocket_disable=True, uni_websocket=True).listeners[0]), ["uni"]
+        )
 
     def test_only_the_enabled_http_transports_are_accepted(self):
         def statuses(listener):
-            door = door_for(listener, site=Site(http_transports.routes(Core().hub)))
+            harness = harness_for(listener, site=Site(http_transports.routes(Core().hub)))
             for line in (b"HEAD /connection/sse", b"HEAD /connection/uni_sse", b"POST /emulation"):
-                transport = door.connect()
+                transport = harness.connect()
                 transport.feed(line + b" HTTP/1.1\r\nHost: a\r\nContent-Length: 1\r\n\r\n{")
-                door.turn()
+                harness.turn()
                 yield int(transport.take().split()[1])
 
-        found = [list(statuses(each)) for each in self.centrifugo(sse=True, internal_port=9).listeners]
-        self.assertEqual(found, [[200, 404, 400], [404, 404, 404]])
+        by_listener = [list(statuses(listener)) for listener in self.centrifugo(sse=True, internal_port=9).listeners]
+        self.assertEqual(by_listener, [[200, 404, 400], [404, 404, 404]])
 
     def test_recoverable_history_is_not_readable(self):
         options = {"name": "n", "history_size": 5, "history_ttl": "1h", "force_recovery": True}
         for readable, key in ((False, "error"), (True, "history")):
             config = self.centrifugo(namespaces=[options | {"allow_history_for_client": readable}])
-            door = door_for(config.listeners[0])
+            harness = harness_for(config.listeners[0])
             core = Core(Config(channels=config.channels))
-            door.listener_context.gate = core.gate
-            client = Socket(door, "/connection/websocket", "")
+            harness.listener_context.gate = core.gate
+
+            client = Socket(harness, "/connection/websocket", "")
             client.say({"id": 1, "connect": {}})
             client.say({"id": 2, "history": {"channel": "n:a", "limit": -1}})
             core.clock.advance(0)
@@ -280,5 +298,6 @@ class CentrifugoTests(ImportCase):
             ("namespaces", [{"name": "n", "subscribe_cel": "false"}]),
         ):
             self.assertTrue(self.centrifugo(**{key: value}).listeners[0].deny, key)
+
         usual = self.centrifugo(admin=True, log_level="info", engine="redis", redis_address="a", future=False)
         self.assertEqual((usual.listeners[0].deny, usual.auth.jwt[0].leeway_s), ((), 0))

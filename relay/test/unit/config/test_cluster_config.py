@@ -15,22 +15,18 @@ from relay.node.checks.config import problems
 PEERS = tuple(ClusterPeer(node=node, address=f"tcp:127.0.0.1:{7400 + node}") for node in (1, 2, 3))
 
 
-def cluster(**other: Any) -> Cluster:
-    settings = {"name": "c", "node": 1, "listen": "tcp:7401:interface=127.0.0.1", "peers": PEERS, **other}
+def cluster(**overrides: Any) -> Cluster:
+    settings = {"name": "c", "node": 1, "listen": "tcp:7401:interface=127.0.0.1", "peers": PEERS, **overrides}
     return Cluster(**settings)
 
 
 class CheckTests(SynchronousTestCase):
-    """What is wrong is said in a sentence that names the setting."""
-
     def test_secret_is_optional_only_on_loopback(self):
-        """Local without a secret, or anywhere with one."""
         self.assertEqual(problems(Config(cluster=cluster())), [])
         self.assertEqual(problems(Config(cluster=cluster(listen="tcp:7401", secret="s" * 16))), [])
 
     def test_invalid_settings_are_reported(self):
-        """Everything else."""
-        for other, words in (
+        for overrides, prefix in (
             ({"listen": "tcp:7401"}, "cluster.secret: other machines can reach tcp:7401"),
             ({"listen": "tcp:7401", "secret": "s" * 15}, "cluster.secret: expected at least 16 bytes"),
             ({"listen": "tpc:7401"}, "cluster.listen: tpc:7401"),
@@ -39,16 +35,13 @@ class CheckTests(SynchronousTestCase):
             ({"peers": (ClusterPeer(node=1, address="10.0.0.1"),)}, "cluster.peers[0].address: expected a client"),
             ({"peers": (ClusterPeer(node=1, address="tcp:h:1", voter=False),)}, "cluster.peers: at least one voter"),
         ):
-            found = problems(Config(cluster=cluster(**other)))
-            self.assertEqual(len(found), 1, found)
-            self.assertTrue(found[0].startswith(words), found)
+            errors = problems(Config(cluster=cluster(**overrides)))
+            self.assertEqual(len(errors), 1, errors)
+            self.assertTrue(errors[0].startswith(prefix), errors)
 
 
 class OptionTests(SynchronousTestCase):
-    """From the configuration to the parts."""
-
     def test_group_options_derive_from_settings(self):
-        """The limits arrive, times as ticks of the profile."""
         config = cluster(
             proposal_bytes_max=2000,
             proposals_max=7,
@@ -56,21 +49,24 @@ class OptionTests(SynchronousTestCase):
             snapshot_log_bytes=4000,
             request_timeout_s=2.0,
         )
-        found = group_options(config)
+        options = group_options(config)
         self.assertEqual(
-            (found.proposal_bytes_max, found.proposals_max, found.uncommitted_bytes_max, found.snapshot_log_bytes),
+            (
+                options.proposal_bytes_max,
+                options.proposals_max,
+                options.uncommitted_bytes_max,
+                options.snapshot_log_bytes,
+            ),
             (2000, 7, 3000, 4000),
         )
-        self.assertEqual(found.request_ticks, 40)
+        self.assertEqual(options.request_ticks, 40)
         self.assertEqual(group_options(cluster(profile="wan", request_timeout_s=2.0)).request_ticks, 20)
 
     def test_link_options_derive_from_settings(self):
-        """The queue of entries and the number of links."""
-        found = link_options(cluster(link_queue_bytes_max=5_000_000, links_max=3))
-        self.assertEqual((found.lane_bytes_max[1], found.links_max), (5_000_000, 3))
+        options = link_options(cluster(link_queue_bytes_max=5_000_000, links_max=3))
+        self.assertEqual((options.lane_bytes_max[1], options.links_max), (5_000_000, 3))
 
     def test_profiles_allow_several_heartbeats_per_election(self):
-        """The default is ``lan``; both give an election several heartbeats."""
         self.assertEqual(options_for("lan"), GroupOptions())
         for profile in ("lan", "wan"):
             options = options_for(profile)

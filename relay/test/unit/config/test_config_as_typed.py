@@ -52,6 +52,7 @@ class CoercionTests(ConfigCase):
             "LISTENERS__0__PROTOCOLS": "mqtt",
             "LISTENERS__0__HTTP__METRICS": "off",
         }
+
         self.assertEqual(typed, strict)
         self.assertEqual(read(None, {f"RELAY_{name}": value for name, value in variables.items()}), strict)
 
@@ -83,8 +84,8 @@ class CoercionTests(ConfigCase):
         self.assertIn("did you mean keys?", self.sentence("api: {key: x}"))
 
     def test_misplaced_listener_setting_has_one_home(self):
-        found = self.sentence("listeners: [{address: 'tcp:1', native: false}]")
-        self.assertTrue(found.endswith("it belongs to listeners[].websocket"), found)
+        error = self.sentence("listeners: [{address: 'tcp:1', native: false}]")
+        self.assertTrue(error.endswith("it belongs to listeners[].websocket"), error)
 
 
 class InvisibleCharacterTests(ConfigCase):
@@ -107,14 +108,14 @@ class WarningTests(ConfigCase):
     def notes(self, text):
         errors, notes = examine(self.file(text), {})
         self.assertEqual(errors, [])
-        return [each for each in notes if "in use" not in each]
+        return [note for note in notes if "in use" not in note]
 
     def test_likely_errors_produce_notes(self):
         for text, expected in (
             ("# nothing\n", "the file has no settings"),
             ("channels:\n- pattern: a\n  history:\n", "line 3: channels[0].history has no value"),
             ("channels: [{pattern: a\u200b}]", "line 1: column 23 has an invisible character"),
-            *((f"channels: [{{pattern: 'chat{each}'}}]", "`chat.**`?") for each in (".>", ".#", ":*", "*", "/#")),
+            *((f"channels: [{{pattern: 'chat{suffix}'}}]", "`chat.**`?") for suffix in (".>", ".#", ":*", "*", "/#")),
             ("auth: {anonymous: {permissions: {publish: [a/+/b]}}}", "publish[0]: `a/+/b` is taken literally"),
         ):
             (note,) = self.notes(text)

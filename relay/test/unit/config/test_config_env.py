@@ -13,19 +13,14 @@ from relay.test.support.fixtures.config import PROPERTY, ConfigCase
 
 
 class EnvironmentTests(ConfigCase):
-    """``RELAY_…`` variables."""
-
     def test_variable_overrides_file(self):
-        """A variable counts before the file; what it does not name stays."""
         loaded = self.load("limits: {frame_bytes_max: 2048, channels_max: 5}", RELAY_LIMITS__FRAME_BYTES_MAX="4096")
         self.assertEqual(loaded.limits, Limits(frame_bytes_max=4096, channels_max=5))
 
     def test_variables_work_without_file(self):
-        """Variables alone are enough."""
         self.assertEqual(config_load.load(None, {"RELAY_TIMING__DRAIN_S": "2.5"}), Config(timing=Timing(drain_s=2.5)))
 
     def test_values_are_parsed_as_yaml_except_text(self):
-        """Values are YAML, so also JSON; for what is text they are taken as they are."""
         environ = {
             "RELAY_AUTH__ALLOW_ANONYMOUS": "true",
             "RELAY_DATA": "2020",
@@ -46,13 +41,12 @@ class EnvironmentTests(ConfigCase):
         )
 
     def test_null_clears_optional_setting(self):
-        """Where null is allowed, ``null`` means it."""
         text = "listeners: [{address: a, tls: {certificate: c, key: k}}]\nchannels: [{pattern: a, slow: latest}]"
         loaded = self.load(text, RELAY_LISTENERS__0__TLS="null", RELAY_CHANNELS__0__SLOW="null")
         self.assertEqual((loaded.listeners[0].tls, loaded.channels[0].slow), (None, None))
 
     def test_numbers_address_list_entries(self):
-        """Numbers name entries of lists; the one after the last is added."""
+        """The index after the last entry appends a new one."""
         loaded = self.load(
             "listeners: [{address: a}]",
             RELAY_LISTENERS__0__NAME="first",
@@ -69,25 +63,22 @@ class EnvironmentTests(ConfigCase):
         )
 
     def test_list_entries_are_ordered_numerically(self):
-        """Entries are added in the order of their numbers, not of their letters."""
         loaded = config_load.load(None, {f"RELAY_ADDRESSES__{number}": f"a{number}" for number in (10, 9, *range(9))})
         self.assertEqual(loaded.addresses, tuple(f"a{number}" for number in range(11)))
 
     def test_variable_overrides_default(self):
-        """Where the file does not say, the default is what is changed."""
         loaded = config_load.load(
             None, {"RELAY_AUTH__ANONYMOUS__PERMISSIONS__PUBLISH": "[a]", "RELAY_LISTENERS__1__NAME": "x"}
         )
         permissions = loaded.auth.anonymous.permissions
         self.assertEqual((permissions.publish, permissions.call), (("a",), ("**",)))
-        self.assertEqual([each.name for each in loaded.listeners], ["web", "x"])
+        self.assertEqual([listener.name for listener in loaded.listeners], ["web", "x"])
 
     def test_empty_section_in_the_file(self):
-        """A section that is empty in the file is one that the file does not give."""
+        """A variable can fill in a section that is empty in the file."""
         self.assertEqual(self.load("limits:\n", RELAY_LIMITS__CHANNELS_MAX="5").limits, Limits(channels_max=5))
 
     def test_secret_from_variable_overrides_file(self):
-        """A secret, or a reference to one, may come from a variable, and replaces what the file has."""
         text = "auth: {static: [{name: ann, password_scrypt: old}]}"
         for environ in (
             {"RELAY_AUTH__STATIC__0__PASSWORD_SCRYPT": "new"},
@@ -97,12 +88,10 @@ class EnvironmentTests(ConfigCase):
             self.assertEqual(self.load(text, **environ).auth.static[0].password_scrypt, "new")
 
     def test_foreign_variables_are_ignored(self):
-        """Variables of others that begin alike are left alone."""
         environ = {"RELAY_PORT": "tcp://10.0.0.1:80", "RELAY_URL": "x", "RELAY_TEST_JOBS": "3", "RELAYX__Y": "1"}
         self.assertEqual(config_load.load(None, environ), Config())
 
     def test_unknown_variable_suggests_nearest(self):
-        """A variable that leads nowhere is refused, with the nearest right name."""
         self.assertEqual(
             self.variable(RELAY_LIMITS__FRAME_BYTE_MAX="5"),
             "RELAY_LIMITS__FRAME_BYTE_MAX: limits.frame_byte_max: there is no such setting; did you mean "
@@ -114,7 +103,6 @@ class EnvironmentTests(ConfigCase):
         )
 
     def test_wrong_value_names_its_variable(self):
-        """A wrong value is told with the variable that has it, not with the file."""
         self.assertEqual(
             self.sentence("limits: {channels_max: 3}", RELAY_LIMITS__CHANNELS_MAX="none"),
             'RELAY_LIMITS__CHANNELS_MAX: limits.channels_max: expected a whole number above 0, got "none"',
@@ -124,7 +112,6 @@ class EnvironmentTests(ConfigCase):
         )
 
     def test_path_into_scalar_or_past_list_is_rejected(self):
-        """A variable cannot go into what has nothing inside, or past the end of a list."""
         self.assertEqual(
             self.variable(RELAY_DATA__X="5"),
             "RELAY_DATA__X: data is text that is not empty: there is nothing in it to set",
@@ -155,7 +142,6 @@ class EnvironmentTests(ConfigCase):
     )
     @PROPERTY
     def test_any_variables_load_or_give_clear_error(self, environ):
-        """Any variables are a configuration or one sentence that names a variable."""
         try:
             config_load.load(None, environ)
         except ConfigError as error:

@@ -25,10 +25,7 @@ from relay.test.support.requirements import require
 
 
 class FileTests(ConfigCase):
-    """The three formats."""
-
     def test_formats_agree(self):
-        """The same settings in YAML, JSON and TOML are the same configuration."""
         expected = Config(limits=Limits(frame_bytes_max=2048), addresses=("a", "b"))
         for name, text in (
             ("relay.yaml", "limits: {frame_bytes_max: 2048}\naddresses:\n- a\n- b\n"),
@@ -39,45 +36,40 @@ class FileTests(ConfigCase):
             self.assertEqual(self.load(text, name), expected, name)
 
     def test_empty_file_gives_defaults(self):
-        """An empty file, one with comments only, and no file are the defaults."""
         for name in ("a.yaml", "a.json", "a.toml"):
             self.assertEqual(self.load("", name), Config())
         self.assertEqual(self.load("# nothing\n---\n"), Config())
         self.assertEqual(config_load.load(None, {}), Config())
 
     def test_empty_section_has_defaults(self):
-        """A section of which only the name is there is at its defaults."""
         self.assertEqual(self.load("limits:\nauth:\n  anonymous:\n"), Config())
 
     def test_byte_order_mark_is_ignored(self):
-        """Editors that begin a file with a byte order mark do no harm."""
         self.assertEqual(self.load(b"\xef\xbb\xbfdata: x\n").data, "x")
 
     def test_unreadable_file_gives_clear_error(self):
-        """A file that is not there, is a directory, or is no text is one clear sentence."""
         missing = str(Path(self.mktemp()) / "relay.yaml")
         error = self.assertRaises(ConfigError, config_load.load, missing, {})
         self.assertEqual(str(error), f"{missing}: No such file or directory")
+
         directory = Path(self.mktemp() + ".yaml")
         directory.mkdir()
         error = self.assertRaises(ConfigError, config_load.load, str(directory), {})
         self.assertEqual(str(error), f"{directory}: Is a directory")
+
         self.assertEqual(self.sentence(b"data: \xff\n"), "FILE: not UTF-8 (byte 6, line 1); save the file as UTF-8")
         error = self.assertRaises(ConfigError, config_load.load, "a\0.yaml", {})
         self.assertIn("null byte", str(error))
 
     def test_extension_must_identify_format(self):
-        """The extension has to tell the format."""
         self.assertEqual(
             self.sentence("", "relay.conf"), "FILE: a name that ends in .yaml, .yml, .json, .toml, .xml is expected"
         )
 
     def test_oversized_file_is_rejected(self):
-        """A file of more than 4 MiB is not read on."""
         self.assertEqual(self.sentence("#" * (4 * 1024 * 1024 + 1)), "FILE: the file has more than 4194304 bytes")
 
     def test_syntax_error_names_its_line(self):
-        """What is not the format is said with its line."""
         self.assertEqual(
             self.sentence("a: 1\nb: [\n"),
             "FILE:3: while parsing a flow node, expected the node content, but found '<stream end>'",
@@ -91,7 +83,6 @@ class FileTests(ConfigCase):
         self.assertIn("invisible character (U+0000, control character)", self.sentence("a: \0"))
 
     def test_duplicate_key_is_rejected(self):
-        """A name given twice is refused in every format, on every level."""
         self.assertEqual(
             self.sentence("limits:\n  frame_bytes_max: 2048\n  frame_bytes_max: 4096\n"),
             "FILE:3: frame_bytes_max is given twice, first in line 2",
@@ -102,7 +93,6 @@ class FileTests(ConfigCase):
         self.assertIn("Cannot overwrite a value", self.sentence("data = 'a'\ndata = 'b'\n", "a.toml"))
 
     def test_yaml_merge_is_not_a_duplicate_key(self):
-        """YAML's merge of one section into another is no name given twice."""
         loaded = self.load(
             "slow: &slow {policy: latest, stalled_s_max: 3}\nlisteners:\n- address: unix:a\n"
             "  slow: {<<: *slow, policy: disconnect}\n"
@@ -110,7 +100,6 @@ class FileTests(ConfigCase):
         self.assertEqual(loaded.listeners[0].slow, Slow(policy="disconnect", stalled_s_max=3))
 
     def test_unrepresentable_values_give_clear_errors(self):
-        """Dates that do not exist, endless numbers and endless nesting are sentences, too."""
         self.assertEqual(self.sentence("data: 2020-99-99"), "FILE: month must be in 1..12")
         self.assertIn("FILE: Exceeds the limit", self.sentence(f"data: {'9' * 5000}"))
         self.assertEqual(self.sentence("data: " + "[" * 5000), "FILE: nested too deeply")
@@ -119,7 +108,6 @@ class FileTests(ConfigCase):
     @given(st.text() | st.binary().map(lambda data: data.decode("latin-1")))
     @PROPERTY
     def test_any_text_loads_or_gives_clear_error(self, text):
-        """Any text is a configuration or one sentence."""
         for name in ("a.yaml", "a.json", "a.toml"):
             path = self.file(text.encode("utf-8", "replace"), name)
             try:
@@ -129,10 +117,9 @@ class FileTests(ConfigCase):
 
 
 class SentenceTests(ConfigCase):
-    """Each class of mistake has its sentence: file and line, path, what was expected, the nearest right name."""
+    """Error messages give the file, line, setting, expected value and nearest valid name."""
 
     def test_unknown_name_suggests_nearest(self):
-        """A name that is no setting is told with the nearest that is."""
         self.assertEqual(
             self.sentence("data: x\nlimits:\n  frame_byte_max: 3\n"),
             "FILE:3: limits.frame_byte_max: there is no such setting; did you mean frame_bytes_max?",
@@ -144,14 +131,13 @@ class SentenceTests(ConfigCase):
         )
 
     def test_unknown_name_without_a_near_one(self):
-        """Where none is near, the names that there are are listed."""
+        """The valid names are listed instead of a suggestion."""
         self.assertEqual(
             self.sentence("slow: {xyzzy: 1}"),
             "FILE:1: slow.xyzzy: there is no such setting; the valid names are policy, queue_bytes_max, stalled_s_max",
         )
 
     def test_wrong_type_names_expected_type(self):
-        """A value of another kind is told with what was expected."""
         for text, expected in (
             (
                 "limits: {frame_bytes_max: x}",
@@ -169,8 +155,8 @@ class SentenceTests(ConfigCase):
             ("addresses: a, b", 'addresses: expected a list, got "a, b"; write `addresses: [a, b]`'),
             (
                 "due_cluster: {role: gate, address: a, peers: [{id: a, address: a, routes: [1, '60s', '61']}]}",
-                "due_cluster.peers[0].routes[1]: expected a whole number of at least -2147483648 and at most 2147483647, "
-                'got "60s"',
+                "due_cluster.peers[0].routes[1]: expected a whole number of at least -2147483648 and at most "
+                '2147483647, got "60s"',
             ),
             ("limits: 5", "limits: expected a section of settings, got 5"),
             ("listeners: [{address: a, tls: 5}]", "listeners[0].tls: expected a section of settings or null, got 5"),
@@ -180,12 +166,10 @@ class SentenceTests(ConfigCase):
             self.assertEqual(self.sentence(text), f"FILE:1: {expected}")
 
     def test_top_level_must_be_a_mapping(self):
-        """A file that is no section of settings at all says so."""
         self.assertEqual(self.sentence("[1, 2]"), "FILE: expected a section of settings, got [1, 2]")
         self.assertEqual(self.sentence("relay"), 'FILE: expected a section of settings, got "relay"')
 
     def test_out_of_range_number_names_bounds(self):
-        """A number outside its bounds is told with them."""
         self.assertEqual(
             self.sentence("limits:\n  frame_bytes_max: 5"),
             "FILE:2: limits.frame_bytes_max: expected a whole number of at least 1024 and at most 2147483647, got 5",
@@ -209,7 +193,6 @@ class SentenceTests(ConfigCase):
         self.assertIn("expected text of 1 to 255 characters", self.sentence(f"channels: [{{pattern: {'x' * 256}}}]"))
 
     def test_wrong_choice_suggests_nearest(self):
-        """A value that is none of those allowed is told with the nearest of them."""
         self.assertEqual(
             self.sentence("listeners:\n- address: a\n  protocols:\n  - relay\n  - websockets\n"),
             f'FILE:5: listeners[0].protocols[1]: expected one of {", ".join(sorted(protocols()))}, got "websockets"; '
@@ -226,12 +209,11 @@ class SentenceTests(ConfigCase):
         )
 
     def test_missing_required_setting_is_reported(self):
-        """What has no default has to be given."""
         self.assertEqual(self.sentence("listeners:\n- name: web\n"), "FILE:2: listeners[0]: address is missing")
         self.assertEqual(self.sentence('{"auth": {"jwt": [{}]}}', "a.json"), "FILE: auth.jwt[0]: algorithms is missing")
 
     def test_names_that_are_no_text(self):
-        """YAML's names may be numbers or dates, those of settings are text."""
+        """YAML allows keys that are numbers or Booleans, but setting names must be strings."""
         self.assertEqual(self.sentence("1: 2"), "FILE: the name of a setting must be text, got 1; put it in quotes")
         self.assertEqual(
             self.sentence("log: {levels: {1: info}}"),
@@ -243,19 +225,17 @@ class SentenceTests(ConfigCase):
         )
 
     def test_long_values_are_cut(self):
-        """A sentence stays one, whatever stands in the file."""
         self.assertLess(len(self.sentence(f"timing: {{drain_s: {'x' * 3000}}}")), 200)
 
     def test_secrets_are_not_shown(self):
-        """A mistake beside a secret does not print it."""
         for text in (
             "auth: {static: [{name: ann, password_scrypt: 123456789}]}",
             "auth: {static: [{name: ann, password_scrypt: [hunter2]}]}",
             "auth: {static: [{name: ann, password_scrypt: hunter2, realm: 5}]}",
         ):
-            sentence = self.sentence(text)
-            self.assertNotIn("hunter2", sentence)
-            self.assertNotIn("123456789", sentence)
+            message = self.sentence(text)
+            self.assertNotIn("hunter2", message)
+            self.assertNotIn("123456789", message)
         self.assertEqual(
             self.sentence("auth: {static: [{name: ann, password_scrypt: 5}]}"),
             "FILE:1: auth.static[0].password_scrypt: expected text, {file: PATH} or {env: NAME}",
@@ -263,8 +243,6 @@ class SentenceTests(ConfigCase):
 
 
 class SecretTests(ConfigCase):
-    """Secrets by reference."""
-
     def config(self, secret):
         return f"auth: {{jwt: [{{algorithms: [HS256], secret: {secret}}}]}}"
 
@@ -272,14 +250,12 @@ class SecretTests(ConfigCase):
         return self.load(self.config(text), **environ).auth.jwt[0].secret
 
     def test_secret_comes_from_text_file_or_variable(self):
-        """A secret stands in the file, in another file or in a variable; newlines at a file's end do not count."""
         path = self.file("from a file\r\n\n", "key")
         self.assertEqual(self.secret("in place"), "in place")
         self.assertEqual(self.secret(f"{{file: {path}}}"), "from a file")
         self.assertEqual(self.secret("{env: KEY}", KEY="from a variable"), "from a variable")
 
     def test_missing_secret_names_its_path(self):
-        """A secret that is not there is one sentence with its path."""
         empty = self.file("\n", "key")
         for text, expected in (
             ("{env: KEY}", "the variable KEY is not set"),
@@ -291,40 +267,33 @@ class SecretTests(ConfigCase):
             self.assertEqual(self.sentence(self.config(text)), f"FILE: auth.jwt[0].secret: {expected}")
 
     def test_printed_configuration_omits_secrets(self):
-        """Printing a configuration does not print its secrets."""
         self.assertNotIn("hunter2", repr(self.load(self.config("hunter2"))))
 
     def test_secrets_are_masked_for_display(self):
-        """For showing, secrets are masked and references kept."""
         shown = config_load.mask_secrets(config_load.read(self.file(self.config("hunter2")), {}))
         self.assertEqual(shown.auth.jwt[0].secret, config_load.MASK)
+
         shown = config_load.mask_secrets(config_load.read(self.file(self.config("{env: KEY}")), {}))
         self.assertEqual(shown.auth.jwt[0].secret, SecretRef(env="KEY"))
 
     def test_optional_secret_may_be_absent(self):
-        """A secret that is optional and not given stays away."""
         self.assertIsNone(self.load("auth: {jwt: [{algorithms: [RS256]}]}").auth.jwt[0].secret)
 
 
 class PropertyTests(ConfigCase):
-    """Round trips."""
-
     @given(configs())
     @PROPERTY
     def test_any_config_round_trips_through_yaml(self, config):
-        """Any configuration, written as YAML, is read as the same."""
         self.assertEqual(config_load.read(self.file(dump_yaml(tree(config))), {}), config)
 
     @given(configs())
     @PROPERTY
     def test_any_config_round_trips_through_json(self, config):
-        """Any configuration, written as JSON, is read as the same."""
         self.assertEqual(config_load.read(self.file(json.dumps(tree(config)), "a.json"), {}), config)
 
     @given(configs())
     @PROPERTY
     def test_any_config_round_trips_through_environment(self, config):
-        """Any configuration, given by one variable for each setting at the top, is read as the same."""
         environ = {
             f"RELAY_{name.upper()}": value if isinstance(value, str) else json.dumps(value)
             for name, value in tree(config).items()
@@ -334,7 +303,6 @@ class PropertyTests(ConfigCase):
     @given(configs(), configs())
     @PROPERTY
     def test_differences_match_changed_settings(self, old, new):
-        """There are differences exactly where configurations differ, and each is on one side."""
         live, restart = config_load.differences(old, new)
         names = [listener.name or listener.address for config in (old, new) for listener in config.listeners]
         if len(set(names)) == len(names):
@@ -344,26 +312,20 @@ class PropertyTests(ConfigCase):
 
 
 class ExampleTests(ConfigCase):
-    """The example of the documentation."""
-
     def test_example_is_valid_and_mostly_non_default(self):
-        """It is valid, and most of it is not at its default."""
         path = EXAMPLES / "relay.yaml"
         require("checkout")
         loaded = config_load.load(str(path), {"RELAY_EXAMPLE_TOKEN_KEY": os.urandom(32).hex()})
         check(loaded)
-        given = yaml.safe_load(path.read_text("utf-8"))
-        self.assertEqual([name for name in given if getattr(loaded, name) == getattr(Config(), name)], ["data"])
+        written = yaml.safe_load(path.read_text("utf-8"))
+        self.assertEqual([name for name in written if getattr(loaded, name) == getattr(Config(), name)], ["data"])
 
 
 class DifferenceTests(ConfigCase):
-    """What can change in a running node."""
-
     def changed(self, old, new):
         return config_load.differences(old, new)
 
     def test_reloadable_settings_change_live(self):
-        """Limits, authentication, timing, log levels, rules for channels and slow receivers change live."""
         new = Config(
             limits=Limits(channels_max=3, frame_bytes_max=2048),
             timing=Timing(drain_s=1),
@@ -380,7 +342,6 @@ class DifferenceTests(ConfigCase):
         self.assertEqual((set(permissions) - set(live), restart), (set(), []))
 
     def test_some_settings_need_restart(self):
-        """The data directory, the reactor, plugins and where the log goes need a restart."""
         new = Config(data="x", reactor="epoll", log=Log(format="json", level="warn"), auth=Auth(scrypt_threads_max=5))
         self.assertEqual(
             self.changed(Config(), new),
@@ -388,7 +349,6 @@ class DifferenceTests(ConfigCase):
         )
 
     def test_listeners_are_compared_by_name(self):
-        """Listeners are known by name: added, removed or changed, in whatever order they stand."""
         tls = Tls(certificate="c", key="k")
         old = Config(listeners=(Listener(name="a", address="unix:a"), Listener(address="unix:b", tls=tls)))
         new = Config(
@@ -403,13 +363,12 @@ class DifferenceTests(ConfigCase):
         )
 
     def test_new_address_replaces_listener_without_restart(self):
-        """A listener with another address is replaced; that needs no restart."""
         old = Config(listeners=(Listener(name="a", address="unix:a"),))
         new = Config(listeners=(Listener(name="a", address="unix:b", websocket=WebSocket(path="/x")),))
         self.assertEqual(self.changed(old, new), (["listeners.a.address", "listeners.a.websocket.path"], []))
 
     def test_secrets_are_not_named(self):
-        """A changed secret is a difference whose text does not show it."""
+        """A changed secret is reported as a difference without its value."""
         old, new = (
             Config(
                 auth=Auth(

@@ -19,7 +19,7 @@ from relay.test.support.requirements import require
 
 def as_xml(name, value):
     if isinstance(value, list):
-        return "".join(as_xml(name, each) for each in value or [""])
+        return "".join(as_xml(name, item) for item in value or [""])
     content = "".join(map(as_xml, value, value.values())) if isinstance(value, dict) else escape(str(value))
     return f"<entry key={quoteattr(name)}>{content}</entry>"
 
@@ -91,4 +91,4 @@ class XmlTests(SynchronousTestCase):
         xml = """<etc><packet seqBytes="4"/><network><ws><server addr=":1"><origins>https://a</origins>
                  </server></ws></network></etc>"""
         toml = "[packet]\nseqBytes = 4\n[network.ws.server]\naddr = ':1'\norigins = ['https://a']"
-        self.assertEqual(*(convert_file(each, due.imported) for each in (self.file(xml), self.file(toml, ".toml"))))
+        self.assertEqual(*(convert_file(path, due.imported) for path in (self.file(xml), self.file(toml, ".toml"))))

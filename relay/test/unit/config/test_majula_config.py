@@ -35,18 +35,18 @@ class ImportTests(SynchronousTestCase):
 
 
 class CheckTests(SynchronousTestCase):
-    def paths(self, **sections):
-        return [each.partition(": ")[0] for each in check_majula(msgspec.convert(sections, Config))]
+    def invalid_settings(self, **sections):
+        return [problem.partition(": ")[0] for problem in check_majula(msgspec.convert(sections, Config))]
 
     def test_invalid_signaling_settings_are_reported(self):
         self.assertEqual(
-            self.paths(majula={"signaling": {"url": "http://s", "listen": "host:0", "peers": ["relay"]}}),
+            self.invalid_settings(majula={"signaling": {"url": "http://s", "listen": "host:0", "peers": ["relay"]}}),
             ["majula.signaling.url", "majula.signaling.listen", "majula.signaling.peers", "majula.signaling"],
         )
 
     def test_backend_needs_links(self):
         pools = [{"name": "p", "backends": [{"address": "majula://n1/127.0.0.1:80"}]}]
-        self.assertEqual(self.paths(proxy={"pools": pools}), ["proxy.pools[0].backends"])
+        self.assertEqual(self.invalid_settings(proxy={"pools": pools}), ["proxy.pools[0].backends"])
 
     def test_backend_address_is_validated(self):
         for address in ("majula://n1/[::1]:80", "majula://a/b/host:80", "majula:80"):

@@ -46,9 +46,11 @@ class RedactTests(SynchronousTestCase):
             "log_time": 0.0,
             "log_failure": Failure(ValueError(URL)),
         }
-        recent, rejections = LogBuffer(1, lambda event: True), RejectionLog(lambda: 0.0, 1)
+        recent = LogBuffer(1, lambda event: True)
+        rejections = RejectionLog(lambda: 0.0, 1)
         recent(event)
         rejections.key("", URL)
+
         for text in (text_line(event), json_line(event), str(recent._lines), str(list(rejections)), shown([URL])):
             self.assertIn("hooks.example", text)
             self.assertNotIn("hunter2", text)
