@@ -127,7 +127,7 @@ def sign_in(tab: Tab, node: NodeProcess, page: str, key: str = BOSS) -> None:
 
 
 class Shop:
-    """Generates a shop's traffic: orders are published and enqueued, a courier consumes them, and a till quotes prices."""
+    """Simulates a shop: orders are published and enqueued, a courier consumes them, and a till quotes prices."""
 
     def __init__(self, node: NodeProcess, clients: int) -> None:
         self._node = node

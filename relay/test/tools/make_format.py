@@ -127,7 +127,7 @@ async def channels(client: Client) -> Written:
 
 
 async def queues(client: Client) -> Written:
-    """Store waiting, acknowledged, dead-lettered and scheduled messages, and one each in an inbox and a paused queue."""
+    """Store waiting, acknowledged, dead and scheduled messages, and one each in an inbox and a paused queue."""
     found: Written = {"jobs": []}
     for number in range(6):
         put = await client.enqueue("jobs", f"job {number}", ordering_key="a" if number < 2 else "", priority=2)

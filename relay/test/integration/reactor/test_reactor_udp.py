@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-import socket
 from typing import Any
 
 from twisted.internet.interfaces import IUDPTransport
 from zope.interface.verify import verifyObject
 
-from relay.test.support.fixtures.reactor import Datagrams, ReactorTestCase, free_port
+from relay.bench.ports import free_port
+from relay.test.support.fixtures.reactor import Datagrams, ReactorTestCase
 
 
 class UdpTests(ReactorTestCase):
@@ -99,7 +99,7 @@ class UdpTests(ReactorTestCase):
 
     def test_port_can_stop_in_first_iteration(self) -> None:
         async def body() -> None:
-            number = free_port(socket.SOCK_DGRAM)
+            number = free_port()
             for _ in range(3):
                 await self.reactor.listenUDP(number, Datagrams(), interface="127.0.0.1").stopListening()
 

@@ -87,7 +87,7 @@ def damaged(draw: st.DrawFn) -> str:
     return token[:place] + put + token[place + draw(st.integers(0, 1)) :]
 
 
-class TokenPartsTests(TokenTestCase):
+class TokenValidationTests(TokenTestCase):
     def public_key_authenticator(self, kind: str) -> JwtAuthenticator:
         return self.authenticator(algorithms=(kind,), public_key_file=self.key_file(pem(private_key(kind))))
 
