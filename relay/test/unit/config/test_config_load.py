@@ -50,7 +50,7 @@ class FileTests(ConfigCase):
     def test_unreadable_file_gives_clear_error(self):
         missing = str(Path(self.mktemp()) / "relay.yaml")
         error = self.assertRaises(ConfigError, config_load.load, missing, {})
-        self.assertEqual(str(error), f"{missing}: No such file or directory")
+        self.assertEqual(str(error), f"{missing}: No such file or directory; create it with: relay init {missing}")
 
         directory = Path(self.mktemp() + ".yaml")
         directory.mkdir()
@@ -334,7 +334,9 @@ class DifferenceTests(ConfigCase):
             auth=Auth(anonymous=Anonymous(permissions=Permit(publish=("a",)))),
         )
         live, restart = self.changed(Config(), new)
-        permissions = [f"auth.anonymous.permissions.{name}" for name in Permit.__struct_fields__ if name != "bind"]
+        permissions = [
+            f"auth.anonymous.permissions.{name}" for name in Permit.__struct_fields__ if name not in ("bind", "enqueue")
+        ]
         self.assertEqual(
             sorted(set(live) - set(permissions)),
             ["limits.channels_max", "limits.frame_bytes_max", "log.level", "slow.policy", "timing.drain_s"],
