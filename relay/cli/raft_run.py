@@ -226,14 +226,19 @@ def _format_status(url: str, reply: Reply) -> str:
     led_by = f"node {reply['leader']} leads" if reply["leader"] else "no leader"
     lines = [
         f"{url}  node {reply['node']} of {reply['cluster']}: {reply['role']}, {led_by}, term {reply['term']}",
-        f"  voters {_format_field(reply['voters'])}, learners {_format_field(reply['learners'])}"
-        + (f", leaving {_format_field(reply['outgoing'])}" if reply["outgoing"] else ""),
-        f"  log {reply['first']} to {reply['last']}, committed {reply['committed']}, applied {reply['applied']}, "
-        f"snapshot {reply['snapshot'] or '-'}",
-        f"  revision {reply['revision']}, history from {reply['compacted'] + 1}: {reply['keys']} keys, "
-        f"{reply['bytes']} bytes, {reply['leases']} leases, {reply['sessions']} sessions",
     ]
-    for member in reply["progress"]:
+    if "voters" in reply:  # Nodes that share a Redis have no members, and no log of their own.
+        lines += [
+            f"  voters {_format_field(reply['voters'])}, learners {_format_field(reply['learners'])}"
+            + (f", leaving {_format_field(reply['outgoing'])}" if reply["outgoing"] else ""),
+            f"  log {reply['first']} to {reply['last']}, committed {reply['committed']}, applied {reply['applied']}, "
+            f"snapshot {reply['snapshot'] or '-'}",
+        ]
+    lines.append(
+        f"  revision {reply['revision']}, history from {reply['compacted'] + 1}: {reply['keys']} keys, "
+        f"{reply['bytes']} bytes, {reply['leases']} leases, {reply['sessions']} sessions"
+    )
+    for member in reply.get("progress", ()):
         role = "learner" if member["learner"] else "voter"
         line = f"  member {member['node']} {role} {_state_name(member['state'])}, has {member['match']}"
         if not member["active"]:

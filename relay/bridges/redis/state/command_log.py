@@ -144,6 +144,7 @@ class RedisCommandLog:
         """Describe this process's view of the log."""
         return {
             "node": self.node,
+            "role": "leader" if self.leading else "follower",
             "leader": self.leader,
             "leading": self.leading,
             "term": TERM,

@@ -48,6 +48,11 @@ def api(node, operation, **body):
         return json.load(response)
 
 
+def run_cli(*arguments):
+    command = [sys.executable, "-m", "relay", *arguments]
+    return subprocess.run(command, capture_output=True, text=True, timeout=120, env=inherited())
+
+
 async def receive_jobs(client, queues, count):
     values = []
     for queue in queues:
@@ -149,6 +154,7 @@ class NodeTests(SynchronousTestCase):
 
             await self.assert_has_state(successor)
             self.assertEqual(len(api(successor, "queue.peek", queue="cron")["messages"]), 1)
+            self.assertIn(" 2 keys", run_cli("raft", "status", "--url", successor.tcp, "--token", token("ann")).stdout)
             async with await login(successor) as client:
                 self.assertEqual((await client.call("$raft.get", {"key": "colour"})).value["value"], "blue")
                 events = []
@@ -190,8 +196,7 @@ class NodeTests(SynchronousTestCase):
                 await client.enqueue("both", value)
 
         def move(node, *directories):
-            command = [sys.executable, "-m", "relay", "store", "move-to-redis", "--config", node.file, *directories]
-            return subprocess.run(command, capture_output=True, text=True, timeout=120, env=inherited())
+            return run_cli("store", "move-to-redis", "--config", node.file, *directories)
 
         async def scenario():
             first = self.start_node("sqlite")
