@@ -181,7 +181,7 @@ class DurableOutbox:
             self._partitions.append(entry)
             self._later(self._changed)
         else:
-            self._settle([entry], "damaged")
+            self._delete_entries([entry], "damaged")
         return True
 
     def stop(self) -> None:
