@@ -8,7 +8,7 @@ import time
 from functools import partial
 from typing import Any, Final
 
-from relay.cli.raft_run import Answer, call_raft
+from relay.cli.raft_run import Reply, call_raft
 from relay.client.aio import Client, connect
 from relay.errors import Conflict, Gone, NotFound, RelayError
 from relay.test.campaigns.faults_cluster import CLIENT, WAIT_S, patiently
@@ -125,7 +125,7 @@ class Traffic:
         """Delete the round's keys."""
         await patiently(partial(call_raft, self._clients[node][0], "delete", prefix=self.prefix))
 
-    async def status(self, node: int) -> Answer | None:
+    async def status(self, node: int) -> Reply | None:
         """Return the node's view of the first Raft group, or None if it does not respond."""
         try:
             return await call_raft(self._clients[node][0], "status") if node in self._clients else None

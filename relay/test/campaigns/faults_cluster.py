@@ -21,7 +21,7 @@ from pathlib import Path
 from typing import Any, Final, TypeVar
 
 from relay.bench.ports import free_port
-from relay.cli.raft_run import Answer
+from relay.cli.raft_run import Reply
 from relay.client.aio import Client, connect
 from relay.client.events import History
 from relay.client.options import ClientOptions
@@ -279,7 +279,7 @@ class FaultCluster:
             if not server.running:
                 server.start()
 
-    async def status(self, node: int) -> Answer | None:
+    async def status(self, node: int) -> Reply | None:
         """Return the node's view of the first Raft group, or None if it does not respond."""
         return await self._ask(node, "$raft.status")
 
@@ -316,13 +316,13 @@ class FaultCluster:
             return leader == node
         return await self._ask(leader, "$admin.cluster.transfer", group=group, node=node) is not None
 
-    async def _ask(self, node: int, procedure: str, /, **request: int) -> Answer | None:
+    async def _ask(self, node: int, procedure: str, /, **request: int) -> Reply | None:
         try:
             client = await asyncio.wait_for(connect(self.nodes[node].url, options=ONCE), ONCE.connect_timeout_s)
         except (RelayError, TimeoutError):
             return None
         try:
-            answer: Answer = (await client.pull(procedure, request)).value
+            answer: Reply = (await client.pull(procedure, request)).value
         except RelayError:
             return None
         finally:

@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Any
 
 from relay.bench.ports import free_port
-from relay.cli.raft_run import Answer, call_raft
+from relay.cli.raft_run import Reply, call_raft
 from relay.client.aio import Client, connect
 from relay.errors import RelayError, Unavailable
 from relay.test.support.servers.node_process import NodeProcess, merged
@@ -45,7 +45,7 @@ class ClusterProcesses:
         """Return a node's client URL."""
         return self.nodes[node].tcp
 
-    async def status(self, node: int) -> Answer | None:
+    async def status(self, node: int) -> Reply | None:
         """Return a node's Raft status, or None if it is unreachable."""
         try:
             client = await connect(self.url(node))
