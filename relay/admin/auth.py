@@ -4,8 +4,9 @@ A request is identified by one of the following:
 
 - An API key (``Authorization: Bearer KEY``) whose SHA-256 hash is in ``api.keys``. A key consists of 32 random bytes
   and cannot be guessed, so a fast hash is safe. A slow password hash would add to the cost of every request.
-- A temporary key issued by this node, which a browser stores instead of the real key. It has its own expiry time, and
-  it also becomes invalid as soon as the original key or token is no longer valid.
+- A temporary key, which a browser stores instead of the real key. It has its own expiry time, and it also becomes
+  invalid as soon as the original key or token is no longer valid. It ends with the number of the node that issued it,
+  and other nodes verify it there.
 - A JSON Web Token, which is verified in the same way as a client's token. The ``role_claim`` setting of ``auth.jwt``
   names the claim that holds the role.
 - A client certificate whose common name is in ``api.certificates``.
@@ -28,6 +29,7 @@ from typing import Final, TypeVar
 from urllib.parse import parse_qsl
 
 import attrs
+import msgspec
 from twisted.internet.defer import CancelledError, Deferred
 
 from relay.admin.dispatcher import Caller
@@ -39,6 +41,7 @@ from relay.config.auth import EVERYTHING, Permit
 from relay.core.auth.grant import check_login
 from relay.core.auth.sources import source_name
 from relay.core.identity import Identity
+from relay.core.internode.interfaces import PeerRequests
 from relay.core.permissions import Permissions, permissions_for
 from relay.errors import Expired, RelayError, Unauthenticated
 from relay.http.message import HttpError, Request
@@ -63,6 +66,8 @@ UNKNOWN: Final = "unknown API key (api.keys)"
 TICKET: Final = "ticket"
 """The query parameter that carries a single-use key."""
 _TICKET_PATTERN: Final = re.compile(rf"(?:^|&){TICKET}=({PREFIX}[\w-]+)(?:&|$)")
+_ISSUER_PATTERN: Final = re.compile(rf"{PREFIX}[\w-]{{43}}-([0-9a-f]{{1,16}})".encode())
+REDEEM_KEY: Final = "api.redeem"
 SOURCE: Final = "api"
 """The prefix of ``Identity.source`` for sessions that were opened with an API key or certificate."""
 KEY_ENDED: Final = "the API key was changed or removed (api.keys)"
@@ -97,6 +102,15 @@ class TemporaryKey:
     single_use: bool
 
 
+class KeyHolder(msgspec.Struct, frozen=True):
+    """Tells another node for which credential a temporary key was issued. The fields are those of ``Caller``."""
+
+    name: str
+    source: bytes
+    token: str
+    expires_at: float | None
+
+
 def no_tokens(token: str) -> Identity:
     """Reject every token. This is the token verifier of a node with no JWT issuers."""
     raise Unauthenticated(UNKNOWN)
@@ -110,6 +124,7 @@ class ApiKeyAuthenticator:
         on_rejected: Called with the client's address and the reason whenever a key is rejected.
         identify: Verifies a JSON Web Token and returns its identity, or raises ``RelayError``.
         wall: Returns the Unix time in seconds.
+        peer_requests: Reaches the other nodes, if there are any.
     """
 
     def __init__(
@@ -120,7 +135,9 @@ class ApiKeyAuthenticator:
         on_rejected: Callable[[str, str], object] = lambda address, reason: None,
         identify: Callable[[str], Identity | Awaitable[Identity]] = no_tokens,
         wall: Callable[[], float] = time.time,
+        peer_requests: PeerRequests | None = None,
     ) -> None:
+        self._peer_requests = peer_requests
         self._wall = wall
         self._verify_token = identify
         self._on_rejected = on_rejected
@@ -129,6 +146,8 @@ class ApiKeyAuthenticator:
         self._delayed_rejections = 0
         self._issued: dict[bytes, TemporaryKey] = {}
         self.configure(config)
+        if peer_requests is not None:
+            peer_requests.register(REDEEM_KEY, tuple[bytes, bool], self._redeem_for_peer)
 
     def configure(self, config: Api) -> None:
         """Apply a new configuration. A temporary key gets the new permissions of the key for which it was issued."""
@@ -152,13 +171,15 @@ class ApiKeyAuthenticator:
         self._sources = {source_of(caller) for caller in self._callers_by_source.values()}
 
     def issue(self, caller: Caller, lifetime_s: float | None = None, once: bool = False) -> str:
-        """Issue a temporary key for ``caller`` that is valid on this node only.
+        """Issue a temporary key for ``caller``. All nodes accept it for as long as this one runs.
 
         Args:
             lifetime_s: The key's lifetime, by default ``api.login_s``. The key never outlives the caller's credentials.
             once: Make the key a ticket, which is valid for a single request. A ticket can be used to log in.
         """
         key = PREFIX + secrets.token_urlsafe(KEY_BYTES)
+        if self._peer_requests is not None:
+            key += f"-{self._peer_requests.node:x}"
         key_hash = hash_of(key).encode()
         self._evict_oldest(caller, once)
 
@@ -199,17 +220,56 @@ class ApiKeyAuthenticator:
         return credential.decode("latin-1") if is_temporary else self.issue(caller)
 
     def _identify_by_temporary_key(
-        self, key_hash: bytes, address: str, client: bool, tickets_only: bool = False
+        self, key: bytes, address: str, client: bool, tickets_only: bool = False
     ) -> Caller | Awaitable[Caller] | None:
         """Identify the holder of a temporary key, with the current permissions of the original credential."""
+        original = self._redeem(_hash_of_bytes(key), tickets_only)
+        if original is not None:
+            return self._refresh_caller(original, address, client)
+
+        match = _ISSUER_PATTERN.fullmatch(key)
+        if match is None or self._peer_requests is None:
+            return None
+        issuer = int(match[1], 16)
+        if issuer not in self._peer_requests.peers():
+            return None
+        response = self._peer_requests.call(issuer, REDEEM_KEY, (_hash_of_bytes(key), tickets_only), KeyHolder | None)
+        return self._identify_remote_holder(response, address, client, TICKET_INVALID if tickets_only else UNKNOWN)
+
+    async def _identify_remote_holder(
+        self, response: Awaitable[KeyHolder | None], address: str, client: bool, rejection: str
+    ) -> Caller:
+        try:
+            holder = await response
+        except RelayError as error:
+            reason = f"the node that issued the key cannot verify it: {error}; try again"
+            raise HttpError(HTTPStatus.SERVICE_UNAVAILABLE, reason) from None
+        if holder is None:
+            return await self._refuse(address, rejection)
+
+        original = Caller(**msgspec.structs.asdict(holder))
+        result = self._refresh_caller(original, address, client) or self._refuse(address, rejection)
+        return result if isinstance(result, Caller) else await result
+
+    def _redeem_for_peer(self, request: tuple[bytes, bool]) -> KeyHolder | None:
+        caller = self._redeem(*request)
+        # The start-up link has no credential from which the other node could derive its permissions.
+        if caller is None or not (caller.source or caller.token):
+            return None
+        return KeyHolder(caller.name, caller.source, caller.token, caller.expires_at)
+
+    def _redeem(self, key_hash: bytes, tickets_only: bool) -> Caller | None:
+        """Return the caller for whom this node issued a key, and delete the key if it is a ticket."""
         issued = self._issued.get(key_hash)
         if issued is None or (tickets_only and not issued.single_use):
             return None
         if issued.single_use:
             issued.expiry_timer.cancel()
             del self._issued[key_hash]
+        return issued.caller
 
-        original = issued.caller
+    def _refresh_caller(self, original: Caller, address: str, client: bool) -> Caller | Awaitable[Caller] | None:
+        """Identify a caller again by its original credential."""
         if original.token:
             return self._identify_by_token(original.token, address, client, original.expires_at)
 
@@ -351,7 +411,7 @@ class ApiKeyAuthenticator:
             return self._refuse(address)
         if key.count(b".") == TOKEN_DOTS:
             return self._identify_by_token(key.decode("ascii", "replace"), address, client)
-        return self._identify_by_temporary_key(key_hash, address, client) or self._refuse(address)
+        return self._identify_by_temporary_key(key, address, client) or self._refuse(address)
 
     def backend_caller(self, request: Request) -> Caller | Awaitable[Caller]:
         """Identify the caller of a request that may come from a client library for Centrifugo's API.
@@ -420,9 +480,7 @@ class ApiKeyAuthenticator:
         peer = request.caller
         ticket = _TICKET_PATTERN.search(request.query) if TICKET in request.query else None
         if ticket is not None:
-            ticket_holder = self._identify_by_temporary_key(
-                hash_of(ticket[1]).encode(), peer.address, client, tickets_only=True
-            )
+            ticket_holder = self._identify_by_temporary_key(ticket[1].encode(), peer.address, client, tickets_only=True)
             return ticket_holder or self._refuse(peer.address, TICKET_INVALID)
 
         certificate_holder = self._identify_by_certificate(request) if request.client.certificate else None

@@ -128,8 +128,12 @@ class WebhookSender:
 
     def stop(self) -> None:
         """Cancel requests in flight. Their events are sent again after the next start."""
-        self._running = False
+        self.stop_sending()
         self.outbox.stop()
+
+    def stop_sending(self) -> None:
+        """Cancel requests in flight and start no more, but continue to store new events."""
+        self._running = False
         if self._pause_timer is not None:
             self._pause_timer.cancel()
         for request in list(self._sending):

@@ -102,7 +102,7 @@ class ClusterMessages(Section, frozen=True, kw_only=True):
     meeting_s: Annotated[
         Seconds,
         Meta(
-            description="how long a starting `cluster` node makes clients wait while it links to the other running "
+            description="how long a starting node makes clients wait while it links to the other running "
             "nodes; it waits three times as long for a node that responds slowly"
         ),
     ] = 3.0

@@ -9,8 +9,9 @@ import attrs
 from relay.core.realm import LocalDirectory
 
 if TYPE_CHECKING:
+    from relay.core.internode.interfaces import HistoryGaps, ISynchronizedTables, PeerRequests
     from relay.core.sessions.migration.manager import MigrationManager
-    from relay.interfaces import IDirectory, IRemoteAdmin, IRemoteNodes, IRooms, ISharedTables, ISignaling
+    from relay.interfaces import IDirectory, IRemoteAdmin, IRemoteNodes, IRooms, ISignaling
 
 
 @attrs.frozen(kw_only=True)
@@ -22,6 +23,8 @@ class HubCollaborators:
         remote_nodes: Sends messages and requests to the other nodes.
         migrations: Moves sessions to and from the other nodes.
         shared_tables: The tables that all nodes share, such as token revocations.
+        peer_requests: Sends internal requests to the other processes.
+        history_gaps: Is set if each node keeps its own copy of the histories.
         features: Feature names to add to every welcome frame.
         remote_admin: Handles admin operations that other nodes forward.
         signaling: Handles invitations to set up a direct connection between two clients, when they come from other
@@ -32,7 +35,9 @@ class HubCollaborators:
     directory: IDirectory = attrs.Factory(LocalDirectory)
     remote_nodes: IRemoteNodes | None = None
     migrations: MigrationManager | None = None
-    shared_tables: ISharedTables | None = None
+    shared_tables: ISynchronizedTables | None = None
+    peer_requests: PeerRequests | None = None
+    history_gaps: HistoryGaps | None = None
     features: tuple[str, ...] = ()
     remote_admin: IRemoteAdmin | None = None
     signaling: ISignaling | None = None

@@ -125,6 +125,7 @@ class Hub:
         "grouped",
         "guards",
         "has_out_of_band",
+        "history_gaps",
         "hooks",
         "is_observed",
         "local",
@@ -140,6 +141,7 @@ class Hub:
         "on_sent",
         "on_stored",
         "operators",
+        "peer_requests",
         "push_handlers",
         "realms",
         "rechecks",
@@ -233,6 +235,8 @@ class Hub:
         self.remote_nodes = collaborators.remote_nodes
         self.migrations = collaborators.migrations
         self.shared = collaborators.shared_tables
+        self.peer_requests = collaborators.peer_requests
+        self.history_gaps = collaborators.history_gaps
         self.features = collaborators.features
         self.operators = collaborators.remote_admin
         self.calls = collaborators.signaling

@@ -44,8 +44,6 @@ REALM: Final = "default"
 """The realm of listeners that do not set one."""
 STALENESS_FIELDS: Final = frozenset((kinds.TTL_MS, kinds.CONFLATION_KEY))
 """Fields that allow a push to be dropped once it is stale."""
-MEMBERS: Final = "members"
-"""The name of the cluster-wide table of users' subscriptions."""
 
 
 @implementer(INode)
@@ -215,18 +213,11 @@ class NodeApi:
 
     def subscribe_user(self, realm: str, user: str, channel: str, role: str = "") -> None:
         """Subscribe all of a user's current and future sessions."""
-        self._sessions.memberships.join(realm, user, channel, role)
-        if self._hub.shared is not None:
-            value = msgspec.json.encode((realm, user, channel, role))
-            self._hub.shared.want(MEMBERS, _membership_row_name(realm, user, channel), value)
+        self._sessions.memberships.change_soon(realm, user, channel, role)
 
     def unsubscribe_user(self, realm: str, user: str, channel: str) -> bool:
         """Remove a user's subscription. Return False if there was none."""
-        was_subscribed = self._sessions.memberships.part(realm, user, channel)
-        if was_subscribed and self._hub.shared is not None:
-            self._hub.shared.want(MEMBERS, _membership_row_name(realm, user, channel), None)
+        was_subscribed = channel in self._sessions.memberships.channel_roles(realm, user)
+        if was_subscribed:
+            self._sessions.memberships.change_soon(realm, user, channel, None)
         return was_subscribed
-
-
-def _membership_row_name(realm: str, user: str, channel: str) -> str:
-    return f"{realm}\0{user}\0{channel}"

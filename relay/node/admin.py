@@ -122,7 +122,13 @@ class AdminService(NodeService):
         self._install_guard(config)
 
         keys = ApiKeyAuthenticator(
-            config.api, hub.wheel, node.without_config_file, refusals.key, auth.of_token, hub.wall
+            config.api,
+            hub.wheel,
+            node.without_config_file,
+            refusals.key,
+            auth.of_token,
+            hub.wall,
+            node.collaborators().peer_requests,
         )
         core.sessions.rights.reviewers[SOURCE] = keys.review
         self.api = RestApi(dispatcher, keys, config.api.request_bytes_max)

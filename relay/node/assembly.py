@@ -13,6 +13,7 @@ from relay.node.auth import AuthService
 from relay.node.bridges.tracing import TracingService
 from relay.node.bridges.webhooks import WebhookService
 from relay.node.core import CoreService
+from relay.node.data_layout import has_other_nodes
 from relay.node.handlers import HandlerService
 from relay.node.health import HealthService
 from relay.node.listeners import ListenersService
@@ -110,6 +111,10 @@ def _networking_services(config: Config, worker: WorkerIdentity | None) -> Itera
         from relay.node.bridges.bus import BusService
 
         yield BusService
+    if has_other_nodes(config) and config.store.kind != "redis":
+        from relay.node.bridges.webhook_handover import WebhookHandoverService
+
+        yield WebhookHandoverService
     if config.bridges:
         from relay.node.bridges.brokers import BridgeService
 

@@ -38,6 +38,19 @@ def is_replicated(config: Config) -> bool:
     return config.cluster is not None and (not config.cluster.alone or has_replicated_data(config.data))
 
 
+def has_other_nodes(config: Config) -> bool:
+    """Return whether the node is configured to work with other nodes."""
+    is_in_cluster = config.cluster is not None and not config.cluster.alone
+    return is_in_cluster or config.store.kind == "redis" or has_separate_stores(config)
+
+
+def has_separate_stores(config: Config) -> bool:
+    """Return whether the node exchanges messages with other nodes, but shares no store with them."""
+    if config.cluster is not None or config.store.kind == "redis":
+        return False
+    return any(section is not None for section in (config.redis, config.mesh, config.bus))
+
+
 def check_data_directory(config: Config) -> None:
     """Raise ``ConfigError`` if the data directory holds data that the node would ignore."""
     data = Path(config.data)

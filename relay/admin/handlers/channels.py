@@ -217,17 +217,19 @@ class ChannelOperations:
             **value,
         )
 
-    def _subscribe(self, request: Subscribe, caller: Caller) -> MembershipChanged:
+    async def _subscribe(self, request: Subscribe, caller: Caller) -> MembershipChanged:
         """Subscribe all of a user's sessions. Repeating this with the same role changes nothing."""
         require(caller.name_permissions, "subscribe", "channel", request.channel)
         realm = caller.realm or "default"
         previous_role = self._memberships.channel_roles(realm, request.user).get(request.channel)
-        self._memberships.join(realm, request.user, request.channel, request.role)
+        await self._memberships.change(realm, request.user, request.channel, request.role)
         return MembershipChanged(changed=previous_role != request.role)
 
-    def _unsubscribe(self, request: Member, caller: Caller) -> MembershipChanged:
+    async def _unsubscribe(self, request: Member, caller: Caller) -> MembershipChanged:
         require(caller.name_permissions, "subscribe", "channel", request.channel)
-        changed = self._memberships.part(caller.realm or "default", request.user, request.channel)
+        realm = caller.realm or "default"
+        changed = request.channel in self._memberships.channel_roles(realm, request.user)
+        await self._memberships.change(realm, request.user, request.channel, None)
         return MembershipChanged(changed=changed)
 
     def _remove(self, request: Remove, caller: Caller) -> Removed:

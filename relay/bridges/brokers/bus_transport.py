@@ -120,6 +120,10 @@ class BusTransport:
         """Set the receiver of link events and frames. Call this before any other method."""
         self._receiver = receiver
 
+    def discovered_nodes(self) -> list[int]:
+        """Return the nodes from which something has arrived."""
+        return list(self._links)
+
     def poll(self) -> None:
         """Send heartbeats and drop silent peers. Call this several times per ``silent_s``."""
         self._publish(ALL, _HEAD.pack(HEARTBEAT, self.node, 0, 0, 0, 0, 0, 0))

@@ -22,6 +22,7 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Final, Protocol
 
+from twisted.internet.defer import Deferred
 from twisted.logger import Logger
 
 from relay.bridges.outbox.fair_share import FairShare
@@ -29,7 +30,7 @@ from relay.bridges.outbox.partitions import OutboxBatch, OutboxEntry, OutboxPart
 from relay.bridges.outbox.store import ISharedOutboxStore, OutboxStore
 from relay.core.metrics import DeliveryCounts
 from relay.core.queues.registry import WEBHOOKS
-from relay.errors import NotFound, RelayError, RemoteProtocolError
+from relay.errors import Full, NotFound, RelayError, RemoteProtocolError
 from relay.interfaces.records import ACKED, RETRY, QueueItem, QueuePut, QueueSettlement, is_end
 from relay.util.backoff import backoff_s, equal_jitter
 from relay.util.timer_wheel import TimerWheel
@@ -142,7 +143,7 @@ class DurableOutbox:
         client_percent: int = 100,
     ) -> None:
         self.config = config
-        self._queue = prefix + config.name
+        self.queue = prefix + config.name
         self._label = f"{prefix.strip('$.')} {config.name}"
         self._store = store
         self._wheel = wheel
@@ -169,11 +170,11 @@ class DurableOutbox:
         """Load the events left in the store by an earlier run."""
         self._load(0)
         if ISharedOutboxStore.providedBy(self._store):
-            self._store.offer_orphans(self.config.realm, self._queue, self._adopt)
+            self._store.offer_orphans(self.config.realm, self.queue, self._adopt)
 
     def _adopt(self, item: QueueItem) -> bool:
         """Take over an event of a lost node. Return False if that is not possible now."""
-        entry = OutboxEntry(item.ordering_key, _event_of(item), item.at_ms, item.number, item.deliveries)
+        entry = OutboxEntry(item.ordering_key, event_of(item), item.at_ms, item.number, item.deliveries)
         if self._stopped or not self._loaded or not self._usage.has_capacity_for(entry, self.config):
             return False
         self._usage.count(entry, 1)
@@ -206,6 +207,21 @@ class DurableOutbox:
             self._submitting = True
             self._later(self._submit)
 
+    async def add_durably(self, entries: list[OutboxEntry]) -> None:
+        """Queue events and wait until they are stored. Raise ``RelayError`` instead of dropping any."""
+        if not self._loaded or self._counts.waiting + len(entries) > self.config.pending_max:
+            raise Full(f"the outbox of {self._label} is full or still loading")
+        for entry in entries:
+            self._usage.count(entry, 1)
+
+        stored: Deferred[Sequence[QueuePut]] = Deferred()
+        self._store.put([self._put_request(entry) for entry in entries], stored.callback)
+        batch = await stored
+        self._stored(batch)
+        for put in batch:
+            if put.error is not None:
+                raise put.error
+
     def _submit(self) -> None:
         """Submit the buffered events to the store."""
         self._submitting = False
@@ -218,7 +234,7 @@ class DurableOutbox:
         expires_ms = entry.at_ms + int(self.config.age_s_max * 1000)
         return QueuePut(
             self.config.realm,
-            self._queue,
+            self.queue,
             frame,
             entry.at_ms,
             expires_ms=expires_ms,
@@ -239,7 +255,7 @@ class DurableOutbox:
 
     def _load(self, after: int) -> None:
         if not self._stopped:
-            self._store.load(self.config.realm, self._queue, after, LOAD_MAX, False, partial(self._page_loaded, after))
+            self._store.load(self.config.realm, self.queue, after, LOAD_MAX, False, partial(self._page_loaded, after))
 
     def _page_loaded(self, after: int, items: Sequence[QueueItem] | RelayError) -> None:
         if self._stopped:
@@ -251,7 +267,7 @@ class DurableOutbox:
 
         damaged = []
         for item in items:
-            entry = OutboxEntry(item.ordering_key, _event_of(item), item.at_ms, item.number, item.deliveries)
+            entry = OutboxEntry(item.ordering_key, event_of(item), item.at_ms, item.number, item.deliveries)
             self._usage.count(entry, 1)
             if entry.event:
                 self._partitions.append(entry)
@@ -328,7 +344,7 @@ class DurableOutbox:
             return
 
         realm = self.config.realm
-        retries = [QueueSettlement(realm, self._queue, entry.number, RETRY, entry.attempts) for entry in batch.entries]
+        retries = [QueueSettlement(realm, self.queue, entry.number, RETRY, entry.attempts) for entry in batch.entries]
         self._store.settle(retries, None)
         batch.failures += 1
         if refused:
@@ -364,7 +380,7 @@ class DurableOutbox:
         for entry in entries:
             self._release_usage(entry, reason)
         self._store.settle(
-            [QueueSettlement(self.config.realm, self._queue, entry.number, ACKED) for entry in entries],
+            [QueueSettlement(self.config.realm, self.queue, entry.number, ACKED) for entry in entries],
             self._entries_deleted,
         )
 
@@ -388,7 +404,7 @@ class DurableOutbox:
             self._counts.dropped[reason] += 1
 
 
-def _event_of(item: QueueItem) -> bytes:
+def event_of(item: QueueItem) -> bytes:
     """Return the payload of a stored event, or empty bytes if it is corrupt."""
     try:
         return decode_frame(item.frame).body

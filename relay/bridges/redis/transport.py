@@ -22,6 +22,7 @@ serves the hash tag ``{links}``.
 
 from __future__ import annotations
 
+import math
 import time
 from collections.abc import Callable, Iterable, Mapping
 from functools import partial
@@ -186,6 +187,8 @@ class RedisTransport:
         self._publisher_generation = int(time.monotonic() / RETRY_S_MIN) % GENERATIONS if worker_of(node) else 0
         self._own_heartbeat_at = clock.seconds()
         self._stopped = False
+        self._subscriber_count: int | None = None  # How many processes received the latest announcement.
+        self._ignored_node_at = -math.inf
         self._log_throttle = LogThrottle(clock, 60.0)
         self._poll_loop = LoopingCall(self._poll)
         self._poll_loop.clock = clock
@@ -198,6 +201,18 @@ class RedisTransport:
     def subscriber(self) -> RedisConnection:
         """The connection on which messages arrive."""
         return self._subscription.connection
+
+    def discovered_nodes(self) -> Iterable[int]:
+        """Return the processes from which something has arrived."""
+        return self._peers.keys()
+
+    def is_discovering(self) -> bool:
+        """Return whether some of the nodes that received this node's announcement have yet to respond."""
+        return self._subscriber_count is None or len(self._peers) < self._subscriber_count - 1
+
+    def is_ignoring_nodes(self) -> bool:
+        """Return whether more than ``nodes_max`` other nodes are running."""
+        return self._clock.seconds() - self._ignored_node_at < self._silent_s
 
     def count_disagreeing_nodes(self) -> int:
         """Return how many linked nodes differ from this one in whether they keep their state in Redis."""
@@ -292,7 +307,10 @@ class RedisTransport:
         if self._publisher.protocol is not None and self._subscription.name:
             inbox = "" if self._stopped else self._subscription.name
             content = msgspec.msgpack.encode(StoreAnnouncement(VERSION, self.node, inbox, self._shares_store))
-            self._publish("nodes", content).addErrback(partial(self._publish_failed, 0))
+            self._publish("nodes", content).addCallbacks(self._announced, partial(self._publish_failed, 0))
+
+    def _announced(self, recipients: int) -> None:
+        self._subscriber_count = recipients
 
     # --- the subscriber connection ----------------------------------------------------------------------------------
 
@@ -356,6 +374,7 @@ class RedisTransport:
         peer = self._peers.get(node)
         if peer is None:
             if len({node_of(process) for process in (*self._peers, node)}) > self._nodes_max:
+                self._ignored_node_at = self._clock.seconds()
                 if self._log_throttle.check("many") is not None:
                     log.error(
                         "more than {most} other nodes share the redis (redis.nodes_max); this node ignores the others",

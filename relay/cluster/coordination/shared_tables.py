@@ -24,7 +24,7 @@ from zope.interface import implementer
 from relay import errors
 from relay.cluster.coordination.kv_client import KeyValueClient
 from relay.cluster.kv.commands import Delete, Event, Put, Txn
-from relay.interfaces.cluster import ISharedTables
+from relay.core.internode.interfaces import ISynchronizedTables
 
 log = Logger(namespace="relay.cluster.shared")
 
@@ -41,7 +41,7 @@ Changed = Callable[[bytes | None, bytes | None], object]
 """Called with a row's new and previous values. None means that the row does not exist."""
 
 
-@implementer(ISharedTables)
+@implementer(ISynchronizedTables)
 class ReplicatedTables:
     """Reads and writes the shared tables on one node.
 
@@ -80,11 +80,23 @@ class ReplicatedTables:
 
     # --- ISharedTables --------------------------------------------------------------------------------------------
 
-    async def put(self, table: str, name: str, value: bytes) -> None:
-        """Write a row and wait until a majority has it. Raises ``RelayError``."""
+    async def put(self, table: str, name: str, value: bytes | None) -> None:
+        """Write or delete a row, and wait until a majority has the change. Raises ``RelayError``."""
+        key = key_of(table, name)
+        if key in self._pending:
+            self._pending[key] = value  # An earlier background write must not undo this one.
+        step = Delete(key) if value is None else Put(key, value)
+        await self._require_keys().execute(Txn((step,)))
+
+    async def synchronize(self) -> None:
+        """Wait until every committed change has taken effect in this process. Raises ``RelayError``."""
+        await self._require_keys().barrier()
+        await deferLater(self._clock, 0)  # ``_notify`` calls the handlers in the next reactor iteration.
+
+    def _require_keys(self) -> KeyValueClient:
         if self._keys is None:
             raise errors.Unavailable("the cluster has not started yet")
-        await self._keys.execute(Txn((Put(key_of(table, name), value),)))
+        return self._keys
 
     def want(self, table: str, name: str, value: bytes | None) -> None:
         """Queue a background write, or a deletion if ``value`` is None. Raises ``Full``."""

@@ -227,7 +227,16 @@ class PeerFinder:
     @property
     def at_direct_limit(self) -> bool:
         """Whether this node knows of at least ``direct_max`` others. New links are then made only to hubs."""
-        return len(self._advertised.keys() | self._links.dialers.keys()) >= self._options.direct_max
+        return len(self.discovered_nodes()) >= self._options.direct_max
+
+    @property
+    def is_probing(self) -> bool:
+        """Whether a discovered address has yet to reveal its node."""
+        return bool(self._probes)
+
+    def discovered_nodes(self) -> set[NodeId]:
+        """Return the nodes that this node dials or that its peers advertise."""
+        return self._advertised.keys() | self._links.dialers.keys()
 
     def stop(self) -> None:
         """Abort all probes."""

@@ -31,6 +31,10 @@
                     Like TARGETED: a client's frame for a queue's leader, with a ``relay.wire.internode.QueueRequest``.
     13  QUEUE_REPLY
                     Like EVENT: a response or message from a queue's leader. ``target`` is the session.
+    14  PEER_REQUEST
+                    Like WORK, but between any two processes (see ``peer_rpc``).
+    15  PEER_RESPONSE
+                    Like WORKED: its response.
     32  WORK        ``number u32`` and MessagePack ``[what, content]``: a request between the workers of one node.
     33  WORKED      ``number u32`` and MessagePack ``[content, error]``: its response.
 
@@ -80,6 +84,8 @@ REPLY: Final = 10
 CALL_PART: Final = 11
 QUEUE_REQUEST: Final = 12
 QUEUE_REPLY: Final = 13
+PEER_REQUEST: Final = 14
+PEER_RESPONSE: Final = 15
 WORK: Final = 32
 WORKED: Final = 33
 LED_WORK: Final = 34

@@ -23,6 +23,8 @@ from relay.wire import internode
 from relay.wire.internode import Target
 from relay.wire.message import Message
 
+PEER_REQUESTS: Final = "requests"
+"""Feature flag: the node handles PEER_REQUEST records."""
 FEATURES: Final = (
     "moves",
     internode.ERRANDS,
@@ -33,6 +35,7 @@ FEATURES: Final = (
     internode.ORDER,
     internode.FENCES,
     internode.ROOMS,
+    PEER_REQUESTS,
 )
 """The optional features that this node supports and earlier versions may not."""
 WATCHERS: Final = Target(internode.WATCHERS)

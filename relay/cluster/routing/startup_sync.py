@@ -31,6 +31,8 @@ While it waits, the node polls the state of its peers every ``POLL_S`` seconds, 
 Each gap counts as at most ``LATE_S``. A longer gap means that this node was too busy to receive anything, which is not
 the fault of its peers.
 """
+DISCOVERY_S: Final = 0.5
+"""How long a node listens for peers if its transport cannot tell how many there are."""
 SLOW_TIMES: Final = 3
 """The timeout for a peer that is sending data, as a multiple of the timeout for a silent peer."""
 
@@ -55,6 +57,7 @@ class StartupSync:
         self._clock = clock
         self._send_barrier = send_barrier
         self._barrier_sent = False
+        self._is_discovering: Callable[[], bool] = lambda: False
         self._polled_at_s = self._waited_s = self._silent_s = 0.0
         self._callbacks: list[Callable[[], object]] = []
         self._poll_call: IDelayedCall | None = None
@@ -67,6 +70,13 @@ class StartupSync:
         self.over = False
         self._polled_at_s = self._clock.seconds()
         self._poll(expected, within_s)
+
+    def begin_with_discovery(
+        self, discovered: Callable[[], Iterable[int]], is_discovering: Callable[[], bool], within_s: float
+    ) -> None:
+        """Like ``begin``, for a node that does not know its peers in advance, and so also waits for their discovery."""
+        self._is_discovering = is_discovering
+        self.begin(discovered, within_s)
 
     def after(self, function: Callable[[], object]) -> None:
         """Call ``function`` when the wait ends. Use this only while ``over`` is False."""
@@ -97,7 +107,7 @@ class StartupSync:
             return
 
         self._poll_call = self._clock.callLater(POLL_S, self._poll, expected, within_s)
-        if not missing and not self._barrier_sent:
+        if not missing and not self._barrier_sent and not self._is_discovering():
             self._barrier_sent = True
             peer_count = self._send_barrier(self._finish)
             if not peer_count:

@@ -211,7 +211,15 @@ class HistoryManager:
         lost.
         """
         epoch = self._empty_epochs[policy.options.kind]
+        complete_since_ms = self.complete_since_ms(policy)
+        if complete_since_ms:
+            epoch += f".{complete_since_ms:x}"
         return f"{epoch}.{page.forgotten}" if page.forgotten else epoch
+
+    def complete_since_ms(self, policy: HistoryPolicy) -> int:
+        """Return the time up to which a history may lack other nodes' publications, or 0 if it cannot lack any."""
+        gaps = self._hub.history_gaps
+        return 0 if gaps is None or policy.is_in_redis else gaps.complete_since_ms()
 
     # --- publishing -----------------------------------------------------------------------------------------------
 

@@ -1,12 +1,15 @@
 """User-level subscriptions, which apply to all of a user's current and future sessions until they are removed.
 
-They are created by ``INode.subscribe_user``, held in memory and limited by ``limits.memberships_max``. In a cluster
-they are replicated to all nodes through ``Hub.shared`` and last as long as the cluster does.
+Handlers and the admin API create them. They are held in memory and limited by ``limits.memberships_max``. Workers,
+cluster nodes and nodes with the Redis store replicate them through the shared tables. Other nodes only send each change
+to the peers that are running at the time.
 """
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
+
+import msgspec
 
 from relay import errors
 from relay.wire.handshake import SubscribeOptions
@@ -15,7 +18,13 @@ from relay.wire.names import check_pattern
 if TYPE_CHECKING:
     from relay.core.channels.channels import Channels
     from relay.core.hub import Hub
+    from relay.core.internode.interfaces import PeerRequests
     from relay.core.sessions.session import Session
+
+MEMBERS: Final = "members"
+"""The name of the shared table."""
+APPLY_CHANGE: Final = "memberships.apply"
+SYNCHRONIZE: Final = "memberships.synchronize"
 
 
 class Memberships:
@@ -39,15 +48,71 @@ class Memberships:
         """Return the channels that a user is subscribed to, and the user's role in each."""
         return self._by_user.get((realm, user), {})
 
+    # --- all processes ----------------------------------------------------------------------------------------------
+
+    def serve(self, requests: PeerRequests) -> None:
+        """Handle the changes that other processes make."""
+        requests.register(APPLY_CHANGE, tuple[str, str, str, str | None], lambda change: self._apply(*change))
+        requests.register(SYNCHRONIZE, None, self._synchronize)
+
+    async def change(self, realm: str, user: str, channel: str, role: str | None) -> None:
+        """Subscribe a user, or unsubscribe them if ``role`` is None, and wait for the other processes to follow.
+
+        Raises:
+            RelayError: If the change is invalid or cannot be stored.
+        """
+        tables = self._hub.shared
+        requests = self._hub.peer_requests
+        if role is not None:
+            self._check_join(realm, user, channel)
+        if tables is not None:
+            await tables.put(MEMBERS, *_encode_row(realm, user, channel, role))
+        self._apply(realm, user, channel, role)
+
+        if requests is None:
+            return
+        if tables is not None:
+            # A process that does not respond gets the change from the table later.
+            await requests.call_each(requests.peers(), SYNCHRONIZE, None, None)
+            return
+        for error in await requests.call_each(requests.peers(), APPLY_CHANGE, (realm, user, channel, role), None):
+            if error is not None:
+                raise errors.Unavailable(f"not all nodes have the change: {error}; try again", outcome="unknown")
+
+    def change_soon(self, realm: str, user: str, channel: str, role: str | None) -> None:
+        """Like ``change``, but apply the change here at once, and in the other processes in the background."""
+        self._apply(realm, user, channel, role)
+        requests = self._hub.peer_requests
+        if self._hub.shared is not None:
+            self._hub.shared.want(MEMBERS, *_encode_row(realm, user, channel, role))
+        elif requests is not None:
+            requests.call_each(requests.peers(), APPLY_CHANGE, (realm, user, channel, role), None)
+
+    async def _synchronize(self, _: None) -> None:
+        if self._hub.shared is not None:
+            await self._hub.shared.synchronize()
+
+    # --- this process -----------------------------------------------------------------------------------------------
+
+    def _apply(self, realm: str, user: str, channel: str, role: str | None) -> None:
+        if role is None:
+            self.part(realm, user, channel)
+        else:
+            self.join(realm, user, channel, role)
+
+    def _check_join(self, realm: str, user: str, channel: str) -> None:
+        check_pattern(channel)
+        is_new = channel not in self.channel_roles(realm, user)
+        if is_new and self._count >= self._hub.config.limits.memberships_max:
+            raise errors.LimitExceeded(
+                f"the node's limit of {self._count} memberships of users is reached (limits.memberships_max)"
+            )
+
     def join(self, realm: str, user: str, channel: str, role: str) -> None:
         """Subscribe a user to a channel or pattern. Raises ``BadName`` or ``LimitExceeded``."""
-        check_pattern(channel)
-        channels = self._by_user.get((realm, user), {})
+        self._check_join(realm, user, channel)
+        channels = self.channel_roles(realm, user)
         if channel not in channels:
-            if self._count >= self._hub.config.limits.memberships_max:
-                raise errors.LimitExceeded(
-                    f"the node's limit of {self._count} memberships of users is reached (limits.memberships_max)"
-                )
             self._count += 1
         self._by_user[realm, user] = {**channels, channel: role}
 
@@ -74,3 +139,9 @@ class Memberships:
     def _sessions(self, realm: str, user: str) -> list[Session]:
         local_realm = self._hub.realms.get(realm)
         return [] if local_realm is None else list(local_realm.users.get(user, ()))
+
+
+def _encode_row(realm: str, user: str, channel: str, role: str | None) -> tuple[str, bytes | None]:
+    """Return the name and value of a membership's row in the shared table."""
+    value = None if role is None else msgspec.json.encode((realm, user, channel, role))
+    return f"{realm}\0{user}\0{channel}", value

@@ -268,7 +268,10 @@ class Recovery:
     def _read_first_page(self) -> None:
         options = self._subscription.options
         if options.since is not None:
-            self._read(self._build_query(options.since.offset), self._start_after_offset)
+            after = options.since.offset
+            if after and self._histories.complete_since_ms(self._policy):
+                after -= 1  # ``_may_have_gap`` needs the time of the client's last publication.
+            self._read(self._build_query(after), self._start_after_offset)
         elif options.since_time:
             self._read(self._build_query(since_ms=options.since_time), self._start_at_time)
         else:
@@ -287,10 +290,25 @@ class Recovery:
         if same_epoch and page.epoch == "":
             same_epoch = since.offset == 0
 
-        if same_epoch and is_complete and 0 <= missed <= missed_max:
+        if same_epoch and is_complete and 0 <= missed <= missed_max and not self._may_have_gap(page):
             self._reply(page, since.offset, recovered=True)
         else:
             self._reply(page, page.last, recovered=False)
+
+    def _may_have_gap(self, page: HistoryResult) -> bool:
+        """Return whether this node may have missed a publication of another node after the client's position."""
+        complete_since_ms = self._histories.complete_since_ms(self._policy)
+        if not complete_since_ms:
+            return False
+
+        since = self._subscription.options.since
+        assert since is not None
+        if not since.offset:
+            return since.epoch != self._histories.initial_epoch(self._policy, page)
+        if not page.publications:
+            return True
+        last_received = page.publications[0]
+        return last_received.offset != since.offset or last_received.at_ms <= complete_since_ms
 
     def _start_at_time(self, page: HistoryResult) -> None:
         publications = page.publications
@@ -298,6 +316,8 @@ class Recovery:
         # Publications in the requested period may have been trimmed. That is ruled out only if nothing was ever
         # trimmed, or if the history still has an older publication.
         is_complete = page.first <= 1 or first > page.first
+        if self._subscription.options.since_time <= self._histories.complete_since_ms(self._policy):
+            is_complete = False
         if is_complete and page.last + 1 - first <= self._hub.config.history.recovery_messages_max:
             self._reply(page, first - 1, recovered=True)
         else:

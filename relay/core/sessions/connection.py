@@ -29,6 +29,7 @@ from relay.core.sessions.manager import hash_of
 from relay.core.sessions.migration.messages import TakeoverRequest
 from relay.core.sessions.outbox import CONTROL
 from relay.core.sessions.rate_limit import ConnectionRateLimiter
+from relay.core.sessions.remote_counts import count_remote_sessions
 from relay.core.sessions.session import NO_RESUME_BUFFER, Session
 from relay.interfaces import IConnection, IPeer
 from relay.util.timer_wheel import TimerEntry
@@ -375,6 +376,7 @@ class Connection(TimerEntry):
         is_announced: bool = False,
         error: errors.RelayError | None = None,
         has_tried_fetch: bool = False,
+        remote_sessions: int | None = None,
     ) -> None:
         """Start the authenticated client's session, coordinating with other nodes first if necessary.
 
@@ -382,6 +384,7 @@ class Connection(TimerEntry):
             is_announced: Whether the other nodes have already been told that this user is logging in.
             error: The error with which another node objected to the login, or None.
             has_tried_fetch: Whether this node has tried to fetch the client's earlier session from another node.
+            remote_sessions: The number of the user's sessions on other nodes, if they have been counted.
         """
         if self._gate.draining.rejects(self, identity):
             return
@@ -393,6 +396,8 @@ class Connection(TimerEntry):
         if remote_nodes is not None and not is_announced:
             if not has_tried_fetch and _fetch_device_session(self, identity, hello):
                 return
+            if remote_sessions is None and self._count_sessions_first(identity, hello):
+                return
 
             has_unique_device = isinstance(hello, Login) and hello.device  # it is unique even without a user
             if identity.user or has_unique_device:
@@ -401,7 +406,7 @@ class Connection(TimerEntry):
                 device = identity.device or hello.device
                 refuses_duplicates = self._gate.hub.config.auth.duplicate_device == "refuse"
                 must_not_replace = refuses_duplicates or bool(device and self.peer.hung_up())
-                on_announced = partial(self._start_session, identity, hello, True)
+                on_announced = partial(self._start_session, identity, hello, True, remote_sessions=remote_sessions)
                 remote_nodes.expect(identity.realm, identity.user, device, must_not_replace, on_announced)
                 return
 
@@ -414,11 +419,25 @@ class Connection(TimerEntry):
                 return
 
         try:
-            session = self._gate.sessions.begin(identity, self, hello)
+            session = self._gate.sessions.begin(identity, self, hello, remote_sessions or 0)
         except errors.RelayError as error:
             self.refuse(error)
             return
         self._finish_handshake(session, hello)
+
+    def _count_sessions_first(self, identity: Identity, hello: Hello) -> bool:
+        """Return True if the login continues later, when other nodes have counted the user's sessions."""
+        counting = count_remote_sessions(self._gate.hub, identity.realm, identity.user, identity.device or hello.device)
+        if counting is None:
+            return False
+
+        def counted(count: int) -> None:
+            if self.state == CHECKING:
+                self._start_session(identity, hello, has_tried_fetch=True, remote_sessions=count)
+
+        self.peer.pause("cluster")
+        counting.addCallback(counted)
+        return True
 
     def _finish_handshake(self, session: Session, hello: Hello) -> None:
         """Start rate limits and heartbeats after the welcome, then process buffered frames."""

@@ -81,7 +81,7 @@ class SessionManager:
 
     # --- begin ----------------------------------------------------------------------------------------------------
 
-    def begin(self, identity: Identity, connection: Connection, hello: Hello) -> Session:
+    def begin(self, identity: Identity, connection: Connection, hello: Hello, remote_sessions: int = 0) -> Session:
         """Start a session, or continue the device's existing one, and send the welcome. Raises ``RelayError``."""
         hub = self._hub
         identity = self._revalidate_login(identity)
@@ -99,7 +99,7 @@ class SessionManager:
             return existing
 
         try:
-            self._enforce_session_limits(realm, identity.user, device, isinstance(hello, Login))
+            self._enforce_session_limits(realm, identity.user, device, isinstance(hello, Login), remote_sessions)
         except errors.RelayError:
             _drop_realm_if_empty(hub, realm)
             raise
@@ -157,20 +157,22 @@ class SessionManager:
         session_id = f"{self._prefix}-{self._count:x}"
         return Session(self._hub, session_id, identity, realm, device, started_at=self._hub.wall(), end=self.close)
 
-    def _enforce_session_limits(self, realm: Realm, user: str, device: str, has_unique_device: bool = False) -> None:
+    def _enforce_session_limits(
+        self, realm: Realm, user: str, device: str, has_unique_device: bool = False, remote_sessions: int = 0
+    ) -> None:
         """Enforce the duplicate-device policy and the limit on sessions per user."""
         if not user and not has_unique_device:
             return
 
-        sessions = realm.users.get(user, {})
+        session_count = len(realm.users.get(user, ())) + remote_sessions
         same_device = realm.devices.get((user, device)) if device else None
         if same_device is not None:
             if self._hub.config.auth.duplicate_device == "refuse" and same_device.peer is not None:
                 raise errors.Conflict(f"device {device} of {user} is connected already")
             self.close(same_device, kinds.REPLACED, "the same device connected again")
-        elif user and len(sessions) >= self._hub.config.limits.sessions_per_user_max:
+        elif user and session_count >= self._hub.config.limits.sessions_per_user_max:
             raise errors.LimitExceeded(
-                f"user {user} has {len(sessions)} sessions, the limit (limits.sessions_per_user_max)"
+                f"user {user} has {session_count} sessions, the limit (limits.sessions_per_user_max)"
             )
 
     def server_subscriptions(self, session: Session) -> dict[str, str]:

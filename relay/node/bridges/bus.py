@@ -12,6 +12,7 @@ from relay.admin.schema.cluster import ClusterShown, NodeSeen
 from relay.bridges.brokers.bus import BusConnection
 from relay.bridges.brokers.interfaces import ConnectionParams, module_of
 from relay.cluster.routing.peers import options_for
+from relay.cluster.routing.startup_sync import DISCOVERY_S
 from relay.core.collaborators import HubCollaborators
 from relay.node.bridges.broker_metrics import BrokerCollector
 from relay.node.cluster.exchange import NodeConnector
@@ -38,6 +39,9 @@ class BusService(LeaderlessStatus, NodeService):
         core = node[CoreService]
         assert config is not None
         self._group = config.group
+        self._reactor = node.reactor
+        self._startup_wait_s = config.messages.meeting_s
+        self._discovery_ends_s: float | None = None
         options = options_for(config.messages, ACK_WAIT_S, node.config.limits.frame_bytes_max)
         # Buffer events for a silent node for as long as its link stays open.
         options = attrs.evolve(options, silent_s=config.silent_s)
@@ -68,6 +72,16 @@ class BusService(LeaderlessStatus, NodeService):
         super().startService()
         self._exchange.start()
         self._bus.startService()
+        self._exchange.delivery.meeting.begin_with_discovery(
+            self._bus.links.discovered_nodes, self._is_discovering, self._startup_wait_s
+        )
+
+    def _is_discovering(self) -> bool:
+        """Return True until the other nodes have had time to respond to this node's first heartbeat."""
+        now_s = self._reactor.seconds()
+        if self._discovery_ends_s is None and self._bus.up:
+            self._discovery_ends_s = now_s + DISCOVERY_S
+        return self._discovery_ends_s is None or now_s < self._discovery_ends_s
 
     def stopService(self) -> Deferred[None]:
         """Notify the other nodes and disconnect."""

@@ -192,7 +192,7 @@ class RedisService(LeaderlessStatus, NodeService):
         return ClusterShown(by="redis", name=self._config.prefix, nodes=(this_node, *describe_peers(self._exchange)))
 
     def problems(self) -> Iterator[Problem]:
-        """Report that nodes disagree about the store, or that this node cannot subscribe although Redis is up."""
+        """Report nodes that disagree about the store, too many nodes, and a subscription that Redis rejects."""
         count = 0 if self._links is None else self._links.count_disagreeing_nodes()
         if count:
             here, there = ("in Redis", "locally") if self._shares_store else ("locally", "in Redis")
@@ -200,6 +200,15 @@ class RedisService(LeaderlessStatus, NodeService):
                 "redis",
                 f"this node keeps its state {here}, but {count} of the other nodes keep theirs {there}, so they do not "
                 "share queues, histories or revocations; give all nodes the same store.kind",
+            )
+
+        if self._links is not None and self._exchange is not None and self._links.is_ignoring_nodes():
+            this_node = str(node_of(self._links.node))
+            yield Problem(
+                "redis",
+                f"more than {self._config.nodes_max} other nodes share the Redis, so some receive no messages from "
+                "this one; raise redis.nodes_max",
+                unready=not any(peer.up for peer in describe_peers(self._exchange) if peer.node != this_node),
             )
 
         if self._shards is None or not self._stores.client.up:
@@ -221,6 +230,10 @@ class RedisService(LeaderlessStatus, NodeService):
         if self._exchange is not None and self._links is not None:
             self._exchange.start()
             self._links.start()
+            if not self._shares_store:  # Otherwise ``RedisStateService`` waits for the nodes in its roster.
+                self._exchange.delivery.meeting.begin_with_discovery(
+                    self._links.discovered_nodes, self._links.is_discovering, self._config.messages.meeting_s
+                )
         if self._shards is not None:
             self._shards.start()
         if self.users is not None:

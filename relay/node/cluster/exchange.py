@@ -7,11 +7,16 @@ import random
 import attrs
 
 from relay.cluster.routing.exchange import MessageExchange
+from relay.cluster.routing.link_gaps import LinkGaps
+from relay.cluster.routing.peer_rpc import PeerRpc
 from relay.cluster.routing.peers import MessageOptions
 from relay.core.collaborators import HubCollaborators
 from relay.core.internode.inbound import LocalNode
-from relay.interfaces import INodeTransport, ISharedTables
+from relay.core.internode.interfaces import ISynchronizedTables
+from relay.core.sessions.remote_counts import serve_session_counts
+from relay.interfaces import INodeTransport
 from relay.node.core import CoreService
+from relay.node.data_layout import has_separate_stores
 from relay.node.service import NodeServices
 
 
@@ -34,7 +39,7 @@ class NodeConnector:
         boot: int,
         links: INodeTransport,
         options: MessageOptions,
-        shared_tables: ISharedTables | None = None,
+        shared_tables: ISynchronizedTables | None = None,
         features: tuple[str, ...] = (),
     ) -> None:
         core = node[CoreService]
@@ -56,6 +61,11 @@ class NodeConnector:
         )
         self._shared_tables = shared_tables
         self._features = features
+        self._history_gaps = LinkGaps(self.exchange, hub.wall) if has_separate_stores(node.config) else None
+
+        self._requests = PeerRpc(self.exchange, hub.wheel)
+        core.sessions.memberships.serve(self._requests)
+        serve_session_counts(hub, self._requests)
 
     def extend(self, collaborators: HubCollaborators) -> HubCollaborators:
         """Return ``collaborators``, the core's dependencies, extended with the objects that reach the other nodes."""
@@ -65,5 +75,7 @@ class NodeConnector:
             remote_nodes=self.exchange.delivery,
             migrations=self.migrations,
             shared_tables=self._shared_tables,
+            peer_requests=self._requests,
+            history_gaps=self._history_gaps,
             features=self._features,
         )

@@ -16,6 +16,7 @@ from relay.cluster.mesh import Mesh, link_options
 from relay.cluster.routing.multihop.codec import HUB
 from relay.cluster.routing.multihop.router import MultiHopRouter
 from relay.cluster.routing.peers import options_for
+from relay.cluster.routing.startup_sync import DISCOVERY_S
 from relay.core.collaborators import HubCollaborators
 from relay.errors import ConfigError
 from relay.node.cluster.discovery import registries
@@ -84,6 +85,14 @@ class MeshService(NodeService):
         self._exchange.start()
         self._routes.start(self._exchange.peers)
         self._mesh.start(self._port.getHost().port)
+
+        finder = self._mesh.finder
+        discovery_ends_s = self._reactor.seconds() + DISCOVERY_S
+        self._exchange.delivery.meeting.begin_with_discovery(
+            finder.discovered_nodes,
+            lambda: finder.is_probing or self._reactor.seconds() < discovery_ends_s,
+            self._section.messages.meeting_s,
+        )
 
     def stopService(self) -> Any:
         """Leave the mesh and stop listening."""

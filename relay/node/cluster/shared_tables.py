@@ -14,8 +14,8 @@ from twisted.python.failure import Failure
 from relay.cluster.coordination.shared_tables import key_of
 from relay.core.auth.revocations import TABLE as REVOKED
 from relay.core.auth.revocations import Revocation, Revocations
+from relay.core.channels.memberships import MEMBERS
 from relay.core.hub import Hub
-from relay.core.node_api import MEMBERS
 from relay.core.sessions.manager import SessionManager
 from relay.core.sessions.session import Session
 from relay.errors import Full, RelayError, Unauthenticated

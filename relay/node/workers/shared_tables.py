@@ -6,8 +6,9 @@ handler. A worker that starts later receives all rows.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
-from typing import TYPE_CHECKING, Final
+from collections.abc import Callable, Coroutine, Mapping
+from functools import partial
+from typing import TYPE_CHECKING, Any, Final
 
 from twisted.internet.defer import Deferred
 from twisted.logger import Logger
@@ -15,8 +16,8 @@ from twisted.python.failure import Failure
 from zope.interface import implementer
 
 from relay.cluster.routing.internal_rpc import Answer, InternalRpc
+from relay.core.internode.interfaces import ISynchronizedTables
 from relay.errors import RelayError
-from relay.interfaces.cluster import ISharedTables
 
 if TYPE_CHECKING:
     from relay.cluster.coordination.shared_tables import ReplicatedTables
@@ -30,7 +31,7 @@ ROWS_MAX: Final = 1000
 """The most rows in one message."""
 
 
-@implementer(ISharedTables)
+@implementer(ISynchronizedTables)
 class WorkerTables:
     """One worker's copy of the shared tables.
 
@@ -51,6 +52,7 @@ class WorkerTables:
         else:
             rpc.register("put", Row, self._put)
             rpc.register("want", Row, self._put)
+            rpc.register("synchronize", None, lambda worker, _, answer: answer(None, None))
 
     def serve_cluster(self, rpc: InternalRpc, shared: ReplicatedTables) -> None:
         """Register worker 0's RPC handlers for a node that is part of a cluster.
@@ -59,14 +61,6 @@ class WorkerTables:
         tables. When ``shared`` reports a change, worker 0 passes it on to the other workers, using the reported key as
         the row's name.
         """
-
-        def put(worker: int, row: tuple[str, str, bytes], answer: Answer) -> None:
-            def failed(failure: Failure) -> None:
-                if not isinstance(failure.value, RelayError):
-                    failure.raiseException()
-                answer(None, failure.value)
-
-            Deferred.fromCoroutine(shared.put(*row)).addCallbacks(lambda _: answer(None, None), failed)
 
         def want(worker: int, row: Row, answer: Answer) -> None:
             shared.write_for_worker(*row)
@@ -77,7 +71,8 @@ class WorkerTables:
                 self._update_row(table, key, value)
                 rpc.notify_all(self._count, "changed", [(table, key, value)])
 
-        rpc.register("put", tuple[str, str, bytes], put)
+        rpc.register("put", Row, lambda worker, row, answer: _answer_after(shared.put(*row), answer))
+        rpc.register("synchronize", None, lambda worker, _, answer: _answer_after(shared.synchronize(), answer))
         rpc.register("want", Row, want)
         shared.on_changed.append(changed)
 
@@ -90,12 +85,16 @@ class WorkerTables:
 
     # --- IShared --------------------------------------------------------------------------------------------------
 
-    async def put(self, table: str, name: str, value: bytes) -> None:
-        """Set a row on all workers. May raise ``RelayError``."""
+    async def put(self, table: str, name: str, value: bytes | None) -> None:
+        """Set or delete a row on all workers. May raise ``RelayError``."""
         done: Deferred[None] = Deferred()
-        self._submit(
-            "put", (table, name, value), lambda _, error: done.errback(error) if error else done.callback(None)
-        )
+        self._submit("put", (table, name, value), partial(_fire, done))
+        await done
+
+    async def synchronize(self) -> None:
+        """Wait for all committed changes. Worker 0 sends them ahead of its response."""
+        done: Deferred[None] = Deferred()
+        self._rpc().request(0, "synchronize", None, None, partial(_fire, done))
         await done
 
     def want(self, table: str, name: str, value: bytes | None) -> None:
@@ -126,6 +125,22 @@ class WorkerTables:
         if value is not None:
             self._rows[table, name] = value
         return before
+
+
+def _answer_after(work: Coroutine[Any, Any, None], answer: Answer) -> None:
+    def failed(failure: Failure) -> None:
+        if not isinstance(failure.value, RelayError):
+            failure.raiseException()
+        answer(None, failure.value)
+
+    Deferred.fromCoroutine(work).addCallbacks(lambda _: answer(None, None), failed)
+
+
+def _fire(done: Deferred[None], result: object, error: RelayError | None) -> None:
+    if error is None:
+        done.callback(None)
+    else:
+        done.errback(error)
 
 
 def _log_failure(result: object, error: RelayError | None) -> None:

@@ -1,0 +1,57 @@
+"""Moves an outbox's stored events to another node, so that they are delivered after this node has stopped.
+
+An event is deleted here only after the other node has stored it. It keeps its ID, so receivers can detect a duplicate.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Sequence
+from typing import Final
+
+import msgspec
+from twisted.internet.defer import Deferred
+
+from relay.bridges.outbox.outbox import DurableOutbox, event_of
+from relay.bridges.outbox.partitions import OutboxEntry
+from relay.bridges.outbox.store import OutboxStore
+from relay.errors import RelayError
+from relay.interfaces.records import ACKED, QueueItem, QueueSettlement
+
+PAGE_EVENTS_MAX: Final = 200
+
+
+class PendingEvent(msgspec.Struct, array_like=True, frozen=True):
+    """An undelivered event on its way to another node."""
+
+    partition: str
+    event: bytes
+    at_ms: int
+
+
+async def hand_over(
+    outbox: DurableOutbox, store: OutboxStore, send: Callable[[list[PendingEvent]], Awaitable[object]]
+) -> None:
+    """Pass all stored events to ``send``, oldest first. The outbox must not be sending. Raises ``RelayError``."""
+    realm = outbox.config.realm
+    after = 0
+    while True:
+        loaded: Deferred[Sequence[QueueItem] | RelayError] = Deferred()
+        store.load(realm, outbox.queue, after, PAGE_EVENTS_MAX, False, loaded.callback)
+        items = await loaded
+        if isinstance(items, RelayError):
+            raise items
+        if not items:
+            return
+
+        await send([PendingEvent(item.ordering_key, event_of(item), item.at_ms) for item in items])
+        deleted: Deferred[Sequence[QueueSettlement]] = Deferred()
+        store.settle([QueueSettlement(realm, outbox.queue, item.number, ACKED) for item in items], deleted.callback)
+        await deleted
+        after = items[-1].number
+
+
+async def take_over(outbox: DurableOutbox, events: list[PendingEvent]) -> None:
+    """Store another node's events, except damaged ones. Raises ``RelayError``."""
+    entries = [OutboxEntry(event.partition, event.event, event.at_ms) for event in events if event.event]
+    if entries:
+        await outbox.add_durably(entries)

@@ -1,0 +1,75 @@
+"""Offers ``InternalRpc`` between all processes of a deployment, with Deferreds and a timeout."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from typing import Any
+
+from twisted.internet.defer import Deferred, gatherResults, maybeDeferred
+from twisted.logger import Logger
+from twisted.python.failure import Failure
+
+from relay.cluster.routing.codec import PEER_REQUEST, PEER_RESPONSE
+from relay.cluster.routing.exchange import PEER_REQUESTS, MessageExchange
+from relay.cluster.routing.internal_rpc import Answer, InternalRpc
+from relay.errors import InternalError, RelayError
+from relay.util.node_ids import NodeId, NodeMask
+from relay.util.timer_wheel import TimerWheel
+
+log = Logger(namespace="relay.cluster.messages")
+
+
+class PeerRpc:
+    """Implements ``relay.core.internode.interfaces.PeerRequests``."""
+
+    def __init__(self, exchange: MessageExchange, wheel: TimerWheel) -> None:
+        self.node = exchange.delivery.node
+        self._peers = exchange.peers
+        self._wheel = wheel
+        self._rpc = InternalRpc(exchange, node_of=int, process_id=int, ops=(PEER_REQUEST, PEER_RESPONSE), early=False)
+        exchange.follow(self._rpc.process_lost, self._rpc.process_ready)
+
+    def register(self, method: str, content_type: Any, handler: Callable[[Any], object]) -> None:
+        """Serve ``method`` with ``handler``."""
+
+        def handle(node: NodeId, content: Any, answer: Answer) -> None:
+            def failed(failure: Failure) -> None:
+                if isinstance(failure.value, RelayError):
+                    answer(None, failure.value)
+                else:
+                    log.failure("the request {method!r} of node {node} failed", failure, method=method, node=node)
+                    answer(None, InternalError())
+
+            maybeDeferred(handler, content).addCallbacks(lambda result: answer(result, None), failed)
+
+        self._rpc.register(method, content_type, handle)
+
+    def peers(self, node_mask: NodeMask = -1) -> list[NodeId]:
+        """Return the linked processes in ``node_mask`` that accept requests."""
+        linked = self._peers.in_mask(node_mask & self._peers.usable)
+        return [peer.node for peer in linked if peer.info is not None and PEER_REQUESTS in peer.info.knows]
+
+    def call(self, node: NodeId, method: str, content: object, result_type: Any) -> Deferred[Any]:
+        """Send one request, and wait for up to ``messages.answer_timeout_s``."""
+        response: Deferred[Any] = Deferred()
+
+        def done(result: Any, error: RelayError | None) -> None:
+            timeout.cancel()
+            if error is None:
+                response.callback(result)
+            else:
+                response.errback(error)
+
+        timeout = self._wheel.after(self._peers.options.answer_s, lambda: self._rpc.abandon(number))
+        number = self._rpc.request(node, method, content, result_type, done)
+        return response
+
+    def call_each(self, nodes: Iterable[NodeId], method: str, content: object, result_type: Any) -> Deferred[list[Any]]:
+        """Send a request to several processes, and return the result or the ``RelayError`` of each."""
+        responses = [self.call(node, method, content, result_type).addErrback(_error_as_result) for node in nodes]
+        return gatherResults(responses, consumeErrors=True)
+
+
+def _error_as_result(failure: Failure) -> object:
+    failure.trap(RelayError)
+    return failure.value

@@ -1,0 +1,46 @@
+"""Internal interfaces through which the core and the services coordinate with other processes."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Iterable
+from typing import Any, Protocol
+
+from twisted.internet.defer import Deferred
+
+from relay.interfaces import ISharedTables
+from relay.util.node_ids import NodeId, NodeMask
+
+
+class PeerRequests(Protocol):
+    """Sends requests to the other nodes and workers. ``node`` is this process's number."""
+
+    node: NodeId
+
+    def register(self, method: str, content_type: Any, handler: Callable[[Any], object]) -> None:
+        """Serve ``method``. The handler receives the content, and returns a result, a Deferred or a coroutine."""
+
+    def peers(self, node_mask: NodeMask = -1) -> list[NodeId]:
+        """Return the linked processes that accept requests. Those that run version 0.3 or earlier do not."""
+
+    def call(self, node: NodeId, method: str, content: object, result_type: Any) -> Deferred[Any]:
+        """Send one request. It fails with ``Unavailable`` if the process is lost or does not respond in time."""
+
+    def call_each(self, nodes: Iterable[NodeId], method: str, content: object, result_type: Any) -> Deferred[list[Any]]:
+        """Send a request to several processes, and return the result or the ``RelayError`` of each."""
+
+
+class HistoryGaps(Protocol):
+    """Knows when this node's own copies of the histories may have missed publications from other nodes."""
+
+    def complete_since_ms(self) -> int:
+        """Return the Unix time after which no publication is known to have been missed."""
+
+
+class ISynchronizedTables(ISharedTables):
+    """Shared tables whose changes a process can wait for."""
+
+    def put(table: str, name: str, value: bytes | None) -> Awaitable[None]:
+        """Store a row, or delete it if ``value`` is None, and wait until that is committed. Raises ``RelayError``."""
+
+    def synchronize() -> Awaitable[None]:
+        """Wait until every committed change has taken effect in this process. Raises ``RelayError``."""
