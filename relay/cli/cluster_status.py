@@ -94,6 +94,7 @@ def _health_rows(status: ClusterStatus) -> list[dict[str, object]]:
         rows.append(
             {
                 "node": view.node,
+                "name": view.health.name,
                 "state": health.state,
                 "problems": list(dict.fromkeys(problem.kind for problem in health.problems)),
                 "version": health.version,

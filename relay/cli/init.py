@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import hashlib
+import json
 import os
 import secrets
 import shlex
@@ -13,6 +14,7 @@ from typing import Final
 import click
 
 from relay.admin.auth import KEY_BYTES, PREFIX, hash_of
+from relay.cli.redis_url import parse_redis_url
 from relay.config import Config
 from relay.errors import ConfigError
 from relay.node.checks.preflight import ports
@@ -70,14 +72,17 @@ channels:
 
 @click.command()
 @click.argument("file", type=click.Path(dir_okay=False), default="relay.yaml")
-def init(file: str) -> None:
+@click.option("--redis", "redis_url", metavar="URL", help="Keep all state in this Redis: redis://… or rediss://….")
+def init(file: str, redis_url: str | None) -> None:
     """Write a starter configuration to FILE (by default relay.yaml), and print the next steps.
 
     The file contains a new secret for signing tokens. It also sets up two API keys, one for a back end and one for an
     operator. The keys are printed only once. The configuration always uses the ports 8080 and 8000.
 
-    If git would track FILE, the secret goes into the directory relay-secrets beside it, which git ignores.
+    If git would track FILE, the secret goes into the directory relay-secrets beside it, which git ignores. A Redis
+    password always goes there.
     """
+    redis = None if redis_url is None else parse_redis_url(redis_url)
     path = Path(file)
     if path.suffix not in (".yaml", ".yml"):
         raise ConfigError(f"{file}: the file name must end in .yaml or .yml")
@@ -101,6 +106,8 @@ def init(file: str) -> None:
         backend_hash=hash_of(backend_key),
         operator_hash=hash_of(operator_key),
     )
+    if redis is not None:
+        text += _redis_sections(path, redis)
     if replaces_sample:
         path.unlink()
     _create_private_file(path, text)
@@ -117,8 +124,22 @@ def init(file: str) -> None:
         f"  operator         {operator_key}\n"
         "Your back end sends messages with the first. The second opens http://127.0.0.1:8080/console."
     )
+    if redis is not None:
+        click.echo(f"\nTo add a node, copy {file} and any {SECRETS_DIRECTORY} directory to another host.")
     for reason in ports(Config()):  # The file has the default addresses.
         click.echo(f"\nnote: before you start the node: {reason}", err=True)
+
+
+def _redis_sections(config_path: Path, settings: dict[str, str | int]) -> str:
+    """Return the ``store`` and ``redis`` sections as YAML, and write the password to a file of its own."""
+    lines = ["", "store: {kind: redis}                # all nodes that have this file act as one server", "redis:"]
+    for name, value in settings.items():
+        if name == "password":
+            password_file = _write_ignored_secret(config_path, str(value), "redis")
+            lines.append(f"  password: {{file: {SECRETS_DIRECTORY}/{password_file.name}}}")
+        else:
+            lines.append(f"  {name}: {json.dumps(value)}")
+    return "\n".join(lines) + "\n"
 
 
 def _is_unmodified_sample(path: Path) -> bool:
@@ -141,14 +162,14 @@ def _would_git_track(path: Path) -> bool:
     return result.returncode != 0
 
 
-def _write_ignored_secret(config_path: Path, secret: str) -> Path:
+def _write_ignored_secret(config_path: Path, secret: str, purpose: str = "jwt") -> Path:
     """Write ``secret`` to a new file that git ignores, near the configuration, and return its path."""
     directory = config_path.parent / SECRETS_DIRECTORY
     directory.mkdir(mode=0o700, exist_ok=True)
     (directory / ".gitignore").write_text("*\n", "utf-8")
 
     # The name is unique, because another configuration may still use an earlier secret.
-    path = directory / f"jwt-{secrets.token_hex(4)}"
+    path = directory / f"{purpose}-{secrets.token_hex(4)}"
     _create_private_file(path, f"{secret}\n")
     return path
 

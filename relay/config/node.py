@@ -117,6 +117,14 @@ class Config(Section, frozen=True, kw_only=True):
     data: Annotated[Text, Meta(description="data directory; relay creates it if it is missing"), OUTPUT_PATH] = (
         "./relay-data"
     )
+    node_name: Annotated[
+        str,
+        Meta(
+            max_length=255,
+            description="this node's name in the console and in `relay cluster status`; empty: the host's name and the "
+            "start of the node's ID",
+        ),
+    ] = ""
     reactor: Annotated[
         Text,
         Meta(

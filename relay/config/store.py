@@ -67,3 +67,7 @@ class Store(Section, frozen=True, kw_only=True):
     wal_bytes: Annotated[
         Positive, Meta(description="size at which SQLite's write-ahead log is copied into the file")
     ] = 8_388_608
+    keys_api: Annotated[
+        Literal["local", "permitted"],
+        Meta(description="on a single node, who may use the key-value store; see `cluster.api`"),
+    ] = "local"

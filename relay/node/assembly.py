@@ -13,10 +13,11 @@ from relay.node.auth import AuthService
 from relay.node.bridges.tracing import TracingService
 from relay.node.bridges.webhooks import WebhookService
 from relay.node.core import CoreService
-from relay.node.data_layout import has_other_nodes
+from relay.node.data_layout import has_other_nodes, is_replicated
 from relay.node.handlers import HandlerService
 from relay.node.health import HealthService
 from relay.node.listeners import ListenersService
+from relay.node.local_keys.service import LocalKeyValueService
 from relay.node.nat.direct import DirectPathService
 from relay.node.nat.files import FileService
 from relay.node.nat.proxy.service import ProxyService
@@ -59,6 +60,8 @@ def service_classes(config: Config, worker: WorkerIdentity | None = None) -> Ite
         yield RedisStateService
     yield WebhookService
     yield from _networking_services(config, worker)
+    if config.cluster is None and config.store.kind != "redis":
+        yield LocalKeyValueService
     yield HandlerService
     yield DirectPathService
     yield ProxyService
@@ -107,6 +110,10 @@ def _networking_services(config: Config, worker: WorkerIdentity | None) -> Itera
         yield WorkerLinkService
         yield WorkerHealthService
         yield SharedStateService
+        if not is_replicated(config) and config.store.kind != "redis":
+            from relay.node.workers.wills import WorkerWillService
+
+            yield WorkerWillService
     if config.bus is not None:
         from relay.node.bridges.bus import BusService
 

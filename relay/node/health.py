@@ -6,6 +6,7 @@ services are queried each time it is read, so a problem disappears as soon as it
 
 from __future__ import annotations
 
+import socket
 from collections.abc import Collection, Iterator
 from typing import Final
 
@@ -19,6 +20,7 @@ from relay.admin.schema.node import NodeProblem
 from relay.admin.schema.status import NodeHealth
 from relay.interfaces.problems import PROBLEM_KINDS, Problem
 from relay.node.admission import AdmissionService
+from relay.node.checks.per_node import per_node_warnings
 from relay.node.core import CoreService
 from relay.node.service import NodeService, NodeServices
 from relay.node.storage import disk_space
@@ -27,6 +29,7 @@ from relay.util.version import release
 log = Logger(namespace="relay.health")
 
 READY: Final = "ready"
+NAME_ID_DIGITS: Final = 6
 DISCONNECT_OVER_S: Final = 3.0
 """Disconnections are spread over this many seconds, so that the clients do not all reach other nodes at once."""
 NO_MAJORITY: Final = "this node has no majority in its cluster; connect to another node"
@@ -46,6 +49,7 @@ class HealthService(NodeService):
         self._started_s = self._hub.clock.seconds()
         self._first_seen_s: dict[str, float] = {}  # when each current kind of problem was first seen
         self._has_disconnected_clients = False
+        self._default_name = f"{socket.gethostname()}-{node[CoreService].node_id[:NAME_ID_DIGITS]}"
         self._workers = None
         if node.worker is not None:
             from relay.node.workers.health import WorkerHealthService
@@ -97,6 +101,8 @@ class HealthService(NodeService):
             resident_bytes=resident_bytes() + sum(report.resident_bytes for report in worker_reports),
             disk_free_bytes=free,
             disk_total_bytes=total,
+            name=self._node.config.node_name or self._default_name,
+            per_node=tuple(per_node_warnings(self._node.config)),
         )
 
     def tick(self, now_s: float) -> None:

@@ -7,6 +7,7 @@ import { confirm } from "./confirm.js";
 import { action } from "./detail.js";
 import { h, named, pairs, update } from "./dom.js";
 import { bytes, count, duration, several } from "./format.js";
+import { nodeName } from "./nodes.js";
 import { Polled } from "./polled.js";
 
 const ALONE = "This node is standalone. To connect several nodes, add a cluster, mesh, bus or redis section to the configuration. See docs/deployment/cluster.md.";
@@ -27,15 +28,15 @@ export class Cluster extends Polled {
     if (this.closed) return;
     const up = found.nodes.filter((each) => each.up).length;
     update(this.under, found.by === "alone" ? ALONE : `${found.name && `${found.name} · `}${count(up)} of ${several(found.nodes.length, "node")} up${BY[found.by] ?? ""}`);
-    update(this.body, troubles.length > 0 && wrong(troubles), health(found, views), found.by !== "alone" && this.#links(found), found.groups.length > 0 && this.#groups(found), found.by === "cluster" && state(found));
+    update(this.body, troubles.length > 0 && wrong(troubles), health(found, views), found.by !== "alone" && this.#links(found, views), perNode(views), found.groups.length > 0 && this.#groups(found), found.by === "cluster" && state(found));
   }
 
-  /** @param {ClusterShown} found */
-  #links(found) {
+  /** @param {ClusterShown} found @param {readonly View[]} views */
+  #links(found, views) {
     const raft = found.by === "cluster";
     return table("links", found.nodes, [
       ["Link to", "", (each) => h("a", { href: `#/overview?node=${each.node}`, "data-row": each.node }, h("span", { class: "who" },
-        h("span", { class: each.up ? "dot" : "dot bad", title: each.up ? "up" : "unreachable" }), each.node, each.here && h("small", {}, "this node")))],
+        h("span", { class: each.up ? "dot" : "dot bad", title: each.up ? "up" : "unreachable" }), nodeName(found, views, each.node) || each.node, each.here && h("small", {}, "this node")))],
       ["Address", "wide", (each) => named(each.address)],
       raft && ["Role", "node", part],
       ["Round trip", "number wide", trip],
@@ -105,6 +106,13 @@ const part = (each) => (each.leads ? h("strong", {}, "leader") : each.member ===
 /** @param {NodeSeen} each */
 const trip = (each) => (each.round_trip_us ? `${(each.round_trip_us / 1000).toFixed(1)} ms${each.via.length ? ` via ${each.via.join(", ")}` : ""}` : "–");
 
+/** Render the features that the nodes do not share, if there are any. @param {readonly View[]} views */
+function perNode(views) {
+  const warnings = [...new Set(views.flatMap((view) => view.health.per_node))];
+  return warnings.length > 0 && h("section", { class: "card", "data-id": "per-node", "data-part": "per-node" },
+    h("h2", {}, "Not shared between nodes"), ...warnings.map((warning) => h("p", {}, warning)));
+}
+
 /** @param {readonly string[]} troubles */
 const wrong = (troubles) => h("section", { class: "card", "data-id": "troubles", "data-part": "troubles" }, h("h2", {}, "Problems"), ...troubles.map((each) => h("p", { class: "bad" }, each)));
 
@@ -130,7 +138,7 @@ function health(found, views) {
   /** @param {(each: View["health"]) => import("./dom.js").Child} cell @returns {(row: typeof rows[0]) => import("./dom.js").Child} */
   const known = (cell) => ({ view }) => (view?.health.state ? cell(view.health) : "–");
   return table("health", rows, [
-    ["Node", "", ({ node }) => h("span", { class: "cell" }, node ? `Node ${node}` : "This node")],
+    ["Node", "", ({ node }) => h("span", { class: "cell" }, nodeName(found, views, node) || (node ? `Node ${node}` : "This node"))],
     ["State", "", ({ view }) => h("span", {}, h("span", { class: view && ["ready", ""].includes(view.health.state) ? "dot" : "dot bad" }), " ", view ? view.health.state || "up" : "no answer",
       ...(view?.health.problems ?? []).map(({ kind, message }) => h("span", { class: "bad", title: message }, ` · ${kind}`)))],
     ["Version", "", known((each) => each.version)],

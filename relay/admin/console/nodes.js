@@ -1,6 +1,6 @@
 /** Cluster helpers: which nodes answered, which node a row is on, and the node selector. */
 
-/** @import {Missing} from "./operations.js" */
+/** @import {ClusterShown, Missing, View} from "./operations.js" */
 
 import { ask } from "./api.js";
 import { h, put } from "./dom.js";
@@ -33,6 +33,18 @@ export const nodeColumn = () => ({
 /** @param {{nodes?: readonly string[], node?: string}} each */
 export const where = (each) => each.node ?? (each.nodes ?? []).join(", ");
 
+/** The topologies in which a node's number changes whenever it starts. */
+const RANDOM_NUMBERS = ["redis", "mesh", "bus"];
+
+/**
+ * Return the name to show in place of a node's number, or "" to show the number.
+ * @param {ClusterShown} cluster @param {readonly View[]} views @param {string} node
+ */
+export function nodeName(cluster, views, node) {
+  if (!RANDOM_NUMBERS.includes(cluster.by)) return "";
+  return views.find((view) => view.node === node)?.health.name ?? "";
+}
+
 /**
  * Create the node selector, which stays hidden if there is only one node.
  * @param {URLSearchParams} state
@@ -46,11 +58,13 @@ export function chooser(state, changed, all, workers = true) {
     else state.delete("node");
     changed();
   } });
-  void ask("cluster.show", {}).then(({ by, nodes }) => {
+  void ask("cluster.show", {}).then(async (cluster) => {
+    const { by, nodes } = cluster;
     if (nodes.length < 2 || (by === "workers" && !workers)) return;
-    put(select, all && h("option", { value: "" }, all), ...nodes.map((each) => h("option", { value: each.here && !all ? "" : each.node }, `Node ${each.node}${each.here ? " (this node)" : ""}`)));
+    const views = RANDOM_NUMBERS.includes(by) ? (await ask("cluster.status", {})).views : [];
+    put(select, all && h("option", { value: "" }, all), ...nodes.map((each) => h("option", { value: each.here && !all ? "" : each.node }, `${nodeName(cluster, views, each.node) || `Node ${each.node}`}${each.here ? " (this node)" : ""}`)));
     select.value = state.get("node") ?? "";
     select.hidden = false;
-  }, () => {});
+  }).catch(() => {});
   return select;
 }

@@ -35,6 +35,8 @@ class NodeHealth(Reply, frozen=True, kw_only=True):
     resident_bytes: Annotated[int, field(6, "resident memory")] = 0
     disk_free_bytes: Annotated[int, field(7, "free space on the file system of the data directory")] = 0
     disk_total_bytes: Annotated[int, field(8, "size of that file system; 0: unknown")] = 0
+    name: Annotated[str, field(9, "its `node_name`, which stays the same when it restarts")] = ""
+    per_node: Annotated[tuple[str, ...], field(10, "the features that it does not share, and the remedies")] = ()
 
 
 class View(Reply, frozen=True, kw_only=True):

@@ -115,6 +115,18 @@ class KeyValueClient:
         """The locally applied state. Do not modify it, and do not keep a reference to it across an ``await``."""
         return self._machine.state
 
+    def statistics(self) -> dict[str, int]:
+        """Return the revision and size of the local state, for ``$raft.status``."""
+        state = self.state
+        return {
+            "revision": state.keys.revision,
+            "compacted": state.keys.history.compacted,
+            "keys": len(state.keys),
+            "bytes": state.keys.bytes,
+            "leases": len(state.leases),
+            "sessions": len(state.sessions),
+        }
+
     def range(
         self, prefix: str, start: str, end: str | None, pairs_max: int, bytes_max: int, *, internal: bool = True
     ) -> tuple[list[Pair], str]:

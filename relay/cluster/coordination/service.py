@@ -103,16 +103,11 @@ class CoordinationService:
         """Build the response to ``$raft.status``."""
         status: dict[str, object] = attrs.asdict(group.status())
         status["role"] = str(status["role"]).removeprefix("State").lower()
-        state = self.machine.state
+        assert self.keys is not None
         return {
             "cluster": self._config.name,
             "leading": group.leading,
             **status,
-            "revision": state.keys.revision,
-            "compacted": state.keys.history.compacted,
-            "keys": len(state.keys),
-            "bytes": state.keys.bytes,
-            "leases": len(state.leases),
-            "sessions": len(state.sessions),
+            **self.keys.statistics(),
             "addresses": {str(peer.node): peer.address for peer in self._config.peers},
         }

@@ -53,7 +53,7 @@ class Memberships:
     def serve(self, requests: PeerRequests) -> None:
         """Handle the changes that other processes make."""
         requests.register(APPLY_CHANGE, tuple[str, str, str, str | None], lambda change: self._apply(*change))
-        requests.register(SYNCHRONIZE, None, self._synchronize)
+        requests.register(SYNCHRONIZE, tuple[str, str, str], self._synchronize)
 
     async def change(self, realm: str, user: str, channel: str, role: str | None) -> None:
         """Subscribe a user, or unsubscribe them if ``role`` is None, and wait for the other processes to follow.
@@ -73,7 +73,7 @@ class Memberships:
             return
         if tables is not None:
             # A process that does not respond gets the change from the table later.
-            await requests.call_each(requests.peers(), SYNCHRONIZE, None, None)
+            await requests.call_each(requests.peers(), SYNCHRONIZE, (realm, user, channel), None)
             return
         for error in await requests.call_each(requests.peers(), APPLY_CHANGE, (realm, user, channel, role), None):
             if error is not None:
@@ -88,9 +88,15 @@ class Memberships:
         elif requests is not None:
             requests.call_each(requests.peers(), APPLY_CHANGE, (realm, user, channel, role), None)
 
-    async def _synchronize(self, _: None) -> None:
+    async def _synchronize(self, membership: tuple[str, str, str]) -> None:
         if self._hub.shared is not None:
             await self._hub.shared.synchronize()
+
+        # A repeated request leaves the table unchanged, but must restore the subscriptions that have since ended.
+        realm, user, channel = membership
+        role = self.channel_roles(realm, user).get(channel)
+        if role is not None:
+            self.join(realm, user, channel, role)
 
     # --- this process -----------------------------------------------------------------------------------------------
 

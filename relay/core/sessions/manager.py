@@ -211,8 +211,7 @@ class SessionManager:
         if self._hub.migrations is not None and session.memory is not None:
             self._hub.migrations.announce_persistent(session, peer.dialect)
         self.stored.attached(session)
-        if self.stored.replicated is not None:
-            self.stored.replicated.attached(session)
+        self.stored.track_wills(session)
 
         if session in self._router.held:
             peer.pause("hook")

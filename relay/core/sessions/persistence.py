@@ -21,6 +21,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Mapping
+from functools import partial
 from itertools import islice
 from typing import TYPE_CHECKING, Any, Final
 
@@ -304,6 +305,8 @@ class SessionPersistence:
         self._after_write: list[Callable[[], object]] = []
         self.replicated: ReplicatedSessions | None = None
         """Set if the store is shared by a cluster."""
+        self.on_will_changed: Callable[[Session], object] | None = None
+        """Set if the wills of non-persistent sessions are copied to another process."""
         self._batch_number = 1
         self._number = 0
         self._count = 0
@@ -409,8 +412,19 @@ class SessionPersistence:
 
     def will_changed(self, session: Session) -> None:
         """Report that a session's wills may have changed. A cluster stores the wills of all sessions."""
-        if self.replicated is not None:
-            self.replicated.will_changed(session)
+        if self.on_will_changed is not None:
+            self.on_will_changed(session)
+
+    def track_wills(self, session: Session) -> None:
+        """Follow the wills that a third-party protocol supplies for a newly attached session."""
+        assert session.peer is not None
+        machine = session.peer.machine
+        if machine is None or self.on_will_changed is None:
+            return
+        if machine.wills_change:
+            output: Any = machine.line
+            output.told = partial(self.on_will_changed, session)
+        self.on_will_changed(session)
 
     def number(self) -> int:
         """Allocate an unused session number."""

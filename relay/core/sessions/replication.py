@@ -13,12 +13,10 @@ An adopted session first receives what it missed in durable channels (``relay.co
 
 from __future__ import annotations
 
-from collections import deque
 from collections.abc import Callable, Iterable
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Final
 
-import msgspec
 from twisted.internet.defer import Deferred
 from twisted.logger import Logger
 from zope.interface import implementer
@@ -26,12 +24,12 @@ from zope.interface import implementer
 from relay.core.sessions.gap_fill import GapFill
 from relay.core.sessions.migration.lookup import FETCH_S
 from relay.core.sessions.migration.messages import TakeoverRequest, name_of
-from relay.core.sessions.persistence import CORE, PersistedState, PersistentSession, core_state, credential_of
+from relay.core.sessions.persistence import CORE, PersistentSession
+from relay.core.sessions.stored_wills import create_placeholder, encode_wills
 from relay.errors import RelayError, Unavailable
 from relay.interfaces.records import OwnedSession, SessionChange, StoredSession
 from relay.interfaces.storage import ISessionHolder, ISharedSessions
 from relay.wire import kinds
-from relay.wire.binary import decode_frame
 from relay.wire.internode import SESSION, Target
 
 if TYPE_CHECKING:
@@ -72,6 +70,7 @@ class ReplicatedSessions:
         self._is_cluster_unreachable = False
         """Whether the most recent batch failed because the cluster was unavailable."""
         sessions.stored.replicated = self
+        sessions.stored.on_will_changed = self.will_changed
 
     def start(self) -> None:
         """Restore the sessions that this node had stored locally, and write them to the cluster."""
@@ -90,18 +89,6 @@ class ReplicatedSessions:
         return done
 
     # --- changes ----------------------------------------------------------------------------------------------------
-
-    def attached(self, session: Session) -> None:
-        """Track the wills of a session that has just been attached to a connection."""
-        assert session.peer is not None
-        machine = session.peer.machine
-        if machine is None:
-            return
-        if machine.wills_change:
-            output: Any = machine.line
-            output.told = partial(self.will_changed, session)
-        if session in self._wills or any(machine.will_messages()):
-            self.will_changed(session)
 
     def stored(self, batch: Iterable[PersistentSession], error: RelayError | None) -> None:
         """Record the result of writing a batch, and schedule a retry if it failed.
@@ -143,7 +130,7 @@ class ReplicatedSessions:
         submitted = []
         for session in changed:
             number, stored_state = self._wills.get(session, (0, b""))
-            state = self._encode_wills(session)
+            state = encode_wills(self._sessions, session)
             needs_deletion = number and not state
             if state == stored_state and not needs_deletion:
                 continue
@@ -170,33 +157,6 @@ class ReplicatedSessions:
 
         if batch:
             self._store.change(batch, done)
-
-    def _encode_wills(self, session: Session) -> bytes:
-        """Encode the wills of a non-persistent session, or return b"" if there is nothing to store."""
-        if session.stored is not None or self._hub.sessions.get(session.id) is not session:
-            return b""
-
-        wills = []
-        for delay_s, due_at, will in self._sessions.wills.dump(session):
-            frame = self._sessions.stored.frame_of(will)
-            if frame:
-                wills.append((delay_s, due_at, frame))
-        if not wills:
-            return b""
-
-        peer = session.peer
-        away_s = self._hub.config.timing.resume_window_s if session.unacked is not None else 0.0
-        if peer is not None and peer.machine is not None and peer.machine.window_s is not None:
-            away_s = peer.machine.window_s
-        identity = session.identity
-        state = PersistedState(
-            identity.permissions.permit,
-            away_s,
-            subscriptions={},
-            wills=tuple(wills),
-            credential=credential_of(identity),
-        )
-        return msgspec.msgpack.encode(state)
 
     def _retry(self, sessions: Iterable[PersistentSession | Session]) -> None:
         def retry() -> None:
@@ -346,13 +306,8 @@ class ReplicatedSessions:
 
     def _create_placeholder(self, record: StoredSession) -> Session:
         """Create a non-resumable placeholder session that publishes the wills when they are due."""
-        state = core_state(record.parts[CORE])
-        now_s = self._hub.wall()
-        session = self._sessions.restore(state.identity(record), record.device, None, 0, deque(), state.away_s)
+        session = create_placeholder(self._sessions, record)
         self._wills[session] = record.number, record.parts[CORE]
-        waiting = [(due_at or now_s + delay_s, decode_frame(will)) for delay_s, due_at, will in state.wills]
-        self._sessions.wills.import_wills(session, None, waiting)
-        self._sessions.tokens.watch(session)
         return session
 
     def lost(self, number: int) -> None:

@@ -22,6 +22,7 @@ from relay.core.auth.chain import (
 )
 from relay.errors import ConfigError
 from relay.node.checks.patterns import foreign_wildcards
+from relay.node.checks.per_node import per_node_warnings
 from relay.node.endpoints import endpoint
 
 log = Logger(namespace="relay.node.advice")
@@ -50,6 +51,8 @@ def notes(config: Config) -> Iterator[tuple[str, bool]]:
         for text in integration.warnings(config):
             yield text, True
     for text in foreign_wildcards(config):
+        yield text, True
+    for text in per_node_warnings(config):
         yield text, True
 
     # If every client must authenticate, only ``/metrics`` is exposed.

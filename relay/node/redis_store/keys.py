@@ -88,14 +88,8 @@ class RedisKeyValueStore:
 
     def _describe(self) -> dict[str, object]:
         """Build the response to ``$raft.status``."""
-        state = self.client.state
         return {
             "cluster": self._name,
             **self.log.status(),
-            "revision": state.keys.revision,
-            "compacted": state.keys.history.compacted,
-            "keys": len(state.keys),
-            "bytes": state.keys.bytes,
-            "leases": len(state.leases),
-            "sessions": len(state.sessions),
+            **self.client.statistics(),
         }

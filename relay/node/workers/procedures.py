@@ -13,7 +13,7 @@ from zope.interface import implementer
 
 from relay import errors
 from relay.app.routing import routes_of
-from relay.cluster.coordination.procedures import PREFIX, ClusterProcedures, KeyValueProcedures
+from relay.cluster.coordination.procedures import ClusterProcedures, KeyValueProcedures
 from relay.cluster.routing.internal_rpc import Answer, InternalRpc
 from relay.config.auth import Permit
 from relay.core.hub import Hub
@@ -23,9 +23,7 @@ from relay.core.realm import LocalDirectory, Realm
 from relay.core.rpc.system_access import SystemProcedureGuard
 from relay.core.sessions.session import Session
 from relay.interfaces import ILocalProvider, IResponder
-from relay.node.cluster.app_config import PREFIX as CONFIG_PREFIX
 from relay.node.cluster.app_config import AppConfig
-from relay.node.cluster.backup import PREFIX as BACKUP_PREFIX
 from relay.node.cluster.backup import BackupProcedures
 from relay.wire import kinds
 from relay.wire.message import Message
@@ -33,6 +31,7 @@ from relay.wire.message import Message
 ForwardedCall = tuple[int, str, bytes, int, str, str, Permit]
 """A forwarded call: its ID, name, body and codec, and the caller's realm, user and permissions."""
 ReplyBody = tuple[bytes, int]
+CLUSTER_CLASSES = (KeyValueProcedures, ClusterProcedures, AppConfig, BackupProcedures)
 
 
 @implementer(ILocalProvider)
@@ -42,14 +41,16 @@ class ProcedureProxy:
     If ``local`` is true, clients on this host may call these procedures.
     """
 
-    def __init__(self, hub: Hub, rpc: InternalRpc, local: bool) -> None:
+    def __init__(self, hub: Hub, rpc: InternalRpc, local: bool, classes: tuple[type, ...] = CLUSTER_CLASSES) -> None:
         self._rpc = rpc
         self._pending_calls: dict[int, IResponder] = {}
         self._last_call_id = 0
-        hub.guards |= {prefix: SystemProcedureGuard(prefix, local) for prefix in (PREFIX, CONFIG_PREFIX, BACKUP_PREFIX)}
-        for kind in (KeyValueProcedures, ClusterProcedures, AppConfig, BackupProcedures):
-            routes = routes_of(object.__new__(kind), "", True)  # for the names only
-            hub.provide({name: self for route in routes for name in route.names})
+        for procedures_class in classes:
+            routes = routes_of(object.__new__(procedures_class), "", True)  # for the names only
+            names = [name for route in routes for name in route.names]
+            prefix = names[0].partition(".")[0]
+            hub.guards.setdefault(prefix, SystemProcedureGuard(prefix, local))
+            hub.provide(dict.fromkeys(names, self))
         rpc.register("raft goes on", tuple[int, ReplyBody], self._partial_reply)
 
     def pull(self, session: Session, message: Message, answer: IResponder) -> None:
@@ -114,9 +115,10 @@ class _RemoteResponder:
 
 
 class ProcedureServer:
-    """Runs forwarded calls in worker 0."""
+    """Runs forwarded calls in worker 0. ``prepare`` runs before each call, and may raise ``RelayError``."""
 
-    def __init__(self, hub: Hub, rpc: InternalRpc) -> None:
+    def __init__(self, hub: Hub, rpc: InternalRpc, prepare: Callable[[], object] = lambda: None) -> None:
+        self._prepare = prepare
         self._hub = hub
         self._rpc = rpc
         self._pending_calls: dict[tuple[int, int], _RemoteResponder] = {}
@@ -135,9 +137,9 @@ class ProcedureServer:
     def _handle_call(self, worker: int, request: ForwardedCall, answer: Answer) -> None:
         number, name, body, codec, realm, user, permit = request
         guard = self._hub.guards[name.partition(".")[0]]
-        assert isinstance(guard, SystemProcedureGuard)
-        if guard.closed:
+        if isinstance(guard, SystemProcedureGuard) and guard.closed:
             raise errors.Unavailable(guard.closed)
+        self._prepare()
 
         def end(body: ReplyBody | None, error: errors.RelayError | None) -> None:
             del self._pending_calls[worker, number]

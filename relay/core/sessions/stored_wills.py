@@ -1,0 +1,55 @@
+"""Encodes the wills of a non-persistent session, so that another process can publish them if this one is lost."""
+
+from __future__ import annotations
+
+from collections import deque
+from typing import TYPE_CHECKING
+
+import msgspec
+
+from relay.core.sessions.persistence import CORE, PersistedState, core_state, credential_of
+from relay.interfaces.records import StoredSession
+from relay.wire.binary import decode_frame
+
+if TYPE_CHECKING:
+    from relay.core.sessions.manager import SessionManager
+    from relay.core.sessions.session import Session
+
+
+def encode_wills(sessions: SessionManager, session: Session) -> bytes:
+    """Encode the wills of a non-persistent session, or return b"" if there is nothing to store."""
+    if session.stored is not None or session.hub.sessions.get(session.id) is not session:
+        return b""
+
+    wills = []
+    for delay_s, due_at, will in sessions.wills.dump(session):
+        frame = sessions.stored.frame_of(will)
+        if frame:
+            wills.append((delay_s, due_at, frame))
+    if not wills:
+        return b""
+
+    peer = session.peer
+    away_s = session.hub.config.timing.resume_window_s if session.unacked is not None else 0.0
+    if peer is not None and peer.machine is not None and peer.machine.window_s is not None:
+        away_s = peer.machine.window_s
+    identity = session.identity
+    state = PersistedState(
+        identity.permissions.permit,
+        away_s,
+        subscriptions={},
+        wills=tuple(wills),
+        credential=credential_of(identity),
+    )
+    return msgspec.msgpack.encode(state)
+
+
+def create_placeholder(sessions: SessionManager, record: StoredSession) -> Session:
+    """Create a non-resumable session that publishes the wills in ``record`` when they are due."""
+    state = core_state(record.parts[CORE])
+    session = sessions.restore(state.identity(record), record.device, None, 0, deque(), state.away_s)
+    now_s = session.hub.wall()
+    waiting = [(due_at or now_s + delay_s, decode_frame(will)) for delay_s, due_at, will in state.wills]
+    sessions.wills.import_wills(session, None, waiting)
+    sessions.tokens.watch(session)
+    return session

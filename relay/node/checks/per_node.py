@@ -1,0 +1,67 @@
+"""Names the features that each node keeps to itself although it works with other nodes.
+
+The conformance tests in ``relay.test.interop.topologies`` require every feature that is not named here to be shared.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from relay.config import Config
+from relay.node.data_layout import has_other_nodes, has_separate_stores
+
+MANUAL: Final = "docs/deployment/scaling.md"
+
+
+def per_node_features(config: Config) -> dict[str, str]:
+    """Return the name of each feature that is not shared, with the consequence."""
+    return _features_needing_store(config) | _other_features(config)
+
+
+def per_node_warnings(config: Config) -> list[str]:
+    """Describe the features that are not shared, and the remedies."""
+    warnings = [f"{name} are per node: {effect}" for name, effect in _features_needing_store(config).items()]
+    if warnings:
+        warnings.append(f"to share these, and to use keys and elections, {_store_remedy(config)}; see {MANUAL}")
+    warnings += [f"{name} are per node: {effect}" for name, effect in _other_features(config).items()]
+    return warnings
+
+
+def _features_needing_store(config: Config) -> dict[str, str]:
+    if not has_separate_stores(config):
+        return {}
+
+    features = {
+        "queues and inboxes": "a consumer gets only the messages that were stored through its own node",
+        "revocations": "a revoked token still logs in on a node that was down or is added later",
+        "server-side subscriptions": "a node that was down or is added later does not have the changes",
+        "last values": "a node that was down or is added later has old retained messages, or none",
+        "stored sessions and wills": "no other node takes them over after a crash",
+    }
+    patterns = [rule.pattern for rule in config.channels if rule.history is not None and rule.history.kind != "redis"]
+    if patterns:
+        features["histories"] = f"{', '.join(patterns)} can differ between nodes, so recovery on another node fails"
+    if config.schedules:
+        features["schedules"] = "each one fires on every node that has it"
+    return features
+
+
+def _store_remedy(config: Config) -> str:
+    if config.mesh is None and config.bus is None:
+        return "set store.kind: redis and run `relay store move-to-redis`"
+    section = "bus" if config.mesh is None else "mesh"
+    return f"replace the {section} section with redis and store.kind: redis, or with cluster"
+
+
+def _other_features(config: Config) -> dict[str, str]:
+    features: dict[str, str] = {}
+    if not has_other_nodes(config):
+        return features
+    if config.files is not None:
+        features["stored files"] = "other nodes cannot serve them; send all clients that store files to one node"
+    if config.tunnels is not None:
+        features["tunnels"] = (
+            "visitors must reach the tunnel's node, and two nodes can give out the same name; enable tunnels on one "
+            "node, or give each node its own domain"
+        )
+    return features

@@ -1,0 +1,48 @@
+"""Opens a single node's key-value store, and provides its ``$raft`` procedures."""
+
+from __future__ import annotations
+
+import sqlite3
+from pathlib import Path
+from typing import Final
+
+from twisted.internet.defer import Deferred
+
+from relay.cluster.coordination.kv_client import KeyValueClient
+from relay.cluster.coordination.lease_clock import LeaseClock
+from relay.cluster.coordination.procedures import ClusterProcedures, KeyValueProcedures
+from relay.cluster.kv.machine import KeyValueMachine
+from relay.config.cluster import ClusterKeys
+from relay.errors import Unavailable
+from relay.node.core import CoreService
+from relay.node.local_keys.command_log import TERM, LocalCommandLog
+from relay.node.service import NodeServices
+from relay.store.key_log import KeyLogFile
+
+FILE: Final = "keys.db"
+
+
+class LocalKeyValueStore:
+    """The open store. The constructor raises ``Unavailable`` if the file cannot be read."""
+
+    def __init__(self, node: NodeServices) -> None:
+        machine = KeyValueMachine()
+        path = ":memory:" if node.config.store.kind == "memory" else str(Path(node.config.data, FILE))
+        try:
+            self._log = LocalCommandLog(machine, KeyLogFile(path), node.reactor)
+        except sqlite3.Error as error:
+            raise Unavailable(f"{FILE} in the data directory cannot be opened: {error}") from None
+
+        defaults = ClusterKeys()
+        client = KeyValueClient(machine, self._log, node.reactor, write_timeout_s=defaults.write_timeout_s)
+        self._lease_clock = LeaseClock(machine, client, node.reactor, defaults.limits())
+        machine.leader_changed(self._log.node, TERM, True)
+
+        core = node[CoreService]
+        core.provide(KeyValueProcedures(client))
+        core.provide(ClusterProcedures(client, lambda: {"cluster": "", **self._log.status(), **client.statistics()}))
+
+    def close(self) -> Deferred[None]:
+        """Stop expiring leases, and close the file."""
+        self._lease_clock.stop()
+        return self._log.close()

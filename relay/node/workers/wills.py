@@ -1,0 +1,71 @@
+"""Keeps a copy of the secondary workers' wills in worker 0, which publishes them if a worker crashes."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from typing import Final
+
+from relay.cluster.routing.internal_rpc import Answer
+from relay.core.sessions.persistence import CORE
+from relay.core.sessions.replication import WILLS
+from relay.core.sessions.session import Session
+from relay.core.sessions.stored_wills import create_placeholder, encode_wills
+from relay.interfaces.records import StoredSession
+from relay.node.core import CoreService
+from relay.node.service import NodeService, NodeServices
+from relay.node.workers.links import WorkerLinkService
+
+COPY_WILLS: Final = "wills"
+
+WillCopy = tuple[str, str, str, bytes]
+"""A session's realm, user, device and encoded wills."""
+
+
+class WorkerWillService(NodeService):
+    """Copies wills between workers. Runs unless a cluster or Redis stores them."""
+
+    def __init__(self, node: NodeServices) -> None:
+        self._hub = node[CoreService].hub
+        self._sessions = node[CoreService].sessions
+        self._rpc = node[WorkerLinkService].work
+        self._changed: dict[Session, None] = {}
+        self._copied: set[Session] = set()
+        self._copies_by_worker: defaultdict[int, dict[str, WillCopy]] = defaultdict(dict)
+        if node.owns_data:
+            self._rpc.register(COPY_WILLS, tuple[str, WillCopy | None], self._copy_received)
+        else:
+            self._sessions.stored.on_will_changed = self._will_changed
+
+    def _will_changed(self, session: Session) -> None:
+        if not self._changed:
+            self._hub.flusher.at_turn_end(self._send_changes)
+        self._changed[session] = None
+
+    def _send_changes(self) -> None:
+        changed = self._changed
+        self._changed = {}
+        for session in changed:
+            wills = encode_wills(self._sessions, session)
+            if wills:
+                self._copied.add(session)
+                copy = session.realm.name, session.user, session.device, wills
+                self._rpc.notify(0, COPY_WILLS, (session.id, copy))
+            elif session in self._copied:
+                self._copied.remove(session)
+                self._rpc.notify(0, COPY_WILLS, (session.id, None))
+
+    def _copy_received(self, worker: int, change: tuple[str, WillCopy | None], answer: Answer) -> None:
+        session_id, copy = change
+        if copy is None:
+            self._copies_by_worker[worker].pop(session_id, None)
+        else:
+            self._copies_by_worker[worker][session_id] = copy
+
+    def worker_exited(self, worker: int) -> None:
+        """Take over the wills that a worker has left, except those of devices that have reconnected here."""
+        for realm_name, user, device, wills in self._copies_by_worker.pop(worker, {}).values():
+            realm = self._hub.realms.get(realm_name)
+            if realm is not None and (user, device) in realm.devices:
+                continue
+            record = StoredSession(0, WILLS, realm_name, user, device, parts={CORE: wills})
+            self._sessions.rights.review(create_placeholder(self._sessions, record))
