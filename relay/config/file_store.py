@@ -4,13 +4,18 @@ from typing import Annotated
 
 from msgspec import Meta
 
-from relay.config._markers import LIVE
+from relay.config._markers import LIVE, OUTPUT_PATH
 from relay.config.types import Count, Positive, PositiveSeconds, Section
 
 
 class FileStore(Section, frozen=True, kw_only=True):
-    """Stores files in the data directory for users who are offline. See docs/guides/files.md."""
+    """Stores files for users who are offline. See docs/guides/files.md."""
 
+    directory: Annotated[
+        str,
+        Meta(description="a directory that all nodes share, on a shared volume; empty: `files` in the data directory"),
+        OUTPUT_PATH,
+    ] = ""
     bytes_max: Annotated[Positive, Meta(description="total size of all files"), LIVE] = 10_737_418_240
     user_bytes_max: Annotated[
         Positive, Meta(description="size of the files that one user has sent; sessions without a user share it"), LIVE

@@ -86,6 +86,7 @@ class StoredFile:
     part: PartialFile | None = None
     used_at: float | None = None
     removed: bool = False
+    is_on_disk: bool = True
 
 
 class FileRepository:
@@ -113,13 +114,21 @@ class FileRepository:
     def load(self) -> None:
         """Load the metadata of the files in the directory. Raises ``OSError``."""
         self._directory.mkdir(mode=0o700, parents=True, exist_ok=True)
-        for path in self._directory.glob(f"*{TEMPORARY_SUFFIX}"):
-            path.unlink()
+        self._remove_temporary_files()
         for path in self._directory.glob("*.json"):
             try:
                 self.files[path.stem] = StoredFile(msgspec.json.decode(path.read_bytes(), type=FileMetadata))
+            except FileNotFoundError:
+                continue  # Another process has just removed it.
             except msgspec.DecodeError as error:
                 log.error("{path} cannot be read, so its file is not served: {error}", path=str(path), error=str(error))
+
+    def _remove_temporary_files(self) -> None:
+        for path in self._directory.glob(f"*{TEMPORARY_SUFFIX}"):
+            path.unlink()
+
+    async def _metadata_changed(self, stored: StoredFile) -> None:
+        """Called when a file has been created, completed or removed."""
 
     async def begin(
         self, identity: Identity, to: str, name: str, size: int, root: str, keep_s: float, tus_metadata: str = ""
@@ -162,7 +171,7 @@ class FileRepository:
             expires_at=expires_at,
             tus_metadata=tus_metadata,
         )
-        stored = self.files[id_] = StoredFile(record)
+        stored = self.files[id_] = StoredFile(record, is_on_disk=False)
         reserved_bytes = sum(
             upload.record.size - (upload.part.done if upload.part else 0) for upload in self._open_uploads
         )
@@ -170,12 +179,14 @@ class FileRepository:
         def create() -> None:
             check_free_space(self._directory, size + reserved_bytes + config.free_bytes_min)
             self._save_metadata(stored.record)
+            stored.is_on_disk = True
 
         try:
             await self._run_locked(stored, create)
         except errors.RelayError:
             self.files.pop(id_, None)
             raise
+        await self._metadata_changed(stored)
         return stored
 
     def find(self, identity: Identity, id_: str, sending: bool = False) -> StoredFile:
@@ -266,6 +277,7 @@ class FileRepository:
             raise
 
         await self._close(stored)
+        await self._metadata_changed(stored)
         self._on_complete(record)
 
     async def read(self, stored: StoredFile, offset: int, size: int) -> bytes:
@@ -296,17 +308,21 @@ class FileRepository:
                 (self._directory / f"{stored.record.id}.json").unlink(missing_ok=True)
 
         await self._run_locked(stored, delete)
+        await self._metadata_changed(stored)
 
     async def sweep(self) -> None:
         """Delete expired files and close idle ones."""
         now = self._unix_time()
         expired = [stored for stored in self.files.values() if stored.record.expires_at <= now]
         for stored in expired:
-            await self.remove(stored)
+            await self._expire(stored)
 
         idle = [stored for stored in self._open_uploads if (stored.used_at or 0) + IDLE_S <= now]
         for stored in idle:
             await self._close(stored)
+
+    async def _expire(self, stored: StoredFile) -> None:
+        await self.remove(stored)
 
     def _check_quotas(self, sender_files: list[StoredFile], size: int) -> None:
         config = self.config

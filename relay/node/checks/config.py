@@ -85,8 +85,6 @@ def _check_workers(config: Config) -> Iterator[str]:
         from relay.node.workers import identity
 
         yield from identity.problems(config)
-        if config.files is not None:
-            yield "files: the file store needs a single process; use workers: 1, or a separate node for files"
 
 
 def _check_proxy(config: Config) -> Iterator[str]:

@@ -57,8 +57,8 @@ def _other_features(config: Config) -> dict[str, str]:
     features: dict[str, str] = {}
     if not has_other_nodes(config):
         return features
-    if config.files is not None:
-        features["stored files"] = "other nodes cannot serve them; send all clients that store files to one node"
+    if config.files is not None and not config.files.directory:
+        features["stored files"] = "other nodes cannot serve them; set files.directory to a volume that all nodes share"
     if config.tunnels is not None:
         features["tunnels"] = (
             "visitors must reach the tunnel's node, and two nodes can give out the same name; enable tunnels on one "

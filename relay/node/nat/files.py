@@ -61,13 +61,19 @@ class FileService(NodeService):
         if config.files is None:
             return
         from relay.nat.files.procedures import FileProcedures
+        from relay.nat.files.shared_store import SharedFileRepository
         from relay.nat.files.store import FileRepository
 
         in_thread = partial(deferToThreadPool, node.reactor, self._threads)
-        self.repository = FileRepository(
-            config.files, Path(config.data).absolute() / DIRECTORY, in_thread, core.hub.wall, self._notify_recipient
-        )
-        self.collectors = (FileCollector(self.repository),)
+        directory = Path(config.files.directory or Path(config.data, DIRECTORY)).absolute()
+        arguments = config.files, directory, in_thread, core.hub.wall, self._notify_recipient
+        requests = node.collaborators().peer_requests
+        if requests is not None and (config.files.directory or node.worker is not None):
+            self.repository = SharedFileRepository(*arguments, requests)
+        else:
+            self.repository = FileRepository(*arguments)
+        if node.owns_data:  # The metrics of workers are added up.
+            self.collectors = (FileCollector(self.repository),)
         core.provide(FileProcedures(self.repository))
 
     def routes(self) -> list[Route]:
