@@ -21,6 +21,7 @@ from relay.errors import ConfigError
 from relay.node.service import NodeService, NodeServices
 from relay.node.workers.control_channel import ControlChannel, ControlMessage, config_to_fd, pair
 from relay.node.workers.identity import WorkerIdentity
+from relay.node.workers.wills import WorkerWillService
 from relay.util.backoff import Backoff
 
 log = Logger(namespace="relay.workers")
@@ -147,6 +148,7 @@ class Worker:
         process.kill()
         status = process.wait()
         self.process = None
+        supervisor.worker_exited(self.number)
 
         if supervisor.reactor.seconds() - self._started_at_s >= STABLE_S:
             self._backoff.reset()
@@ -171,6 +173,7 @@ class WorkerSupervisor(NodeService):
         self.identity: WorkerIdentity = node.worker
         self.reactor = node.reactor
         self.config = node.config
+        self._node = node
         self.stopping = False
         self._handing_over_until_s = 0.0
         self.workers = [Worker(number, self) for number in range(1, self.identity.count)]
@@ -186,6 +189,11 @@ class WorkerSupervisor(NodeService):
         if not self.identity.complete and all(worker.up for worker in self.workers):
             self.identity.complete = True
             log.info("{count} workers serve the clients", count=self.identity.count)
+
+    def worker_exited(self, number: int) -> None:
+        """Take over a crashed worker's wills, once the data that is still on its link has been read."""
+        if self._node.has_service(WorkerWillService):
+            self.reactor.callLater(POLL_S, self._node[WorkerWillService].worker_exited, number)
 
     def reconfigure(self, config: Config) -> None:
         """Send the workers the new configuration, which this process has already applied."""

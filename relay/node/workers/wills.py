@@ -67,5 +67,5 @@ class WorkerWillService(NodeService):
             realm = self._hub.realms.get(realm_name)
             if realm is not None and (user, device) in realm.devices:
                 continue
-            record = StoredSession(0, WILLS, realm_name, user, device, parts={CORE: wills})
+            record = StoredSession(0, WILLS, realm_name, user, device, ends_ms=0, parts={CORE: wills}, messages=[])
             self._sessions.rights.review(create_placeholder(self._sessions, record))

@@ -1,0 +1,160 @@
+"""The behaviours of a fleet in which a process joins, leaves, crashes or freezes.
+
+The change happens at ``yield``, and ``fleet.changed`` is the process concerned. A frozen process wakes at the second
+``yield``.
+"""
+
+import asyncio
+
+from relay.test.interop.topologies.behaviour import (
+    SETTLE_S,
+    assert_becomes,
+    assert_mqtt_session_continues,
+    assert_receives,
+    behaviour,
+    is_revoked,
+    leave_mqtt_session,
+    recover,
+    subscribe_through_balancer,
+)
+from relay.test.interop.topologies.endpoints import new_user
+from relay.test.support.polling import until, until_response
+from relay.test.support.scenarios.workers import Values
+
+
+@behaviour("messages and calls", "join")
+async def new_node_routes_as_soon_as_it_is_ready(fleet):
+    subscribers = [await endpoint.subscribe("plain.first") for endpoint in fleet.endpoints]
+    yield
+    await fleet.changed.publish("plain.first", 1)
+    await assert_receives(subscribers, [[1]] * 3)
+
+
+@behaviour("revocations", "join")
+async def new_node_knows_revocations(fleet):
+    await fleet.a.api("token.revoke", token="stolen-early")
+    yield
+    assert await is_revoked(fleet.changed, "stolen-early")
+
+
+@behaviour("server-side subscriptions", "join")
+async def new_node_knows_subscriptions(fleet):
+    user = new_user()
+    await fleet.a.api("channel.subscribe", channel="plain.team", user=user)
+    yield
+    values = Values()
+    await fleet.changed.client(user, on_unclaimed=values)
+    await fleet.changed.publish("plain.team", 1)
+    await assert_receives(values, [1])
+
+
+@behaviour("last values", "join")
+async def new_node_has_last_values(fleet):
+    await fleet.a.publish("plain.early", 1, flags=["retained"])
+    yield
+    await _wait_for_last_value(fleet.changed, "plain.early", 1)
+
+
+@behaviour("histories", "join")
+async def new_node_has_histories(fleet):
+    await fleet.a.publish("durable.early", 1)
+    yield
+    await until_response(lambda: fleet.changed.history("durable.early"), lambda values: values == [1])
+
+
+@behaviour("schedules", "join")
+async def schedule_fires_once(fleet):
+    consumers = [await endpoint.consume("jobs.due") for endpoint in fleet.endpoints]
+    yield
+    consumers.append(await fleet.changed.consume("jobs.due"))
+    await assert_becomes(lambda: sum(map(len, consumers)), 1)
+
+
+@behaviour("resuming sessions", "leave")
+async def sessions_survive_scale_in(fleet):
+    _, client, values = await subscribe_through_balancer(fleet.changed, fleet.b, "plain.moved")
+    user = await leave_mqtt_session(fleet.changed, fleet.c)
+    yield
+    await fleet.c.publish("plain.moved", 1)
+    await assert_receives(values, [1])
+    assert client.welcome.resumed
+    await assert_mqtt_session_continues(fleet.b, user)
+
+
+@behaviour("queues and inboxes", "leave")
+async def jobs_survive_scale_in(fleet):
+    await fleet.changed.api("enqueue", queue="jobs.left", body=1)
+    yield
+    await assert_receives(await fleet.a.consume("jobs.left"), [1])
+
+
+@behaviour("webhooks", "leave")
+async def pending_webhooks_survive_scale_in(fleet):
+    user = new_user()
+    fleet.webhook.rejected_users.add(user)
+    client = await fleet.changed.client(user)
+    await client.close()
+    await asyncio.sleep(SETTLE_S)
+    yield
+    fleet.webhook.rejected_users.remove(user)
+    expected = ["session_ended", "session_started", "user_offline", "user_online"]
+    await assert_becomes(lambda: fleet.webhook.events_of(user), expected)
+
+
+@behaviour("presence and rooms", "crash")
+async def members_of_a_crashed_process_leave(fleet):
+    kinds = []
+    watcher = await fleet.a.client()
+    await watcher.subscribe("plain.doomed", lambda event: kinds.append(event.kind), presence=True)
+    await fleet.changed.subscribe("plain.doomed")
+    yield
+    await assert_receives(kinds, ["joined", "left"])
+
+
+@behaviour("stored sessions and wills", "crash")
+async def wills_and_sessions_survive_a_crash(fleet):
+    values = await fleet.b.subscribe("plain.will")
+    await fleet.changed.mqtt_client(new_user(), will=("plain/will", b"gone", 0, False))
+    departed = await fleet.changed.mqtt_client(new_user(), will=("plain/will", b"discarded", 0, False))
+    await asyncio.to_thread(departed.disconnect)
+    user = await leave_mqtt_session(fleet.changed, fleet.c)
+    yield
+    await assert_receives(values, ["gone"])
+    await assert_mqtt_session_continues(fleet.b, user)
+
+
+@behaviour("revocations", "freeze")
+async def frozen_node_learns_of_revocations(fleet):
+    yield
+    await fleet.a.api("token.revoke", token="stolen-meanwhile")
+    yield
+    await until(lambda: is_revoked(fleet.changed, "stolen-meanwhile"), "the revocation", interval_s=SETTLE_S)
+
+
+@behaviour("last values", "freeze")
+async def frozen_node_updates_last_values(fleet):
+    await fleet.a.publish("plain.door", "closed", flags=["retained"])
+    yield
+    await fleet.a.publish("plain.door", "open", flags=["retained"])
+    yield
+    await _wait_for_last_value(fleet.changed, "plain.door", "open")
+
+
+@behaviour("resuming sessions", "freeze")
+async def recovery_hides_no_gap(fleet):
+    position = await fleet.changed.publish("durable.gap", 0)
+    yield
+    await fleet.a.publish("durable.gap", 1)
+    yield
+    await fleet.a.publish("durable.gap", 2)
+    recovered, values = await recover(fleet.changed, "durable.gap", position)
+    await assert_receives(values, [1, 2] if recovered else [])
+
+
+async def _wait_for_last_value(endpoint, channel, expected):
+    async def has_value():
+        values = await endpoint.subscribe(channel, retained=True)
+        await asyncio.sleep(SETTLE_S)
+        return values == [expected]
+
+    await until(has_value, f"the last value {expected!r}")

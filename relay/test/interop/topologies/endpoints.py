@@ -1,0 +1,172 @@
+"""Connects clients to one particular process of a deployment."""
+
+import asyncio
+import contextlib
+import json
+import os
+import secrets
+import time
+import urllib.error
+import urllib.request
+from pathlib import Path
+
+import jwt
+
+from relay.client.aio import connect
+from relay.test.support.fixtures.mqtt_socket import MqttSocket
+from relay.test.support.polling import until
+from relay.test.support.scenarios.workers import Values
+
+HOST = "127.0.0.1"
+SECRET = "only-for-this-test-" + "x" * 32
+"""Serves as the signing secret, the API key and the secret of the links."""
+
+
+def new_user():
+    return f"u{secrets.token_hex(5)}"
+
+
+def token_for(user, **claims):
+    return jwt.encode({"sub": user, "exp": int(time.time()) + 3600, **claims}, SECRET, "HS256")
+
+
+async def http_request(port, path, data=None, headers=None, method=None):
+    """Return the status, headers and body of the response."""
+
+    def send():
+        request = urllib.request.Request(f"http://{HOST}:{port}{path}", data, headers or {}, method=method)
+        try:
+            response = urllib.request.urlopen(request, timeout=60)
+        except urllib.error.HTTPError as error:
+            response = error
+        with response:
+            return response.status, response.headers, response.read()
+
+    return await asyncio.to_thread(send)
+
+
+class Endpoint:
+    """A port that leads to one process of ``node``. The exit stack ``cleanup`` closes its clients."""
+
+    def __init__(self, node, cleanup):
+        self.node = node
+        self.port = node.web
+        self.pid = node.pid
+        self.cleanup = cleanup
+
+    async def client(self, user=None, claims=None, **options):
+        token = token_for(user or new_user(), **claims or {})
+        client = await connect(f"tcp://{HOST}:{self.port}", token=token, **options)
+        self.cleanup.push_async_callback(client.close)
+        return client
+
+    async def mqtt_client(self, user, **options):
+        password = token_for(user).encode()
+        client = await asyncio.to_thread(MqttSocket, self.port, user, user=user, password=password, **options)
+        return self.cleanup.enter_context(client)
+
+    async def subscribe(self, channel, user=None, **options):
+        """Subscribe a new client, and return the list that collects its values."""
+        values = Values()
+        client = await self.client(user)
+        await client.subscribe(channel, values, **options)
+        return values
+
+    async def consume(self, queue, user=None):
+        """Consume with a new client, and return the list that collects its values."""
+        values = Values()
+        client = await self.client(user)
+        await client.consume(queue, values)
+        return values
+
+    async def publish(self, channel, *values, **options):
+        """Publish with a new client, and return the last receipt."""
+        async with await self.client() as client:
+            receipts = [await client.publish(channel, value, **options) for value in values]
+        return receipts[-1]
+
+    async def history(self, channel):
+        async with await self.client() as client:
+            page = await client.history(channel)
+        return [event.value for event in page.events]
+
+    async def api(self, operation, *, bearer=SECRET, expected_status=200, **request):
+        headers = {"Authorization": f"Bearer {bearer}", "Content-Type": "application/json"}
+        status, _, body = await http_request(self.port, f"/api/v1/{operation}", json.dumps(request).encode(), headers)
+        assert status == expected_status, (operation, status, body)
+        return json.loads(body)
+
+
+class Balancer(Endpoint):
+    """Forwards each new connection to ``target``, which a test may change."""
+
+    def __init__(self, target):
+        super().__init__(target.node, target.cleanup)
+        self.target = target
+        self._writers = []
+
+    async def start(self):
+        server = await asyncio.start_server(self._forward, HOST, 0)
+        self.cleanup.callback(server.close)
+        self.cleanup.callback(self.cut_connections)
+        self.port = server.sockets[0].getsockname()[1]
+        return self
+
+    def cut_connections(self):
+        for writer in self._writers:
+            if not writer.is_closing():
+                writer.transport.abort()
+
+    async def connect_upstream(self):
+        return await asyncio.open_connection(HOST, self.target.port)
+
+    async def _forward(self, reader, writer):
+        # The client learns of a refused connection when its own is closed.
+        with contextlib.closing(writer), contextlib.suppress(OSError, asyncio.CancelledError):
+            upstream_reader, upstream_writer = await self.connect_upstream()
+            self._writers += [writer, upstream_writer]
+            await asyncio.gather(_copy(reader, upstream_writer), _copy(upstream_reader, writer))
+
+
+class WorkerEndpoint(Balancer):
+    """Leads to one worker, by reconnecting until the kernel chooses that process."""
+
+    def __init__(self, target, pid):
+        super().__init__(target)
+        self.pid = pid
+
+    async def connect_upstream(self):
+        return await until(self._try_connection, "the worker to accept a connection", interval_s=0)
+
+    async def _try_connection(self):
+        os.kill(self.pid, 0)
+        reader, writer = await super().connect_upstream()
+        client_port = writer.get_extra_info("sockname")[1]
+        inode = await until(lambda: _accepted_inode(self.target.port, client_port))
+        if _has_socket(self.pid, inode):
+            return reader, writer
+        writer.transport.abort()
+        return None
+
+
+async def _copy(reader, writer):
+    with contextlib.closing(writer), contextlib.suppress(OSError):
+        while data := await reader.read(65_536):
+            writer.write(data)
+
+
+def _accepted_inode(server_port, client_port):
+    """Return the inode of the server's end of a connection, or 0 if it has not been accepted."""
+    addresses = f"0100007F:{server_port:04X} 0100007F:{client_port:04X}"
+    for line in Path("/proc/net/tcp").read_text().splitlines():
+        if addresses in line:
+            return int(line.split()[9])
+    return 0
+
+
+def _has_socket(pid, inode):
+    for descriptor in Path(f"/proc/{pid}/fd").iterdir():
+        with contextlib.suppress(FileNotFoundError):
+            if os.readlink(descriptor) == f"socket:[{inode}]":
+                return True
+    return False

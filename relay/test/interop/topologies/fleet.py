@@ -1,0 +1,191 @@
+"""Starts the processes of one topology, with every feature enabled."""
+
+import asyncio
+import contextlib
+import json
+import re
+import tempfile
+import time
+from pathlib import Path
+
+import msgspec
+
+from relay.admin.auth import hash_of
+from relay.bench.ports import free_port
+from relay.config import Config
+from relay.test.interop.topologies.endpoints import HOST, SECRET, Endpoint, WorkerEndpoint
+from relay.test.support.polling import until
+from relay.test.support.servers.broker_process import NatsProcess
+from relay.test.support.servers.node_process import NodeProcess, merged
+from relay.test.support.servers.redis_cluster import RedisClusterProcesses
+from relay.test.support.servers.redis_process import RedisProcess
+
+_REDIS_STORE = {"redis": {}, "store": {"kind": "redis"}}
+_CLUSTER = {"cluster": {"name": "relay", "secret": SECRET, "profile": "wan"}}
+TOPOLOGIES = {
+    "one": {},
+    "workers": {"workers": 4},
+    "cluster": _CLUSTER,
+    "cluster-workers": {**_CLUSTER, "workers": 2},
+    "redis": _REDIS_STORE,
+    "redis-cluster": _REDIS_STORE,
+    "redis-workers": {**_REDIS_STORE, "workers": 2},
+    "redis-messages": {"redis": {}},
+    "mesh": {"mesh": {"secret": SECRET}},
+    "bus": {"bus": {"kind": "nats", "servers": [f"{HOST}:4222"]}},
+}
+"""The settings that distinguish each topology. ``Fleet`` adds the addresses."""
+SINGLE_NODE = ("one", "workers")
+FOUNDERS = 3
+GAME = """
+from relay.rooms import Room
+
+class Table(Room):
+    pattern = "table.*"
+    rate = 2
+
+    def created(self):
+        self.state = {}
+
+    def joined(self, player):
+        self.state[player.user] = 1
+"""
+
+
+def settings_of(topology):
+    """Return the settings of a topology, without addresses."""
+    this_minute = time.strftime("%M %H * * *", time.gmtime())
+    settings = {
+        "auth": {"jwt": [{"algorithms": ["HS256"], "secret": SECRET}]},
+        "api": {"keys": [{"name": "test", "role": "admin", "hash": hash_of(SECRET)}]},
+        "channels": [{"pattern": f"{kind}.**", "history": {"kind": kind}} for kind in ("memory", "durable")],
+        "limits": {"sessions_per_user_max": 2},
+        "schedules": [{"name": "due", "cron": this_minute, "queue": "jobs.due", "value": "due", "missed_s": 1800}],
+        "rooms": {"classes": ["game:Table"]},
+        "files": {"directory": "files", "free_bytes_min": 0},
+        **TOPOLOGIES[topology],
+    }
+    if "workers" not in settings:
+        settings["tunnels"] = {}
+    return settings
+
+
+def config_of(topology):
+    return msgspec.convert(settings_of(topology), Config)
+
+
+class WebhookReceiver:
+    """Collects events, but rejects those of the users in ``rejected_users``. It also serves as a tunnel's target."""
+
+    def __init__(self):
+        self.port = free_port()
+        self.rejected_users = set()
+        self._events_by_id = {}
+
+    def events_of(self, user):
+        return sorted(event["event"] for event in self._events_by_id.values() if event["user"] == user)
+
+    async def serve(self, reader, writer):
+        with contextlib.closing(writer), contextlib.suppress(EOFError, ConnectionError):  # Nodes get killed.
+            headers = await reader.readuntil(b"\r\n\r\n")
+            length = re.search(rb"(?i)content-length: *([1-9]\d*)", headers)
+            events = json.loads(await reader.readexactly(int(length[1])))["events"] if length else []
+
+            status = 500
+            if not any(event["user"] in self.rejected_users for event in events):
+                status = 200
+                self._events_by_id.update((event["id"], event) for event in events)
+            writer.write(b"HTTP/1.1 %d X\r\nContent-Length: 0\r\nConnection: close\r\n\r\n" % status)
+
+
+class Fleet:
+    """A running deployment. ``a``, ``b`` and ``c`` lead to different processes, if there are several."""
+
+    def __init__(self, topology, cleanup):
+        self.topology = topology
+        self.nodes = []
+        self.webhook = WebhookReceiver()
+        self.directory = Path(cleanup.enter_context(tempfile.TemporaryDirectory(prefix="relay-fleet-")))
+        self._cleanup = cleanup
+        self._settings = settings_of(topology)
+        self._link_ports = [free_port() for _ in range(FOUNDERS)]
+
+    @property
+    def endpoints(self):
+        return self.a, self.b, self.c
+
+    async def start(self):
+        server = await asyncio.start_server(self.webhook.serve, HOST, self.webhook.port)
+        self._cleanup.callback(server.close)
+        webhook = {
+            "name": "test",
+            "url": f"http://{HOST}:{self.webhook.port}/",
+            "secret": SECRET,
+            "events": ["session_started", "session_ended", "user_online", "user_offline"],
+            "retry_s_max": 1,
+        }
+        shared = {"webhooks": [webhook], "files": {"directory": str(self.directory / "files")}, **self._start_broker()}
+        self._settings = merged(self._settings, shared)
+
+        if self.topology in SINGLE_NODE:
+            self.a = self.b = self.c = await self.add_node()
+        else:
+            self.a, self.b, self.c = await asyncio.gather(*(self.add_node() for _ in range(FOUNDERS)))
+            await self.wait_for_links()
+        if "workers" in self._settings:
+            self.a = await self.worker(self.a.node, self.a.node.child_pids()[0])
+            self.b = await self.worker(self.b.node, self.b.node.child_pids()[-1])
+            self.c = await self.worker(self.c.node, self.c.node.pid)
+
+    async def worker(self, node, pid):
+        return await WorkerEndpoint(Endpoint(node, self._cleanup), pid).start()
+
+    async def add_node(self):
+        """Start a node with an empty data directory, and return as soon as it reports that it is ready."""
+        index = len(self.nodes)
+        node = NodeProcess(merged(self._settings, {"node_name": f"node-{index}", **self._link_settings(index)}))
+        self.nodes.append(node)
+        self._cleanup.push_async_callback(asyncio.to_thread, node.close)
+        web, visitors = node.config["listeners"]
+        web["protocols"] = ["relay", "mqtt", "http"]
+        if "tunnels" in node.config:
+            visitors["protocols"] = ["proxy"]
+        (node.folder / "game.py").write_text(GAME)
+
+        await asyncio.to_thread(node.start)
+        return Endpoint(node, self._cleanup)
+
+    async def wait_for_links(self):
+        async def are_linked():
+            views = [await endpoint.api("cluster.show") for endpoint in self.endpoints]
+            return all(sum(node["up"] for node in view["nodes"]) >= FOUNDERS for view in views)
+
+        await until(are_linked, "the nodes to link", interval_s=0.2)
+
+    def _start_broker(self):
+        if self.topology == "bus":
+            return {"bus": self._start_server(NatsProcess()).section}
+        if self.topology == "redis-cluster":
+            cluster = self._start_server(RedisClusterProcesses(replicas=False))
+            return {"redis": {"address": cluster.primaries[0].address}}
+        if "redis" in self._settings:
+            return {"redis": {"address": self._start_server(RedisProcess()).address}}
+        return {}
+
+    def _start_server(self, server):
+        self._cleanup.callback(server.close)
+        server.start()
+        return server
+
+    def _link_settings(self, index):
+        port = self._link_ports[index] if index < FOUNDERS else free_port()
+        listen = f"tcp:{port}:interface={HOST}"
+        seeds = [f"{HOST}:{seed_port}" for seed_port in self._link_ports]
+        if "mesh" in self._settings:
+            return {"mesh": {"listen": listen, "find": seeds}}
+        if "cluster" not in self._settings:
+            return {}
+        if index >= FOUNDERS:
+            return {"cluster": {"listen": listen, "find": seeds}}
+        peers = [{"node": number, "address": f"tcp:{seed}"} for number, seed in enumerate(seeds, 1)]
+        return {"cluster": {"listen": listen, "node": index + 1, "peers": peers}}

@@ -1,0 +1,133 @@
+"""Runs the behaviours on one fleet, phase by phase."""
+
+import asyncio
+import contextlib
+import os
+import signal
+import traceback
+
+from relay.node.checks.per_node import per_node_features
+from relay.node.data_layout import has_separate_stores
+from relay.test.interop.topologies import changes, steady
+from relay.test.interop.topologies.behaviour import SETTLE_S, Behaviour
+from relay.test.interop.topologies.fleet import Fleet, config_of
+from relay.test.support.polling import until
+
+BEHAVIOURS = {
+    name: value for module in (steady, changes) for name, value in vars(module).items() if isinstance(value, Behaviour)
+}
+PARALLEL_MAX = 4
+STEP_TIMEOUT_S = 90
+FREEZE_S = 20
+"""Long enough for the other nodes to forget the frozen one."""
+SHARED = "shared"
+
+
+def support_for(topology, feature):
+    """Return what relay claims about a feature: ``shared``, ``per node`` or ``no``."""
+    config = config_of(topology)
+    if feature == "keys and elections" and has_separate_stores(config):
+        return "no"
+    if feature == "tunnels" and config.tunnels is None:
+        return "no"
+    return "per node" if feature in per_node_features(config) else SHARED
+
+
+def run_topology(topology, *, freeze):
+    """Check every feature that is claimed to be shared. Return each behaviour's failure, or "" if it passed."""
+
+    async def run():
+        async with contextlib.AsyncExitStack() as cleanup:
+            fleet = Fleet(topology, cleanup)
+            await fleet.start()
+            return await Runner(fleet).run(freeze)
+
+    return asyncio.run(run())
+
+
+class Runner:
+    def __init__(self, fleet):
+        self._fleet = fleet
+        self._results = {}
+        self._slots = asyncio.Semaphore(PARALLEL_MAX)
+
+    async def run(self, freeze):
+        await self._run_steps(self._create_checks("steady"))
+        if self._fleet.topology == "workers":
+            await self._replace_worker()
+        elif self._fleet.topology != "one":
+            await self._add_and_remove_nodes()
+            if freeze:
+                await self._freeze_node()
+
+        logs = [node.log for node in self._fleet.nodes if "Traceback" in node.log]
+        self._results["no_exception_is_logged"] = "".join(log[log.index("Traceback") :][:3000] for log in logs)
+        return self._results
+
+    async def _replace_worker(self):
+        fleet = self._fleet
+        node = fleet.a.node
+        workers = node.child_pids()
+        fleet.changed = await fleet.worker(node, workers[1])
+        async with self._phase("join"), self._phase("crash"):
+            os.kill(fleet.changed.pid, signal.SIGKILL)
+            (replacement,) = await until(lambda: set(node.child_pids()) - set(workers))
+            fleet.changed = await fleet.worker(node, replacement)
+
+    async def _add_and_remove_nodes(self):
+        fleet = self._fleet
+        async with self._phase("join"):
+            fleet.changed = await fleet.add_node()
+        async with self._phase("leave"):
+            await asyncio.to_thread(fleet.changed.node.stop)
+
+        fleet.changed = await fleet.add_node()
+        async with self._phase("crash"):
+            _signal_all(fleet.changed.node, signal.SIGKILL)
+
+    async def _freeze_node(self):
+        fleet = self._fleet
+        fleet.changed = fleet.c
+        async with self._phase("freeze") as checks:
+            _signal_all(fleet.c.node, signal.SIGSTOP)
+            try:
+                await asyncio.sleep(FREEZE_S)
+                await self._advance(checks)
+            finally:
+                _signal_all(fleet.c.node, signal.SIGCONT)
+            await fleet.wait_for_links()
+
+    @contextlib.asynccontextmanager
+    async def _phase(self, phase):
+        checks = self._create_checks(phase)
+        await self._advance(checks)
+        await asyncio.sleep(SETTLE_S)
+        yield checks
+        await self._advance(checks)
+
+    def _create_checks(self, phase):
+        return {
+            name: behaviour.check(self._fleet)
+            for name, behaviour in BEHAVIOURS.items()
+            if behaviour.phase == phase and support_for(self._fleet.topology, behaviour.feature) == SHARED
+        }
+
+    async def _advance(self, checks):
+        """Run each check up to its next ``yield`` or its end."""
+        await self._run_steps({name: anext(check, None) for name, check in checks.items()})
+
+    async def _run_steps(self, steps):
+        await asyncio.gather(*(self._run_step(name, step) for name, step in steps.items()))
+
+    async def _run_step(self, name, step):
+        self._results.setdefault(name, "")
+        try:
+            async with self._slots, asyncio.timeout(STEP_TIMEOUT_S):
+                await step
+        except Exception:  # noqa: BLE001 - the failure is reported, and the other behaviours continue
+            self._results[name] = traceback.format_exc()
+
+
+def _signal_all(node, number):
+    for pid in (node.pid, *node.child_pids()):
+        os.kill(pid, number)

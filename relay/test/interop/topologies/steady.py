@@ -1,0 +1,325 @@
+"""The behaviours of a fleet whose processes all keep running."""
+
+import asyncio
+import base64
+
+from relay.client import ClientOptions, DirectSettings
+from relay.client.files.sending import send
+from relay.client.tunnels.options import Exposure
+from relay.client.tunnels.tunnels import Tunnels
+from relay.errors import Conflict, RelayError
+from relay.test.interop.topologies.behaviour import (
+    SETTLE_S,
+    assert_becomes,
+    assert_equal,
+    assert_mqtt_session_continues,
+    assert_receives,
+    behaviour,
+    fails_with,
+    is_revoked,
+    leave_mqtt_session,
+    recover,
+    subscribe_through_balancer,
+)
+from relay.test.interop.topologies.endpoints import http_request, new_user, token_for
+from relay.test.support.scenarios.workers import Values
+
+
+@behaviour("messages and calls")
+async def publications_arrive_in_order(fleet):
+    values = await fleet.b.subscribe("plain.order")
+    receipt = await fleet.a.publish("plain.order", *range(20))
+    assert_equal(receipt.reached, 1)
+    await assert_receives(values, list(range(20)))
+
+
+@behaviour("messages and calls")
+async def patterns_match(fleet):
+    values = await fleet.b.subscribe("wild.*.x.**")
+    await fleet.a.publish("wild.1.y.z", 0)
+    await fleet.c.api("publish", channel="wild.1.x.y.z", body=1)
+    await assert_receives(values, [1])
+
+
+@behaviour("messages and calls")
+async def push_reaches_all_sessions(fleet):
+    user = new_user()
+    values = Values()
+    for endpoint in (fleet.b, fleet.c):
+        receiver = await endpoint.client(user)
+        receiver.on_push("note", values)
+    sender = await fleet.a.client()
+    await sender.push("note", 1, user=user)
+    await assert_receives(values, [1, 1])
+
+
+@behaviour("messages and calls")
+async def calls_are_balanced(fleet):
+    for number, endpoint in enumerate((fleet.b, fleet.c)):
+        provider = await endpoint.client()
+        await provider.register("who", lambda call, number=number: number, policy="round_robin")
+    caller = await fleet.a.client()
+    replies = [await caller.call("who") for _ in range(6)]
+    assert_equal(sorted(reply.value for reply in replies), [0, 0, 0, 1, 1, 1])
+
+
+@behaviour("messages and calls")
+async def shared_subscription_delivers_once(fleet):
+    first = await fleet.b.subscribe("plain.group", group="g")
+    second = await fleet.c.subscribe("plain.group", group="g")
+    await fleet.a.publish("plain.group", *range(30))
+    await assert_becomes(lambda: sorted(first + second), list(range(30)))
+    assert first and second
+
+
+@behaviour("messages and calls")
+async def peers_exchange_signals(fleet):
+    user = new_user()
+    options = ClientOptions(direct=DirectSettings(attempts=False))
+    callee = await fleet.b.client(user, options=options)
+    callee.on_direct(lambda direct: direct.register("ready", lambda call: True))
+    caller = await fleet.a.client(options=options)
+    async with await caller.direct(user) as direct:
+        assert (await direct.call("ready")).value
+
+
+@behaviour("presence and rooms")
+async def presence_covers_all_members(fleet):
+    kinds = []
+    watcher, member, observer = [await endpoint.client() for endpoint in fleet.endpoints]
+    await watcher.subscribe("plain.here", lambda event: kinds.append(event.kind), presence=True)
+    await member.subscribe("plain.here")
+    assert_equal((await observer.presence("plain.here")).count, 2)
+    await member.close()
+    await assert_receives(kinds, ["joined", "left"])
+
+
+@behaviour("presence and rooms")
+async def players_share_a_room(fleet):
+    players = [await endpoint.client() for endpoint in fleet.endpoints]
+    seats = [await player.rooms.join_or_create("table.*") for player in players]
+    await assert_becomes(lambda: [len(seat.state) for seat in seats], [3, 3, 3])
+
+
+@behaviour("resuming sessions")
+async def session_resumes_elsewhere(fleet):
+    balancer, client, values = await subscribe_through_balancer(fleet.a, fleet.b, "plain.resume")
+    balancer.cut_connections()
+    await fleet.c.publish("plain.resume", *range(10))
+    await assert_receives(values, list(range(10)))
+    assert client.welcome.resumed
+
+
+@behaviour("resuming sessions")
+async def mqtt_session_continues_elsewhere(fleet):
+    user = await leave_mqtt_session(fleet.a, fleet.c)
+    await assert_mqtt_session_continues(fleet.b, user)
+
+
+@behaviour("resuming sessions")
+async def recovery_works_on_the_same_process(fleet):
+    client = await fleet.b.client()
+    empty = await client.history("durable.same")
+    first = await fleet.b.publish("durable.same", 0)
+    await fleet.a.publish("durable.same", 1, 2)
+
+    recovered, values = await recover(fleet.b, "durable.same", first)
+    assert recovered
+    await assert_receives(values, [1, 2])
+    await assert_receives(await fleet.b.subscribe("durable.same", since=(0, empty.epoch)), [0, 1, 2])
+
+
+@behaviour("session limits")
+async def sessions_per_user_are_limited(fleet):
+    user = new_user()
+    replaced = await fleet.a.client(user, device="phone")
+    second = await fleet.b.client(user)
+    for endpoint in fleet.endpoints:
+        assert await fails_with(RelayError, endpoint.client(user), "limits.sessions_per_user_max")
+
+    await fleet.c.client(user, device="phone")
+    await assert_becomes(lambda: replaced.state, "closed")
+    await second.close()
+    await asyncio.sleep(SETTLE_S)
+    await fleet.a.client(user)
+
+
+@behaviour("histories")
+async def histories_are_identical(fleet):
+    for channel in ("memory.one", "durable.one"):
+        first = await fleet.a.publish(channel, 0)
+        for endpoint in (fleet.b, fleet.a):
+            await endpoint.publish(channel, 1, idempotency_key="once")
+        await fleet.b.publish(channel, 2)
+        assert_equal([await endpoint.history(channel) for endpoint in fleet.endpoints], [[0, 1, 2]] * 3)
+
+        recovered, values = await recover(fleet.c, channel, first)
+        assert recovered
+        await assert_receives(values, [1, 2])
+
+
+@behaviour("histories")
+async def purge_applies_everywhere(fleet):
+    await fleet.b.publish("durable.purged", "private")
+    await fleet.a.api("channel.purge", channel="durable.purged")
+    assert_equal(await fleet.c.history("durable.purged"), [])
+
+
+@behaviour("queues and inboxes")
+async def job_is_stored_once(fleet):
+    for endpoint in (fleet.a, fleet.c):
+        await endpoint.api("enqueue", queue="jobs.once", body=1, idempotency_key="once")
+    assert_equal(len((await fleet.b.api("queue.peek", queue="jobs.once"))["messages"]), 1)
+    await assert_receives(await fleet.b.consume("jobs.once"), [1])
+
+
+@behaviour("queues and inboxes")
+async def delayed_job_is_retried_elsewhere(fleet):
+    client = await fleet.a.client()
+    await client.enqueue("jobs.retry", 1, delay_s=0.5)
+    job = await anext(aiter(client.consume("jobs.retry")))
+    await job.nack(1)
+    await client.close()
+    await assert_receives(await fleet.b.consume("jobs.retry"), [1])
+
+
+@behaviour("queues and inboxes")
+async def inbox_reaches_its_user(fleet):
+    user = new_user()
+    sender = await fleet.a.client()
+    await sender.push("note", 1, user=user, level=1)
+    await assert_receives(await fleet.b.consume("$inbox", user), [1])
+
+
+@behaviour("admin api")
+async def lists_and_kicks_cover_all_sessions(fleet):
+    user = new_user()
+    clients = [await endpoint.client(user) for endpoint in (fleet.b, fleet.c)]
+    assert_equal(len((await fleet.a.api("session.list", user=user))["sessions"]), 2)
+    assert_equal((await fleet.a.api("session.end", user=user))["sessions"], 2)
+    await assert_becomes(lambda: [client.state for client in clients], ["closed", "closed"])
+
+
+@behaviour("admin api")
+async def revocation_reaches_running_nodes(fleet):
+    client = await fleet.b.client(claims={"jti": "stolen"})
+    await fleet.a.api("token.revoke", token="stolen")
+    await assert_becomes(lambda: client.state, "closed")
+    assert await is_revoked(fleet.c, "stolen")
+
+
+@behaviour("admin api")
+async def subscribe_and_unsubscribe_apply_before_they_return(fleet):
+    user = new_user()
+    values = Values()
+    await fleet.b.client(user, on_unclaimed=values)
+    publisher = await fleet.b.client()
+    for number in range(3):
+        assert (await fleet.a.api("channel.subscribe", channel="plain.staff", user=user))["changed"]
+        await publisher.publish("plain.staff", number)
+        assert (await fleet.c.api("channel.unsubscribe", channel="plain.staff", user=user))["changed"]
+        await publisher.publish("plain.staff", "private")
+    await assert_receives(values, [0, 1, 2])
+
+
+@behaviour("admin api")
+async def status_names_nodes_and_repeats_their_warnings(fleet):
+    reports = [view["health"] for view in (await fleet.a.api("cluster.status"))["views"]]
+    assert_equal({report["name"] for report in reports}, {node.config["node_name"] for node in fleet.nodes})
+    warnings = [warning for warning in reports[0]["per_node"] if "are per node" in warning]
+    assert_equal(len(warnings), fleet.a.node.log.count("are per node"))
+
+
+@behaviour("tickets and console logins")
+async def login_is_valid_everywhere(fleet):
+    key = (await fleet.a.api("login"))["key"]
+    for endpoint in fleet.endpoints:
+        await endpoint.api("node.show", bearer=key)
+    await fleet.b.api("node.show", bearer=f"relay_{'x' * 10}{key[16:]}", expected_status=401)
+    status, _, _ = await http_request(fleet.b.port, f"/events?channel=memory.x&format=poll&ticket={key}")
+    assert_equal(status, 401)
+
+
+@behaviour("tickets and console logins")
+async def ticket_is_valid_once_anywhere(fleet):
+    await fleet.a.publish("memory.ticket", 1)
+    ticket = (await fleet.a.api("ticket", bearer=token_for(new_user())))["ticket"]
+    path = f"/events?channel=memory.ticket&format=poll&last=1&ticket={ticket}"
+    responses = [await http_request(endpoint.port, path) for endpoint in (fleet.b, fleet.c, fleet.a)]
+    assert_equal([status for status, _, _ in responses], [200, 401, 401])
+
+
+@behaviour("tickets and console logins")
+async def ticket_gains_no_permissions_elsewhere(fleet):
+    ticket = (await fleet.a.api("ticket", bearer=token_for(new_user())))["ticket"]
+    await fleet.b.api("node.show", bearer=ticket, expected_status=403)
+
+
+@behaviour("keys and elections")
+async def keys_are_shared(fleet):
+    writer = await fleet.a.client()
+    reader = await fleet.b.client()
+    await writer.call("$raft.put", {"key": "colour", "value": "blue"})
+    assert_equal((await reader.call("$raft.get", {"key": "colour"})).value["value"], "blue")
+    assert await fails_with(Conflict, reader.call("$raft.put", {"key": "colour", "value": "red", "absent": True}))
+
+
+@behaviour("keys and elections")
+async def election_has_one_winner(fleet):
+    for name, endpoint in (("a", fleet.a), ("b", fleet.b)):
+        client = await endpoint.client()
+        lease = (await client.call("$raft.lease_grant", {"ttl_s": 60})).value["lease"]
+        reply = await client.call("$raft.campaign", {"election": "e", "candidate": name, "lease": lease})
+        assert_equal(reply.value["candidate"], "a")
+
+
+@behaviour("webhooks")
+async def webhook_reports_a_user_once(fleet):
+    user = new_user()
+    clients = [await endpoint.client(user) for endpoint in (fleet.b, fleet.c)]
+    for client in clients:
+        await client.close()
+    expected = ["session_ended"] * 2 + ["session_started"] * 2 + ["user_offline", "user_online"]
+    await assert_becomes(lambda: fleet.webhook.events_of(user), expected)
+
+
+@behaviour("stored files")
+async def stored_file_is_read_and_removed_elsewhere(fleet):
+    user = new_user()
+    path = fleet.directory / "letter.txt"
+    path.write_bytes(b"hello")
+    await send(await fleet.a.client(), path, user, store="always", direct=False)
+
+    recipient = await fleet.b.client(user)
+    (file,) = (await recipient.call("$files.waiting")).value
+    assert_equal((await recipient.call("$files.read", {"id": file["id"], "offset": 0, "size": 5})).value, b"hello")
+    await recipient.call("$files.remove", file["id"])
+    other_session = await fleet.a.client(user)
+    assert_equal((await other_session.call("$files.waiting")).value, [])
+
+
+@behaviour("stored files")
+async def http_upload_alternates_between_nodes(fleet):
+    headers = {"Authorization": f"Bearer {token_for(new_user())}", "Tus-Resumable": "1.0.0"}
+    description = {"Upload-Length": "4", "Upload-Metadata": f"filename {base64.b64encode(b'digits').decode()}"}
+    _, created, _ = await http_request(fleet.c.port, "/files", b"", headers | description)
+    path = f"/{created['Location']}"
+
+    for offset, endpoint in enumerate((fleet.a, fleet.b, fleet.a, fleet.b)):
+        position = {"Upload-Offset": str(offset), "Content-Type": "application/offset+octet-stream"}
+        status, _, body = await http_request(endpoint.port, path, b"%d" % offset, headers | position, "PATCH")
+        assert_equal((status, body), (204, b""))
+    for endpoint in fleet.endpoints:
+        _, _, body = await http_request(endpoint.port, path, headers=headers)
+        assert_equal(body, b"0123")
+
+
+@behaviour("tunnels")
+async def tunnel_has_one_owner_and_is_reachable_anywhere(fleet):
+    exposure = Exposure(kind="http", target=fleet.webhook.port, name="shop")
+    async with Tunnels(await fleet.a.client()) as owner, Tunnels(await fleet.b.client()) as rival:
+        await owner.expose(exposure)
+        assert await fails_with(Conflict, rival.expose(exposure))
+        for endpoint in fleet.endpoints:
+            status, _, _ = await http_request(endpoint.node.stream, "/", headers={"Host": "shop.localhost"})
+            assert_equal(status, 200)
