@@ -106,11 +106,10 @@ class CapabilitiesTests(SynchronousTestCase):
         config = replace(config, registry=anything, bus=anything, bridges=anything, rooms=Rooms(classes=("a:B",)))
         config = replace(config, due_cluster=anything, teleport_servers=anything)
         config = replace(config, log=replace(config.log, syslog=anything))
-        config = replace(config, store=replace(config.store, kind="redis"))
-        self.assertEqual(
-            rows,
-            [
-                service_class.__name__
-                for service_class in service_classes(config, WorkerIdentity(0, 2, SharedSockets(2)))
-            ],
-        )
+        # No configuration has all services, because some replace others.
+        used = set()
+        for variant in (replace(config, store=replace(config.store, kind="redis")), replace(config, cluster=None)):
+            names = [service.__name__ for service in service_classes(variant, WorkerIdentity(0, 2, SharedSockets(2)))]
+            self.assertEqual([row for row in rows if row in names], names)
+            used.update(names)
+        self.assertEqual(set(rows), used)
