@@ -14,7 +14,7 @@ from relay.admin.auth import hash_of
 from relay.bench.ports import free_port
 from relay.config import Config
 from relay.test.interop.topologies.endpoints import HOST, SECRET, Endpoint, WorkerEndpoint
-from relay.test.support.polling import until
+from relay.test.support.polling import until, until_response, when_available
 from relay.test.support.servers.broker_process import NatsProcess
 from relay.test.support.servers.node_process import NodeProcess, merged
 from relay.test.support.servers.redis_cluster import RedisClusterProcesses
@@ -132,6 +132,8 @@ class Fleet:
         else:
             self.a, self.b, self.c = await asyncio.gather(*(self.add_node() for _ in range(FOUNDERS)))
             await self.wait_for_links()
+            await until_response(lambda: self.a.api("cluster.status"), lambda status: status["well"])
+            await when_available(lambda: self.b.history("durable.probe"))
         if "workers" in self._settings:
             self.a = await self.worker(self.a.node, self.a.node.child_pids()[0])
             self.b = await self.worker(self.b.node, self.b.node.child_pids()[-1])
