@@ -74,6 +74,11 @@ class Tunnel:
         self.streams = self.opened = self.refused = self.credit = 0
         self._buckets = buckets(request.bytes_per_s_max, wheel.clock.seconds())
 
+    @property
+    def label(self) -> str:
+        """Identifies the tunnel among those of all nodes."""
+        return f"{self.mux_session.label}-{self.number}"
+
     def open(self, sink: Sink, host: str = "", port: int = 0, to_host: str = "", to_port: int = 0) -> MeteredStream:
         """Open a stream to the tunnel client for an external connection. Raises ``Full``."""
         account = self.account

@@ -18,7 +18,7 @@ from relay.http.message import HttpPeer
 from relay.nat.proxy.connectors import TUNNEL, DynamicBackend
 from relay.nat.proxy.proxy import Proxy
 from relay.nat.tunnels.endpoints import Tunnel, TunnelEndpoint
-from relay.wire.tunnels.messages import Balance
+from relay.wire.tunnels.messages import Balance, TunnelRequest
 from relay.wire.tunnels.resumable_pipe import Soon
 
 POLICIES: Final[dict[Balance, Policy]] = {
@@ -44,19 +44,7 @@ class HttpIngress:
         self._endpoint = endpoint
         self._proxy = proxy
         self._soon = soon
-        self._route = Route(
-            host=request.host,
-            path=request.path or "/",
-            pool=TUNNEL + request.name,
-            allow=request.allow,
-            deny=request.deny,
-        )
-        self._limits = Pool(
-            name=self._route.pool,
-            body_bytes_max=config.body_bytes_max,
-            answer_s=config.answer_s,
-            silence_s=config.silence_s,
-        )
+        self._config = config
         self._backends: dict[Tunnel, DynamicBackend] = {}
         self._update_route()
 
@@ -79,15 +67,22 @@ class HttpIngress:
         self._proxy.withdraw(self._endpoint.request.name)
 
     def _backend_for(self, tunnel: Tunnel) -> DynamicBackend:
-        name = f"{tunnel.mux_session.label}-{tunnel.number}"
         connector = _TunnelConnector(tunnel, self._soon)
-        return DynamicBackend(name, connector, tunnel.request.weight, shared=not tunnel.request.announced)
+        return DynamicBackend(tunnel.label, connector, tunnel.request.weight, shared=not tunnel.request.announced)
 
     def _update_route(self) -> None:
         request = self._endpoint.request
-        backends = list(self._backends.values())
-        policy = POLICIES[request.balance]
-        self._proxy.offer(request.name, backends, self._route, policy, self._limits, request.host_header)
+        offer_route(self._proxy, request.name, request, list(self._backends.values()), self._config)
+
+
+def offer_route(
+    proxy: Proxy, name: str, request: TunnelRequest, backends: list[DynamicBackend], config: Tunnels
+) -> None:
+    """Add or update the proxy's route for a tunnel. Raises the same errors as ``Proxy.offer``."""
+    pool = TUNNEL + name
+    route = Route(host=request.host, path=request.path or "/", pool=pool, allow=request.allow, deny=request.deny)
+    limits = Pool(name=pool, body_bytes_max=config.body_bytes_max, answer_s=config.answer_s, silence_s=config.silence_s)
+    proxy.offer(name, backends, route, POLICIES[request.balance], limits, request.host_header)
 
 
 class _TunnelConnector:

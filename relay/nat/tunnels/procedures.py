@@ -2,17 +2,23 @@
 
 from __future__ import annotations
 
+from typing import TYPE_CHECKING
+
 from relay import app
 from relay.core.authorization import authorize_async
 from relay.nat.tunnels.registry import TunnelRegistry
 from relay.wire.tunnels.messages import PREFIX, Lease, Number, Short, TunnelGrant, TunnelRequest
+
+if TYPE_CHECKING:
+    from relay.nat.tunnels.peer_tunnels import PeerTunnels
 
 
 @app.route(PREFIX)
 class TunnelProcedures:
     """Manages the tunnels on the calling session's multiplexed connection (carrier)."""
 
-    def __init__(self, registry: TunnelRegistry) -> None:
+    def __init__(self, registry: TunnelRegistry, peers: PeerTunnels | None = None) -> None:
+        self._peers = peers
         self._registry = registry
 
     @app.pull
@@ -32,6 +38,8 @@ class TunnelProcedures:
             subdomain = self._registry.subdomain(ctx.session, wanted.host)
             if subdomain and subdomain != wanted.name:
                 await authorize_async(ctx.session, "expose", "tunnel", subdomain)
+        if self._peers is not None:
+            return await self._peers.open(ctx.session, number, wanted)
         return self._registry.open(ctx.session, number, wanted)
 
     @app.pull

@@ -123,7 +123,7 @@ class TunnelRegistry:
         tunnel = mux_session.tunnels.get(number)
         if tunnel is None:
             account = self.accounts.of(session.identity, self._wheel.clock.seconds())
-            request = self._authorize_request(session, account, request)
+            request = self.authorize_request(session, request)
             endpoint = self._endpoint_for(mux_session, account, request)
             replaced = list(endpoint.tunnels) if request.balance == "alone" else []
             tunnel = mux_session.tunnels[number] = Tunnel(endpoint, mux_session, number, request, account, self._wheel)
@@ -229,8 +229,9 @@ class TunnelRegistry:
                     self.close(tunnel, f"no permission `expose` for {name} any more")
                     break
 
-    def _authorize_request(self, session: Session, account: Account, request: TunnelRequest) -> TunnelRequest:
+    def authorize_request(self, session: Session, request: TunnelRequest) -> TunnelRequest:
         """Authorize a request and return it with its name and host filled in. Raises ``Denied`` or ``BadBody``."""
+        account = self.accounts.of(session.identity, self._wheel.clock.seconds())
         domain = self.accounts.config.domain
         name = request.name or self._random_bytes(NAME_BYTES).hex()
         authorize(session, "expose", "tunnel", name)
@@ -262,7 +263,7 @@ class TunnelRegistry:
 
         is_compatible = (
             endpoint is not None
-            and _shared_settings(endpoint.request) == _shared_settings(request)
+            and shared_settings(endpoint.request) == shared_settings(request)
             and request.port in (0, endpoint.ingress.port)
         )
         # Existing tunnels are replaced by an "alone" request, or by an incompatible one if all are disconnected.
@@ -303,6 +304,6 @@ class TunnelRegistry:
             raise errors.Conflict(f"the host {request.host} belongs to another user's tunnel; choose another")
 
 
-def _shared_settings(request: TunnelRequest) -> object:
+def shared_settings(request: TunnelRequest) -> object:
     """Return the settings on which all tunnels of an endpoint must agree."""
     return request.kind, request.host, request.path, request.balance, request.allow, request.deny

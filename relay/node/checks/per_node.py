@@ -60,8 +60,8 @@ def _other_features(config: Config) -> dict[str, str]:
     if config.files is not None and not config.files.directory:
         features["stored files"] = "other nodes cannot serve them; set files.directory to a volume that all nodes share"
     if config.tunnels is not None:
-        features["tunnels"] = (
-            "visitors must reach the tunnel's node, and two nodes can give out the same name; enable tunnels on one "
-            "node, or give each node its own domain"
+        features["tunnel clients and ports"] = (
+            "a TCP or UDP tunnel listens only on its own node, and a tunnel client needs both of its connections on "
+            "one node; give `relay expose` the address of a node, not of a load balancer"
         )
     return features

@@ -8,7 +8,7 @@ from __future__ import annotations
 import errno
 import os
 from collections.abc import Iterable
-from typing import Final, Literal
+from typing import TYPE_CHECKING, Final, Literal
 
 import msgspec
 from twisted.internet.task import deferLater
@@ -36,6 +36,10 @@ from relay.wire import kinds
 from relay.wire.message import Message
 from relay.wire.tunnels.messages import PREFIX, OpenTunnelCommand, TunnelRequest
 
+if TYPE_CHECKING:
+    from relay.nat.proxy.proxy import Proxy
+    from relay.nat.tunnels.peer_tunnels import PeerTunnels
+
 log = Logger(namespace="relay.tunnels")
 
 POLL_S: Final = 0.05
@@ -59,7 +63,25 @@ class TunnelRuntime:
             lambda: node.draining or node[AdmissionService].gate.draining.on,
         )
         core.hooks.add(self.registry)
-        core.provide(TunnelProcedures(self.registry))
+        self.peers = self._connect_to_peers()
+        core.provide(TunnelProcedures(self.registry, self.peers))
+
+    def _connect_to_peers(self) -> PeerTunnels | None:
+        requests = self._node.collaborators().peer_requests
+        if requests is None:
+            return None
+        from relay.nat.tunnels.peer_streams import PeerStreams
+        from relay.nat.tunnels.peer_tunnels import PeerTunnels  # loads the proxy
+
+        streams = PeerStreams(requests, self._core.hub.wheel)
+        return PeerTunnels(self.registry, streams, self._proxy_for_visitors, at_turn_end(self._node.reactor))
+
+    def _proxy_for_visitors(self) -> Proxy | None:
+        config = self._node.config
+        has_listener = any(PROXY in listener.protocols for listener in config.listeners)
+        if config.tunnels is None or (config.proxy.driver == "builtin" and not has_listener):
+            return None
+        return self._node[ProxyService].proxy
 
     def describe(self, realm: str) -> list[TunnelShown]:
         """Describe the tunnels of ``realm``, or of all realms if it is empty."""
@@ -113,6 +135,8 @@ class TunnelRuntime:
 
     def _has_open_streams(self) -> bool:
         if any(carrier.mux.streams and carrier.attached for carrier in self.registry.mux_sessions.values()):
+            return True
+        if self.peers is not None and self.peers.has_unsent_data():
             return True
         return any(_has_timeout(connection) for connection in self._connections)
 

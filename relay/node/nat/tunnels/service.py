@@ -69,6 +69,8 @@ class TunnelService(NodeService):
         """Send heartbeats, and drop tunnel connections that have been disconnected for too long."""
         if self.runtime is not None:
             self.runtime.registry.sweep(self._node[CoreService].hub.wall())
+            if self.runtime.peers is not None:
+                self.runtime.peers.poll()
 
     def drain(self) -> Deferred[None] | None:
         """Give open streams up to ``drain_s`` seconds to finish.

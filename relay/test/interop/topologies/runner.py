@@ -28,7 +28,7 @@ def support_for(topology, feature):
     config = config_of(topology)
     if feature == "keys and elections" and has_separate_stores(config):
         return "no"
-    if feature == "tunnels" and config.tunnels is None:
+    if "tunnel" in feature and config.tunnels is None:
         return "no"
     return "per node" if feature in per_node_features(config) else SHARED
 
