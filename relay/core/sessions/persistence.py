@@ -305,8 +305,8 @@ class SessionPersistence:
         self._after_write: list[Callable[[], object]] = []
         self.replicated: ReplicatedSessions | None = None
         """Set if the store is shared by a cluster."""
-        self.on_will_changed: Callable[[Session], object] | None = None
-        """Set if the wills of non-persistent sessions are copied to another process."""
+        self.will_observers: list[Callable[[Session], object]] = []
+        """Functions that copy the wills of a non-persistent session to another process."""
         self._batch_number = 1
         self._number = 0
         self._count = 0
@@ -412,19 +412,19 @@ class SessionPersistence:
 
     def will_changed(self, session: Session) -> None:
         """Report that a session's wills may have changed. A cluster stores the wills of all sessions."""
-        if self.on_will_changed is not None:
-            self.on_will_changed(session)
+        for observer in self.will_observers:
+            observer(session)
 
     def track_wills(self, session: Session) -> None:
         """Follow the wills that a third-party protocol supplies for a newly attached session."""
         assert session.peer is not None
         machine = session.peer.machine
-        if machine is None or self.on_will_changed is None:
+        if machine is None or not self.will_observers:
             return
         if machine.wills_change:
             output: Any = machine.line
-            output.told = partial(self.on_will_changed, session)
-        self.on_will_changed(session)
+            output.told = partial(self.will_changed, session)
+        self.will_changed(session)
 
     def number(self) -> int:
         """Allocate an unused session number."""

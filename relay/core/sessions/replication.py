@@ -70,7 +70,7 @@ class ReplicatedSessions:
         self._is_cluster_unreachable = False
         """Whether the most recent batch failed because the cluster was unavailable."""
         sessions.stored.replicated = self
-        sessions.stored.on_will_changed = self.will_changed
+        sessions.stored.will_observers.append(self.will_changed)
 
     def start(self) -> None:
         """Restore the sessions that this node had stored locally, and write them to the cluster."""

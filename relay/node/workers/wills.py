@@ -34,7 +34,7 @@ class WorkerWillService(NodeService):
         if node.owns_data:
             self._rpc.register(COPY_WILLS, tuple[str, WillCopy | None], self._copy_received)
         else:
-            self._sessions.stored.on_will_changed = self._will_changed
+            self._sessions.stored.will_observers.append(self._will_changed)
 
     def _will_changed(self, session: Session) -> None:
         if not self._changed:
