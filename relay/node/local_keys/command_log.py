@@ -64,7 +64,14 @@ class LocalCommandLog:
 
     def status(self) -> dict[str, object]:
         """Describe the log."""
-        return {"node": self.node, "leader": self.leader, "leading": True, "term": TERM, "applied": self.applied}
+        return {
+            "node": self.node,
+            "leader": self.leader,
+            "role": "leader",
+            "leading": True,
+            "term": TERM,
+            "applied": self.applied,
+        }
 
     def transfer(self, node: int, done: Done) -> None:
         """Fail with ``Unsupported``, as do the operations that change the membership."""

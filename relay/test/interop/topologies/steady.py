@@ -280,6 +280,7 @@ async def election_has_one_winner(fleet):
 async def webhook_reports_a_user_once(fleet):
     user = new_user()
     clients = [await endpoint.client(user) for endpoint in (fleet.b, fleet.c)]
+    await asyncio.sleep(SETTLE_S)  # The reporting node learns of each session shortly after its welcome.
     for client in clients:
         await client.close()
     expected = ["session_ended"] * 2 + ["session_started"] * 2 + ["user_offline", "user_online"]
