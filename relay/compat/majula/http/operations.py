@@ -28,6 +28,7 @@ from relay.compat.majula.protocol.client import Done
 from relay.compat.majula.protocol.packages import Args, texts
 from relay.config.majula import Majula
 from relay.core.authorization import allows_everything, is_allowed
+from relay.core.rpc.system_access import SystemProcedureGuard
 from relay.core.sessions.internal_session import SEQ
 from relay.dialects.payloads import is_json
 from relay.wire import kinds
@@ -187,7 +188,8 @@ class MajulaOperations:
             (key,) = texts(args, "key")
             return key_response(group, key, await service.learners.execute(action, group, key, args.get("value")))
 
-        if "$raft" not in self.hub.guards:
+        # Majula's groups span nodes. Only a replicated store has this guard; that of a single node has a function.
+        if not isinstance(self.hub.guards.get("$raft"), SystemProcedureGuard):
             remedy = "or join the group of linked nodes as a learner" if part == "raft" else "even of one node"
             raise errors.Unsupported(f"/majula/{path} needs a cluster section (docs/guides/key-value.md), {remedy}")
         if part == "raft":

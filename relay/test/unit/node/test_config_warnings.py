@@ -7,7 +7,7 @@ from pathlib import Path
 from twisted.logger import LogLevel, capturedLogs
 from twisted.trial.unittest import SynchronousTestCase
 
-from relay.config import Config, Listener, Proxies
+from relay.config import Config, Listener, Proxies, Store
 from relay.config.auth import Anonymous, Auth, Jwt, ListenerAnonymous
 from relay.config.loader.load import load
 from relay.config.redis import Redis, RedisUsers
@@ -68,7 +68,7 @@ class AdviceTests(SynchronousTestCase):
 
     def test_redis_users_count_as_credentials(self):
         for users, count in ((RedisUsers(), 0), (RedisUsers(auth_prefix="auth:"), 1)):
-            lines = self.warnings_for(listeners=PUBLIC_LISTENERS, redis=Redis(users=users))
+            lines = self.warnings_for(listeners=PUBLIC_LISTENERS, redis=Redis(users=users), store=Store(kind="redis"))
             self.assertEqual(["redis.users.auth_prefix is configured" in line for line in lines], [True] * count)
 
     def test_possible_unnamed_proxy_is_warned_about(self):
