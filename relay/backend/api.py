@@ -12,7 +12,7 @@ from typing import Any, Final, Self
 import jwt
 import msgspec
 
-from relay.backend.transport import HttpTransport
+from relay.backend.transport import HttpTransport, _is_text
 from relay.errors import BadBody, ConfigError
 from relay.wire.names import check_name, check_pattern
 
@@ -213,7 +213,7 @@ def _body_field(value: Any) -> dict[str, Any]:
     """Return the API field that carries ``value``."""
     if isinstance(value, bytes | bytearray | memoryview):
         return {"data": value}
-    return {"text" if isinstance(value, str) else "body": value}
+    return {"text" if _is_text(value) else "body": value}
 
 
 def _validate_patterns(action: str, patterns: Sequence[str]) -> list[str]:

@@ -6,6 +6,7 @@ import os
 import re
 import selectors
 import ssl
+import sys
 import time
 from collections import deque
 from contextlib import suppress
@@ -97,7 +98,7 @@ class HttpTransport:
     def post(self, operation: str, fields: dict[str, Any]) -> dict[str, Any]:
         """Run an operation and return its reply. Raises a ``RelayError`` for every failure."""
         try:
-            request = msgspec.json.encode(fields)
+            request = msgspec.json.encode(fields, enc_hook=_encode_text)
         except (TypeError, ValueError, RecursionError) as error:
             raise errors.BadBody(f"the message cannot be written as JSON: {error}") from None
 
@@ -193,3 +194,20 @@ def _is_closed_by_peer(connection: HTTPConnection) -> bool:
     with selectors.DefaultSelector() as selector:
         selector.register(connection.sock, selectors.EVENT_READ)
         return bool(selector.select(0))
+
+
+def _is_text(value: object) -> bool:
+    """Return whether ``value`` is a string, or one of Django's lazy strings such as a translation."""
+    if isinstance(value, str):
+        return True
+    django = sys.modules.get("django.utils.functional")
+    # A lazy object has the methods of the type that it stands for.
+    return django is not None and isinstance(value, django.Promise) and hasattr(value, "casefold")
+
+
+def _encode_text(value: object) -> str:
+    """Convert a lazy string or a subclass of ``str`` for msgspec, which encodes neither."""
+    if not _is_text(value):
+        raise TypeError(f"Encoding objects of type {type(value).__name__} is unsupported")
+    text = value if isinstance(value, str) else str(value)
+    return str.__str__(text)  # str() would return Django's SafeString unchanged.

@@ -100,6 +100,19 @@ class NodeTests(SynchronousTestCase):
         repeated = [self.backend.publish("once", 1, idempotency_key="k").repeated for _ in range(2)]
         self.assertEqual(repeated, [False, True])
 
+    def test_subclass_of_str_is_sent_as_text(self):
+        class SafeString(str):
+            def __str__(self):  # As in Django.
+                return self
+
+        async def scenario(client):
+            news = await client.subscribe("news")
+            for value in (SafeString("<p>"), {"html": SafeString("<p>")}):
+                self.backend.publish("news", value)
+                self.assertEqual((await anext(news)).value, value)
+
+        as_user("ann", scenario)
+
     def test_push(self):
         async def scenario(client):
             received = asyncio.Queue()
