@@ -12,6 +12,7 @@ The codes are part of the protocol (``docs/reference/protocol.md``, "Errors") an
 
 from __future__ import annotations
 
+import sys
 from typing import ClassVar, Literal
 
 Outcome = Literal["not_done", "unknown"]
@@ -29,6 +30,8 @@ class RelayError(Exception):
     label: ClassVar[str] = "internal"
     temporary: bool = False
     outcome: Outcome = "not_done"
+    _describes_handled_call = True
+    """Whether ``outcome`` still applies if this error escapes from a handler. See ``relay.wire._handler_errors``."""
 
     def __init__(self, message: str = "", *, temporary: bool | None = None, outcome: Outcome | None = None) -> None:
         super().__init__(message or self.label.replace("_", " "))
@@ -36,6 +39,19 @@ class RelayError(Exception):
             self.temporary = temporary
         if outcome is not None:
             self.outcome = outcome
+        self._describes_handled_call = not _is_created_by_relay()
+
+
+def _is_created_by_relay() -> bool:
+    """Return whether relay, rather than an application, is calling the constructor of an error.
+
+    Both use the same classes, and a traceback does not show the origin of an error that arrives through a future.
+    """
+    frame = sys._getframe(1)
+    while frame.f_globals is globals() and frame.f_back is not None:
+        frame = frame.f_back
+    module: str = frame.f_globals.get("__name__", "")
+    return module.startswith("relay.") and not module.startswith("relay.test.")
 
 
 class InternalError(RelayError):

@@ -43,6 +43,7 @@ from relay.interfaces import IDirectProvider, ILocalProvider, INode, IResponder
 from relay.util.call_timing import CallTimer
 from relay.util.coroutines import APPLICATION_EXCEPTIONS, run
 from relay.wire import kinds
+from relay.wire._handler_errors import for_caller, has_invalid_data, keep_outcome
 from relay.wire.message import Message
 
 if TYPE_CHECKING:
@@ -393,7 +394,11 @@ class Application:
         if self._stopping or len(self._running) >= self._running_max:
             raise _unavailable_error(self)
         if message.fields is not None:
-            check_plain(message)
+            try:
+                check_plain(message)
+            except RelayError as error:
+                keep_outcome(error)
+                raise
         self.calls[method.label] += 1
         return Context(self, session, message, method.label) if method.takes_context else None
 
@@ -456,7 +461,9 @@ class Application:
         ``failure`` supplies the traceback. It may be omitted inside the ``except`` block that caught ``error``.
         """
         if isinstance(error, RelayError):
-            return error
+            if has_invalid_data(error):
+                self._timer.failed(method.label, "encoding the error's data from the handler", failure)
+            return for_caller(error, method.label)
         if isinstance(error, CancelledError):
             if self._stopping:
                 return Unavailable("the node is stopping", outcome="unknown")
@@ -513,8 +520,11 @@ def _build_fast_handler(application: Application, method: Method, bytes_max: int
 
 def _unavailable_error(application: Application) -> Unavailable:
     if application._stopping:
-        return Unavailable("the node is stopping")
-    return Unavailable(f"{application._running_max} handlers are running, the limit (handlers.running_max)")
+        error = Unavailable("the node is stopping")
+    else:
+        error = Unavailable(f"{application._running_max} handlers are running, the limit (handlers.running_max)")
+    keep_outcome(error)
+    return error
 
 
 def _fail(error: RelayError, session: Session, answer: IResponder) -> None:

@@ -22,8 +22,9 @@ from typing import Any, Final
 
 import msgspec
 
-from relay.errors import BadBody, ConfigError
+from relay.errors import BadBody, ConfigError, RelayError
 from relay.wire import kinds
+from relay.wire._handler_errors import keep_outcome
 from relay.wire.bodies import decode_body
 
 CONTEXT_NAMES: Final = ("ctx", "context")
@@ -103,9 +104,16 @@ class ArgumentDecoder:
         # Fast path: not building a dictionary saves 0.15 us.
         if self.bare:
             return function(body)
-        if self._positional_only:
-            return function(self._decode_single_argument(body, codec))
-        return function(**self.read(body, codec, context))
+
+        try:
+            if self._positional_only:
+                argument = self._decode_single_argument(body, codec)
+            else:
+                arguments = self.read(body, codec, context)
+        except RelayError as error:
+            keep_outcome(error)
+            raise
+        return function(argument) if self._positional_only else function(**arguments)
 
     def read(self, body: bytes, codec: int, context: object) -> dict[str, Any]:
         """Decode ``body`` into keyword arguments. Raises ``BadBody`` if that fails."""

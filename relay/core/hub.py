@@ -41,6 +41,7 @@ from relay.interfaces import ILocalProvider
 from relay.util.clock_watch import ClockWatch
 from relay.util.timer_wheel import TimerWheel
 from relay.wire import kinds, names
+from relay.wire._handler_errors import encode_error, error_fields
 from relay.wire.contracts import DISCLOSE, Frame
 from relay.wire.filters import unwrap
 from relay.wire.message import Fields, Message, latest_key, place_of
@@ -630,17 +631,10 @@ def too_large(body: bytes, frame_bytes_max: int, outcome: errors.Outcome = "not_
 
 def error_message(error: errors.RelayError, seq: int, name: str = "") -> Message:
     """Convert ``error`` to an error frame."""
-    fields: Fields = {kinds.ERROR_CODE: errors.number_of(error), kinds.ERROR_NAME: error.label}
-    if error.temporary:
-        fields[kinds.TEMPORARY] = True
-    fields[kinds.OUTCOME] = error.outcome
-
-    if isinstance(error, errors.ApplicationError) and error.data is not None:
-        from relay.wire.bodies import encode_body
-
-        body = encode_body({"message": str(error), "data": error.data}, kinds.JSON)
-        return Message(kinds.ERROR, name, body, kinds.JSON, seq=seq, fields=fields)
-    return Message(kinds.ERROR, name, str(error).encode(), kinds.TEXT, seq=seq, fields=fields)
+    fields = error_fields(error)
+    fields[kinds.ERROR_NAME] = error.label
+    body, codec = encode_error(error)
+    return Message(kinds.ERROR, name, body, codec, seq=seq, fields=fields)
 
 
 def _field_bytes(value: object) -> int:

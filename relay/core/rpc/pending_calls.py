@@ -97,7 +97,11 @@ class PendingCall(TimerEntry):
         if not self.done:
             self.finish()
             self.hub.metrics.errors[error.label] += 1
-            self.to_caller(error_message(error, self.seq))
+            message = error_message(error, self.seq)
+            if len(message.body) > self.hub.config.limits.frame_bytes_max:
+                message.body = b"the handler's error is too large to send (limits.frame_bytes_max)"
+                message.codec = kinds.TEXT
+            self.to_caller(message)
 
     def abort(self, error: errors.RelayError) -> None:
         """End the call with ``error`` and cancel it at the provider."""
