@@ -50,6 +50,17 @@ class Settlement(msgspec.Struct, frozen=True):
     reason: str = ""
 
 
+class UnconsumeOptions(msgspec.Struct, frozen=True):
+    """The body of an unconsume frame.
+
+    Attributes:
+        keep: The unsettled messages that the application has seen. If it is set, all others are requeued without
+            counting their delivery. A closing client uses this, because it cannot wait for deliveries in flight.
+    """
+
+    keep: frozenset[int] | None = None
+
+
 _NO_CONSUMERS: Final[dict[str, SessionConsumer]] = {}
 
 
@@ -199,9 +210,16 @@ class QueueSessions:
     def unconsume(self, session: Session, message: Message) -> None:
         """Stop new deliveries. The session may still ack or nack the messages that it holds."""
         consumer = self._consumer(session, message.name)
-        if consumer.stopped:
+        keep = read(message, UnconsumeOptions).keep if message.body else None
+        if consumer.stopped and keep is None:
             raise errors.NotFound(f"this session does not consume queue {message.name}")
+
         self._hub.answer(session, message.seq)
+        if keep is not None:
+            consumer.stopped = True
+            for number, entry in reversed(list(consumer.held.items())):
+                if number not in keep and entry is not None and entry.consumer is consumer:
+                    self._registry.outcomes.release(consumer, number)
         consumer.queue.stop(consumer)
         if not consumer.held:
             self._drop(session, consumer)

@@ -126,7 +126,7 @@ class QueueProxy:
         elif consumer is None and kind == kinds.RENEW:
             self._names.renew(session, message)  # replies that the session holds none of the messages
             return
-        elif consumer is None or (kind == kinds.UNCONSUME and consumer.stopped):
+        elif consumer is None or (kind == kinds.UNCONSUME and consumer.stopped and not message.body):
             raise errors.NotFound(f"this session does not consume queue {name}")
         else:
             stored_name = consumer.queue
