@@ -43,6 +43,7 @@ class SubscribeOptions(msgspec.Struct, frozen=True, omit_defaults=True):
             the same conflation key to events that supersede one another.)
         skip_own: Do not deliver this session's own publications.
         token: A token that authorizes this subscription until it expires.
+        updates: With ``presence``, also send an event when a member's ``info`` or ``role`` changes.
     """
 
     presence: bool = False
@@ -57,6 +58,7 @@ class SubscribeOptions(msgspec.Struct, frozen=True, omit_defaults=True):
     latest: bool = False
     skip_own: bool = False
     token: str = ""
+    updates: bool = False
 
 
 class Subscribed(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -163,6 +165,10 @@ class Member(msgspec.Struct, frozen=True, omit_defaults=True):
     def key(self) -> str:
         """The member's ``id``, which defaults to its session."""
         return self.id or self.session
+
+    def _has_same_info(self, other: Member) -> bool:
+        """Return whether ``role`` and ``info`` equal those of ``other``. Either ``info`` may be encoded already."""
+        return self.role == other.role and msgspec.json.encode(self.info) == msgspec.json.encode(other.info)
 
 
 class PresenceOptions(msgspec.Struct, frozen=True, omit_defaults=True):

@@ -125,7 +125,7 @@ class Event:
 
     @property
     def member(self) -> handshake.Member:
-        """The member that joined or left. Raises ``BadBody`` for other kinds of message."""
+        """The member that joined, left or was updated. Raises ``BadBody`` for other kinds of message."""
         return handshake.read(self.message, handshake.Member)
 
     def __repr__(self) -> str:

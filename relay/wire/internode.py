@@ -228,6 +228,8 @@ FENCES: Final = "fences"
 """Feature flag: the node supports the target ``OWNER``."""
 ROOMS: Final = "rooms"
 """Feature flag: the node supports the target ``ROOM``."""
+_PRESENCE_UPDATES: Final = "presence updates"
+"""Feature flag: the node accepts ``updated`` events for the target ``WATCHERS``. Others mistake them for ``left``."""
 
 
 NODE_BITS: Final = 53

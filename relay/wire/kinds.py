@@ -39,6 +39,7 @@ OCCUPIED: Final = 40
 VACATED: Final = 41
 LAST_VALUES: Final = 42
 WILL: Final = 43
+UPDATED: Final = 44
 REGISTER: Final = 48
 UNREGISTER: Final = 49
 BIND: Final = 56
@@ -76,6 +77,7 @@ KINDS: Final[dict[int, str]] = {
     VACATED: "vacated",
     LAST_VALUES: "last_values",
     WILL: "will",
+    UPDATED: "updated",
     REGISTER: "register",
     UNREGISTER: "unregister",
     BIND: "bind",

@@ -36,6 +36,7 @@ FEATURES: Final = (
     internode.FENCES,
     internode.ROOMS,
     PEER_REQUESTS,
+    internode._PRESENCE_UPDATES,
 )
 """The optional features that this node supports and earlier versions may not."""
 WATCHERS: Final = Target(internode.WATCHERS)

@@ -34,7 +34,7 @@ from relay.interfaces import ILocalNode, IRemoteNodes
 from relay.interfaces.links import ANY_SIZE, CallRoute, LinkRoute, LoadKey
 from relay.util.node_ids import NodeId, NodeMask
 from relay.util.timer_wheel import TimerWheel
-from relay.wire import internode
+from relay.wire import internode, kinds
 from relay.wire.internode import DeliveryTally, Done, NodeInfo, Target
 from relay.wire.kinds import MORE, PUSH
 from relay.wire.message import Fields, Message
@@ -107,10 +107,16 @@ class RemoteNodes:
         node_mask = table.members.find(event.name) & self._peers.usable
         return self._send(node_mask, realm, event, mark.encode(), sender, done, EVENT) if node_mask else 0
 
+    def _nodes_that_support(self, feature: str, node_mask: NodeMask) -> NodeMask:
+        peers = self._peers.in_mask(node_mask)
+        return sum(peer.interest.bit for peer in peers if peer.info is not None and feature in peer.info.knows)
+
     def tell(self, realm: str, target: Target, message: Message, sender: Any, done: Done | None) -> int:
         """Send ``message`` to the nodes that host ``target``, and return how many nodes there are."""
         if target.what == internode.WATCHERS:
             node_mask = self._directory.watchers(realm, message.name) & self._peers.usable
+            if message.kind == kinds.UPDATED:
+                node_mask = self._nodes_that_support(internode._PRESENCE_UPDATES, node_mask)
         elif target.what == internode.SESSION:
             # Include the node in the session's ID: a migrating session is on both, and each handles its own part.
             node_mask = self._directory.sessions.get(target.name) & self._peers.usable

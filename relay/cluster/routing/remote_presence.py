@@ -99,7 +99,7 @@ class RemotePresence:
     # --- updates and lookups --------------------------------------------------------------------------------------
 
     def apply_event(self, node: NodeMask, realm: str, message: Message, moved: bool = False) -> bool:
-        """Apply a ``joined`` or ``left`` event from ``node``, and return whether to pass it on to watchers.
+        """Apply a member's presence event from ``node``, and return whether to pass it on to watchers.
 
         The event is not passed on if the member is also listed on another node, as happens while its session migrates.
         ``moved`` is true if a session migration caused the event.
@@ -117,6 +117,10 @@ class RemotePresence:
         is_listed = message.kind == kinds.JOINED or member.key in cached.members
         if message.kind == kinds.JOINED:
             self._store_member(cached, member)
+        elif message.kind == kinds.UPDATED:
+            if is_listed:
+                cached.members[member.key] = member
+            return True
         elif is_listed:
             del cached.members[member.key]
             self._member_count -= 1
@@ -188,6 +192,9 @@ class RemotePresence:
         for key in new_members.keys() - old_members.keys():
             if not self._has_migrated(node, realm, name, key):
                 self._emit_event(kinds.JOINED, realm, name, new_members[key])
+        for key in new_members.keys() & old_members.keys():
+            if not new_members[key]._has_same_info(old_members[key]):
+                self._emit_event(kinds.UPDATED, realm, name, new_members[key])
         self.replace_members(node, realm, name, reported)
 
     def node_lost(self, node: NodeMask) -> None:

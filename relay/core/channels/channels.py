@@ -21,6 +21,7 @@ from relay.core.authorization import authorize, require
 from relay.core.channels import user_presence
 from relay.core.channels.event_filters import check_options, deliver_locally, forget, options_bytes, select
 from relay.core.channels.last_value_requests import LastValueReplay
+from relay.core.channels.presence import member_of
 from relay.core.channels.recovery import Recovery, RecoveryLimiter
 from relay.core.channels.subscription_grants import SubscriptionGrant, SubscriptionGrants
 from relay.core.hub import FORWARDED_FLAGS, FORWARDED_IN_EVENTS, error_message
@@ -419,9 +420,12 @@ class Channels:
         if subscription.recovery is not None:
             subscription.recovery.cancel()
             subscription.recovery = None
+
+        previous = member_of(session, subscription)
         subscription.options = options
         select(self._hub, session, subscription)
         self._presence.watch(subscription.channel, session, options.presence)
+        self._presence.announce_update(session, subscription, previous)
 
     def unsubscribe(self, session: Session, message: Message) -> None:
         """Handle an unsubscribe request."""

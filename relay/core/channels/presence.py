@@ -4,6 +4,7 @@ A channel's members are the sessions that subscribed to it by name. A pattern su
 channels. Any subscriber that sets the ``presence`` option is a watcher and receives these events:
 
     joined, left       sent to watchers of the channel and of matching patterns, except the member itself
+    updated            a member's info or role changed; sent like joined, if the watcher set ``updates``
     occupied, vacated  the first member joined or the last one left; sent to pattern watchers only, since a
                        watcher of the channel is itself a member
 
@@ -155,6 +156,7 @@ class Presence:
             if absence is not None:
                 subscription.id = absence.member.key
                 subscription.since = absence.member.since
+                self.announce_update(session, subscription, absence.member)
                 return
 
         # Fast path: there are no watchers.
@@ -186,6 +188,14 @@ class Presence:
             self.absences.add(name, session, member_of(session, subscription), grace_s - away_s)
         elif not self._is_unwatched(subscription.channel, session.realm):
             self.announce_left(name, session, member_of(session, subscription), session.sender)
+
+    def announce_update(self, session: Session, subscription: Subscription, previous: Member) -> None:
+        """Announce a member's info and role, if they differ from those in its ``previous`` entry."""
+        if session.asleep or subscription.channel.pattern:
+            return
+        member = member_of(session, subscription)
+        if not member._has_same_info(previous):
+            self._announce(kinds.UPDATED, subscription.channel.name, session, member, session.sender)
 
     def hide(self, session: Session, away_s: float) -> None:
         """Remove a long-disconnected session from presence. It stays subscribed and keeps buffering messages."""
@@ -277,7 +287,7 @@ class Presence:
     def _announce(
         self, kind: int, name: str, session: Session, member: Member, sender: Sender, notify_local: bool = True
     ) -> None:
-        """Send a ``joined`` or ``left`` event to local watchers, other nodes and webhooks."""
+        """Send a member's event to local watchers and other nodes. Joins and leaves also go to webhooks."""
         hub = self._hub
         rule = self._rule(name)
         if not (rule.presence and rule.joined_left):
@@ -291,7 +301,7 @@ class Presence:
         if hub.remote_nodes is not None:
             hub.remote_nodes.tell(session.realm.name, Target(WATCHERS), event, None, None)
 
-        if hub.on_lifecycle_event is not None:
+        if hub.on_lifecycle_event is not None and kind != kinds.UPDATED:
             hub.on_lifecycle_event(
                 LifecycleEvent(
                     kinds.KINDS[kind],
@@ -309,10 +319,13 @@ class Presence:
             )
 
     def notify_watchers(self, realm: Realm, event: Message, member: Session | None = None) -> None:
-        """Deliver a ``joined`` or ``left`` event to the local watchers other than ``member``."""
+        """Deliver a ``joined``, ``left`` or ``updated`` event to the local watchers other than ``member``."""
         channel = realm.channels.get(event.name)
-        watchers = dict(channel.watchers) if channel is not None and channel.watchers else {}
-        _add_watchers(watchers, realm, event.name)
+        if event.kind == kinds.UPDATED:
+            watchers = _watchers_of_updates([channel, *realm.patterns.match(event.name)])
+        else:
+            watchers = dict(channel.watchers) if channel is not None and channel.watchers else {}
+            _add_watchers(watchers, realm, event.name)
         if member is not None:
             watchers.pop(member, None)
         if watchers:
@@ -347,6 +360,18 @@ def _add_watchers(watchers: dict[Session, None], realm: Realm, name: str) -> Non
     for pattern in realm.patterns.match(name):
         if pattern.watchers:
             watchers.update(pattern.watchers)
+
+
+def _watchers_of_updates(channels: Iterable[Channel | None]) -> dict[Session, None]:
+    """Return the watchers that asked for ``updated`` events. Other clients may not know that kind of frame."""
+    watchers: dict[Session, None] = {}
+    for channel in channels:
+        if channel is None or not channel.watchers:
+            continue
+        for session in channel.watchers:
+            if channel.members[session].options.updates:
+                watchers[session] = None
+    return watchers
 
 
 def _member_bytes(member: Member) -> int:

@@ -282,7 +282,8 @@ class Recovery:
         assert since is not None
         beginning = self._histories.initial_epoch(self._policy, page)
         # A client that subscribed before the first publication may not know the real epoch (as in Centrifuge's SDKs).
-        same_epoch = since.epoch in (page.epoch, beginning)
+        # The empty position stands for the beginning of any epoch.
+        same_epoch = since.epoch in (page.epoch, beginning) or (since.offset == 0 and not since.epoch)
         missed = page.last - since.offset
         is_complete = page.epoch == "" or page.first <= since.offset + 1
         missed_max = self._hub.config.history.recovery_messages_max

@@ -105,17 +105,20 @@ def seen(migrations: MigrationManager, session: Session, withheld: Sequence[Mess
         by_channel[name] = members
 
     for message in reversed(withheld):
-        if message.kind in (kinds.JOINED, kinds.LEFT) and message.name in by_channel:
+        if message.kind in (kinds.JOINED, kinds.LEFT, kinds.UPDATED) and message.name in by_channel:
             by_channel[message.name] = _undo_event(by_channel[message.name], message)
     return by_channel
 
 
 def _undo_event(after: Members, event: Message) -> Members:
-    """Return a member list as it was before a ``joined`` or ``left`` event."""
+    """Return a member list as it was before a member's presence event."""
     member = read(event, Member)
     before = [other for other in after.members if other.key != member.key]
     if event.kind == kinds.LEFT:
         before.append(member)
+    elif event.kind == kinds.UPDATED and len(before) < len(after.members):
+        # The previous info is unknown. No member has this role, so the comparison will send the current entry.
+        before.append(msgspec.structs.replace(member, role="\0"))
     return Members(after.count - len(after.members) + len(before), tuple(before))
 
 
@@ -127,10 +130,10 @@ def known(seen: dict[str, Members], own: Iterable[Message]) -> dict[str, Members
     """
     by_channel = {name: _by_key(listing) for name, listing in seen.items() if listing.count == len(listing.members)}
     for message in own:
-        if message.kind in (kinds.JOINED, kinds.LEFT) and message.name in by_channel:
+        if message.kind in (kinds.JOINED, kinds.LEFT, kinds.UPDATED) and message.name in by_channel:
             member = read(message, Member)
-            by_channel[message.name].pop(member.key, None)
-            if message.kind == kinds.JOINED:
+            previous = by_channel[message.name].pop(member.key, None)
+            if message.kind == kinds.JOINED or (message.kind == kinds.UPDATED and previous is not None):
                 by_channel[message.name][member.key] = member
     return by_channel
 
@@ -152,12 +155,18 @@ def _send_differences(migrations: MigrationManager, session: Session, name: str,
         return
 
     current = _by_key(listing)
-    for kind, members, excluded in ((kinds.LEFT, before, current), (kinds.JOINED, current, before)):
-        for key, member in members.items():
-            if key not in excluded and key != subscription.id:
-                event = write(kind, member, 0, name)
-                event.sender = sender_of(session.realm.name, member.user, member.session, member.device)
-                migrations.hub.deliver(event, (session,))
+    changes = [(kinds.LEFT, member) for key, member in before.items() if key not in current]
+    for key, member in current.items():
+        if key not in before:
+            changes.append((kinds.JOINED, member))
+        elif subscription.options.updates and not member._has_same_info(before[key]):
+            changes.append((kinds.UPDATED, member))
+
+    for kind, member in changes:
+        if member.key != subscription.id:
+            event = write(kind, member, 0, name)
+            event.sender = sender_of(session.realm.name, member.user, member.session, member.device)
+            migrations.hub.deliver(event, (session,))
 
 
 def _by_key(listing: Members) -> MembersByKey:

@@ -6,12 +6,13 @@ from typing import Any
 
 import msgspec
 
+from relay.cluster.routing import exchange
 from relay.core.lifecycle_events import LifecycleEvent
 from relay.test.support.clusters.message_cases import MessageTestCase
 from relay.test.support.clusters.message_cluster import MessageCluster
 from relay.test.support.fixtures.core import Guest
-from relay.wire import kinds
-from relay.wire.handshake import Members, UserPresence, read
+from relay.wire import internode, kinds
+from relay.wire.handshake import Member, Members, UserPresence, read
 from relay.wire.message import Message
 
 WATCHED = {"presence": True}
@@ -42,6 +43,42 @@ class PresenceTestCase(MessageTestCase):
             body = msgspec.json.decode(message.body) if message.body else {}
             events.append((kinds.KINDS[message.kind], body.get("user", message.name)))
         return events
+
+
+class UpdateTests(MessageTestCase):
+    """A member changes its info by subscribing again."""
+
+    def watch(self, node, name="room", updates=True):
+        watcher = self.all.guest(node, "watcher")
+        self.ask(watcher, kinds.SUBSCRIBE, name, {"presence": True, "updates": updates})
+        return watcher
+
+    def change_info(self, watchers):
+        """Change a member's info on node 1, and return the kind and info of the events that each watcher receives."""
+        bob = self.all.guest(1, "bob")
+        self.ask(bob, kinds.SUBSCRIBE, "room", {"info": "here"})
+        for watcher in watchers:
+            watcher.take()
+        for info in ("here", "away", "away"):
+            self.ask(bob, kinds.SUBSCRIBE, "room", {"info": info})
+        return [[(event.kind, read(event, Member).info) for event in watcher.take()] for watcher in watchers]
+
+    def test_watchers_on_all_nodes_see_each_change_once(self):
+        self.cluster()
+        watchers = [self.watch(1), self.watch(2), self.watch(3, "*")]
+        self.assertEqual(self.change_info(watchers), [[(kinds.UPDATED, "away")]] * 3)
+        members = read(self.ask(watchers[1], kinds.PRESENCE, "room"), Members)
+        self.assertCountEqual([member.info for member in members.members], [None, None, "away"])
+
+    def test_watchers_that_did_not_ask_receive_nothing(self):
+        self.cluster()
+        self.assertEqual(self.change_info([self.watch(1, updates=False), self.watch(2, updates=False)]), [[], []])
+
+    def test_nodes_of_earlier_versions_receive_nothing(self):
+        features = tuple(name for name in exchange.FEATURES if name != internode._PRESENCE_UPDATES)
+        self.patch(exchange, "FEATURES", features)
+        self.cluster()
+        self.assertEqual(self.change_info([self.watch(1), self.watch(2)]), [[(kinds.UPDATED, "away")], []])
 
 
 class MemberTests(PresenceTestCase):
