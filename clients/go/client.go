@@ -129,7 +129,8 @@ func (c *Client) Done() <-chan struct{} { return c.ctx.Done() }
 func (c *Client) Err() error { return context.Cause(c.ctx) }
 
 // Close ends the session and closes the connection. Pending requests fail, unsent messages are discarded, and the
-// contexts of running handlers are cancelled. It does not wait for those handlers, so they may call it.
+// contexts of running handlers are cancelled. It does not wait for those handlers, so they may call it. Queue
+// messages that no handler has seen are returned, and do not count as failed deliveries.
 func (c *Client) Close() {
 	c.shutDown(ErrClosed)
 	<-c.stopped
@@ -166,6 +167,9 @@ func (c *Client) shutDown(reason error) {
 	}
 	if reason != ErrClosed {
 		c.report(fmt.Errorf("the client has closed: %w", reason))
+	}
+	if c.conn != nil {
+		c.conn.closing = c.closingFramesLocked()
 	}
 	c.cancel(reason)
 	for _, i := range c.interests {
@@ -260,7 +264,7 @@ func (c *Client) dispatchLocked(f *wire.Frame) {
 	switch f.Kind {
 	case wire.Event:
 		c.eventLocked(f)
-	case wire.Joined, wire.Left, wire.Occupied, wire.Vacated:
+	case wire.Joined, wire.Left, wire.Updated, wire.Occupied, wire.Vacated:
 		c.presenceLocked(f)
 	case wire.Reply, wire.Error:
 		c.responseLocked(f)

@@ -62,9 +62,10 @@ type connection struct {
 	// The fields below are guarded by Client.mu.
 	control  []*wire.Frame // frames that bypass the outbox
 	lastPing uint32
-	probe    uint32   // the seq of an unanswered ping that asks for an acknowledgement, or 0
-	probed   uint64   // the number of frames that had been sent before that ping
-	goodbye  *goodbye // set to make the writer send a goodbye and exit
+	probe    uint32        // the seq of an unanswered ping that asks for an acknowledgement, or 0
+	probed   uint64        // the number of frames that had been sent before that ping
+	goodbye  *goodbye      // set to make the writer send a goodbye and exit
+	closing  []*wire.Frame // frames to send before that goodbye
 }
 
 // run serves connections until the client closes.
@@ -162,11 +163,11 @@ func (c *Client) connect(ctx context.Context, rounds int, oneRound bool) (*conne
 
 // attempt opens a transport and performs the handshake.
 func (c *Client) attempt(ctx context.Context, server server) (*connection, failure) {
-	ctx, cancel := context.WithTimeout(ctx, c.opts.connectTimeout)
-	defer cancel()
 	if err := c.ensureToken(ctx); err != nil {
 		return nil, failure{err: err, final: isRefusal(err)}
 	}
+	ctx, cancel := context.WithTimeout(ctx, c.opts.connectTimeout)
+	defer cancel()
 	conn := &connection{activity: &activity{start: time.Now()}, wake: make(chan struct{}, 1)}
 	var err error
 	if conn.transport, err = openTransport(ctx, server, &c.opts, conn.activity); err != nil {
@@ -302,7 +303,7 @@ func (c *Client) writeLoop(ctx context.Context, conn *connection) {
 		bye := conn.goodbye
 		var batch []*wire.Frame
 		if bye != nil {
-			batch = append(batch, jsonFrame(wire.Goodbye, "", bye))
+			batch = append(conn.closing, jsonFrame(wire.Goodbye, "", bye))
 		} else {
 			batch = c.nextBatchLocked(conn)
 		}

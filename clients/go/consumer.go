@@ -242,6 +242,26 @@ func (q *Consumer) renew(ctx context.Context, lost func(), j *job, interval time
 	}
 }
 
+// closingFramesLocked returns the frames that precede the goodbye: the unsent acks and nacks, and for each consumer the
+// messages that its handlers have. The server takes back the others, which may be in flight, without counting them.
+func (c *Client) closingFramesLocked() (frames []*wire.Frame) {
+	for _, o := range c.outbox.queue {
+		if o.frame.Kind == wire.Ack || o.frame.Kind == wire.Nack {
+			frames = append(frames, o.frame)
+		}
+	}
+	for name, q := range c.consumers {
+		keep := []uint64{}
+		for _, j := range q.jobs {
+			if !slices.Contains(q.waiting, j) {
+				keep = append(keep, j.offset)
+			}
+		}
+		frames = append(frames, jsonFrame(wire.Unconsume, name, map[string][]uint64{"keep": keep}))
+	}
+	return frames
+}
+
 // releaseLocked returns a message to its queue without counting the delivery.
 func (c *Client) releaseLocked(queue string, offset uint64) {
 	c.settleLocked(jsonFrame(wire.Nack, queue, nackBody{Released: true}), offset)

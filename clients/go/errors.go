@@ -87,6 +87,9 @@ type Error struct {
 	Data json.RawMessage
 
 	cause error
+	// fromClient marks an error that this package created. Its NotDone describes one request, and says nothing about
+	// the handler that made the request.
+	fromClient bool
 }
 
 func (e *Error) Error() string {
@@ -117,12 +120,12 @@ func (e *CloseError) Error() string {
 
 // rejection returns an error for a request that had no effect.
 func rejection(code Code, format string, args ...any) *Error {
-	return &Error{Code: code, Message: fmt.Sprintf(format, args...), NotDone: true}
+	return &Error{Code: code, Message: fmt.Sprintf(format, args...), NotDone: true, fromClient: true}
 }
 
 // wrap returns an error with a local cause.
 func wrap(code Code, cause error) *Error {
-	return &Error{Code: code, Message: strings.TrimPrefix(cause.Error(), "relay: "), cause: cause}
+	return &Error{Code: code, Message: strings.TrimPrefix(cause.Error(), "relay: "), cause: cause, fromClient: true}
 }
 
 // interrupted returns the error for a request that ended without a response, because its context was done, its
@@ -139,6 +142,12 @@ func interrupted(cause error, sent bool) *Error {
 	}
 	err.NotDone = !sent
 	return err
+}
+
+// userChanged returns the error for a message that was queued before the client reconnected as another user.
+func userChanged() *Error {
+	return rejection(ErrUnauthenticated,
+		"the client has reconnected as another user, so the previous user's messages were discarded")
 }
 
 func isTemporary(err error) bool {
@@ -158,6 +167,8 @@ func errorFromFrame(f *wire.Frame) *Error {
 		Message:   string(f.Body),
 		Temporary: f.Has(wire.FieldTemporary),
 		NotDone:   f.Has(wire.FieldOutcome) && f.Uint(wire.FieldOutcome) == 0,
+
+		fromClient: true,
 	}
 	var body errorBody
 	if Codec(f.Codec) == CodecJSON && json.Unmarshal(f.Body, &body) == nil {

@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"context"
 	"encoding/json"
+	"errors"
 	"strings"
 	"time"
 
@@ -48,6 +49,8 @@ const (
 	// Joined and Left have one member. A client gets neither about itself.
 	Joined PresenceKind = "joined"
 	Left   PresenceKind = "left"
+	// Updated has one other member, whose Info or Role has changed. It needs [WithUpdates].
+	Updated PresenceKind = "updated"
 	// Occupied and Vacated tell a pattern subscription that a channel has gained its first member or lost its last.
 	// They tell a subscription to "$user.NAME" that the user is online or offline, starting with the current state.
 	Occupied PresenceKind = "occupied"
@@ -55,7 +58,7 @@ const (
 )
 
 var presenceKinds = map[wire.Kind]PresenceKind{
-	wire.Joined: Joined, wire.Left: Left, wire.Occupied: Occupied, wire.Vacated: Vacated,
+	wire.Joined: Joined, wire.Left: Left, wire.Updated: Updated, wire.Occupied: Occupied, wire.Vacated: Vacated,
 }
 
 // PresenceEvent is a change in a channel's members. See [OnPresence].
@@ -103,6 +106,51 @@ func (c *Client) UserPresence(ctx context.Context, user string) (UserPresence, e
 	return UserPresence{body.Online, body.Sessions, fromUnixMilli(body.LastSeen)}, err
 }
 
+// SetInfo replaces the value, encoded as JSON, that the channel's presence shows for this client. If the server rejects
+// it, the subscription continues with the previous value.
+func (s *Subscription) SetInfo(ctx context.Context, info any) error {
+	encoded, err := json.Marshal(info)
+	if err != nil {
+		return rejection(ErrBadBody, "cannot encode the member's info as JSON: %v", err)
+	}
+	c := s.client
+	ctx, cancel := c.withTimeout(ctx)
+	defer cancel()
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	isOver := func() bool { return s.local || s.leaving || s.ctx.Err() != nil }
+	if err := c.waitLocked(ctx, func() bool { return isOver() || (s.active && s.joins == 0) }); err != nil {
+		return interrupted(err, false)
+	}
+	if isOver() {
+		return rejection(ErrNotFound, "this client is not subscribed to %q", s.name)
+	}
+
+	previous := s.opts.Info
+	s.opts.Info = encoded
+	var failed error
+	answered := false
+	s.joins++
+	c.sendInternalLocked(s.joinFrame(), func(_ *wire.Frame, err error) {
+		s.joins--
+		answered, failed = true, err
+		if errors.Is(err, errSessionLost) {
+			return // The new session subscribes with the new value.
+		}
+		if err != nil {
+			s.opts.Info = previous
+		}
+		s.requestCheckLocked() // Subscribing again cuts a replay short.
+		if !s.active {
+			s.joinLocked() // The server ended the subscription meanwhile, and an ordinary request finds out why.
+		}
+	})
+	if err := c.waitLocked(ctx, func() bool { return answered }); err != nil {
+		return interrupted(err, true)
+	}
+	return failed
+}
+
 // initialPresence returns the event that describes the state in the reply to a subscribe request.
 func initialPresence(name string, reply *subscribed) *PresenceEvent {
 	switch {
@@ -117,7 +165,7 @@ func initialPresence(name string, reply *subscribed) *PresenceEvent {
 
 func (c *Client) presenceLocked(f *wire.Frame) {
 	event := &PresenceEvent{Kind: presenceKinds[f.Kind], Channel: f.Name}
-	aboutMember := f.Kind == wire.Joined || f.Kind == wire.Left
+	aboutMember := f.Kind == wire.Joined || f.Kind == wire.Left || f.Kind == wire.Updated
 	if aboutMember {
 		var body memberBody
 		if err := readBody(f, &body); err != nil {
@@ -128,7 +176,7 @@ func (c *Client) presenceLocked(f *wire.Frame) {
 	}
 	for _, s := range c.subscriptions.match(f.Name) {
 		watchesMembers := s.name == f.Name && !strings.HasPrefix(s.name, "$user.")
-		if s.active && s.opts.Presence && aboutMember == watchesMembers {
+		if s.active && s.opts.Presence && aboutMember == watchesMembers && (f.Kind != wire.Updated || s.opts.Updates) {
 			s.offerLocked(item{presence: event}, len(f.Body))
 		}
 	}

@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"runtime/debug"
 	"slices"
 
 	"relay.invalid/relay/internal/wire"
@@ -12,9 +13,11 @@ import (
 // CallHandler answers a call. Each call has its own goroutine, and ctx is done when the caller's deadline passes, the
 // caller cancels, or the session ends.
 //
-// An [*Error] reaches the caller unchanged, and a [Code] as that code. Any other error becomes [ErrApplication] with
-// the error's text. A handler also receives the pushes to its name that no [Client.HandlePush] matches, and its result
-// is then discarded.
+// An [*Error] reaches the caller unchanged, and a [Code] as that code. But an error from one of the handler's own
+// requests loses NotDone, because the handler may have done other work. Any other error becomes [ErrApplication] with
+// the error's text. A panic is reported to [OnError], and becomes [ErrInternal].
+//
+// A handler also receives the pushes to its name that no [Client.HandlePush] matches, and its result is then discarded.
 type CallHandler func(ctx context.Context, request *Request) (any, error)
 
 // Request is an incoming call.
@@ -192,12 +195,17 @@ func (c *Client) callLocked(f *wire.Frame) {
 	c.runningCalls++
 	c.workLocked(func() {
 		defer request.cancel()
+		// This response remains if the handler does not return.
+		response := errorFrame(f.Seq, &Error{Code: ErrInternal, Message: "the provider failed"})
+		defer func() {
+			c.mu.Lock()
+			defer c.mu.Unlock()
+			c.runningCalls--
+			request.finishLocked(response)
+		}()
+		defer c.reportPanic(f.Name)
 		value, err := handler(ctx, request)
-		response := responseFrame(f.Seq, value, err)
-		c.mu.Lock()
-		defer c.mu.Unlock()
-		c.runningCalls--
-		request.finishLocked(response)
+		response = responseFrame(f.Seq, value, err)
 	})
 }
 
@@ -209,13 +217,23 @@ func (c *Client) notifyProviderLocked(handler CallHandler, f *wire.Frame) {
 	}
 	c.runningCalls++
 	c.workLocked(func() {
+		defer func() {
+			c.mu.Lock()
+			defer c.mu.Unlock()
+			c.runningCalls--
+		}()
+		defer c.reportPanic(f.Name)
 		if _, err := handler(c.ctx, &Request{Message: newMessage(f), client: c}); err != nil {
 			c.report(fmt.Errorf("the handler of the push %q failed: %w", f.Name, err))
 		}
-		c.mu.Lock()
-		defer c.mu.Unlock()
-		c.runningCalls--
 	})
+}
+
+// reportPanic recovers from a panic in a call handler, as net/http does. It must be deferred directly.
+func (c *Client) reportPanic(name string) {
+	if value := recover(); value != nil {
+		c.report(fmt.Errorf("the handler of %q panicked: %v\n%s", name, value, debug.Stack()))
+	}
 }
 
 // responseFrame converts what a handler returned.
@@ -233,5 +251,7 @@ func responseFrame(seq uint32, value any, err error) *wire.Frame {
 	case errors.Is(err, context.DeadlineExceeded):
 		failed.Code, failed.Temporary = ErrDeadline, true
 	}
-	return errorFrame(seq, failed)
+	response := *failed
+	response.NotDone = failed.NotDone && !failed.fromClient
+	return errorFrame(seq, &response)
 }

@@ -98,8 +98,12 @@ func (c *Client) admitLocked(ctx context.Context, o *outgoing) error {
 		ctx, cancel = c.withTimeout(ctx)
 		defer cancel()
 	}
+	login := c.session.login
 	if err := c.waitLocked(ctx, hasRoom); err != nil {
 		return interrupted(err, false)
+	}
+	if c.session.login != login {
+		return userChanged()
 	}
 	return nil
 }

@@ -51,10 +51,13 @@ type welcome struct {
 	expiry
 }
 
+type identity struct{ realm, user string }
+
 // session is the state that survives a resume.
 type session struct {
 	Session
 	generation    int      // increases with each new session
+	login         identity // the identity with which the session started
 	ids           []string // the IDs of this session and of recent ones
 	secret        string   // empty if the session cannot be resumed
 	renewsLeases  bool
@@ -118,6 +121,9 @@ func (c *Client) welcomeLocked(conn *connection, server server, f *wire.Frame) e
 // startSessionLocked discards the state of the previous session, and restores the client's interests in the new one.
 func (c *Client) startSessionLocked() {
 	s := &c.session
+	login := identity{s.Realm, s.User}
+	isOtherUser := s.generation > 0 && login != s.login
+	s.login = login
 	s.generation++
 	s.received = 0
 	if s.ids = append(s.ids, s.ID); len(s.ids) > maxPastSessions {
@@ -136,6 +142,17 @@ func (c *Client) startSessionLocked() {
 		if o.sent || o.bound {
 			c.finishLocked(o, nil, interrupted(errSessionLost, o.sent))
 		}
+	}
+	if isOtherUser {
+		c.report(userChanged())
+		for _, o := range unsent {
+			if o.done != nil {
+				c.finishLocked(o, nil, userChanged())
+			} else {
+				c.outbox.lost++
+			}
+		}
+		unsent = nil
 	}
 	// Subscriptions go first, so that they receive what the application published while it was disconnected.
 	for _, i := range c.interests {

@@ -27,6 +27,7 @@ type SubscribeOption func(*subscribeOptions)
 // subscribeOptions holds the options of a subscription. Its exported fields are the body of the subscribe request.
 type subscribeOptions struct {
 	Presence  bool              `json:"presence,omitempty"`
+	Updates   bool              `json:"updates,omitempty"`
 	Role      string            `json:"role,omitempty"`
 	Info      json.RawMessage   `json:"info,omitempty"`
 	Since     *Position         `json:"since,omitempty"`
@@ -46,7 +47,7 @@ type subscribeOptions struct {
 	err                   error
 }
 
-// Since starts the subscription with the publications after a position.
+// Since starts the subscription with the publications after a position. The zero Position is the beginning.
 func Since(position Position) SubscribeOption {
 	return func(o *subscribeOptions) { o.Since = &position }
 }
@@ -100,6 +101,9 @@ func OnPresence(callback func(PresenceEvent)) SubscribeOption {
 	return func(o *subscribeOptions) { o.Presence, o.onPresence = callback != nil, callback }
 }
 
+// WithUpdates makes [OnPresence] also receive [Updated] events.
+func WithUpdates() SubscribeOption { return func(o *subscribeOptions) { o.Updates = true } }
+
 // OnGap sets a callback for missed events that cannot be recovered, because the channel's history has been trimmed,
 // lost or denied. Reload the application's state there. By default, [OnError] receives [ErrGone].
 func OnGap(callback func(channel string)) SubscribeOption {
@@ -149,7 +153,7 @@ type item struct {
 // Subscription receives the events of a channel or pattern, or pushes.
 type Subscription struct {
 	*interest
-	opts       subscribeOptions // only Token changes, under Client.mu
+	opts       subscribeOptions // only Token and Info change, under Client.mu
 	local      bool             // whether the server knows nothing of it
 	hasHandler bool
 	mailbox    *mailbox[item]
@@ -205,7 +209,7 @@ func (c *Client) SubscribeSync(ctx context.Context, name string, opts ...Subscri
 	s := c.newSubscription(name, opts)
 	err := s.opts.err
 	if err == nil && s.opts.tokenSource != nil {
-		s.opts.Token, err = s.opts.tokenSource.fetch(ctx, c.opts.connectTimeout)
+		s.opts.Token, err = s.opts.tokenSource.fetchFirst(ctx, c.opts.connectTimeout)
 	}
 	if err == nil {
 		err = s.establish(ctx, func() { c.subscriptions.add(name, s) })
@@ -326,7 +330,7 @@ func (s *Subscription) joined(reply *wire.Frame) error {
 		s.afterLocked(lifetime-min(lifetime/3, time.Minute), func() { notify(s.tokenDue) })
 	}
 	if s.active {
-		return nil // Only the token has changed.
+		return nil // Only the token or the info has changed.
 	}
 	if s.established {
 		s.requestCheckLocked()

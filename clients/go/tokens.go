@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"strings"
 	"time"
 
 	"relay.invalid/relay/internal/wire"
@@ -43,10 +44,25 @@ func (source TokenSource) fetch(ctx context.Context, timeout time.Duration) (str
 	if err == nil && token == "" {
 		err = errors.New("the token function returned an empty token")
 	}
+	if err == nil && strings.HasPrefix(strings.TrimSpace(token), "<") {
+		err = errors.New("the token function returned an HTML page; make it check the status of the response")
+	}
 	if err != nil {
 		return "", fmt.Errorf("cannot get a token: %w", err)
 	}
 	return token, nil
+}
+
+// fetchFirst gets the first token of a client or subscription, and retries failures until the time limit.
+func (source TokenSource) fetchFirst(ctx context.Context, timeout time.Duration) (string, error) {
+	ctx, cancel := context.WithTimeout(ctx, timeout)
+	defer cancel()
+	for {
+		token, err := source.fetch(ctx, timeout)
+		if err == nil || isRefusal(err) || !sleep(ctx, retryDelay) {
+			return token, err
+		}
+	}
 }
 
 // ensureToken gets a token for the next hello, unless the current one is still valid.
@@ -56,11 +72,15 @@ func (c *Client) ensureToken(ctx context.Context) error {
 	valid := cr.token != "" && (cr.expires.IsZero() || time.Now().Before(cr.expires))
 	// A token from an earlier, failed attempt may have expired since, so its rejection is not final.
 	cr.untried = false
+	fetch := c.opts.tokenSource.fetch
+	if c.session.generation == 0 {
+		fetch = c.opts.tokenSource.fetchFirst
+	}
 	c.mu.Unlock()
 	if valid || c.opts.tokenSource == nil {
 		return nil
 	}
-	token, err := c.opts.tokenSource.fetch(ctx, c.opts.connectTimeout)
+	token, err := fetch(ctx, c.opts.connectTimeout)
 	if err != nil {
 		return err
 	}
@@ -114,7 +134,11 @@ func (c *Client) refreshTokens() {
 				continue
 			}
 			token, err := c.opts.tokenSource.fetch(c.ctx, c.opts.connectTimeout)
-			retry := err != nil && !isRefusal(err)
+			if isRefusal(err) {
+				c.shutDown(err)
+				return
+			}
+			retry := err != nil
 			if err == nil {
 				err = c.Refresh(c.ctx, token)
 				retry = isTemporary(err)

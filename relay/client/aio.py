@@ -21,7 +21,7 @@ from typing import Any, Final, Unpack, cast
 from relay.client.api import Client, Settings, open_client
 from relay.client.options import DATAGRAM_BUFFER_BYTES, ClientOptions, TlsFiles
 from relay.client.protocol.reconnect import Address
-from relay.client.runtime import Runtime, Task, Waiter
+from relay.client.runtime import Runtime, Task, Waiter, _WrongEventLoop
 from relay.client.transports.adapter import TransportAdapter
 from relay.client.transports.datagram import SCHEMES, DatagramOpening, Make, in_turn, maker
 from relay.errors import ConfigError, Unavailable
@@ -225,6 +225,18 @@ class AsyncioRuntime:
 
     def call_at(self, at: float, call: Callable[[], None]) -> Task:
         return self._loop.call_at(at, call)
+
+    def _check_caller(self) -> None:
+        running_loop = asyncio._get_running_loop()
+        if running_loop is self._loop:
+            return
+        # Synchronous methods may be called between two runs of the loop.
+        if running_loop is not None or self._loop.is_running() or self._loop.is_closed():
+            raise _WrongEventLoop("asyncio.run_coroutine_threadsafe")
+
+    def _call_soon_threadsafe(self, call: Callable[[], None]) -> None:
+        if not self._loop.is_closed():
+            self._loop.call_soon_threadsafe(call)
 
     def waiter(self) -> Waiter:
         return _FutureWaiter(loop=self._loop)

@@ -22,12 +22,13 @@ from relay.client.protocol import effects
 from relay.client.protocol.core import ClientCore
 from relay.client.protocol.incoming_calls import LocalRoute
 from relay.client.protocol.reconnect import Address, parse, preferred
+from relay.client.protocol.session_restore import _BindReply
 from relay.client.queues import QueueCalls
 from relay.client.rooms import Rooms
 from relay.client.runtime import Runtime
 from relay.client.subscriptions import Callback, Handler, Pushes, Registration, Replies, Subscription
 from relay.client.timestamps import duration_ms, ms_of, set_due
-from relay.errors import ConfigError, Conflict, RelayError
+from relay.errors import BadBody, ConfigError, Conflict, RelayError
 from relay.wire import handshake, kinds
 from relay.wire.message import Message
 from relay.wire.names import GROUP_PREFIX, check_name, check_pattern, to_segment
@@ -48,14 +49,11 @@ Pulling = Callable[..., Awaitable[Event]]
 """A function that calls one of the node's built-in procedures. It takes a name, a value and optionally a timeout."""
 
 
-class _BindReply(handshake.BindOptions, frozen=True):
-    user: str = ""
-
-
 class Client(QueueCalls):
     """A session with a relay server, as returned by ``connect``.
 
-    If the connection is lost, the client reconnects and resumes the session.
+    If the connection is lost, the client reconnects and resumes the session. It can only be used in the thread and
+    event loop that connected it.
 
     Use it as an async context manager, or call :meth:`close` when you are done. These arguments mean the same in every
     method:
@@ -127,9 +125,10 @@ class Client(QueueCalls):
         callback: Callback | None = None,
         *,
         presence: bool = False,
+        updates: bool = False,
         role: str = "",
         info: Any = None,
-        since: tuple[int, str] | None = None,
+        since: tuple[int, str] | Literal[0] | None = None,
         last: int = 0,
         since_time: int | datetime = 0,
         retained: bool = False,
@@ -149,10 +148,12 @@ class Client(QueueCalls):
                 subscription with ``async for``.
             presence: Also deliver ``joined`` and ``left`` events, or ``occupied`` and ``vacated`` for a pattern.
                 Subscribe to ``$user.NAME`` to see a user come online (``occupied``) and go offline (``vacated``).
+            updates: With ``presence``, also deliver an ``updated`` event when a member's ``info`` or ``role`` changes.
+                ``Subscription.members`` follows such changes either way.
             role: A role to show to other members.
-            info: A small JSON value to show to other members.
-            since: Replay the history after this offset and epoch before live events. See :meth:`position`
-                and ``Subscription.recovered``.
+            info: A small JSON value to show to other members. ``Subscription.set_info`` changes it.
+            since: Replay the history after this offset and epoch before live events. Pass 0 to replay it from the
+                beginning. See :meth:`position` and ``Subscription.recovered``.
             last: Replay this many of the most recent events first.
             since_time: Replay the history since this time, a timezone-aware ``datetime`` or Unix time in ms.
             retained: Start by delivering the last value (retained message) of each matching channel. The last values
@@ -178,7 +179,10 @@ class Client(QueueCalls):
             BadName: If ``pattern`` is not valid.
             Conflict: If a replay or ``retained`` is requested and this client already subscribes to ``pattern``.
         """
+        self._driver._check_caller()
+        self._driver._run_cleanups()
         check_pattern(pattern)
+        position = _position_of(since)
         since_ms = ms_of("since_time", since_time)
         wants_replay = since is not None or last or since_time or retained
         if wants_replay and pattern in self._core.subscriptions:
@@ -188,11 +192,13 @@ class Client(QueueCalls):
             check_pattern(pattern)
 
         subscription = Subscription(self._driver, pattern, self._core.options.traced(callback), on_end)
+        subscription._delivers_updates = updates
         options = handshake.SubscribeOptions(
             presence=presence,
+            updates=presence,
             role=role,
             info=info,
-            since=None if since is None else handshake.Position(*since),
+            since=position,
             last=last,
             since_time=since_ms,
             retained=retained,
@@ -205,13 +211,13 @@ class Client(QueueCalls):
 
         if not isinstance(token, str):
             subscription.join_with_tokens(options, token)
-            return subscription
-        try:
-            self._driver.run(lambda now: self._core.subscriptions.join(pattern, subscription, options, now))
-        except RelayError:
-            subscription.end(None)
-            raise
-        return subscription
+        else:
+            try:
+                self._driver.run(lambda now: self._core.subscriptions.join(pattern, subscription, options, now))
+            except RelayError:
+                subscription.end(None)
+                raise
+        return subscription._create_handle() if callback is None else subscription
 
     async def history(
         self,
@@ -452,7 +458,9 @@ class Client(QueueCalls):
             The stream of pushes. Call its ``stop`` method to stop receiving.
         """
         check_pattern(pattern)
-        return Pushes(self._driver, pattern, self._core.options.traced(callback))
+        self._driver._check_caller()
+        pushes = Pushes(self._driver, pattern, self._core.options.traced(callback))
+        return pushes._create_handle() if callback is None else pushes
 
     # --- procedures -----------------------------------------------------------------------------------------------
 
@@ -506,9 +514,10 @@ class Client(QueueCalls):
         """
         check_name(name)
         message = compose(kinds.PULL, name, value, dict(targets), codec, (), filters)
+        self._driver._check_caller()
         replies = Replies(self._driver, name)
         self._driver.run(lambda now: self._core.requests.ask(message, replies, now, timeout_s=timeout_s, stream=True))
-        return replies
+        return replies._create_handle()
 
     async def register(
         self,
@@ -542,6 +551,7 @@ class Client(QueueCalls):
             Conflict: If the registration conflicts with that of another provider.
             Denied: If the client may not provide the procedure.
         """
+        self._driver._check_caller()
         check_pattern(name)
         if name in self._core.registrations:
             raise ConfigError(f"this client has already registered {name}")
@@ -630,9 +640,14 @@ class Client(QueueCalls):
     async def close(self) -> None:
         """Close the client, waiting up to ``ClientOptions.close_timeout_s`` for pending requests and handlers.
 
-        A second call closes it immediately.
+        Queue messages that the application has not seen are returned, and do not count as failed deliveries. A second
+        call closes the client immediately.
         """
+        if self._driver.closed is None:
+            self._driver._check_caller()
         self._driver.run(self._core.close)
+        for consumption in self._core.consumers._listeners():
+            consumption._release_buffered()
         await self._driver.wait_closed()
 
     async def wait_closed(self) -> RelayError | None:
@@ -775,6 +790,8 @@ async def open_client(
             after trying every address ``ClientOptions.connect_rounds_max`` times (once by default).
         user: The user name.
         token: A bearer token, or a function or coroutine function that is called whenever a new one is needed.
+            A function that fails is called again. It raises ``Unauthenticated`` to say that the user has signed out,
+            which closes the client.
         password: The user's password.
         realm: The realm (tenant) to join.
         device: A name that distinguishes this client from the user's other devices.
@@ -821,6 +838,18 @@ async def open_client(
         driver.run(lambda now: core.link.finish() if core.link.state != "closed" else None)
         raise
     return client
+
+
+def _position_of(since: tuple[int, str] | Literal[0] | None) -> handshake.Position | None:
+    """Convert the ``since`` argument of ``Client.subscribe``. Raises ``BadBody``."""
+    if since is None:
+        return None
+    if since == 0:
+        return handshake.Position()
+    try:
+        return handshake.Position(*since)
+    except TypeError:
+        raise BadBody(f"since: expected (offset, epoch), or 0 for the beginning, got {since!r}") from None
 
 
 def _collect_by_offset(page: dict[int, Message], message: Message) -> None:

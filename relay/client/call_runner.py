@@ -10,7 +10,6 @@ from relay.client.callbacks import RAISED
 from relay.client.events import Answer, Call, encode
 from relay.client.protocol import effects
 from relay.client.runtime import Task
-from relay.errors import InternalError, RelayError
 from relay.wire import kinds
 from relay.wire.message import Fields
 
@@ -89,15 +88,15 @@ class CallRunner:
             self._driver.run(
                 lambda now: self._core.calls.reply(call, body, codec_number, now, more=more, fields=fields)
             )
-        except RelayError as error:
+        except Exception as error:
             if more:
                 raise
             self._reply_with_error(call, error)
 
     def _reply_with_error(self, call: effects.Call, raised: BaseException) -> None:
-        error = raised if isinstance(raised, RelayError) else InternalError("the provider failed")
-        if error is not raised and not call.done:
-            self._driver.callbacks.report(f"the provider of {call.message.name}", raised)
+        if call.done:
+            return
+        error = self._driver.callbacks._error_for_caller(call.message.name, raised)
         self._driver.run(lambda now: self._core.calls.fail(call, error, now))
 
     def revoke(self, effect: effects.Revoke) -> None:

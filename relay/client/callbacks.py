@@ -11,7 +11,8 @@ from relay.client.events import Event
 from relay.client.log_throttle import ErrorLogThrottle
 from relay.client.protocol.effects import Changed
 from relay.client.runtime import Runtime, Task
-from relay.errors import RelayError
+from relay.errors import InternalError, RelayError
+from relay.wire._handler_errors import for_caller, has_invalid_data
 
 RAISED: Final = (Exception, CancelledError)
 """The exceptions that are caught when calling synchronous application code.
@@ -77,6 +78,15 @@ class Callbacks:
     def spawn(self, awaitable: Awaitable[Any], what: str) -> Task:
         """Await ``awaitable`` in the background and log any exception."""
         return self._runtime.spawn(self.guard(awaitable, what))
+
+    def _error_for_caller(self, procedure: str, raised: BaseException) -> RelayError:
+        """Return the error that answers a call whose handler has raised, and log it if it is a bug."""
+        if not isinstance(raised, RelayError):
+            self.report(f"the provider of {procedure}", raised)
+            return InternalError("the provider failed")
+        if has_invalid_data(raised):
+            self.report(f"the provider of {procedure} raised an error whose data is not valid JSON", raised)
+        return for_caller(raised, procedure)
 
     def report(self, what: str, error: BaseException) -> None:
         """Log an error, subject to a rate limit."""

@@ -6,7 +6,7 @@ client ──deliver──▶ Consumption ─┬─▶ handler ─▶ ack, or na
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncIterator, Callable
 from typing import TYPE_CHECKING, Any, Final, Self
 from weakref import ref
 
@@ -15,6 +15,7 @@ from relay.client.message_iterator import MessageIterator
 from relay.client.protocol.consumers import ConsumerState
 from relay.client.queue_leases import PROCESSING, UNATTENDED, WAITING, YIELDED, LeaseTracker
 from relay.client.queue_worker import QueueWorker, Worker
+from relay.client.runtime import Waiter
 from relay.client.subscriptions import Confirmable
 from relay.errors import ConfigError, RelayError
 from relay.wire import handshake, kinds
@@ -136,6 +137,7 @@ class Delivery(Event):
         await self._consumption.holdings.renew(self)
 
     async def _settle(self, message: Message, wait: bool) -> None:
+        self._consumption._driver._check_caller()
         if self.settled:
             raise ConfigError("this message has already been acknowledged or returned")
         self.settled = True
@@ -160,6 +162,9 @@ class Consumption(MessageIterator[Delivery], Confirmable):
     Await it to wait for the server's confirmation. If it has no handler, iterate over it to receive the messages. The
     server delivers at most ``credits`` messages that have not been acknowledged or returned yet, so a slow consumer is
     not flooded.
+
+    When you stop reading, for example by leaving an ``async for`` loop, deliveries stop and the buffered messages go
+    back to the queue without counting as failures. If you have kept the consumer, reading it again restarts them.
     """
 
     def __init__(
@@ -188,7 +193,7 @@ class Consumption(MessageIterator[Delivery], Confirmable):
 
         delivery = Delivery(event.message, self)
         self.holdings.add(delivery)
-        if self._ended:
+        if self._ended or self.entry._is_paused or self._driver.core.closing:
             self._release(delivery)  # It was in flight when the application stopped consuming.
         elif self._worker is None:
             self._items.append(delivery)
@@ -267,13 +272,30 @@ class Consumption(MessageIterator[Delivery], Confirmable):
 
     async def stop(self) -> None:
         """Stop consuming. Running handlers continue, and buffered messages are returned to the queue."""
+        await self._driver.wait(self._leave)
+
+    def _leave(self, waiter: Waiter | None, now: float) -> None:
+        self._driver.core.consumers.leave(self.entry, waiter, now)
+        self._release_buffered()
         self.end(None)
+
+    def _abandon(self) -> None:
+        self._driver.run(lambda now: self._leave(None, now))
+
+    def _pause_unless_read(self) -> None:
+        """Stop the deliveries and return the buffered messages, unless the application is reading."""
+        if self._waiting is None and not self._is_iterating():
+            self._driver.run(lambda now: self._driver.core.consumers._pause(self.entry, now))
+            self._release_buffered()
+
+    def _release_buffered(self) -> None:
+        """Return the messages that the application has not seen, without counting their delivery."""
         backlog = self._items if self._worker is None else self._worker.behind
-        unprocessed = list(backlog)
-        backlog.clear()
-        await self._driver.wait(lambda waiter, now: self._driver.core.consumers.leave(self.entry, waiter, now))
-        for delivery in unprocessed:
-            self._release(delivery)
+        while backlog:
+            self._release(backlog.pop())  # Each goes to the front of the queue, so this keeps their order.
+
+    def _is_iterating(self) -> bool:
+        return self._iterator_ref is not None and self._iterator_ref() is not None
 
     def goes_on(self) -> bool:
         """Return whether the application will go on to process the buffered messages.
@@ -282,20 +304,30 @@ class Consumption(MessageIterator[Delivery], Confirmable):
         application has not yet settled the last message that it got from the iterator.
         """
         has_unsettled_message = self._current is not None and not self._current.settled
-        is_iterating = self._iterator_ref is not None and self._iterator_ref() is not None
-        return self._worker is not None or has_unsettled_message or is_iterating
+        return self._worker is not None or has_unsettled_message or self._is_iterating()
 
     def __aiter__(self) -> AsyncIterator[Delivery]:
         iterator = _LoopIterator(self)
         self._iterator_ref = ref(iterator)
+        self._driver._when_dropped(iterator, self._original._pause_unless_read)
+        self._end_when_dropped()
         return iterator
 
     async def __anext__(self) -> Delivery:
+        self._driver._check_caller()
         if self._current is not None and self._current.stage == YIELDED:
             self._current.stage = UNATTENDED
         while True:
+            if self.entry._is_paused:
+                self._driver.run(lambda now: self._driver.core.consumers._resume(self.entry, now))
             delivery = await super().__anext__()
-            if await self.holdings.keeps(delivery):
+            try:
+                is_leased = await self.holdings.keeps(delivery)
+            except BaseException:
+                self._current = None
+                self._items.appendleft(delivery)
+                raise
+            if is_leased:
                 delivery.stage = YIELDED
                 return delivery
 
@@ -324,5 +356,8 @@ class _LoopIterator:
     def __aiter__(self) -> AsyncIterator[Delivery]:
         return self
 
-    def __anext__(self) -> Awaitable[Delivery]:
-        return self._consumption.__anext__()
+    async def __anext__(self) -> Delivery:
+        try:
+            return await self._consumption._original.__anext__()
+        finally:
+            del self  # The traceback of a cancelled task must not keep the loop alive.

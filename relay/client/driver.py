@@ -13,6 +13,7 @@ produced by one batch of effects are sent in a single write.
 from __future__ import annotations
 
 import inspect
+import weakref
 from collections import deque
 from collections.abc import Awaitable, Callable
 from typing import Any, TypeVar
@@ -23,11 +24,11 @@ from relay.client.callbacks import Callbacks
 from relay.client.events import Event
 from relay.client.protocol import effects
 from relay.client.protocol.core import ClientCore
-from relay.client.runtime import OneShotEvent, Runtime, Task, Waiter
+from relay.client.runtime import OneShotEvent, Runtime, Task, Waiter, _ThreadAware
 from relay.client.transports.adapter import TransportAdapter
 from relay.client.transports.websocket import framing_for
 from relay.client.unhandled_events import UnhandledEvents
-from relay.errors import InternalError, RelayError, Unauthenticated
+from relay.errors import DeadlineExceeded, InternalError, RelayError, Unauthenticated
 from relay.wire.handshake import Position
 from relay.wire.message import Message
 
@@ -56,6 +57,9 @@ class Driver:
         self._timer_at = float("inf")
         self._closed_event = OneShotEvent(runtime)
         self.unhandled = UnhandledEvents()
+        self._cleanups: deque[Callable[[], None]] = deque()
+        self._check_caller = runtime._check_caller if isinstance(runtime, _ThreadAware) else lambda: None
+        """Raises an error in the wrong thread or event loop. Public methods call it before they change anything."""
 
         call_runner = CallRunner(self)
         self._effect_handlers: dict[type, Callable[[Any], None]] = {
@@ -94,6 +98,7 @@ class Driver:
 
     def tell(self, message: Message) -> None:
         """Send ``message`` without expecting a response. This is faster than calling ``Requests.tell`` via ``run``."""
+        self._check_caller()
         now = self.runtime.now()
         try:
             self.core.requests.tell(message, now)
@@ -114,6 +119,7 @@ class Driver:
 
         ``waiter`` is a new future that receives the result. If the wait is cancelled, the request is abandoned.
         """
+        self._check_caller()
         waiter = self.runtime.waiter()
         self.run(lambda now: call(waiter, now))
         try:
@@ -134,6 +140,25 @@ class Driver:
         assert self.closed is not None
         return self.closed.error
 
+    # --- objects that the application has dropped -------------------------------------------------------------------
+
+    def _when_dropped(self, target: object, cleanup: Callable[[], None]) -> None:
+        """Call ``cleanup`` in the event loop once ``target`` has been garbage collected."""
+        finalizer = weakref.finalize(target, self._schedule_cleanup, cleanup)
+        finalizer.atexit = False
+
+    def _schedule_cleanup(self, cleanup: Callable[[], None]) -> None:
+        # A finalizer can run in any thread, and in the middle of a call into the core.
+        if self.closed is None:
+            self._cleanups.append(cleanup)
+            if isinstance(self.runtime, _ThreadAware):
+                self.runtime._call_soon_threadsafe(self._run_cleanups)
+
+    def _run_cleanups(self) -> None:
+        while self._cleanups:
+            cleanup = self._cleanups.popleft()
+            cleanup()
+
     # --- performing -----------------------------------------------------------------------------------------------
 
     def _drain(self) -> None:
@@ -151,7 +176,7 @@ class Driver:
             self._adapter.flush()
 
         wake_at = self.core.next_timer()
-        if wake_at < self._timer_at:
+        if wake_at < self._timer_at and self.closed is None:
             if self._timer is not None:
                 self._timer.cancel()
             self._timer_at = wake_at
@@ -207,13 +232,37 @@ class Driver:
 
     async def _get_token(self, source: TokenSource) -> None:
         try:
-            token = await fetch_token(source)
+            token = await self._fetch_token(source)
         except RelayError as raised:
             error = raised
         else:
             self.run(lambda now: self.core.token(token, now))
             return
         self.run(lambda now: self.core.token_failed(error, now))
+
+    async def _fetch_token(self, source: TokenSource) -> str:
+        """Call a token callback. If it takes too long, cancel it and raise ``DeadlineExceeded``."""
+        waiter = self.runtime.waiter()
+        timeout_s = self.core.options.connect_timeout_s
+        text = f"the token callback returned nothing within {timeout_s:g} s (connect_timeout_s)"
+
+        async def fetch() -> None:
+            try:
+                waiter.succeed(await fetch_token(source))
+            except RelayError as error:
+                waiter.fail(error)
+
+        def expire(now: float) -> None:
+            self._effect_queue.append(effects.Reject(waiter, DeadlineExceeded(text, outcome="not_done")))
+
+        deadline = self.run(lambda now: self.core.deadlines.add(now + timeout_s, expire))
+        task = self.runtime.spawn(fetch())
+        try:
+            token: str = await waiter
+            return token
+        finally:
+            deadline.cancel()
+            task.cancel()
 
     def _deliver(self, effect: effects.Deliver) -> None:
         event = Event(effect.message)
@@ -251,4 +300,6 @@ async def fetch_token(source: TokenSource) -> str:
         raise InternalError(f"the token callback failed: {error!r}") from error
     if not isinstance(token, str) or not token:
         raise Unauthenticated(f"the token callback returned {token!r} instead of a token")
+    if token.lstrip().startswith("<"):
+        raise InternalError("the token callback returned an HTML page; make it check the status of the response")
     return token

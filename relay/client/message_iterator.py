@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import AsyncIterator
-from typing import TYPE_CHECKING, Generic, TypeVar
+from typing import TYPE_CHECKING, Generic, Self, TypeVar
 
 from relay.client.runtime import Waiter
 from relay.errors import RelayError
@@ -20,9 +20,17 @@ class MessageIterator(Generic[Item]):
 
     A subclass appends to ``_items`` and calls ``_wake``. To end the iteration, it sets ``_ended`` and optionally
     ``_error``.
+
+    The client refers to an iterator for as long as it delivers messages, so the garbage collector cannot tell when the
+    application has dropped it. The application therefore gets a *handle*: a second object that shares the original's
+    attributes. If a handle is dropped after an ``async for`` loop has used it, the iterator ends.
     """
 
+    __slots__ = ("__dict__", "__weakref__", "_handle_of")  # A slot is not shared with the handle.
+
     def __init__(self, driver: Driver) -> None:
+        self._handle_of: Self | None = None
+        self._is_handle_watched = False
         self._driver = driver
         self._items: deque[Item] = deque()
         self._waiting: Waiter | None = None
@@ -34,6 +42,25 @@ class MessageIterator(Generic[Item]):
     def _wake(self) -> None:
         if self._waiting is not None:
             self._driver.unhandled.wake(self._waiting)
+
+    def _create_handle(self) -> Self:
+        handle = object.__new__(type(self))
+        handle.__dict__ = self.__dict__
+        handle._handle_of = self
+        return handle
+
+    @property
+    def _original(self) -> Self:
+        """The object that the client delivers to."""
+        return self._handle_of or self
+
+    def _end_when_dropped(self) -> None:
+        if self._handle_of is not None and not self._is_handle_watched:
+            self._is_handle_watched = True
+            self._driver._when_dropped(self, self._handle_of._abandon)
+
+    def _abandon(self) -> None:
+        """Stop the messages, because the application can no longer read them. Subclasses override this."""
 
     def __aiter__(self) -> AsyncIterator[Item]:
         return self
@@ -47,10 +74,14 @@ class MessageIterator(Generic[Item]):
                 raise StopAsyncIteration
             if self._waiting is not None:
                 raise RuntimeError(f"{self!r} is already being iterated over")
+            self._driver._check_caller()
             self._waiting = self._driver.runtime.waiter()
             try:
                 await self._waiting
-            finally:
+            except BaseException:
                 self._waiting = None
+                del self  # The traceback of a cancelled task must not keep the handle alive.
+                raise
+            self._waiting = None
         self._current = item = self._items.popleft()
         return item

@@ -135,6 +135,9 @@ class LeaseTracker:
             self._is_renewal_scheduled = True
             self._driver.core.deadlines.add(now + self._lease_s / 3, self._renew_all)
 
+    def _is_due(self, delivery: Delivery, now: float) -> bool:
+        return delivery.until - now < self._lease_s * _RENEW_BELOW_FRACTION
+
     def _renew_all(self, now: float) -> None:
         """Renew the leases that have less than about two thirds of their time left.
 
@@ -146,11 +149,14 @@ class LeaseTracker:
         renewable_stages = {YIELDED, PROCESSING}
         if self._consumption.goes_on():
             renewable_stages.add(WAITING)
+        elif any(delivery.stage == WAITING and self._is_due(delivery, now) for delivery in self._deliveries.values()):
+            # If these leases expired, the server would count failures for messages that the application never saw.
+            self._driver._schedule_cleanup(self._consumption._pause_unless_read)
 
         due = [
             delivery
             for delivery in self._deliveries.values()
-            if delivery.until - now < self._lease_s * _RENEW_BELOW_FRACTION
+            if self._is_due(delivery, now)
             and delivery.stage in renewable_stages
             and delivery.generation == self._consumption.entry.generation
             and now - delivery.since < core.options.held_s_max

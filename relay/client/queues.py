@@ -133,6 +133,8 @@ class QueueCalls:
         Raises:
             ConfigError: If this client is already consuming ``queue``.
         """
+        self._driver._check_caller()
+        self._driver._run_cleanups()
         if queue != INBOX:
             check_name(queue)
         if credits < 1:
@@ -147,7 +149,7 @@ class QueueCalls:
             consumption.entry = self._core.consumers.join(queue, consumption, fields, now)
 
         self._driver.run(join)
-        return consumption
+        return consumption._create_handle() if handler is None else consumption
 
     async def queue(
         self,

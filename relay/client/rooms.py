@@ -355,7 +355,7 @@ class JoinedRoom:
             fields={kinds.CONFLATION_KEY: self.name},
         )
         self._sent_at = self._driver.runtime.now()
-        self._driver.run(lambda now: core.requests.tell(message, now))
+        self._driver.tell(message)
 
     def _poll(self) -> None:
         now = self._driver.runtime.now()

@@ -6,9 +6,10 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Coroutine, Generator
-from typing import TYPE_CHECKING, Any, Protocol
+from typing import TYPE_CHECKING, Any, Protocol, runtime_checkable
 
 from relay.client.protocol.reconnect import Address
+from relay.errors import ConfigError
 
 if TYPE_CHECKING:
     from relay.client.transports.adapter import TransportAdapter
@@ -79,6 +80,27 @@ class Runtime(Protocol):
 
     def report(self, what: str, error: BaseException) -> None:
         """Log an error that no caller is waiting for."""
+
+
+@runtime_checkable
+class _ThreadAware(Protocol):
+    """An optional extension of ``Runtime`` for code that may run outside the event loop."""
+
+    def _check_caller(self) -> None:
+        """Raise ``_WrongEventLoop`` unless the calling code may use the client."""
+
+    def _call_soon_threadsafe(self, call: Callable[[], None]) -> None:
+        """Schedule ``call()`` from any thread, or from a finalizer."""
+
+
+class _WrongEventLoop(ConfigError, RuntimeError):
+    """The client was used outside its event loop. asyncio reports this mistake as a ``RuntimeError`` too."""
+
+    def __init__(self, remedy: str) -> None:
+        super().__init__(
+            "this client can only be used in the thread and event loop that connected it, so nothing was sent; "
+            f"use relay.backend in synchronous code, or {remedy} while that loop is running"
+        )
 
 
 class OneShotEvent:

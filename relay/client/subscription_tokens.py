@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Final
 
 import msgspec
 
-from relay.client.driver import fetch_token
+from relay.client.protocol.credentials import _SIGNED_OUT
 from relay.errors import RelayError
 
 if TYPE_CHECKING:
@@ -42,8 +42,10 @@ class TokenRenewer:
         self._options = options
         self._source = source
         self._fail = fail
+        self._first_token_deadline = driver.runtime.now() + driver.core.options.connect_timeout_s
         self._timer: Task | None = None
         self._interval_s: float | None = None
+        self._is_token_new = False
         self._is_subscribed = self._is_fetching = self._is_stopped = False
         self._is_replacing_expired = False
         """True from the moment that a token is reported as expired until the server accepts its replacement."""
@@ -57,6 +59,9 @@ class TokenRenewer:
     def confirmed(self, expires_in_ms: int | None) -> None:
         """Schedule the next renewal, because the server has accepted the token."""
         self._is_replacing_expired = False
+        if not self._is_token_new:
+            return  # Other requests, such as frequent changes of the info, must not postpone the renewal.
+        self._is_token_new = False
         if expires_in_ms is None:
             self._interval_s = None
         else:
@@ -79,11 +84,11 @@ class TokenRenewer:
 
     async def _renew(self) -> None:
         try:
-            token = await fetch_token(self._source)
+            token = await self._driver._fetch_token(self._source)
             if not self._is_stopped:
                 self._driver.run(lambda now: self._send(token, now))
         except RelayError as error:
-            if self._is_subscribed and not self._is_replacing_expired:
+            if self._should_retry(error):
                 self._driver.callbacks.notice("token", error)
                 self._schedule(RETRY_S)
             else:
@@ -91,10 +96,18 @@ class TokenRenewer:
         finally:
             self._is_fetching = False
 
+    def _should_retry(self, error: RelayError) -> bool:
+        if isinstance(error, _SIGNED_OUT) or self._driver.core.requests.closed is not None:
+            return False
+        # The application is waiting for the first token, so that wait is limited.
+        return self._is_subscribed or self._driver.runtime.now() + RETRY_S < self._first_token_deadline
+
     def _send(self, token: str, now: float) -> None:
         subscription = self._subscription
         registry = self._driver.core.subscriptions
-        options = msgspec.structs.replace(self._options, token=token)
+        options = registry._options_of(subscription.name, subscription) or self._options
+        options = msgspec.structs.replace(options, token=token)
+        self._is_token_new = True
         if self._is_subscribed:
             options = msgspec.structs.replace(options, since=None, last=0, since_time=0, retained=False)
             registry.update(subscription.name, subscription, options, now)

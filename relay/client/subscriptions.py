@@ -20,6 +20,7 @@ from relay.client.subscription_tokens import TokenRenewer
 from relay.client.unhandled_events import first_of
 from relay.errors import BadBody, Full, RelayError
 from relay.wire import handshake, kinds
+from relay.wire.bodies import decode_body, encode_body
 from relay.wire.message import Message
 from relay.wire.names import is_pattern
 
@@ -88,7 +89,13 @@ class MessageStream(MessageIterator[Event]):
 
     def __aiter__(self) -> AsyncIterator[Event]:
         self._uses_async_for = True
+        self._end_when_dropped()
         return self
+
+    def _abandon(self) -> None:
+        if not self._ended:
+            self.end(None)
+            self.cancel()
 
     async def _await_callback(self, awaitable: Awaitable[Any], event: Event) -> None:
         try:
@@ -132,8 +139,9 @@ class Subscription(MessageStream, Confirmable):
     """A subscription, as returned by ``Client.subscribe``.
 
     Await it to wait for the server's confirmation, and iterate over it to receive the events. As an async context
-    manager, it unsubscribes on exit. After a new session starts, presence changes that were missed are delivered as
-    ordinary presence events. The attributes are set when the server confirms the subscription.
+    manager, it unsubscribes on exit. It also does so if you leave an ``async for`` loop and keep no reference to it.
+    After a new session starts, presence changes that were missed are delivered as ordinary presence events.
+    The attributes are set when the server confirms the subscription.
 
     Attributes:
         name: The channel name or pattern.
@@ -147,6 +155,7 @@ class Subscription(MessageStream, Confirmable):
     ) -> None:
         self.name = name
         self._members: dict[str, handshake.Member] = {}
+        self._delivers_updates = False
         self._members_complete = True
         self.user: handshake.UserPresence | None = None
         self.recovered: bool | None = None
@@ -173,15 +182,41 @@ class Subscription(MessageStream, Confirmable):
     def deliver(self, event: Event) -> None:
         """Update the presence state, then deliver the event."""
         kind = event.message.kind
-        if kind != kinds.EVENT and event.name == self.name:
-            if kind == kinds.JOINED:
-                self._members[event.member.key] = event.member
-            elif kind == kinds.LEFT:
-                self._members.pop(event.member.key, None)
-            elif self.user is not None:
-                is_online = kind == kinds.OCCUPIED
-                self.user = handshake.UserPresence(is_online, int(is_online))
+        if kind != kinds.EVENT:
+            if event.name == self.name:
+                self._apply_presence(event)
+            if kind == kinds.UPDATED and not self._delivers_updates:
+                return
         MessageStream.deliver(self, event)  # ``super()`` is slow, and this runs for every event.
+
+    def _apply_presence(self, event: Event) -> None:
+        kind = event.message.kind
+        if kind == kinds.JOINED:
+            self._members[event.member.key] = event.member
+        elif kind == kinds.LEFT:
+            self._members.pop(event.member.key, None)
+        elif kind == kinds.UPDATED:
+            if event.member.key in self._members:
+                self._members[event.member.key] = event.member
+        elif self.user is not None:
+            is_online = kind == kinds.OCCUPIED
+            self.user = handshake.UserPresence(is_online, int(is_online))
+
+    async def set_info(self, info: Any) -> None:
+        """Replace the ``info`` that other members see for this client.
+
+        Raises:
+            BadBody: If ``info`` is not a JSON value.
+            LimitExceeded: If it is too large. The subscription continues with the previous value.
+            NotFound: If the subscription has ended.
+        """
+        self._driver._check_caller()
+        snapshot = decode_body(encode_body(info, kinds.JSON), kinds.JSON, Any)
+        await self.confirmed()
+        registry = self._driver.core.subscriptions
+        await self._driver.wait(
+            lambda waiter, now: registry._set_info(self.name, self._original, snapshot, waiter, now)
+        )
 
     @property
     def members(self) -> tuple[handshake.Member, ...]:
@@ -212,6 +247,9 @@ class Subscription(MessageStream, Confirmable):
             self._emit_presence(kinds.JOINED, new_members[key])
         for key in old_members.keys() - new_members.keys():
             self._emit_presence(kinds.LEFT, old_members[key])
+        for key in old_members.keys() & new_members.keys():
+            if not new_members[key]._has_same_info(old_members[key]):
+                self._emit_presence(kinds.UPDATED, new_members[key])
         self._members = new_members
 
     def _emit_presence(self, kind: int, member: handshake.Member | None) -> None:
@@ -262,14 +300,18 @@ class Subscription(MessageStream, Confirmable):
 
     def cancel(self) -> None:
         """Unsubscribe without waiting for the server's response."""
+        self._driver._check_caller()
         if self._renewer is not None:
             self._renewer.stop()
-        self._driver.run(lambda now: self._driver.core.subscriptions.leave(self.name, self, None, now))
+        self._driver.run(lambda now: self._driver.core.subscriptions.leave(self.name, self._original, None, now))
 
     async def unsubscribe(self) -> None:
         """Unsubscribe and wait for the server's response. Iterators end after yielding their buffered events."""
+        self._driver._check_caller()
         self.end(None)
-        await self._driver.wait(lambda waiter, now: self._driver.core.subscriptions.leave(self.name, self, waiter, now))
+        await self._driver.wait(
+            lambda waiter, now: self._driver.core.subscriptions.leave(self.name, self._original, waiter, now)
+        )
 
     async def __aenter__(self) -> Self:
         return await self.confirmed()
@@ -312,7 +354,8 @@ class Replies(MessageStream):
 
     def cancel(self) -> None:
         """Cancel the call, which stops the provider's handler."""
-        self._driver.run(lambda now: self._driver.core.requests.abandon(self, now))
+        self._driver._check_caller()
+        self._driver.run(lambda now: self._driver.core.requests.abandon(self._original, now))
 
     async def __aenter__(self) -> Self:
         return self
@@ -374,6 +417,7 @@ class Registration(Confirmable):
 
     async def unregister(self) -> None:
         """Stop providing the procedure. Calls in progress continue."""
+        self._driver._check_caller()
         self._ended = True
         await self._driver.wait(lambda waiter, now: self._driver.core.registrations.leave(self.name, self, waiter, now))
 

@@ -13,6 +13,7 @@ from __future__ import annotations
 import os
 import random
 import socket
+import threading
 from collections.abc import Callable, Coroutine, Generator, Sequence
 from pathlib import Path
 from typing import Any, Unpack
@@ -31,13 +32,14 @@ from twisted.internet.interfaces import (
 )
 from twisted.internet.protocol import DatagramProtocol, Factory, Protocol, connectionDone
 from twisted.logger import Logger
+from twisted.python import threadable
 from twisted.python.failure import Failure
 from zope.interface import implementer
 
 from relay.client.api import Client, Settings, open_client
 from relay.client.options import DATAGRAM_BUFFER_BYTES, ClientOptions, TlsFiles
 from relay.client.protocol.reconnect import Address
-from relay.client.runtime import Runtime, Task, Waiter
+from relay.client.runtime import Runtime, Task, Waiter, _WrongEventLoop
 from relay.client.transports.adapter import TransportAdapter
 from relay.client.transports.datagram import SCHEMES, DatagramOpening, Make, in_turn, maker
 from relay.errors import ConfigError, Unavailable
@@ -197,12 +199,27 @@ class TwistedRuntime:
         self._reactor = reactor
         self._options = options
         self._tls = options.tls
+        self._thread_id = threading.get_ident()
 
     def now(self) -> float:
         return float(self._reactor.seconds())
 
     def call_at(self, at: float, call: Callable[[], None]) -> Task:
         return _Timer(self._reactor.callLater(max(0.0, at - self.now()), call))
+
+    def _is_in_reactor_thread(self) -> bool:
+        # Twisted knows the thread only once a reactor has run.
+        return threading.get_ident() == self._thread_id or threadable.isInIOThread()
+
+    def _check_caller(self) -> None:
+        if not self._is_in_reactor_thread():
+            raise _WrongEventLoop("twisted.internet.threads.blockingCallFromThread")
+
+    def _call_soon_threadsafe(self, call: Callable[[], None]) -> None:
+        if self._is_in_reactor_thread():
+            self._reactor.callLater(0, call)
+        else:
+            self._reactor.callFromThread(call)
 
     def waiter(self) -> Waiter:
         return _DeferredWaiter()

@@ -6,7 +6,7 @@
 //
 // See "Frames of a call" in docs/guides/peer-to-peer.md.
 
-import { RelayError } from "./relay-form.js";
+import { RequestError } from "./relay-form.js";
 
 const LINE = /^(\d{1,15}) (\d{1,15})(?: ([^]*))?$/;
 
@@ -29,7 +29,7 @@ export class Counted {
   /** Sends a frame, and resolves when it is acknowledged. */
   send(text) {
     if (this.kept.length >= this.framesMax) {
-      return Promise.reject(new RelayError(`${this.framesMax} frames are already in flight (framesMax)`, 41, true, "not_done"));
+      return Promise.reject(new RequestError(`${this.framesMax} frames are already in flight (framesMax)`, 41, true, "not_done"));
     }
     return new Promise((resolve, reject) => {
       const frame = { number: ++this.sent, text, resolve, reject };
@@ -43,7 +43,7 @@ export class Counted {
     const found = LINE.exec(line);
     const [number, received] = found ? [Number(found[1]), Number(found[2])] : [NaN, NaN];
     if (!found || received > this.sent || number > this.received + this.framesMax || (number > 0 && found[3] === undefined)) {
-      throw new RelayError("malformed conversation record", 10, false, "unknown");
+      throw new RequestError("malformed conversation record", 10, false, "unknown");
     }
     while (this.kept.length && this.kept[0].number <= received) this.kept.shift().resolve();
     if (number <= this.received) {

@@ -8,7 +8,10 @@
 // No message is lost, duplicated or reordered when the path changes. See relay-direct.d.ts and docs/guides/peer-to-peer.md.
 
 import { Counted } from "./relay-counted.js";
-import { RelayError, bodyOf, decodeMessage, encodeMessage, errorOf, fieldsOf, incoming, valueOf } from "./relay-form.js";
+import {
+  RequestError, bodyOf, decodeMessage, encodeMessage, errorForCaller, errorFrame, errorOf, fieldsOf, incoming,
+  unsendableFrame, valueOf,
+} from "./relay-form.js";
 
 const BEAT_MS = 1000; // The interval between keepalive probes on the direct path.
 const SILENCE_MS = 4000; // The direct path is considered broken after this long without a response.
@@ -64,7 +67,7 @@ export class Direct extends EventTarget {
   async pull(name, value, { timeoutMs = this.client.options.requestTimeoutMs, ...fields } = {}) {
     const seq = ++this._seq;
     const answered = new Promise((resolve, reject) => {
-      const late = () => this._settle(seq, ({ reject }) => reject(new RelayError("no answer in time", 33, true, "unknown")));
+      const late = () => this._settle(seq, ({ reject }) => reject(new RequestError("no answer in time", 33, true, "unknown")));
       this._requests.set(seq, { resolve, reject, timer: setTimeout(late, Math.min(timeoutMs, 0x7fffffff)) });
     });
     answered.catch(() => {}); // The rejection is handled by the await below.
@@ -283,7 +286,7 @@ export class Direct extends EventTarget {
     clearTimeout(this._retrying);
     clearTimeout(this._reporting);
     this.connection?.close();
-    const error = new RelayError(`the direct conversation has ended: ${reason}`, 44, false, "unknown");
+    const error = new RequestError(`the direct conversation has ended: ${reason}`, 44, false, "unknown");
     this._counted.fail(error);
     for (const seq of [...this._requests.keys()]) this._settle(seq, ({ reject }) => reject(error));
     this.onend?.();
@@ -293,11 +296,11 @@ export class Direct extends EventTarget {
   // --- messages ------------------------------------------------------------------------------------------------------
 
   _send(message) {
-    if (this.closed) return Promise.reject(new RelayError("the direct conversation has ended", 44, false, "not_done"));
+    if (this.closed) return Promise.reject(new RequestError("the direct conversation has ended", 44, false, "not_done"));
     const text = encodeMessage(message);
     const max = (this.client.welcome?.limits?.frame_bytes_max || 1_048_576) - ENVELOPE_BYTES;
     if (text.length * 3 > max && new TextEncoder().encode(text).length > max) {
-      return Promise.reject(new RelayError(`a conversation's messages are limited to ${max} bytes`, 11, false, "not_done"));
+      return Promise.reject(new RequestError(`a conversation's messages are limited to ${max} bytes`, 11, false, "not_done"));
     }
     return this._counted.send(text);
   }
@@ -337,17 +340,18 @@ export class Direct extends EventTarget {
     const handler = this._procedures.get(name);
     let answer;
     try {
-      if (!handler) throw new RelayError(`no provider is registered for procedure ${name}`, 31, true, "not_done");
+      if (!handler) throw new RequestError(`no provider is registered for procedure ${name}`, 31, true, "not_done");
       const call = this._event(message);
       answer = { kind: "reply", seq, ...bodyOf(await handler(call.value, call)) };
     } catch (error) {
-      const known = error instanceof RelayError;
-      answer = {
-        kind: "error", seq, error: known ? error.code : 1000, outcome: known ? error.outcome : "unknown",
-        text: String(error?.message ?? error),
-      };
+      answer = errorFrame(seq, handler ? errorForCaller(error, name) : error);
     }
-    if (!this.closed) this._send(answer).catch(() => {}); // If the conversation has ended, the reply is not needed.
+    try {
+      await this._send(answer);
+    } catch (cause) {
+      // If the conversation has ended, the reply is not needed.
+      if (!this.closed) this._send(unsendableFrame(seq, cause)).catch((error) => this.client._complain(message, error));
+    }
   }
 }
 

@@ -7,7 +7,7 @@
 // Verified chunks are stored in IndexedDB, so a transfer resumes after either page reloads. Hashing requires a secure
 // context (HTTPS or localhost). See relay-files.d.ts for the API and docs/guides/files.md for the protocol.
 
-import { RelayError } from "./relay-form.js";
+import { RelayError, RequestError } from "./relay-form.js";
 
 const CHUNK = 1_048_576;
 const PIECE = 131_072;
@@ -24,7 +24,7 @@ const LONG_MS = 600_000;
 const CODES = { badName: 13, badBody: 14, refused: 24, noReceiver: 30, noProvider: 31, notFound: 35, limit: 41 };
 const BAD_NAME = /^$|^[-. ]|[. ]$|[/\\:\p{Cc}\p{Cs}\p{Zl}\p{Zp}\p{Bidi_Control}]|^(con|prn|aux|nul|com[0-9¹²³]|lpt[0-9¹²³]) *(\.|$)/iu;
 
-const failure = (code, sentence, temporary = false) => new RelayError(sentence, CODES[code], temporary, "not_done");
+const failure = (code, sentence, temporary = false) => new RequestError(sentence, CODES[code], temporary, "not_done");
 const sha256 = async (bytes) => new Uint8Array(await crypto.subtle.digest("SHA-256", bytes));
 const hex = (bytes) => Array.from(bytes, (each) => each.toString(16).padStart(2, "0")).join("");
 const bytesOf = async (blob) => new Uint8Array(await blob.arrayBuffer());

@@ -4,7 +4,7 @@
 export const KINDS = {
   hello: 1, welcome: 2, ping: 3, pong: 4, goodbye: 5, push: 16, pull: 17, reply: 18, error: 19, cancel: 20,
   publish: 32, event: 33, subscribe: 34, unsubscribe: 35, history: 36, presence: 37, joined: 38, left: 39,
-  occupied: 40, vacated: 41, last_values: 42, will: 43,
+  occupied: 40, vacated: 41, last_values: 42, will: 43, updated: 44,
   register: 48, unregister: 49, bind: 56, refresh: 57, ack: 64, nack: 65, credit: 66, consume: 67,
   unconsume: 68, queue: 69, renew: 70,
 };
@@ -40,6 +40,49 @@ export class RelayError extends Error {
   }
 }
 
+/** An error that the client or the server created. Its outcome describes one request, not the handler that made it. */
+export class RequestError extends RelayError {}
+
+/** Thrown by a token function to say that it will not provide a token. Other failures are retried. */
+export class SignedOut extends RelayError {
+  constructor(message = "the user is signed out") {
+    super(message, 20, false, "not_done");
+  }
+}
+
+/** Describes anything that can be thrown, including values that cannot be converted to a string. */
+export function describeThrown(thrown) {
+  try {
+    return String(thrown?.message ?? thrown);
+  } catch {
+    return Object.prototype.toString.call(thrown);
+  }
+}
+
+/** Returns the error for the caller of a handler that threw. Only an error that it created can say "not_done". */
+export function errorForCaller(thrown, name) {
+  if (!(thrown instanceof RelayError)) return new RelayError(describeThrown(thrown), 1000);
+  if (!(thrown instanceof RequestError) || name.startsWith("$")) return thrown;
+  return new RelayError(thrown.message, thrown.code, thrown.temporary, "unknown", thrown.data);
+}
+
+/** Builds the frame that fails request `seq`. Data that JSON cannot hold is replaced by an explanation. */
+export function errorFrame(seq, { message, code, temporary, outcome, data }) {
+  const frame = { kind: "error", seq, error: code, temporary: temporary ? true : undefined, outcome };
+  if (data === undefined) return { ...frame, text: message };
+  try {
+    JSON.stringify(data);
+  } catch (cause) {
+    return { ...frame, text: `${message} (the error's data is not valid JSON: ${describeThrown(cause)})` };
+  }
+  return { ...frame, body: { message, data } };
+}
+
+/** Builds the frame that replaces a handler's result or error, because sending that failed with `cause`. */
+export function unsendableFrame(seq, cause) {
+  return errorFrame(seq, new RelayError(`the answer cannot be sent: ${describeThrown(cause)}`.slice(0, 500)));
+}
+
 // --- the JSON encoding -----------------------------------------------------------------------------------------------
 
 export const isObject = (value) => typeof value === "object" && value !== null && !Array.isArray(value);
@@ -57,7 +100,7 @@ const TYPES = {
 };
 
 function broken(text) {
-  return new RelayError(text, 10, false, "not_done");
+  return new RequestError(text, 10, false, "not_done");
 }
 
 function checkFlags(flags, message) {
@@ -157,10 +200,10 @@ function show(value) {
 
 /** Rejects an invalid outgoing frame, so that only one call fails instead of the server ending the session. */
 function checkWritten(out, long) {
-  const wrong = (text) => new RelayError(text, 14, false, "not_done");
+  const wrong = (text) => new RequestError(text, 14, false, "not_done");
   if ("name" in out && typeof out.name !== "string") throw wrong(`name: text expected, ${show(out.name)} given`);
   if (out.name?.length * 3 > 255 && bytesOf(out.name) > 255) {
-    throw new RelayError("name: at most 255 bytes expected", 13, false, "not_done");
+    throw new RequestError("name: at most 255 bytes expected", 13, false, "not_done");
   }
   let size = 0;
   for (const key in out) {
@@ -325,5 +368,5 @@ export function staleOf(frames, now) {
 export function errorOf(message) {
   const detail = isObject(message.body) ? message.body : {};
   const text = detail.message ?? message.text ?? "error";
-  return new RelayError(text, message.error ?? 1, message.temporary === true, message.outcome ?? "unknown", detail.data);
+  return new RequestError(text, message.error ?? 1, message.temporary === true, message.outcome ?? "unknown", detail.data);
 }

@@ -85,6 +85,14 @@ export class Positions {
     }
   }
 
+  /** Makes the next subscribe request for a channel recover the events that are missed from now on. */
+  interrupt(name) {
+    const track = this.tracks.get(name);
+    if (!track) return;
+    this._stop(track);
+    track.away = true;
+  }
+
   _track(name, epoch, offset) {
     const { positionsMax, positionCheckMs } = this.client.options;
     if (this.tracks.size >= positionsMax) this._drop(this.tracks.values().next().value);
@@ -185,6 +193,8 @@ export class Positions {
     } else if (track.partial && (track.epoch === epoch || unborn(track)) && !track.filling) {
       // Earlier events were filtered out deliberately.
       Object.assign(track, { epoch, offset: Math.max(track.offset, offset) });
+    } else if (track.epoch === epoch && track.offset < offset) {
+      this._check(track); // Subscribing again has cut a replay short.
     }
     this.tracks.get(name).partial = isPartial(sent);
   }

@@ -10,7 +10,7 @@
 // restores its consumers and receives those messages again. See relay-queues.d.ts for the API and docs/reference/protocol.md
 // section 9 for the protocol.
 
-import { RelayError, bodyOf, fieldsOf, incoming, resultOf } from "./relay-form.js";
+import { RequestError, bodyOf, describeThrown, fieldsOf, incoming, resultOf } from "./relay-form.js";
 
 const CREDITS = 8;
 const AGAIN_MS = 1000;
@@ -50,22 +50,22 @@ class Delivery {
   async renew() {
     const { client, generation } = this._consumer;
     if (!client.welcome?.features?.includes("renew")) {
-      throw new RelayError("the server does not renew leases", 12, false, "not_done");
+      throw new RequestError("the server does not renew leases", 12, false, "not_done");
     }
     const lost = this._generation !== generation;
     const reply = lost ? null : await client._request({ kind: "renew", name: this.queue, offset: this.offset });
-    if (lost || reply.body?.missing) throw new RelayError("this consumer no longer holds the message", 35, false, "not_done");
+    if (lost || reply.body?.missing) throw new RequestError("this consumer no longer holds the message", 35, false, "not_done");
   }
 
   async _settle(message, wait) {
-    if (this.settled) throw new RelayError("this message has already been acknowledged or returned", 2, false, "not_done");
+    if (this.settled) throw new RequestError("this message has already been acknowledged or returned", 2, false, "not_done");
     this.settled = true;
     const { client } = this._consumer;
     const done = message.kind === "ack";
     // A nacked message may be redelivered before the response arrives.
     if (!done || !wait) this._consumer.forget(this, done);
     if (this._generation !== this._consumer.generation) {
-      if (wait) throw new RelayError("the session that received this message has ended", 35, false, "not_done");
+      if (wait) throw new RequestError("the session that received this message has ended", 35, false, "not_done");
       return;
     }
     const frame = { ...message, name: this.queue, offset: this.offset };
@@ -174,7 +174,7 @@ class Consumer {
       if (!delivery.settled && !this.options.explicit) await delivery._settle({ kind: "ack" }, false);
     } catch (error) {
       this.client._complain({ kind: "push", name: message.name }, error);
-      const body = { reason: String(error?.message ?? error).slice(0, REASON_MAX) };
+      const body = { reason: describeThrown(error).slice(0, REASON_MAX) };
       if (!delivery.settled && !this.options.explicit) await delivery._settle({ kind: "nack", body }, false);
     } finally {
       delivery._busy = false;
@@ -187,6 +187,11 @@ export class Queues {
   constructor(client) {
     this.client = client;
     this.consumers = new Map(); // queue -> Consumer
+    this._stopping = new Set(); // The consumers whose `stop` the server has not confirmed.
+    // The server cannot tell which deliveries are still on their way, and would count those as failures.
+    client._closingFrames = () => [...this._stopping, ...this.consumers.values()].map(({ queue, held }) => (
+      { kind: "unconsume", name: queue, body: { keep: [...held.keys()] } }
+    ));
     client.deliveries = (message) => this._deliver(message);
     client.consumerEnded = (queue) => {
       const consumer = this.consumers.get(queue);
@@ -213,7 +218,7 @@ export class Queues {
 
   /** Consumes a queue, calling `handler(delivery)` with at most `credits` messages unsettled. */
   async consume(queue, handler, { credits = CREDITS, leaseMs, explicit = false } = {}) {
-    if (this.consumers.has(queue)) throw new RelayError(`this client is already consuming queue ${queue}`, 36, false, "not_done");
+    if (this.consumers.has(queue)) throw new RequestError(`this client is already consuming queue ${queue}`, 36, false, "not_done");
     const consumer = new Consumer(this.client, queue, handler, { credits, leaseMs, explicit });
     this.consumers.set(queue, consumer);
     try {
@@ -227,7 +232,8 @@ export class Queues {
         if (consumer.stopped) return;
         consumer.stopped = true;
         this.consumers.delete(queue);
-        await this.client._request({ kind: "unconsume", name: queue });
+        this._stopping.add(consumer);
+        await this.client._request({ kind: "unconsume", name: queue }).finally(() => this._stopping.delete(consumer));
       },
     };
   }

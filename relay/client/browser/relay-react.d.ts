@@ -44,8 +44,8 @@ export interface HistoryState<T = Value> extends ChannelState {
 }
 
 /**
- * Connects while it is mounted, and provides the client to the hooks. It reconnects when a prop other than a function
- * changes. It renders its children once it has mounted, so they are not rendered on a server.
+ * Connects while it is mounted, and provides the client to the hooks. It reconnects when a prop changes, except for a
+ * function or a renewed token. On a server, it renders its children with the status `connecting` and does not connect.
  */
 export function RelayProvider(props: ProviderProps): ReactElement | null;
 /** Returns the provider's client. Requests that are made before it has connected are sent when it connects. */
@@ -61,6 +61,9 @@ export function useSubscription<T = Value>(channel: string | null | undefined, o
  */
 export function useHistory<T = Value>(channel: string | null | undefined,
   options?: ChannelOptions & { pageSize?: number; eventsMax?: number }): HistoryState<T>;
-/** Returns a channel's current members. A user with several sessions appears once for each. */
+/**
+ * Returns a channel's current members. A user with several sessions appears once for each. When `role` or `info`
+ * changes, the other members see the new value.
+ */
 export function usePresence<Info = Value>(channel: string | null | undefined,
   options?: ChannelOptions & { role?: string; info?: Info }): ChannelState & { members: Member<Info>[] };

@@ -3,6 +3,8 @@
 // Each hook adds its own listener, and the client merges the listeners of a channel into one subscription. Effects
 // start their work in a microtask, so the extra mount and unmount of StrictMode never reaches the network.
 
+"use client";
+
 import { createContext, createElement, useCallback, useContext, useEffect, useMemo, useRef, useState } from "react";
 import { Client, RelayError } from "./relay.js";
 
@@ -26,33 +28,65 @@ const keyOf = (options) => JSON.stringify(options, (_, value) => (typeof value =
 
 // --- the connection --------------------------------------------------------------------------------------------------
 
+/** Returns a value that stays the same when a token is renewed, and changes if it is a JWT for another user. */
+function subjectOf(token) {
+  if (typeof token !== "string") return token;
+  try {
+    return `sub:${JSON.parse(atob(token.split(".")[1].replaceAll("-", "+").replaceAll("_", "/"))).sub}`;
+  } catch {
+    return token && "opaque"; // Only the server can tell whose it is.
+  }
+}
+
 export function RelayProvider({ children, ...options }) {
+  const { token } = options;
   const latest = useLatest(options);
-  const [connection, setConnection] = useState(null);
+  const [reported, setReported] = useState(null);
   const [attempt, setAttempt] = useState(0);
   const reconnect = useCallback(() => setAttempt((count) => count + 1), []);
+  // A client does nothing until it is connected, so it can be created while rendering, even on a server.
+  const client = useMemo(
+    () => new Client({ ...options, token: typeof token === "function" ? () => latest.current.token() : token }),
+    [keyOf({ ...options, token: subjectOf(token) }), attempt],
+  );
 
   useEffect(() => {
-    const { token } = latest.current;
-    const renewed = typeof token === "function" ? () => latest.current.token() : token;
-    const client = new Client({ ...latest.current, token: renewed });
+    if (client.state === "closed") {
+      reconnect(); // React has restarted the effect, as it does for a hot reload.
+      return undefined;
+    }
     let active = true;
-    const report = (status, error) => active && setConnection({ client, status, error });
+    const report = (status, error) => active && setReported({ client, status, error });
     for (const name of ["open", "resumed", "reset"]) client.addEventListener(name, () => report("connected"));
     client.addEventListener("away", () => client.welcome && report("reconnecting"));
     client.addEventListener("closed", ({ detail }) => {
-      report("closed", detail.name === "normal" ? undefined : client._farewell(detail));
+      const isWaitingForToken = detail.name === "unavailable" && client._tokenFailure !== null;
+      if (active && isWaitingForToken) reconnect();
+      else report("closed", detail.name === "normal" ? undefined : client._farewell(detail));
     });
-    report("connecting");
-    queueMicrotask(() => active && client.connect().catch((error) => report("closed", error)));
+    queueMicrotask(() => active && client.connect().catch((error) => client.state === "new" && report("closed", error)));
     return () => {
       active = false;
-      client.close();
+      if (client.state !== "new") client.close();
     };
-  }, [keyOf(options), attempt]);
+  }, [client]);
 
-  const value = useMemo(() => connection && { ...connection, reconnect }, [connection]);
-  return value && createElement(Context.Provider, { value }, children);
+  useEffect(() => {
+    if (typeof token !== "string" || token === client.options.token) return undefined;
+    let active = true;
+    client.options.token = token;
+    // This fails if the client has closed, or if the token is that of another user.
+    client.refresh(token).catch(() => active && reconnect());
+    return () => {
+      active = false;
+    };
+  }, [client, token]);
+
+  const value = useMemo(
+    () => ({ ...(reported?.client === client ? reported : { client, status: "connecting" }), reconnect }),
+    [client, reported],
+  );
+  return createElement(Context.Provider, { value }, children);
 }
 
 export function useConnection() {
@@ -72,44 +106,68 @@ export function useRelay() {
  *
  * `start(client, update)` is called once for each combination of client, channel and options. It returns the callbacks
  * `onEvent`, `onSubscribed`, `onPresence` and `onGap`, all optional. `update(changes)` merges changes into the state.
+ * A new `role`, `info` or token string is applied to the existing subscription.
  */
 function useChannel(channel, options, initial, start) {
+  const { role, info, token, ...fixed } = options;
   const client = useRelay();
   const latest = useLatest(options);
   // The state is tagged with this object, so that no render shows one channel's data under another's name.
-  const owner = useMemo(() => ({}), [client, channel, keyOf(options)]);
+  const owner = useMemo(() => ({}), [client, channel, keyOf(fixed), typeof token]);
+  const onOptionsChanged = useRef(null);
   const [stored, setStored] = useState(null);
 
   useEffect(() => {
     if (!channel) return undefined;
     let active = true;
     let state = initial;
-    let subscription, timer;
+    let isJoining = true;
+    let subscription, timer, sentKey;
     const update = (changes) => active && setStored({ owner, state: (state = { ...state, ...changes }) });
     const { onEvent, onSubscribed, onPresence, onGap } = start(client, update);
     const onMember = () => subscription && onPresence?.(subscription);
     const onRecovered = ({ detail }) => subscription && detail.channel === channel && !detail.recovered && onGap?.();
-    const { token } = latest.current;
+    const fetchToken = async () => {
+      try {
+        return await (active ? latest.current.token : token)(channel);
+      } catch (error) {
+        if (!subscription) update({ error }); // Show it while the client retries.
+        throw error;
+      }
+    };
+    const takeOptions = () => {
+      const { current } = latest;
+      sentKey = keyOf(current);
+      return { role: current.role, info: current.info, token: typeof token === "function" ? fetchToken : current.token };
+    };
     const settings = {
-      ...latest.current,
-      token: typeof token === "function" ? () => (active ? latest.current.token : token)(channel) : token,
+      ...fixed,
       onJoined: onMember,
       onLeft: onMember,
-      onEnd: (error) => update({ subscribed: false, error }),
+      onUpdated: onMember,
+      onEnd: (error) => {
+        subscription = undefined;
+        update({ subscribed: false, error });
+      },
     };
     const leave = () => subscription?.unsubscribe().catch((error) => {
       if (client.state !== "closed") client._complain({ kind: "unsubscribe", name: channel }, error);
     });
     const join = async () => {
       if (!active) return;
+      clearTimeout(timer);
+      isJoining = true;
       try {
-        subscription = await client.subscribe(channel, (event) => active && onEvent?.(event), settings);
+        const listener = (event) => active && onEvent?.(event);
+        subscription = await client.subscribe(channel, listener, { ...settings, ...takeOptions() });
       } catch (error) {
         update({ error });
-        // Any other kind of error comes from the token callback, which may succeed next time.
-        const temporary = error.temporary || !(error instanceof RelayError);
+        // Any other kind of error comes from the token callback, which may succeed next time. So may newer options.
+        const temporary = error?.temporary || !(error instanceof RelayError) || sentKey !== keyOf(latest.current);
         if (active && temporary && client.state !== "closed") timer = setTimeout(join, RETRY_MS);
         return;
+      } finally {
+        isJoining = false;
       }
       if (!active) {
         leave();
@@ -117,7 +175,14 @@ function useChannel(channel, options, initial, start) {
       }
       update({ subscribed: true, error: undefined });
       onSubscribed?.(subscription);
+      applyOptions();
     };
+    const applyOptions = () => {
+      if (!active || isJoining || sentKey === keyOf(latest.current)) return;
+      if (!subscription) join();
+      else subscription._change(takeOptions()).then(() => update({ error: undefined }), (error) => update({ error }));
+    };
+    onOptionsChanged.current = applyOptions;
     update({});
     client.addEventListener("recovered", onRecovered);
     queueMicrotask(join);
@@ -128,6 +193,8 @@ function useChannel(channel, options, initial, start) {
       leave();
     };
   }, [owner]);
+
+  useEffect(() => onOptionsChanged.current?.(), [keyOf({ role, info, token })]);
 
   return stored?.owner === owner ? stored.state : initial;
 }

@@ -8,7 +8,7 @@
 //
 // A new session rejoins its rooms automatically. See relay-rooms.d.ts for the API and docs/guides/games.md for the protocol.
 
-import { RelayError } from "./relay-form.js";
+import { RequestError } from "./relay-form.js";
 
 const KEPT = 128; // Enough snapshots to cover every base that a room may use for a delta.
 const DRIFT = 0.01; // The clock estimate follows the fastest update; each slower one corrects it by this fraction.
@@ -157,7 +157,7 @@ class Joined {
     clearInterval(this._timer);
     if (this._owner.joined.get(this.name) === this) this._owner.joined.delete(this.name);
     if (this.tick) this._options.onLeft?.(reason);
-    else this._waiting.reject(new RelayError(`the seat in ${this.name} has ended: ${reason}`, GONE, false, "not_done"));
+    else this._waiting.reject(new RequestError(`the seat in ${this.name} has ended: ${reason}`, GONE, false, "not_done"));
   }
 }
 

@@ -15,7 +15,10 @@ export interface Options {
   user?: string;
   device?: string;
   realm?: string;
-  /** A bearer token, or a function that is called for one on each connect and when the server requests a refresh. */
+  /**
+   * A bearer token, or a function that is called for one on each connect and when the server requests a refresh. A
+   * function that fails is called again, unless it throws `SignedOut`.
+   */
   token?: string | (() => string | Promise<string>);
   password?: string;
   /** A small JSON value for the server's hooks. */
@@ -127,8 +130,8 @@ export interface SubscribeOptions {
   presence?: boolean;
   role?: string;
   info?: Value;
-  /** Replay the history after this position before live events. */
-  since?: Position;
+  /** Replay the history after this position before live events. 0 replays it from the beginning. */
+  since?: Position | 0;
   /** Replay this many of the most recent events first. */
   last?: number;
   /** Replay the history since this time. A number is Unix time in ms. */
@@ -151,6 +154,8 @@ export interface SubscribeOptions {
   onEnd?(error: RelayError): void;
   onJoined?(member: Member, channel: string): void;
   onLeft?(member: Member, channel: string): void;
+  /** Called when a member's `info` or `role` changes. */
+  onUpdated?(member: Member, channel: string): void;
   /** Called when a matching channel gets its first member or, for `$user.NAME`, when the user comes online. */
   onOccupied?(channel: string): void;
   /** Called when a matching channel loses its last member or, for `$user.NAME`, when the user goes offline. */
@@ -166,6 +171,8 @@ export interface Subscription {
   recovered?: boolean;
   /** The position after which the events start, if the channel keeps history. */
   since?: Position;
+  /** Replaces the `info` that other members see for this client. */
+  setInfo(info: Value): Promise<void>;
   unsubscribe(): Promise<void>;
 }
 
@@ -247,6 +254,11 @@ export class RelayError extends Error {
   readonly temporary: boolean;
   readonly outcome: "not_done" | "unknown";
   readonly data?: Value;
+}
+
+/** Throw this from a token function to close the client, or end the subscription, instead of being called again. */
+export class SignedOut extends RelayError {
+  constructor(message?: string);
 }
 
 export type Flag = "unordered" | "unreliable" | "latest" | "independent" | "no_echo" | "retained";

@@ -14,12 +14,13 @@
 // documented in relay.d.ts, and the protocol in docs/reference/protocol.md.
 
 import {
-  ANSWERS, KINDS, RelayError, SESSION_KIND_MIN, bodyOf, bytesOf, decodeMessage, encodeMessage, errorOf, fieldsOf,
-  incoming, isObject, isTold, matches, resultOf, staleOf, valueOf,
+  ANSWERS, KINDS, RelayError, RequestError, SESSION_KIND_MIN, SignedOut, bodyOf, bytesOf, decodeMessage, describeThrown,
+  encodeMessage, errorForCaller, errorFrame, errorOf, fieldsOf, incoming, isObject, isTold, matches, resultOf, staleOf,
+  unsendableFrame, valueOf,
 } from "./relay-form.js";
 import { Positions, isPartial } from "./relay-positions.js";
 
-export { RelayError, decodeMessage, encodeMessage, matches };
+export { RelayError, SignedOut, decodeMessage, encodeMessage, matches };
 
 /** The WebSocket URL, relative to this file. A node substitutes its own `websocket.path` when serving the file. */
 const WEBSOCKET = "./ws";
@@ -43,6 +44,10 @@ const DEFAULTS = {
 const TIMER_MS_MAX = 2 ** 31 - 1; // Timers with a longer delay fire immediately.
 const EXPIRED = 22; // The error code for an expired token.
 const NEW_TOKEN = new Set([4, 13]); // The goodbye reasons for an expired or revoked token.
+const SIGNED_OUT = new Set([20, 21]); // The error codes with which a token function refuses: unauthenticated, denied.
+/** The kinds of frame that act in a user's name, and so must not move into another user's session. */
+const USER_KINDS = new Set(["publish", "push", "pull", "will", "queue", "ack", "nack"]);
+const NORMAL = { reason: 1, name: "normal", reconnect: false };
 // This goodbye causes the last will to be published.
 const PAGE_LEFT = { reason: 8, name: "idle", reconnect: false, text: "its page was left" };
 
@@ -64,6 +69,7 @@ const [EVERY_MS, BUSY_MS, QUIET_MS, ANSWER_MS, AGAIN_MS] = [1000, 10_000, 2000, 
  */
 function merged(wishes) {
   const out = { presence: wishes.some(({ presence }) => presence) };
+  if (out.presence) out.updates = true;
   for (const { role, info } of wishes) {
     if (role) out.role = role;
     if (info !== undefined) out.info = info;
@@ -87,6 +93,10 @@ const segment = (text) => text.replace(/[%.*\p{Cc}]/gu, (character) => [...new T
 /** Returns the key that identifies a presence member. */
 const keyOf = (member) => member.id ?? member.session;
 
+const hasSameInfo = (one, other) => JSON.stringify([one.role, one.info]) === JSON.stringify([other.role, other.info]);
+
+const isSignedOut = (error) => error instanceof RelayError && SIGNED_OUT.has(error.code);
+
 const hasTags = (message, tags) => Object.entries(tags).every(([key, value]) => message.tags?.[key] === value);
 
 /** Compares two patterns, most specific first: by their number of literal segments, and then `*` before `**`. */
@@ -99,9 +109,10 @@ function bySpecificity(one, other) {
 function defaultUrl() {
   if (!/^https?:/.test(import.meta.url)) {
     const text = 'no URL was given; pass the address of a node, as in connect({ url: "ws://127.0.0.1:8080/ws" })';
-    throw new RelayError(text, 14, false, "not_done");
+    throw new RequestError(text, 14, false, "not_done");
   }
-  return new URL(WEBSOCKET, import.meta.url).href.replace(/^http/, "ws");
+  // Without String(), bundlers take this expression for a reference to an asset.
+  return new URL(WEBSOCKET, String(import.meta.url)).href.replace(/^http/, "ws");
 }
 
 /** A session with a relay server. See relay.d.ts for its events and the details of each method. */
@@ -133,6 +144,10 @@ export class Client extends EventTarget {
     this.will = null; // The last will, which is restored in a new session.
     this.deliveries = null; // (message) => void, set by relay-queues.js.
     this.consumerEnded = null; // (queue) => void, set by relay-queues.js.
+    this._closingFrames = null; // () => the frames that precede a goodbye, set by relay-queues.js.
+    this._sender = null; // {realm, user}, for whom the application is sending.
+    this._awaitingUser = null; // The frames that wait until a new session's user is known.
+    this._tokenFailure = null; // Why the token function provided nothing for the latest handshake.
     this.serving = new Map(); // The server's seq -> {abort}, for incoming calls.
     this.unreportedBytes = 0;
     this.onnetwork = () => this._changed();
@@ -142,11 +157,11 @@ export class Client extends EventTarget {
 
   /** Connects and resolves with the welcome. Rejects if the server refuses, or after `connectTimeoutMs`. */
   connect() {
-    if (this.state !== "new") return Promise.reject(new RelayError("already connected", 36, false, "not_done"));
+    if (this.state !== "new") return Promise.reject(new RequestError("already connected", 36, false, "not_done"));
     if (!(this.options.WebSocket ?? globalThis.WebSocket)) {
       const text = "this runtime has no WebSocket; use Node.js 22 or later, or pass the class from the ws package as "
         + "the option `WebSocket`";
-      return Promise.reject(new RelayError(text, 12, false, "not_done"));
+      return Promise.reject(new RequestError(text, 12, false, "not_done"));
     }
     return new Promise((resolve, reject) => {
       const timer = setTimeout(() => {
@@ -190,19 +205,22 @@ export class Client extends EventTarget {
   async subscribe(pattern, callback, options = {}) {
     const { group, ...others } = options;
     if (group) return this.subscribe(`$group.${segment(group)}.${pattern}`, callback, others);
-    const { since, last, sinceTime, retained, onJoined, onLeft, onOccupied, onVacated, onEnd, ...wishes } = options;
+    const {
+      since: start, last, sinceTime, retained, onJoined, onLeft, onUpdated, onOccupied, onVacated, onEnd, ...wishes
+    } = options;
+    const since = start === 0 ? { offset: 0, epoch: "" } : start;
     let entry = this.subscriptions.get(pattern);
     const recovers = Boolean(since || last || sinceTime || retained);
     if (entry && recovers) {
-      throw new RelayError(`already subscribed to ${pattern}; use history() to read its history`, 36, false, "not_done");
+      throw new RequestError(`already subscribed to ${pattern}; use history() to read its history`, 36, false, "not_done");
     }
     if (!entry) this.subscriptions.set(pattern, (entry = { callbacks: new Set(), options: {}, session: 0 }));
-    const own = { callback, onJoined, onLeft, onOccupied, onVacated, onEnd, wishes };
+    const own = { callback, onJoined, onLeft, onUpdated, onOccupied, onVacated, onEnd, wishes };
     entry.callbacks.add(own);
     entry.options = { ...merged([...entry.callbacks].map((each) => each.wishes)), since, last, retained };
     if (sinceTime) entry.options.since_time = Number(sinceTime); // Accepts a Date too.
     try {
-      const body = await this._subscribe(pattern, entry);
+      const body = await this._subscribeFirst(pattern, entry);
       return {
         get members() {
           return [...(entry.members?.values() ?? [])];
@@ -210,6 +228,8 @@ export class Client extends EventTarget {
         user: pattern.startsWith("$user.") ? body : undefined,
         recovered: body.recovered,
         since: body.offset === undefined ? undefined : { offset: body.offset, epoch: body.epoch },
+        setInfo: (info) => this._changeListener(pattern, entry, own, { info }),
+        _change: (changes) => this._changeListener(pattern, entry, own, changes),
         unsubscribe: async () => {
           if (!this._removeListener(pattern, entry, own)) return;
           if (entry.callbacks.size) await this._subscribe(pattern, entry);
@@ -223,6 +243,30 @@ export class Client extends EventTarget {
           this._complain({ kind: "unsubscribe", name: pattern }, failure);
         });
       }
+      throw error;
+    }
+  }
+
+  /** Changes the options of one listener. If the server rejects them, the previous ones remain. */
+  async _changeListener(pattern, entry, listener, changes) {
+    if (this.subscriptions.get(pattern) !== entry || !entry.callbacks.has(listener)) {
+      throw new RequestError(`the subscription to ${pattern} has ended`, 35, false, "not_done");
+    }
+    const use = (wishes) => {
+      listener.wishes = wishes;
+      const { token, retained } = entry.options;
+      entry.options = { token, retained, ...merged([...entry.callbacks].map((other) => other.wishes)) };
+    };
+    listener.accepted ??= listener.wishes;
+    const wishes = { ...listener.wishes, ...changes };
+    // The last listener's options win. A new set leaves a delivery that is in progress undisturbed.
+    entry.callbacks = new Set([...[...entry.callbacks].filter((other) => other !== listener), listener]);
+    use(wishes);
+    try {
+      await this._subscribe(pattern, entry, { reuseToken: true });
+      listener.accepted = wishes;
+    } catch (error) {
+      if (!error.temporary && listener.wishes === wishes && entry.callbacks.has(listener)) use(listener.accepted);
       throw error;
     }
   }
@@ -300,7 +344,7 @@ export class Client extends EventTarget {
 
   /** Calls a remote procedure, or with `user` or `session` a particular client, and resolves with the result. */
   async call(name, value, { timeoutMs = this.options.requestTimeoutMs, onProgress, signal, ...target } = {}) {
-    if (!(timeoutMs >= 0)) throw new RelayError(`timeoutMs must be a number of at least 0`, 14, false, "not_done");
+    if (!(timeoutMs >= 0)) throw new RequestError(`timeoutMs must be a number of at least 0`, 14, false, "not_done");
     const deadline = timeoutMs === Infinity ? undefined : Math.ceil(timeoutMs);
     const message = { kind: "pull", name, deadline_ms: deadline, ...fieldsOf(target), ...bodyOf(value) };
     return valueOf(await this._request(message, { onProgress, timeoutMs, signal }));
@@ -351,7 +395,7 @@ export class Client extends EventTarget {
   async onDirect(handler, { accept = () => true } = {}) {
     const directs = await this._conversations();
     this.own.set("$direct.ring", async (ring, call) => {
-      if ((await accept(ring)) === false) throw new RelayError("declined", 24, false, "not_done");
+      if ((await accept(ring)) === false) throw new RequestError("declined", 24, false, "not_done");
       const direct = directs.begin(ring, false);
       call.signal.addEventListener("abort", () => direct._end("another client took the call"), { once: true });
       await handler(direct);
@@ -367,6 +411,7 @@ export class Client extends EventTarget {
     const onReply = (reply) => {
       this.bound = body;
       this.welcome.user = reply.body?.user;
+      if (!this._awaitingUser) this._sender = { realm: this.welcome.realm, user: this.user };
     };
     return (await this._request({ kind: "bind", body }, { onReply })).body;
   }
@@ -378,16 +423,48 @@ export class Client extends EventTarget {
 
   /** Ends the session. */
   close() {
+    this._close(NORMAL);
+  }
+
+  /** Ends the session in an orderly way, and reports `bye` to the application as the reason. */
+  _close(bye) {
     if (this.state === "closed") return;
-    const bye = { reason: 1, name: "normal", reconnect: false };
-    if (this.state === "open") this._write(encodeMessage({ kind: "goodbye", body: bye }));
+    if (this.state === "open") this._sendGoodbye(NORMAL);
     this._end(bye);
+  }
+
+  _sendGoodbye(body) {
+    for (const message of this._closingFrames?.() ?? []) this._write(encodeMessage(message));
+    this._write(encodeMessage({ kind: "goodbye", body }));
+  }
+
+  _signOut(error) {
+    this._close({ reason: 11, name: "unauthorized", text: `no token: ${error.message}` });
+  }
+
+  /** Calls a token function, with a time limit. */
+  async _fetchToken(source) {
+    const timeoutMs = Math.min(this.options.connectTimeoutMs, this.options.requestTimeoutMs, TIMER_MS_MAX);
+    let timer;
+    const timeout = new Promise((_, reject) => {
+      timer = setTimeout(() => reject(new Error(`the token function returned nothing within ${timeoutMs} ms`)), timeoutMs);
+    });
+    try {
+      const token = await Promise.race([source(), timeout]);
+      if (/^\s*</.test(token)) {
+        throw new Error("the token function returned an HTML page; make it check the status of the response");
+      }
+      return token;
+    } finally {
+      clearTimeout(timer);
+    }
   }
 
   // --- connecting ----------------------------------------------------------------------------------------------------
 
   /** Explains why `connect` timed out. A browser reports a rejected origin just as it does a closed port. */
   _whyUnavailable() {
+    if (this._tokenFailure !== null) return `no token: ${this._tokenFailure}`;
     const text = `no connection in time: ${this.urls.join(", ")}`;
     if (this.handshakeError === null) return text;
     const cause = this.handshakeError && ` (${this.handshakeError})`;
@@ -414,12 +491,14 @@ export class Client extends EventTarget {
     const greet = async (socket) => {
       const body = { version: "1.0", features: ["resume", "renew"], client: "relay.js/1", user, device, realm, password, info };
       try {
-        body.token = typeof token === "function" ? await token() : token;
+        this._tokenFailure ??= "the token function has not returned";
+        body.token = typeof token === "function" ? await this._fetchToken(token) : token;
+        this._tokenFailure = null;
       } catch (error) {
         if (this.socket !== socket) return;
-        // On the first connect this is fatal. Later, the next attempt requests a token again.
-        if (!this.welcome) this._end({ reason: 11, name: "unauthorized", text: `no token: ${error?.message ?? error}` });
-        else this._complain({ kind: "hello" }, error);
+        this._tokenFailure = describeThrown(error);
+        if (isSignedOut(error)) this._signOut(error);
+        else this._complain({ kind: "hello" }, error); // The next attempt requests a token again.
         giveUp(4011);
         return;
       }
@@ -469,7 +548,7 @@ export class Client extends EventTarget {
       this._changed();
     } else if (this.state === "open") {
       const { socket } = this;
-      this._write(encodeMessage({ kind: "goodbye", body: PAGE_LEFT }));
+      this._sendGoodbye(PAGE_LEFT);
       this._lost({ code: 1001 });
       socket.close(1000);
     }
@@ -518,10 +597,14 @@ export class Client extends EventTarget {
       this._sendAgain();
       this.dispatchEvent(new CustomEvent("resumed", { detail: body }));
     } else {
+      this.kept.push(...(this._awaitingUser ?? []));
+      this._awaitingUser = [];
       const unsent = this.kept.filter(({ sent, message }) => !sent && this.requests.has(message.seq) && !ANSWERS.has(message.kind));
       const fresh = unsent.map(({ message }) => message);
       for (const { message } of this.requests.values()) {
-        if (message.idempotency_key && message.kind === "publish" && !fresh.includes(message)) fresh.push(message);
+        if (!message.idempotency_key || message.kind !== "publish" || fresh.includes(message)) continue;
+        fresh.push(message);
+        this.requests.get(message.seq).wasSent = true;
       }
       const told = this.kept.filter((frame) => !frame.sent && isTold(frame));
       const over = staleOf(told, performance.now());
@@ -536,11 +619,8 @@ export class Client extends EventTarget {
           this._settle(message.seq, ({ reject }) => reject(error)); // The new server has a lower frame size limit.
         }
       }
-      for (const frame of told) {
-        if (over.has(frame)) continue;
-        this.kept.push(frame);
-        this._send(frame);
-      }
+      for (const frame of told) if (!over.has(frame)) this._enqueue(frame);
+      if (!this.bound) this._sendAwaiting();
       this.dispatchEvent(new CustomEvent(before ? "reset" : "open", { detail: body }));
     }
   }
@@ -550,13 +630,18 @@ export class Client extends EventTarget {
    * session.
    */
   _reset(fresh) {
-    const lost = new RelayError("the session was lost", 44, true, "unknown");
+    const lost = new RequestError("the session was lost", 44, true, "unknown");
     for (const { abort } of this.serving.values()) abort();
     this.serving.clear();
     const seqs = new Set(fresh.map(({ seq }) => seq));
     for (const [seq, request] of [...this.requests]) if (!seqs.has(seq)) this._settle(seq, () => request.reject(lost));
     // The user comes first, because the requests below need that user's permissions.
-    if (this.bound) this.bind(this.bound).catch((error) => this._complain({ kind: "bind" }, error));
+    if (this.bound) {
+      const frames = this._awaitingUser;
+      this._request({ kind: "bind", body: this.bound }, { timeoutMs: Infinity })
+        .then((reply) => (this.welcome.user = reply.body?.user), (error) => this._complain({ kind: "bind" }, error))
+        .then(() => this._awaitingUser === frames && this._sendAwaiting());
+    }
     const again = (kind, name, body) => {
       if (fresh.some((message) => message.kind === kind && message.name === name)) return;
       this._request({ kind, name, body }).catch((error) => this._complain({ kind, name }, error));
@@ -571,13 +656,40 @@ export class Client extends EventTarget {
     }
   }
 
+  /** Sends the frames that were waiting for a new session's user, or discards them if that is another user. */
+  _sendAwaiting() {
+    const frames = this._awaitingUser.filter(({ message }) => (
+      !message.seq || ANSWERS.has(message.kind) || this.requests.has(message.seq)
+    ));
+    const previous = this._sender;
+    this._awaitingUser = null;
+    this._sender = { realm: this.welcome.realm, user: this.user };
+    if (!previous || (previous.realm === this._sender.realm && previous.user === this.user)) {
+      for (const frame of frames) this._enqueue(frame);
+      return;
+    }
+
+    const text = "the client has reconnected as another user, so the previous user's messages were discarded";
+    this.will = null;
+    for (const frame of frames) {
+      if (!USER_KINDS.has(frame.message.kind)) {
+        this._enqueue(frame);
+        continue;
+      }
+      this._settle(frame.message.seq, ({ reject, wasSent }) => {
+        reject(new RequestError(text, 20, false, wasSent ? "unknown" : "not_done"));
+      });
+    }
+    this._complain({ kind: "welcome" }, new RequestError(text, 20, false, "not_done"));
+  }
+
   _complain(message, error) {
     this.dispatchEvent(new CustomEvent("trouble", { detail: { message, error } }));
   }
 
   _farewell(bye) {
     const text = bye.text || bye.name || `closed (${bye.reason})`;
-    return new RelayError(text, bye.name === "unauthorized" ? 20 : 44, Boolean(bye.reconnect), "unknown");
+    return new RequestError(text, bye.name === "unauthorized" ? 20 : 44, Boolean(bye.reconnect), "unknown");
   }
 
   _end(bye) {
@@ -606,8 +718,8 @@ export class Client extends EventTarget {
 
   /** Sends a session frame, and buffers it until the server acknowledges it. */
   _transmit(message) {
-    if (this.kept.length >= this.options.keptMax) {
-      throw new RelayError("too many messages are waiting to be sent (keptMax)", 41, true, "not_done");
+    if (this.kept.length + (this._awaitingUser?.length ?? 0) >= this.options.keptMax) {
+      throw new RequestError("too many messages are waiting to be sent (keptMax)", 41, true, "not_done");
     }
     const until = isTold({ message }) && message.ttl_ms ? performance.now() + message.ttl_ms : Infinity;
     const frame = { message, text: encodeMessage(message), sent: false, until };
@@ -615,7 +727,16 @@ export class Client extends EventTarget {
     const size = frame.text.length * 3 > most ? bytesOf(frame.text) : 0;
     if (size > most) {
       const text = `the message has ${size} bytes, the server's limit is ${most} (limits.frame_bytes_max)`;
-      throw new RelayError(text, 11, false, "not_done");
+      throw new RequestError(text, 11, false, "not_done");
+    }
+    this._enqueue(frame);
+  }
+
+  _enqueue(frame) {
+    // Once a frame waits for the user, later ones wait too, to keep their order.
+    if (this._awaitingUser && (this._awaitingUser.length || USER_KINDS.has(frame.message.kind))) {
+      this._awaitingUser.push(frame);
+      return;
     }
     this.kept.push(frame);
     if (this.state === "open") this._send(frame);
@@ -702,13 +823,13 @@ export class Client extends EventTarget {
     }
     if (message.refused) {
       if (message.seq && !["reply", "error"].includes(message.kind)) {
-        this._answer(message.seq, new RelayError(message.refused, 12, false, "not_done"));
+        this._answer(message.seq, new RequestError(message.refused, 12, false, "not_done"));
       }
       return;
     }
     this[`_on_${message.kind}`]?.(message);
     if (typeof message.kind === "number" && message.seq) {
-      this._answer(message.seq, new RelayError(`kind ${message.kind} is unknown`, 12, false, "not_done"));
+      this._answer(message.seq, new RequestError(`kind ${message.kind} is unknown`, 12, false, "not_done"));
     }
   }
 
@@ -780,7 +901,9 @@ export class Client extends EventTarget {
     if (!entry) return;
     const error = errorOf(message);
     if (error.code === EXPIRED && typeof entry.options.token === "function") {
-      this._subscribe(message.name, entry).catch((failure) => this._ended(message, entry, failure));
+      entry.interrupted = true;
+      this.positions.interrupt(message.name);
+      this._subscribeAgain(message.name, entry, this.positions.session);
     } else {
       this._ended(message, entry, error);
     }
@@ -838,8 +961,8 @@ export class Client extends EventTarget {
 
   /** Returns whether any subscription receives the channel's events or, if `whole` is true, all of them. */
   _listens(name, whole = false) {
-    for (const [pattern, { options }] of this.subscriptions) {
-      if (matches(pattern, name) && !(whole && isPartial(options))) return true;
+    for (const [pattern, { options, interrupted }] of this.subscriptions) {
+      if (matches(pattern, name) && !(whole && (interrupted || isPartial(options)))) return true;
     }
     return false;
   }
@@ -847,6 +970,12 @@ export class Client extends EventTarget {
   _on_joined(message) {
     this.subscriptions.get(message.name)?.members?.set(keyOf(message.body), message.body);
     this._present("onJoined", message);
+  }
+
+  _on_updated(message) {
+    const members = this.subscriptions.get(message.name)?.members;
+    if (members?.has(keyOf(message.body))) members.set(keyOf(message.body), message.body);
+    this._present("onUpdated", message);
   }
 
   _on_left(message) {
@@ -875,6 +1004,9 @@ export class Client extends EventTarget {
     };
     notify("onJoined", entry.members, before); // Joins first, so that a user with a new ID never appears absent.
     notify("onLeft", before, entry.members);
+    for (const [key, member] of entry.members) {
+      if (before.has(key) && !hasSameInfo(before.get(key), member)) this._present("onUpdated", { name: pattern, body: member });
+    }
   }
 
   _on_occupied(message) {
@@ -911,7 +1043,7 @@ export class Client extends EventTarget {
     } catch (error) {
       failure = error;
     }
-    if (message.seq) this._answer(message.seq, failure, undefined);
+    if (message.seq) this._answer(message.seq, failure && errorForCaller(failure, event.name), undefined);
     else if (failure) this._complain(message, failure);
   }
 
@@ -920,7 +1052,7 @@ export class Client extends EventTarget {
     let procedure = this.own.has(name) ? { handler: this.own.get(name) } : this.procedures.get(name);
     procedure ??= this.procedures.get([...this.procedures.keys()].filter((each) => matches(each, name)).sort(bySpecificity)[0]);
     if (!procedure) {
-      this._answer(seq, new RelayError(`no provider is registered for procedure ${name}`, 31, true, "not_done"));
+      this._answer(seq, new RequestError(`no provider is registered for procedure ${name}`, 31, true, "not_done"));
       return;
     }
     const controller = new AbortController();
@@ -934,7 +1066,7 @@ export class Client extends EventTarget {
       const value = await procedure.handler(call.value, call);
       if (this.serving.delete(seq)) this._answer(seq, undefined, value);
     } catch (error) {
-      if (this.serving.delete(seq)) this._answer(seq, error);
+      if (this.serving.delete(seq)) this._answer(seq, errorForCaller(error, name));
     }
   }
 
@@ -953,10 +1085,17 @@ export class Client extends EventTarget {
   async _renew(message, attempt) {
     clearTimeout(this.renewal);
     const { session } = this;
+    let hasToken = false;
     try {
-      await this.refresh(await this.options.token());
+      const token = await this._fetchToken(this.options.token);
+      hasToken = true;
+      await this.refresh(token);
     } catch (error) {
       if (this.state === "closed" || session !== this.session) return; // A new session has already presented a token.
+      if (!hasToken && isSignedOut(error)) {
+        this._signOut(error);
+        return;
+      }
       this._complain(message, error);
       this.renewal = setTimeout(() => this._renew(message, attempt + 1), this._wait(attempt));
     }
@@ -966,54 +1105,83 @@ export class Client extends EventTarget {
 
   _answer(seq, error, value) {
     if (this.state === "closed") return;
-    if (!error) {
-      try {
-        this._transmit({ kind: "reply", seq, ...bodyOf(value) });
-      } catch (refused) {
-        const text = `the answer cannot be sent: ${refused.message}`;
-        this._transmit({ kind: "error", seq, error: 1, outcome: "unknown", text: text.slice(0, 500) });
-      }
-      return;
+    try {
+      this._transmit(error ? errorFrame(seq, error) : { kind: "reply", seq, ...bodyOf(value) });
+    } catch (cause) {
+      // This bypasses keptMax, which may be the cause. The server limits the number of unanswered calls.
+      const message = unsendableFrame(seq, cause);
+      this._enqueue({ message, text: encodeMessage(message), sent: false, until: Infinity });
     }
-    const known = error instanceof RelayError;
-    this._transmit({
-      kind: "error", seq, error: known ? error.code : 1000, temporary: known && error.temporary ? true : undefined,
-      outcome: known ? error.outcome : "unknown",
-      ...(known && error.data !== undefined ? { body: { message: error.message, data: error.data } }
-                                            : { text: String(error?.message ?? error) }),
-    });
   }
 
-  /** Restores a subscription in a new session, retrying while the node is temporarily unavailable. */
+  /** Subscribes for a new listener. A token function that fails is retried for up to `connectTimeoutMs`. */
+  async _subscribeFirst(name, entry) {
+    const { token } = entry.options; // A retry must not succeed with the token of a later listener.
+    const deadline = performance.now() + this.options.connectTimeoutMs;
+    for (;;) {
+      try {
+        return await this._subscribe(name, entry);
+      } catch (error) {
+        const isOwnFailure = entry.tokenError === error && entry.options.token === token;
+        const canRetry = isOwnFailure && !isSignedOut(error) && this.state !== "closed";
+        if (!canRetry || performance.now() + TOKEN_RETRY_MS >= deadline) throw error;
+        this._complain({ kind: "subscribe", name }, error);
+      }
+      await new Promise((resolve) => setTimeout(resolve, TOKEN_RETRY_MS));
+    }
+  }
+
+  /** Renews or restores a subscription, retrying while the node or the token function fails temporarily. */
   _subscribeAgain(name, entry, session) {
-    if (session !== this.positions.session || this.subscriptions.get(name) !== entry || this.state === "closed") return;
+    const isWanted = () => this.subscriptions.get(name) === entry && this.state !== "closed";
+    if (session !== this.positions.session || !isWanted()) return;
     this._subscribe(name, entry).catch((error) => {
-      if (error.code === 43 && error.temporary) setTimeout(() => this._subscribeAgain(name, entry, session), RENEW_MS);
-      else if (error instanceof RelayError && !error.temporary) this._ended({ kind: "subscribe", name }, entry, error);
-      else this._complain({ kind: "subscribe", name }, error);
-      // An error without a code comes from the token callback, which may succeed next time.
-      if (!(error instanceof RelayError)) this._renewToken(name, entry, TOKEN_RETRY_MS);
+      if (!isWanted()) return;
+      if (session !== this.positions.session) {
+        this._renewToken(name, entry, TOKEN_RETRY_MS); // The request may have waited until its token had expired.
+        return;
+      }
+      const message = { kind: "subscribe", name };
+      const isActive = entry.session === session && !entry.interrupted;
+      const hasToken = entry.tokenError !== error;
+      if (hasToken && error.code === 43 && error.temporary) {
+        setTimeout(() => this._subscribeAgain(name, entry, session), RENEW_MS);
+      } else if (hasToken ? !error.temporary && !isActive : isSignedOut(error)) {
+        if (isActive) this._request({ kind: "unsubscribe", name }).catch((failure) => this._complain(message, failure));
+        this._ended(message, entry, error);
+      } else {
+        this._complain(message, error);
+        this._renewToken(name, entry, TOKEN_RETRY_MS);
+      }
     });
   }
 
   /** Subscribes in the current session, and resolves with the body of the reply. */
-  async _subscribe(pattern, entry) {
+  async _subscribe(pattern, entry, { reuseToken = false } = {}) {
     const { since, last, since_time, retained, token: source } = entry.options;
     const renews = typeof source === "function";
-    const token = renews ? await source() : source;
+    const fetches = renews && !(reuseToken && entry.token && !entry.interrupted);
+    try {
+      if (fetches) entry.token = await this._fetchToken(source);
+    } catch (error) {
+      entry.tokenError = error;
+      throw error;
+    }
     // One request at a time: the server cancels a subscribe that is still reading the history when the next arrives.
     while (entry.pending) await entry.pending;
     if (this.subscriptions.get(pattern) !== entry) return {}; // It was unsubscribed in the meantime.
+    const token = renews ? entry.token : source;
     // Another listener may have joined in the meantime, and this request must not undo its options.
     const options = { ...entry.options, since, last, since_time, retained, token };
     const session = this.positions.session;
-    const body = this.positions.options(pattern, options, entry.session !== session);
+    const body = this.positions.options(pattern, options, entry.session !== session || entry.interrupted);
     const onReply = (reply) => {
       entry.session = session;
+      entry.interrupted = false;
       this.positions.confirmed(pattern, body, reply.body);
       this._listed(pattern, entry, reply.body ?? {}, body.presence);
       const left = reply.body?.expires_in_ms;
-      if (renews && left !== undefined) this._renewToken(pattern, entry, Math.max(left - TOKEN_EARLY_MS, left / 2));
+      if (fetches && left !== undefined) this._renewToken(pattern, entry, Math.max(left - TOKEN_EARLY_MS, left / 2));
     };
     const request = this._request({ kind: "subscribe", name: pattern, body }, { onReply });
     const done = () => (entry.pending = null);
@@ -1025,10 +1193,8 @@ export class Client extends EventTarget {
   _renewToken(name, entry, delayMs) {
     clearTimeout(entry.renewal);
     if (this.subscriptions.get(name) !== entry || this.state === "closed") return;
-    entry.renewal = setTimeout(() => this._subscribe(name, entry).catch((error) => {
-      this._complain({ kind: "subscribe", name }, error);
-      this._renewToken(name, entry, TOKEN_RETRY_MS);
-    }), Math.min(Math.max(delayMs, TOKEN_RETRY_MS), TIMER_MS_MAX));
+    const renew = () => this._subscribeAgain(name, entry, this.positions.session);
+    entry.renewal = setTimeout(renew, Math.min(Math.max(delayMs, TOKEN_RETRY_MS), TIMER_MS_MAX));
   }
 
   /** Fetches one page of history or last values. Resolves with its messages and the body of the final reply. */
@@ -1041,17 +1207,17 @@ export class Client extends EventTarget {
 
   /** Sends a message that expects no response. A rejection is reported as a `trouble` event. */
   _tell(message) {
-    if (this.state === "closed") throw new RelayError("the session is closed", 44, true, "not_done");
+    if (this.state === "closed") throw new RequestError("the session is closed", 44, true, "not_done");
     this._transmit({ ...this.options.trace?.(), ...message });
   }
 
   _request(message, { onProgress, onMore, onReply, timeoutMs = this.options.requestTimeoutMs, signal } = {}) {
     return new Promise((resolve, reject) => {
-      if (this.state === "closed") throw new RelayError("the session is closed", 44, true, "not_done");
+      if (this.state === "closed") throw new RequestError("the session is closed", 44, true, "not_done");
       // The abort event has already fired.
-      if (signal?.aborted) throw new RelayError("cancelled", 34, false, "not_done");
+      if (signal?.aborted) throw new RequestError("cancelled", 34, false, "not_done");
       if (this.requests.size >= this.options.pendingMax) {
-        throw new RelayError("too many requests are waiting for responses (pendingMax)", 41, true, "not_done");
+        throw new RequestError("too many requests are waiting for responses (pendingMax)", 41, true, "not_done");
       }
       do this.seq = (this.seq % 0xffffffff) + 1; while (this.requests.has(this.seq));
       const seq = this.seq;
@@ -1063,9 +1229,9 @@ export class Client extends EventTarget {
         this._settle(seq, () => reject(error));
       };
       // The server enforces a call's deadline. This timer covers a connection that never comes back.
-      const late = () => cancel(new RelayError("no answer in time", 33, true, "unknown"));
+      const late = () => cancel(new RequestError("no answer in time", 33, true, "unknown"));
       const timer = timeoutMs === Infinity ? undefined : setTimeout(late, Math.min(timeoutMs + 1000, TIMER_MS_MAX));
-      const onAbort = () => cancel(new RelayError("cancelled", 34, false, "unknown"));
+      const onAbort = () => cancel(new RequestError("cancelled", 34, false, "unknown"));
       signal?.addEventListener("abort", onAbort, { once: true });
       this.requests.set(seq, { message: asked, resolve, reject, onProgress, onMore, onReply, timer, forget: () => signal?.removeEventListener("abort", onAbort) });
     });

@@ -64,7 +64,7 @@ class Direct:
         self.info = invite.info
         self.calling = calling
         self._driver = driver
-        self._listener = ConversationListener(driver, invite, form, lambda: self.paths)
+        self._listener: ConversationListener = ConversationListener(driver, invite, form, lambda: self.paths)
         self.paths: PathSelector = PathSelector(driver, invite.call, calling, form, make, self._listener)
         self._listener.hold("new")
 
@@ -209,6 +209,7 @@ class ConversationListener:
 
     def send(self, message: Message) -> None:
         """Encode and send a message. Raises ``ConnectionClosed``, ``FrameTooLarge`` or ``Full``."""
+        self._driver._check_caller()
         paths = self._get_paths()
         limit = self._driver.core.options.direct.queue_bytes_max
         if paths.over:
@@ -353,23 +354,27 @@ class ConversationListener:
             except Exception as error:  # noqa: BLE001 - reported to the caller
                 if self._get_paths().over:
                     return
-                if not isinstance(error, RelayError):
-                    self._driver.callbacks.report(f"the provider of {request.name}", error)
-                reported = error if isinstance(error, RelayError) else InternalError("the provider failed")
-                self.send(error_message(request.seq, reported))
+                self._send_error(request, self._driver.callbacks._error_for_caller(request.name, error))
         except Full as error:  # The other client keeps calling but does not read the replies.
             self._handler_tasks.pop(key)
             self._get_paths().end(error)
         finally:
             self._handler_tasks.pop(key, None)
 
+    def _send_error(self, request: Message, error: RelayError) -> None:
+        try:
+            self.send(error_message(request.seq, error))
+        except FrameTooLarge as cause:
+            self.send(error_message(request.seq, InternalError(f"the provider's error cannot be sent: {cause}")))
+
     async def _run_handler(self, request: Message) -> Message:
         handler = self.handlers.get(request.name)
         limit = self._driver.core.options.calls_max
         if handler is None:
-            raise NoProvider(f"the other side does not provide {request.name}")
+            return error_message(request.seq, NoProvider(f"the other side does not provide {request.name}"))
         if len(self._handler_tasks) > limit:
-            raise LimitExceeded(f"the other side is answering {limit} calls, its limit (calls_max)", temporary=True)
+            error = LimitExceeded(f"the other side is answering {limit} calls, its limit (calls_max)", temporary=True)
+            return error_message(request.seq, error)
 
         result = handler(Call(request, float("inf")))
         if inspect.isawaitable(result):

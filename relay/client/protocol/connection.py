@@ -29,7 +29,7 @@ from typing import NamedTuple, Protocol
 from relay._aliases import renamed_parameters
 from relay.client.options import ClientOptions, Identity
 from relay.client.protocol.connect_race import ConnectRace
-from relay.client.protocol.credentials import Credentials
+from relay.client.protocol.credentials import _SIGNED_OUT, Credentials
 from relay.client.protocol.effects import Changed, Closed, Effect, Gap, Hangup, Send
 from relay.client.protocol.heartbeat import HeartbeatMonitor
 from relay.client.protocol.reconnect import Address, ReconnectPolicy
@@ -51,6 +51,7 @@ from relay.wire.message import Fields, Message, is_loose
 
 CLIENT_NAME = "relay-python/1"
 IDLE_FACTOR = 2.5  # Section 7: close after this many heartbeat intervals of silence.
+_FIRST_TOKEN_RETRY_S = 0.5
 _INF = float("inf")
 _ERROR_OF_REASON: dict[int, type[RelayError]] = {
     kinds.UNAUTHORIZED: Unauthenticated,
@@ -112,6 +113,7 @@ class ClientConnection:
         self._outbound = outbound
         self._effects = effects
         self._deadline = _INF
+        self._first_token_deadline = _INF
         self._race = ConnectRace(policy.address, options, effects)
         self._resume_key: _ResumeKey | None = None
         self.credentials = Credentials(identity, effects)
@@ -126,6 +128,7 @@ class ClientConnection:
     def start(self, now: float) -> None:
         """Start connecting."""
         assert self.state == "idle"
+        self._first_token_deadline = now + self._options.connect_timeout_s
         self._open(now)
 
     def connected(self, attempt: int, now: float, reached: bool = True) -> None:
@@ -247,11 +250,15 @@ class ClientConnection:
             self._open(now)
 
     def token_failed(self, error: RelayError, now: float) -> None:
-        """Handle a failed token callback. ``Unauthenticated`` closes the client; other errors cause a retry."""
+        """Handle a failed token callback. ``Unauthenticated`` and ``Denied`` close the client; others are retried."""
         self.credentials.not_made()
-        if self.state == "token":
-            if isinstance(error, Unauthenticated):
-                self._close(error)
+        if isinstance(error, _SIGNED_OUT) and self.state != "closed":
+            self.finish(error)
+        elif self.state == "token":
+            if self.welcome is None and now + _FIRST_TOKEN_RETRY_S < self._first_token_deadline:
+                # No address has been tried yet, so this does not count towards connect_rounds_max.
+                self.state = "waiting"
+                self._deadline = now + _FIRST_TOKEN_RETRY_S
             else:
                 self._retry(f"no token: {error}", now)
 
@@ -424,6 +431,7 @@ class ClientConnection:
                 self.state = "connecting"
                 return
 
+        self.credentials.fresh = False  # The token may expire before the next attempt, so its rejection is not final.
         self._outbound.detach()
         if self._lost_at is None:
             self._lost_at = now

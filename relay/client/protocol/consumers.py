@@ -45,6 +45,7 @@ class ConsumerState(msgspec.Struct, eq=False):
     request: Request | None = None
     generation: int = 0
     retry: Deadline | None = None
+    _is_paused: bool = False
 
 
 class Consumers:
@@ -68,7 +69,11 @@ class Consumers:
         """Start consuming. Raises ``ConfigError`` if ``queue`` already has a consumer here, or ``ConnectionClosed``."""
         if self._requests.closed is not None:
             raise self._requests.closed
-        if queue in self._entries:
+        previous = self._entries.get(queue)
+        if previous is not None and previous._is_paused:
+            self._remove(previous)
+            self._effects.append(Ended(previous.listener, None))
+        elif previous is not None:
             raise ConfigError(f"this client is already consuming queue {queue}")
 
         entry = self._entries[queue] = ConsumerState(queue, listener, fields)
@@ -78,7 +83,7 @@ class Consumers:
 
     def leave(self, entry: ConsumerState, waiter: Any, now: float) -> None:
         """Stop consuming, and resolve ``waiter`` when the server confirms. Delivered messages can still be settled."""
-        if not self._remove(entry):
+        if not self._remove(entry) or entry._is_paused:
             if waiter is not None:
                 self._effects.append(Resolve(waiter, None))
             return
@@ -107,7 +112,7 @@ class Consumers:
     def push(self, message: Message, now: float) -> None:
         """Deliver a queue message to its consumer. If there is no consumer, return the message to the queue."""
         entry = self._entries.get(message.get(kinds.QUEUE))
-        if entry is not None:
+        if entry is not None and not entry._is_paused and self._requests.closed is None:
             self._effects.append(Deliver((entry.listener,), message))
         else:
             nack = handshake.write(kinds.NACK, {"released": True}, name=message.get(kinds.QUEUE))
@@ -164,7 +169,24 @@ class Consumers:
 
     # --- internals --------------------------------------------------------------------------------------------------
 
+    def _listeners(self) -> list[Any]:
+        return [entry.listener for entry in self._entries.values()]
+
+    def _pause(self, entry: ConsumerState, now: float) -> None:
+        """Stop the deliveries to a consumer that is not being read."""
+        if self._entries.get(entry.queue) is entry and not entry._is_paused:
+            entry._is_paused = True
+            message = Message(kinds.UNCONSUME, entry.queue)
+            self._requests.ask(message, None, now, fate="done", forced=True, answer=_ignore)
+
+    def _resume(self, entry: ConsumerState, now: float) -> None:
+        if self._entries.get(entry.queue) is entry and self._requests.closed is None:
+            entry._is_paused = False
+            self._send_consume(entry, now)
+
     def _send_consume(self, entry: ConsumerState, now: float) -> None:
+        if entry._is_paused:
+            return
         message = Message(kinds.CONSUME, entry.queue, fields=dict(entry.fields))
         entry.request = self._requests.ask(
             message,

@@ -36,9 +36,11 @@ from relay.client.protocol.requests import Requests, error_of
 from relay.client.protocol.send_queue import QUEUE_FULL, SendQueue
 from relay.client.protocol.session_restore import SessionRestorer
 from relay.client.protocol.subscriptions import registrations, subscriptions
-from relay.errors import BadBody, Full, RelayError, RemoteProtocolError, Unsupported
+from relay.errors import BadBody, Full, RelayError, RemoteProtocolError, Unauthenticated, Unsupported
 from relay.wire import handshake, kinds
 from relay.wire.message import Message
+
+_REFRESH_RETRY_S = 1.0
 
 
 class ClientCore:
@@ -70,6 +72,7 @@ class ClientCore:
         self.closing = False
         self._close_deadline: Deadline | None = None
         self._refresh_due = False
+        self._refresh_retry: Deadline | None = None
         self._restorer = SessionRestorer(self.requests, self._effects)
         self.bind = self._restorer.bind
         self.will = self._restorer.will
@@ -79,6 +82,7 @@ class ClientCore:
             kinds.EVENT: self.positions.event,
             kinds.JOINED: self._handle_presence,
             kinds.LEFT: self._handle_presence,
+            kinds.UPDATED: self._handle_presence,
             kinds.OCCUPIED: self._handle_presence,
             kinds.VACATED: self._handle_presence,
             kinds.REPLY: self._handle_reply,
@@ -86,7 +90,7 @@ class ClientCore:
             kinds.PULL: self.calls.pull,
             kinds.PUSH: self._handle_push,
             kinds.CANCEL: self.calls.cancel,
-            kinds.UNSUBSCRIBE: lambda message, now: self.subscriptions.over(message.name, error_of(message)),
+            kinds.UNSUBSCRIBE: self._handle_unsubscribe,
             kinds.UNREGISTER: lambda message, now: self.registrations.over(message.name, error_of(message)),
             kinds.UNCONSUME: lambda message, now: self.consumers.over(message.name, error_of(message)),
             kinds.REFRESH: self._handle_refresh_request,
@@ -150,10 +154,16 @@ class ClientCore:
             self.refresh(token, None, now)
 
     def token_failed(self, error: RelayError, now: float) -> None:
-        """Handle a failed token callback. ``Unauthenticated`` means that the failure is permanent."""
-        self._refresh_due = False
+        """Handle a failed token callback. ``Unauthenticated`` and ``Denied`` close the client; others are retried."""
         self._effects.append(Notice("token", error))
         self.link.token_failed(error, now)
+        if self._refresh_due and self._refresh_retry is None and self.link.state != "closed":
+            self._refresh_retry = self.deadlines.add(now + _REFRESH_RETRY_S, self._retry_refresh)
+
+    def _retry_refresh(self, now: float) -> None:
+        self._refresh_retry = None
+        if self._refresh_due and self.link.state != "closed":
+            self.link.credentials.want()
 
     def room(self, waiter: Any, now: float) -> None:
         """Resolve ``waiter`` when the send queue is less than half full, or reject it with ``Full`` on a timeout."""
@@ -196,16 +206,30 @@ class ClientCore:
         This covers the user set with ``bind``, the last will, subscriptions, registrations, consumers and pending
         requests.
         """
+        self._refresh_due = False
         self.calls.revoke_all()
         self.consumers.welcomed(welcome.features)
         self.positions.fresh(welcome.session, now)
         to_resend = self.requests.renewed(now)
-        self._restorer.again(now)
+        self.outbound._wait_for_user()
+        self._restorer._restore(welcome, now, self._handle_user)
         self.subscriptions.renewed(now)
         if not self.closing:
             self.registrations.renewed(now)
             self.consumers.renewed(now)
         self.requests.again(to_resend, now)
+
+    def _handle_user(self, has_changed: bool, now: float) -> None:
+        """Send the messages that were queued for a new session, or discard them if it belongs to another user."""
+        if has_changed:
+            reason = "the client has reconnected as another user, so the previous user's messages were discarded"
+            self._effects.append(Notice("user", Unauthenticated(reason)))
+            self.requests._discard_unsent(reason, now)
+            for waiter, deadline in self._space_waiters.items():
+                deadline.cancel()
+                self._effects.append(Reject(waiter, Unauthenticated(reason)))
+            self._space_waiters = {}
+        self.outbound._confirm_user(now)
 
     def frame(self, message: Message, now: float) -> None:
         """Dispatch a session frame from the server."""
@@ -242,6 +266,11 @@ class ClientCore:
     def _handle_presence(self, message: Message, now: float) -> None:
         listeners = self.subscriptions.chosen(message.name, lambda options: options.presence)
         self._effects.append(Deliver(tuple(listeners), message))
+
+    def _handle_unsubscribe(self, message: Message, now: float) -> None:
+        self.subscriptions.over(message.name, error_of(message))
+        if self.subscriptions._awaits_token(message.name):
+            self.positions._interrupt(message.name)
 
     def _handle_reply(self, message: Message, now: float) -> None:
         if message.fields is not None and kinds.OFFSET in message.fields:

@@ -4,8 +4,11 @@ from __future__ import annotations
 
 from relay.client.options import Identity
 from relay.client.protocol.effects import Effect, WantToken
+from relay.errors import Denied, Unauthenticated
 
 _INF = float("inf")
+_SIGNED_OUT = (Unauthenticated, Denied)
+"""The errors with which a token callback says that it will not provide a token. All others are retried."""
 
 
 class Credentials:

@@ -134,6 +134,13 @@ class Positions:
             if not self._subscriptions.listeners(cursor.name):
                 del self._cursors[cursor.name]
 
+    def _interrupt(self, name: str) -> None:
+        """Make the next subscribe request for a channel recover the events that are missed from now on."""
+        cursor = self._cursors.get(name)
+        if cursor is not None:
+            cursor.stop_filling()
+            cursor.away = True
+
     def _add_cursor(self, name: str, epoch: str, offset: int, now: float) -> BackfillCursor:
         if len(self._cursors) >= self._options.positions_max:
             oldest = next(iter(self._cursors.values()))
@@ -219,6 +226,8 @@ class Positions:
         elif cursor.partial and not cursor.filling and (cursor.epoch == subscribed.epoch or _was_empty(cursor)):
             cursor.epoch = subscribed.epoch
             cursor.offset = max(cursor.offset, subscribed.offset)  # Earlier events were filtered out deliberately.
+        elif cursor.epoch == subscribed.epoch and cursor.offset < subscribed.offset:
+            self._fetch_missed_events(cursor, now)  # Subscribing again has cut a replay short.
         cursor.partial = is_part(sent)
 
     def released(self, pattern: str) -> None:
@@ -242,7 +251,7 @@ class Positions:
         if self._is_check_scheduled:
             self._deadlines.add(now + period_s, self._check_idle_channels)
             for cursor in self._cursors.values():
-                if now - cursor.heard_at >= period_s:
+                if now - cursor.heard_at >= period_s and not self._subscriptions._awaits_token(cursor.name):
                     cursor.heard_at = now
                     self._fetch_missed_events(cursor, now)
 

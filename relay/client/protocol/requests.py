@@ -24,10 +24,20 @@ from relay.client.protocol.effects import Effect, Notice, Progress, Reject, Reso
 from relay.client.protocol.resume_buffer import UnackedFrame
 from relay.client.protocol.send_queue import SendQueue
 from relay.client.protocol.stale_messages import worth_until
-from relay.errors import BadBody, ConnectionClosed, DeadlineExceeded, Full, RelayError, from_wire, number_of
+from relay.errors import (
+    BadBody,
+    ConnectionClosed,
+    DeadlineExceeded,
+    Full,
+    Outcome,
+    RelayError,
+    Unauthenticated,
+    from_wire,
+)
 from relay.wire import handshake, kinds
+from relay.wire._handler_errors import encode_error, error_fields
 from relay.wire.binary import HEADER_BYTES, encode_frame
-from relay.wire.message import Fields, Message
+from relay.wire.message import Message
 from relay.wire.names import NAME_BYTES_MAX
 
 Fate = Literal["fail", "again", "done", "drop"]
@@ -57,6 +67,12 @@ class Request(msgspec.Struct, eq=False):
     stream: bool = False
     partial: Message | None = None
     more: Callable[[Message], object] | None = None
+    _was_sent_before: bool = False
+
+
+def _outcome_of(request: Request) -> Outcome:
+    """Return the outcome of a request that ends without a response."""
+    return "unknown" if request.outgoing.sent or request._was_sent_before else "not_done"
 
 
 def error_of(message: Message) -> RelayError:
@@ -80,14 +96,8 @@ def error_of(message: Message) -> RelayError:
 
 def error_message(seq: int, error: RelayError) -> Message:
     """Build the error frame that responds to the server's request ``seq``."""
-    fields: Fields = {kinds.ERROR_CODE: number_of(error), kinds.OUTCOME: error.outcome}
-    if error.temporary:
-        fields[kinds.TEMPORARY] = True
-    data = getattr(error, "data", None)
-    if data is None:
-        return Message(kinds.ERROR, body=str(error).encode(errors="replace"), codec=kinds.TEXT, seq=seq, fields=fields)
-    body = msgspec.json.encode(handshake.ErrorDetail(str(error), data))
-    return Message(kinds.ERROR, body=body, codec=kinds.JSON, seq=seq, fields=fields)
+    body, codec = encode_error(error)
+    return Message(kinds.ERROR, body=body, codec=codec, seq=seq, fields=error_fields(error))
 
 
 class Requests:
@@ -187,6 +197,10 @@ class Requests:
         request = self._pending.get(seq)
         return None if request is None else request.outgoing.message
 
+    def _is_pending(self, kind: int) -> bool:
+        """Return whether a request of this kind is waiting for its response."""
+        return any(request.outgoing.message.kind == kind for request in self._pending.values())
+
     def replied(self, message: Message, now: float) -> None:
         """Handle a reply or error frame that has a ``seq``."""
         request = self._pending.get(message.seq)
@@ -225,7 +239,8 @@ class Requests:
         if request is not None and request.outgoing is outgoing:
             self._remove(request)
             self._complete(request, error, now)
-        elif message.kind == kinds.REPLY:
+        elif message.kind == kinds.REPLY or (message.kind == kinds.ERROR and len(message.body) > len(str(error))):
+            error.outcome = "unknown"  # The handler has run.
             self.tell(error_message(message.seq, error), now, bound=True, forced=True)
         else:
             self._effects.append(Notice(message.name, error))
@@ -253,8 +268,19 @@ class Requests:
     def again(self, requests: list[Request], now: float) -> None:
         """Resend ``requests`` in the new session."""
         for request in requests:
+            if self._pending.get(request.outgoing.message.seq) is not request:
+                continue  # It belonged to the previous session's user.
+            request._was_sent_before = True
             request.outgoing = self._build_frame(request.outgoing.message, bound=False)
             self._outbound.offer(request.outgoing, now, forced=True)
+
+    def _discard_unsent(self, reason: str, now: float) -> None:
+        """Discard the application's queued messages, and fail its pending requests with ``Unauthenticated``."""
+        self._outbound._discard_application_frames()
+        for request in list(self._pending.values()):
+            if not request.outgoing.bound:
+                self._remove(request)
+                self._complete(request, Unauthenticated(reason, outcome=_outcome_of(request)), now)
 
     def end(self) -> None:
         """Reject new requests because the client is closing. Pending ones can still complete."""
@@ -269,7 +295,7 @@ class Requests:
             if request.fate == "done":
                 self._complete(request, Message(kinds.REPLY), 0.0)
             elif request.waiter is not None:
-                outcome: Literal["unknown", "not_done"] = "unknown" if request.outgoing.sent else "not_done"
+                outcome = _outcome_of(request)
                 self._effects.append(Reject(request.waiter, ConnectionClosed(text, outcome=outcome)))
 
     def _next_seq(self) -> int:
@@ -319,4 +345,4 @@ class Requests:
         was_sent = request.outgoing.sent
         self._withdraw(request, now)
         text = "no answer in time" if was_sent else "not connected in time"
-        self._complete(request, DeadlineExceeded(text, outcome="unknown" if was_sent else "not_done"), now)
+        self._complete(request, DeadlineExceeded(text, outcome=_outcome_of(request)), now)

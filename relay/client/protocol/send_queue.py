@@ -53,6 +53,8 @@ class SendQueue:
         self._suspended: deque[UnackedFrame] = deque()
         self._is_ready = False
         self._is_writable = True
+        self._is_user_known = True
+        """False while a new session's user is being restored. The application's frames wait for the result."""
 
     @property
     def idle(self) -> bool:
@@ -71,7 +73,8 @@ class SendQueue:
         Raises ``Full`` if the queue is at its limit, unless ``forced`` is true. Forced frames are internal, and their
         number is bounded elsewhere.
         """
-        if self._is_ready and self._is_writable and not self._queue and self._fits_window(outgoing):
+        can_send = self._is_ready and self._is_writable and (self._is_user_known or outgoing.bound)
+        if can_send and not self._queue and self._fits_window(outgoing):
             self._transmit(outgoing, now)
             return
 
@@ -107,6 +110,8 @@ class SendQueue:
             if outgoing.until <= now:
                 self.withdraw(outgoing)
                 continue
+            if not self._is_user_known and not outgoing.bound:
+                return
             if not self._fits_window(outgoing):
                 self.blocked = True
                 return
@@ -198,6 +203,22 @@ class SendQueue:
                 self._append(outgoing)
         self._suspended = deque()
         self._start_sending(stale(self._queue, now), now)
+
+    def _wait_for_user(self) -> None:
+        """Keep the application's frames in the queue until ``_confirm_user`` is called."""
+        self._is_user_known = False
+
+    def _confirm_user(self, now: float) -> None:
+        self._is_user_known = True
+        self.flush(now)
+
+    def _discard_application_frames(self) -> None:
+        """Drop the unsent frames, except those that the client itself needs for the current session."""
+        for outgoing in self._suspended:
+            outgoing.dropped = True
+        for outgoing in list(self._queue):
+            if not outgoing.bound:
+                self.withdraw(outgoing)
 
     def _fits_window(self, outgoing: UnackedFrame) -> bool:
         resume_buffer = self.ledger

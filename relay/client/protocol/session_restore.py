@@ -6,6 +6,7 @@ publishes if the client disappears.
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import Any
 
 import msgspec
@@ -17,6 +18,10 @@ from relay.wire import handshake, kinds
 from relay.wire.message import Message
 
 
+class _BindReply(msgspec.Struct, frozen=True):
+    user: str = ""
+
+
 class SessionRestorer:
     """Remembers the most recent ``bind`` and ``will`` requests that the server accepted."""
 
@@ -25,6 +30,9 @@ class SessionRestorer:
         self._effects = effects
         self._bind_options: handshake.BindOptions | None = None
         self._will: Message | None = None
+        self._user: tuple[str, str] | None = None
+        """The realm and user for which the application is sending, or None before the first session."""
+        self._realm = ""
 
     def bind(self, options: handshake.BindOptions, waiter: Any, now: float) -> None:
         """Bind the session to another user, or unbind it."""
@@ -32,6 +40,7 @@ class SessionRestorer:
         def on_response(result: Message | RelayError, now: float) -> None:
             if isinstance(result, Message):
                 self._bind_options = options
+                self._user = (self._realm, handshake.read(result, _BindReply).user)
                 self._effects.append(Resolve(waiter, result))
             else:
                 self._effects.append(Reject(waiter, result))
@@ -54,6 +63,39 @@ class SessionRestorer:
         """Repeat the remembered ``bind`` and ``will`` requests in a new session."""
         if self._bind_options is not None:
             self._request(handshake.write(kinds.BIND, self._bind_options), "bind", now)
+        self._restore_will(now)
+
+    def _restore(self, welcome: handshake.Welcome, now: float, on_user: Callable[[bool, float], None]) -> None:
+        """Restore the bound user in a new session, and then the will, unless it belongs to another user.
+
+        ``on_user(has_changed, now)`` is called as soon as the session's user is known.
+        """
+        self._realm = welcome.realm
+
+        def set_user(user: str, now: float) -> None:
+            has_changed = self._user not in (None, (welcome.realm, user))
+            self._user = (welcome.realm, user)
+            if has_changed:
+                self._will = None
+            # The old will must not overwrite a newer one that has been waiting for the bind.
+            if self._bind_options is None or not self._requests._is_pending(kinds.WILL):
+                self._restore_will(now)
+            on_user(has_changed, now)
+
+        def on_response(result: Message | RelayError, now: float) -> None:
+            if isinstance(result, RelayError):
+                self._effects.append(Notice("bind", result))
+                set_user(welcome.user, now)
+            else:
+                set_user(handshake.read(result, _BindReply).user, now)
+
+        if self._bind_options is None:
+            set_user(welcome.user, now)
+        else:
+            message = handshake.write(kinds.BIND, self._bind_options)
+            self._requests.ask(message, None, now, timeout_s=float("inf"), fate="drop", forced=True, answer=on_response)
+
+    def _restore_will(self, now: float) -> None:
         if self._will is not None:
             self._request(msgspec.structs.replace(self._will, seq=0), "will", now)
 

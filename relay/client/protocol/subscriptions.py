@@ -37,6 +37,15 @@ It is long enough for a cluster to elect a new leader.
 """
 
 
+class _Change(msgspec.Struct, eq=False):
+    """A new value for a member's info, whose result the application is waiting for."""
+
+    previous: Any
+    waiter: Any
+    deadline: Deadline
+    is_sent: bool = False
+
+
 class _Interest(msgspec.Struct, Generic[Options], eq=False):
     """One listener's interest in a name or pattern."""
 
@@ -45,6 +54,7 @@ class _Interest(msgspec.Struct, Generic[Options], eq=False):
     pending: Deadline | None = None  # Set until the first confirmation or rejection.
     renews: bool = False  # Whether the listener can replace an expired token.
     updated: bool = False  # Whether it has new options that have not been sent yet.
+    changes: list[_Change] = []
 
 
 class _Entry(msgspec.Struct, Generic[Options], eq=False):
@@ -91,6 +101,7 @@ def merge_subscriptions(options: list[handshake.SubscribeOptions]) -> handshake.
         latest=is_rate_limited and all(listener.latest for listener in options),
         skip_own=all(listener.skip_own for listener in options),
         token=next((listener.token for listener in newest_first if listener.token), ""),
+        updates=any(listener.updates for listener in options),
     )
 
 
@@ -226,7 +237,7 @@ class InterestRegistry(Generic[Options]):
                 self._effects.append(Resolve(waiter, None))
             return
 
-        _remove_listener(entry, listener)
+        self._remove_listener(entry, listener)
         if not entry.wanted:
             self._release(entry, waiter, now)
             return
@@ -268,6 +279,7 @@ class InterestRegistry(Generic[Options]):
         """End every listener because the client has closed."""
         for entry in self._entries.values():
             for interest in entry.wanted.values():
+                self._cancel_changes(interest)
                 if interest.pending is not None:
                     interest.pending.cancel()
                     refusal = ConnectionClosed("the client is closed" + (f": {error}" if error is not None else ""))
@@ -278,6 +290,59 @@ class InterestRegistry(Generic[Options]):
         self._patterns = PatternTable()
 
     # --- internals --------------------------------------------------------------------------------------------------
+
+    def _options_of(self, name: str, listener: Any) -> Options | None:
+        """Return a listener's options, or None if it has ended."""
+        entry = self._entries.get(name)
+        if entry is None or listener not in entry.wanted:
+            return None
+        return entry.wanted[listener].options
+
+    def _set_info(self, name: str, listener: Any, info: Any, waiter: Any, now: float) -> None:
+        """Replace a subscriber's info. If the server rejects it, the subscription continues with the previous one."""
+        options = self._options_of(name, listener)
+        if not isinstance(options, handshake.SubscribeOptions):
+            raise NotFound(f"the subscription to {name} has ended")
+        interest = self._entries[name].wanted[listener]
+
+        def expire(now: float) -> None:
+            interest.changes.remove(change)
+            self._effects.append(Reject(waiter, DeadlineExceeded("no answer in time")))
+
+        change: _Change = _Change(options.info, waiter, self._deadlines.add(now + self._timeout_s, expire))
+        interest.changes.append(change)
+        self.update(name, listener, msgspec.structs.replace(interest.options, info=info), now)
+
+    def _finish_changes(self, interest: _Interest[Options], error: RelayError | None) -> bool:
+        """Report the server's response to the changes that were sent, and return whether there were any."""
+        answered = [change for change in interest.changes if change.is_sent]
+        interest.changes = [change for change in interest.changes if not change.is_sent]
+        for change in answered:
+            change.deadline.cancel()
+            self._effects.append(Resolve(change.waiter, None) if error is None else Reject(change.waiter, error))
+
+        if answered and error is not None:
+            if interest.changes:
+                interest.changes[0].previous = answered[0].previous
+            else:
+                interest.options = msgspec.structs.replace(interest.options, info=answered[0].previous)
+        return bool(answered)
+
+    def _remove_listener(self, entry: _Entry[Options], listener: Any) -> None:
+        interest = entry.wanted.pop(listener)
+        if interest.pending is not None:
+            interest.pending.cancel()
+        self._cancel_changes(interest)
+
+    def _cancel_changes(self, interest: _Interest[Options]) -> None:
+        for change in interest.changes:
+            change.deadline.cancel()
+            self._effects.append(Reject(change.waiter, NotFound("the subscription has ended", outcome="unknown")))
+
+    def _awaits_token(self, name: str) -> bool:
+        """Return whether a subscription is interrupted until a listener replaces its expired token."""
+        entry = self._entries.get(name)
+        return entry is not None and entry.expired
 
     def _request_new_token(self, entry: _Entry[Options], error: RelayError) -> bool:
         """Ask a listener for a new token if ``error`` reports an expired one. Return whether a listener was asked."""
@@ -295,7 +360,8 @@ class InterestRegistry(Generic[Options]):
         merged = self._merge([interest.options for interest in entry.wanted.values()])
         unconfirmed = tuple(interest for interest in entry.wanted.values() if interest.pending is not None)
         needs_member_list = unconfirmed and getattr(merged, "presence", False)
-        if merged == entry.confirmed and not needs_member_list:
+        has_changes = any(interest.changes for interest in entry.wanted.values())
+        if merged == entry.confirmed and not needs_member_list and not has_changes:
             for interest in unconfirmed:
                 self._confirm(interest, None)
             return
@@ -306,10 +372,12 @@ class InterestRegistry(Generic[Options]):
         entry.awaiting_response = tuple(
             interest
             for interest in entry.wanted.values()
-            if entry.confirmed is None or interest.pending is not None or interest.updated
+            if entry.confirmed is None or interest.pending is not None or interest.updated or interest.changes
         )
         for interest in entry.awaiting_response:
             interest.updated = False
+            for change in interest.changes:
+                change.is_sent = True
 
         observer = self._get_observer()
         sent = merged if observer is None else observer.asking(entry.name, merged, first=entry.confirmed is None)
@@ -342,6 +410,7 @@ class InterestRegistry(Generic[Options]):
                     self._confirm(interest, result)
                 else:
                     self._effects.append(Renewed(interest.listener, result))
+                self._finish_changes(interest, None)
         elif isinstance(result, Unavailable) and result.temporary and was_established:
             self._deadlines.add(now + AGAIN_S, lambda now: None if self._requests.closed else self._sync(entry, now))
             return
@@ -349,7 +418,8 @@ class InterestRegistry(Generic[Options]):
             return
         else:
             for interest in interests:
-                self._refuse(entry, interest, result)
+                if not self._finish_changes(interest, result):
+                    self._refuse(entry, interest, result)
             if not interests:
                 entry.confirmed = entry.requested  # Removing an unneeded option failed; do not retry.
 
@@ -366,7 +436,7 @@ class InterestRegistry(Generic[Options]):
 
     def _refuse(self, entry: _Entry[Options], interest: _Interest[Options], error: RelayError) -> None:
         is_unconfirmed = interest.pending is not None
-        _remove_listener(entry, interest.listener)
+        self._remove_listener(entry, interest.listener)
         self._effects.append(Reject(interest.listener, error) if is_unconfirmed else Ended(interest.listener, error))
 
     def _release(self, entry: _Entry[Options], waiter: Any, now: float) -> None:
@@ -404,17 +474,11 @@ class InterestRegistry(Generic[Options]):
         interest = entry.wanted[listener]
         was_sent = entry.request is not None and entry.request.outgoing.sent
         interest.pending = None
-        _remove_listener(entry, listener)
+        self._remove_listener(entry, listener)
         error = DeadlineExceeded("no answer in time", outcome="unknown" if was_sent else "not_done")
         self._effects.append(Reject(listener, error))
         if not entry.wanted:
             self._release(entry, None, now)
-
-
-def _remove_listener(entry: _Entry[Options], listener: Any) -> None:
-    interest = entry.wanted.pop(listener)
-    if interest.pending is not None:
-        interest.pending.cancel()
 
 
 @renamed_parameters(follower="get_observer")

@@ -27,6 +27,7 @@ const (
 	Vacated     Kind = 41
 	LastValues  Kind = 42
 	Will        Kind = 43
+	Updated     Kind = 44
 	Register    Kind = 48
 	Unregister  Kind = 49
 	Bind        Kind = 56

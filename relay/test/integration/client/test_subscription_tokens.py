@@ -70,6 +70,13 @@ class PythonClientTests(TokenCase):
         self.assertEqual(((await anext(aiter(subscription))).value, ended), ("hello", []))
         self.assertEqual(self.presented, list(tokens))
 
+    async def test_other_thread_is_refused_before_sending(self):
+        client = await self.connect("none")
+        with self.assertRaisesRegex(errors.ConfigError, "blockingCallFromThread"):
+            await deferToThread(client.subscribe, "chat", token="chat 600")
+        await client.refresh("none")
+        self.assertEqual(self.presented, [])
+
     async def test_renewed_before_it_expires(self):
         await self.assert_renewed("chat 4", "chat 600")
 

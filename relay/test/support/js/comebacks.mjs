@@ -64,7 +64,8 @@ page._frame('{"kind":"refresh","body":{"expires_in_ms":1000}}');
 page.received -= 1; // the injected frame did not come from the server
 await until("it is asked again", () => asked >= 5);
 assert.deepEqual([page.state, troubles[1]], ["open", "Failed to fetch"]);
-await assert.rejects(connect(url, { token: () => Promise.reject(new Error("502")) }), /no token: 502/);
+const broken = () => Promise.reject(new Error("502"));
+await assert.rejects(connect(url, { token: broken, connectTimeoutMs: 2000 }), /no token: 502/);
 
 // The client skips an address that never responds, and an invalid one.
 const mute = createServer(() => {}).listen(0, "127.0.0.1");

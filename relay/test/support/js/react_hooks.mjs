@@ -6,6 +6,7 @@ import { createHmac } from "node:crypto";
 import { JSDOM } from "jsdom";
 import WebSocket from "ws";
 import { StrictMode, createElement as h } from "react";
+import { renderToString } from "react-dom/server";
 import { connect } from "relay-messaging";
 import { RelayProvider, useConnection, useHistory, usePresence, useSubscription } from "relay-messaging/react";
 import { once, until } from "./module_tools.mjs";
@@ -154,6 +155,48 @@ await shows("first", [10, 11, 12]);
 
 root.unmount();
 assert.equal(seen.connection.client.state, "closed");
+
+// Renewed token strings and a new info keep the session and the membership.
+function Status({ info, jti }) {
+  seen.connection = useConnection();
+  seen.presence = usePresence("chat.c", { info, token: sign({ sub: "ann", channel: "chat.c", jti }) });
+  return h("p", null, seen.connection.status);
+}
+const page = (props, status) => h(StrictMode, null, h(RelayProvider, { url, WebSocket, ...props }, h(Status, status)));
+const changes = [];
+const record = (kind) => ({ info }) => changes.push(`${kind} ${info}`);
+const watcher = await bob.subscribe("chat.c", null, {
+  presence: true, info: "idle", onJoined: record("joined"), onLeft: record("left"), onUpdated: record("updated"),
+});
+const showsInfo = (text) => until(text, () => `${seen.presence.members.map(({ info }) => info)}` === text);
+const other = createRoot(window.document.createElement("div"));
+other.render(page({ token: login("ann") }, { info: "here", jti: "1" }));
+await showsInfo("idle,here");
+const first = seen.connection.client;
+other.render(page({ token: sign({ sub: "ann", permissions: { publish: all } }) }, { info: "away", jti: "2" }));
+await showsInfo("idle,away");
+await first.publish("open", "only the new token allows this");
+await watcher.setInfo("typing");
+await showsInfo("typing,away");
+assert.deepEqual(changes, ["joined here", "updated away", "updated typing"]);
+assert.equal(seen.connection.client, first);
+
+// Another user's token starts a new session.
+other.render(page({ token: login("eve") }));
+await until("eve is connected", () => seen.connection.client.user === "eve");
+assert.equal(first.state, "closed");
+
+// The provider outlasts a token endpoint that is down for longer than connectTimeoutMs.
+const backAt = Date.now() + 2500;
+const flaky = () => (Date.now() < backAt ? Promise.reject(new Error("503")) : login("ann"));
+other.render(page({ token: flaky, connectTimeoutMs: 2000, backoffMaxMs: 100 }, { info: "back" }));
+await showsInfo("typing,back");
+other.unmount();
+
 assert.deepEqual(warnings, []);
+
+// A server renders the children without connecting.
+assert.equal(renderToString(page({ token: login("ann") })), "<p>connecting</p>");
+assert.equal(seen.connection.client.state, "new");
 bob.close();
 console.log("ok");
