@@ -1,0 +1,248 @@
+"""Scenarios that every client must pass. Each is written once, and runs through the drivers in ``behaviour``."""
+
+import asyncio
+
+from twisted.trial.unittest import SynchronousTestCase
+
+from relay import errors
+from relay.test.interop.client.behaviour.harness import in_asyncio, in_clients, node, sign
+from relay.test.support.polling import until, until_response
+
+ALL = ("python", "javascript", "go")
+SHORT_LIFETIME_S = 4
+"""A token's lifetime. The node asks for a new login token three seconds before the end."""
+
+
+class HandlerTests(SynchronousTestCase):
+    async def failure_of(self, caller, procedure, failure):
+        with self.assertRaises(errors.RelayError) as caught:
+            await caller.call(procedure, failure, timeout_s=10)
+        self.assertNotIn(type(caught.exception), (errors.DeadlineExceeded, errors.ProviderLost), failure)
+        self.assertLess(len(str(caught.exception)), caller.welcome.limits.frame_bytes_max)
+        return caught.exception
+
+    async def assert_outcomes(self, caller, procedure):
+        for failure in ("nested call", "invalid request", "invalid result", "huge result"):
+            error = await self.failure_of(caller, procedure, failure)
+            self.assertEqual(error.outcome, "unknown", failure)
+        self.assertIsInstance(await self.failure_of(caller, procedure, "nested call"), errors.NoProvider)
+        self.assertEqual((await self.failure_of(caller, procedure, "own refusal")).outcome, "not_done")
+
+    async def assert_answered(self, caller, procedure):
+        for failure in ("huge error", "malformed error", "crash"):
+            self.assertEqual((await self.failure_of(caller, procedure, failure)).outcome, "unknown", failure)
+        error = await self.failure_of(caller, procedure, "invalid data")
+        self.assertEqual(error.app_code, 1400)
+        self.assertRegex(str(error), "bad quantity.*not valid JSON")
+        self.assertEqual((await caller.call(procedure, "no failure")).value, "ok")
+
+    @in_clients(*ALL)
+    async def test_only_the_handlers_own_error_says_not_done(self, app):
+        await app.connect()
+        await app.run("register", name=app.name)
+        await self.assert_outcomes(app.observer, app.name)
+
+    @in_clients(*ALL)
+    async def test_call_is_answered_whatever_the_handler_raises(self, app):
+        await app.connect()
+        await app.run("register", name=app.name)
+        await self.assert_answered(app.observer, app.name)
+
+    @in_asyncio
+    async def test_only_a_plugins_own_error_says_not_done(self, client):
+        await self.assert_outcomes(client, "failing.later")
+
+    @in_asyncio
+    async def test_arguments_that_do_not_fit_a_plugin_are_not_done(self, client):
+        for procedure in ("failing.at_once", "failing.later"):
+            error = await self.failure_of(client, procedure, {"not": "a string"})
+            self.assertEqual((type(error), error.outcome), (errors.BadBody, "not_done"))
+
+    @in_asyncio
+    async def test_call_is_answered_whatever_a_plugin_raises(self, client):
+        for procedure in ("failing.at_once", "failing.later"):
+            await self.assert_answered(client, procedure)
+        with self.assertRaisesRegex(errors.ApplicationError, "not valid JSON"):
+            await client.publish("failing.hook", 1)
+        await until(lambda: "handler failing.later failed" in node().log)
+
+
+class IdentityTests(SynchronousTestCase):
+    async def publish_offline(self, app):
+        """Queue the values 1 and 2, and return the task that waits for the confirmation of the first."""
+        await app.run("subscribe", name=app.name)
+        await app.go_offline()
+        pending = app.run("publish", name=app.name, value=1)
+        await app.run("publish", name=app.name, value=2, no_ack=True)
+        return pending
+
+    async def assert_discarded(self, app, pending, new_user):
+        with self.assertRaises(errors.Unauthenticated) as caught:
+            await pending
+        self.assertEqual(caught.exception.outcome, "not_done")
+        await app.until(lambda: errors.Unauthenticated.code in app.events["notice"])
+        await app.run("publish", name=app.name, value=3)
+        self.assertEqual(await app.published(), [(new_user, 3)])
+
+    @in_clients(*ALL, variants=("same user", "other user"))
+    async def test_queued_messages_enter_a_new_session_only_for_the_same_user(self, app, variant):
+        app.login.lifetime_s = SHORT_LIFETIME_S
+        await app.connect()
+        pending = await self.publish_offline(app)
+        await app.until(app.has_left)
+
+        app.login.recover()
+        if variant == "other user":
+            app.login.user = "bob"
+        app.go_online()
+        if variant == "other user":
+            await self.assert_discarded(app, pending, "bob")
+        else:
+            await pending
+            await app.run("publish", name=app.name, value=3)
+            self.assertCountEqual(await app.published(), [(app.name, 1), (app.name, 2), (app.name, 3)])
+
+    @in_clients(*ALL)
+    async def test_resumed_session_keeps_its_user(self, app):
+        await app.connect()
+        pending = await self.publish_offline(app)
+        app.login.user = "bob"
+        app.go_online()
+        await pending
+        self.assertEqual({user for user, _ in await app.published()}, {app.name})
+
+    # The Go client has neither bind nor wills.
+    @in_clients("python", "javascript")
+    async def test_messages_and_will_are_discarded_if_the_bound_user_is_lost(self, app):
+        await app.connect()
+        await app.run("bind", value=sign("carol", SHORT_LIFETIME_S))
+        will_channel = f"{app.name}.will"
+        await app.run("set_will", name=will_channel, value=0)
+        pending = await self.publish_offline(app)
+        await app.until(app.has_left)
+        app.go_online()
+        await self.assert_discarded(app, pending, app.name)
+
+        await app.go_offline()
+        await asyncio.sleep(0.5)  # A will would be published at once.
+        senders = {event.sender_user for event in (await app.observer.history(will_channel)).events}
+        self.assertEqual(senders, {"carol"})
+
+
+class ConsumerTests(SynchronousTestCase):
+    @in_clients(*ALL, variants=("close", "stop"))
+    async def test_jobs_in_flight_return_uncounted(self, app, command):
+        await app.connect()
+        await app.run("consume", name=app.name)
+        [link] = app.network.links
+        link.far.transport.pause_reading()
+        for number in range(3):
+            await app.observer.enqueue(app.name, number)
+        await until_response(lambda: app.observer.queue(app.name, "info"), lambda info: info["leased"] == 3)
+
+        stopping = app.run(command)
+        await until_response(lambda: app.observer.queue(app.name, "info"), lambda info: not info["consumers"])
+        link.far.transport.resume_reading()
+        await stopping
+        await app.run("close")
+
+        received = []
+        await app.observer.consume(app.name, lambda job: received.append((job.value, job.deliveries)))
+        await app.until(lambda: len(received) == 3)
+        self.assertCountEqual(received, [(0, 1), (1, 1), (2, 1)])
+        self.assertEqual(app.events["job"], [])
+
+
+class TokenTests(SynchronousTestCase):
+    @in_clients(*ALL)
+    async def test_first_tokens_are_retried(self, app):
+        steps = ((app.login, "html", app.connect), (app.channel_tokens, "down", app.subscribe_with_tokens))
+        for endpoint, state, start in steps:
+            endpoint.state = state
+            pending = start()
+            await app.until(lambda endpoint=endpoint: endpoint.failures)
+            endpoint.recover()
+            await pending
+
+    @in_clients(*ALL)
+    async def test_failed_refresh_is_retried_within_the_session(self, app):
+        app.login.lifetime_s = SHORT_LIFETIME_S
+        await app.connect()
+        app.login.state = "down"
+        issued = app.login.issued
+        session = await app.run("session")
+        await app.until(lambda: app.login.failures)
+
+        app.login.recover()
+        await app.until(lambda: app.login.issued > issued)
+        await app.run("publish", name=app.name, value=1)
+        self.assertEqual(await app.run("session"), session)
+
+    async def assert_resumes_after_expiry(self, app, endpoint, state):
+        endpoint.lifetime_s = SHORT_LIFETIME_S
+        await app.connect(timeout_ms=5000)
+        await app.subscribe_with_tokens()
+        endpoint.state = state
+        await app.until(app.has_left)
+        await app.observer.publish(app.name, 1)
+        await asyncio.sleep(0.5)  # Let the request that follows the expiry fail too.
+
+        endpoint.recover()
+        await app.until(lambda: app.events["event"] == [1])
+        await app.observer.publish(app.name, 2)
+        await app.until(lambda: app.events["event"] == [1, 2])
+        self.assertEqual(app.events["ended"] + app.events["closed"], [])
+
+    @in_clients(*ALL, variants=("down", "html", "hanging"))
+    async def test_login_outage_beyond_the_expiry_loses_nothing(self, app, state):
+        await self.assert_resumes_after_expiry(app, app.login, state)
+
+    @in_clients(*ALL, variants=("down", "hanging"))
+    async def test_subscription_outage_beyond_the_expiry_loses_nothing(self, app, state):
+        await self.assert_resumes_after_expiry(app, app.channel_tokens, state)
+
+    @in_clients(*ALL)
+    async def test_signed_out_is_not_retried(self, app):
+        for endpoint, start in ((app.login, app.connect), (app.channel_tokens, app.subscribe_with_tokens)):
+            endpoint.state = "signed out"
+            with self.assertRaises(errors.Unauthenticated):
+                await start()
+            self.assertEqual(endpoint.failures, 1)
+            endpoint.recover()
+            await start()
+
+    @in_clients(*ALL, variants=("closed", "ended"))
+    async def test_signing_out_closes_the_client_or_ends_the_subscription(self, app, event):
+        endpoint = app.login if event == "closed" else app.channel_tokens
+        endpoint.lifetime_s = SHORT_LIFETIME_S
+        await app.connect()
+        await app.subscribe_with_tokens()
+        endpoint.state = "signed out"
+        await app.until(lambda: app.events[event] == [errors.Unauthenticated.code])
+        await app.until(app.has_left)
+        self.assertEqual(endpoint.failures, 1)
+
+
+class ChannelTests(SynchronousTestCase):
+    @in_clients(*ALL)
+    async def test_info_updates_travel_in_both_directions(self, app):
+        await app.connect()
+        await app.run("subscribe", name=app.name, value="here")
+        events = []
+        watcher = await app.observer.subscribe(app.name, events.append, presence=True, info="idle")
+        await watcher.set_info({"typing": True})
+        await app.until(lambda: app.events["updated"] == [{"typing": True}])
+
+        with self.assertRaises(errors.LimitExceeded):
+            await app.run("set_info", value="x" * 2000)
+        await app.run("set_info", value="away")
+        await app.until(lambda: [member.info for member in watcher.members] == ["away", {"typing": True}])
+        self.assertEqual(events, [])  # Nobody has left or joined, and the watcher did not ask for updated events.
+
+    @in_clients(*ALL)
+    async def test_since_zero_replays_from_the_beginning(self, app):
+        for number in range(3):
+            await app.observer.publish(app.name, number)
+        await app.connect()
+        self.assertIs(await app.run("subscribe", name=app.name, from_start=True), True)
+        await app.until(lambda: app.events["event"] == [0, 1, 2])
