@@ -6,7 +6,10 @@ import (
 	"errors"
 	"fmt"
 	"math"
+	"reflect"
+	"runtime"
 	"strings"
+	"sync"
 
 	"relay.invalid/relay/internal/wire"
 )
@@ -87,9 +90,25 @@ type Error struct {
 	Data json.RawMessage
 
 	cause error
-	// fromClient marks an error that this package created. Its NotDone describes one request, and says nothing about
-	// the handler that made the request.
-	fromClient bool
+}
+
+// clientErrors holds the addresses of the live errors that this package created. Their NotDone describes one request,
+// and says nothing about the handler that made the request. A field in Error would be simpler, but a received error
+// would then no longer be deeply equal to the one that the provider returned.
+var clientErrors sync.Map
+
+func addressOf(e *Error) uintptr { return reflect.ValueOf(e).Pointer() }
+
+// newClientError allocates an error, and lists it in clientErrors until it is garbage collected.
+func newClientError(e Error) *Error {
+	clientErrors.Store(addressOf(&e), nil)
+	runtime.SetFinalizer(&e, func(collected *Error) { clientErrors.Delete(addressOf(collected)) })
+	return &e
+}
+
+func isClientError(e *Error) bool {
+	_, ok := clientErrors.Load(addressOf(e))
+	return ok
 }
 
 func (e *Error) Error() string {
@@ -120,12 +139,12 @@ func (e *CloseError) Error() string {
 
 // rejection returns an error for a request that had no effect.
 func rejection(code Code, format string, args ...any) *Error {
-	return &Error{Code: code, Message: fmt.Sprintf(format, args...), NotDone: true, fromClient: true}
+	return newClientError(Error{Code: code, Message: fmt.Sprintf(format, args...), NotDone: true})
 }
 
 // wrap returns an error with a local cause.
 func wrap(code Code, cause error) *Error {
-	return &Error{Code: code, Message: strings.TrimPrefix(cause.Error(), "relay: "), cause: cause, fromClient: true}
+	return newClientError(Error{Code: code, Message: strings.TrimPrefix(cause.Error(), "relay: "), cause: cause})
 }
 
 // interrupted returns the error for a request that ended without a response, because its context was done, its
@@ -162,14 +181,12 @@ type errorBody struct {
 
 // errorFromFrame converts an error frame, or a frame with which the server ends a subscription.
 func errorFromFrame(f *wire.Frame) *Error {
-	err := &Error{
+	err := newClientError(Error{
 		Code:      Code(min(max(f.Uint(wire.FieldError), uint64(ErrInternal)), math.MaxUint32)),
 		Message:   string(f.Body),
 		Temporary: f.Has(wire.FieldTemporary),
 		NotDone:   f.Has(wire.FieldOutcome) && f.Uint(wire.FieldOutcome) == 0,
-
-		fromClient: true,
-	}
+	})
 	var body errorBody
 	if Codec(f.Codec) == CodecJSON && json.Unmarshal(f.Body, &body) == nil {
 		err.Message, err.Data = body.Message, body.Data

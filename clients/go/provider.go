@@ -252,6 +252,6 @@ func responseFrame(seq uint32, value any, err error) *wire.Frame {
 		failed.Code, failed.Temporary = ErrDeadline, true
 	}
 	response := *failed
-	response.NotDone = failed.NotDone && !failed.fromClient
+	response.NotDone = failed.NotDone && !isClientError(failed)
 	return errorFrame(seq, &response)
 }
