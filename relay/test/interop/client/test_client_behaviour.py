@@ -89,11 +89,12 @@ class IdentityTests(SynchronousTestCase):
         app.login.lifetime_s = SHORT_LIFETIME_S
         await app.connect()
         pending = await self.publish_offline(app)
-        await app.until(app.has_left)
-
+        # This precedes the expiry, because a client may fetch its next token while it is still offline.
         app.login.recover()
         if variant == "other user":
             app.login.user = "bob"
+        await app.until(app.has_left)
+
         app.go_online()
         if variant == "other user":
             await self.assert_discarded(app, pending, "bob")
