@@ -37,7 +37,7 @@ from twisted.logger import Logger
 from relay.errors import ConfigError, Refused, RelayError
 from relay.interfaces import INode, IPeer
 from relay.util.call_timing import CallTimer
-from relay.util.coroutines import APPLICATION_EXCEPTIONS, run
+from relay.util.coroutines import APPLICATION_EXCEPTIONS, run_eagerly
 from relay.wire import kinds
 from relay.wire.message import Message
 from relay.wire.names import matches
@@ -91,15 +91,15 @@ class PluginHook:
         try:
             result = self._function(*args)
             if isinstance(result, CoroutineType):
-                result = run(result, timer, self.label)
+                result = run_eagerly(result, timer, self.label)
         except APPLICATION_EXCEPTIONS as error:
-            timer.spent(self.label, timer.now() - started_at)
+            timer.record_duration(self.label, timer.now() - started_at)
             raise self._error_for_client(error) from error
 
         # Fast path: a plain hook.
         if result is None or isinstance(result, Message):
             spent_s = timer.now() - started_at
-            timer.spent(self.label, spent_s)
+            timer.record_duration(self.label, spent_s)
             if timer.on_hook is not None:
                 timer.on_hook(self.label, args, result, spent_s)
             return result
@@ -111,7 +111,7 @@ class PluginHook:
         if self._is_awaited:
             timed_call = timer.begin(self.label, started_at)
         else:
-            timer.spent(self.label, timer.now() - started_at)
+            timer.record_duration(self.label, timer.now() - started_at)
 
         try:
             result = await result
@@ -134,7 +134,7 @@ class PluginHook:
         if isinstance(error, RelayError):
             self._timer.errors[self.label] += 1
             return error
-        self._timer.failed(self.label, "the hook")
+        self._timer.record_failure(self.label, "the hook")
         return Refused(f"refused by {self.label.partition('.')[0]}")
 
 

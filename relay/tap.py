@@ -17,7 +17,7 @@ from relay.config import Config
 from relay.config.loader.load import load, remote_config_source
 from relay.errors import ConfigError
 from relay.node.checks.config import check
-from relay.node.checks.preflight import ports, unwritable_directories, with_port_overrides
+from relay.node.checks.preflight import check_ports, unwritable_directories, with_port_overrides
 from relay.node.process.banner import banner
 from relay.node.process.garbage_collection import GC_THRESHOLDS
 from relay.node.process.main import Node, log
@@ -97,7 +97,7 @@ class Options(usage.Options):
             twistd["pidfile"] = ""
 
         problems = [message for message, _ in unwritable_directories(self.loaded)]
-        problems += ports(self.loaded)
+        problems += check_ports(self.loaded)
         if problems:
             raise ConfigError(problems[0])
 

@@ -54,7 +54,7 @@ T = TypeVar("T")
 PREFIX: Final = "relay_"
 """The prefix of every key, so that secret scanners can recognize leaked keys."""
 KEY_BYTES: Final = 32
-WRONG_KEY_S: Final = 1.0
+WRONG_KEY_DELAY_S: Final = 1.0
 WRONG_KEYS_MAX: Final = 100
 """The maximum number of 401 responses delayed at one time. Further invalid keys get an immediate 429."""
 THIS_MACHINE: Final = b"this machine"
@@ -62,7 +62,7 @@ THIS_MACHINE: Final = b"this machine"
 TOKEN_DOTS: Final = 2
 """The number of dots in a JSON Web Token. API keys contain none."""
 TICKET_INVALID: Final = "the ticket has expired or was already used; get a new one with POST /api/v1/ticket"
-UNKNOWN: Final = "unknown API key (api.keys)"
+UNKNOWN_KEY: Final = "unknown API key (api.keys)"
 TICKET: Final = "ticket"
 """The query parameter that carries a single-use key."""
 _TICKET_PATTERN: Final = re.compile(rf"(?:^|&){TICKET}=({PREFIX}[\w-]+)(?:&|$)")
@@ -70,7 +70,7 @@ _ISSUER_PATTERN: Final = re.compile(rf"{PREFIX}[\w-]{{43}}-([0-9a-f]{{1,16}})".e
 REDEEM_KEY: Final = "api.redeem"
 SOURCE: Final = "api"
 """The prefix of ``Identity.source`` for sessions that were opened with an API key or certificate."""
-KEY_ENDED: Final = "the API key was changed or removed (api.keys)"
+KEY_REVOKED: Final = "the API key was changed or removed (api.keys)"
 STREAM_CHECK_S: Final = 1.0
 """How often the credentials of an idle stream are checked."""
 CHALLENGE: Final = [(b"WWW-Authenticate", b'Bearer realm="relay"')]
@@ -111,9 +111,9 @@ class KeyHolder(msgspec.Struct, frozen=True):
     expires_at: float | None
 
 
-def no_tokens(token: str) -> Identity:
+def reject_token(token: str) -> Identity:
     """Reject every token. This is the token verifier of a node with no JWT issuers."""
-    raise Unauthenticated(UNKNOWN)
+    raise Unauthenticated(UNKNOWN_KEY)
 
 
 class ApiKeyAuthenticator:
@@ -133,7 +133,7 @@ class ApiKeyAuthenticator:
         wheel: TimerWheel,
         unconfigured: bool = False,
         on_rejected: Callable[[str, str], object] = lambda address, reason: None,
-        identify: Callable[[str], Identity | Awaitable[Identity]] = no_tokens,
+        identify: Callable[[str], Identity | Awaitable[Identity]] = reject_token,
         wall: Callable[[], float] = time.time,
         peer_requests: PeerRequests | None = None,
     ) -> None:
@@ -170,7 +170,7 @@ class ApiKeyAuthenticator:
 
         self._sources = {source_of(caller) for caller in self._callers_by_source.values()}
 
-    def issue(self, caller: Caller, lifetime_s: float | None = None, once: bool = False) -> str:
+    def issue_key(self, caller: Caller, lifetime_s: float | None = None, once: bool = False) -> str:
         """Issue a temporary key for ``caller``. All nodes accept it for as long as this one runs.
 
         Args:
@@ -190,7 +190,7 @@ class ApiKeyAuthenticator:
         if not once:  # a ticket's lifetime limits only when it can be used, not the stream that it opens
             caller = attrs.evolve(caller, expires_at=now + lifetime_s)
 
-        expiry_timer = self._wheel.after(lifetime_s, lambda: self._issued.pop(key_hash))
+        expiry_timer = self._wheel.call_later(lifetime_s, lambda: self._issued.pop(key_hash))
         self._issued[key_hash] = TemporaryKey(caller, expiry_timer, once)
         return key
 
@@ -217,7 +217,7 @@ class ApiKeyAuthenticator:
         """
         _, credential = _split_authorization(request.get(b"authorization") or b"")
         is_temporary = _hash_of_bytes(credential) in self._issued or credential.count(b".") == TOKEN_DOTS
-        return credential.decode("latin-1") if is_temporary else self.issue(caller)
+        return credential.decode("latin-1") if is_temporary else self.issue_key(caller)
 
     def _identify_by_temporary_key(
         self, key: bytes, address: str, client: bool, tickets_only: bool = False
@@ -234,7 +234,7 @@ class ApiKeyAuthenticator:
         if issuer not in self._peer_requests.peers():
             return None
         response = self._peer_requests.call(issuer, REDEEM_KEY, (_hash_of_bytes(key), tickets_only), KeyHolder | None)
-        return self._identify_remote_holder(response, address, client, TICKET_INVALID if tickets_only else UNKNOWN)
+        return self._identify_remote_holder(response, address, client, TICKET_INVALID if tickets_only else UNKNOWN_KEY)
 
     async def _identify_remote_holder(
         self, response: Awaitable[KeyHolder | None], address: str, client: bool, rejection: str
@@ -284,7 +284,7 @@ class ApiKeyAuthenticator:
         Raises ``Unauthenticated`` if its API key has since been changed or removed.
         """
         if identity.source not in self._sources:
-            raise Unauthenticated(KEY_ENDED)
+            raise Unauthenticated(KEY_REVOKED)
         return identity
 
     async def while_valid(self, caller: Caller, replies: AsyncGenerator[T, None]) -> AsyncGenerator[T, None]:
@@ -340,19 +340,19 @@ class ApiKeyAuthenticator:
             ):
                 raise Unauthenticated("the token's role or permissions have changed (auth.jwt)")
         elif caller.source and source_of(caller) not in self._sources:
-            raise Unauthenticated(KEY_ENDED)
+            raise Unauthenticated(KEY_REVOKED)
         if caller.expires_at is not None and self._wall() >= caller.expires_at:
             raise Expired("the login has expired (api.login_s)")
 
     async def _sleep(self, seconds: float) -> None:
         delay: Deferred[None] = Deferred()
-        call = self._wheel.after(seconds, lambda: delay.callback(None))
+        call = self._wheel.call_later(seconds, lambda: delay.callback(None))
         try:
             await delay
         finally:
             call.cancel()
 
-    def listener(self, request: Request) -> Identity | str | Awaitable[Identity | str]:
+    def identify_subscriber(self, request: Request) -> Identity | str | Awaitable[Identity | str]:
         """Authenticate a request that subscribes to channels through ``/events``.
 
         Returns:
@@ -367,7 +367,7 @@ class ApiKeyAuthenticator:
         if scheme == b"bearer" and key.count(b".") == TOKEN_DOTS:
             return key.decode("ascii", "replace")
         if scheme or TICKET in request.query:
-            result = self.caller(request, client=True)
+            result = self.identify_caller(request, client=True)
             return _as_subscriber(result) if isinstance(result, Caller) else self._await_subscriber(result)
 
         caller = self._identify_by_certificate(request) if request.client.certificate else None
@@ -380,7 +380,7 @@ class ApiKeyAuthenticator:
     async def _await_subscriber(self, pending_caller: Awaitable[Caller]) -> Identity | str:
         return _as_subscriber(await pending_caller)
 
-    def caller(self, request: Request, client: bool = False) -> Caller | Awaitable[Caller]:
+    def identify_caller(self, request: Request, client: bool = False) -> Caller | Awaitable[Caller]:
         """Identify the caller of ``request``.
 
         Args:
@@ -389,7 +389,7 @@ class ApiKeyAuthenticator:
         Raises:
             HttpError: If authentication fails. For an invalid key, the error is delayed.
         """
-        cached = request.known.authenticated
+        cached = request.head_cache.authenticated
         if cached is not None:
             callers_when_cached, cached_caller = cached
             if callers_when_cached is self._callers_by_source:
@@ -413,7 +413,7 @@ class ApiKeyAuthenticator:
             return self._identify_by_token(key.decode("ascii", "replace"), address, client)
         return self._identify_by_temporary_key(key, address, client) or self._refuse(address)
 
-    def backend_caller(self, request: Request) -> Caller | Awaitable[Caller]:
+    def identify_backend_caller(self, request: Request) -> Caller | Awaitable[Caller]:
         """Identify the caller of a request that may come from a client library for Centrifugo's API.
 
         The key may be in ``X-API-Key``, ``Authorization: apikey`` or the ``api_key`` query parameter. If none of these
@@ -425,7 +425,7 @@ class ApiKeyAuthenticator:
             if not key and "api_key=" in request.query:
                 key = dict(parse_qsl(request.query)).get("api_key", "").encode()
         if not key:
-            return self.caller(request)
+            return self.identify_caller(request)
 
         key_holder = self._callers_by_source.get(_hash_of_bytes(key))
         if key_holder is None:
@@ -500,10 +500,10 @@ class ApiKeyAuthenticator:
         The cached value is discarded when the configured keys change.
         """
         caller = attrs.evolve(configured, address=request.caller.address)
-        request.known.authenticated = self._callers_by_source, caller
+        request.head_cache.authenticated = self._callers_by_source, caller
         return caller
 
-    async def _refuse(self, address: str, reason: str = UNKNOWN) -> Caller:
+    async def _refuse(self, address: str, reason: str = UNKNOWN_KEY) -> Caller:
         """Reject an invalid key after a delay."""
         self._on_rejected(address, reason)
         if self._delayed_rejections >= WRONG_KEYS_MAX:
@@ -515,7 +515,7 @@ class ApiKeyAuthenticator:
 
         self._delayed_rejections += 1
         try:
-            await self._sleep(WRONG_KEY_S)
+            await self._sleep(WRONG_KEY_DELAY_S)
         finally:
             self._delayed_rejections -= 1
         raise HttpError(HTTPStatus.UNAUTHORIZED, reason, CHALLENGE)

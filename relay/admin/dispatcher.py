@@ -21,7 +21,7 @@ from relay import errors
 from relay.admin.schema.base import Operation, Permission, Reply, Request
 from relay.admin.schema.catalog import OPERATIONS
 from relay.config.auth import EVERYTHING as EVERY_PATTERN
-from relay.core.observers import within
+from relay.core.observers import call_in_trace
 from relay.core.permissions import Permissions
 from relay.util.log_throttle import LogThrottle
 from relay.wire import kinds
@@ -33,7 +33,7 @@ ReplyT = TypeVar("ReplyT", bound=Reply)
 REQUEST_CHARS_MAX: Final = 500
 """Requests are truncated to this many characters in the log."""
 EVERY_NAME: Final = Permissions(EVERY_PATTERN)
-EVERYTHING: Final[frozenset[Permission]] = frozenset(("read", "publish", "operate", "admin"))
+ALL_PERMISSIONS: Final[frozenset[Permission]] = frozenset(("read", "publish", "operate", "admin"))
 
 log = Logger(namespace="relay.admin.desk")
 
@@ -59,7 +59,7 @@ class Caller:
     name: str
     address: str = ""
     realm: str = ""
-    permissions: frozenset[Permission] = EVERYTHING
+    permissions: frozenset[Permission] = ALL_PERMISSIONS
     name_permissions: Permissions = EVERY_NAME
     source: bytes = b""
     token: str = attrs.field(default="", repr=False)
@@ -69,7 +69,7 @@ class Caller:
     only_rows: tuple[str, ...] = ()
 
     @property
-    def node_wide(self) -> bool:
+    def is_node_wide(self) -> bool:
         """Whether the caller may see data about the whole node, as opposed to one realm.
 
         This requires the caller's realm to be "" (all realms) or ``default``.
@@ -78,7 +78,7 @@ class Caller:
 
     def require_node_wide(self) -> None:
         """Raise ``Denied`` unless the caller may see node-wide data."""
-        if not self.node_wide:
+        if not self.is_node_wide:
             raise errors.Denied(f"this operation covers all realms; the caller belongs to realm {self.realm}")
 
 
@@ -109,7 +109,7 @@ class AdminDispatcher:
         self._remote: RemoteDispatcher | None = None
         self._handlers: dict[str, Callable[[Any, Caller], Any]] = {}
 
-    def join(self, remote: RemoteDispatcher) -> None:
+    def set_remote_dispatcher(self, remote: RemoteDispatcher) -> None:
         """Use ``remote`` for operations that involve other nodes."""
         self._remote = remote
 
@@ -126,10 +126,10 @@ class AdminDispatcher:
         function: Callable[[RequestT, Caller], AsyncGenerator[ReplyT, None]],
     ) -> None:
         """Register ``function`` as the handler of a streaming operation."""
-        assert operation.follows
+        assert operation.is_streaming
         self._handlers[operation.name] = function
 
-    def follow(
+    def start_stream(
         self, operation: Operation[RequestT, ReplyT], request: RequestT, caller: Caller
     ) -> AsyncGenerator[ReplyT, None]:
         """Start a streaming operation and return its replies. The caller must close the generator.
@@ -149,7 +149,7 @@ class AdminDispatcher:
         """
         try:
             _check_permissions(operation, request, caller)
-            if operation.follows:
+            if operation.is_streaming:
                 raise errors.Unsupported(f"{operation.name} is a stream; request it over HTTP or from a client")
 
             handler = self._handlers[operation.name]
@@ -186,10 +186,10 @@ class AdminDispatcher:
 
     def _audit(self, operation: Operation[Any, Any], request: Request, caller: Caller, outcome: str) -> None:
         """Write an audit log line, unless the operation is read-only."""
-        if operation.reads:
+        if operation.is_read_only:
             return
         if caller.trace:
-            within(caller.trace[kinds.TRACEPARENT], self._log, operation, request, caller, outcome)
+            call_in_trace(caller.trace[kinds.TRACEPARENT], self._log, operation, request, caller, outcome)
         else:
             self._log(operation, request, caller, outcome)
 

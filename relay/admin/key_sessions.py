@@ -12,7 +12,7 @@ from typing import Final
 
 import attrs
 
-from relay.admin.auth import KEY_ENDED, PREFIX, caller_for, hash_of, session_identity, source_of
+from relay.admin.auth import KEY_REVOKED, PREFIX, caller_for, hash_of, session_identity, source_of
 from relay.admin.dispatcher import Caller
 from relay.admin.schema.base import Permission
 from relay.config.api import Api
@@ -92,7 +92,7 @@ class ApiKeySessions:
     def review(self, identity: Identity) -> Identity:
         """Return ``identity``, or raise ``Unauthenticated`` if its API key has been changed or removed."""
         if identity.source not in self._callers:
-            raise Unauthenticated(KEY_ENDED)
+            raise Unauthenticated(KEY_REVOKED)
         return identity
 
     def caller_of(self, identity: Identity) -> Caller | None:
@@ -116,7 +116,7 @@ def _session_permit(caller: Caller, names: tuple[str, ...]) -> Permit:
     calls = allowed.get("call", ())
     if "read" in caller.permissions:
         calls += ADMIN_PROCEDURES
-    if "admin" in caller.permissions and caller.node_wide:
+    if "admin" in caller.permissions and caller.is_node_wide:
         calls += CLUSTER_PROCEDURES
     allowed["call"] = calls
     return Permit(**allowed)

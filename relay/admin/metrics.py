@@ -98,7 +98,7 @@ class NodeCollector(Collector):
             "Calls, replies, pushes and publications from clients, by path: fast, or the reason for the Python path.",
             labels=["path"],
         )
-        for path, count in count_paths(self._admission.lane, metrics).items():
+        for path, count in count_paths(self._admission.fast_path, metrics).items():
             paths.add_metric([path], count)
         yield paths
 
@@ -107,12 +107,12 @@ class NodeCollector(Collector):
         )
         yield CounterMetricFamily("relay_dropped_frames", "Frames dropped for slow consumers.", value=metrics.drops)
         yield CounterMetricFamily(
-            "relay_orphan_replies", "Replies that matched no pending call.", value=metrics.orphans
+            "relay_orphan_replies", "Replies that matched no pending call.", value=metrics.orphan_replies
         )
         yield CounterMetricFamily(
             "relay_unwritten_messages",
             "Messages that could not be encoded in some recipients' protocol.",
-            value=metrics.unwritten,
+            value=metrics.unencodable,
         )
 
     def _collect_sessions(self, metrics: Metrics) -> Iterator[Metric]:
@@ -134,7 +134,9 @@ class NodeCollector(Collector):
             sessions.add_metric(labels, count)
         yield sessions
         yield GaugeMetricFamily(
-            "relay_sessions_detached", "Disconnected sessions that can be resumed.", value=admission.sessions.detached
+            "relay_sessions_detached",
+            "Disconnected sessions that can be resumed.",
+            value=admission.sessions.detached_count,
         )
         yield GaugeMetricFamily(
             "relay_connections", "Open connections, with or without a session.", len(admission.connections)
@@ -172,7 +174,7 @@ class NodeCollector(Collector):
 
     def _collect_handlers(self, metrics: Metrics) -> Iterator[Metric]:
         yield CounterMetricFamily(
-            "relay_pull_deadlines", "Calls that exceeded their deadline.", value=metrics.deadlines
+            "relay_pull_deadlines", "Calls that exceeded their deadline.", value=metrics.call_timeouts
         )
         yield CounterMetricFamily("relay_held_frames", "Frames that waited for a hook or a store.", value=metrics.held)
 
@@ -202,7 +204,7 @@ class NodeCollector(Collector):
             "relay_last_values", "Channels with a last value (retained message).", value=last_values.count
         )
         yield GaugeMetricFamily("relay_last_value_bytes", "Memory used by last values.", value=last_values.bytes)
-        stored = self._admission.sessions.stored
+        stored = self._admission.sessions.persistence
         yield GaugeMetricFamily("relay_stored_sessions", "Sessions that survive a restart.", value=len(stored))
 
     def _collect_webhooks(self, metrics: Metrics) -> Iterator[Metric]:
@@ -356,7 +358,7 @@ class MetricsEndpoint:
         """Collect this process's metric families."""
         return self._registry.collect()
 
-    def text(self, accept: str = "", families: Iterable[Metric] | None = None) -> tuple[bytes, str]:
+    def encode_families(self, accept: str = "", families: Iterable[Metric] | None = None) -> tuple[bytes, str]:
         """Encode metric families in the format that the ``Accept`` header asks for. Return the body and its type."""
         encode, content_type = choose_encoder(accept)
         return encode(self._registry if families is None else _FixedRegistry(families)), content_type
@@ -364,7 +366,7 @@ class MetricsEndpoint:
     async def serve(self, request: Request) -> Response:
         """Handle a scrape."""
         families = None if self._worker_metrics is None else await self._worker_metrics()
-        text, content_type = self.text(request.all(b"accept").decode("latin-1"), families)
+        text, content_type = self.encode_families(request.all(b"accept").decode("latin-1"), families)
         headers = [(b"Content-Type", content_type.encode()), (b"Vary", b"Accept, Accept-Encoding")]
         if accepts_gzip(request.all(b"accept-encoding")):
             headers.append((b"Content-Encoding", b"gzip"))

@@ -55,7 +55,7 @@ def keys_to_scan(
     return [key for key in map(key_of, only or (pattern,)) if key in collection]
 
 
-async def page(
+async def select_page(
     clock: IReactorTime,
     collection: Iterable[Any],
     predicate: Callable[[str], bool],

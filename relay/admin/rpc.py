@@ -26,9 +26,9 @@ if TYPE_CHECKING:
 
 
 def add_procedures(application: Application, dispatcher: AdminDispatcher, keys: ApiKeySessions) -> None:
-    """Register a procedure for each operation. ``Hub.guards`` must contain an access check for ``PREFIX``."""
+    """Register a procedure for each operation. ``Hub.system_procedure_guards`` must contain an access check for ``PREFIX``."""
     for operation in OPERATIONS.values():
-        if operation.follows:
+        if operation.is_streaming:
             application.add_own(f"{PREFIX}.{operation.name}", _make_streaming_procedure(dispatcher, operation, keys))
         else:
             application.add_own(f"{PREFIX}.{operation.name}", _make_procedure(dispatcher, operation, keys))
@@ -50,7 +50,7 @@ def _make_streaming_procedure(
     dispatcher: AdminDispatcher, operation: Operation[Any, Any], keys: ApiKeySessions
 ) -> Callable[..., AsyncGenerator[Reply, None]]:
     async def procedure(ctx: Context, request: Request) -> AsyncGenerator[Reply, None]:
-        async with aclosing(dispatcher.follow(operation, request, _identify_caller(ctx, keys))) as replies:
+        async with aclosing(dispatcher.start_stream(operation, request, _identify_caller(ctx, keys))) as replies:
             async for reply in replies:
                 yield reply
 

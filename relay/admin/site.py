@@ -68,7 +68,7 @@ WEBSOCKET: Final = b'const WEBSOCKET = "./ws";'
 """The line of relay.js that holds the WebSocket URL. The URL is relative, because a proxy may add a path prefix."""
 
 
-def static(name: str, websocket: str) -> bytes:
+def read_static_file(name: str, websocket: str) -> bytes:
     """Read a static file from the package, substituting the listener's WebSocket path."""
     content = (_PACKAGE / name).read_bytes()
     return content.replace(WEBSOCKET, b"const WEBSOCKET = %b;" % msgspec.json.encode(f".{websocket}"))
@@ -122,9 +122,9 @@ def metrics_handler(settings: Http, keys: ApiKeyAuthenticator, serve: Handler) -
             )
             raise HttpError(403, message)
 
-        result = keys.caller(request)
+        result = keys.identify_caller(request)
         caller = result if isinstance(result, Caller) else await result
-        if "read" not in caller.permissions or not caller.node_wide:
+        if "read" not in caller.permissions or not caller.is_node_wide:
             raise HttpError(403, "metrics need an API key with the read permission that is not limited to a realm")
         return await serve(request)
 
@@ -143,7 +143,7 @@ def pages_of(listener: Listener) -> frozenset[str]:
     return frozenset(group for group, served in enabled.items() if served)
 
 
-def site(
+def build_site(
     pages: Collection[str],
     metrics: Handler | None,
     healthy: Callable[[], tuple[int, object]],
@@ -159,5 +159,5 @@ def site(
     for path, (name, content_type) in STATIC.items():
         group, _, _ = name.rpartition("/")
         if group in pages or (pages and path == "icon.svg"):
-            routes.append(Route("GET", f"/{path}", file(static(name, websocket), content_type, SECURITY)))
+            routes.append(Route("GET", f"/{path}", file(read_static_file(name, websocket), content_type, SECURITY)))
     return Site([*routes, *api])

@@ -41,7 +41,7 @@ from relay.config import Handlers
 from relay.errors import Cancelled, ConfigError, InternalError, NoProvider, RelayError, Unavailable
 from relay.interfaces import IDirectProvider, ILocalProvider, INode, IResponder
 from relay.util.call_timing import CallTimer
-from relay.util.coroutines import APPLICATION_EXCEPTIONS, run
+from relay.util.coroutines import APPLICATION_EXCEPTIONS, run_eagerly
 from relay.wire import kinds
 from relay.wire._handler_errors import for_caller, has_invalid_data, keep_outcome
 from relay.wire.message import Message
@@ -255,7 +255,7 @@ class Application:
         """Register the public methods of ``instance`` as routes.
 
         Args:
-            own: Whether the routes are built-in ``$`` procedures, which also need an access check in ``Hub.guards``.
+            own: Whether the routes are built-in ``$`` procedures, which also need an access check in ``Hub.system_procedure_guards``.
 
         Raises:
             ConfigError: A method is not a valid handler, or its name is already in use.
@@ -264,7 +264,7 @@ class Application:
             self._add_route(spec)
 
     def add_own(self, name: str, function: Callable[..., Any]) -> None:
-        """Register ``function`` as the built-in procedure ``name``. It needs an access check in ``Hub.guards``."""
+        """Register ``function`` as the built-in procedure ``name``. It needs an access check in ``Hub.system_procedure_guards``."""
         qualified_name = f"{function.__module__}.{function.__qualname__}"
         stream = isasyncgenfunction(function)
         spec = RouteSpec((name,), function, pull=True, push=False, unknown=False, stream=stream, where=qualified_name)
@@ -331,10 +331,10 @@ class Application:
             # Fast path: the result is ready and needs no encoding.
             if type(result) is bytes:
                 answer.reply(result, kinds.RAW)
-                timer.spent(method.label, timer.now() - started_at)
+                timer.record_duration(method.label, timer.now() - started_at)
                 return
         except HANDLER_EXCEPTIONS as error:
-            timer.spent(method.label, timer.now() - started_at)
+            timer.record_duration(method.label, timer.now() - started_at)
             answer.fail(self._error_for_caller(method, error, answer))
             return
         self._reply_when_ready(method, result, message.codec, started_at, session, answer)
@@ -346,17 +346,17 @@ class Application:
         timer = self._timer
         try:
             if method.stream:
-                result = run(self._stream_replies(result, session, answer, codec), timer, method.label)
+                result = run_eagerly(self._stream_replies(result, session, answer, codec), timer, method.label)
             elif isinstance(result, CoroutineType):
-                result = run(result, timer, method.label)
+                result = run_eagerly(result, timer, method.label)
             if not hasattr(result, "__await__"):
                 if not method.stream:
                     _reply(answer, result, codec)
-                timer.spent(method.label, timer.now() - started_at)
+                timer.record_duration(method.label, timer.now() - started_at)
                 return
-            timer.spent(method.label, timer.now() - started_at)
+            timer.record_duration(method.label, timer.now() - started_at)
         except HANDLER_EXCEPTIONS as error:
-            timer.spent(method.label, timer.now() - started_at)
+            timer.record_duration(method.label, timer.now() - started_at)
             answer.fail(self._error_for_caller(method, error, answer))
             return
 
@@ -378,11 +378,11 @@ class Application:
             context = self._begin_call(method, session, message)
             result = method.arguments.call(method.function, message.body, message.codec, context)
             if isinstance(result, CoroutineType):
-                result = run(result, self._timer, method.label)
+                result = run_eagerly(result, self._timer, method.label)
         except HANDLER_EXCEPTIONS as error:
             raise self._error_for_caller(method, error) from error
         finally:
-            self._timer.spent(method.label, self._timer.now() - started_at)
+            self._timer.record_duration(method.label, self._timer.now() - started_at)
 
         if hasattr(result, "__await__"):
             deferred = self._track(result)
@@ -462,14 +462,14 @@ class Application:
         """
         if isinstance(error, RelayError):
             if has_invalid_data(error):
-                self._timer.failed(method.label, "encoding the error's data from the handler", failure)
+                self._timer.record_failure(method.label, "encoding the error's data from the handler", failure)
             return for_caller(error, method.label)
         if isinstance(error, CancelledError):
             if self._stopping:
                 return Unavailable("the node is stopping", outcome="unknown")
             if answer is not None and answer.done:
                 return Cancelled()  # never delivered, because the call is already complete
-        self._timer.failed(method.label, "the handler", failure)
+        self._timer.record_failure(method.label, "the handler", failure)
         return InternalError("the handler failed")
 
 
@@ -493,7 +493,7 @@ def _build_fast_handler(application: Application, method: Method, bytes_max: int
     takes_raw_body = method.arguments.bare
     calls = application.calls
     timer = application._timer
-    ticks = timer.ticks
+    ticks = timer.fast_clock
     seconds = timer.seconds
     slow_s = timer.slow_s
 
@@ -505,7 +505,7 @@ def _build_fast_handler(application: Application, method: Method, bytes_max: int
             calls[label] += 1
             result = function(body) if takes_raw_body else decode_and_call(function, body, codec, None)
         except HANDLER_EXCEPTIONS as error:
-            timer.spent(label, ticks() - started_at)
+            timer.record_duration(label, ticks() - started_at)
             return partial(_fail, application._error_for_caller(method, error))
 
         elapsed_s = ticks() - started_at

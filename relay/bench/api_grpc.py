@@ -31,7 +31,7 @@ class Link:
 
     def __init__(self, sock: socket.socket, body: bytes) -> None:
         self._socket = sock
-        message = GeneratedClasses(schema.file())["Publish"](channel="bench.grpc", body=body.decode())
+        message = GeneratedClasses(schema.build_proto_file())["Publish"](channel="bench.grpc", body=body.decode())
         self._request = framed(message.SerializeToString())
         self._engine = H2Connection(H2Configuration(client_side=True))
         self._engine.initiate_connection()

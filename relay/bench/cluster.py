@@ -32,7 +32,7 @@ from relay.bench.measurement import Measurement
 from relay.bench.ports import free_port
 from relay.bench.server import START_S, Server, node, node_config, process, temp_directory
 from relay.client.aio import connect
-from relay.cluster.routing.codec import frame_of, interest_record, read_interest, records_of
+from relay.cluster.routing.codec import interest_record, iter_records, join_records, read_interest
 from relay.cluster.routing.directory import InterestDirectory, PeerInterest
 from relay.cluster.routing.interest import CHANNEL, HERE, InterestCursor, LocalInterest
 from relay.errors import Unavailable
@@ -221,14 +221,14 @@ def _sync_interest(interest: LocalInterest) -> list[float]:
     directory = InterestDirectory(lambda key, occupied: None)
 
     steps = []
-    while not announcer.done:
+    while not announcer.is_caught_up:
         started_at = time.thread_time()
-        version, changes, reset = announcer.next()
-        frame = frame_of([interest_record(version, changes, reset=reset)])
+        version, changes, reset = announcer.next_changes()
+        frame = join_records([interest_record(version, changes, reset=reset)])
         sent = time.thread_time()
-        for _, _, start, end in records_of(frame):
+        for _, _, start, end in iter_records(frame):
             directory.apply_changes(peer, *read_interest(frame, start, end), reset)
         steps += [sent - started_at, time.thread_time() - sent]
-    if len(peer.bits) != CHANNELS:
-        raise LoadFailed(f"only {len(peer.bits)} of {CHANNELS} channels arrived")
+    if len(peer.flags_by_key) != CHANNELS:
+        raise LoadFailed(f"only {len(peer.flags_by_key)} of {CHANNELS} channels arrived")
     return steps

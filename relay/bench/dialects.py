@@ -71,8 +71,8 @@ def _hello(user: str) -> bytes:
 
 
 def _connect(user: str) -> bytes:
-    texts = b"".join(map(packets.text, (user, "bench", "")))
-    return packets.packet(packets.CONNECT, b"\1" + texts + packets.NO_PROPERTIES)
+    texts = b"".join(map(packets.encode_text, (user, "bench", "")))
+    return packets.encode_packet(packets.CONNECT, b"\1" + texts + packets.NO_PROPERTIES)
 
 
 CALL: Final = DialectScript(
@@ -81,14 +81,16 @@ CALL: Final = DialectScript(
 PUSH: Final = DialectScript(
     "relay", lambda _, body, user: encode_stream(Message(kinds.PUSH, "m", body, fields={kinds.USER: user})), _hello
 )
-DUE: Final = DialectScript("due", lambda seq, body, _: FrameLayout(Due()).head_of(1, seq, len(body)) + body)
+DUE: Final = DialectScript("due", lambda seq, body, _: FrameLayout(Due()).encode_header(1, seq, len(body)) + body)
 TELEPORT: Final = DialectScript(
     "teleport",
     lambda seq, body, _: frames.write(frames.V6, frames.Frame(frames.CALL, b"%d" % seq, "/bench/echo", ord("s"), body)),
 )
 CABLE: Final = DialectScript(
     "cable",
-    lambda _, body, user: packets.packet(packets.MESSAGE, b"\0" + packets.properties({packets.USER: user}) + body),
+    lambda _, body, user: packets.encode_packet(
+        packets.MESSAGE, b"\0" + packets.encode_properties({packets.USER: user}) + body
+    ),
     _connect,
 )
 COMPARED: Final = (

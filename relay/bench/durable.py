@@ -125,7 +125,7 @@ def _pinned() -> Iterator[None]:
         pin(usable)
 
 
-def counted(server: Server) -> tuple[int, int]:
+def read_commit_counts(server: Server) -> tuple[int, int]:
     """Return the node's total numbers of commits and committed messages."""
     url = server.addresses["ws"].replace("ws://", "http://").removesuffix("/ws") + "/metrics"
     metrics = {}
@@ -141,7 +141,7 @@ def one_round(server: Server, bare: BaselineStore, transport: str, seconds: floa
     counts: list[tuple[int, int]] = []
     address = server.addresses[transport]
     (load,) = loads("durable", address, **{**options, "seconds": seconds, "warmup": 0.3})  # type: ignore[arg-type]  # by name
-    many = run(load, server.pid, marked=lambda _: counts.append(counted(server)))
+    many = run(load, server.pid, marked=lambda _: counts.append(read_commit_counts(server)))
     (commits, messages), (commits_after, messages_after) = counts
     batch = (messages_after - messages) / max(1, commits_after - commits)
     baseline = bare.commits(max(1, round(batch)), BARE_S)

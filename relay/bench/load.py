@@ -242,7 +242,7 @@ def _combine_results(
         histogram.update({int(ns): count for ns, count in result["histogram_ns"].items()})
     latency = results[0]["latency_us"]
     if len(results) > 1:
-        latency = {name: percentile_us(histogram, part) for name, part in PARTS.items()}
+        latency = {name: percentile_us(histogram, part) for name, part in QUANTILES.items()}
 
     return Result(
         loads[0],
@@ -260,7 +260,7 @@ def _combine_results(
     )
 
 
-PARTS: Final = {"p50": 0.5, "p90": 0.9, "p99": 0.99, "p999": 0.999, "max": 1.0}
+QUANTILES: Final = {"p50": 0.5, "p90": 0.9, "p99": 0.99, "p999": 0.999, "max": 1.0}
 
 
 def percentile_us(histogram: Counter[int], part: float) -> float:

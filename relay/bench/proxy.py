@@ -26,7 +26,7 @@ from typing import Final, NamedTuple
 from relay.bench.measurement import Measurement
 from relay.bench.ports import free_port
 from relay.bench.server import START_S, Server, cpu_s, temp_directory
-from relay.bench.wrk import LARGE_BYTES, WrkResult, backend, counted, start_wrk
+from relay.bench.wrk import LARGE_BYTES, WrkResult, backend, start_wrk, wait_for_wrk
 from relay.errors import ConfigError
 from relay.nat.proxy.child_process import find_executable
 
@@ -95,7 +95,7 @@ def _measure_rounds(
     for _ in range(ROUNDS):
         for driver, node in nodes.items():
             before = cpu_s(node.server.pid)
-            load = counted(start_wrk(node.port, round_s, path, *arguments))
+            load = wait_for_wrk(start_wrk(node.port, round_s, path, *arguments))
             if load.failed or not load.requests:
                 raise ConfigError(
                     f"{load.failed} of {load.requests} requests failed with {driver}: {node.server.log()}"
@@ -115,7 +115,7 @@ def _measure_table_changes(node: ProxyNode, ports: tuple[int, int], rate: float)
             time.sleep(max(0.0, started_at + number * seconds / (CHANGES + 2) - time.monotonic()))
             _set_backend(node.api, ports[number % 2])
     finally:
-        load = counted(wrk)
+        load = wait_for_wrk(wrk)
     if load.requests < REQUESTS_MIN and not load.failed:
         # The machine has slowed down, so run for longer.
         return _measure_table_changes(node, ports, load.requests / load.seconds)

@@ -378,9 +378,9 @@ async def _measure(run: Run) -> None:
 
     counted, elapsed_s, used = run.count - count, time.monotonic() - started_at, time.process_time() - cpu
     _emit({"mark": "end"})
-    from relay.bench.load import PARTS, percentile_us
+    from relay.bench.load import QUANTILES, percentile_us
 
-    latency = {name: percentile_us(run.histogram, part) for name, part in PARTS.items()}
+    latency = {name: percentile_us(run.histogram, part) for name, part in QUANTILES.items()}
     _emit(
         {
             "count": counted,

@@ -26,7 +26,7 @@ from typing import Final, NamedTuple
 from relay.bench.measurement import Measurement
 from relay.bench.ports import free_port
 from relay.bench.server import Server, cores, cpu_s, node, temp_directory
-from relay.bench.wrk import LARGE_BYTES, backend, counted, start_wrk
+from relay.bench.wrk import LARGE_BYTES, backend, start_wrk, wait_for_wrk
 from relay.errors import ConfigError
 from relay.nat.proxy.child_process import find_executable
 
@@ -78,7 +78,7 @@ def measure(reactor: str, seconds: float) -> list[Measurement]:
 def _turn(setup: TunnelSetup, seconds: int, arguments: tuple[str, ...]) -> list[float]:
     """Run wrk once. Return the requests per second, followed by the requests per CPU second of each process."""
     before = [cpu_s(pid) for pid in setup.pids]
-    load = counted(start_wrk(setup.port, seconds, *arguments))
+    load = wait_for_wrk(start_wrk(setup.port, seconds, *arguments))
     if not load.requests:
         raise ConfigError(f"no request completed within {seconds} s: the machine is too busy; increase --seconds")
     if load.failed:

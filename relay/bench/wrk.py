@@ -50,7 +50,7 @@ def start_wrk(port: int, seconds: int, path: str, *arguments: str) -> subprocess
     )
 
 
-def counted(wrk: subprocess.Popen[str]) -> WrkResult:
+def wait_for_wrk(wrk: subprocess.Popen[str]) -> WrkResult:
     """Wait for wrk to exit and parse its output. Raises ``ConfigError``."""
     output = wrk.communicate()[0]
     requests, rate = re.search(r"(\d+) requests in", output), re.search(r"Requests/sec: +([\d.]+)", output)

@@ -48,7 +48,7 @@ from relay.bridges.outbox.store import OutboxStore
 from relay.config.webhooks import Webhook as WebhookConfig
 from relay.core.auth.grant import secret_text
 from relay.core.channels.user_presence import PREFIX as USER_PREFIX
-from relay.core.lifecycle_events import LifecycleEvent, in_trace
+from relay.core.lifecycle_events import LifecycleEvent, with_current_trace
 from relay.core.metrics import DeliveryCounts, Metrics
 from relay.util.http_fetch import FetchFailed, fetch
 from relay.util.log_throttle import LogThrottle
@@ -160,7 +160,7 @@ class WebhookSender:
         if self._pause_timer is not None:
             self._pause_timer.cancel()
             self._pause_timer = None
-        for batch in list(self.outbox.refused):
+        for batch in list(self.outbox.rejected_batches):
             batch.cancel()
             batch.expire()
         self._send()
@@ -184,7 +184,7 @@ class WebhookSender:
             if is_down:
                 # Alternate between a failed batch and new events, since either could be the problem.
                 self._probe_new = not self._probe_new
-            batch = self.outbox.next(new=is_down and self._probe_new)
+            batch = self.outbox.next_batch(new=is_down and self._probe_new)
             if batch is None:
                 return
 
@@ -250,7 +250,7 @@ class WebhookSender:
 
         if self._pause_timer is None and (not refused or self._refusals >= REFUSALS_MAX):
             self._pause_count += 1
-            self._pause_for(max(self.outbox.wait_s(self._pause_count), retry_after_s))
+            self._pause_for(max(self.outbox.retry_delay_s(self._pause_count), retry_after_s))
         elif retry_after_s:
             self._pause_for(retry_after_s)
 
@@ -273,7 +273,7 @@ class WebhookSender:
                 return
             self._pause_timer.cancel()
         self._paused_until = until
-        self._pause_timer = self._dispatcher.wheel.after(seconds, self._pause_ended)
+        self._pause_timer = self._dispatcher.wheel.call_later(seconds, self._pause_ended)
 
     def _pause_ended(self) -> None:
         self._pause_timer = None
@@ -356,7 +356,7 @@ class WebhookDispatcher(Service):
         """Queue an event for every webhook that subscribes to it."""
         self._event_count += 1
         event = b""
-        lifecycle_event = in_trace(lifecycle_event)
+        lifecycle_event = with_current_trace(lifecycle_event)
         for sender in self._senders.values():
             if sender.subscribes_to(lifecycle_event):
                 if not event:

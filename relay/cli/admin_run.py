@@ -38,7 +38,7 @@ def run(operation: Operation[Any, Any], request: Row, options: Options) -> int:
         return 0
 
     options = {**options, "operates": True}
-    if operation.follows:
+    if operation.is_streaming:
         return run_command(_streaming_command(operation, request), options, endless=True)
     return run_command(command, options)
 
@@ -123,12 +123,12 @@ def _print_list(name: str, items: list[Any]) -> None:
     if not items:
         print(EMPTY_LIST_TEXT.get(name, f"no {name}"))
     elif isinstance(items[0], dict):
-        print("\n".join(table(items)))
+        print("\n".join(format_table(items)))
     else:
         print(f"{_heading(name)}  {', '.join(_format_value(name, item) for item in items)}")
 
 
-def table(rows: list[Row]) -> list[str]:
+def format_table(rows: list[Row]) -> list[str]:
     """Format ``rows`` as aligned columns with headings, omitting empty columns."""
     if not rows:
         return []

@@ -12,7 +12,7 @@ from typing import Any
 
 import click
 
-from relay.bench.load import PARTS, Result, compiled_for, generator, run_all
+from relay.bench.load import QUANTILES, Result, compiled_for, generator, run_all
 from relay.bench.measurement import QUEUE_RATE_MIN, Measurement
 from relay.bench.plot import chart
 from relay.bench.server import Server, node, resident_bytes
@@ -323,7 +323,7 @@ def _print_result(workload: str, result: Result, per_connection: float | None) -
         if result.load.rate == 0:
             rows.append(("ceiling", f"{result.ceiling:,.0f}/s of the generator"))
         if result.latency_us["max"]:
-            rows.append(("latency", "  ".join(f"{name} {result.latency_us[name] / 1000:.3f} ms" for name in PARTS)))
+            rows.append(("latency", "  ".join(f"{name} {result.latency_us[name] / 1000:.3f} ms" for name in QUANTILES)))
     if result.cpu_us is not None:
         rows.append(("server", f"{result.cpu_us:.2f} µs of processor time each"))
     if result.errors:

@@ -268,6 +268,6 @@ def status(urls: tuple[str, ...], token: str, timeout_s: float, as_json: bool) -
     --url may be the node's HTTP, WebSocket or TCP address. The exit status is 0 if the node is healthy and ready, 1 if
     it is not, and 3 if it cannot be reached. To see the metrics from another machine, pass an API key as --token.
     """
-    from relay.cli.client_status import status_of
+    from relay.cli.client_status import show_status
 
-    raise SystemExit(status_of(urls[0], timeout_s, as_json, token))
+    raise SystemExit(show_status(urls[0], timeout_s, as_json, token))

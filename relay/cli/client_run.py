@@ -20,7 +20,15 @@ from msgspec import to_builtins
 
 from relay.cli import trace_env
 from relay.cli.exit_codes import FAILED, INTERRUPTED, USAGE, exit_status, show_error
-from relay.cli.output import CannotWrite, abandon, local, one_line, show_bytes, show_result, utc
+from relay.cli.output import (
+    CannotWrite,
+    discard_stdout,
+    format_local_time,
+    format_utc,
+    one_line,
+    show_bytes,
+    show_result,
+)
 from relay.client.aio import Client, ClientOptions, connect
 from relay.client.events import Answer, Call, Event
 from relay.client.options import KcpSettings, SecureChannel, TlsFiles
@@ -60,7 +68,7 @@ def run_command(command: Command, options: Options, endless: bool = False, loop:
         with asyncio.Runner(loop_factory=loop) as runner:
             return runner.run(_run_with_signals(command, options, endless))
     except BrokenPipeError:
-        abandon()
+        discard_stdout()
         return 0
 
 
@@ -75,7 +83,7 @@ async def _run_with_signals(command: Command, options: Options, endless: bool) -
         return await _connect_and_run(command, options)
     except RelayError as error:
         if isinstance(error, CannotWrite):
-            abandon()
+            discard_stdout()
         show_error(error, options["as_json"])
         return exit_status(error)
     except asyncio.CancelledError:
@@ -358,7 +366,7 @@ async def _history(client: Client, options: Options) -> int:
                 "value": value,
                 "metadata": event.metadata,
             },
-            f"{event.offset}  {utc(at_ms)}  <{sender_name(event)}>  {line}",
+            f"{event.offset}  {format_utc(at_ms)}  <{sender_name(event)}>  {line}",
         )
     if page.next and not last and not as_json:
         print(f"relay: more with --{'before' if backwards else 'after'} {page.next}", file=sys.stderr)
@@ -383,7 +391,7 @@ async def _last(client: Client, options: Options) -> int:
                 "value": value,
                 "metadata": event.metadata,
             },
-            f"{event.name}  {utc(at_ms)}  <{sender_name(event)}>  {line}",
+            f"{event.name}  {format_utc(at_ms)}  <{sender_name(event)}>  {line}",
         )
     if len(events) == limit and not as_json:
         print(f"relay: there may be more: --after {events[-1].name}", file=sys.stderr)
@@ -566,7 +574,7 @@ async def _presence(client: Client, options: Options) -> int:
         status = await client.online(options["of"])
         line = f"online, {_pluralize(status.sessions, 'session')}"
         if not status.online:
-            line = f"last seen {local(status.last_seen)}" if status.last_seen else "never seen"
+            line = f"last seen {format_local_time(status.last_seen)}" if status.last_seen else "never seen"
         show_result(
             as_json,
             {
@@ -586,7 +594,7 @@ async def _presence(client: Client, options: Options) -> int:
 
     for member in members.members:
         user = member.user or "(anonymous)"
-        columns = [user, member.device, member.role, f"since {local(member.since)}", member.session]
+        columns = [user, member.device, member.role, f"since {format_local_time(member.since)}", member.session]
         if member.info is not None:
             columns.append(json.dumps(member.info, ensure_ascii=False))
         show_result(as_json, to_builtins(member), "  ".join(filter(None, columns)))

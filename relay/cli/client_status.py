@@ -53,7 +53,7 @@ class _Readiness(msgspec.Struct):
     problems: list[dict[str, object]] = []
 
 
-def page_of(url: str, port: int | None = None) -> str:
+def http_base_url(url: str, port: int | None = None) -> str:
     """Return the HTTP base URL for a node address. Raises ``ConfigError``.
 
     For a ``tcp://`` address, the same port is used. That works because a node's TCP listener redirects HTTP requests to
@@ -112,15 +112,15 @@ def _parse_readiness(text: str) -> tuple[str, list[dict[str, object]]]:
     return readiness.status, readiness.problems
 
 
-def status_of(url: str, timeout_s: float, as_json: bool, token: str = "") -> int:
+def show_status(url: str, timeout_s: float, as_json: bool, token: str = "") -> int:
     """Print the node's state. Return 0 if it is healthy and ready, 1 if it is not, or 3 if it is unreachable."""
     try:
-        base_url = page_of(url)
+        base_url = http_base_url(url)
         try:
             health_status, health_text, final_url = _get(f"{base_url}/healthz", timeout_s)
         except NotAnHttpServer:
             # Older nodes do not redirect from their stream port, so try the default HTTP port.
-            base_url = page_of(url, HTTP_PORT)
+            base_url = http_base_url(url, HTTP_PORT)
             health_status, health_text, final_url = _get(f"{base_url}/healthz", timeout_s)
 
         if urlsplit(final_url).hostname != urlsplit(base_url).hostname:

@@ -17,7 +17,7 @@ from relay.client.aio import Client
 from relay.client.files.transfer import Progress
 from relay.errors import ConfigError, RelayError
 from relay.interfaces.backup_records import Origin
-from relay.store.backup_file import Contents, is_backup, replacing, verify
+from relay.store.backup_file import Contents, is_backup, open_for_replacement, verify
 
 FILE_NAME_FORMAT: Final = "relay-%Y%m%dT%H%M%SZ.backup"
 """The file name of a backup that is written to a directory. The time is in UTC."""
@@ -60,7 +60,7 @@ def run_backup(options: Options) -> int:
 
     async def backup(client: Client, options: Options) -> int:
         with _Output(options["as_json"]) as output:
-            with replacing(target) as file:
+            with open_for_replacement(target) as file:
                 await _download(client, options, file, output)
                 file.flush()
                 origin, contents = await asyncio.to_thread(_verify, file.name, output)

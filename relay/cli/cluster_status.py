@@ -12,10 +12,10 @@ import msgspec
 from relay.admin.schema.catalog import PREFIX
 from relay.admin.schema.cluster import ClusterShown, NodeSeen
 from relay.admin.schema.status import STATUS, ClusterStatus
-from relay.cli.admin_run import table
+from relay.cli.admin_run import format_table
 from relay.cli.client_run import Options, run_command
 from relay.cli.exit_codes import FAILED
-from relay.cli.progress import size_text
+from relay.cli.progress import format_size
 from relay.client.aio import Client
 
 RETRY_S = 0.5
@@ -46,7 +46,7 @@ def lines(status: ClusterStatus) -> Iterator[str]:
     """Format the status as lines of text."""
     ordered = sorted(status.views, key=lambda view: _numeric_order(view.node))
     views = {view.node: view.sees for view in ordered}
-    trouble_lines = table([{"not well": trouble} for trouble in status.troubles])
+    trouble_lines = format_table([{"not well": trouble} for trouble in status.troubles])
     if all(view.by == "alone" for view in views.values()):
         yield "this node works on its own"
         yield from trouble_lines
@@ -56,7 +56,7 @@ def lines(status: ClusterStatus) -> Iterator[str]:
     links = _link_rows(views, [*views, *unresponsive]) if len(views) + len(unresponsive) <= GRID_NODES_MAX else []
     for rows in (_node_rows(views, unresponsive), _health_rows(status), links, _group_rows(views)):
         if rows:
-            yield from table(rows)
+            yield from format_table(rows)
             yield ""
     yield from trouble_lines or ["all is well"]
 
@@ -100,8 +100,8 @@ def _health_rows(status: ClusterStatus) -> list[dict[str, object]]:
                 "version": health.version,
                 "uptime": str(timedelta(seconds=health.uptime_s)),
                 "sessions": str(health.sessions),
-                "memory": size_text(health.resident_bytes),
-                "disk free": size_text(health.disk_free_bytes) if health.disk_total_bytes else "",
+                "memory": format_size(health.resident_bytes),
+                "disk free": format_size(health.disk_free_bytes) if health.disk_total_bytes else "",
             }
         )
     return rows

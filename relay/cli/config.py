@@ -63,7 +63,7 @@ def show(file: str | None, as_json: bool) -> None:
     """Print the effective configuration: FILE, the environment and the defaults. Secrets are masked."""
     from relay.cli.config_check import conflicts
 
-    document = tree(config_load.mask_secrets(config_load.read(file, os.environ)))
+    document = to_plain_data(config_load.mask_secrets(config_load.read(file, os.environ)))
     if as_json:
         click.echo(json.dumps(document, ensure_ascii=False, indent=2))
     else:
@@ -157,7 +157,7 @@ def _read_password(from_stdin: bool) -> str:
     return str(click.prompt("Password", hide_input=True, confirmation_prompt=True, err=True))
 
 
-def tree(value: Config) -> Any:
+def to_plain_data(value: Config) -> Any:
     """Convert a configuration to plain data, as a file would hold it.
 
     A secret is written as a mapping that contains only the field that is set, such as ``{file: PATH}``.

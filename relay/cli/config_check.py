@@ -16,7 +16,7 @@ from relay.config.loader.load import review
 from relay.config.loader.schema import Path
 from relay.errors import ConfigError
 from relay.node.checks.config import problems
-from relay.node.checks.preflight import ports, unwritable_directories
+from relay.node.checks.preflight import check_ports, unwritable_directories
 from relay.node.checks.warnings import notes
 from relay.node.plugins import add_config_directory_to_path, load_plugins
 
@@ -44,7 +44,7 @@ def examine(file: str, environ: Mapping[str, str]) -> tuple[list[str], list[str]
 
     warnings = list(file_notes(file))
     warnings += [message for message, _ in notes(config)]
-    return [], [*warnings, *directory_warnings, *ports(config)]
+    return [], [*warnings, *directory_warnings, *check_ports(config)]
 
 
 def conflicts(file: str | None, environ: Mapping[str, str]) -> list[str]:

@@ -6,7 +6,7 @@ import json
 import sys
 from typing import Final
 
-from relay.cli.output import IN_TEXT
+from relay.cli.output import TEXT_ESCAPES
 from relay.client.protocol.connection import CannotConnect
 from relay.errors import ConfigError, DeadlineExceeded, Denied, Expired, Refused, RelayError, Unauthenticated, number_of
 
@@ -58,4 +58,4 @@ def show_error(error: RelayError, as_json: bool) -> None:
             text += next((f"; {hint}" for cause, hint in HINTS.items() if text.endswith(cause)), "")
         label = error.label.replace("_", " ")
         line = f"relay: {text}" if label in text else f"relay: {label}: {text}"
-        print(line.translate(IN_TEXT), file=sys.stderr)
+        print(line.translate(TEXT_ESCAPES), file=sys.stderr)

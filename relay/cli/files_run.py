@@ -13,8 +13,8 @@ import msgspec
 from relay.cli.client_run import Options, run_command
 from relay.cli.event_loop import fast_loop
 from relay.cli.exit_codes import show_error
-from relay.cli.output import IN_JSON, show_result
-from relay.cli.progress import ProgressBar, size_text
+from relay.cli.output import JSON_ESCAPES, show_result
+from relay.cli.progress import ProgressBar, format_size
 from relay.client.api import Client
 from relay.client.files.receiving import Incoming, Received, Receiver
 from relay.client.files.sending import send
@@ -172,7 +172,7 @@ class _Inbox:
     def received(self, received: Received) -> None:
         self.bar.clear()
         fields = {"event": "received", "path": str(received.path), "user": received.user, "size": received.size}
-        line = f"{received.path}  {size_text(received.size)} from {received.user or 'a client without a user'}"
+        line = f"{received.path}  {format_size(received.size)} from {received.user or 'a client without a user'}"
         show_result(self._options["as_json"], fields, line)
         self._count += 1
         if self._count == self._options["count"]:
@@ -181,11 +181,11 @@ class _Inbox:
     async def _prompt(self, incoming: Incoming) -> bool:
         loop = asyncio.get_running_loop()
         input_ready = asyncio.Event()
-        sender = (incoming.user or "a client without a user").translate(IN_JSON)
+        sender = (incoming.user or "a client without a user").translate(JSON_ESCAPES)
         async with self._prompting:
             self.bar.clear()
             self.bar.hidden = True
-            question = f"{sender} sends {incoming.name} ({size_text(incoming.size)}). Accept? [y/N] "
+            question = f"{sender} sends {incoming.name} ({format_size(incoming.size)}). Accept? [y/N] "
             print(question, end="", file=sys.stderr, flush=True)
             loop.add_reader(sys.stdin.fileno(), input_ready.set)
             try:

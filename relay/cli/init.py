@@ -17,7 +17,7 @@ from relay.admin.auth import KEY_BYTES, PREFIX, hash_of
 from relay.cli.redis_url import parse_redis_url
 from relay.config import Config
 from relay.errors import ConfigError
-from relay.node.checks.preflight import ports
+from relay.node.checks.preflight import check_ports
 
 SECRET_BYTES: Final = 32
 SECRETS_DIRECTORY: Final = "relay-secrets"
@@ -126,7 +126,7 @@ def init(file: str, redis_url: str | None) -> None:
     )
     if redis is not None:
         click.echo(f"\nTo add a node, copy {file} and any {SECRETS_DIRECTORY} directory to another host.")
-    for reason in ports(Config()):  # The file has the default addresses.
+    for reason in check_ports(Config()):  # The file has the default addresses.
         click.echo(f"\nnote: before you start the node: {reason}", err=True)
 
 

@@ -39,9 +39,9 @@ PAUSE_S_MAX: Final = 0.05
 
 
 _CONTROLS: Final = (*range(0x20), *range(0x7F, 0xA0))
-IN_TEXT: Final = {code: f"\\x{code:02x}" for code in _CONTROLS if chr(code) not in "\t\n"}
+TEXT_ESCAPES: Final = {code: f"\\x{code:02x}" for code in _CONTROLS if chr(code) not in "\t\n"}
 """A translation table that escapes control characters, so that untrusted text cannot manipulate the terminal."""
-IN_JSON: Final = {code: f"\\u{code:04x}" for code in _CONTROLS}
+JSON_ESCAPES: Final = {code: f"\\u{code:04x}" for code in _CONTROLS}
 
 
 class CannotWrite(RelayError):
@@ -61,7 +61,7 @@ def show_result(as_json: bool, result: dict[str, Any], line: str) -> None:
     """Print ``result`` as JSON, or else print ``line``. Raises ``BrokenPipeError`` or ``CannotWrite``."""
     text = json.dumps(result, ensure_ascii=False) if as_json else line
     if sys.stdout.isatty():
-        text = text.translate(IN_JSON if as_json else IN_TEXT)
+        text = text.translate(JSON_ESCAPES if as_json else TEXT_ESCAPES)
     encoding = sys.stdout.encoding or "utf-8"
     try:
         print(text.encode(encoding, "backslashreplace").decode(encoding), flush=True)
@@ -83,7 +83,7 @@ def show_bytes(data: bytes) -> None:
         raise cannot_write(error) from None
 
 
-def abandon() -> None:
+def discard_stdout() -> None:
     """Redirect a broken or full standard output to /dev/null, so that Python's final flush does not fail."""
     os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
 
@@ -105,7 +105,7 @@ class Output:
         Raises the same errors as :func:`show_result`, possibly after a partial write.
         """
         if sys.stdout.isatty():
-            line = line.translate(IN_TEXT)
+            line = line.translate(TEXT_ESCAPES)
         data = memoryview(f"{line}\n".encode(self._encoding, "backslashreplace"))
         async with self._lock:
             try:
@@ -136,11 +136,11 @@ class Output:
         return not unread_bytes[0]
 
 
-def utc(at_ms: int) -> str:
+def format_utc(at_ms: int) -> str:
     """Format a timestamp as ISO 8601 in UTC."""
     return datetime.fromtimestamp(at_ms / 1000, UTC).isoformat("T", "milliseconds")
 
 
-def local(at_ms: int) -> str:
+def format_local_time(at_ms: int) -> str:
     """Format a timestamp in the local time zone."""
     return datetime.fromtimestamp(at_ms / 1000).astimezone().isoformat(" ", "seconds")

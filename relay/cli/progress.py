@@ -18,7 +18,7 @@ BAR_WIDTH: Final = 12
 PATHS: Final = {"node": "via node", "direct": "directly", "store": "store"}
 
 
-def size_text(size: float) -> str:
+def format_size(size: float) -> str:
     """Format a size in bytes, such as ``1.5 GB``."""
     for unit in ("B", "kB", "MB", "GB"):
         if size < 999.95:
@@ -27,17 +27,17 @@ def size_text(size: float) -> str:
     return f"{size:.1f} TB"
 
 
-def line_of(progress: Progress, rate: float, columns: int) -> str:
+def format_progress(progress: Progress, rate: float, columns: int) -> str:
     """Format the progress line. ``rate`` is in bytes per second, or 0 if it is not known yet."""
     fraction = progress.done / progress.size if progress.size else 1.0
     filled = int(fraction * BAR_WIDTH)
-    fields = [f"[{'#' * filled}{'-' * (BAR_WIDTH - filled)}] {int(fraction * 100):3d}% of {size_text(progress.size)}"]
+    fields = [f"[{'#' * filled}{'-' * (BAR_WIDTH - filled)}] {int(fraction * 100):3d}% of {format_size(progress.size)}"]
     if progress.path == "waiting":
         fields.append(f"waiting: {progress.why}")
     else:
         if rate > 0:
             minutes, seconds = divmod(round((progress.size - progress.done) / rate), 60)
-            fields += [f"{size_text(rate)}/s", f"{minutes}:{seconds:02d} left"]
+            fields += [f"{format_size(rate)}/s", f"{minutes}:{seconds:02d} left"]
         if progress.path:
             fields.append(PATHS[progress.path])
 
@@ -75,7 +75,7 @@ class ProgressBar:
             print(json.dumps({"event": "progress", **progress._asdict(), "bytes_per_s": round(rate)}), flush=True)
         elif sys.stderr.isatty():
             self._is_visible = True
-            line = line_of(progress, rate, shutil.get_terminal_size().columns)
+            line = format_progress(progress, rate, shutil.get_terminal_size().columns)
             print(f"\r{line}\x1b[K", end="", file=sys.stderr, flush=True)
 
     def _update_rate(self, progress: Progress, now: float) -> float:

@@ -20,7 +20,7 @@ from relay.node.data_layout import CLUSTER_DIRECTORY, has_replicated_data, slots
 from relay.store.sqlite.errors import is_busy, is_interrupted
 from relay.store.sqlite.tools.backup import backup as backup_file
 from relay.store.sqlite.tools.backup import restore as restore_file
-from relay.store.sqlite.tools.check import LOG_BYTES_MAX, CheckReport, examine, opened
+from relay.store.sqlite.tools.check import LOG_BYTES_MAX, CheckReport, check_file, open_store
 from relay.store.sqlite.tools.dump import messages, publications
 from relay.store.sqlite.tools.export import stage_for_import
 from relay.store.sqlite.tools.repair import compact as compact_file
@@ -44,7 +44,7 @@ def check(file: str, as_json: bool) -> int:
     """Verify the whole store in FILE, and exit with 1 if it is damaged."""
     path = _database_path(file)
     try:
-        report = examine(path)
+        report = check_file(path)
     except sqlite3.Error as error:
         _raise_unless_damage(path, error)
         if as_json:
@@ -166,7 +166,7 @@ def dump(file: str, realm: str | None, channel: str | None, queue: str | None) -
     """Print the stored publications and queue messages as JSON lines, with their frames in base64."""
     path = _database_path(file)
     try:
-        connection = opened(path, readonly=True)
+        connection = open_store(path, readonly=True)
         try:
             for row in _dump_rows(connection, realm, channel, queue):
                 row["frame"] = base64.b64encode(row["frame"]).decode("ascii")

@@ -16,7 +16,7 @@ from relay.cli.param_types import FiniteRange
 from relay.config.auth import Permit
 from relay.config.loader import load as config_load
 from relay.config.types import SECONDS_MAX
-from relay.core.auth.token_issuer import issuer as issuer_of
+from relay.core.auth.token_issuer import find_issuer as issuer_of
 from relay.core.auth.token_issuer import make_token
 from relay.errors import BadName, ConfigError
 from relay.wire.names import check_pattern

@@ -31,7 +31,7 @@ SKEW_S_MAX: Final = 5.0
 
 It is far larger than the error of NTP or the delay on a link.
 """
-READINGS: Final = 5
+READINGS_KEPT: Final = 5
 """The number of recent readings kept for each node.
 
 Network delay makes the sender's clock appear to be behind, so the reading with the highest offset is used.
@@ -76,7 +76,7 @@ class ClusterClock:
             return system_time
         return cluster_time
 
-    def confirmed(self) -> float:
+    def confirmed_now(self) -> float:
         """Return ``now()``, or 0 if a majority of the clocks has not agreed yet.
 
         Use this method to decide what has expired, so that a wrong clock cannot make anything expire early.
@@ -124,7 +124,7 @@ class ClusterClock:
         return abs(at_ms / 1000 - self.system_s()) < abs(at_ms / 1000 - self.now())
 
     @property
-    def feature(self) -> str:
+    def handshake_feature(self) -> str:
         """The current reading of the system clock, as a string for the ``features`` list of the link handshake."""
         return f"clock {max(0, int(self.system_s() * 1000))}"
 
@@ -135,7 +135,7 @@ class ClusterClock:
             if match:
                 self._readings.pop(node, None)  # it may have restarted with another clock
                 self.reading_received(node, int(match[1]))
-                self.compare(self._voters)
+                self.update_agreed_time(self._voters)
                 self._older_release_since_s.pop(node, None)
                 return
         if node not in MEMBERS:
@@ -144,10 +144,10 @@ class ClusterClock:
     def reading_received(self, node: NodeId, now_ms: int) -> None:
         """Record a clock reading that has just arrived from ``node``."""
         if node not in MEMBERS:  # they never vote, and come and go under new IDs
-            readings = self._readings.setdefault(node, deque(maxlen=READINGS))
+            readings = self._readings.setdefault(node, deque(maxlen=READINGS_KEPT))
             readings.append(now_ms / 1000 - self._monotonic_s())
 
-    def compare(self, voters: Collection[int]) -> None:
+    def update_agreed_time(self, voters: Collection[int]) -> None:
         """Determine the cluster's time from the clocks of ``voters``. Call this about once a second."""
         self._voters = voters
         offsets = [max(readings) for node, readings in self._readings.items() if node in voters]

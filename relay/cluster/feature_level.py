@@ -36,7 +36,7 @@ SUPPORTED_LEVEL: Final = LEVEL_2
 """The highest level that this release can apply. A node that announces none is at level 0."""
 FEATURE: Final = f"level {SUPPORTED_LEVEL}"
 """The string in ``Hello.features`` with which this node announces its supported level in the link handshake."""
-KEY: Final = "relay.level"
+LEVEL_KEY: Final = "relay.level"
 
 _FEATURE: Final = re.compile(r"level ([0-9]{1,9})")
 
@@ -106,7 +106,7 @@ class LevelNegotiation:
 
     def poll(self) -> None:
         """Adopt the replicated level, and propose a higher one if all members support it."""
-        pair = self._keys.state.keys.get(KEY)
+        pair = self._keys.state.keys.get(LEVEL_KEY)
         stored_level = int(pair.value) if pair is not None and pair.value.isdigit() else 0
         self._level.raise_to(min(stored_level, SUPPORTED_LEVEL))
         if stored_level >= SUPPORTED_LEVEL or self._proposing or not self._keys.group.leading:
@@ -121,8 +121,10 @@ class LevelNegotiation:
         common_level = min([SUPPORTED_LEVEL, *(announced.get(node, 0) for node in others)])
         if common_level > stored_level:
             self._proposing = True
-            unchanged = Compare(KEY, "create", "=", 0) if pair is None else Compare(KEY, "value", "=", pair.value)
-            put = Put(KEY, b"%d" % common_level)
+            unchanged = (
+                Compare(LEVEL_KEY, "create", "=", 0) if pair is None else Compare(LEVEL_KEY, "value", "=", pair.value)
+            )
+            put = Put(LEVEL_KEY, b"%d" % common_level)
             self._keys.propose_unnumbered(Txn((put,), compare=(unchanged,)), self._proposed)
 
     def _proposed(self, result: Result, error: RelayError | None) -> None:

@@ -41,7 +41,7 @@ FILE: Final = "identity.json"
 VERSION: Final = 2
 VERSION_MIN: Final = 1
 INCARNATION_BYTES: Final = 16
-KNOWN_MAX: Final = 256
+KNOWN_NODES_MAX: Final = 256
 """The maximum number of nodes whose incarnations are recorded.
 
 Clusters are small, but the record grows over time because a node whose disk was wiped must rejoin under a new ID.
@@ -62,7 +62,7 @@ class NodeIdentity:
     level: int = 0
 
     @property
-    def number(self) -> int:
+    def incarnation_number(self) -> int:
         """The incarnation as a 128-bit integer."""
         return int.from_bytes(self.incarnation, "big")
 
@@ -76,8 +76,8 @@ class NodeIdentity:
                 f"node {node} came back with another data directory ({new}…, known {old}…): remove it from the "
                 "cluster, and add it as a learner under a new id"
             )
-        if recorded is None and len(self.peer_incarnations) >= KNOWN_MAX:
-            return f"node {node} is new, but the limit of {KNOWN_MAX} known nodes has been reached"
+        if recorded is None and len(self.peer_incarnations) >= KNOWN_NODES_MAX:
+            return f"node {node} is new, but the limit of {KNOWN_NODES_MAX} known nodes has been reached"
         return ""
 
     def record_peer(self, node: NodeId, incarnation: bytes) -> None:

@@ -22,7 +22,7 @@ from relay.cluster.links.handshake import (
     VERSION,
     Hello,
 )
-from relay.cluster.links.transport import WAITING_MAX, LinkOptions
+from relay.cluster.links.transport import HANDSHAKES_PER_SOURCE_MAX, LinkOptions
 from relay.cluster.membership.peer_finder import DialBackTransport, PeerFinder, PeerFinderOptions
 from relay.interfaces import IRegistry
 from relay.util.node_ids import NodeId
@@ -130,5 +130,7 @@ def link_options(buffer_bytes: int, frame_bytes_max: int, nodes_max: int) -> Lin
     ``buffer_bytes`` is the size of each send queue in bytes.
     """
     return LinkOptions(
-        frame_bytes_max=frame_bytes_max, lane_bytes_max=(buffer_bytes,) * LANES, links_max=nodes_max + 2 * WAITING_MAX
+        frame_bytes_max=frame_bytes_max,
+        lane_bytes_max=(buffer_bytes,) * LANES,
+        links_max=nodes_max + 2 * HANDSHAKES_PER_SOURCE_MAX,
     )

@@ -43,19 +43,19 @@ from relay.cluster.links.handshake import (
     LinkRefused,
 )
 from relay.cluster.links.transport import AcceptFactory, LinkOptions
-from relay.cluster.membership.dynamic_members import FIRST, DynamicMembers
-from relay.cluster.membership.join_tokens import read_token, ticket_of
+from relay.cluster.membership.dynamic_members import KV_GROUP, DynamicMembers
+from relay.cluster.membership.join_tokens import read_token, token_claims_of
 from relay.cluster.membership.peer_finder import DialBackTransport
 from relay.cluster.membership.removed_nodes import RemovedNodes
 from relay.cluster.multiraft.interfaces import RaftStores
 from relay.cluster.multiraft.manager import MultiRaft
 from relay.cluster.multiraft.options import GroupOptions, options_for
-from relay.cluster.multiraft.startup import mark_log, prepare
+from relay.cluster.multiraft.startup import mark_log, prepare_log
 from relay.cluster.routing.peers import MessageOptions
 from relay.config.cluster import MEMBERS, Cluster
 from relay.errors import RelayError
 from relay.interfaces import IRegistry, IStateMachine
-from relay.util.iteration_end import at_turn_end
+from relay.util.iteration_end import iteration_end_scheduler
 from relay.util.node_ids import NodeId
 from relay.util.reactor_interface import IReactor
 
@@ -134,7 +134,7 @@ class ClusterService(Service):
         self.groups: MultiRaft | None = None
         self.founders = tuple(sorted(peer.node for peer in config.peers if peer.voter))
         self.clock = clock or ClusterClock(identity.node, time.time, time.monotonic)
-        self.clock.compare(self.founders)
+        self.clock.update_agreed_time(self.founders)
         self.storage = storage
         self._machines = machines
         self._reactor = reactor
@@ -167,7 +167,7 @@ class ClusterService(Service):
         self.message_links = self._create_transport(MESSAGES, message_link_options)
         self.transport.share_port_with(self.message_links)
         self.dynamic_members = DynamicMembers(
-            config, self.transport, self.message_links, self._random.random, self.clock.now, self.refuse
+            config, self.transport, self.message_links, self._random.random, self.clock.now, self.abort
         )
 
     def _create_transport(self, purpose: int, options: LinkOptions) -> DialBackTransport:
@@ -178,7 +178,7 @@ class ClusterService(Service):
             hello=self._build_hello,
             check=self._check_hello,
             on_hello=self._handshake_done,
-            refused=self._refused,
+            refused=self._link_refused,
             random=self._random.random,
             random_bytes=self._random_bytes,
             options=options,
@@ -193,7 +193,9 @@ class ClusterService(Service):
         Service.startService(self)
         identity = self.identity
         try:
-            self._write_durably(mark_log(self.storage.stores, identity.node, identity.number, used=identity.used))
+            self._write_durably(
+                mark_log(self.storage.stores, identity.node, identity.incarnation_number, used=identity.used)
+            )
             identity.mark_used()
 
             self._listen()
@@ -214,7 +216,7 @@ class ClusterService(Service):
                     nodes=", ".join(str(node) for node in self.founders if node != identity.node),
                 )
         except RelayError as error:
-            self.refuse(str(error))
+            self.abort(str(error))
 
     def stopService(self) -> Deferred[None]:
         """Transfer leadership away, then stop the Raft groups, the links and the log."""
@@ -250,7 +252,7 @@ class ClusterService(Service):
 
         def failed(failure: Failure) -> None:
             failure.trap(CannotListenError)
-            self.refuse(f"cluster.listen: {failure.getErrorMessage()}")
+            self.abort(f"cluster.listen: {failure.getErrorMessage()}")
 
         listening.addCallbacks(listens, failed)
         listening.addErrback(lambda failure: log.failure("listening for other nodes", failure))
@@ -275,14 +277,14 @@ class ClusterService(Service):
         # Use the stored founders: the configuration may have changed, and a node that joined must never bootstrap.
         founders = identity.founders if identity.node in identity.founders else ()
         for number in self._machines:
-            self._write_durably(prepare(stores, number, founders))
+            self._write_durably(prepare_log(stores, number, founders))
 
         groups = MultiRaft(
             identity.node,
             stores=stores,
             transport=self.transport,
             clock=self._reactor,
-            at_turn_end=at_turn_end(self._reactor),
+            at_turn_end=iteration_end_scheduler(self._reactor),
             random_below=self._random.randrange,
             options=group_options(self.config),
             on_fatal=self._on_fatal,
@@ -302,7 +304,7 @@ class ClusterService(Service):
         self.storage.start()
         groups.start()
         self.transport.set_receiver(groups)
-        self.dynamic_members.begin(groups)
+        self.dynamic_members.start_admitting(groups)
         log.info(
             "node {node} of cluster {name} takes part in {count} groups",
             node=identity.node,
@@ -319,10 +321,10 @@ class ClusterService(Service):
             groups.batcher.outbound.send_clock(max(0, int(self.clock.system_s() * 1000)))
 
     def _compare_clocks(self) -> None:
-        voters = () if self.groups is None else self.groups.groups[FIRST].status().voters
-        self.clock.compare(voters or self.founders)
+        voters = () if self.groups is None else self.groups.groups[KV_GROUP].status().voters
+        self.clock.update_agreed_time(voters or self.founders)
 
-    def refuse(self, why: str) -> None:
+    def abort(self, why: str) -> None:
         """Log ``why`` and shut the node down."""
         log.critical("{why}", why=why)
         self._on_refused(why)
@@ -351,9 +353,9 @@ class ClusterService(Service):
 
     def _build_hello(self, to: NodeId) -> Hello:
         identity = self.identity
-        features = [*self.features, self.clock.feature]
-        if self.dynamic_members.ticket is not None:
-            features.append(self.dynamic_members.ticket.feature)
+        features = [*self.features, self.clock.handshake_feature]
+        if self.dynamic_members.token_claims is not None:
+            features.append(self.dynamic_members.token_claims.feature)
 
         own_address = next((peer.address for peer in self.config.peers if peer.node == identity.node), "")
         return Hello(
@@ -370,8 +372,8 @@ class ClusterService(Service):
         )
 
     def _secret_for(self, hello: Hello) -> bytes:
-        claims = ticket_of(hello)
-        return self._secret if claims is None else claims.key(self._secret, self.identity.cluster)
+        claims = token_claims_of(hello)
+        return self._secret if claims is None else claims.derive_key(self._secret, self.identity.cluster)
 
     def _check_hello(self, hello: Hello) -> tuple[int, str] | None:
         identity = self.identity
@@ -384,7 +386,7 @@ class ClusterService(Service):
             if reason:
                 return REFUSED_VERSION, reason
 
-        refusal = self.dynamic_members.check(hello)
+        refusal = self.dynamic_members.check_hello(hello)
         if refusal is not None or hello.node in MEMBERS:
             return refusal
         reason = identity.refusal(hello.node, hello.incarnation)
@@ -399,7 +401,7 @@ class ClusterService(Service):
         self.identity.record_peer(hello.node, hello.incarnation)
         self.peer_features[hello.node] = hello.features
         if self.groups is None and hello.founders and hello.founders != self.founders:
-            self.refuse(
+            self.abort(
                 f"cluster.peers: the cluster was founded by the voters {_join(hello.founders)}, the file says "
                 f"{_join(self.founders)}; a node that joins later has voter: false"
             )
@@ -410,12 +412,12 @@ class ClusterService(Service):
             try:
                 self._start_groups()
             except RelayError as error:
-                self.refuse(str(error))
+                self.abort(str(error))
 
-    def _refused(self, node: NodeId, error: LinkRefused) -> None:
+    def _link_refused(self, node: NodeId, error: LinkRefused) -> None:
         """Shut down if a peer has proved that this node's data directory was replaced."""
         if error.by_peer and error.trusted and error.refusal == REFUSED_INCARNATION:
-            self.refuse(f"node {node} refuses this node: {error}")
+            self.abort(f"node {node} refuses this node: {error}")
 
 
 def _join(nodes: Iterable[int]) -> str:

@@ -11,8 +11,8 @@ what the receiver does, both names must be authorized.
     require, is_allowed       for permissions without a session: a login in progress, an API key, an upload
 
 The external authorizer (``relay.core.auth.dynamic``) can only restrict these decisions further. Handlers cannot wait
-for its asynchronous reply, so it is consulted before the handler runs, about the targets that ``requests_of`` finds in
-the frame. If the target is in the message body, ``requests_of`` does not find it, and the handler must call
+for its asynchronous reply, so it is consulted before the handler runs, about the targets that ``access_requests_of`` finds in
+the frame. If the target is in the message body, ``access_requests_of`` does not find it, and the handler must call
 ``authorize_async``.
 
 The C fast path (an extension that handles common messages without running Python code) reuses earlier results of
@@ -126,7 +126,7 @@ def authorize_enqueue(session: Session, queue: str) -> None:
 async def authorize_async(session: Session, action: Action, kind: TargetKind, name: str) -> None:
     """Like ``authorize``, but also consult the external authorizer.
 
-    Use this for a target that ``requests_of`` cannot see, such as a room named in the body of a call. It suspends only
+    Use this for a target that ``access_requests_of`` cannot see, such as a room named in the body of a call. It suspends only
     if an external authorizer is configured.
     """
     authorize(session, action, kind, name)
@@ -259,7 +259,7 @@ def pattern_reaches(pattern: str, channel: str) -> bool:
 
 # --- the targets of a frame -------------------------------------------------------------------------------------------
 
-BY_NAME: Final[dict[int, tuple[Action, TargetKind]]] = {
+ACCESS_BY_FRAME_KIND: Final[dict[int, tuple[Action, TargetKind]]] = {
     kinds.PUBLISH: ("publish", "channel"),
     kinds.WILL: ("publish", "channel"),
     kinds.HISTORY: ("subscribe", "channel"),
@@ -283,7 +283,7 @@ def subscription_request(name: str) -> AccessRequest:
     return AccessRequest("subscribe", "channel", name)
 
 
-def requests_of(session: Session, message: Message) -> tuple[AccessRequest, ...]:
+def access_requests_of(session: Session, message: Message) -> tuple[AccessRequest, ...]:
     """Return the actions and targets that the handler of this frame will authorize.
 
     The result is empty if the frame only uses or releases something that the session already has, as an ``unsubscribe``
@@ -295,8 +295,8 @@ def requests_of(session: Session, message: Message) -> tuple[AccessRequest, ...]
     kind = message.kind
     name = message.name
 
-    if kind in BY_NAME:
-        action, target_kind = BY_NAME[kind]
+    if kind in ACCESS_BY_FRAME_KIND:
+        action, target_kind = ACCESS_BY_FRAME_KIND[kind]
         return (AccessRequest(action, target_kind, name),) if name else ()
     if kind == kinds.SUBSCRIBE:
         return (subscription_request(name),)
@@ -311,7 +311,7 @@ def requests_of(session: Session, message: Message) -> tuple[AccessRequest, ...]
         return (AccessRequest("bind", "user", options.user),) if binds_by_name else ()
     if kind == kinds.PUSH:
         return _push_or_call_requests("push", message)
-    if kind == kinds.PULL and message.seq not in session.calls:  # later chunks follow the first one
+    if kind == kinds.PULL and message.seq not in session.outgoing_calls:  # later chunks follow the first one
         return _push_or_call_requests("call", message)
     return ()
 

@@ -36,7 +36,7 @@ if TYPE_CHECKING:
 
 log = Logger(namespace="relay.core.behind")
 
-PAUSE: Final = "store"
+PAUSE_REASON: Final = "store"
 HISTORY: Final = "history"
 """The store for durable publications."""
 QUEUE: Final = "queue"
@@ -82,8 +82,8 @@ class FrameSequencer:
         self._suspended_sessions = held
         self.backlogs: dict[Session, SessionBacklog] = {}
 
-    def begin(self, session: Session, store_name: str, count: int = 1) -> None:
-        """Record ``count`` new writes to the store ``store_name``. Call ``end`` for them later, even if they fail."""
+    def begin_writes(self, session: Session, store_name: str, count: int = 1) -> None:
+        """Record ``count`` new writes to the store ``store_name``. Call ``end_writes`` for them later, even if they fail."""
         if session.ended:
             return
         backlog = self.backlogs.get(session)
@@ -98,7 +98,7 @@ class FrameSequencer:
         if backlog.in_flight >= self._hub.config.history.under_way_max:
             self._update_pause(session, backlog)
 
-    def end(self, session: Session, count: int = 1) -> None:
+    def end_writes(self, session: Session, count: int = 1) -> None:
         """Record that ``count`` writes have finished and that their events and replies have been sent."""
         backlog = self.backlogs.get(session)
         if backlog is None:
@@ -109,25 +109,25 @@ class FrameSequencer:
         elif backlog.paused:
             self._update_pause(session, backlog)
 
-    def waits(self, session: Session, message: Message) -> bool:
-        """Return whether ``order`` would delay ``message``."""
+    def must_wait(self, session: Session, message: Message) -> bool:
+        """Return whether ``handle_in_order`` would delay ``message``."""
         backlog = self.backlogs.get(session)
         if backlog is None:
             return False
         return bool(backlog.waiting) or not self._can_start(backlog, session, message)
 
-    def order(self, session: Session, message: Message, handler: FrameHandler) -> None:
+    def handle_in_order(self, session: Session, message: Message, handler: FrameHandler) -> None:
         """Call ``handler(session, message)`` once the frame no longer has to wait for earlier ones.
 
         ``handler`` must handle its own errors.
         """
-        if not self.waits(session, message):
+        if not self.must_wait(session, message):
             handler(session, message)
             return
 
         backlog = self.backlogs[session]
         if len(backlog.waiting) >= self._hub.config.limits.held_frames_max:
-            self._hub.refuse(
+            self._hub.send_error(
                 session,
                 message,
                 errors.RateExceeded("too many frames are waiting for a store (limits.held_frames_max)"),
@@ -138,8 +138,8 @@ class FrameSequencer:
         backlog.waiting.append((message, handler))
         self._update_pause(session, backlog)
 
-    def first(self, session: Session, message: Message, handler: FrameHandler) -> None:
-        """Like ``order``, but put the frame at the front of the backlog if it has to wait.
+    def handle_first(self, session: Session, message: Message, handler: FrameHandler) -> None:
+        """Like ``handle_in_order``, but put the frame at the front of the backlog if it has to wait.
 
         Use this for a frame that a hook has rewritten. That frame arrived before all the frames in the backlog, so it
         must be handled first.
@@ -151,7 +151,7 @@ class FrameSequencer:
             backlog.waiting.appendleft((message, handler))
             self._update_pause(session, backlog)
 
-    def after(self, session: Session, function: Callable[[], None]) -> None:
+    def call_after_backlog(self, session: Session, function: Callable[[], None]) -> None:
         """Call ``function`` after the waiting frames have been handled, or immediately if there are none."""
         backlog = self.backlogs.get(session)
         if backlog is None or not backlog.waiting:
@@ -175,19 +175,19 @@ class FrameSequencer:
                 handler(session, message)
             except Exception:  # noqa: BLE001 - a bug in one handler must not block the frames after it
                 log.failure("routing {kind} of {session!r}", kind=kinds.KINDS.get(message.kind), session=session)
-                self._hub.refuse(session, message, errors.InternalError())
+                self._hub.send_error(session, message, errors.InternalError())
 
         if not waiting and not backlog.in_flight:
             self.backlogs.pop(session, None)
         self._update_pause(session, backlog)
 
-    def attached(self, session: Session) -> None:
+    def on_session_attached(self, session: Session) -> None:
         """Pause the session's new connection if its previous one was paused."""
         backlog = self.backlogs.get(session)
         if backlog is not None and backlog.paused and session.peer is not None:
-            session.peer.pause(PAUSE)
+            session.peer.pause(PAUSE_REASON)
 
-    def forget(self, session: Session) -> None:
+    def discard_session(self, session: Session) -> None:
         """Discard the waiting frames of a session that has ended."""
         self.backlogs.pop(session, None)
 
@@ -217,6 +217,6 @@ class FrameSequencer:
         if session.peer is None:
             return
         if should_pause:
-            session.peer.pause(PAUSE)
+            session.peer.pause(PAUSE_REASON)
         else:
-            session.peer.resume(PAUSE)
+            session.peer.resume(PAUSE_REASON)

@@ -29,11 +29,11 @@ from relay.core.observers import MessageObserver, MessageObservers
 from relay.core.sessions.outbox import (
     DISCONNECT,
     DROPPABLE,
+    EXPIRY_SHIFT,
     HAS_HISTORY,
     LOSSY_SHIFT,
     POLICIES,
     POLICY_MASK,
-    UNTIL_SHIFT,
     Flusher,
 )
 from relay.core.sessions.session import Session, buffered_bytes
@@ -55,13 +55,13 @@ if TYPE_CHECKING:
 
 PRIVATE: Final = "%24"
 """The prefix of a private channel of the Centrifuge protocol. Clients write it as ``$``, which relay escapes."""
-NAMES_KNOWN_MAX: Final = 10_000
+RULE_CACHE_MAX: Final = 10_000
 """The size of the cache of validated names and their channel rules. The cache is cleared when it is full."""
 
-SPREAD_MIN: Final = 3
+C_FAN_OUT_RECEIVERS_MIN: Final = 3
 """The minimum number of receivers for which the C fan-out loop is faster than Python."""
 
-FORWARDED: Final = frozenset(
+FORWARDED_FIELDS: Final = frozenset(
     (
         kinds.CHANNEL,
         kinds.ROLE,
@@ -82,8 +82,8 @@ FORWARDED: Final = frozenset(
         kinds.ORIGINAL,
     )
 )
-FORWARDED_IN_EVENTS: Final = FORWARDED | {kinds.LEVEL}
-FORWARDED_IN_REPLIES: Final = FORWARDED - {kinds.AUDIENCE, kinds.FOLLOWED} | {
+FORWARDED_IN_EVENTS: Final = FORWARDED_FIELDS | {kinds.LEVEL}
+FORWARDED_IN_REPLIES: Final = FORWARDED_FIELDS - {kinds.AUDIENCE, kinds.FOLLOWED} | {
     kinds.ERROR_CODE,
     kinds.ERROR_NAME,
     kinds.TEMPORARY,
@@ -95,7 +95,7 @@ FORWARDED_FLAGS: Final = kinds.UNORDERED | kinds.UNRELIABLE | kinds.LATEST | kin
 
 NO_RULE: Final = ChannelRule(pattern="**")
 
-Accepted = Callable[["Session", Message, Callable[["Session", Message], object]], None]
+AcceptCallback = Callable[["Session", Message, Callable[["Session", Message], object]], None]
 
 
 class Hub:
@@ -115,45 +115,45 @@ class Hub:
         "__weakref__",
         "_collaborators",
         "_rules",
+        "active_observers",
         "authorizer",
-        "calls",
         "clock",
         "clock_watch",
         "config",
         "directory",
+        "fallback_provider",
         "features",
         "flusher",
-        "grouped",
-        "guards",
         "has_out_of_band",
         "history_gaps",
         "hooks",
         "is_observed",
-        "local",
-        "local_unknown",
+        "local_providers",
+        "may_have_shared_subscriptions",
         "metrics",
         "migrations",
         "observers",
-        "observing",
         "on_accepted",
         "on_delivered",
+        "on_identity_changed",
         "on_lifecycle_event",
         "on_refused",
         "on_sent",
         "on_stored",
-        "operators",
         "peer_requests",
         "push_handlers",
+        "realm_observer",
         "realms",
-        "rechecks",
+        "remote_admin",
         "remote_nodes",
         "rooms",
         "sample_gap",
         "sessions",
-        "shared",
-        "topics",
-        "wall",
-        "watch",
+        "shared_tables",
+        "signaling",
+        "system_channels",
+        "system_procedure_guards",
+        "unix_time",
         "wheel",
     )
 
@@ -172,29 +172,29 @@ class Hub:
         self.flusher = flusher
         self._collaborators = collaborators
         self.hooks = hooks
-        self.wall = wall
+        self.unix_time = wall
         self.clock_watch = ClockWatch(clock, wall)
         self.metrics = Metrics(hooks.seconds, hooks.errors)
         self.realms: dict[str, Realm] = {}
         self.sessions: dict[str, Session] = {}
-        self.local: dict[str, ILocalProvider] = {}
+        self.local_providers: dict[str, ILocalProvider] = {}
         """Procedures implemented inside this node, available in every realm."""
-        self.guards: dict[str, Callable[[Session, str], None]] = {}
+        self.system_procedure_guards: dict[str, Callable[[Session, str], None]] = {}
         """Access checks for ``$`` procedures, by the first segment of the name. Each raises ``Denied`` to reject."""
         self.authorizer: ExternalAuthorizer | None = None
         """The external authorizer, once one has been configured."""
         self.push_handlers: dict[str, Callable[[Session, Message], None]] = {}
         """Handlers for pushes to the server, by full ``$`` name. They may raise ``RelayError``."""
-        self.local_unknown: ILocalProvider | None = None
+        self.fallback_provider: ILocalProvider | None = None
         self.observers = MessageObservers(self)
-        self.observing: list[MessageObserver] = []
+        self.active_observers: list[MessageObserver] = []
         """The current observers. The fast path drops its cached routes whenever this list is replaced."""
         self.sample_gap: int | None = None
         """A countdown to the next message that is sampled for tracing, or None if sampling is off.
 
         It decreases with each publication, push and call. A value of 1 means that the next message is sampled.
         """
-        self.on_accepted: Accepted | None = None
+        self.on_accepted: AcceptCallback | None = None
         """Wraps the handling of each incoming message. It must call the handler that it is given."""
         self.is_observed: Callable[[Message], bool] | None = None
         """Returns whether ``on_accepted`` must be called for a message. If None, it is called for all."""
@@ -206,21 +206,21 @@ class Hub:
         """Called before a message is written to a single session, such as a reply, a call or a queue delivery."""
         self.on_refused: Callable[[Session, Message, errors.RelayError], None] | None = None
         self.on_lifecycle_event: Callable[[LifecycleEvent], None] | None = None
-        self.watch: IRealmObserver | None = None
+        self.realm_observer: IRealmObserver | None = None
         """Observes sessions, subscriptions and registrations. Set only while clients subscribe to WAMP meta events."""
-        self.rechecks: list[Callable[[Session, Identity], None]] = []
+        self.on_identity_changed: list[Callable[[Session, Identity], None]] = []
         """Callbacks that run when a session's identity changes. They receive the session and its previous identity.
 
         Services use them to revoke whatever the session may no longer use.
         """
-        self.topics: dict[str, Callable[[Session, bool], None]] = {}
+        self.system_channels: dict[str, Callable[[Session, bool], None]] = {}
         """Subscription handlers for the built-in ``$`` channels.
 
         A handler receives True to subscribe a session and False to unsubscribe it. It may raise ``Denied``.
         """
         self.has_out_of_band = False
         """Whether any connection so far has supported out-of-band delivery (``IPeer.apart``)."""
-        self.grouped = False
+        self.may_have_shared_subscriptions = False
         """Whether shared subscriptions may exist. If so, every publication is also offered to them."""
         self._rules: dict[str, ChannelRule] = {}
 
@@ -235,28 +235,28 @@ class Hub:
         self.directory = collaborators.directory
         self.remote_nodes = collaborators.remote_nodes
         self.migrations = collaborators.migrations
-        self.shared = collaborators.shared_tables
+        self.shared_tables = collaborators.shared_tables
         self.peer_requests = collaborators.peer_requests
         self.history_gaps = collaborators.history_gaps
         self.features = collaborators.features
-        self.operators = collaborators.remote_admin
-        self.calls = collaborators.signaling
+        self.remote_admin = collaborators.remote_admin
+        self.signaling = collaborators.signaling
         self.rooms = collaborators.rooms
-        self.grouped |= collaborators.remote_nodes is not None
+        self.may_have_shared_subscriptions |= collaborators.remote_nodes is not None
 
     def reconfigure(self, config: Config) -> None:
         """Apply a new configuration's limits and channel rules."""
         self.config = config
         self._rules.clear()
 
-    def provide(self, local: Mapping[str, ILocalProvider], unknown: ILocalProvider | None = None) -> None:
+    def add_local_providers(self, local: Mapping[str, ILocalProvider], unknown: ILocalProvider | None = None) -> None:
         """Register procedures implemented in this node. ``unknown`` handles names that have no provider."""
-        self.local.update(local)
-        self.local_unknown = unknown or self.local_unknown
+        self.local_providers.update(local)
+        self.fallback_provider = unknown or self.fallback_provider
 
     # --- names ----------------------------------------------------------------------------------------------------
 
-    def rule(self, name: str) -> ChannelRule:
+    def channel_rule(self, name: str) -> ChannelRule:
         """Return the configured rule for a channel.
 
         Raises ``BadName`` if the name is invalid, or ``Denied`` if it starts with the reserved prefix ``$``.
@@ -266,13 +266,13 @@ class Hub:
             names.check_name(name)
             names.refuse_own(name)
             rule = _rule_for(self.config.channels, name)
-            if len(self._rules) >= NAMES_KNOWN_MAX:
+            if len(self._rules) >= RULE_CACHE_MAX:
                 self._rules.clear()
             self._rules[name] = rule
         return rule
 
-    def forwarded(
-        self, fields: Fields | None, field_numbers: frozenset[int] = FORWARDED, by: Session | None = None
+    def forwarded_fields(
+        self, fields: Fields | None, field_numbers: frozenset[int] = FORWARDED_FIELDS, by: Session | None = None
     ) -> Fields | None:
         """Select the fields of a client's message that are forwarded to receivers.
 
@@ -342,7 +342,7 @@ class Hub:
         reached = bytes_out = 0
         frames: dict[int, Frame] = {}
         unserved = receivers
-        if spread is not None and type(receivers) is dict and len(receivers) >= SPREAD_MIN:
+        if spread is not None and type(receivers) is dict and len(receivers) >= C_FAN_OUT_RECEIVERS_MIN:
             limit = self.config.timing.resume_bytes_max
             unserved = []
             reached, bytes_out = spread(message, receivers, skip, key, flags, buffered_bytes, limit, frames, unserved)
@@ -358,7 +358,7 @@ class Hub:
                 continue
             peer = session.peer
             if peer is None:
-                reached += session.missed(message, encoding < 0 and not frames)
+                reached += session.buffer_while_detached(message, encoding < 0 and not frames)
                 continue
 
             if peer.encoding != encoding:
@@ -375,7 +375,7 @@ class Hub:
                 size = len(frame)
 
             if session.unacked is not None:
-                session.keep(message)
+                session.buffer_for_resume(message)
             session.sent += 1
             peer.send(frame, key, flags)
             bytes_out += size
@@ -417,7 +417,7 @@ class Hub:
         with suppress(errors.RelayError):
             reached += self.deliver(message, others, skip, policy)
 
-        may_reach_others = self.grouped and message.kind == kinds.EVENT
+        may_reach_others = self.may_have_shared_subscriptions and message.kind == kinds.EVENT
         if not reached and not may_reach_others:
             raise error
         return reached
@@ -455,7 +455,7 @@ class Hub:
         if kinds.TTL_MS in fields:
             # Set only once, so that time spent waiting in a ``max_rate`` subscription counts against the TTL.
             until_s = fields.setdefault(kinds.WORTH_UNTIL, self.clock.seconds() + fields[kinds.TTL_MS] / 1000)
-            flags |= int(until_s * 1000) << UNTIL_SHIFT
+            flags |= int(until_s * 1000) << EXPIRY_SHIFT
         if not message.seq and (kinds.CONFLATION_KEY in fields or message.flags & kinds.LATEST):
             key = place_of(message)
             if kinds.OFFSET in fields:
@@ -490,7 +490,9 @@ class Hub:
         else:
             with_filters = out_of_band
             without_filters = []
-        plain = self.plain(message) if without_filters else message  # may raise, so do it before sending anything
+        plain = (
+            self.undo_filters(message) if without_filters else message
+        )  # may raise, so do it before sending anything
 
         metrics = self.metrics
         key = latest_key(message)
@@ -516,7 +518,7 @@ class Hub:
         """
         # Unwrapping can fail only if the limits were lowered after the event was stored.
         with suppress(errors.FilterError):
-            event = self.fit(event, session)
+            event = self.adapt_filters(event, session)
         try:
             session.send(event, ahead=True)
         except (errors.BadBody, errors.BadName) as error:
@@ -524,7 +526,7 @@ class Hub:
 
     def _record_unencodable(self, receiver: Session, message: Message, error: errors.RelayError) -> None:
         """Count and log a message that is skipped because the receiver's protocol cannot express it."""
-        self.metrics.unwritten += 1
+        self.metrics.unencodable += 1
         if self.on_refused is not None:
             self.on_refused(receiver, message, error)
 
@@ -539,7 +541,7 @@ class Hub:
             FilterError: If the filters cannot be undone. Nothing has been sent at that point.
         """
         with_filters, without_filters = self._split_by_filter_support(message, receivers)
-        return [(message, with_filters), (self.plain(message), without_filters)] if without_filters else []
+        return [(message, with_filters), (self.undo_filters(message), without_filters)] if without_filters else []
 
     def _split_by_filter_support(
         self, message: Message, receivers: Iterable[Session]
@@ -555,7 +557,7 @@ class Hub:
                 without_filters.append(session)
         return with_filters, without_filters
 
-    def plain(self, message: Message) -> Message:
+    def undo_filters(self, message: Message) -> Message:
         """Return ``message`` with its transfer filters, such as compression, undone. Raises ``FilterError``."""
         assert message.fields is not None
         fields = dict(message.fields)
@@ -563,11 +565,11 @@ class Hub:
         body = unwrap(message.body, fields.pop(kinds.FILTERS), limits.inflate_ratio_max, limits.frame_bytes_max)
         return msgspec.structs.replace(message, body=body, fields=fields or None)
 
-    def fit(self, message: Message, session: Session) -> Message:
+    def adapt_filters(self, message: Message, session: Session) -> Message:
         """Return ``message`` in a form that ``session`` can read, undoing filters that it did not negotiate."""
         if message.fields is None or kinds.FILTERS not in message.fields:
             return message
-        return message if session.filters.issuperset(message.fields[kinds.FILTERS]) else self.plain(message)
+        return message if session.filters.issuperset(message.fields[kinds.FILTERS]) else self.undo_filters(message)
 
     def check_size(self, message: Message) -> Message:
         """Return a server-generated message, or raise ``LimitExceeded`` if it exceeds the frame size limit."""
@@ -575,22 +577,22 @@ class Hub:
             raise too_large(message.body, self.config.limits.frame_bytes_max)
         return message
 
-    def for_handler(self, message: Message) -> Message:
+    def prepare_for_handler(self, message: Message) -> Message:
         """Validate the fields of ``message`` and undo its transfer filters, for a handler in this node.
 
-        Raises the same errors as ``forwarded`` and ``plain``.
+        Raises the same errors as ``forwarded_fields`` and ``undo_filters``.
         """
         if message.fields is None:
             return message
-        self.forwarded(message.fields)
-        return self.plain(message) if kinds.FILTERS in message.fields else message
+        self.forwarded_fields(message.fields)
+        return self.undo_filters(message) if kinds.FILTERS in message.fields else message
 
-    def answer(self, session: Session, seq: int, fields: Fields | None = None) -> None:
+    def send_reply(self, session: Session, seq: int, fields: Fields | None = None) -> None:
         """Send a success reply, unless ``seq`` is 0."""
         if seq:
             session.send(Message(kinds.REPLY, seq=seq, fields=fields))
 
-    def refuse(self, session: Session, message: Message, error: errors.RelayError) -> None:
+    def send_error(self, session: Session, message: Message, error: errors.RelayError) -> None:
         """Send an error reply. This happens even if the request has no ``seq``, so that rejections are never silent."""
         self.metrics.errors[error.label] += 1
         if self.on_refused is not None:

@@ -41,7 +41,7 @@ def digest_of(hub: Hub, message: Message) -> int:
     body = message.body
     if message.fields is not None and kinds.FILTERS in message.fields:
         with suppress(errors.FilterError):  # reported on delivery; here the raw bytes will do
-            body = hub.plain(message).body
+            body = hub.undo_filters(message).body
     if message.codec == kinds.JSON:
         with suppress(msgspec.DecodeError):  # invalid JSON is hashed as it is
             body = msgspec.json.format(body, indent=-1)

@@ -9,7 +9,7 @@ from typing import Any
 
 import msgspec
 
-from relay.core.observers import CURRENT
+from relay.core.observers import CURRENT_TRACE
 
 
 class LifecycleEvent(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
@@ -39,7 +39,7 @@ class LifecycleEvent(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
     traceparent: str = ""
 
 
-def in_trace(event: LifecycleEvent) -> LifecycleEvent:
+def with_current_trace(event: LifecycleEvent) -> LifecycleEvent:
     """Return the event with the current trace attached, if there is one."""
-    trace = CURRENT.get()
+    trace = CURRENT_TRACE.get()
     return msgspec.structs.replace(event, traceparent=trace) if trace else event

@@ -33,8 +33,8 @@ class Metrics:
         "accepted",
         "bytes_in",
         "bytes_out",
+        "call_timeouts",
         "closes",
-        "deadlines",
         "delivered",
         "drops",
         "errors",
@@ -48,7 +48,7 @@ class Metrics:
         "hook_seconds",
         "lag_s",
         "lag_s_max",
-        "orphans",
+        "orphan_replies",
         "publications",
         "queue_acked",
         "queue_dead",
@@ -61,7 +61,7 @@ class Metrics:
         "resumed",
         "sessions_ended",
         "sessions_started",
-        "unwritten",
+        "unencodable",
         "webhooks",
     )
 
@@ -84,7 +84,7 @@ class Metrics:
         """Frames dropped because of slow consumers."""
         self.delivered = 0
         """Messages that ``Hub.deliver`` passed to sessions, counted once for each receiver."""
-        self.unwritten = 0
+        self.unencodable = 0
         """Messages that some receivers did not get because their protocol cannot encode them."""
         self.sessions_started = 0
         self.sessions_ended = 0
@@ -94,9 +94,9 @@ class Metrics:
 
         The keys are ``yes``, ``no``, and ``none`` for subscriptions that did not request recovery.
         """
-        self.deadlines = 0
+        self.call_timeouts = 0
         """Calls that timed out."""
-        self.orphans = 0
+        self.orphan_replies = 0
         """Replies that matched no pending call."""
         self.publications: PublicationCounter | None = None
         """Counts publications by channel. It is set only while an operator is watching their rates."""

@@ -12,7 +12,7 @@ from zope.interface import implementer
 
 from relay import errors
 from relay.core.channels.histories import event_of
-from relay.core.channels.history_requests import next_of
+from relay.core.channels.history_requests import next_cursor
 from relay.core.rpc.pending_calls import NodeCall
 from relay.core.timestamps import check_ms
 from relay.interfaces import INode
@@ -40,7 +40,7 @@ async def no_operations(name: str, request: Mapping[str, Any], realm: str) -> An
     raise errors.NotFound(f"there is no operation {name!r}")
 
 
-REALM: Final = "default"
+DEFAULT_REALM: Final = "default"
 """The realm of listeners that do not set one."""
 STALENESS_FIELDS: Final = frozenset((kinds.TTL_MS, kinds.CONFLATION_KEY))
 """Fields that allow a push to be dropped once it is stale."""
@@ -74,13 +74,13 @@ class NodeApi:
         limits = self._hub.config.limits
         if session.ended:
             raise errors.NoReceiver("the session has ended")
-        if len(session.pending) >= limits.pending_pulls_max:
+        if len(session.incoming_calls) >= limits.pending_pulls_max:
             raise errors.LimitExceeded(
-                f"the session has {len(session.pending)} unanswered calls, its limit (limits.pending_pulls_max)",
+                f"the session has {len(session.incoming_calls)} unanswered calls, its limit (limits.pending_pulls_max)",
                 temporary=True,
             )
 
-        request = self._hub.fit(self._hub.check_size(message), session)
+        request = self._hub.adapt_filters(self._hub.check_size(message), session)
         pending = NodeCall(self._hub, session)
         wait_s = limits.deadline_s_default if deadline_s is None else min(deadline_s, limits.deadline_s_max)
         self._hub.wheel.add(pending, wait_s)
@@ -123,14 +123,14 @@ class NodeApi:
         if not isinstance(message, Message):
             return self._publish_value(*args, **options)
         realm = args[0] if args else options["realm"]
-        return self._router.channels.send(realm, self._hub.check_size(message))
+        return self._router.channels.publish_in_realm(realm, self._hub.check_size(message))
 
     def _publish_value(
         self,
         channel: str,
         value: Any = b"",
         *,
-        realm: str = REALM,
+        realm: str = DEFAULT_REALM,
         sender: Session | None = None,
         codec: str | int | None = None,
         flags: Iterable[str] = (),
@@ -140,7 +140,7 @@ class NodeApi:
         message = compose(kinds.PUBLISH, channel, value, extras, codec, flags)
         if sender is not None:
             message.sender = sender.sender
-        reached = self._router.channels.send(realm, self._hub.check_size(message))
+        reached = self._router.channels.publish_in_realm(realm, self._hub.check_size(message))
         return reached if isinstance(reached, Deferred) else succeed(reached)
 
     def history(
@@ -151,7 +151,7 @@ class NodeApi:
         since_time: int = 0,
         limit: int = 100,
         backwards: bool = False,
-        realm: str = REALM,
+        realm: str = DEFAULT_REALM,
     ) -> Deferred[History]:
         """Read a channel's history."""
         return Deferred.fromCoroutine(self._read_history(channel, after, before, since_time, limit, backwards, realm))
@@ -161,12 +161,12 @@ class NodeApi:
     ) -> History:
         """Read up to ``limit`` publications from the store, one page at a time."""
         histories = self._router.histories
-        policy = histories.plan(channel)
+        policy = histories.policy_for(channel)
         if policy is None:
             raise errors.Unsupported(f"channel {channel} keeps no history; set `history` in its rule in `channels`")
         check_ms("since_time", since_time)
 
-        store = histories.store(policy)
+        store = histories.store_for(policy)
         limits = self._hub.config.history
         events: list[Event] = []
         while True:
@@ -178,9 +178,9 @@ class NodeApi:
             if page.error is not None:
                 raise page.error
 
-            now_ms = int(self._hub.wall() * 1000)
+            now_ms = int(self._hub.unix_time() * 1000)
             events += [Event(event_of(publication, page.epoch, now_ms)) for publication in page.publications]
-            next_offset = next_of(query, page)
+            next_offset = next_cursor(query, page)
             if not next_offset or len(events) >= limit:
                 return History(tuple(events), page.epoch, page.first, page.last, next_offset, page.stale)
 
@@ -209,7 +209,7 @@ class NodeApi:
 
     def unsubscribe(self, session: Session, channel: str) -> bool:
         """Unsubscribe a session. Return False if it was not subscribed."""
-        return self._router.channels.part(session, channel)
+        return self._router.channels.leave(session, channel)
 
     def subscribe_user(self, realm: str, user: str, channel: str, role: str = "") -> None:
         """Subscribe all of a user's current and future sessions."""

@@ -3,7 +3,7 @@
     accepted ─▶ hooked ─▶ stored ─▶ passed (to other nodes) ─▶ delivered, sent
 
 The hub's callbacks are set only while an observer is registered, so tracing costs nothing when it is off. While a
-message is being handled, ``CURRENT`` holds its trace, for use by log lines and by any further messages that are sent as
+message is being handled, ``CURRENT_TRACE`` holds its trace, for use by log lines and by any further messages that are sent as
 a result.
 """
 
@@ -19,22 +19,22 @@ from relay.wire import kinds
 from relay.wire.internode import Target
 
 if TYPE_CHECKING:
-    from relay.core.hub import Accepted, Hub
+    from relay.core.hub import AcceptCallback, Hub
     from relay.core.sessions.session import Session
     from relay.wire.message import Message
 
-CURRENT: Final[ContextVar[str]] = ContextVar("traceparent", default="")
+CURRENT_TRACE: Final[ContextVar[str]] = ContextVar("traceparent", default="")
 """The ``traceparent`` of the message being handled, or "" outside a trace. Observers set it in ``accepted``."""
 
 
-def within(traceparent: str, function: Callable[..., object], *args: object) -> None:
+def call_in_trace(traceparent: str, function: Callable[..., object], *args: object) -> None:
     """Call ``function`` with ``traceparent`` as the current trace."""
-    previous = CURRENT.get()
-    CURRENT.set(traceparent)
+    previous = CURRENT_TRACE.get()
+    CURRENT_TRACE.set(traceparent)
     try:
         function(*args)
     finally:
-        CURRENT.set(previous)
+        CURRENT_TRACE.set(previous)
 
 
 class MessageObserver:
@@ -96,7 +96,7 @@ class MessageObservers:
 
     def changed(self) -> None:
         """Make the fast path ask the observers again which messages they select."""
-        self._hub.observing = list(self._observers)
+        self._hub.active_observers = list(self._observers)
 
     def _install(self, observers: tuple[MessageObserver, ...]) -> None:
         self._observers = observers
@@ -110,26 +110,26 @@ class MessageObservers:
         hub.hooks.follow(_combine_callbacks([observer.hooked for observer in observers]))
 
         if isinstance(hub.remote_nodes, ObservedRemoteNodes):
-            hub.remote_nodes = hub.remote_nodes.watched
+            hub.remote_nodes = hub.remote_nodes.wrapped
         on_forwarded = _combine_callbacks([observer.passed for observer in observers])
         if on_forwarded is not None and hub.remote_nodes is not None:
             wrapper: Any = ObservedRemoteNodes(hub.remote_nodes, on_forwarded)
             hub.remote_nodes = wrapper
 
 
-def _accept_callback(observers: tuple[MessageObserver, ...]) -> Accepted | None:
+def _accept_callback(observers: tuple[MessageObserver, ...]) -> AcceptCallback | None:
     """Build the ``Hub.on_accepted`` callback, or return None if there are no observers."""
     if not observers:
         return None
 
     def accept(session: Session, message: Message, execute: Callable[[Session, Message], object]) -> None:
-        previous_trace = CURRENT.get()
+        previous_trace = CURRENT_TRACE.get()
         try:
             for observer in observers:
                 observer.accepted(session, message)
             execute(session, message)
         finally:
-            CURRENT.set(previous_trace)
+            CURRENT_TRACE.set(previous_trace)
 
     return accept
 
@@ -150,28 +150,28 @@ class ObservedRemoteNodes:
     """Wraps ``IRemoteNodes`` to report each message sent to other nodes."""
 
     def __init__(self, watched: Any, passed: Callable[[Message, int], None]) -> None:
-        self.watched = watched
+        self.wrapped = watched
         self._on_forwarded = passed
 
     def __getattr__(self, name: str) -> Any:
-        return getattr(self.watched, name)
+        return getattr(self.wrapped, name)
 
     def publish(self, realm: str, event: Message, *args: Any) -> int:
         """Forward a publication with its trace ID, and report it."""
-        node_count: int = self.watched.publish(realm, event, *args, _trace_id(event))
+        node_count: int = self.wrapped.publish(realm, event, *args, _trace_id(event))
         self._on_forwarded(event, node_count)
         return node_count
 
     def tell(self, realm: str, target: Any, message: Message, *args: Any) -> int:
         """Forward a push with its trace ID, and report it."""
-        node_count: int = self.watched.tell(realm, _with_trace_id(target, message), message, *args)
+        node_count: int = self.wrapped.tell(realm, _with_trace_id(target, message), message, *args)
         self._on_forwarded(message, node_count)
         return node_count
 
     def pull(self, node_mask: int, realm: str, target: Any, message: Message, *args: Any) -> Any:
         """Forward a call with its trace ID, and report it."""
         self._on_forwarded(message, 1)
-        return self.watched.pull(node_mask, realm, _with_trace_id(target, message), message, *args)
+        return self.wrapped.pull(node_mask, realm, _with_trace_id(target, message), message, *args)
 
 
 def _trace_id(message: Message) -> str:

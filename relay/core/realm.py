@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from relay.wire.message import Message
 
 
-ALL: Final = ("",)
+ALL_PREFIXES: Final = ("",)
 
 
 Position = tuple[str, int]
@@ -80,7 +80,7 @@ class Subscription:
         self.id = id_
         self.options = options
         self.since = since
-        self.prefixes: tuple[str, ...] = ALL
+        self.prefixes: tuple[str, ...] = ALL_PREFIXES
         self.recovery: RecoveryState | None = None
         self.seen_offset = 0
         self.epoch = ""
@@ -91,22 +91,22 @@ class Channel:
     """A channel name or pattern and its subscribers.
 
     Attributes:
-        watchers: The subscribers that receive join and leave events, or None if there are none.
+        presence_watchers: The subscribers that receive join and leave events, or None if there are none.
         selective: The subscribers that do not receive every event, or None if there are none.
-        asleep: The number of subscribers that have been disconnected for so long that presence no longer lists them.
+        offline_count: The number of subscribers that have been disconnected for so long that presence no longer lists them.
         position: If several nodes share the channel's history, the position of the last publication that this node has
             delivered. None if it is unknown.
     """
 
-    __slots__ = ("asleep", "members", "name", "pattern", "position", "selective", "watchers")
+    __slots__ = ("is_pattern", "members", "name", "offline_count", "position", "presence_watchers", "selective")
 
     def __init__(self, name: str) -> None:
         self.name = name
-        self.pattern = names.is_pattern(name)
-        self.asleep = 0
+        self.is_pattern = names.is_pattern(name)
+        self.offline_count = 0
         self.position: Position | None = None
         self.members: dict[Session, Subscription] = {}
-        self.watchers: dict[Session, None] | None = None
+        self.presence_watchers: dict[Session, None] | None = None
         self.selective: dict[Session, Subscription] | None = None
 
 
@@ -116,14 +116,24 @@ class Registration:
     Attributes:
         pending: The number of calls that the provider has not answered yet.
         pending_max: The limit for ``pending``. A provider that has reached it receives no further calls.
-        current: The running weight used by the ``weighted`` policy.
+        current_weight: The running weight used by the ``weighted`` policy.
         since_ms: The registration time. The ``first`` and ``last`` policies use it to order providers across nodes.
         labels: The provider's labels for sticky routing (``relay.core.rpc.sticky_routes``).
-        keys: The sticky routing keys that the provider has bound, each with the time at which it was bound, in
+        sticky_keys: The sticky routing keys that the provider has bound, each with the time at which it was bound, in
             milliseconds.
     """
 
-    __slots__ = ("current", "keys", "labels", "pending", "pending_max", "procedure", "session", "since_ms", "weight")
+    __slots__ = (
+        "current_weight",
+        "labels",
+        "pending",
+        "pending_max",
+        "procedure",
+        "session",
+        "since_ms",
+        "sticky_keys",
+        "weight",
+    )
 
     def __init__(
         self,
@@ -134,7 +144,7 @@ class Registration:
         concurrency: int = 0,
         labels: tuple[str, ...] = (),
     ) -> None:
-        self.keys: dict[str, int] = {}
+        self.sticky_keys: dict[str, int] = {}
         self.labels = labels
         self.procedure = procedure
         self.session = session
@@ -142,7 +152,7 @@ class Registration:
         self.since_ms = since_ms
         self.pending_max = concurrency or sys.maxsize
         self.pending = 0
-        self.current = 0
+        self.current_weight = 0
 
 
 class Procedure:
@@ -154,16 +164,16 @@ class Procedure:
         key: The key in the realm's and sessions' procedure tables.
     """
 
-    __slots__ = ("bound", "cursor", "key", "name", "pattern", "policy", "prefix", "providers")
+    __slots__ = ("cursor", "is_pattern", "key", "name", "policy", "prefix", "providers", "sticky_providers")
 
     def __init__(self, name: str, policy: str, prefix: str = "") -> None:
         self.name = name
         self.prefix = prefix
-        self.key = key_of(name, prefix)
+        self.key = procedure_key(name, prefix)
         self.policy = policy
-        self.pattern = names.is_pattern(name)
+        self.is_pattern = names.is_pattern(name)
         self.providers: list[Registration] = []
-        self.bound: dict[str, Registration] = {}
+        self.sticky_providers: dict[str, Registration] = {}
         self.cursor = 0
 
 
@@ -209,7 +219,7 @@ class Realm:
         "patterns",
         "procedure_patterns",
         "procedures",
-        "selective",
+        "selective_count",
         "sessions",
         "users",
     )
@@ -222,16 +232,16 @@ class Realm:
         self.devices: dict[tuple[str, str], Session] = {}
         self.channels: dict[str, Channel] = {}
         self.patterns: PatternTable[Channel] = ChannelPatterns()
-        self.selective = 0
+        self.selective_count = 0
         """The number of subscriptions that do not receive every event (``relay.core.channels.event_filters``)."""
         self.procedures: dict[str, Procedure] = {}
         self.procedure_patterns: PatternTable[Procedure] = PatternTable()
 
-    def enter(self, session: Session) -> bool:
+    def add_session(self, session: Session) -> bool:
         """Add a session. Return True if the session is online and its user has no other session online."""
         self.sessions[session] = None
         user = session.user
-        if session.device and (user or session.placed):
+        if session.device and (user or session.has_unique_device):
             self.devices[user, session.device] = session
         if not user:
             return False
@@ -242,11 +252,11 @@ class Realm:
             self.directory.user_interest(self.name, user, True)
         sessions[session] = None
 
-        if session.asleep:
+        if session.is_offline:
             return False
         return len(sessions) == 1 or self.count_online(user) == 1
 
-    def leave(self, session: Session) -> bool:
+    def remove_session(self, session: Session) -> bool:
         """Remove a session that has ended or is being bound to another user.
 
         Return True if the user now has no other session online.
@@ -262,13 +272,13 @@ class Realm:
         if self.devices.get((user, session.device)) is session:
             del self.devices[user, session.device]
 
-        if not user or session.asleep:
+        if not user or session.is_offline:
             return False
         return user not in self.users or not self.count_online(user)
 
     def count_online(self, user: str) -> int:
         """Count the user's sessions that appear online to others."""
-        return sum(not session.asleep for session in self.users.get(user, ()))
+        return sum(not session.is_offline for session in self.users.get(user, ()))
 
 
 @implementer(IDirectory)
@@ -285,6 +295,6 @@ class LocalDirectory:
         """Ignore a change in a procedure's providers."""
 
 
-def key_of(name: str, prefix: str) -> str:
+def procedure_key(name: str, prefix: str) -> str:
     """Return the table key for a procedure. A newline separates the two parts, since names cannot contain one."""
     return f"{name}\n{prefix}" if prefix else name

@@ -3,7 +3,7 @@
     frame ─▶ counted ─▶ before_message ─▶ table[kind] ─▶ after_message
                              │ suspends
                              ▼
-                       the session's later frames wait in ``Router.held``; other sessions continue
+                       the session's later frames wait in ``Router.suspended``; other sessions continue
 
 A ``RelayError`` raised at any step becomes the error reply to that frame.
 
@@ -32,8 +32,8 @@ from relay.core.channels.last_value_requests import LastValueRequestHandler
 from relay.core.channels.presence import Presence
 from relay.core.channels.recovery import RecoveryLimiter
 from relay.core.frame_order import HISTORY, LAST_VALUES, QUEUE, FrameSequencer
-from relay.core.hub import FORWARDED, FORWARDED_FLAGS
-from relay.core.internode.outbound import EMPTY_TALLY, NOT_CONNECTED, answer_with, target_of, targets
+from relay.core.hub import FORWARDED_FIELDS, FORWARDED_FLAGS
+from relay.core.internode.outbound import EMPTY_TALLY, NOT_CONNECTED, make_reply_callback, resolve_receivers, target_of
 from relay.core.queues.queues import Queues
 from relay.core.rpc.procedures import ProcedureRouter
 from relay.wire import internode, kinds
@@ -68,23 +68,23 @@ class Router:
         seen: IPresence | None = None,
     ) -> None:
         self._hub = hub
-        self.held: dict[Session, deque[Message]] = {}
+        self.suspended: dict[Session, deque[Message]] = {}
         """The sessions that are waiting for an asynchronous hook, each with the frames that it has sent since."""
-        self.behind = FrameSequencer(hub, self._store_for, self.held)
-        self.histories = histories(self.behind)
+        self.sequencer = FrameSequencer(hub, self._store_for, self.suspended)
+        self.histories = histories(self.sequencer)
         self.presence = Presence(hub, seen)
         read_slots = RecoveryLimiter(hub)
         self.last_values = self.histories.last_values
         self.channels = Channels(hub, self.presence, self.histories, self.last_values, read_slots)
         self.procedures = ProcedureRouter(hub, random)
-        self.queues = Queues(hub, self.channels.send, self.behind)
-        self._store_backlogs = self.behind.backlogs
-        self.with_token: Callable[[Session, Message, str], None] | None = None
+        self.queues = Queues(hub, self.channels.publish_in_realm, self.sequencer)
+        self._store_backlogs = self.sequencer.backlogs
+        self.subscribe_with_token: Callable[[Session, Message, str], None] | None = None
         """Handles a subscribe request that carries its own token. Set by admission control."""
-        self.table: dict[int, Callable[[Session, Message], Any]] = {
+        self.handlers: dict[int, Callable[[Session, Message], Any]] = {
             kinds.PUBLISH: self._publish,
             kinds.PUSH: self.push,
-            kinds.PULL: self.procedures.pull,
+            kinds.PULL: self.procedures.route_call,
             kinds.REPLY: self.procedures.reply,
             kinds.ERROR: self.procedures.reply,
             kinds.CANCEL: self.procedures.cancel,
@@ -95,7 +95,7 @@ class Router:
             kinds.PRESENCE: self.presence.handle_query,
             kinds.REGISTER: self.procedures.register,
             kinds.UNREGISTER: self.procedures.unregister,
-            **dict.fromkeys(self.queues.table, self.queues.handle),
+            **dict.fromkeys(self.queues.handlers, self.queues.handle),
         }
 
     def route(self, session: Session, message: Message, approved: bool = False) -> None:
@@ -109,10 +109,10 @@ class Router:
         # Fast path: no frames are waiting and no hook inspects every message. This is inlined because each extra call
         # costs 60 ns.
         if not approved and (
-            self.held
+            self.suspended
             or hooks.before_message is not None
             or (hub.on_accepted is not None and (hub.is_observed is None or hub.is_observed(message)))
-            or (self._store_backlogs and self.behind.waits(session, message))
+            or (self._store_backlogs and self.sequencer.must_wait(session, message))
         ):
             self._route_in_order(session, message)
             return
@@ -122,27 +122,27 @@ class Router:
         try:
             if message.fields is not None and kinds.REFUSE in message.fields:
                 raise errors.Unsupported(message.fields[kinds.REFUSE])
-            handle = self.table.get(message.kind)
+            handle = self.handlers.get(message.kind)
             if handle is None:
                 self._reject_unknown_kind(message)
                 return
             handle(session, message)
         except errors.RelayError as error:
-            hub.refuse(session, message, error)
+            hub.send_error(session, message, error)
         except Exception:  # noqa: BLE001 - a bug in one handler must fail only that message
             log.failure("routing {kind} of {session!r}", kind=kinds.KINDS.get(message.kind), session=session)
-            hub.refuse(session, message, errors.InternalError())
+            hub.send_error(session, message, errors.InternalError())
 
         after_message = hooks.after_message
-        if after_message is not None and session not in self.held:
+        if after_message is not None and session not in self.suspended:
             after_message(session, message)
 
     def _route_in_order(self, session: Session, message: Message) -> None:
         """Pass the frame to the sequencer and the hooks, or queue it if the session is already waiting for a hook."""
-        waiting = self.held.get(session)
+        waiting = self.suspended.get(session)
         if waiting is not None:
             if len(waiting) >= self._hub.config.limits.held_frames_max:
-                self._hub.refuse(
+                self._hub.send_error(
                     session,
                     message,
                     errors.RateExceeded("too many frames are waiting for a hook (limits.held_frames_max)"),
@@ -151,17 +151,17 @@ class Router:
             self._hub.metrics.held += 1
             waiting.append(message)
             return
-        self.behind.order(session, message, self._accept)
+        self.sequencer.handle_in_order(session, message, self._accept)
 
     def _store_for(self, session: Session, message: Message) -> str:
         """Return the store that a frame is written to, or "" if there is none."""
         try:
             if message.kind == kinds.PUBLISH:
-                policy = self.histories.plan(message.name)
+                policy = self.histories.policy_for(message.name)
                 if policy is not None:
                     return HISTORY if policy.durable and message.get(kinds.AUDIENCE) is None else ""
                 awaits_store = message.seq and self.last_values.store is not None
-                if awaits_store and self.last_values.applies_to(self._hub.rule(message.name), message):
+                if awaits_store and self.last_values.applies_to(self._hub.channel_rule(message.name), message):
                     return LAST_VALUES
             if message.kind == kinds.PUSH and self.queues.puts.queue_for(session, message) is not None:
                 return QUEUE
@@ -186,7 +186,7 @@ class Router:
         try:
             result = before_message(session, message)
         except errors.RelayError as error:
-            self._hub.refuse(session, message, error)
+            self._hub.send_error(session, message, error)
             return
 
         if isinstance(result, Message):
@@ -202,9 +202,9 @@ class Router:
         try:
             self._hub.check_size(message)
         except errors.RelayError as error:
-            self._hub.refuse(session, message, error)
+            self._hub.send_error(session, message, error)
             return
-        self.behind.first(session, message, self._route_approved)
+        self.sequencer.handle_first(session, message, self._route_approved)
 
     def _route_approved(self, session: Session, message: Message) -> None:
         self.route(session, message, True)
@@ -224,7 +224,7 @@ class Router:
 
         ``result`` resolves to a replacement ``Message``, or to None to keep the original.
         """
-        self.held.setdefault(session, deque())
+        self.suspended.setdefault(session, deque())
         if session.peer is not None:
             session.peer.pause("hook")
 
@@ -238,29 +238,29 @@ class Router:
         )
 
     def _resume_after_hook(self, result: object, session: Session, message: Message, handler: FrameHandler) -> None:
-        waiting = self.held.pop(session, deque())
+        waiting = self.suspended.pop(session, deque())
         if isinstance(result, Failure):
             error = result.value
             if not isinstance(error, errors.RelayError):
                 log.failure("a hook of {session!r} failed", failure=result, session=session)
                 error = errors.Refused("a hook failed")
-            self._hub.refuse(session, message, error)
+            self._hub.send_error(session, message, error)
         elif not session.ended:
             try:
                 handler(session, result if isinstance(result, Message) else message)
             except Exception:  # noqa: BLE001 - a bug in one handler must not block the frames after it
                 log.failure("routing {kind} of {session!r}", kind=kinds.KINDS.get(message.kind), session=session)
-                self._hub.refuse(session, message, errors.InternalError())
-        self.behind.drain(session)
+                self._hub.send_error(session, message, errors.InternalError())
+        self.sequencer.drain(session)
 
         # Route the held frames in order. If one of them suspends, the rest are held again.
         while waiting and not session.ended:
-            if session in self.held:
-                self.held[session].extend(waiting)
+            if session in self.suspended:
+                self.suspended[session].extend(waiting)
                 return
-            self.behind.order(session, waiting.popleft(), self._accept)
+            self.sequencer.handle_in_order(session, waiting.popleft(), self._accept)
 
-        if session.peer is not None and session not in self.held:
+        if session.peer is not None and session not in self.suspended:
             session.peer.resume("hook")
 
     def _publish(self, session: Session, message: Message) -> None:
@@ -269,15 +269,15 @@ class Router:
             self.channels.publish(session, message)
             return
 
-        publish = self.guarded(self._publish_approved)
+        publish = self.with_error_replies(self._publish_approved)
         result = before_publish(session, message)
         if isinstance(result, Message):
             if result is message or session not in self._store_backlogs:
                 self._publish_approved(session, result)
             else:
-                self.behind.first(session, result, publish)
+                self.sequencer.handle_first(session, result, publish)
         else:
-            self.suspend(session, message, result, partial(self.behind.first, handler=publish))
+            self.suspend(session, message, result, partial(self.sequencer.handle_first, handler=publish))
 
     def _publish_approved(self, session: Session, message: Message) -> None:
         """Publish a message that a hook has approved and possibly rewritten."""
@@ -288,26 +288,26 @@ class Router:
         if before_subscribe is not None:
             result = before_subscribe(session, message.name, message)
             if result is not None:
-                self.suspend(session, message, result, self.guarded(self._subscribe_approved))
+                self.suspend(session, message, result, self.with_error_replies(self._subscribe_approved))
                 return
         self._subscribe_approved(session, message)
 
     def _subscribe_approved(self, session: Session, message: Message) -> None:
         options = read(message, SubscribeOptions)
-        if options.token and self.with_token is not None:
-            self.with_token(session, message, options.token)
+        if options.token and self.subscribe_with_token is not None:
+            self.subscribe_with_token(session, message, options.token)
         else:
             prefix = message.get(kinds.BEYOND, "")
             self.channels.subscribe(session, message.name, options, message.seq, prefix=prefix)
 
-    def guarded(self, handle: FrameHandler) -> FrameHandler:
+    def with_error_replies(self, handle: FrameHandler) -> FrameHandler:
         """Wrap ``handle`` for use outside ``route``, so that errors become replies and ``after_message`` still runs."""
 
         def guarded(session: Session, message: Message) -> None:
             try:
                 handle(session, message)
             except errors.RelayError as error:
-                self._hub.refuse(session, message, error)
+                self._hub.send_error(session, message, error)
             after_message = self._hub.hooks.after_message
             if after_message is not None:
                 after_message(session, message)
@@ -320,13 +320,13 @@ class Router:
         """Route a push to a user, a session, the whole realm, a queue or a procedure."""
         hub = self._hub
         try:
-            hub.rule(message.name)
+            hub.channel_rule(message.name)
         except errors.Denied:
             # Look up the server's $ names only here, so that ordinary pushes do not pay for it.
             if message.name not in hub.push_handlers:
                 raise
-            hub.push_handlers[message.name](session, hub.for_handler(message))
-            hub.answer(session, message.seq, {kinds.ADDRESSED: 1, kinds.REACHED: 1})
+            hub.push_handlers[message.name](session, hub.prepare_for_handler(message))
+            hub.send_reply(session, message.seq, {kinds.ADDRESSED: 1, kinds.REACHED: 1})
             return
 
         fields = message.fields
@@ -338,7 +338,9 @@ class Router:
         ):
             return
 
-        forwarded = None if fields is None or FORWARDED.isdisjoint(fields) else hub.forwarded(fields, by=session)
+        forwarded = (
+            None if fields is None or FORWARDED_FIELDS.isdisjoint(fields) else hub.forwarded_fields(fields, by=session)
+        )
         flags = message.flags & FORWARDED_FLAGS
         outgoing = Message(kinds.PUSH, message.name, message.body, message.codec, flags, 0, forwarded, session.sender)
         skip = session if message.flags & kinds.NO_ECHO else None
@@ -347,12 +349,12 @@ class Router:
             # Inlined because most pushes take this path and each extra call costs 60 ns.
             if hub.remote_nodes is not None and self._push_remote(session, message, outgoing, skip):
                 return
-            addressed = targets(session, fields, "push", message.name)
+            addressed = resolve_receivers(session, fields, "push", message.name)
             if not addressed:
                 raise errors.NoReceiver(NOT_CONNECTED)
             reached = hub.deliver(outgoing, addressed, skip)
             if message.seq:
-                hub.answer(session, message.seq, {kinds.ADDRESSED: len(addressed), kinds.REACHED: reached})
+                hub.send_reply(session, message.seq, {kinds.ADDRESSED: len(addressed), kinds.REACHED: reached})
         elif fields is not None and kinds.ALL in fields:
             authorize(session, "broadcast", "message", message.name)
             everyone = session.realm.sessions
@@ -373,12 +375,12 @@ class Router:
         target = target_of(session, message, "push")
         if target.what == internode.SESSION:
             # Only the session's node knows its user, so that node checks the sender's permission.
-            reply = answer_with(session, message, 0, 0)
+            reply = make_reply_callback(session, message, 0, 0)
             return bool(remote_nodes.tell(session.realm.name, target, outgoing, session, reply))
         if not remote_nodes.find(session.realm.name, target):
             return False
 
-        addressed = targets(session, fields, "push", message.name)
+        addressed = resolve_receivers(session, fields, "push", message.name)
         reached = hub.deliver(outgoing, addressed, skip)
         self._forward_and_reply(session, message, outgoing, target, len(addressed), reached)
         return True
@@ -391,7 +393,7 @@ class Router:
         If the sender wants a reply, send it once those nodes have reported how many sessions they reached.
         """
         remote_nodes = self._hub.remote_nodes
-        reply = answer_with(session, message, addressed, reached)
+        reply = make_reply_callback(session, message, addressed, reached)
         if remote_nodes is not None:
             node_count = remote_nodes.tell(
                 session.realm.name, target, outgoing, session, reply if message.seq else None
@@ -402,26 +404,26 @@ class Router:
 
     def _push_procedure(self, session: Session, message: Message, outgoing: Message) -> None:
         procedure_name = message.get(kinds.PROCEDURE, message.name)
-        self._hub.rule(procedure_name)
+        self._hub.channel_rule(procedure_name)
         authorize(session, "push", "procedure", procedure_name)
         if procedure_name != message.name:
             authorize(session, "push", "procedure", message.name)  # the provider chooses its handler by this name
 
         remote_nodes = self._hub.remote_nodes
-        if remote_nodes is not None and procedure_name not in self._hub.local:
-            local_offer = self.procedures.offer(session.realm, procedure_name, message)
+        if remote_nodes is not None and procedure_name not in self._hub.local_providers:
+            local_offer = self.procedures.summarize_providers(session.realm, procedure_name, message)
             node_mask = remote_nodes.choose(session.realm.name, procedure_name, local_offer, message, 0)
             if node_mask:
                 target = Target(internode.PROCEDURE, procedure_name, node=node_mask)
                 self._forward_and_reply(session, message, outgoing, target, addressed=0, reached=0)
                 return
 
-        local_provider, registration = self.procedures.find(session.realm, procedure_name, message)
+        local_provider, registration = self.procedures.find_provider(session.realm, procedure_name, message)
         reached = 1
         if local_provider is not None:
-            local_provider.push(session, self._hub.for_handler(message))
+            local_provider.push(session, self._hub.prepare_for_handler(message))
         elif registration is not None:
             reached = self._hub.deliver(outgoing, (registration.session,))
         else:
             raise errors.NoProvider(f"no provider is registered for procedure {procedure_name}")
-        self._hub.answer(session, message.seq, {kinds.ADDRESSED: 1, kinds.REACHED: reached})
+        self._hub.send_reply(session, message.seq, {kinds.ADDRESSED: 1, kinds.REACHED: reached})

@@ -14,7 +14,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import TYPE_CHECKING, Final
 
 from relay.core.authorization import explicit_patterns
-from relay.core.sessions.rights import notify
+from relay.core.sessions.rights import notify_revoked
 from relay.errors import Denied
 from relay.wire import kinds
 from relay.wire.message import Message
@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from relay.util.timer_wheel import TimerCall
 
 NAME: Final = "$SYS"
-EVERY_S: Final = 10.0
+INTERVAL_S: Final = 10.0
 WINDOWS_S: Final = {"1min": 60.0, "5min": 300.0, "15min": 900.0}
 LOADS: Final = {
     "connections": "connections/total",
@@ -44,7 +44,7 @@ UNPUBLISHED_COUNTER: Final = "connections/total"
 
 
 class SystemTopics:
-    """Publishes the ``$SYS`` topics. Its ``subscribe`` method is registered in ``Hub.topics``.
+    """Publishes the ``$SYS`` topics. Its ``subscribe`` method is registered in ``Hub.system_channels``.
 
     Args:
         others: Functions that return statistics from outside the hub, by topic.
@@ -60,7 +60,7 @@ class SystemTopics:
         self._previous_counters: dict[str, int] = {}
         self._loads: dict[tuple[str, str], float] = {}
         self._clients_max = 0
-        hub.rechecks.append(self._recheck)
+        hub.on_identity_changed.append(self._recheck)
 
     def subscribe(self, session: Session, enabled: bool) -> None:
         """Subscribe ``session``, or unsubscribe it if ``enabled`` is false. Raises ``Denied`` if not permitted."""
@@ -72,7 +72,7 @@ class SystemTopics:
         self._sessions[session] = None
         if self._timer is None:
             self._previous_counters = self.counters()
-            self._timer = self._hub.wheel.after(EVERY_S, self._tick)
+            self._timer = self._hub.wheel.call_later(INTERVAL_S, self._tick)
         # Deferred so that the values arrive after the reply to the subscribe request.
         self._hub.clock.callLater(0, self._send, (session,), is_initial=True)
 
@@ -82,7 +82,7 @@ class SystemTopics:
                 _check_access(session)
             except Denied as error:
                 del self._sessions[session]
-                notify(session, kinds.UNSUBSCRIBE, NAME, error)
+                notify_revoked(session, kinds.UNSUBSCRIBE, NAME, error)
 
     def counters(self) -> dict[str, int]:
         """Return the totals since start-up."""
@@ -141,12 +141,12 @@ class SystemTopics:
             self._loads.clear()
             return
 
-        self._timer = self._hub.wheel.after(EVERY_S, self._tick)
+        self._timer = self._hub.wheel.call_later(INTERVAL_S, self._tick)
         counters = self.counters()
         for name, counter in LOADS.items():
-            per_minute = (counters[counter] - self._previous_counters[counter]) * 60.0 / EVERY_S
+            per_minute = (counters[counter] - self._previous_counters[counter]) * 60.0 / INTERVAL_S
             for window, window_s in WINDOWS_S.items():
-                decay = math.exp(-EVERY_S / window_s)
+                decay = math.exp(-INTERVAL_S / window_s)
                 self._loads[name, window] = self._loads.get((name, window), 0.0) * decay + per_minute * (1.0 - decay)
         self._previous_counters = counters
         self._send(self._sessions, is_initial=False)

@@ -29,7 +29,7 @@ KDF: Final = "argon2id-13"
 CHALLENGE_BYTES: Final = 32
 NONCE_BYTES: Final = 16
 SIGNATURE_BYTES: Final = 64
-TO_BE_PROVED: Final = "\0to be proved"
+CHALLENGE_PLACEHOLDER: Final = "\0to be proved"
 """A placeholder password for a client that expects a challenge. It never matches a real password.
 
 If no authenticator challenges the client, the placeholder makes the login fail. If the password were left empty
@@ -68,8 +68,8 @@ class ScramPassword(msgspec.Struct, frozen=True):
     iterations: int
     memory: int
     salt: str
-    stored: bytes
-    server: bytes
+    stored_key: bytes
+    server_key: bytes
 
 
 def is_token(password: str) -> bool:
@@ -88,7 +88,7 @@ def salted_key(password: str, salt: str, iterations: int, keylen: int) -> str:
     return base64.b64encode(key).decode()
 
 
-def signed(public_key: str, challenge: bytes, signature: str) -> bool:
+def verify_cryptosign(public_key: str, challenge: bytes, signature: str) -> bool:
     """Verify a cryptosign response: the Ed25519 signature followed by ``challenge``, in hexadecimal."""
     try:
         data = bytes.fromhex(signature)
@@ -106,12 +106,12 @@ def scram_keys(salted: bytes) -> tuple[bytes, bytes]:
     return hashlib.sha256(client_key).digest(), hmac.digest(salted, b"Server Key", "sha256")
 
 
-def scram_answer(verifier: ScramPassword, authid: str, client_nonce: str, nonce: str, proof: str) -> str | None:
+def verify_scram_proof(verifier: ScramPassword, authid: str, client_nonce: str, nonce: str, proof: str) -> str | None:
     """Verify a SCRAM client proof. Return the server signature, or None if the proof is wrong."""
     auth_message = (
         f"n={authid},r={client_nonce},r={nonce},s={verifier.salt},i={verifier.iterations},c=,r={nonce}".encode()
     )
-    signature = hmac.digest(verifier.stored, auth_message, "sha256")
+    signature = hmac.digest(verifier.stored_key, auth_message, "sha256")
     try:
         client_proof = base64.b64decode(proof, validate=True)
     except (binascii.Error, ValueError):
@@ -120,12 +120,12 @@ def scram_answer(verifier: ScramPassword, authid: str, client_nonce: str, nonce:
         return None
 
     client_key = bytes(one ^ other for one, other in zip(signature, client_proof, strict=True))
-    if not hmac.compare_digest(hashlib.sha256(client_key).digest(), verifier.stored):
+    if not hmac.compare_digest(hashlib.sha256(client_key).digest(), verifier.stored_key):
         return None
-    return base64.b64encode(hmac.digest(verifier.server, auth_message, "sha256")).decode()
+    return base64.b64encode(hmac.digest(verifier.server_key, auth_message, "sha256")).decode()
 
 
-def read_salted(text: str) -> SaltedPassword | None:
+def parse_salted_password(text: str) -> SaltedPassword | None:
     """Parse a configured salted password. Return None if ``text`` is a plain secret."""
     kind, _, rest = text.partition("$")
     parts = rest.split("$")
@@ -137,7 +137,7 @@ def read_salted(text: str) -> SaltedPassword | None:
     return SaltedPassword(int(iterations), int(keylen), salt, key)
 
 
-def read_scram(text: str) -> ScramPassword:
+def parse_scram_verifier(text: str) -> ScramPassword:
     """Parse a configured SCRAM verifier. Raises ``ConfigError`` if it is malformed."""
     parts = text.split("$")
     try:

@@ -1,7 +1,7 @@
 """Base classes for protocols that deliver messages in a streaming HTTP response.
 
 Clients send data in separate requests, or not at all. The transport, ``relay.protocols.http.streaming``, surrounds each
-write with the protocol's ``before`` and ``after`` bytes. This turns the write into a server-sent event or a line.
+write with the protocol's ``frame_prefix`` and ``frame_suffix`` bytes. This turns the write into a server-sent event or a line.
 """
 
 from __future__ import annotations
@@ -32,10 +32,10 @@ class HttpStreamProtocol(DialectProtocol):
 
     line: HttpStreamOutput
     head = b""
-    before = b""
-    after = b""
+    frame_prefix = b""
+    frame_suffix = b""
     heartbeat = b""
 
-    def last(self, reason: int, text: str) -> bytes:
+    def closing_bytes(self, reason: int, text: str) -> bytes:
         """Return the bytes that end the response, given one of relay's close reasons."""
         return b""

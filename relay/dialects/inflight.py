@@ -31,9 +31,9 @@ _decode_state: Final = msgspec.msgpack.Decoder(tuple[int, int, list[tuple[int, i
 class InflightWindow(Generic[T]):
     """Assigns packet numbers to frames that need an acknowledgement, and queues them while the window is full.
 
-    Call either ``number`` or ``unnumbered`` for each session frame, in order. At most ``under_way_max`` frames are in
+    Call either ``number`` or ``record_unnumbered`` for each session frame, in order. At most ``under_way_max`` frames are in
     flight at a time (MQTT's Receive Maximum). Sending also stops once their total size reaches ``in_flight_bytes_max``.
-    After an acknowledgement, ``released`` yields the frames to send next.
+    After an acknowledgement, ``release_queued`` yields the frames to send next.
 
     When the session resumes, the core replays its frames, starting with the oldest unacknowledged one. Frames that were
     in flight keep their numbers, and frames that needed no acknowledgement are not sent again.
@@ -42,21 +42,21 @@ class InflightWindow(Generic[T]):
     """
 
     __slots__ = (
-        "_bytes",
-        "_expected",
+        "_backlog_allowance",
+        "_counted_bytes",
         "_in_flight",
         "_in_flight_bytes",
-        "_last",
-        "_open",
-        "_paced",
+        "_last_number",
+        "_paced_frames",
         "_position",
         "_positions",
         "_seen",
+        "_unacked_numbers",
         "_waiting",
         "backlog_bytes",
-        "full",
+        "has_overflowed",
         "in_flight_bytes_max",
-        "under_way_max",
+        "in_flight_max",
         "waiting_bytes_max",
         "waiting_max",
     )
@@ -67,29 +67,29 @@ class InflightWindow(Generic[T]):
         waiting_max: int = WAITING_MAX,
         waiting_bytes_max: int = WAITING_BYTES_MAX,
     ) -> None:
-        self.under_way_max = under_way_max
+        self.in_flight_max = under_way_max
         self.waiting_max = waiting_max
         self.waiting_bytes_max = waiting_bytes_max
         self.in_flight_bytes_max = IN_FLIGHT_BYTES_MAX
         self.backlog_bytes = 0
         """The size of all queued frames, including ``ENTRY_BYTES`` for each."""
-        self._bytes = 0
+        self._counted_bytes = 0
         """The size of the queued frames that count against ``waiting_bytes_max``."""
-        self._paced = 0
+        self._paced_frames = 0
         """The number of queued frames that were passed to ``number`` with ``paced`` set."""
-        self._expected = 0
-        self._last = 0
-        self._open: dict[int, int] = {}
+        self._backlog_allowance = 0
+        self._last_number = 0
+        self._unacked_numbers: dict[int, int] = {}
         """Maps the position of each unacknowledged frame, in order, to its packet number (0 until it has one)."""
         self._positions: dict[int, int] = {}
         self._waiting: deque[tuple[int, T, int, int, bool]] = deque()
-        """The queued frames, as tuples of (position, frame, size, amount added to ``_bytes``, paced)."""
+        """The queued frames, as tuples of (position, frame, size, amount added to ``_counted_bytes``, paced)."""
         self._in_flight: dict[int, int] = {}
         """The size of each frame that is in flight on this connection, by position."""
         self._in_flight_bytes = 0
         self._position = 0
         self._seen = 0
-        self.full = False
+        self.has_overflowed = False
         """Whether the queue has overflowed.
 
         If so, the connection must close, because no frame is accepted until the session is resumed.
@@ -98,7 +98,7 @@ class InflightWindow(Generic[T]):
     @property
     def unacknowledged(self) -> int:
         """The number of unacknowledged frames, including the queued ones."""
-        return len(self._open)
+        return len(self._unacked_numbers)
 
     @property
     def received(self) -> int:
@@ -106,7 +106,7 @@ class InflightWindow(Generic[T]):
 
         When the client resumes its session, the replay starts with that unacknowledged frame.
         """
-        return next(iter(self._open)) - 1 if self._open else self._seen
+        return next(iter(self._unacked_numbers)) - 1 if self._unacked_numbers else self._seen
 
     @property
     def seen(self) -> int:
@@ -122,20 +122,20 @@ class InflightWindow(Generic[T]):
         return number in self._positions
 
     @property
-    def expected(self) -> bool:
+    def is_next_a_replay(self) -> bool:
         """Whether the next frame is a replay of one that is still unacknowledged."""
-        return self._position + 1 in self._open
+        return self._position + 1 in self._unacked_numbers
 
     def expect(self, frames: int) -> None:
         """Allow a backlog of ``frames`` frames to be queued in addition to the usual limits."""
-        self._expected = frames
+        self._backlog_allowance = frames
 
     def skip(self, position: int) -> None:
         """Give up on the session frames up to ``position``, and count them as received."""
         self._seen = max(self._seen, position)
-        skipped_positions = [unacked for unacked in self._open if unacked <= position]
+        skipped_positions = [unacked for unacked in self._unacked_numbers if unacked <= position]
         for skipped in skipped_positions:
-            number = self._open.pop(skipped)
+            number = self._unacked_numbers.pop(skipped)
             self._positions.pop(number, None)
             self._in_flight_bytes -= self._in_flight.pop(skipped, 0)
 
@@ -145,12 +145,12 @@ class InflightWindow(Generic[T]):
 
     def dump(self) -> Mapping[str, bytes]:
         """Serialize the state for storage."""
-        return {WINDOW: msgspec.msgpack.encode((self._last, self._seen, list(self._open.items())))}
+        return {WINDOW: msgspec.msgpack.encode((self._last_number, self._seen, list(self._unacked_numbers.items())))}
 
     def restored(self, parts: Mapping[str, bytes]) -> Self:
         """Load the state that ``dump`` returned, and return self."""
-        self._last, self._seen, unacked = _decode_state(parts[WINDOW])
-        self._open = dict(unacked)
+        self._last_number, self._seen, unacked = _decode_state(parts[WINDOW])
+        self._unacked_numbers = dict(unacked)
         self._positions = {number: position for position, number in unacked if number}
         return self
 
@@ -158,16 +158,16 @@ class InflightWindow(Generic[T]):
         """Prepare for the core to replay the session frames, starting with the oldest unacknowledged one."""
         self._position = self.received
         self._waiting.clear()
-        self._bytes = self._paced = self._in_flight_bytes = self.backlog_bytes = 0
+        self._counted_bytes = self._paced_frames = self._in_flight_bytes = self.backlog_bytes = 0
         self._in_flight.clear()
-        self.full = False
+        self.has_overflowed = False
 
-    def unnumbered(self) -> bool:
+    def record_unnumbered(self) -> bool:
         """Record a frame that needs no acknowledgement. Return whether to write it.
 
-        The result is False if the frame was already sent, or if the queue has overflowed (``full``).
+        The result is False if the frame was already sent, or if the queue has overflowed (``has_overflowed``).
         """
-        if self.full:
+        if self.has_overflowed:
             return False
         self._position += 1
         if self._position <= self._seen:
@@ -175,7 +175,7 @@ class InflightWindow(Generic[T]):
         self._seen = self._position
         return True
 
-    def number(self, frame: T, size: int = 0, paced: bool = False) -> tuple[int, bool]:
+    def assign_number(self, frame: T, size: int = 0, paced: bool = False) -> tuple[int, bool]:
         """Record a frame that needs an acknowledgement.
 
         Args:
@@ -186,36 +186,36 @@ class InflightWindow(Generic[T]):
         Returns:
             The packet number, and whether the frame was sent before. The number is 0 if the frame must not be written
             now. That is the case if the frame was queued, if the client already has it, or if the queue has overflowed
-            (``full``).
+            (``has_overflowed``).
         """
-        if self.full:
+        if self.has_overflowed:
             return 0, False
 
         position = self._position = self._position + 1
         if position > self._seen:
             self._seen = position
-            self._open[position] = 0
-        elif position not in self._open:
+            self._unacked_numbers[position] = 0
+        elif position not in self._unacked_numbers:
             return 0, True
 
         # Fast path: the window has space, and no frame is queued.
         if (
-            len(self._in_flight) < self.under_way_max
+            len(self._in_flight) < self.in_flight_max
             and self._in_flight_bytes < self.in_flight_bytes_max
             and not self._waiting
         ):
             return self._put_in_flight(position, size)
 
-        is_backlog = len(self._waiting) < self._expected
+        is_backlog = len(self._waiting) < self._backlog_allowance
         paced = paced and not is_backlog
         counted_bytes = 0 if is_backlog or paced else size
         self._waiting.append((position, frame, size, counted_bytes, paced))
         self.backlog_bytes += size + ENTRY_BYTES
-        self._bytes += counted_bytes
-        self._paced += paced
+        self._counted_bytes += counted_bytes
+        self._paced_frames += paced
 
-        frames_max = self.waiting_max + self._expected + self._paced
-        self.full = len(self._waiting) > frames_max or self._bytes > self.waiting_bytes_max
+        frames_max = self.waiting_max + self._backlog_allowance + self._paced_frames
+        self.has_overflowed = len(self._waiting) > frames_max or self._counted_bytes > self.waiting_bytes_max
         return 0, False
 
     def acknowledge(self, number: int) -> bool:
@@ -223,36 +223,36 @@ class InflightWindow(Generic[T]):
         position = self._positions.pop(number, None)
         if position is None:
             return False
-        del self._open[position]
+        del self._unacked_numbers[position]
         self._in_flight_bytes -= self._in_flight.pop(position, 0)
         return True
 
-    def released(self) -> Iterator[tuple[int, bool, T]]:
+    def release_queued(self) -> Iterator[tuple[int, bool, T]]:
         """Yield ``(number, sent_before, frame)`` for each queued frame that may be written now."""
         while (
             self._waiting
-            and len(self._in_flight) < self.under_way_max
+            and len(self._in_flight) < self.in_flight_max
             and self._in_flight_bytes < self.in_flight_bytes_max
         ):
             position, frame, size, counted_bytes, paced = self._waiting.popleft()
             self.backlog_bytes -= size + ENTRY_BYTES
-            self._bytes -= counted_bytes
-            self._paced -= paced
-            if self._expected > 0:
-                self._expected -= 1
-            if position in self._open:
+            self._counted_bytes -= counted_bytes
+            self._paced_frames -= paced
+            if self._backlog_allowance > 0:
+                self._backlog_allowance -= 1
+            if position in self._unacked_numbers:
                 yield *self._put_in_flight(position, size), frame
 
     def _put_in_flight(self, position: int, size: int) -> tuple[int, bool]:
         self._in_flight[position] = size
         self._in_flight_bytes += size
-        number = self._open[position]
+        number = self._unacked_numbers[position]
         if number:
             return number, True
 
-        number = self._last % NUMBERS_MAX + 1
+        number = self._last_number % NUMBERS_MAX + 1
         while number in self._positions:
             number = number % NUMBERS_MAX + 1
-        self._last = self._open[position] = number
+        self._last_number = self._unacked_numbers[position] = number
         self._positions[number] = position
         return number, False

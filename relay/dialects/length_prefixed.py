@@ -20,8 +20,8 @@ from relay.wire.message import Fields, Message
 
 RequestContext = TypeVar("RequestContext")
 
-NOTHING: Final[tuple[Message, ...]] = ()
-ANSWERS: Final = (kinds.REPLY, kinds.ERROR)
+NO_MESSAGES: Final[tuple[Message, ...]] = ()
+RESPONSE_KINDS: Final = (kinds.REPLY, kinds.ERROR)
 ONE_WAY_KINDS: Final = (kinds.PUSH, kinds.EVENT)
 KINDS: Final = {"call": kinds.PULL, "push": kinds.PUSH, "publish": kinds.PUBLISH}
 """Maps the kind names used in configured route tables to message kinds."""
@@ -42,7 +42,7 @@ class _ErrorBody(msgspec.Struct):
 class LengthPrefixedProtocol(DialectProtocol, Generic[RequestContext]):
     """Splits a byte stream into frames and tracks pending requests.
 
-    Subclasses implement ``size_of``, ``handle_frame`` and ``send``.
+    Subclasses implement ``frame_size``, ``handle_frame`` and ``send``.
 
     Attributes:
         pending: Maps the ``seq`` of each pending request to the data that its response must repeat. The core limits the
@@ -57,7 +57,7 @@ class LengthPrefixedProtocol(DialectProtocol, Generic[RequestContext]):
         self._partial_frame = bytearray()
         self._needed_bytes = 0
 
-    def size_of(self, data: bytes, at: int) -> int:
+    def frame_size(self, data: bytes, at: int) -> int:
         """Return the size of the frame at offset ``at``, including its header, or 0 if more data is needed.
 
         Raises ``RemoteProtocolError`` for an invalid header.
@@ -70,7 +70,7 @@ class LengthPrefixedProtocol(DialectProtocol, Generic[RequestContext]):
 
     def opened(self, turns: DialectScheduler) -> Iterable[Message]:
         self.scheduler = turns
-        return NOTHING
+        return NO_MESSAGES
 
     def receive(self, data: bytes) -> Iterator[Message]:
         if self._partial_frame:
@@ -84,7 +84,7 @@ class LengthPrefixedProtocol(DialectProtocol, Generic[RequestContext]):
         end = len(data)
         try:
             while offset < end:
-                size = self.size_of(data, offset)
+                size = self.frame_size(data, offset)
                 if size > self.frame_bytes_max:
                     raise FrameTooLarge(
                         f"a frame of {size} bytes; at most {self.frame_bytes_max} are allowed (limits.frame_bytes_max)"
@@ -98,7 +98,7 @@ class LengthPrefixedProtocol(DialectProtocol, Generic[RequestContext]):
         except RemoteProtocolError as error:
             self.failed = error
 
-    def unpacked_max(self, frame: bytes) -> int:
+    def decompressed_bytes_max(self, frame: bytes) -> int:
         """Return the maximum size that the compressed data in ``frame`` may expand to."""
         by_ratio = max(len(frame) * self.setting.limits.inflate_ratio_max, UNPACKED_BYTES_FREE)
         return min(by_ratio, self.frame_bytes_max)
@@ -106,13 +106,13 @@ class LengthPrefixedProtocol(DialectProtocol, Generic[RequestContext]):
     def add_pending(self, context: RequestContext) -> int:
         """Record a pending request, and return the sequence number (``seq``) to use for it.
 
-        ``context`` is the data needed to build the response. Call ``answered`` to get it back when the core responds.
+        ``context`` is the data needed to build the response. Call ``take_pending`` to get it back when the core responds.
         """
         self._seq += 1
         self.pending[self._seq] = context
         return self._seq
 
-    def answered(self, answer: Message) -> RequestContext | None:
+    def take_pending(self, answer: Message) -> RequestContext | None:
         """Return the data that ``add_pending`` recorded for a request, or None if the request is unknown.
 
         ``answer`` is the core's response to that request.
@@ -121,7 +121,7 @@ class LengthPrefixedProtocol(DialectProtocol, Generic[RequestContext]):
             return self.pending.get(answer.seq)
         return self.pending.pop(answer.seq, None)
 
-    def refuse(self, pull: Message, error: RelayError) -> None:
+    def reject_call(self, pull: Message, error: RelayError) -> None:
         """Reject ``pull``, a call to this client, by sending the core an error as if the client had replied."""
         fields: Fields = {kinds.ERROR_CODE: number_of(error), kinds.OUTCOME: "not_done"}
         self.scheduler.tell(Message(kinds.ERROR, "", str(error).encode(), kinds.TEXT, seq=pull.seq, fields=fields))
@@ -148,7 +148,7 @@ def error_text(error: Message) -> str:
     return error.body.decode(errors="replace")
 
 
-def text_of(data: bytes, description: str) -> str:
+def decode_utf8(data: bytes, description: str) -> str:
     """Decode UTF-8, or raise a ``RemoteProtocolError`` that names ``description``."""
     try:
         return data.decode()

@@ -22,12 +22,12 @@ class _LastValidJson:
         self.body = b""
 
 
-KNOWN: Final = _LastValidJson()
+LAST_VALID_JSON: Final = _LastValidJson()
 
 
-def checked(body: bytes) -> bytes:
+def require_json(body: bytes) -> bytes:
     """Return ``body`` for embedding in a JSON frame. Raises ``BadBody`` unless it is valid UTF-8 JSON."""
-    if body is KNOWN.body:
+    if body is LAST_VALID_JSON.body:
         return body
     try:
         msgspec.json.decode(body, type=msgspec.Raw)
@@ -41,7 +41,7 @@ def checked(body: bytes) -> bytes:
 def is_json(body: bytes) -> bool:
     """Return whether ``body`` is valid UTF-8 JSON."""
     try:
-        checked(body)
+        require_json(body)
     except BadBody:
         return False
     return True

@@ -24,7 +24,7 @@ class BodySource(Protocol):
     def write(self, data: bytes) -> object:
         """Send ``data`` to the client."""
 
-    def pace(self) -> None:
+    def update_reading(self) -> None:
         """Resume reading if it was paused, now that buffered data has been consumed."""
 
 
@@ -32,10 +32,10 @@ class RequestBody:
     """The body of one request, which the connection feeds and the handler reads.
 
     Attributes:
-        whole: Whether the entire body has arrived.
-        held: The number of buffered bytes.
+        is_complete: Whether the entire body has arrived.
+        buffered_bytes: The number of buffered bytes.
         failure: The error that prevents the rest from being read.
-        expected: Whether the client is waiting for "100 Continue" before it sends the body.
+        expects_continue: Whether the client is waiting for "100 Continue" before it sends the body.
     """
 
     __slots__ = (
@@ -44,24 +44,24 @@ class RequestBody:
         "_pieces",
         "_received_bytes",
         "_waiting",
+        "buffered_bytes",
         "bytes_max",
-        "expected",
+        "expects_continue",
         "failure",
-        "held",
-        "whole",
+        "is_complete",
     )
 
     def __init__(self, length: int, bytes_max: int, expected: bool, connection: BodySource) -> None:
         self._framing: Framing = ChunkedFraming() if length == CHUNKED else ContentLengthFraming(length)
         self.bytes_max = bytes_max
         self._connection = connection
-        self.expected = expected
+        self.expects_continue = expected
         self._pieces: list[bytes] = []
         self._received_bytes = 0
         self._waiting: Deferred[None] | None = None
         self.failure: HttpError | None = None
-        self.held = 0
-        self.whole = False
+        self.buffered_bytes = 0
+        self.is_complete = False
         if length > bytes_max:
             self._fail_as_too_large()
 
@@ -80,26 +80,26 @@ class RequestBody:
 
         if piece:
             self._pieces.append(piece)
-            self.held += len(piece)
+            self.buffered_bytes += len(piece)
             self._received_bytes += len(piece)
             if self._received_bytes > self.bytes_max:
                 self._fail_as_too_large()
                 return b""
-        self.whole = self._framing.done
+        self.is_complete = self._framing.done
         return rest
 
-    def skippable(self) -> bool:
+    def is_skippable(self) -> bool:
         """Return whether to read and discard the rest of the body, instead of closing the connection.
 
         This keeps the connection reusable, but is only worthwhile for a small body.
         """
-        return self.failure is None and not self.expected and self.bytes_max <= HELD_BYTES_MAX
+        return self.failure is None and not self.expects_continue and self.bytes_max <= HELD_BYTES_MAX
 
     def skip(self, data: bytes) -> bytes:
         """Like ``feed``, but discard the body."""
         data = self.feed(data)
         self._pieces.clear()
-        self.held = 0
+        self.buffered_bytes = 0
         return data
 
     def fail(self, failure: HttpError) -> None:
@@ -118,9 +118,9 @@ class RequestBody:
 
     def read_nowait(self) -> bytes | None:
         """Return the body if it has already arrived in one piece, or else None."""
-        if not self.whole or len(self._pieces) != 1:
+        if not self.is_complete or len(self._pieces) != 1:
             return None
-        self.held = 0
+        self.buffered_bytes = 0
         return self._pieces.pop()
 
     async def read(self) -> bytes:
@@ -138,15 +138,15 @@ class RequestBody:
             if self._pieces:
                 piece = b"".join(self._pieces)
                 self._pieces.clear()
-                self.held = 0
-                self._connection.pace()
+                self.buffered_bytes = 0
+                self._connection.update_reading()
                 yield piece
-            elif self.whole:
+            elif self.is_complete:
                 return
             else:
                 self._waiting = Deferred(self._cancelled)
-                if self.expected:
-                    self.expected = False
+                if self.expects_continue:
+                    self.expects_continue = False
                     self._connection.write(CONTINUE)
                 await self._waiting
 
@@ -155,7 +155,7 @@ class RequestBody:
 
     def _fail_as_too_large(self) -> None:
         self._pieces.clear()
-        self.held = 0
+        self.buffered_bytes = 0
         self.failure = HttpError(
             HTTPStatus.REQUEST_ENTITY_TOO_LARGE, f"the body is larger than {self.bytes_max} bytes, the limit here"
         )

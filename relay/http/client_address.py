@@ -86,7 +86,7 @@ class ClientAddressResolver:
             headers: The request headers.
             local: Pass False if a PROXY protocol header has already shown that the client is remote.
         """
-        local = local and on_this_machine(address, headers, self._allowed_origins)
+        local = local and is_local_client(address, headers, self._allowed_origins)
         if self.trusts(address):
             address = self._forwarded_client(address, headers)
         return ClientAddress(address, local)
@@ -109,7 +109,7 @@ class ClientAddressResolver:
         return address
 
 
-def on_this_machine(address: str, headers: Headers | None, pages: Iterable[str] = ()) -> bool:
+def is_local_client(address: str, headers: Headers | None, pages: Iterable[str] = ()) -> bool:
     """Return whether a client is local, according to the conditions in the module docstring.
 
     Args:

@@ -29,8 +29,8 @@ from relay.http.body import HELD_BYTES_MAX, RequestBody
 from relay.http.exchange import HttpExchange
 from relay.http.head import ParsedHead, read
 from relay.http.message import HeadCache, HttpError, HttpPeer, Tunnel
-from relay.http.response_writer import ResponseWriter, head_of
-from relay.http.site import RouteFinder, plain
+from relay.http.response_writer import ResponseWriter, encode_response_head
+from relay.http.site import RouteFinder, render_plain_error
 from relay.util.timer_wheel import TimerEntry, TimerWheel
 
 log = Logger(namespace="relay.protocols.http")
@@ -136,7 +136,7 @@ class HttpFactory:
 class HttpConnection(TimerEntry):
     """Parses and serves the requests on one HTTP/1.1 connection.
 
-    ``exchange`` is the request in progress. The connection has a single timer, which ``watch`` sets to the timeout for
+    ``exchange`` is the request in progress. The connection has a single timer, which ``restart_timer`` sets to the timeout for
     whatever the connection is currently waiting for.
     """
 
@@ -151,10 +151,10 @@ class HttpConnection(TimerEntry):
         "client",
         "exchange",
         "factory",
-        "known",
-        "outlet",
+        "head_cache",
         "reading",
         "write",
+        "writer",
     )
 
     def __init__(self, factory: HttpFactory, client: HttpPeer, lost: Callable[[], None]) -> None:
@@ -162,11 +162,11 @@ class HttpConnection(TimerEntry):
         self.factory = factory
         self.client = client
         self.exchange: RequestProcessor | None = None
-        self.known: HeadCache | None = None
+        self.head_cache: HeadCache | None = None
         """Values cached from the previous request's headers."""
         self.reading = True
         self.write: Callable[[bytes], object] = _discard
-        self.outlet = ResponseWriter(factory.later, self._on_blocked_changed)
+        self.writer = ResponseWriter(factory.later, self._on_blocked_changed)
         self._on_lost = lost
         self._transport: Any = None
         self._data = b""
@@ -190,7 +190,7 @@ class HttpConnection(TimerEntry):
             return
 
         body = None if exchange is None else exchange.body
-        if body is not None and not body.whole:
+        if body is not None and not body.is_complete:
             if not keep_alive or body.failure is not None:
                 self._close(linger=True)
                 return
@@ -200,25 +200,25 @@ class HttpConnection(TimerEntry):
             self._close(linger=False)
             return
 
-        self.watch()
-        self.pace()
+        self.restart_timer()
+        self.update_reading()
         if self._data:
             self._serve_buffered_requests()
 
-    def watch(self) -> None:
+    def restart_timer(self) -> None:
         """Restart the timer for the current phase."""
         timeout_s: float | None = self.factory.options.idle_s
-        if self.exchange is not None and not self.outlet.blocked:
+        if self.exchange is not None and not self.writer.blocked:
             timeout_s = self.exchange.timeout_s()
         if timeout_s is None:
             self.cancel()
         else:
             self.factory.wheel.add(self, timeout_s)
 
-    def pace(self) -> None:
+    def update_reading(self) -> None:
         """Pause or resume reading, depending on how much input is buffered."""
         body = None if self.exchange is None else self.exchange.body
-        should_read = len(self._data) <= AHEAD_BYTES_MAX and (body is None or body.held <= HELD_BYTES_MAX)
+        should_read = len(self._data) <= AHEAD_BYTES_MAX and (body is None or body.buffered_bytes <= HELD_BYTES_MAX)
         if should_read != self.reading and self._transport is not None:
             self.reading = should_read
             if should_read:
@@ -257,7 +257,7 @@ class HttpConnection(TimerEntry):
         self._is_serving = True
         requests_left = REQUESTS_PER_ITERATION_MAX
         try:
-            while self._data and self.exchange is None and not self._is_closing and not self.outlet.blocked:
+            while self._data and self.exchange is None and not self._is_closing and not self.writer.blocked:
                 if not requests_left:
                     self.factory.later(self._serve_buffered_requests)
                     break
@@ -301,17 +301,17 @@ class HttpConnection(TimerEntry):
         data = body.skip(data)
         if body.failure is not None:
             self._close(linger=True)
-        elif body.whole:
+        elif body.is_complete:
             self._skipped_body = None
         return data
 
     def _refuse(self, error: HttpError) -> None:
         """Respond to a malformed request and close the connection."""
         self.factory.refused()
-        response = plain(error)
+        response = render_plain_error(error)
         assert isinstance(response.body, bytes)
         framing = b"Content-Length: %d\r\n" % len(response.body)
-        self.write(head_of(response.status, response.headers, framing, b"close") + response.body)
+        self.write(encode_response_head(response.status, response.headers, framing, b"close") + response.body)
         self._close(linger=False)
 
     def _close(self, linger: bool) -> None:
@@ -342,8 +342,8 @@ class HttpConnection(TimerEntry):
         """Handle the transport becoming blocked or writable."""
         if self._is_closing:
             return
-        self.watch()
-        if self.outlet.blocked:
+        self.restart_timer()
+        if self.writer.blocked:
             return
         if self.exchange is not None:
             self.exchange.unblocked()
@@ -353,13 +353,13 @@ class HttpConnection(TimerEntry):
     def expire(self) -> None:
         """Handle a timeout."""
         exchange = self.exchange
-        if self._is_closing or (self.outlet.blocked and exchange is not None):
+        if self._is_closing or (self.writer.blocked and exchange is not None):
             self.abort()
         elif exchange is None:
             self._close(linger=False)
         elif exchange.expire():
             if self.exchange is exchange:
-                self.watch()
+                self.restart_timer()
         else:
             self.abort()
 
@@ -372,8 +372,8 @@ class HttpConnection(TimerEntry):
     def connectionMade(self) -> None:
         """Wait for a request."""
         self.write = self._transport.write
-        self._transport.registerProducer(self.outlet, True)
-        self.watch()
+        self._transport.registerProducer(self.writer, True)
+        self.restart_timer()
 
     def dataReceived(self, data: bytes) -> None:
         """Pass data to the current request's body, or buffer it if it belongs to a later request.
@@ -389,11 +389,11 @@ class HttpConnection(TimerEntry):
             return
 
         try:
-            if exchange is not None and body is not None and not body.whole:
+            if exchange is not None and body is not None and not body.is_complete:
                 self._data = body.feed(data)
                 exchange.progressed()
                 body.wake()
-                self.pace()
+                self.update_reading()
                 return
 
             if self._skipped_body is not None:
@@ -402,7 +402,7 @@ class HttpConnection(TimerEntry):
             if exchange is None:
                 self._serve_buffered_requests()
             if len(self._data) > AHEAD_BYTES_MAX:
-                self.pace()
+                self.update_reading()
         except Exception:  # noqa: BLE001 - logged; a bug must not propagate to the reactor
             self._abort_after_bug()
 
@@ -413,7 +413,7 @@ class HttpConnection(TimerEntry):
         self._data = b""
         self.write = _discard
         self.cancel()
-        self.outlet.forget()
+        self.writer.detach()
 
         exchange = self.exchange
         self.exchange = None

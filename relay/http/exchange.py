@@ -18,8 +18,8 @@ from twisted.python.failure import Failure
 
 from relay.http.body import RequestBody
 from relay.http.message import TAKEN_OVER, HeadCache, HttpError, Request, Response
-from relay.http.response_writer import PIECE_BYTES_MAX, abandon, chunk, head_of, in_pieces, without_body
-from relay.util.coroutines import run
+from relay.http.response_writer import PIECE_BYTES_MAX, abandon, chunk, encode_response_head, in_pieces, is_bodiless
+from relay.util.coroutines import run_eagerly
 
 if TYPE_CHECKING:
     from relay.http.connection import HttpConnection
@@ -60,16 +60,18 @@ class HttpExchange:
         self._has_timed_out = False
         self.headers_sent = False
 
-        cache = connection.known
+        cache = connection.head_cache
         options = connection.factory.options
         if cache is None or cache.headers is not head.headers or cache.options is not options:
-            cache = connection.known = HeadCache(head.headers, options)
+            cache = connection.head_cache = HeadCache(head.headers, options)
 
         request = self._request = Request(head, connection.client, cache)
         route = self._route = connection.factory.site.find(request)
         self.body = None
         if head.length:
-            self.body = request.body = RequestBody(head.length, route.limits.body_bytes_max, head.expects, connection)
+            self.body = request.body = RequestBody(
+                head.length, route.limits.body_bytes_max, head.expects_continue, connection
+            )
 
     def start(self) -> None:
         """Run the handler."""
@@ -79,14 +81,14 @@ class HttpExchange:
             return
 
         try:
-            result = run(self._route.handler(self._request))
+            result = run_eagerly(self._route.handler(self._request))
         except Exception:  # noqa: BLE001 - a handler's exception is logged and becomes an error response
             self._handle_failure(Failure())
             return
 
         if isinstance(result, Deferred):
             self._work = result
-            self._connection.watch()
+            self._connection.restart_timer()
             # The callbacks may run synchronously.
             result.addCallbacks(self._send_response, self._handle_failure)
         else:
@@ -108,7 +110,7 @@ class HttpExchange:
             return None if self._heartbeat is None else self._heartbeat[0]
         if self._has_timed_out:
             return self._connection.factory.options.idle_s
-        if self.body is None or self.body.whole or self.body.failure is not None:
+        if self.body is None or self.body.is_complete or self.body.failure is not None:
             return limits.answer_s
         return self._connection.factory.options.idle_s if limits.body_s is None else limits.body_s
 
@@ -121,7 +123,7 @@ class HttpExchange:
             self._connection.write(self._heartbeat[1])
         elif self._has_timed_out or work is None:
             return False
-        elif body is None or body.whole or body.failure is not None:
+        elif body is None or body.is_complete or body.failure is not None:
             self._has_timed_out = True
             work.cancel()
         elif self._route.limits.body_s is not None or self._connection.reading:
@@ -132,8 +134,8 @@ class HttpExchange:
         """Update the timer after more of the body has arrived."""
         body = self.body
         assert body is not None
-        if body.whole or body.failure is not None or self._route.limits.body_s is None:
-            self._connection.watch()
+        if body.is_complete or body.failure is not None or self._route.limits.body_s is None:
+            self._connection.restart_timer()
 
     def unblocked(self) -> None:
         """Do nothing, because the ``ResponseWriter`` resumes a streaming body by itself."""
@@ -168,9 +170,9 @@ class HttpExchange:
         head = self._head
         body = self.body
         content = response.body
-        bodiless = without_body(response.status)
+        bodiless = is_bodiless(response.status)
         length = len(content) if isinstance(content, bytes) and response.length is None else response.length
-        chunked = length is None and not head.old
+        chunked = length is None and not head.is_http_10
         # Without a length or chunked encoding, closing the connection marks the end of the body.
         keep_alive = (
             head.keep_alive
@@ -178,7 +180,7 @@ class HttpExchange:
             and not connection.factory.closing
             and (chunked or length is not None)
         )
-        keep_alive = keep_alive and (body is None or body.whole or body.skippable())
+        keep_alive = keep_alive and (body is None or body.is_complete or body.is_skippable())
 
         if bodiless:
             framing = b""
@@ -187,12 +189,12 @@ class HttpExchange:
         else:
             framing = b"Transfer-Encoding: chunked\r\n" if chunked else b""
         if keep_alive:
-            connection_header = b"keep-alive" if head.old else b""
+            connection_header = b"keep-alive" if head.is_http_10 else b""
         else:
             connection_header = b"close"
 
         try:
-            response_head = head_of(response.status, response.headers, framing, connection_header)
+            response_head = encode_response_head(response.status, response.headers, framing, connection_header)
         except ValueError:
             abandon(response)
             self._handle_failure(Failure())
@@ -200,7 +202,7 @@ class HttpExchange:
 
         self.headers_sent = True
         if body is not None:
-            body.expected = False
+            body.expects_continue = False
         if head.method == "HEAD" or bodiless:
             abandon(response)
             connection.write(response_head)
@@ -227,13 +229,13 @@ class HttpExchange:
                 log.failure("failed to stream the response to {path!r}", failure, path=self._head.path)
             connection.abort()
 
-        self._work = work = Deferred.fromCoroutine(connection.outlet.send(connection.write, source, length, chunked))
-        connection.watch()
+        self._work = work = Deferred.fromCoroutine(connection.writer.send(connection.write, source, length, chunked))
+        connection.restart_timer()
         work.addCallbacks(lambda _: connection.finished(keep_alive), broken)
 
     def _hand_over(self, response: Response) -> None:
         """Write the response headers, if any, and hand the connection over to ``response.tunnel``."""
         assert response.tunnel is not None
         if response.status != TAKEN_OVER:
-            self._connection.write(head_of(response.status, response.headers, b""))
+            self._connection.write(encode_response_head(response.status, response.headers, b""))
         self._connection.hand_over(response.tunnel)

@@ -32,7 +32,7 @@ CHUNKED: Final = -1
 
 _AUTHORITY: Final = re.compile(rb"(?:\[[0-9A-Fa-f:.]+(?:%25[\w.~-]+)?\]|[\w.~%-]*)(?::\d{0,5})?", re.ASCII)
 _ABSOLUTE: Final = re.compile(rb"https?://([^/?#]+)([^#]*)", re.IGNORECASE)
-REMEMBERED_BYTES_MAX: Final = 1024
+CACHED_BYTES_MAX: Final = 1024
 """Request heads up to this size are cached.
 
 Clients often repeat the same head, and parsing it costs as much as all other HTTP processing of the request.
@@ -46,9 +46,9 @@ class ParsedHead(msgspec.Struct):
 
     Attributes:
         length: The body length, or ``CHUNKED``.
-        old: Whether the request is HTTP/1.0.
+        is_http_10: Whether the request is HTTP/1.0.
         keep_alive: Whether the connection may be reused.
-        expects: Whether the client is waiting for "100 Continue".
+        expects_continue: Whether the client is waiting for "100 Continue".
     """
 
     method: str
@@ -57,9 +57,9 @@ class ParsedHead(msgspec.Struct):
     query: str
     headers: Headers
     length: int
-    old: bool
+    is_http_10: bool
     keep_alive: bool
-    expects: bool
+    expects_continue: bool
 
 
 class _Collector:
@@ -84,7 +84,7 @@ class _Collector:
 
 def read(data: bytes) -> ParsedHead:
     """Parse a request head, from the method to the blank line. Raises ``HttpError`` if it is invalid."""
-    return _remembered(data) if len(data) <= REMEMBERED_BYTES_MAX else _read(data)
+    return _read_cached(data) if len(data) <= CACHED_BYTES_MAX else _read(data)
 
 
 def _read(data: bytes) -> ParsedHead:
@@ -112,9 +112,9 @@ def _read(data: bytes) -> ParsedHead:
         query="",
         headers=collector.headers,
         length=0,
-        old=version == "1.0",
+        is_http_10=version == "1.0",
         keep_alive=version != "1.0",
-        expects=False,
+        expects_continue=False,
     )
     _apply_headers(head)
 
@@ -153,19 +153,19 @@ def _apply_headers(head: ParsedHead) -> None:
         elif value.lower() != b"100-continue":
             raise HttpError(HTTPStatus.EXPECTATION_FAILED, "this server supports no Expect but 100-continue")
         else:
-            head.expects = not head.old
+            head.expects_continue = not head.is_http_10
 
-    if host_count != 1 and not (head.old and host_count == 0):
+    if host_count != 1 and not (head.is_http_10 and host_count == 0):
         raise _bad_request("a request needs exactly one Host header")
     if is_chunked:
-        if head.old:
+        if head.is_http_10:
             raise _bad_request("Transfer-Encoding needs HTTP/1.1")
         head.length = CHUNKED
     if head.length == 0:
-        head.expects = False
+        head.expects_continue = False
 
 
-_remembered: Final = lru_cache(maxsize=256)(_read)
+_read_cached: Final = lru_cache(maxsize=256)(_read)
 
 
 @lru_cache(maxsize=256)

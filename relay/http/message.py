@@ -62,7 +62,7 @@ class HttpPeer(msgspec.Struct, frozen=True):
 
     def caller(self, headers: Headers) -> client_address.ClientAddress:
         """Identify the sender of a request with ``headers`` on this connection."""
-        return client_address.ClientAddress(self.host, client_address.on_this_machine(self.host, headers))
+        return client_address.ClientAddress(self.host, client_address.is_local_client(self.host, headers))
 
 
 class HttpError(Exception):
@@ -134,10 +134,10 @@ class Request:
         path: The path as it was sent, without percent-decoding.
         rest: The decoded part of the path that matched the route's ``*``.
         body: The ``RequestBody``, which the connection sets. Handlers should call ``read`` instead of using it.
-        known: The connection's ``HeadCache``.
+        head_cache: The connection's ``HeadCache``.
     """
 
-    __slots__ = ("body", "client", "headers", "known", "method", "path", "query", "rest", "target")
+    __slots__ = ("body", "client", "head_cache", "headers", "method", "path", "query", "rest", "target")
 
     def __init__(self, head: ParsedHead, client: HttpPeer, cache: HeadCache) -> None:
         self.body: RequestBody | None = None
@@ -148,12 +148,12 @@ class Request:
         self.headers = head.headers
         self.client = client
         self.rest = ""
-        self.known = cache
+        self.head_cache = cache
 
     @property
     def caller(self) -> client_address.ClientAddress:
         """The client's address, resolved through trusted proxies, and whether the client is local."""
-        cache = self.known
+        cache = self.head_cache
         if cache.caller is None:
             cache.caller = self.client.caller(self.headers)
         return cache.caller
@@ -161,7 +161,7 @@ class Request:
     @property
     def media_type(self) -> bytes:
         """The body's content type in lower case, without parameters."""
-        cache = self.known
+        cache = self.head_cache
         if cache.media_type is None:
             cache.media_type = (self.get(b"content-type") or b"").partition(b";")[0].strip().lower()
         return cache.media_type
@@ -169,7 +169,7 @@ class Request:
     @property
     def coding(self) -> bytes:
         """The body's content coding in lower case, or b"" if it has none."""
-        cache = self.known
+        cache = self.head_cache
         if cache.coding is None:
             cache.coding = self.all(b"content-encoding").strip().lower().removeprefix(b"identity")
         return cache.coding

@@ -20,7 +20,7 @@ from relay.http.body import RequestBody
 from relay.http.exchange import FAILED, LATE
 from relay.http.head import ParsedHead
 from relay.http.message import HeadCache, HttpError, HttpPeer, Request, Response
-from relay.http.response_writer import ResponseWriter, in_pieces, without_body
+from relay.http.response_writer import ResponseWriter, in_pieces, is_bodiless
 from relay.http.site import Route, RouteFinder
 
 log = Logger(namespace="relay.protocols.http")
@@ -89,7 +89,7 @@ class RouteResource(Resource):
 
     async def _respond(self, web_request: Any, response: Response) -> None:
         body = response.body
-        bodiless = without_body(response.status)
+        bodiless = is_bodiless(response.status)
         web_request.defaultContentType = None
         web_request.setResponseCode(int(response.status))
         for name, value in response.headers:
@@ -137,7 +137,7 @@ class RouteResource(Resource):
         try:
             await writer.send(web_request.write, body, response.length, chunked=False)  # twisted.web adds the chunks
         finally:
-            writer.forget()
+            writer.detach()
             update_stall_timer(False)
             if heartbeat.running:
                 heartbeat.stop()
@@ -150,7 +150,7 @@ class _NoConnection:
     def write(self, data: bytes) -> None:
         pass
 
-    def pace(self) -> None:
+    def update_reading(self) -> None:
         pass
 
 
@@ -164,7 +164,9 @@ def _head_of(web_request: Any) -> ParsedHead:
     length = web_request.content.seek(0, io.SEEK_END)
     target = f"{path}?{query}" if query else path
     method = web_request.method.decode("latin-1")
-    return ParsedHead(method, target, path, query, headers, length, old=False, keep_alive=True, expects=False)
+    return ParsedHead(
+        method, target, path, query, headers, length, is_http_10=False, keep_alive=True, expects_continue=False
+    )
 
 
 def _body_of(web_request: Any, length: int, bytes_max: int) -> RequestBody:

@@ -51,7 +51,7 @@ def date_line() -> bytes:
     return _Date.line
 
 
-def head_of(status: int, headers: Headers, framing: bytes, connection: bytes = b"") -> bytes:
+def encode_response_head(status: int, headers: Headers, framing: bytes, connection: bytes = b"") -> bytes:
     """Encode a status line and headers.
 
     Args:
@@ -88,7 +88,7 @@ def _encode_header_lines(
     return b"HTTP/1.1 %d %b\r\nServer: relay\r\n" % (status, REASONS.get(status, b"Unknown")), rest
 
 
-def without_body(status: int) -> bool:
+def is_bodiless(status: int) -> bool:
     """Return whether a response with this status has no body or length (RFC 9110 sections 15.2, 15.3.5 and 15.4.5)."""
     return status < 200 or status == 204 or status == 304
 
@@ -112,7 +112,7 @@ class ResponseWriter:
         self._waiting: Deferred[None] | None = None
         self.blocked = False
 
-    def forget(self) -> None:
+    def detach(self) -> None:
         """Stop calling ``on_change``, because the connection is closed."""
         self._on_change = _noop
 

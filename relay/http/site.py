@@ -17,7 +17,7 @@ import msgspec
 from relay.http.message import TEXT, Handler, HttpError, Request, Response, RouteLimits
 
 
-def plain(error: HttpError) -> Response:
+def render_plain_error(error: HttpError) -> Response:
     """Render an error as a plain-text response."""
     return Response(error.message.encode() + b"\n", error.status, [TEXT, *error.headers])
 
@@ -32,7 +32,7 @@ class Route(msgspec.Struct, frozen=True):
     path: str
     handler: Handler
     limits: RouteLimits = RouteLimits()
-    refusal: Callable[[HttpError], Response] = plain
+    refusal: Callable[[HttpError], Response] = render_plain_error
 
 
 class RouteFinder(Protocol):
@@ -95,7 +95,7 @@ class Site:
         return self._exact.get(unquote_to_bytes(path).decode("latin-1").rstrip("/") or "/")
 
 
-def refusing(status: int, reason: str) -> Route:
+def rejecting_route(status: int, reason: str) -> Route:
     """Build a route that rejects every request."""
 
     async def refuse(request: Request) -> Response:
@@ -104,8 +104,8 @@ def refusing(status: int, reason: str) -> Route:
     return Route("", "", refuse)
 
 
-NOT_FOUND_ROUTE = refusing(HTTPStatus.NOT_FOUND, "there is no page at this path")
-BAD_PATH = {"": refusing(HTTPStatus.BAD_REQUEST, "the path is not UTF-8")}
+NOT_FOUND_ROUTE = rejecting_route(HTTPStatus.NOT_FOUND, "there is no page at this path")
+BAD_PATH = {"": rejecting_route(HTTPStatus.BAD_REQUEST, "the path is not UTF-8")}
 ANY: Methods = {}
 """The methods for ``OPTIONS *``, which refers to the server as a whole."""
 
@@ -123,5 +123,5 @@ def _fallback_route(methods: Methods) -> Route:
             return Response(status=HTTPStatus.NO_CONTENT, headers=allow)
         raise HttpError(HTTPStatus.METHOD_NOT_ALLOWED, f"this path accepts {method_list} only", allow)
 
-    refusal = next((route.refusal for route in methods.values()), plain)
+    refusal = next((route.refusal for route in methods.values()), render_plain_error)
     return Route("", "", answer, refusal=refusal)

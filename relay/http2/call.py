@@ -7,7 +7,7 @@ The ``receiver`` is the ``IProtocol`` that handles the call. Its ``readConnectio
 has sent everything. Its ``connectionLost`` method is called when the call ends, unless the receiver ended the call
 itself with ``finish``.
 
-Output is buffered in ``waiting`` until the client's flow-control windows allow it to be sent. The registered producer
+Output is buffered in ``pending_output`` until the client's flow-control windows allow it to be sent. The registered producer
 is paused while more than ``bufferSize`` bytes are buffered. After ``pauseProducing``, incoming data is buffered too,
 and the client is not granted any more flow-control window for this call.
 """
@@ -59,28 +59,28 @@ class GrpcCall(TimerEntry):
         "_started_at",
         "bufferSize",
         "closed",
-        "ended",
-        "ending",
+        "final_trailers",
+        "has_progressed",
+        "has_request_ended",
         "headers_sent",
         "long_lived",
-        "moved",
-        "number",
+        "pending_output",
         "receiver",
         "request",
+        "stream_id",
         "timeout_s",
         "unread",
-        "waiting",
     )
 
     def __init__(self, connection: Http2Connection, number: int, request: Request) -> None:
         super().__init__()
         self._connection = connection
-        self.number = number
+        self.stream_id = number
         self.request = request
         self.receiver: Any = None
-        self.waiting = bytearray()
+        self.pending_output = bytearray()
         self.headers_sent = False
-        self.moved = True
+        self.has_progressed = True
         """Whether the client has accepted any data since the last periodic check."""
         self.long_lived = False
         """Whether the call is a long-lived client session.
@@ -89,10 +89,10 @@ class GrpcCall(TimerEntry):
         Instead, its receiver enforces its own limits. The receiver's ``note_activity`` method is called when the client
         answers a ping.
         """
-        self.ending: Trailers | None = None
+        self.final_trailers: Trailers | None = None
         """The trailers to send, or None until they are known. An empty list ends the response without trailers."""
         self.closed = False
-        self.ended = False
+        self.has_request_ended = False
         """Whether the client has finished sending."""
         self.unread = 0
         """The number of received bytes that have not yet been added back to the client's flow-control window."""
@@ -109,31 +109,31 @@ class GrpcCall(TimerEntry):
 
     def write(self, data: bytes) -> None:
         """Send ``data`` as flow control allows."""
-        if not self.closed and self.ending is None:
-            self.waiting += data
-            self._connection.pump(self)
+        if not self.closed and self.final_trailers is None:
+            self.pending_output += data
+            self._connection.send_output(self)
 
-    def last(self, data: bytes) -> None:
+    def write_last(self, data: bytes) -> None:
         """Send ``data`` and end the call with OK. The receiver is not notified again."""
-        if not self.closed and self.ending is None:
+        if not self.closed and self.final_trailers is None:
             self.receiver = None
-            self.waiting += data
-            self.ending = OK_TRAILERS
-            self._connection.pump(self)
+            self.pending_output += data
+            self.final_trailers = OK_TRAILERS
+            self._connection.send_output(self)
 
     def finish(self, code: int = status.OK, reason: str = "", more: Trailers | None = None) -> None:
         """End the call with a status, after any buffered data. The receiver is not notified again."""
-        if self.closed or self.ending is not None:
+        if self.closed or self.final_trailers is not None:
             return
         self.receiver = None
-        self.ending = trailers(code, reason, more)
-        self._connection.pump(self)
+        self.final_trailers = trailers(code, reason, more)
+        self._connection.send_output(self)
 
     def loseConnection(self) -> None:
         """End the call with OK. ``connectionLost`` follows once everything has been sent."""
-        if not self.closed and self.ending is None:
-            self.ending = OK_TRAILERS
-            self._connection.pump(self)
+        if not self.closed and self.final_trailers is None:
+            self.final_trailers = OK_TRAILERS
+            self._connection.send_output(self)
 
     def abortConnection(self) -> None:
         """Cancel the call immediately."""
@@ -144,7 +144,7 @@ class GrpcCall(TimerEntry):
         """Register a producer, which will be paused whenever the client does not keep up."""
         self._producer = producer
 
-    def within(self, seconds: float | None) -> None:
+    def set_timeout(self, seconds: float | None) -> None:
         """Set the call's timer to ``seconds`` or to the client's deadline, whichever is sooner.
 
         If ``seconds`` is None, only the client's deadline applies.
@@ -175,7 +175,7 @@ class GrpcCall(TimerEntry):
                 self._buffered_input = buffered[index:] + self._buffered_input
                 return
             self._deliver(data)
-        if self.ended and buffered and self.receiver is not None:
+        if self.has_request_ended and buffered and self.receiver is not None:
             self.receiver.readConnectionLost()
 
     # --- for the connection ---------------------------------------------------------------------------------------
@@ -192,11 +192,11 @@ class GrpcCall(TimerEntry):
         if self.receiver is not None:
             self.receiver.dataReceived(data)
         if not self._paused and not self._buffered_input:
-            self._connection.read(self)
+            self._connection.reopen_window(self)
 
     def complete(self) -> None:
         """Handle the end of the request."""
-        self.ended = True
+        self.has_request_ended = True
         if not self._buffered_input and self.receiver is not None:
             self.receiver.readConnectionLost()
 
@@ -205,11 +205,11 @@ class GrpcCall(TimerEntry):
         producer = self._producer
         if producer is None:
             return
-        over_limit = len(self.waiting) > self.bufferSize
+        over_limit = len(self.pending_output) > self.bufferSize
         if over_limit and not self._producer_paused:
             self._producer_paused = True
             producer.pauseProducing()
-        elif self._producer_paused and not self.waiting:
+        elif self._producer_paused and not self.pending_output:
             self._producer_paused = False
             producer.resumeProducing()
 
@@ -217,7 +217,7 @@ class GrpcCall(TimerEntry):
         """Release the call and notify the receiver. ``clean`` distinguishes a deliberate close from a failure."""
         self.closed = True
         self.cancel()
-        self.waiting.clear()
+        self.pending_output.clear()
         self._buffered_input = []
         self._producer = None
         receiver = self.receiver

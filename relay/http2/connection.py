@@ -32,7 +32,7 @@ from relay.http.message import HeadCache, Headers, HttpPeer, Request
 from relay.http2 import status
 from relay.http2.call import GrpcCall, timeout_s
 from relay.http2.flow_control import SendScheduler
-from relay.http2.h2_tuning import WINDOW_BYTES, FrameSizeGuard, Http2Options, machine, start
+from relay.http2.h2_tuning import WINDOW_BYTES, FrameSizeGuard, Http2Options, create_h2_connection, initiate_connection
 from relay.http2.methods import BODY_S
 from relay.util.timer_wheel import TimerEntry, TimerWheel
 
@@ -112,31 +112,31 @@ class Http2Connection(TimerEntry):
         self._idle_checks = 0
         self._head_cache: HeadCache | None = None
         self._frame_size_guard = FrameSizeGuard()
-        self._h2 = machine(options)
+        self._h2 = create_h2_connection(options)
         self._flow = SendScheduler(self._h2, self._response_complete, self._flush)
 
     # --- for calls ------------------------------------------------------------------------------------------------
 
-    def pump(self, call: GrpcCall) -> None:
+    def send_output(self, call: GrpcCall) -> None:
         """Send as much of the call's output as flow control allows. Once all of it is sent, send the trailers."""
         if not self._closing:
             self._flow.send(call)
             self._flush()
 
-    def read(self, call: GrpcCall) -> None:
+    def reopen_window(self, call: GrpcCall) -> None:
         """Let the client send more request data by reopening its window, unless too much is already buffered."""
         size = call.unread
-        if size <= WINDOW_BYTES // 2 or call.ended or call.closed or self._closing:
+        if size <= WINDOW_BYTES // 2 or call.has_request_ended or call.closed or self._closing:
             return
         if call.long_lived or _reserve_body_bytes(self._bodies, call, size):
             call.unread = 0
-            self._h2.increment_flow_control_window(size, call.number)
+            self._h2.increment_flow_control_window(size, call.stream_id)
             self._flush()
 
     def reset(self, call: GrpcCall, code: int) -> None:
         """End ``call`` at once."""
         if not self._closing:
-            self._reset_stream(call.number, code)
+            self._reset_stream(call.stream_id, code)
         self._remove_call(call)
         call.lost()
         self._flush()
@@ -168,18 +168,18 @@ class Http2Connection(TimerEntry):
 
     def _response_complete(self, call: GrpcCall) -> None:
         """Finish a call whose response is complete. If the client is still sending, tell it to stop."""
-        if not call.ended:
-            self._reset_stream(call.number, ErrorCodes.NO_ERROR)
+        if not call.has_request_ended:
+            self._reset_stream(call.stream_id, ErrorCodes.NO_ERROR)
         self._remove_call(call)
         call.lost(clean=True)
 
     def _remove_call(self, call: GrpcCall) -> None:
-        self._calls.pop(call.number, None)
+        self._calls.pop(call.stream_id, None)
         self._flow.waiting.pop(call, None)
         if self._bodies.pop(call, None) is not None:
             self._has_freed_body_bytes = True
         if self._is_draining and not self._calls:
-            self.wheel.after(0.0, self._close)  # After the call's trailers have been written.
+            self.wheel.call_later(0.0, self._close)  # After the call's trailers have been written.
 
     def _flush(self) -> None:
         """Write h2's pending output. While input is being processed, this is deferred until the end."""
@@ -188,7 +188,7 @@ class Http2Connection(TimerEntry):
         if self._has_freed_body_bytes and not self._closing:
             self._has_freed_body_bytes = False
             for call in list(self._bodies):
-                self.read(call)
+                self.reopen_window(call)
 
         data = self._h2.data_to_send()
         if data:
@@ -261,12 +261,12 @@ class Http2Connection(TimerEntry):
             return
 
         request = _build_request(event.headers, self._client, self._head_cache)
-        self._head_cache = request.known
+        self._head_cache = request.head_cache
         call = GrpcCall(self, event.stream_id, request)
-        self._calls[call.number] = call
+        self._calls[call.stream_id] = call
         if not (request.get(b"content-type") or b"").startswith(GRPC) or request.method != "POST":
             call.receiver = _NotGrpc(self, self._h2, call)
-            call.within(BODY_S)
+            call.set_timeout(BODY_S)
             return
 
         try:
@@ -335,7 +335,7 @@ class Http2Connection(TimerEntry):
     def connectionMade(self) -> None:
         """Send the server's settings and start the periodic check."""
         self._transport.registerProducer(self._flow, True)
-        start(self._h2)
+        initiate_connection(self._h2)
         if self._options.calls_max > 1:
             self._h2.increment_flow_control_window((self._options.calls_max - 1) * WINDOW_BYTES)
         self._flush()
@@ -409,8 +409,8 @@ class Http2Connection(TimerEntry):
             self._idle_checks = 0
 
         for call in list(self._flow.waiting):
-            if call.moved or call.long_lived:
-                call.moved = False
+            if call.has_progressed or call.long_lived:
+                call.has_progressed = False
             else:
                 self.reset(call, ErrorCodes.CANCEL)
 
@@ -431,13 +431,15 @@ class _NotGrpc(Protocol):
     def readConnectionLost(self) -> None:
         """Send the response. Its body is subject to flow control like that of any call."""
         call = self._call
-        self._engine.send_headers(call.number, [(b":status", b"415"), (b"content-type", b"text/plain; charset=utf-8")])
+        self._engine.send_headers(
+            call.stream_id, [(b":status", b"415"), (b"content-type", b"text/plain; charset=utf-8")]
+        )
         if call.request.method != "HEAD":
-            call.waiting += b"HTTP/2 is for gRPC here; for pages and the HTTP API use HTTP/1.1\n"
+            call.pending_output += b"HTTP/2 is for gRPC here; for pages and the HTTP API use HTTP/1.1\n"
         call.receiver = None
         call.headers_sent = True
-        call.ending = []
-        self._connection.pump(call)
+        call.final_trailers = []
+        self._connection.send_output(call)
 
 
 def _build_request(headers: Headers, client: HttpPeer, cache: HeadCache | None) -> Request:
@@ -473,9 +475,9 @@ def _build_request(headers: Headers, client: HttpPeer, cache: HeadCache | None) 
         query="",
         headers=regular_headers,
         length=0,
-        old=False,
+        is_http_10=False,
         keep_alive=True,
-        expects=False,
+        expects_continue=False,
     )
     return Request(head, client, cache)
 

@@ -51,9 +51,9 @@ class SendScheduler:
     def send(self, call: GrpcCall) -> None:
         """Send as much of the call's output as flow control allows. Once all of it is sent, send the trailers."""
         h2 = self._h2
-        stream_id = call.number
-        output = call.waiting
-        trailers = call.ending
+        stream_id = call.stream_id
+        output = call.pending_output
+        trailers = call.final_trailers
         if self.blocked:
             self.waiting[call] = None
             call.update_producer()
@@ -75,7 +75,7 @@ class SendScheduler:
                 return
             h2.send_data(stream_id, bytes(output[:size]))
             del output[:size]
-            call.moved = True
+            call.has_progressed = True
             self.note_progress()
 
         if trailers is not None:

@@ -116,7 +116,7 @@ def _receive_goaway(frame: GoAwayFrame) -> tuple[list[Any], list[Any]]:
     return [], [event]
 
 
-def start(engine: H2Connection) -> None:
+def initiate_connection(engine: H2Connection) -> None:
     """Send the server's settings, and turn off h2's enforcement of the limit on concurrent streams.
 
     A client may exceed the limit before it receives the settings, and h2 would respond by closing the whole connection.
@@ -126,7 +126,7 @@ def start(engine: H2Connection) -> None:
     engine.local_settings._settings[SettingCodes.MAX_CONCURRENT_STREAMS] = deque([2**31])
 
 
-def machine(options: Http2Options) -> H2Connection:
+def create_h2_connection(options: Http2Options) -> H2Connection:
     """Create an h2 connection with the limits that are advertised to the client."""
     config = H2Configuration(
         client_side=False, header_encoding=None, validate_outbound_headers=False, normalize_outbound_headers=False

@@ -20,7 +20,7 @@ from relay.errors import FrameTooLarge, RemoteProtocolError
 from relay.http.message import HttpError, Request
 from relay.http2 import status
 from relay.http2.call import GrpcCall
-from relay.util.coroutines import run
+from relay.util.coroutines import run_eagerly
 from relay.wire.grpc_lengths import framed, taken
 
 log = Logger(namespace="relay.protocols.http2")
@@ -58,7 +58,7 @@ class MessageReceiver:
         Any exception other than ``GrpcError`` or ``HttpError`` is logged as a bug.
         """
         error = failure.value
-        if self.call.closed or self.call.ending is not None:
+        if self.call.closed or self.call.final_trailers is not None:
             return  # The function was cancelled.
         if isinstance(error, HttpError):
             self.call.finish(status.OF_HTTP.get(error.status, status.UNKNOWN), error.message)
@@ -75,7 +75,7 @@ class MessageReceiver:
 
     def connectionMade(self) -> None:
         """Start the timeout for receiving the request."""
-        self.call.within(BODY_S)
+        self.call.set_timeout(BODY_S)
 
     def dataReceived(self, data: bytes) -> None:
         """Buffer ``data`` and handle the messages that it completes."""
@@ -133,7 +133,7 @@ class UnaryMethod(MessageReceiver):
 
     def _check_caller(self, admit: Admit) -> None:
         try:
-            result = run(admit(self.call.request))
+            result = run_eagerly(admit(self.call.request))
         except Exception:  # noqa: BLE001 - fail() reports it to the client and logs bugs
             self.fail(Failure())
             return
@@ -145,13 +145,13 @@ class UnaryMethod(MessageReceiver):
     def readConnectionLost(self) -> None:
         """Run the function, now that the request is complete."""
         call = self.call
-        call.within(None)
+        call.set_timeout(None)
         if self._message is None or self._buffer:
             call.finish(status.INVALID_ARGUMENT, "the request ends before its message does")
             return
 
         try:
-            result = run(self.answer(call.request, self._message))
+            result = run_eagerly(self.answer(call.request, self._message))
         except Exception:  # noqa: BLE001 - fail() reports it to the client and logs bugs
             self.fail(Failure())
             return
@@ -169,7 +169,7 @@ class UnaryMethod(MessageReceiver):
         """Send the response and end the call."""
         call = self.call
         if not call.closed:
-            call.last(framed(result))
+            call.write_last(framed(result))
 
     def connectionLost(self, reason: Failure) -> None:
         """Cancel the function if it is still running."""

@@ -104,7 +104,7 @@ class IRemoteNodes(Interface):
         """Choose the node that should handle a call.
 
         Args:
-            own: This node's providers, as returned by ``ProcedureRouter.offer``.
+            own: This node's providers, as returned by ``ProcedureRouter.summarize_providers``.
             passed: Bitmask of nodes to skip because they turned out to have no provider.
 
         Returns:
@@ -282,7 +282,7 @@ class ILocalNode(Interface):
 
 
 class IRemoteAdmin(Interface):
-    """Handles admin requests forwarded by other nodes. ``Hub.operators`` is None until a handler is installed."""
+    """Handles admin requests forwarded by other nodes. ``Hub.remote_admin`` is None until a handler is installed."""
 
     def pull(message: Message, reply: Callable[[Message], object]) -> Callable[[], None]:
         """Run the admin operation in ``message``, and return a function that cancels it. Raises ``RelayError``."""
@@ -297,7 +297,7 @@ class IRemoteAdmin(Interface):
 class ISignaling(Interface):
     """Signaling for peer-to-peer calls (``relay.nat.signaling``).
 
-    ``Hub.calls`` is None until the signaling service is created.
+    ``Hub.signaling`` is None until the signaling service is created.
     """
 
     def pull(realm: str, session: str, message: Message, reply: Callable[[Message], object]) -> Callable[[], None]:
@@ -322,7 +322,7 @@ class IRooms(Interface):
 
 
 class ISharedTables(Interface):
-    """Small tables that are replicated to all nodes of a cluster. ``Hub.shared`` is None on a standalone node."""
+    """Small tables that are replicated to all nodes of a cluster. ``Hub.shared_tables`` is None on a standalone node."""
 
     def put(table: str, name: str, value: bytes) -> Awaitable[None]:
         """Store a value, and wait until a majority of the nodes has it. Raises ``RelayError``."""

@@ -77,7 +77,7 @@ class DirectProcedures:
     @app.pull
     def plan(self, caller: Kind, callee: Kind) -> list[Method]:
         """Return the hole punching methods for two NAT types, most promising first."""
-        return self._strategy_stats.order(caller, callee)
+        return self._strategy_stats.rank_methods(caller, callee)
 
     @app.pull
     def result(self, ctx: app.Context, call: Name, caller: Kind, callee: Kind, method: Method, opened: bool) -> None:
@@ -86,7 +86,7 @@ class DirectProcedures:
         Only the first ``RESULTS_MAX`` reports from each participant in a call are counted. Reports affect only the
         order in which methods are suggested, so a dishonest client cannot disable a method.
         """
-        leg = self._signaling.leg(ctx.session, call)
+        leg = self._signaling.get_leg(ctx.session, call)
         leg.results += 1
         if leg.results <= RESULTS_MAX:
             self._strategy_stats.record(caller, callee, method, opened)
@@ -109,7 +109,7 @@ class TurnProcedures:
 
     def __init__(self, hub: Hub, issue: Callable[[str, str, float], Credentials]) -> None:
         self._issue = issue
-        hub.guards["$turn"] = _require_direct_permission
+        hub.system_procedure_guards["$turn"] = _require_direct_permission
 
     @app.pull
     def credentials(self, ctx: app.Context) -> Credentials:
@@ -117,7 +117,7 @@ class TurnProcedures:
         session = ctx.session
         address = "" if session.peer is None else session.peer.address
         expires_at = session.identity.expires_at
-        lifetime_s = math.inf if expires_at is None else max(0.0, expires_at - session.hub.wall())
+        lifetime_s = math.inf if expires_at is None else max(0.0, expires_at - session.hub.unix_time())
         return self._issue(session.realm.name, session.user or f"@{address}", lifetime_s)
 
 

@@ -51,9 +51,9 @@ if TYPE_CHECKING:
 PREFIX: Final = "$direct"
 RING: Final = "$direct.ring"
 END: Final = "$direct.end"
-RUNG_MAX: Final = 16
+INVITED_SESSIONS_MAX: Final = 16
 """The maximum number of a user's sessions that one node invites to a call. The newest sessions are chosen."""
-IDS_BYTES_MAX: Final = 64
+CALL_ID_BYTES_MAX: Final = 64
 """The number of bytes at the start of a forwarded body that are searched for the call ID."""
 
 
@@ -73,12 +73,12 @@ class CallTarget(msgspec.Struct, frozen=True):
 
 @attrs.define(eq=False)
 class CallLeg:
-    """One session's side of a call. ``other`` is the remote session's ID, or '' until the call is accepted."""
+    """One session's side of a call. ``peer_session_id`` is the remote session's ID, or '' until the call is accepted."""
 
-    call: str
+    call_id: str
     session: Session
-    other: str = ""
-    calling: bool = False
+    peer_session_id: str = ""
+    is_caller: bool = False
     results: int = 0
     """The number of hole punching results that the session has reported."""
 
@@ -106,8 +106,8 @@ class SignalingService:
         self._servers = servers
         self._random_id = random_id
         self._calls: dict[str, dict[str, CallLeg]] = {}
-        self._of: dict[Session, dict[str, CallLeg]] = {}
-        hub.guards[PREFIX] = lambda session, name: None
+        self._legs_by_session: dict[Session, dict[str, CallLeg]] = {}
+        hub.system_procedure_guards[PREFIX] = lambda session, name: None
 
     def __len__(self) -> int:
         return len(self._calls)
@@ -125,14 +125,14 @@ class SignalingService:
         else:
             await consult_authorizer(caller, "direct", "session", session)  # its node checks the permissions
         limit = self.config.calls_per_session_max
-        own_legs = self._of.get(caller, {}).values()
-        if sum(1 for leg in own_legs if leg.calling or leg.other) >= limit:
+        own_legs = self._legs_by_session.get(caller, {}).values()
+        if sum(1 for leg in own_legs if leg.is_caller or leg.peer_session_id) >= limit:
             raise errors.LimitExceeded(f"at most {limit} calls per session (direct.calls_per_session_max)")
 
         leg = self._add_leg(self._random_id(), caller)
         realm = caller.realm.name
-        leg.calling = True
-        invite = _describe_session(caller, leg.call, details.ways)
+        leg.is_caller = True
+        invite = _describe_session(caller, leg.call_id, details.ways)
         invite.info = details.info
         target = CallTarget(invite, user, session, device, Delegation.of(caller, "direct").patterns)
 
@@ -147,13 +147,15 @@ class SignalingService:
 
         try:
             accepted = await _first_accepted([Deferred.fromCoroutine(self._invite(realm, target)), *attempts])
-            leg.other = accepted.session
+            leg.peer_session_id = accepted.session
         finally:
-            accepted_by = leg.other if leg.call in self._of.get(caller, ()) else ""
-            self._end_local_legs(_end_message(leg.call), accepted_by)
+            accepted_by = leg.peer_session_id if leg.call_id in self._legs_by_session.get(caller, ()) else ""
+            self._end_local_legs(_end_message(leg.call_id), accepted_by)
             for node_mask in node_masks:
-                self._call_remote(node_mask, realm, accepted_by, _end_message(leg.call)).addErrback(_ignore_relay_error)
-            if not leg.other:
+                self._call_remote(node_mask, realm, accepted_by, _end_message(leg.call_id)).addErrback(
+                    _ignore_relay_error
+                )
+            if not leg.peer_session_id:
                 self._remove_leg(leg)
         return self._with_local_servers(accepted)
 
@@ -163,7 +165,7 @@ class SignalingService:
         Raises ``NoReceiver`` if the sender is not in that call. For other failures, the returned Deferred fails with a
         ``RelayError``.
         """
-        leg = self.leg(sender, _parse_call_id(text))
+        leg = self.get_leg(sender, _parse_call_id(text))
         message = Message(kinds.PUSH, name, text, kinds.RAW if codec == kinds.RAW else kinds.TEXT, sender=sender.sender)
 
         def peer_gone(failure: Failure) -> Failure:
@@ -175,38 +177,40 @@ class SignalingService:
                 self._remove_leg(leg)
             return failure
 
-        if leg.other not in self._calls[leg.call]:
-            for node_mask in self._find_nodes(sender.realm.name, Target(internode.SESSION, leg.other)):
-                return self._call_remote(node_mask, sender.realm.name, leg.other, message).addErrback(peer_gone)
-        return execute(self._deliver, leg.other, message).addErrback(peer_gone)
+        if leg.peer_session_id not in self._calls[leg.call_id]:
+            for node_mask in self._find_nodes(sender.realm.name, Target(internode.SESSION, leg.peer_session_id)):
+                return self._call_remote(node_mask, sender.realm.name, leg.peer_session_id, message).addErrback(
+                    peer_gone
+                )
+        return execute(self._deliver, leg.peer_session_id, message).addErrback(peer_gone)
 
     def describe(self, session: Session) -> CallInvite:
         """Return the description of ``session`` that the other party of a call would receive."""
         return self._with_local_servers(_describe_session(session, "", ()))
 
-    def leg(self, session: Session, call: str) -> CallLeg:
+    def get_leg(self, session: Session, call: str) -> CallLeg:
         """Return the session's side of an established call. Raises ``NoReceiver``."""
-        leg = self._of.get(session, {}).get(call)
-        if leg is None or not leg.other:
+        leg = self._legs_by_session.get(session, {}).get(call)
+        if leg is None or not leg.peer_session_id:
             raise errors.NoReceiver(f"there is no call {call!r}: it has ended or has not been accepted yet")
         return leg
 
     def leave(self, session: Session, call: str) -> None:
         """End one of the session's calls and notify the other party."""
-        leg = self._of.get(session, {}).get(call)
+        leg = self._legs_by_session.get(session, {}).get(call)
         if leg is None:
             return
         self._remove_leg(leg)
-        if leg.other:
+        if leg.peer_session_id:
             realm = session.realm.name
             end = _end_message(call, session)
             self._end_local_legs(end, "")
-            for node_mask in self._find_nodes(realm, Target(internode.SESSION, leg.other)):
+            for node_mask in self._find_nodes(realm, Target(internode.SESSION, leg.peer_session_id)):
                 self._call_remote(node_mask, realm, "", end).addErrback(_ignore_relay_error)
 
     def session_ended(self, session: Session, text: str) -> None:
         """End all calls of a session that has ended (plugin hook)."""
-        for call in list(self._of.get(session, ())):
+        for call in list(self._legs_by_session.get(session, ())):
             self.leave(session, call)
 
     def pull(
@@ -237,7 +241,7 @@ class SignalingService:
         async def invite_leg(leg: CallLeg) -> CallInvite:
             reply = await self._node.pull_session(leg.session, message, self.config.ring_s)
             path_types = handshake.read(reply, CallAccepted).ways if reply.body.startswith(b"{") else ()
-            leg.other = target.ring.session  # set now, because its very next frame may use the call
+            leg.peer_session_id = target.ring.session  # set now, because its very next frame may use the call
             return _describe_session(leg.session, call, path_types)
 
         legs = [self._add_leg(call, session) for session in _eligible_sessions(self._hub, realm, target)]
@@ -245,14 +249,14 @@ class SignalingService:
             return await _first_accepted([Deferred.fromCoroutine(invite_leg(leg)) for leg in legs])
         finally:
             for leg in legs:
-                if not leg.other:
+                if not leg.peer_session_id:
                     self._remove_leg(leg)
                     self._notify_end(leg)
 
     def _deliver(self, session: str, message: Message) -> None:
         call = _parse_call_id(message.body)
         leg = self._calls.get(call, {}).get(session)
-        if leg is None or message.sender is None or leg.other != message.sender.session:
+        if leg is None or message.sender is None or leg.peer_session_id != message.sender.session:
             raise errors.NoReceiver(f"there is no call {call!r}: the other side has left")
         self._node.push_session(leg.session, message)
 
@@ -265,16 +269,16 @@ class SignalingService:
         """
         for leg in list(self._calls.get(end.body.decode(), {}).values()):
             if end.sender is None:
-                has_ended = not leg.calling and leg.session.id != accepted_by
+                has_ended = not leg.is_caller and leg.session.id != accepted_by
             else:
-                has_ended = leg.other == end.sender.session
+                has_ended = leg.peer_session_id == end.sender.session
             if has_ended:
                 self._remove_leg(leg)
                 self._notify_end(leg)
 
     def _notify_end(self, leg: CallLeg) -> None:
         if not leg.session.ended:
-            self._node.push_session(leg.session, _end_message(leg.call))
+            self._node.push_session(leg.session, _end_message(leg.call_id))
 
     def _with_local_servers(self, invite: CallInvite) -> CallInvite:
         """Add this node's STUN and TURN details to an invitation for a local client."""
@@ -287,17 +291,17 @@ class SignalingService:
             text = f"the node's limit of {self.config.calls_max} calls is reached (direct.calls_max)"
             raise errors.LimitExceeded(text, temporary=True)
         leg = self._calls.setdefault(call, {})[session.id] = CallLeg(call, session)
-        self._of.setdefault(session, {})[call] = leg
+        self._legs_by_session.setdefault(session, {})[call] = leg
         return leg
 
     def _remove_leg(self, leg: CallLeg) -> None:
-        call_legs = self._calls.get(leg.call, {})
+        call_legs = self._calls.get(leg.call_id, {})
         if call_legs.pop(leg.session.id, None) and not call_legs:
-            del self._calls[leg.call]
+            del self._calls[leg.call_id]
 
-        session_legs = self._of.get(leg.session, {})
-        if session_legs.pop(leg.call, None) and not session_legs:
-            del self._of[leg.session]
+        session_legs = self._legs_by_session.get(leg.session, {})
+        if session_legs.pop(leg.call_id, None) and not session_legs:
+            del self._legs_by_session[leg.session]
 
     # --- other nodes ----------------------------------------------------------------------------------------------
 
@@ -378,7 +382,7 @@ def _eligible_sessions(hub: Hub, realm: str, target: CallTarget) -> list[Session
     ]
     if not permitted:
         raise errors.Denied("the other side has no permission `direct` for this user")
-    return permitted[:RUNG_MAX]
+    return permitted[:INVITED_SESSIONS_MAX]
 
 
 async def _first_accepted(attempts: list[Deferred[CallInvite]]) -> CallInvite:
@@ -418,7 +422,7 @@ def _combined_error(refusals: list[BaseException | None]) -> errors.RelayError:
 
 
 def _parse_call_id(text: bytes) -> str:
-    return text[:IDS_BYTES_MAX].partition(b" ")[0].decode("ascii", "replace")
+    return text[:CALL_ID_BYTES_MAX].partition(b" ")[0].decode("ascii", "replace")
 
 
 def _end_message(call: str, leaving: Session | None = None) -> Message:

@@ -38,7 +38,7 @@ from relay.core.rpc.system_access import SystemProcedureGuard
 from relay.node.admission import AdmissionService
 from relay.node.auth import AuthService
 from relay.node.bridges.webhooks import WebhookService
-from relay.node.config_view import settings
+from relay.node.config_view import list_settings
 from relay.node.core import CoreService
 from relay.node.health import HealthService
 from relay.node.service import NodeService, NodeServices
@@ -57,7 +57,7 @@ class AdminService(NodeService):
     def __init__(self, node: NodeServices) -> None:
         config = node.config
         core = node[CoreService]
-        gate = node[AdmissionService].gate
+        gate = node[AdmissionService].admission
         dispatcher = core.dispatcher
         hub = core.hub
         requester = RouterRequester(core.hub)
@@ -76,13 +76,13 @@ class AdminService(NodeService):
             lambda: 0 if cluster is None else cluster.leader(),
             config.cluster is not None or config.store.kind == "redis",
         )
-        dispatcher.join(self._fanout)
+        dispatcher.set_remote_dispatcher(self._fanout)
         self._remote_requests = RemoteRequestHandler(dispatcher, has_workers)
 
         # Each of these objects registers its operations with the dispatcher.
         MessageOperations(dispatcher, hub, core.router, requester)
         channels = ChannelOperations(
-            dispatcher, hub, core.router, core.sessions.memberships, requester, node.history_catalogs, gate.lane
+            dispatcher, hub, core.router, core.sessions.memberships, requester, node.history_catalogs, gate.fast_path
         )
         queues = QueueOperations(dispatcher, hub, core.router.queues, requester)
         self._samplers = channels.activity, queues.activity
@@ -92,16 +92,16 @@ class AdminService(NodeService):
         ProcedureOperations(dispatcher, hub)
         WebhookOperations(dispatcher, node[WebhookService])
         ClusterOperations(dispatcher, cluster, node[HealthService].summary)
-        TokenOperations(dispatcher, lambda: node.config.auth.jwt, auth.of_token, hub.wall)
+        TokenOperations(dispatcher, lambda: node.config.auth.jwt, auth.identify_token, hub.unix_time)
         self._traces = TraceOperations(dispatcher, hub, config.api, self._fanout)
-        ConfigOperations(dispatcher, lambda: settings(node.config), node.file, lambda: node.config.auth.jwt)
+        ConfigOperations(dispatcher, lambda: list_settings(node.config), node.config_file, lambda: node.config.auth.jwt)
 
         self.log_buffer = LogBuffer(config.api.log_lines_max, self._passes_level_filter)
-        self._levels = node.levels
-        LoggerOperations(dispatcher, node.levels, node.reactor, hub.wall)
+        self._levels = node.log_levels
+        LoggerOperations(dispatcher, node.log_levels, node.reactor, hub.unix_time)
         DrainOperations(dispatcher, gate)
 
-        refusals = self.refusals = RejectionLog(hub.wall, config.api.refusals_max, hub.clock)
+        refusals = self.refusals = RejectionLog(hub.unix_time, config.api.refusals_max, hub.clock)
         hub.on_refused = refusals.request
         gate.on_closed = refusals.connection
         gate.on_rejected = refusals.arrival
@@ -111,23 +111,23 @@ class AdminService(NodeService):
             gate,
             core.node_id,
             lambda: {name: (context.listener, context.open) for name, context in listeners.items()},
-            lambda: node.draining or gate.draining.on,
+            lambda: node.is_draining or gate.draining.is_active,
             refusals,
             self.log_buffer,
         )
         self._time_series = operations.time_series
 
         add_procedures(core.application, dispatcher, auth.api_keys)
-        hub.provide(core.application.providers())
+        hub.add_local_providers(core.application.providers())
         self._install_guard(config)
 
         keys = ApiKeyAuthenticator(
             config.api,
             hub.wheel,
             node.without_config_file,
-            refusals.key,
-            auth.of_token,
-            hub.wall,
+            refusals.record_invalid_key,
+            auth.identify_token,
+            hub.unix_time,
             node.collaborators().peer_requests,
         )
         core.sessions.rights.reviewers[SOURCE] = keys.review
@@ -153,7 +153,7 @@ class AdminService(NodeService):
         self.api.keys.configure(config.api)
         self._fanout.configure(config.api)
         self._traces.configure(config.api)
-        self._levels.set(config.log)
+        self._levels.configure(config.log)
         self.log_buffer.resize(config.api.log_lines_max)
         self.refusals.count_max = config.api.refusals_max
 
@@ -165,7 +165,7 @@ class AdminService(NodeService):
             sampler.tick(now_s)
 
     def _install_guard(self, config: Config) -> None:
-        self._core.hub.guards[PREFIX] = SystemProcedureGuard(
+        self._core.hub.system_procedure_guards[PREFIX] = SystemProcedureGuard(
             PREFIX, allows_anonymous(config.auth, not external_credential_setting(config))
         )
 

@@ -15,30 +15,30 @@ class AdmissionService(NodeService):
     """Connects the listeners to the core through admission control.
 
     Attributes:
-        gate: Tracks the connections of all listeners.
-        common: State shared by the connections of each protocol, keyed by protocol name.
+        admission: Tracks the connections of all listeners.
+        protocol_state: State shared by the connections of each protocol, keyed by protocol name.
     """
 
     def __init__(self, node: NodeServices) -> None:
-        self.common: dict[str, object] = {}
+        self.protocol_state: dict[str, object] = {}
         core = node[CoreService]
-        self.gate = ConnectionAdmission(core.hub, core.router, core.sessions, node[AuthService].identify)
-        self.gate.listeners(node.config.listeners)
+        self.admission = ConnectionAdmission(core.hub, core.router, core.sessions, node[AuthService].identify)
+        self.admission.set_listeners(node.config.listeners)
 
     def reconfigure(self, config: Config) -> None:
         """Apply the new allow and deny lists to future connections, and the new rate limits to all connections."""
-        self.gate.listeners(config.listeners)
-        self.gate.reconfigured()
+        self.admission.set_listeners(config.listeners)
+        self.admission.apply_rate_limits()
 
     def drain(self) -> Deferred[None]:
         """Disconnect all clients and migrate their sessions to other nodes."""
         return Deferred.fromCoroutine(self._drain())
 
     async def _drain(self) -> None:
-        hub = self.gate.hub
+        hub = self.admission.hub
         timing = hub.config.timing
         deadline_s = hub.clock.seconds() + timing.handover_max_s
-        await self.gate.drain()
+        await self.admission.drain()
         if hub.migrations is not None:
             remaining_s = deadline_s - hub.clock.seconds()
             await hub.migrations.hand_over(timing.handover_s, max(remaining_s, timing.handover_s))

@@ -48,16 +48,16 @@ class AuthService(NodeService):
         in_thread = partial(deferToThreadPool, node.reactor, self._threads)
         core = node[CoreService]
         self.revocations = Revocations(
-            Path(config.data), core.hub.wall, in_thread, node.owns_data, core.is_time_trusted
+            Path(config.data), core.hub.unix_time, in_thread, node.owns_data, core.is_time_trusted
         )
 
         self.api_keys = ApiKeySessions(config.api)
-        self._redis_users = users_in_redis(node)
+        self._redis_users = redis_user_directory(node)
         self._chain = self._build_chain(config)
         self._default_realms = _default_realms(config)
         self._warn_about_plugins(config)
 
-        node[CoreService].sessions.rights.reviewers[""] = lambda identity: self._chain.review(identity)
+        node[CoreService].sessions.rights.reviewers[""] = lambda identity: self._chain.revalidate(identity)
         node[CoreService].sessions.rights.reviewers[SOURCE] = self.api_keys.review
         self._install_authorizer(config)
 
@@ -76,9 +76,9 @@ class AuthService(NodeService):
             return identity
         return self._redis_users.admit(identity)
 
-    async def of_token(self, token: str) -> Identity:
-        """Verify a JSON Web Token and return its identity. See ``AuthenticatorChain.of_token``."""
-        return await self._chain.of_token(token)
+    async def identify_token(self, token: str) -> Identity:
+        """Verify a JSON Web Token and return its identity. See ``AuthenticatorChain.identify_token``."""
+        return await self._chain.identify_token(token)
 
     def startService(self) -> None:
         """Start the thread pool."""
@@ -151,7 +151,7 @@ class AuthService(NodeService):
         )
 
 
-def users_in_redis(node: NodeServices) -> RedisUserDirectory | None:
+def redis_user_directory(node: NodeServices) -> RedisUserDirectory | None:
     """Return the directory for ``redis.users``, or None if that section is absent."""
     if node.config.redis is None:
         return None

@@ -15,7 +15,7 @@ from relay.config.loader.load import mask_secrets
 _NO_DEFAULT: Any = object()
 
 
-def settings(config: Config) -> Iterator[SettingShown]:
+def list_settings(config: Config) -> Iterator[SettingShown]:
     """Yield every leaf setting, in the order of the documentation."""
     return _walk(mask_secrets(config), (), None)
 

@@ -35,14 +35,14 @@ from relay.hooks import Hooks
 from relay.interfaces import IHistory, IPresence, IQueueStore
 from relay.node.data_layout import is_replicated
 from relay.node.plugins import load_plugins
-from relay.node.process.malloc_trim import HeapTrimmer, trimmer
+from relay.node.process.malloc_trim import HeapTrimmer, load_trim_function
 from relay.node.service import TICK_S, NodeService, NodeServices
 from relay.node.storage import StorageService
 from relay.protocols.listener_context import ListenerContext
 from relay.util.atomic_write import atomic_write, sync_parents
-from relay.util.iteration_end import at_turn_end
+from relay.util.iteration_end import iteration_end_scheduler
 from relay.util.monotonic_clock import monotonic_with_suspend
-from relay.util.version import release
+from relay.util.version import installed_version
 
 if TYPE_CHECKING:
     from twisted.web.iweb import IAgent
@@ -69,14 +69,14 @@ class CoreService(NodeService):
         self._storage = node[StorageService]
         self._agent: IAgent | None = None
         self._next_tick_at: float | None = None
-        self._heap = HeapTrimmer(trimmer())
+        self._heap = HeapTrimmer(load_trim_function())
         self._owns_data = node.owns_data
         self._shared_bytes_max = 0 if node.worker is None else WHOLE_MAX
 
         self.node_id = node_id(Path(config.data))
         self.plugins = load_plugins(config.handlers)
         self.hooks = Hooks(reactor, config.handlers.slow_operation_ms, self.plugins)
-        self.flusher = Flusher(at_turn_end(reactor), reactor.seconds)
+        self.flusher = Flusher(iteration_end_scheduler(reactor), reactor.seconds)
 
         section = config.cluster if node.owns_data else None
         self.cluster_clock = None if section is None else ClusterClock(section.node, time.time, monotonic_with_suspend)
@@ -114,23 +114,23 @@ class CoreService(NodeService):
         self.sessions = SessionManager(hub, self.router, self.node_id, prefix, os.urandom)
         self.dispatcher = AdminDispatcher(reactor)
 
-        self.access = NodeApi(hub, self.router, self.sessions, self.dispatcher.execute_by_name)
-        self.application = Application(self.access, config.handlers, reactor, hub.metrics)
+        self.node_api = NodeApi(hub, self.router, self.sessions, self.dispatcher.execute_by_name)
+        self.application = Application(self.node_api, config.handlers, reactor, hub.metrics)
         self.application.use(self.plugins)
-        hub.provide(self.application.providers(), self.application.unknown())
+        hub.add_local_providers(self.application.providers(), self.application.unknown())
         meta_api.add_procedures(hub, self.router)
 
         statistics = {
             "retained messages/count": lambda: self.router.last_values.count,
-            "shared_subscriptions/count": lambda: len(self.router.channels.groups),
+            "shared_subscriptions/count": lambda: len(self.router.channels.shared_subscriptions),
             "heap/current": _memory_bytes,
             "heap/maximum": _peak_memory_bytes,
         }
-        hub.topics[SYSTEM] = SystemTopics(hub, release, statistics).subscribe
+        hub.system_channels[SYSTEM] = SystemTopics(hub, installed_version, statistics).subscribe
         self.listener_contexts: dict[str, ListenerContext] = {}
 
     def is_time_trusted(self) -> bool:
-        """Return whether ``Hub.wall`` may be used to discard things that have expired.
+        """Return whether ``Hub.unix_time`` may be used to discard things that have expired.
 
         In a cluster of several nodes, this is False until the cluster's time is known. Only the first worker learns it.
         """
@@ -139,10 +139,10 @@ class CoreService(NodeService):
     def provide(self, instance: object) -> None:
         """Expose an internal object's procedures to clients.
 
-        ``Hub.guards`` must contain an access check for the prefix of the procedure names.
+        ``Hub.system_procedure_guards`` must contain an access check for the prefix of the procedure names.
         """
         self.application.add(instance, own=True)
-        self.hub.provide(self.application.providers())
+        self.hub.add_local_providers(self.application.providers())
 
     def http_client(self) -> IAgent:
         """Return the shared HTTP agent for requests to configured URLs."""
@@ -162,8 +162,8 @@ class CoreService(NodeService):
             self.router.queues.open(self._queue_store_getter(), self.router.queues.schedules.start)
         if self._storage.last_values is not None and self.router.last_values.store is None:
             self.router.last_values.load(self._storage.last_values, self._shared_bytes_max)
-        if self._storage.sessions is not None and self.sessions.stored.replicated is None:
-            self.sessions.stored.load(self._storage.sessions)
+        if self._storage.sessions is not None and self.sessions.persistence.replicated is None:
+            self.sessions.persistence.load(self._storage.sessions)
 
     def stopService(self) -> None:
         """Stop the timers, and flush the final writes of sessions and plugins to the stores."""
@@ -173,7 +173,7 @@ class CoreService(NodeService):
         self.hub.clock_watch.stop()
         self.router.histories.submit()
         self.router.last_values.submit()
-        self.sessions.stored.submit()
+        self.sessions.persistence.submit()
         self.router.queues.registry.flush()
 
     def reconfigure(self, config: Config) -> None:

@@ -21,7 +21,7 @@ from relay.config.loader.protocol_plugins import register_protocols
 from relay.config.types import Sent
 from relay.dialects.registry import protocols
 from relay.errors import ConfigError
-from relay.http.site import Route, refusing
+from relay.http.site import Route, rejecting_route
 from relay.node.admin import AdminService
 from relay.node.assembly import service_classes
 from relay.node.checks.config import check, problems
@@ -40,7 +40,7 @@ if TYPE_CHECKING:
 
 log = Logger(namespace="relay.tap")
 
-NOT_RUNNING: Final = refusing(HTTPStatus.SERVICE_UNAVAILABLE, "the relay service is not running")
+NOT_RUNNING: Final = rejecting_route(HTTPStatus.SERVICE_UNAVAILABLE, "the relay service is not running")
 
 
 class RelayService(MultiService):
@@ -150,7 +150,7 @@ class RelayService(MultiService):
         If this is called again, the later call waits for the first to finish.
         """
         if self._stopping is None:
-            if self.parts is not None and self._ticker is not None and not self.parts.draining:
+            if self.parts is not None and self._ticker is not None and not self.parts.is_draining:
                 self._stopping = self.parts.drain().addCallback(lambda _: self._stop())
             else:
                 self._stopping = self._stop()
@@ -238,7 +238,7 @@ class RelayService(MultiService):
         """
         parts = self._build()
         file_config, messages, bad_paths, source = review(self.path, os.environ, sent)
-        config = parts[ListenersService].run_time.overrides.apply_to(with_port_overrides(file_config, self._ports))
+        config = parts[ListenersService].control.overrides.apply_to(with_port_overrides(file_config, self._ports))
         messages += [
             sourced(problem, source)
             for problem in problems(config)
@@ -263,7 +263,7 @@ class RelayService(MultiService):
         plan = plan_node_reload(self._initial_config, parts.config, config)
 
         parts.reconfigure(plan.config)
-        parts[ListenersService].run_time.overrides.prune(full_config)
+        parts[ListenersService].control.overrides.prune(full_config)
         self.config = plan.config
 
         log.info("applied the changed configuration: {live}", live=", ".join(plan.applied) or "no changes")
@@ -278,6 +278,6 @@ class RelayService(MultiService):
         time.
         """
         full_config = with_port_overrides(load(self.path, os.environ), self._ports)
-        config = parts[ListenersService].run_time.overrides.apply_to(full_config)
+        config = parts[ListenersService].control.overrides.apply_to(full_config)
         check(config)
         return full_config, config

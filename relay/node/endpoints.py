@@ -43,14 +43,14 @@ class Endpoint:
         return self.options.get("interface", "")
 
     @property
-    def local(self) -> bool:
+    def is_local(self) -> bool:
         """Whether the endpoint is reachable from this host only."""
         if self.kind in ("tcp", "tcp6", "udp"):
             return self.interface == "localhost" or (self.interface != "" and is_loopback(self.interface))
         return self.kind in UNIX_KINDS
 
 
-def endpoint(address: str) -> Endpoint:
+def parse_endpoint(address: str) -> Endpoint:
     """Parse a listener's address. Raise ``ConfigError`` if it is invalid."""
     if address == EXTERNAL:
         return Endpoint(EXTERNAL, {})

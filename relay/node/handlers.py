@@ -23,7 +23,7 @@ class HandlerService(NodeService):
         """Start the plugins."""
         super().startService()
         core = self._core
-        Deferred.fromCoroutine(core.hooks.start(core.access)).addErrback(self._plugin_start_failed)
+        Deferred.fromCoroutine(core.hooks.start(core.node_api)).addErrback(self._plugin_start_failed)
 
     def stopService(self) -> Deferred[None] | None:
         """Fail the calls that are still in flight, and stop the plugins."""

@@ -24,7 +24,7 @@ from relay.node.checks.per_node import per_node_warnings
 from relay.node.core import CoreService
 from relay.node.service import NodeService, NodeServices
 from relay.node.storage import disk_space
-from relay.util.version import release
+from relay.util.version import installed_version
 
 log = Logger(namespace="relay.health")
 
@@ -45,7 +45,7 @@ class HealthService(NodeService):
     def __init__(self, node: NodeServices) -> None:
         self._node = node
         self._hub = node[CoreService].hub
-        self._admission = node[AdmissionService].gate
+        self._admission = node[AdmissionService].admission
         self._started_s = self._hub.clock.seconds()
         self._first_seen_s: dict[str, float] = {}  # when each current kind of problem was first seen
         self._has_disconnected_clients = False
@@ -57,7 +57,7 @@ class HealthService(NodeService):
             self._workers = node[WorkerHealthService]
         self.collectors = (HealthCollector(self),)
 
-    def current(self) -> list[Problem]:
+    def current_problems(self) -> list[Problem]:
         """Return the node's problems. The problems that make the node unready come first."""
         problems = self._node.problems()
         if self._workers is not None:
@@ -66,7 +66,7 @@ class HealthService(NodeService):
 
     def state(self, exclude: Collection[str] = ()) -> str:
         """Return ``ready``, ``draining``, ``starting`` or ``unready``, ignoring the kinds of problem in ``exclude``."""
-        if self._node.draining or self._admission.draining.on or self._node.config.offline:
+        if self._node.is_draining or self._admission.draining.is_active or self._node.config.offline:
             return "draining"
 
         worker = self._node.worker
@@ -76,7 +76,7 @@ class HealthService(NodeService):
         if is_waiting_for_workers or is_waiting_for_nodes:
             return "starting"
 
-        if any(problem.unready and problem.kind not in exclude for problem in self.current()):
+        if any(problem.unready and problem.kind not in exclude for problem in self.current_problems()):
             return "unready"
         return READY
 
@@ -94,8 +94,8 @@ class HealthService(NodeService):
         free, total = disk_space(self._node.config.data)
         return NodeHealth(
             state=self.state(),
-            problems=tuple(NodeProblem(**asdict(problem)) for problem in self.current()),
-            version=release(),
+            problems=tuple(NodeProblem(**asdict(problem)) for problem in self.current_problems()),
+            version=installed_version(),
             uptime_s=int(self._hub.clock.seconds() - self._started_s),
             sessions=len(self._hub.sessions) + sum(report.sessions for report in worker_reports),
             resident_bytes=resident_bytes() + sum(report.resident_bytes for report in worker_reports),
@@ -107,7 +107,7 @@ class HealthService(NodeService):
 
     def tick(self, now_s: float) -> None:
         """React to the kinds of problem that have appeared or ended since the last tick."""
-        problem_by_kind: dict[str, Problem] = {problem.kind: problem for problem in reversed(self.current())}
+        problem_by_kind: dict[str, Problem] = {problem.kind: problem for problem in reversed(self.current_problems())}
         for kind, problem in problem_by_kind.items():
             if kind not in self._first_seen_s:
                 self._first_seen_s[kind] = now_s
@@ -129,7 +129,7 @@ class HealthService(NodeService):
     def _problem_started(self, problem: Problem) -> None:
         if self._node.owns_data:
             log.warn("problem ({kind}): {message}", kind=problem.kind, message=problem.message)
-        if problem.kind == "removed" and not self._node.draining:
+        if problem.kind == "removed" and not self._node.is_draining:
             self._admission.draining.start(DISCONNECT_OVER_S)
 
     def _problem_ended(self, kind: str) -> None:
@@ -155,7 +155,7 @@ class HealthCollector(Collector):
         """Yield the metric families. Every kind of problem has a series at all times."""
         ready = float(self._health.ready())  # Workers exchange samples as floats, and reject a bool.
         yield GaugeMetricFamily("relay_ready", "1 while /readyz answers with 200.", value=ready)
-        kinds = [problem.kind for problem in self._health.current()]
+        kinds = [problem.kind for problem in self._health.current_problems()]
         family = GaugeMetricFamily("relay_problems", "Current problems of the node, by kind.", labels=["kind"])
         for kind in PROBLEM_KINDS:
             family.add_metric([kind], kinds.count(kind))

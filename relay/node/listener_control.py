@@ -115,7 +115,7 @@ class ListenerControl:
         if node.worker is not None:
             from relay.node.workers.links import WorkerLinkService
 
-            work = node[WorkerLinkService].work
+            work = node[WorkerLinkService].rpc
             work.register(
                 "send away", tuple[str, float], lambda worker, content, answer: self._disconnect_clients(*content)
             )
@@ -169,19 +169,19 @@ class ListenerControl:
 
         # These services come before the listeners, so ``changed`` does not reconfigure them. They must know the new
         # listener's access rules before it accepts a client.
-        gate = self._node[AdmissionService].gate
+        gate = self._node[AdmissionService].admission
         auth = self._node[AuthService]
-        gate.listeners(new_config.listeners)
+        gate.set_listeners(new_config.listeners)
         try:
             auth.reconfigure(new_config)
             self._listeners.add(new_config, listener)
         except ConfigError as error:
-            gate.listeners(config.listeners)
+            gate.set_listeners(config.listeners)
             raise Conflict(str(error)) from None
 
-        self._node.changed(new_config, self._listeners)
+        self._node.adopt_config(new_config, self._listeners)
         overrides.stopped.pop(label, None)
-        self._listeners.failed.pop(label, None)
+        self._listeners.start_errors.pop(label, None)
         if existing is None:
             overrides.started[label] = listener
         return self._state(label, listener)
@@ -205,7 +205,7 @@ class ListenerControl:
                 raise Conflict(f"{name} is the only listener with {access}: start another one first")
 
         overrides.stopped[name] = listener
-        self._node.changed(msgspec.structs.replace(config, listeners=others), self._listeners)
+        self._node.adopt_config(msgspec.structs.replace(config, listeners=others), self._listeners)
         service = self._listeners.listening.pop(name, None)
         if service is not None:
             listener_context = self._draining_contexts[name] = self._node[CoreService].listener_contexts.pop(name)
@@ -220,13 +220,13 @@ class ListenerControl:
         return self._state(name, listener)
 
     def _disconnect_clients(self, name: str, over_s: float) -> None:
-        gate = self._node[AdmissionService].gate
+        gate = self._node[AdmissionService].admission
         clients = [connection for connection in gate.connections if connection.peer.listener == name]
         text = f"the listener {name} was stopped; connect to another address of the node"
         GradualDisconnect(self._node.reactor, clients, over_s, lambda connection, _: gate.disconnect(connection, text))
 
     def _parse_listener(self, name: str, settings: object) -> Listener:
-        file = self._node.file
+        file = self._node.config_file
         directory = os.path.dirname(file.path) if file is not None and file.path is not None else ""
         try:
             return read_listener(name, settings, os.environ, directory)
@@ -258,7 +258,7 @@ class ListenerControl:
             state=state,
             connections=connection_count,
             started_by="operator" if label in self.overrides.started else "configuration",
-            error=self._listeners.failed.get(label, ""),
+            error=self._listeners.start_errors.get(label, ""),
         )
 
 

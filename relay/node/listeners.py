@@ -16,7 +16,7 @@ from twisted.python.failure import Failure
 
 from relay.admin.handlers.listeners import ListenerOperations
 from relay.admin.rest import problems
-from relay.admin.site import metrics_handler, pages_of, site
+from relay.admin.site import build_site, metrics_handler, pages_of
 from relay.compat.registry import BUILTIN_INTEGRATIONS, PLUGIN_INTEGRATIONS, integrations_for, is_enabled_on
 from relay.config import Config, Listener
 from relay.config.listener import EXTERNAL
@@ -28,7 +28,7 @@ from relay.http.site import Route, RouteFinder, Site
 from relay.node.admin import AdminService
 from relay.node.admission import AdmissionService
 from relay.node.core import CoreService
-from relay.node.endpoints import endpoint
+from relay.node.endpoints import parse_endpoint
 from relay.node.grpc import LazyGrpcService
 from relay.node.health import READY, HealthService
 from relay.node.key_files import load_identity
@@ -71,10 +71,10 @@ class ListenersService(NodeService, MultiService):
         self.listening: dict[str, ListenerService] = {}
         self._grpc = LazyGrpcService(node)
         self._embedded_site: Site | None = None
-        self.failed: dict[str, str] = {}
+        self.start_errors: dict[str, str] = {}
         """The error for each configured listener that failed to start, by label."""
-        self.run_time = ListenerControl(node, self)
-        ListenerOperations(self._core.dispatcher, self.run_time)
+        self.control = ListenerControl(node, self)
+        ListenerOperations(self._core.dispatcher, self.control)
         for listener in node.config.listeners:
             self.add(node.config, listener)
 
@@ -111,7 +111,7 @@ class ListenersService(NodeService, MultiService):
             self._require_plugin_services(config, new_listener)
 
         configured = {listener.label: listener for listener in config.listeners}
-        self.failed = {}
+        self.start_errors = {}
         closing = []
         for name, service in list(self.listening.items()):
             listener = configured.get(name)
@@ -124,7 +124,7 @@ class ListenersService(NodeService, MultiService):
                 del self.listening[name], self._core.listener_contexts[name]
                 closing.append(maybeDeferred(service.disownServiceParent))
             else:
-                service.listener_context.web = _http_location(config, service.listener_context.listener)
+                service.listener_context.http_location = _http_location(config, service.listener_context.listener)
 
         def start_new_listeners(_: object) -> None:
             for name, listener in configured.items():
@@ -133,7 +133,7 @@ class ListenersService(NodeService, MultiService):
                 try:
                     self.add(config, listener)
                 except ConfigError as error:
-                    self.failed[name] = str(error)
+                    self.start_errors[name] = str(error)
                     log.error("listener {name} cannot start: {error}", name=name, error=str(error))
 
         def log_failure(failure: Failure) -> None:
@@ -146,7 +146,7 @@ class ListenersService(NodeService, MultiService):
         """Create a listener's service, which listens immediately if the node is running. May raise ``ConfigError``."""
         self._require_plugin_services(config, listener)
         service = self._create_service(config, listener)
-        service.listener_context.web = _http_location(config, listener)
+        service.listener_context.http_location = _http_location(config, listener)
         try:
             service.setServiceParent(self)  # type: ignore[no-untyped-call]  # twisted's is untyped
         except ConfigError:
@@ -157,7 +157,7 @@ class ListenersService(NodeService, MultiService):
 
     def _create_service(self, config: Config, listener: Listener) -> ListenerService:
         core = self._core
-        gate = self._node[AdmissionService].gate
+        gate = self._node[AdmissionService].admission
         root = None
         if "http" in listener.protocols:
             root = self._create_site(listener, self._client_routes(config, listener))
@@ -194,17 +194,17 @@ class ListenersService(NodeService, MultiService):
         if ADMIN in listener.protocols:
             context.http = self._create_admin_server(context)
         if PROXY in listener.protocols:
-            context.http = self._node[ProxyService].make(config).create_acceptor(context, service.contexts)
+            context.http = self._node[ProxyService].ensure_runtime(config).create_acceptor(context, service.contexts)
         if self._node.worker is not None:
             from relay.node.workers.datagram_handoff import install_handoff
 
             install_handoff(context, self._node)
         if not {"relay", "websocket"}.isdisjoint(listener.protocols) and listener.transport == "stream":
-            context.tunnel_handshake = self._node[TunnelService].greeting
+            context.tunnel_handshake = self._node[TunnelService].create_handshake
 
         refusals = self._node[AdminService].refusals
-        context.common = self._node[AdmissionService].common
-        context.on_refused = refusals.page(listener.label)
+        context.common = self._node[AdmissionService].protocol_state
+        context.on_refused = refusals.origin_recorder(listener.label)
         context.on_dropped = refusals.message
         if listener.secure is not None:
             context.identity = load_identity(Path(config.data))
@@ -214,7 +214,7 @@ class ListenersService(NodeService, MultiService):
         routes: list[Route] = []
         if listener.http.events:
             keys = self._node[AdminService].api.keys
-            routes += EventsEndpoint(keys.listener, problems.from_error, problems.from_http_error).routes()
+            routes += EventsEndpoint(keys.identify_subscriber, problems.from_error, problems.from_http_error).routes()
         for integration in integrations_for(config):
             if is_enabled_on(integration, listener):
                 routes += integration.http_routes(self._node, listener)
@@ -230,7 +230,7 @@ class ListenersService(NodeService, MultiService):
         metrics = metrics_handler(http, admin.api.keys, admin.metrics.serve)
         api_routes = admin.api.routes(http.openapi) if http.api else ()
         routes = [*api_routes, *extra_routes]
-        return site(
+        return build_site(
             pages_of(listener),
             metrics,
             self._health_response,
@@ -280,7 +280,7 @@ class ListenersService(NodeService, MultiService):
         body: dict[str, object] = {"status": state, "node": self._core.node_id}
         if state == READY:
             body["sessions"] = len(self._core.hub.sessions)
-        node_problems = self._health.current()
+        node_problems = self._health.current_problems()
         if node_problems:
             body["problems"] = node_problems
         status = 200 if state == READY else 503
@@ -293,8 +293,8 @@ def _http_location(config: Config, listener: Listener) -> HttpLocation | None:
     This is the listener itself if it serves HTTP, and otherwise the first listener that does.
     """
     for candidate in (listener, *config.listeners):
-        address = endpoint(candidate.address)
+        address = parse_endpoint(candidate.address)
         port = address.options.get("port", "0")
         if "http" in candidate.protocols and candidate.transport == "stream" and port != "0":
-            return HttpLocation("https" if candidate.tls is not None else "http", int(port), address.local)
+            return HttpLocation("https" if candidate.tls is not None else "http", int(port), address.is_local)
     return None

@@ -63,7 +63,7 @@ def add_config_directory_to_path(path: str | None) -> None:
         sys.path.append(directory)
 
 
-def attribute_of(reference: str, setting: str) -> Any:
+def import_attribute(reference: str, setting: str) -> Any:
     """Import and return the object named by ``module:attribute``.
 
     On failure, raise a ``ConfigError`` that names ``setting``.
@@ -90,7 +90,7 @@ def attribute_of(reference: str, setting: str) -> Any:
 
 def _load_plugin(reference: str) -> Any:
     """Return the plugin that ``reference`` names, instantiating it if it is a class."""
-    plugin = attribute_of(reference, "handlers.plugins")
+    plugin = import_attribute(reference, "handlers.plugins")
     if not isinstance(plugin, type):
         return plugin
     try:

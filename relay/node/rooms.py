@@ -17,7 +17,7 @@ from relay.core.rooms.manager import RoomManager
 from relay.core.rooms.room_types import RoomTypes
 from relay.node.admission import AdmissionService
 from relay.node.core import CoreService
-from relay.node.plugins import attribute_of
+from relay.node.plugins import import_attribute
 from relay.node.service import NodeService, NodeServices
 
 
@@ -26,15 +26,15 @@ class RoomService(NodeService):
 
     def __init__(self, node: NodeServices) -> None:
         core = node[CoreService]
-        gate = node[AdmissionService].gate
-        classes = RoomTypes(attribute_of(reference, "rooms.classes") for reference in node.config.rooms.classes)
+        gate = node[AdmissionService].admission
+        classes = RoomTypes(import_attribute(reference, "rooms.classes") for reference in node.config.rooms.classes)
         self._is_standalone = node.config.cluster is None and node.config.mesh is None and node.config.redis is None
         self._rooms = RoomManager(
             core.hub,
-            core.access,
+            core.node_api,
             core.router.channels,
             classes,
-            lambda: node.draining or (gate.draining.on and not self._is_standalone),
+            lambda: node.is_draining or (gate.draining.is_active and not self._is_standalone),
             os.urandom,
         )
         self.collectors = (RoomCollector(self._rooms.host, classes),)
@@ -80,8 +80,8 @@ class RoomCollector(Collector):
         room_counts: Counter[str] = Counter()
         member_counts: Counter[str] = Counter()
         for runner in self._host.runners.values():
-            room_counts[runner.kind.pattern] += 1
-            member_counts[runner.kind.pattern] += len(runner.occupants)
+            room_counts[runner.room_type.pattern] += 1
+            member_counts[runner.room_type.pattern] += len(runner.occupants)
 
         for pattern in self._classes.by_pattern:
             rooms.add_metric([pattern], room_counts[pattern])

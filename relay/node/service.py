@@ -102,10 +102,10 @@ class NodeServices(MultiService):
     """Creates a node's services and runs them in order. The constructor may raise ``ConfigError``.
 
     Attributes:
-        file: The configuration file, for reloads.
+        config_file: The configuration file, for reloads.
         without_config_file: Whether the node was started without a configuration file.
         worker: This process's worker identity, or None in a single-process node.
-        levels: The log level filter.
+        log_levels: The log level filter.
         plugin_failed: Stops the node because a plugin could not start.
     """
 
@@ -123,14 +123,14 @@ class NodeServices(MultiService):
         MultiService.__init__(self)
         self.config = config
         self.reactor = reactor
-        self.file = file
+        self.config_file = file
         self.worker = worker
-        self.levels = levels or LogLevelFilter(config.log)
+        self.log_levels = levels or LogLevelFilter(config.log)
         self.plugin_failed = plugin_failed
         self.without_config_file = without_config_file
         self.owns_data = worker is None or not worker.number
         """Whether this process owns the data directory, as the only process or the primary worker."""
-        self.draining = False
+        self.is_draining = False
 
         self._by_class: dict[type[NodeService], NodeService] = {}
         for service_class in service_classes:
@@ -185,7 +185,7 @@ class NodeServices(MultiService):
             raise
         self.config = config
 
-    def changed(self, config: Config, source: NodeService) -> None:
+    def adopt_config(self, config: Config, source: NodeService) -> None:
         """Adopt a configuration that the service ``source`` changed at run time.
 
         The services that come after ``source`` are reconfigured with it.
@@ -202,7 +202,7 @@ class NodeServices(MultiService):
 
     def drain(self) -> Deferred[None]:
         """Drain the services in reverse order, and return a Deferred that fires when all have finished."""
-        self.draining = True
+        self.is_draining = True
         return Deferred.fromCoroutine(self._call_in_reverse("drain"))
 
     def stopService(self) -> Deferred[None]:

@@ -56,8 +56,8 @@ class StorageService(NodeService):
         from relay.node.workers.links import WorkerLinkService
         from relay.node.workers.remote_stores import RemoteLastValues, RemotePresenceStore
 
-        self.presence = RemotePresenceStore(lambda: node[WorkerLinkService].work)
-        self.last_values = RemoteLastValues(lambda: node[WorkerLinkService].work) if last_values else None
+        self.presence = RemotePresenceStore(lambda: node[WorkerLinkService].rpc)
+        self.last_values = RemoteLastValues(lambda: node[WorkerLinkService].rpc) if last_values else None
 
     def tick(self, now_s: float) -> None:
         """Check whether the disk is full."""

@@ -19,7 +19,7 @@ from relay.protocols import sniff
 from relay.protocols.disabled_protocols import report_stream
 from relay.protocols.grpc_disabled import GrpcDisabledProtocol
 from relay.protocols.http.server import RequestHead
-from relay.protocols.listener_context import ListenerContext, PendingConnection, SetupProtocol, host_of, pass_on
+from relay.protocols.listener_context import ListenerContext, PendingConnection, SetupProtocol, host_of, switch_protocol
 from relay.protocols.peer import Peer
 from relay.protocols.proxy_protocol import ProxyHeader
 from relay.protocols.rejection import REJECTIONS_MAX, RejectionProtocol, help_for, http_redirect_or_error
@@ -66,18 +66,18 @@ class ProtocolDetector(SetupProtocol):
         over instead.
         """
         super().connectionMade()
-        if self.arrival.listener_context.quiet and not self.arrival.secure:
+        if self.arrival.listener_context.skips_detection and not self.arrival.secure:
             self.dataReceived(b"")
 
     def handshakeCompleted(self) -> None:
         """Hand the connection to its protocol after the TLS handshake, if the listener needs no detection."""
-        if self.arrival.listener_context.quiet:
+        if self.arrival.listener_context.skips_detection:
             self.dataReceived(b"")
 
-    def step(self) -> None:
+    def process_buffer(self) -> None:
         """Hand the connection over as soon as enough bytes have arrived to identify its protocol."""
         arrival = self.arrival
-        detected = sniff.sniff(self.data, arrival.listener_context.sniffed(arrival.secure))
+        detected = sniff.sniff(self.data, arrival.listener_context.allowed_first_protocols(arrival.secure))
         if detected is None:
             return
 
@@ -89,11 +89,11 @@ class ProtocolDetector(SetupProtocol):
         data = self.data
         self.data = b""
         if handoff is not None and should_hand_off:
-            arrival.arrived()
-            pass_on(self.transport, handoff.serve(arrival), data)
+            arrival.cancel_handshake_timeout()
+            switch_protocol(self.transport, handoff.serve(arrival), data)
             return
 
-        if arrival.secure and not arrival.certificate and not arrival.channel:
+        if arrival.secure and not arrival.certificate and not arrival.uses_secure_channel:
             arrival.certificate = common_name(self.transport)
         self._dispatch(detected, data)
 
@@ -106,23 +106,23 @@ class ProtocolDetector(SetupProtocol):
             assert spec.stream is not None
             self._serve_dialect(spec.stream(context), data)
         elif detected == sniff.HTTP:
-            pass_on(self.transport, RequestHead(arrival), data)
+            switch_protocol(self.transport, RequestHead(arrival), data)
         elif detected == PROXY:
             assert context.http is not None
-            arrival.arrived()
-            pass_on(self.transport, context.http.serve(arrival), data)
+            arrival.cancel_handshake_timeout()
+            switch_protocol(self.transport, context.http.serve(arrival), data)
         elif detected == GRPC:
             assert context.grpc is not None
             context.grpc.serve_connection(arrival, self.transport, data)
         elif detected == sniff.STUN:
-            pass_on(self.transport, StunStream(arrival), data)
+            switch_protocol(self.transport, StunStream(arrival), data)
         elif detected == sniff.TLS:
             self._start_tls(data)
         elif detected == sniff.RELAY_TUNNEL:
             assert context.tunnel_handshake is not None
-            pass_on(self.transport, context.tunnel_handshake(arrival), data)
+            switch_protocol(self.transport, context.tunnel_handshake(arrival), data)
         elif detected == sniff.RELAY_SECURE:
-            pass_on(self.transport, SecureHandshakeProtocol(arrival, context.identity, ProtocolDetector), data)
+            switch_protocol(self.transport, SecureHandshakeProtocol(arrival, context.identity, ProtocolDetector), data)
         else:
             self._handle_unknown_protocol(data)
 
@@ -134,7 +134,7 @@ class ProtocolDetector(SetupProtocol):
         """
         report_stream(self.arrival, data)
         if data.startswith(GRPC_FIRST):
-            pass_on(self.transport, GrpcDisabledProtocol(self.arrival), data)
+            switch_protocol(self.transport, GrpcDisabledProtocol(self.arrival), data)
             return
 
         http_response = http_redirect_or_error(self.arrival, data)
@@ -150,7 +150,7 @@ class ProtocolDetector(SetupProtocol):
 
     def _serve_dialect(self, dialect: BoundedDialect, data: bytes) -> None:
         arrival = self.arrival
-        arrival.arrived()
+        arrival.cancel_handshake_timeout()
         peer = Peer(arrival, self.transport, arrival.label, dialect)
         if dialect.encoding == BINARY_STREAM:
             # Out-of-band messages use the binary encoding.
@@ -165,13 +165,13 @@ class ProtocolDetector(SetupProtocol):
         if peer.machine is not None and hasattr(self.transport, "setTcpKeepAlive"):
             # Clients of other protocols may stay silent forever. TCP keepalive eventually detects dead ones.
             self.transport.setTcpKeepAlive(True)
-        pass_on(self.transport, protocol_class(arrival.listener_context, peer, dialect), data)
+        switch_protocol(self.transport, protocol_class(arrival.listener_context, peer, dialect), data)
 
     def _start_tls(self, data: bytes) -> None:
         tls = self.arrival.listener_context.tls
         assert tls is not None
         self.arrival.secure = True
-        pass_on(self.transport, TlsProtocol(tls, ProtocolDetector(self.arrival)), data)
+        switch_protocol(self.transport, TlsProtocol(tls, ProtocolDetector(self.arrival)), data)
 
 
 @implementer(IProtocolFactory)
@@ -188,23 +188,23 @@ class ProtocolDetectorFactory:
         self.accepting = True
         self._accept_bucket: TokenBucket | None = None
 
-    def repace(self) -> None:
+    def reset_accept_rate(self) -> None:
         """Apply the configured limit on new connections per second. A full second's allowance may be used at once."""
         rate = self.listener_context.limits.accepts_per_s_max / self.listener_context.process_count
         self._accept_bucket = TokenBucket(rate, rate, self.listener_context.clock.seconds())
 
     def admits(self, host: str) -> bool:
         """Return whether ``host`` may open another connection, logging the reason if not."""
-        refusal = self.refusal(host)
+        refusal = self.check_admission(host)
         if refusal is None:
             return True
 
         _, text = refusal
         if text:
-            self.listener_context.report(text, host, text)
+            self.listener_context.log_rejection(text, host, text)
         return False
 
-    def refusal(self, host: str) -> tuple[int, str] | None:
+    def check_admission(self, host: str) -> tuple[int, str] | None:
         """Return the close reason and message if ``host`` may not connect, or None if it may.
 
         An attempt counts towards ``limits.accepts_per_s_max`` only if it is within the limits on open connections.
@@ -215,11 +215,11 @@ class ProtocolDetectorFactory:
             return kinds.UNAVAILABLE, ""
         if listener_context.open + listener_context.addresses.in_other_workers >= limits.connections_max:
             return kinds.LIMIT, FULL
-        if not listener_context.has_proxy(host) and listener_context.is_at_address_limit(host):
+        if not listener_context.is_proxy(host) and listener_context.is_at_address_limit(host):
             return kinds.LIMIT, ADDRESS_LIMIT_REACHED
 
         if self._accept_bucket is None:
-            self.repace()
+            self.reset_accept_rate()
         assert self._accept_bucket is not None
         now = listener_context.clock.seconds()
         if self._accept_bucket.take(0, now) > 0:
@@ -239,12 +239,12 @@ class ProtocolDetectorFactory:
         """Return the first protocol for a connection from ``addr``, or None to close it at once."""
         listener_context = self.listener_context
         host = host_of(addr)
-        refusal = self.refusal(host)
+        refusal = self.check_admission(host)
         if refusal is not None:
             reason, text = refusal
             listener_context.refused += 1
             if text:
-                listener_context.report(text, host, text)
+                listener_context.log_rejection(text, host, text)
             can_explain = (
                 text in EXPLAINED
                 and listener_context.rejections_open < REJECTIONS_MAX
@@ -256,7 +256,7 @@ class ProtocolDetectorFactory:
             return RejectionProtocol(arrival, reason, text)
 
         # A proxy's connection is not counted by address until its header names the client.
-        listener_context.arrive("" if listener_context.has_proxy(host) else host)
+        listener_context.add_connection("" if listener_context.is_proxy(host) else host)
         arrival = PendingConnection(listener_context, addr, host, unix=isinstance(addr, UNIXAddress))
         if listener_context.listener.proxy_protocol:
             return ProxyHeader(arrival, ProtocolDetector)

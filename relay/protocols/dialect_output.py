@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any, Final, cast
 from twisted.internet.defer import Deferred
 from twisted.logger import Logger
 
-from relay.core.sessions.outbox import AHEAD, CONTROL, LOSSY
+from relay.core.sessions.outbox import CONTROL, LIMIT_EXEMPT, LOSSY
 from relay.wire.kinds import GOODBYE, INTERNAL
 from relay.wire.websocket import PING, server_frame, server_head
 
@@ -35,23 +35,23 @@ COPIED_BYTES_MAX: Final = 4096
 
 
 class StreamOutput:
-    """Writes a protocol adapter's bytes to a stream without additional framing. ``machine`` is the adapter."""
+    """Writes a protocol adapter's bytes to a stream without additional framing. ``adapter`` is the adapter."""
 
     __slots__ = (
         "_paced",
         "_pending_challenge",
         "_ready",
         "_write_direct",
+        "adapter",
         "address",
         "gate",
-        "machine",
+        "on_state_changed",
         "outbox",
         "session",
-        "told",
     )
 
     def __init__(self, adapter: DialectProtocol, outbox: Outbox) -> None:
-        self.machine = adapter
+        self.adapter = adapter
         self._ready = adapter.ready
         self.outbox = outbox
         self._write_direct = outbox.direct_write
@@ -59,12 +59,12 @@ class StreamOutput:
         """The write barrier, if any. It holds back output until a pending write to the store has completed."""
         self.session: Session | None = None
         """The connection's session, if it is persistent."""
-        self.told: Callable[[], object] | None = None
+        self.on_state_changed: Callable[[], object] | None = None
         """A callback for changes in the adapter's session state. It is used only if the session is not persistent."""
         self.address = ""
         self._pending_challenge: Deferred[Any] | None = None
         self._paced = 0
-        """The ``AHEAD`` flag of the message that the adapter is currently sending, or 0.
+        """The ``LIMIT_EXEMPT`` flag of the message that the adapter is currently sending, or 0.
 
         The flag marks output whose sender limits its own rate. Such output is exempt from the slow-consumer limit. The
         flag is added to every frame that the adapter writes for the message.
@@ -72,7 +72,7 @@ class StreamOutput:
 
     def challenge(self, question: Any) -> Deferred[Any]:
         """Send an authentication challenge, and return a Deferred that fires with the client's response."""
-        self.machine.challenge(question)
+        self.adapter.challenge(question)
         self._pending_challenge = Deferred()
         return self._pending_challenge
 
@@ -101,17 +101,17 @@ class StreamOutput:
         if self.gate is not None and shared.message.kind == GOODBYE:
             self.gate = None  # the client will request the delayed output again
 
-        self._paced = flags & AHEAD
+        self._paced = flags & LIMIT_EXEMPT
         try:
             if frame_variant is None:
-                self.machine.send(shared, key, flags)
+                self.adapter.send(shared, key, flags)
             else:
                 frame = shared.frames[frame_variant] = self.framed(shared.frame(frame_variant))
                 self.outbox.send(frame, key, flags | LOSSY)
         except Exception:  # noqa: BLE001 - a bug in one dialect must not affect other subscribers
             log.failure(
                 "the dialect {dialect} cannot write {message}",
-                dialect=self.machine.name,
+                dialect=self.adapter.name,
                 message=shared.message.describe(),
             )
             self.disconnect(INTERNAL, "the server could not write a message")
@@ -120,9 +120,9 @@ class StreamOutput:
     def transport_lost(self) -> None:
         """Release the transport after it has been lost, and notify the protocol adapter."""
         self._write_direct = None
-        self.machine.closed()
+        self.adapter.closed()
         # A traceback ties the dialect and the rejected input into a reference cycle, and the collector runs rarely.
-        for error in (self.machine.failed, self.machine.refused):
+        for error in (self.adapter.failed, self.adapter.refused):
             if error is not None:
                 error.__traceback__ = error.__context__ = error.__cause__ = None
 
@@ -137,7 +137,7 @@ class StreamOutput:
         stored.
         """
         flags |= self._paced
-        if self.gate is not None and self.gate.holds(head, body, key, flags):
+        if self.gate is not None and self.gate.buffer_if_blocked(head, body, key, flags):
             return
 
         outbox = self.outbox
@@ -150,14 +150,14 @@ class StreamOutput:
             # Neither part may be dropped without the other.
             outbox.send(head)
             # The transport was not paused, so the body must not count towards the slow-consumer limit.
-            outbox.send(body, None, CONTROL | AHEAD)
+            outbox.send(body, None, CONTROL | LIMIT_EXEMPT)
 
     def changed(self) -> None:
         """Report a change in the protocol adapter's session state, so that it can be stored."""
-        if self.session is not None and self.session.stored is not None:
-            self.session.stored.changed()
-        elif self.told is not None:
-            self.told()
+        if self.session is not None and self.session.persistent is not None:
+            self.session.persistent.mark_changed()
+        elif self.on_state_changed is not None:
+            self.on_state_changed()
 
     def ping(self) -> None:
         """Do nothing, because a plain stream has no ping frame."""
@@ -168,12 +168,12 @@ class StreamOutput:
 
     def disconnect(self, reason: int, text: str) -> None:
         """Close the connection in the next reactor iteration. If this is called twice, the first reason is reported."""
-        self.machine.pending_close = self.machine.pending_close or (reason, text)
+        self.adapter.pending_close = self.adapter.pending_close or (reason, text)
         self.outbox.overflow()
 
     def rejected(self, error: RelayError, kind: int, name: str = "") -> None:
         """Record that the protocol adapter rejected or dropped a message."""
-        cast("ListenerContext", self.machine.setting).rejected(error, kind, name, self.machine.identity, self.address)
+        cast("ListenerContext", self.adapter.setting).rejected(error, kind, name, self.adapter.identity, self.address)
 
 
 class WebSocketOutput(StreamOutput):
@@ -195,7 +195,7 @@ class WebSocketOutput(StreamOutput):
 
     def write(self, head: bytes, body: bytes = b"", key: str | None = None, flags: int = 0) -> None:
         flags |= self._paced
-        if self.gate is not None and self.gate.holds(head, body, key, flags):
+        if self.gate is not None and self.gate.buffer_if_blocked(head, body, key, flags):
             return
         if self.whole:
             self.outbox.send(server_frame(self.opcode, head + body), key, flags)

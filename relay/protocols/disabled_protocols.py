@@ -42,7 +42,7 @@ def report_stream(arrival: PendingConnection, data: bytes) -> None:
     head, head_end, _ = data[: context.listener.http.request_bytes_max].partition(HEAD_END)
     request = upgrade.read(head + head_end)
     if request is not None:
-        client = context.locality.client(arrival.host, request.headers)
+        client = context.address_resolver.client(arrival.host, request.headers)
         report_upgrade(context, client.address, request.path, request.protocols)
 
 

@@ -14,7 +14,7 @@ from relay.wire.message import Message
 log = Logger(namespace="relay.protocols.lines")
 
 
-def contained(encode: Callable[[Message], Frame]) -> Callable[[Message], Frame]:
+def guard_encoder(encode: Callable[[Message], Frame]) -> Callable[[Message], Frame]:
     """Wrap ``encode`` so that it raises only ``RelayError``, the only exception that the core handles in a delivery.
 
     Only the encoders of third-party protocols (``SharedEncoding`` classes) are wrapped, because they convert the

@@ -21,7 +21,7 @@ from twisted.python.failure import Failure
 from relay.http.message import HttpPeer, Request
 from relay.http2 import status
 from relay.protocols.http.server import ListenerHttpPeer
-from relay.protocols.listener_context import ListenerContext, PendingConnection, SetupProtocol, pass_on
+from relay.protocols.listener_context import ListenerContext, PendingConnection, SetupProtocol, switch_protocol
 from relay.protocols.peer import Peer
 from relay.protocols.stream import StreamProtocol
 from relay.wire import kinds
@@ -84,7 +84,7 @@ class PendingGrpcConnection(SetupProtocol):
 
     __slots__ = ()
 
-    def step(self) -> None:
+    def process_buffer(self) -> None:
         """Leave the data buffered. There is little of it, because reading is paused."""
 
 
@@ -103,14 +103,14 @@ class GrpcServer:
     def serve_connection(self, arrival: PendingConnection, transport: Any, data: bytes) -> None:
         """Serve a connection whose first bytes are ``data``."""
         pending = PendingGrpcConnection(arrival)
-        pass_on(transport, pending, data)
+        switch_protocol(transport, pending, data)
         transport.pauseProducing()
 
         def ready(methods: GrpcMethods) -> None:
             if pending.transport is not None and not pending.closing:
-                arrival.arrived()
+                arrival.cancel_handshake_timeout()
                 transport.resumeProducing()
-                pass_on(transport, self._build_connection(arrival, methods), pending.data)
+                switch_protocol(transport, self._build_connection(arrival, methods), pending.data)
 
         def failed(failure: Failure) -> None:
             log.failure("gRPC cannot be served", failure)
@@ -141,7 +141,7 @@ class GrpcServer:
 
         def lost() -> None:
             self._connections.discard(connection)
-            listener_context.leave(arrival.host)
+            listener_context.remove_connection(arrival.host)
 
         connection = Http2Connection(find_handler, client, options, listener_context.wheel, lost)
         self._connections.add(connection)
@@ -176,9 +176,9 @@ class GrpcServer:
             listener_context, client.address, host, secure=client.secure, certificate=client.certificate
         )
         arrival.local = request.caller.local
-        listener_context.arrive(host)
+        listener_context.add_connection(host)
         call.long_lived = True
-        call.within(None)
+        call.set_timeout(None)
 
         dialect = GrpcFrames()
         return GrpcSession(listener_context, Peer(arrival, call, LABEL, dialect), dialect, _client_token(request))

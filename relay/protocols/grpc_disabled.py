@@ -50,7 +50,7 @@ class GrpcDisabledProtocol(SetupProtocol):
         """Send the SETTINGS frame that clients wait for before they make a call."""
         self.transport.write(frame(SETTINGS, 0, 0))
 
-    def step(self) -> None:
+    def process_buffer(self) -> None:
         """Respond once a HEADERS frame has arrived."""
         data = self.data
         offset = PREFACE_BYTES

@@ -230,7 +230,7 @@ class ListenerService(Service):
                 load = partial(context_of, protocols=listener.protocols)
                 self.contexts = TlsContexts(listener.tls, reactor, load)
                 self.listener_context.tls = TLSMemoryBIOFactory(self.contexts, False, self.factory, reactor)
-        self.listener_context.plain = _allows_unencrypted(listener)
+        self.listener_context.allows_unencrypted = _allows_unencrypted(listener)
 
         if "websocket" in listener.protocols:
             self.listener_context.websockets = WebSocketAcceptor(self.listener_context)
@@ -309,13 +309,13 @@ class ListenerService(Service):
 
         if self.contexts is not None and listener.tls is not None and listener.tls != old.tls:
             self.contexts.configure(listener.tls)
-        listener_context.use(listener)
-        listener_context.plain = _allows_unencrypted(listener)
+        listener_context.apply_settings(listener)
+        listener_context.allows_unencrypted = _allows_unencrypted(listener)
         listener_context.limits = limits
         listener_context.timing = timing
         listener_context.slow = slow
 
-        self.factory.repace()
+        self.factory.reset_accept_rate()
         if listener_context.websockets is not None:
             listener_context.websockets.configure()
         if listener_context.http is not None:

@@ -8,7 +8,7 @@ it has read enough to choose its successor::
                                                                └─▶ RequestHead ─▶ HTTP or WebSocket
 
 An idle connection therefore uses no memory for the steps that it has finished. One handshake timeout
-(``PendingConnection.expect``) covers all these set-up steps. The last step creates a ``Peer``, the object that
+(``PendingConnection.start_handshake_timeout``) covers all these set-up steps. The last step creates a ``Peer``, the object that
 represents the connection in the core. From then on, the core enforces its own timeouts.
 """
 
@@ -31,12 +31,12 @@ from zope.interface import implementer
 from relay.config import Limits, Listener, Slow, Timing
 from relay.core.sessions.outbox import Flusher
 from relay.dialects import registry
-from relay.http.client_address import ClientAddressResolver, on_this_machine
+from relay.http.client_address import ClientAddressResolver, is_local_client
 from relay.interfaces import IAdmission
 from relay.protocols import sniff
 from relay.protocols.datagram.demux import DatagramDemuxRegistry
 from relay.util.addresses import AddressCounter
-from relay.util.log_throttle import LogThrottle, and_others
+from relay.util.log_throttle import LogThrottle, suppressed_suffix
 from relay.util.timer_wheel import TimerWheel
 from relay.util.young_objects import young_objects
 
@@ -87,7 +87,7 @@ class HttpAcceptor(Protocol):
         """Close each connection after its next response, or at its idle timeout."""
 
     def serve(self, arrival: PendingConnection) -> IProtocol:
-        """Return the protocol for a connection. It must call ``ListenerContext.leave`` when the connection ends."""
+        """Return the protocol for a connection. It must call ``ListenerContext.remove_connection`` when the connection ends."""
 
 
 class GrpcAcceptor(Protocol):
@@ -97,7 +97,7 @@ class GrpcAcceptor(Protocol):
         """Reject new calls, and close each connection when its current calls have finished."""
 
     def serve_connection(self, arrival: PendingConnection, transport: Any, data: bytes) -> None:
-        """Serve a connection that starts with ``data``, and call ``ListenerContext.leave`` when it ends."""
+        """Serve a connection that starts with ``data``, and call ``ListenerContext.remove_connection`` when it ends."""
 
 
 class ConnectionHandoff(Protocol):
@@ -126,19 +126,19 @@ class HttpLocation:
 class ListenerContext:
     """Holds what all connections of one listener share: its configuration, its counters and some node-wide objects.
 
-    Call ``use`` to replace the listener's configuration. The configuration, ``limits``, ``timing`` and ``slow`` may
+    Call ``apply_settings`` to replace the listener's configuration. The configuration, ``limits``, ``timing`` and ``slow`` may
     change at any time. A change affects only connections that are opened afterwards.
 
     Attributes:
         addresses: The connection counts of the whole node, by address.
         tls, http, websockets, grpc: The handlers for TLS, HTTP, WebSocket and gRPC. Each is None if that protocol is
             disabled.
-        plain: Whether an encrypted listener also accepts unencrypted connections.
+        allows_unencrypted: Whether an encrypted listener also accepts unencrypted connections.
         identity: The node's private key if the listener uses relay's secure channel (an alternative to TLS). Otherwise
             it is empty.
         tunnel_handshake: Creates the handshake protocol for a tunnel client's connection.
         common: State shared by the connections of each protocol. See ``ListenerSettings``.
-        web: Where to redirect HTTP clients that this listener cannot serve.
+        http_location: Where to redirect HTTP clients that this listener cannot serve.
         workers: Forwards datagrams to the other workers that share the port.
         demuxes: The demultiplexers for the node's UDP addresses.
         turn: Returns the node's TURN server, if it has one.
@@ -149,7 +149,7 @@ class ListenerContext:
         unknown: The number of connections closed because their protocol was not recognized.
         on_refused: Called with the client's address, the origin and the reason when an origin is rejected.
         on_dropped: Records a message that a protocol adapter rejected or dropped. See ``RejectionLog.message``.
-        locality: Determines the real address of an HTTP client, which may be behind a proxy.
+        address_resolver: Determines the real address of an HTTP client, which may be behind a proxy.
     """
 
     listener: Listener
@@ -162,14 +162,14 @@ class ListenerContext:
     slow: Slow
     addresses: AddressCounter = attrs.field(factory=AddressCounter)
     tls: TLSMemoryBIOFactory | None = None
-    plain: bool = False
+    allows_unencrypted: bool = False
     identity: bytes = b""
     http: HttpAcceptor | None = None
     websockets: WebSocketAcceptor | None = None
     grpc: GrpcAcceptor | None = None
     tunnel_handshake: Callable[[PendingConnection], SetupProtocol] | None = None
     common: dict[str, Any] = attrs.field(factory=dict)
-    web: HttpLocation | None = None
+    http_location: HttpLocation | None = None
     workers: WorkerHandoff | None = None
     demuxes: DatagramDemuxRegistry = attrs.field(factory=DatagramDemuxRegistry)
     turn: Callable[[], TurnServer | None] = lambda: None
@@ -183,11 +183,11 @@ class ListenerContext:
     wall: Callable[[], float] = time.time
     on_refused: Callable[[str, str, str], None] | None = None
     on_dropped: Callable[..., None] | None = None
-    locality: ClientAddressResolver = attrs.field(init=False)
+    address_resolver: ClientAddressResolver = attrs.field(init=False)
     _log_throttle: LogThrottle = attrs.field(init=False)
     _warning_throttle: LogThrottle = attrs.field(init=False)
     detectable: tuple[str, ...] = attrs.field(init=False)
-    quiet: bool = attrs.field(init=False)
+    skips_detection: bool = attrs.field(init=False)
     """Whether protocol detection is skipped.
 
     This is true if the listener has a single protocol and the clients of that protocol may connect without sending
@@ -197,9 +197,9 @@ class ListenerContext:
     def __attrs_post_init__(self) -> None:
         self._log_throttle = LogThrottle(self.clock)
         self._warning_throttle = LogThrottle(self.clock, 60.0)
-        self.use(self.listener)
+        self.apply_settings(self.listener)
 
-    def use(self, listener: Listener) -> None:
+    def apply_settings(self, listener: Listener) -> None:
         """Apply ``listener`` to future connections."""
         self.listener = listener
         specs = registry.on_streams(listener.protocols)
@@ -209,35 +209,35 @@ class ListenerContext:
         names += tuple(name for name in (registry.GRPC, registry.PROXY) if name in listener.protocols)
 
         self.detectable = (*names, *(spec.name for spec in specs if spec.first == registry.ANY))
-        self.quiet = not names and all(spec.quiet for spec in specs)
+        self.skips_detection = not names and all(spec.quiet for spec in specs)
         if listener.transport == "stun":
             self.detectable = (sniff.STUN,)
-        self.locality = ClientAddressResolver(listener.proxies, listener.websocket.origins)
+        self.address_resolver = ClientAddressResolver(listener.proxies, listener.websocket.origins)
 
-    def has_proxy(self, host: str) -> bool:
+    def is_proxy(self, host: str) -> bool:
         """Return whether ``host`` is a proxy, which is exempt from the per-address limit."""
-        return self.listener.proxy_protocol or self.locality.trusts(host)
+        return self.listener.proxy_protocol or self.address_resolver.trusts(host)
 
-    def arrive(self, host: str) -> None:
+    def add_connection(self, host: str) -> None:
         """Count a new connection from ``host``."""
         self.open += 1
-        self.addresses.arrive(host)
+        self.addresses.add_connection(host)
 
-    def leave(self, host: str) -> None:
+    def remove_connection(self, host: str) -> None:
         """Stop counting a closed connection from ``host``."""
         self.open -= 1
-        self.addresses.leave(host)
+        self.addresses.remove_connection(host)
         young_objects.count_close()
 
     def is_at_address_limit(self, host: str) -> bool:
         """Return whether ``host`` has reached the per-address limit, including connections still being set up."""
-        return self.addresses.of(host) >= self.limits.connections_per_address_max
+        return self.addresses.count_for(host) >= self.limits.connections_per_address_max
 
     def random_bytes(self, size: int) -> bytes:
         """Return cryptographically random bytes for protocol adapters to use."""
         return os.urandom(size)
 
-    def report(self, cause: str, host: str, text: str) -> None:
+    def log_rejection(self, cause: str, host: str, text: str) -> None:
         """Log why ``host`` was rejected, at most once a second for each ``cause``."""
         suppressed = self._log_throttle.check(cause)
         if suppressed is not None:
@@ -246,13 +246,13 @@ class ListenerContext:
                 host=host or "local",
                 listener=self.name,
                 sentence=text,
-                others=and_others(suppressed),
+                others=suppressed_suffix(suppressed),
             )
 
     def report_disabled_protocol(self, host: str, remedy: str) -> None:
         """Log and record that ``host`` asked for a protocol that is not enabled. ``remedy`` names the setting."""
         text = f"the client's protocol is not enabled; {remedy}"
-        self.report(remedy, host, text)
+        self.log_rejection(remedy, host, text)
         if self.on_dropped is not None:
             self.on_dropped("protocol", text, self.name, address=host, logged=True)
 
@@ -263,7 +263,10 @@ class ListenerContext:
         suppressed = self._warning_throttle.check(cause)
         if suppressed is not None:
             log.warn(
-                "{listener}: {sentence}{others}", listener=self.name, sentence=sentence, others=and_others(suppressed)
+                "{listener}: {sentence}{others}",
+                listener=self.name,
+                sentence=sentence,
+                others=suppressed_suffix(suppressed),
             )
 
     def rejected(self, error: RelayError, kind: int, name: str, identity: Any, address: str) -> None:
@@ -276,7 +279,7 @@ class ListenerContext:
         """The listener's label."""
         return self.listener.label
 
-    def sniffed(self, secure: bool) -> tuple[str, ...]:
+    def allowed_first_protocols(self, secure: bool) -> tuple[str, ...]:
         """Return the protocols that a client may start with.
 
         ``secure`` is true if the connection is already encrypted.
@@ -288,7 +291,7 @@ class ListenerContext:
             return protocols
 
         encryption = sniff.TLS if self.tls is not None else sniff.RELAY_SECURE
-        return (encryption, *protocols) if self.plain else (encryption,)
+        return (encryption, *protocols) if self.allows_unencrypted else (encryption,)
 
 
 @attrs.define(eq=False)
@@ -297,7 +300,7 @@ class PendingConnection:
 
     Attributes:
         host, remote: The client's address, as reported by the proxy if there is one.
-        channel: Whether the connection uses the secure channel.
+        uses_secure_channel: Whether the connection uses the secure channel.
         key: The public key with which the client authenticated on that channel.
         help_sent: Whether a help message has been sent because the input looked like text that a person had typed.
         deadline: The timer for the handshake timeout.
@@ -310,14 +313,14 @@ class PendingConnection:
     unix: bool = False
     secure: bool = False
     certificate: str = ""
-    channel: bool = False
+    uses_secure_channel: bool = False
     key: str = ""
     help_sent: bool = False
     deadline: TimerCall | None = None
     local: bool = attrs.field(init=False)
 
     def __attrs_post_init__(self) -> None:
-        self.local = on_this_machine(self.host, None)
+        self.local = is_local_client(self.host, None)
 
     def set_proxied_host(self, host: str) -> bool:
         """Count the connection under ``host``, the client address that a proxy reported.
@@ -328,12 +331,12 @@ class PendingConnection:
         is_rejected = listener_context.is_at_address_limit(host) or listener_context.gate.admit(
             host, listener_context.name
         )
-        listener_context.leave("")
-        listener_context.arrive(host)
+        listener_context.remove_connection("")
+        listener_context.add_connection(host)
         self.host = host
         return not is_rejected
 
-    def expect(self, transport: StreamTransport) -> None:
+    def start_handshake_timeout(self, transport: StreamTransport) -> None:
         """Start the handshake timeout, which aborts ``transport`` when it expires."""
         listener_context = self.listener_context
 
@@ -341,9 +344,9 @@ class PendingConnection:
             listener_context.expired += 1
             transport.abortConnection()
 
-        self.deadline = listener_context.wheel.after(listener_context.timing.handshake_timeout_s, on_timeout)
+        self.deadline = listener_context.wheel.call_later(listener_context.timing.handshake_timeout_s, on_timeout)
 
-    def arrived(self) -> None:
+    def cancel_handshake_timeout(self) -> None:
         """Cancel the handshake timeout, because the connection has been handed over or closed."""
         if self.deadline is not None:
             self.deadline.cancel()
@@ -352,7 +355,7 @@ class PendingConnection:
     @property
     def label(self) -> str:
         """The transport's name for logs and metrics, such as ``tcp`` or ``tls``."""
-        if self.channel:
+        if self.uses_secure_channel:
             return "secure"
         transport = self.listener_context.listener.transport
         if transport != "stream":
@@ -395,7 +398,7 @@ class SetupProtocol:
         self.data = b""
         self.transport.loseConnection()
 
-    def step(self) -> None:
+    def process_buffer(self) -> None:
         """Process ``data`` after more bytes have been appended to it."""
         raise NotImplementedError
 
@@ -410,19 +413,19 @@ class SetupProtocol:
         transport = self.transport
         arrival = self.arrival
         if arrival.deadline is None:
-            arrival.expect(transport)
+            arrival.start_handshake_timeout(transport)
             nodelay = arrival.listener_context.listener.nodelay
             # relay's transports expose the current value. Querying the socket would cost as much as setting it.
             if not arrival.unix and nodelay != getattr(transport, "nodelay", False):
                 transport.setTcpNoDelay(nodelay)
 
     def dataReceived(self, data: bytes) -> None:
-        """Buffer the data and call ``step``. TLS can deliver data after ``loseConnection``; such data is ignored."""
+        """Buffer the data and call ``process_buffer``. TLS can deliver data after ``loseConnection``; such data is ignored."""
         if self.closing:
             return
         self.data += data
         try:
-            self.step()
+            self.process_buffer()
         except Exception:  # noqa: BLE001 - a bug must not reach the reactor
             log.failure(
                 "unexpected error in a new connection on {listener}", listener=self.arrival.listener_context.name
@@ -431,8 +434,8 @@ class SetupProtocol:
 
     def connectionLost(self, reason: Failure) -> None:
         """Stop counting a connection that closed during set-up, and cancel its handshake timeout."""
-        self.arrival.listener_context.leave(self.arrival.host)
-        self.arrival.arrived()
+        self.arrival.listener_context.remove_connection(self.arrival.host)
+        self.arrival.cancel_handshake_timeout()
         self.transport = None
 
 
@@ -446,7 +449,7 @@ def host_of(address: IAddress | None) -> str:
     return host
 
 
-def pass_on(transport: Any, protocol: IProtocol, data: bytes = b"") -> None:
+def switch_protocol(transport: Any, protocol: IProtocol, data: bytes = b"") -> None:
     """Switch the connection to ``protocol``, and deliver ``data`` to it first.
 
     Twisted has no interface for switching protocols, so this sets the transport's attribute directly. The attribute is

@@ -33,7 +33,7 @@ class MqttStreamProtocol(DialectStreamProtocol):
     def __init__(self, listener_context: ListenerContext, peer: Peer, dialect: MqttProtocol) -> None:
         super().__init__(listener_context, peer, dialect)
         gate = listener_context.gate
-        self._fast_path = gate.lane if isinstance(gate, ConnectionAdmission) else None
+        self._fast_path = gate.fast_path if isinstance(gate, ConnectionAdmission) else None
         self._framer = dialect.framer
         # These attributes duplicate the adapter's state, because reading the originals would cause several CPU cache
         # misses for each packet.
@@ -52,7 +52,7 @@ class MqttStreamProtocol(DialectStreamProtocol):
             try:
                 consumed = extension.run_mqtt(self._fast_path, self.connection, data, self._size_max)
             except Exception:  # noqa: BLE001 - a bug must not reach the reactor
-                self.broken()
+                self.close_after_bug()
                 return
             if consumed == len(data):
                 return

@@ -25,7 +25,7 @@ from relay.dialects.base import DialectProtocol
 from relay.errors import Full, Unsupported
 from relay.interfaces import IPeer
 from relay.protocols.dialect_output import StreamOutput
-from relay.protocols.encoding_guard import contained
+from relay.protocols.encoding_guard import guard_encoder
 from relay.protocols.hang_up import has_hung_up
 from relay.protocols.send_buffer import shrink_send_buffer
 from relay.wire import kinds
@@ -97,7 +97,7 @@ class Peer(BufferedPeer):
         listener_context = arrival.listener_context
         self.transport = transport
         self.dialect = dialect.name
-        self.encode: Callable[[Message], Frame] = contained(dialect.encode)
+        self.encode: Callable[[Message], Frame] = guard_encoder(dialect.encode)
         self.machine = dialect if isinstance(dialect, DialectProtocol) else None
         # A dialect's cached frames include the transport's framing, so they are shared per kind of transport.
         self.encoding = dialect.encoding + (0 if self.machine is None else self.encoding_offset)
@@ -154,7 +154,7 @@ class Peer(BufferedPeer):
         if output is None:
             return self.outbox.queued_bytes
 
-        total = self.outbox.queued_bytes + output.machine.own_queue_bytes
+        total = self.outbox.queued_bytes + output.adapter.own_queue_bytes
         if output.gate is not None:
             total += output.gate.bytes
         return total
@@ -249,7 +249,7 @@ class Peer(BufferedPeer):
             io.resumeProducing()
 
         listener_context = self._listener_context
-        self._deadline = listener_context.wheel.after(listener_context.timing.close_timeout_s, io.abortConnection)
+        self._deadline = listener_context.wheel.call_later(listener_context.timing.close_timeout_s, io.abortConnection)
         half_close = None if self.transport in SECURE else getattr(io, "loseWriteConnection", None)
         if half_close is not None:
             half_close()

@@ -26,7 +26,7 @@ import attrs
 from twisted.internet.address import IPv4Address, IPv6Address
 
 from relay.errors import RemoteProtocolError
-from relay.protocols.listener_context import PendingConnection, SetupProtocol, host_of, pass_on
+from relay.protocols.listener_context import PendingConnection, SetupProtocol, host_of, switch_protocol
 
 V1_PREFIX: Final = b"PROXY "
 V1_BYTES_MAX: Final = 107
@@ -138,7 +138,7 @@ class ProxyHeader(SetupProtocol):
         super().__init__(arrival)
         self._build_protocol = build_protocol
 
-    def step(self) -> None:
+    def process_buffer(self) -> None:
         """Hand the connection over once the header is complete. Close the connection if the header is invalid."""
         try:
             info = parse(self.data)
@@ -159,4 +159,4 @@ class ProxyHeader(SetupProtocol):
 
         data = self.data[info.size :]
         self.data = b""
-        pass_on(self.transport, self._build_protocol(arrival), data)
+        switch_protocol(self.transport, self._build_protocol(arrival), data)

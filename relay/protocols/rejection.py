@@ -53,12 +53,12 @@ class RejectionProtocol(SetupProtocol):
         """Start a short timeout for the first bytes."""
         listener_context = self.arrival.listener_context
         listener_context.rejections_open += 1
-        self.arrival.deadline = listener_context.wheel.after(REJECTION_TIMEOUT_S, self.transport.abortConnection)
+        self.arrival.deadline = listener_context.wheel.call_later(REJECTION_TIMEOUT_S, self.transport.abortConnection)
 
-    def step(self) -> None:
+    def process_buffer(self) -> None:
         """Send the rejection as soon as the client's protocol is known."""
         listener_context = self.arrival.listener_context
-        detected = sniff.sniff(self.data, listener_context.sniffed(False))
+        detected = sniff.sniff(self.data, listener_context.allowed_first_protocols(False))
         if detected is None:
             return
 
@@ -78,14 +78,14 @@ class RejectionProtocol(SetupProtocol):
     def connectionLost(self, reason: object) -> None:
         """Stop counting this connection towards ``REJECTIONS_MAX``."""
         self.arrival.listener_context.rejections_open -= 1
-        self.arrival.arrived()
+        self.arrival.cancel_handshake_timeout()
         self.transport = None
 
 
 def http_redirect_or_error(arrival: PendingConnection, data: bytes) -> bytes:
     """Return a redirect or error for an HTTP request that this port cannot serve, or ``b""`` for other data."""
     listener_context = arrival.listener_context
-    web = arrival.listener_context.web
+    web = arrival.listener_context.http_location
     if not data.startswith(sniff.PREFIXES[sniff.HTTP]):
         return b""
 
@@ -106,7 +106,7 @@ def help_for(arrival: PendingConnection, data: bytes) -> bytes:
     listener_context = arrival.listener_context
     if (
         RELAY not in listener_context.listener.protocols
-        or arrival.listener_context.sniffed(arrival.secure) != listener_context.detectable
+        or arrival.listener_context.allowed_first_protocols(arrival.secure) != listener_context.detectable
     ):
         return b""
     return HELP if is_typed(data) else b""

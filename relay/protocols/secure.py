@@ -21,7 +21,7 @@ from twisted.python.failure import Failure
 from zope.interface import implementer
 
 from relay.errors import RemoteProtocolError
-from relay.protocols.listener_context import PendingConnection, SetupProtocol, pass_on
+from relay.protocols.listener_context import PendingConnection, SetupProtocol, switch_protocol
 from relay.wire.secure import MESSAGE_BYTES_MAX, PREFACE, ChannelKeys, ServerHandshake
 from relay.wire.secure_records import REKEY_S, StreamOpener, StreamSealer
 
@@ -46,7 +46,7 @@ class SecureHandshakeProtocol(SetupProtocol):
         self._build_protocol = build_protocol
         self._has_answered_hello = False
 
-    def step(self) -> None:
+    def process_buffer(self) -> None:
         """Process the client's two handshake messages (hello and finish), then switch to encrypted records."""
         try:
             while not self.closing:
@@ -80,19 +80,19 @@ class SecureHandshakeProtocol(SetupProtocol):
 
     def _start_encryption(self, keys: ChannelKeys) -> None:
         arrival = self.arrival
-        arrival.secure = arrival.channel = True
+        arrival.secure = arrival.uses_secure_channel = True
         arrival.key = b64encode(keys.peer).decode()
         data = self.data
         self.data = b""
         self._handshake = None
-        pass_on(self.transport, SecureTransport(arrival, keys, self._build_protocol(arrival)), data)
+        switch_protocol(self.transport, SecureTransport(arrival, keys, self._build_protocol(arrival)), data)
 
 
 @implementer(IProtocol)
 class SecureTransport:
     """A transport that encrypts a connection for the inner protocol ``protocol``.
 
-    ``pass_on`` may replace the inner protocol. The last record of a connection is an end record, which lets the peer
+    ``switch_protocol`` may replace the inner protocol. The last record of a connection is an end record, which lets the peer
     distinguish a clean close from a truncated stream.
     """
 
@@ -156,7 +156,7 @@ class SecureTransport:
         self._rekey_timer = None
         if self._sealer is not None:
             self._below.write(self._sealer.rekey())
-            self._rekey_timer = self._wheel.after(REKEY_S, self._rekey)
+            self._rekey_timer = self._wheel.call_later(REKEY_S, self._rekey)
 
     # --- IProtocol ----------------------------------------------------------------------------------------------------
 
@@ -166,7 +166,7 @@ class SecureTransport:
 
     def connectionMade(self) -> None:
         """Start the rekeying timer and connect the inner protocol."""
-        self._rekey_timer = self._wheel.after(REKEY_S, self._rekey)
+        self._rekey_timer = self._wheel.call_later(REKEY_S, self._rekey)
         self.protocol.makeConnection(self)  # type: ignore[arg-type]  # it is a StreamTransport
 
     def dataReceived(self, data: bytes) -> None:

@@ -45,10 +45,10 @@ class StreamProtocol:
 
     Attributes:
         receive: Handles a decoded message. After the first message, this is ``IConnection.receive`` itself.
-        lane: The C fast path. It is set after the first message, if the dialect supports it.
+        fast_path: The C fast path. It is set after the first message, if the dialect supports it.
     """
 
-    __slots__ = ("connection", "dialect", "lane", "listener_context", "peer", "receive", "transport")
+    __slots__ = ("connection", "dialect", "fast_path", "listener_context", "peer", "receive", "transport")
 
     fast_path_dialects: tuple[type, ...] = (BinaryStream,)
     """The dialects whose frames the fast path can read directly from ``dataReceived``."""
@@ -60,7 +60,7 @@ class StreamProtocol:
         self.transport: Any = None
         self.connection: IConnection | None = None
         self.receive = self._receive_first
-        self.lane: FastPath | None = None
+        self.fast_path: FastPath | None = None
 
     def fail(self, error: RelayError) -> None:
         """Handle a protocol violation: let the core send the close reason, then ensure that the connection closes."""
@@ -70,7 +70,7 @@ class StreamProtocol:
             self.connection.failed(error)
         self.peer.close(kinds.TOO_LARGE if isinstance(error, FrameTooLarge) else kinds.PROTOCOL, str(error))
 
-    def broken(self) -> None:
+    def close_after_bug(self) -> None:
         """Log the unexpected exception that is being handled, and close this connection."""
         log.failure(
             "unexpected error in a connection from {address!r} on listener {listener}",
@@ -89,7 +89,7 @@ class StreamProtocol:
         try:
             self.receive(message)
         except Exception:  # noqa: BLE001 - a bug must not reach the reactor
-            self.broken()
+            self.close_after_bug()
 
     # --- DialectScheduler -------------------------------------------------------------------------------------------
 
@@ -104,7 +104,7 @@ class StreamProtocol:
             if self.transport is not None and not self.peer.ended:
                 function()
 
-        self.listener_context.wheel.after(delay_s, call_if_open)
+        self.listener_context.wheel.call_later(delay_s, call_if_open)
 
     # --- IProtocol --------------------------------------------------------------------------------------------------
 
@@ -121,7 +121,7 @@ class StreamProtocol:
                 for message in self.peer.machine.opened(self):
                     self.receive(message)
         except Exception:  # noqa: BLE001 - a bug in relay or a plugin must not reach the reactor
-            self.broken()
+            self.close_after_bug()
 
     def dataReceived(self, data: bytes) -> None:
         """Decode ``data`` and pass each complete message to the core."""
@@ -131,11 +131,11 @@ class StreamProtocol:
             return
 
         try:
-            if self.lane is not None:
+            if self.fast_path is not None:
                 decoder: Any = self.dialect
                 if decoder.held:
                     data = decoder.joined(data)
-                consumed = extension.run(self.lane, self.connection, data, decoder.frame_bytes_max, False)
+                consumed = extension.run(self.fast_path, self.connection, data, decoder.frame_bytes_max, False)
                 if consumed == len(data) or peer.ended:
                     return
                 data = data[consumed:]
@@ -147,15 +147,15 @@ class StreamProtocol:
             if self.dialect.failed is not None and not self._send_help_if_typed(data):
                 self.fail(self.dialect.failed)
         except Exception:  # noqa: BLE001 - a bug must not reach the reactor
-            self.broken()
+            self.close_after_bug()
 
     def connectionLost(self, reason: Failure) -> None:
         """Notify the core and release all references."""
-        self.listener_context.leave(self.peer.address)
+        self.listener_context.remove_connection(self.peer.address)
         text, clean = self.peer.transport_lost(reason)
         connection = self.connection
         self.connection = None
-        self.transport = self.lane = None
+        self.transport = self.fast_path = None
         self.receive = _discard
         if connection is not None:
             try:
@@ -181,7 +181,7 @@ class StreamProtocol:
         self.receive = self.connection.receive
         gate = self.listener_context.gate
         if isinstance(gate, ConnectionAdmission) and type(self.dialect) in self.fast_path_dialects:
-            self.lane = gate.lane
+            self.fast_path = gate.fast_path
         self.receive(message)
 
 

@@ -167,7 +167,7 @@ class TlsContexts:
         self.reloads = 0
         self.failures = 0
         self._stamp = _stamp(options)
-        self.named = SniCertificates(load, _stamp)
+        self.sni_certificates = SniCertificates(load, _stamp)
         self.current = self._build_context(options)
         """The context for new connections, as returned by ``load``."""
         self._watch = LoopingCall(self.check)
@@ -198,7 +198,7 @@ class TlsContexts:
     def check(self) -> None:
         """Reload the files if any of them has changed."""
         stamp = _stamp(self.options)
-        self.named.scan(self.options)
+        self.sni_certificates.scan(self.options)
         if stamp == self._stamp:
             return
 
@@ -214,9 +214,9 @@ class TlsContexts:
 
     def _build_context(self, options: config.Tls) -> Any:
         context = self._load(options)
-        self.named.scan(options)
+        self.sni_certificates.scan(options)
         if options.directory:
-            context.set_tlsext_servername_callback(self.named.choose)
+            context.set_tlsext_servername_callback(self.sni_certificates.choose)
         return context
 
     # --- IOpenSSLServerConnectionCreator ----------------------------------------------------------------------------

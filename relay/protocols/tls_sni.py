@@ -26,10 +26,10 @@ LEFT_MIN: Final = 1 / 3
 
 
 class SniCertificate(NamedTuple):
-    """A loaded certificate. It expires at the Unix time ``ends``, and is due for renewal at ``due``."""
+    """A loaded certificate. It expires at the Unix time ``expires_at``, and is due for renewal at ``renew_at``."""
 
-    ends: float
-    due: float
+    expires_at: float
+    renew_at: float
     names: tuple[str, ...]
     context: Any
 
@@ -58,7 +58,7 @@ class SniCertificates:
         self._files = files
 
         usable = [entry for _, entry in files.values() if entry is not None]
-        usable.sort(key=lambda entry: entry.ends)
+        usable.sort(key=lambda entry: entry.expires_at)
         self._names = {name: entry for entry in usable for name in entry.names}
 
     def find(self, name: str) -> SniCertificate | None:
@@ -72,7 +72,7 @@ class SniCertificates:
     def covers(self, name: str, now: float) -> bool:
         """Return whether ``name`` has a certificate that is not due for renewal at Unix time ``now``."""
         certificate = self.find(name)
-        return certificate is not None and now < certificate.due
+        return certificate is not None and now < certificate.renew_at
 
     def choose(self, connection: Any) -> None:
         """Switch the connection to the requested name's certificate. This is OpenSSL's server name callback."""

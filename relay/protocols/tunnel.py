@@ -18,8 +18,8 @@ from twisted.protocols.policies import ProtocolWrapper
 from twisted.python.failure import Failure
 from zope.interface import implementer
 
-from relay.protocols.listener_context import PendingConnection, SetupProtocol, pass_on
-from relay.util.iteration_end import at_turn_end
+from relay.protocols.listener_context import PendingConnection, SetupProtocol, switch_protocol
+from relay.util.iteration_end import iteration_end_scheduler
 from relay.wire.tunnels.frames import HELLO, WELCOME
 from relay.wire.tunnels.mux import UNSENT_BYTES_MAX
 
@@ -57,7 +57,7 @@ class MuxHandshake(SetupProtocol):
         super().__init__(arrival)
         self._find_session = find
 
-    def step(self) -> None:
+    def process_buffer(self) -> None:
         """Attach the connection to its session once the handshake request has arrived.
 
         The connection is rejected if the client sends anything else before it receives the reply.
@@ -71,9 +71,9 @@ class MuxHandshake(SetupProtocol):
             self.refuse(WELCOME.pack(False, 0))
             return
 
-        self.arrival.arrived()
+        self.arrival.cancel_handshake_timeout()
         mux_protocol = MuxProtocol(self.arrival, session)
-        pass_on(self.transport, mux_protocol)
+        switch_protocol(self.transport, mux_protocol)
         session.attach(mux_protocol, received)
 
 
@@ -86,7 +86,7 @@ class MuxProtocol(protocol.Protocol):
     def __init__(self, arrival: PendingConnection, mux_session: MuxTarget) -> None:
         self._arrival = arrival
         self._mux_session: MuxTarget | None = mux_session
-        self._at_turn_end = at_turn_end(arrival.listener_context.clock)
+        self._at_turn_end = iteration_end_scheduler(arrival.listener_context.clock)
         self._gathered: list[bytes] = []
 
     def write(self, data: bytes) -> None:
@@ -100,7 +100,7 @@ class MuxProtocol(protocol.Protocol):
         self._mux_session = None
         self.transport.unregisterProducer()
         if graceful:
-            self._arrival.expect(self.transport)
+            self._arrival.start_handshake_timeout(self.transport)
             self.transport.loseConnection()
         else:
             self.transport.abortConnection()
@@ -146,8 +146,8 @@ class MuxProtocol(protocol.Protocol):
     def connectionLost(self, reason: Failure = protocol.connectionDone) -> None:
         """Detach from the session, which then waits for the client to reconnect."""
         self._flush_gathered()
-        self._arrival.arrived()
-        self._arrival.listener_context.leave(self._arrival.host)
+        self._arrival.cancel_handshake_timeout()
+        self._arrival.listener_context.remove_connection(self._arrival.host)
         session = self._mux_session
         self._mux_session = None
         if session is not None:

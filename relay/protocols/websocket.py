@@ -32,7 +32,7 @@ from relay.http.client_address import Headers
 from relay.protocols.dialect_output import StreamOutput, WebSocketOutput
 from relay.protocols.disabled_protocols import disabled_websocket_specs
 from relay.protocols.http.server import error_response
-from relay.protocols.listener_context import ListenerContext, PendingConnection, pass_on
+from relay.protocols.listener_context import ListenerContext, PendingConnection, switch_protocol
 from relay.protocols.peer import Peer
 from relay.protocols.stream import StreamProtocol
 from relay.wire import kinds, upgrade, websocket
@@ -76,7 +76,7 @@ class WebSocketPeer(Peer):
             code = CODE_NORMAL if reason == kinds.NORMAL else kinds.WEBSOCKET_CLOSE_BASE + reason
         return server_frame(websocket.CLOSE, websocket.close_payload(code, text))
 
-    def answer(self, payload: bytes) -> None:
+    def answer_close_frame(self, payload: bytes) -> None:
         """Answer the client's close frame by echoing its code (RFC 6455 section 5.5.1)."""
         code, text = websocket.close_of(payload)
         frame = server_frame(websocket.CLOSE, payload[:2])
@@ -86,7 +86,7 @@ class WebSocketPeer(Peer):
 class WebSocket(StreamProtocol):
     """An established WebSocket connection. ``opcode`` is the expected message type, TEXT or BINARY."""
 
-    __slots__ = ("_needed_bytes", "_partial", "machine", "opcode")
+    __slots__ = ("_needed_bytes", "_partial", "opcode", "parser")
 
     peer: WebSocketPeer
     fast_path_dialects = (WebSocketBinary, WebSocketJson)
@@ -101,7 +101,7 @@ class WebSocket(StreamProtocol):
     ) -> None:
         super().__init__(listener_context, peer, dialect)
         self.opcode = opcode
-        self.machine = machine
+        self.parser = machine
         self._partial: bytearray | None = None
         """The first bytes of an incomplete frame.
 
@@ -116,7 +116,7 @@ class WebSocket(StreamProtocol):
             peer.discard(data)
             return
 
-        parser = self.machine
+        parser = self.parser
         try:
             if self._partial is not None:
                 if len(self._partial) + len(data) < self._needed_bytes:
@@ -126,16 +126,16 @@ class WebSocket(StreamProtocol):
                 self._partial = None
 
             # The fast path starts at a frame boundary, so the parser must first finish its current frame.
-            rest_of_frame = -1 if self.lane is None else parser.owed()
+            rest_of_frame = -1 if self.fast_path is None else parser.owed()
             if rest_of_frame >= 0:
                 if rest_of_frame:
                     self.handle_events(parser.receive(data[:rest_of_frame]))
                     data = data[rest_of_frame:]
-                if self.lane is None or peer.ended:
+                if self.fast_path is None or peer.ended:
                     return
                 if parser.failed is None:
                     limit = min(self.dialect.frame_bytes_max, parser.message_bytes_max)
-                    consumed = extension.run(self.lane, self.connection, data, limit, True)
+                    consumed = extension.run(self.fast_path, self.connection, data, limit, True)
                     if consumed == len(data) or peer.ended:
                         return
 
@@ -150,7 +150,7 @@ class WebSocket(StreamProtocol):
             if parser.failed is not None:
                 self.fail(parser.failed)
         except Exception:  # noqa: BLE001 - a bug must not reach the reactor
-            self.broken()
+            self.close_after_bug()
 
     def handle_events(self, events: Iterable[Event]) -> None:
         """Pass messages to the core, and answer ping and close frames."""
@@ -166,7 +166,7 @@ class WebSocket(StreamProtocol):
             elif opcode == websocket.PING:
                 peer.outbox.send(server_frame(websocket.PONG, payload), None, CONTROL)
             elif opcode == websocket.CLOSE:
-                peer.answer(payload)
+                peer.answer_close_frame(payload)
                 if peer.machine is None and websocket.close_of(payload)[0] == GOING_AWAY:
                     self.receive(PAGE_CLOSED)
             elif opcode == websocket.PONG:
@@ -192,7 +192,7 @@ class DialectWebSocket(WebSocket):
         super().handle_events(events)
 
 
-def denied(
+def check_path_and_origin(
     arrival: PendingConnection, path: str, page: str, host: str, subprotocols: Iterable[str] = ()
 ) -> tuple[int, str] | None:
     """Check an upgrade request's ``path``, its Origin header (``page``) and its Host header (``host``).
@@ -201,7 +201,7 @@ def denied(
     """
     options = arrival.listener_context.listener.websocket
     websockets = arrival.listener_context.websockets
-    if websockets is None or not websockets.offers.serves(path, subprotocols):
+    if websockets is None or not websockets.selector.serves(path, subprotocols):
         return 404, "this path does not accept WebSocket connections"
     if not origin.allows(options.origins, page, host):
         return 403, f"pages from {page} may not connect here; websocket.origins of the listener names those that may"
@@ -218,14 +218,14 @@ def resolve_client_address(arrival: PendingConnection, headers: Headers) -> tupl
     Without a token, the page is rejected at login rather than here. Browsers hide the HTTP status of a failed upgrade,
     so a rejection here could not tell the page the reason.
     """
-    client = arrival.listener_context.locality.client(arrival.host, headers, arrival.local)
+    client = arrival.listener_context.address_resolver.client(arrival.host, headers, arrival.local)
     arrival.local = client.local
     if client.address != arrival.host and not arrival.set_proxied_host(client.address):
         return 403, f"{client.address} may not connect, or has too many connections"
     return None
 
 
-def connection_of(
+def build_websocket(
     arrival: PendingConnection, transport: Any, spec: DialectSpec, write: Callable[[bytes], object] | None = None
 ) -> WebSocket:
     """Create the protocol for an established WebSocket. ``write``, if given, replaces ``transport.write``."""
@@ -248,7 +248,7 @@ class WebSocketAcceptor:
     def configure(self) -> None:
         """Apply the listener's current settings to future connections."""
         listener = self.listener_context.listener
-        self.offers = SubprotocolSelector(
+        self.selector = SubprotocolSelector(
             listener.protocols, listener.websocket.path, disabled_websocket_specs(listener)
         )
         self._compression = listener.websocket.compression
@@ -275,32 +275,32 @@ class WebSocketAcceptor:
         # Fast path: a typical, permitted request. Autobahn handles everything else.
         request = upgrade.read(data[:end])
         if request is not None and not (request.deflate and self._compression):
-            selection = self.offers.choose(request.path, request.protocols, request.query)
-            if selection is not None and not denied(
+            selection = self.selector.choose(request.path, request.protocols, request.query)
+            if selection is not None and not check_path_and_origin(
                 arrival, request.path, request.origin, request.host, request.protocols
             ):
                 denial = resolve_client_address(arrival, request.headers)
                 if denial is not None:
-                    arrival.listener_context.report("websocket", arrival.host, denial[1])
+                    arrival.listener_context.log_rejection("websocket", arrival.host, denial[1])
                     return error_response(*denial)
 
                 spec, subprotocol = selection
                 transport.write(upgrade.response(request, subprotocol))
-                arrival.arrived()
-                pass_on(transport, connection_of(arrival, transport, spec), data[end:])
+                arrival.cancel_handshake_timeout()
+                switch_protocol(transport, build_websocket(arrival, transport, spec), data[end:])
                 return b""
 
-        pass_on(transport, self.opening(arrival), data)
+        switch_protocol(transport, self.build_handshake_protocol(arrival), data)
         return b""
 
-    def opening(self, arrival: PendingConnection) -> AutobahnProtocol:
+    def build_handshake_protocol(self, arrival: PendingConnection) -> AutobahnProtocol:
         """Create the Autobahn protocol for a connection's handshake."""
         if self._autobahn is None:
             # Imported lazily: it adds a tenth to the start-up time, and typical requests do not need it.
             from relay.protocols.websocket_autobahn import AutobahnFactory
 
-            self._autobahn = AutobahnFactory(self.listener_context, self.offers)
-        return self._autobahn.opening(arrival)
+            self._autobahn = AutobahnFactory(self.listener_context, self.selector)
+        return self._autobahn.build_handshake_protocol(arrival)
 
 
 def frames_of(data: bytes) -> Iterator[Event]:

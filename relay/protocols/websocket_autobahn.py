@@ -17,8 +17,14 @@ from relay.dialects.registry import DialectSpec, SubprotocolSelector
 from relay.errors import FrameTooLarge, RemoteProtocolError
 from relay.protocols.disabled_protocols import report_upgrade
 from relay.protocols.http.server import error_response
-from relay.protocols.listener_context import ListenerContext, PendingConnection, pass_on
-from relay.protocols.websocket import WebSocket, connection_of, denied, frames_of, resolve_client_address
+from relay.protocols.listener_context import ListenerContext, PendingConnection, switch_protocol
+from relay.protocols.websocket import (
+    WebSocket,
+    build_websocket,
+    check_path_and_origin,
+    frames_of,
+    resolve_client_address,
+)
 from relay.wire import websocket
 from relay.wire.deflate import SharedCompressor
 
@@ -53,10 +59,12 @@ class AutobahnProtocol(WebSocketServerProtocol):  # type: ignore[misc]  # autoba
         query = [f"{name}={value}" for name, values in request.params.items() for value in values]
         selection = offers.choose(request.path, request.protocols, query)
         if selection is None:
-            client = self.listener_context.locality.client(self.arrival.host, headers)
+            client = self.listener_context.address_resolver.client(self.arrival.host, headers)
             report_upgrade(self.listener_context, client.address, request.path, request.protocols)
 
-        denial = denied(self.arrival, request.path, request.origin, request.headers.get("host", ""), request.protocols)
+        denial = check_path_and_origin(
+            self.arrival, request.path, request.origin, request.headers.get("host", ""), request.protocols
+        )
         if denial is not None:
             if self.listener_context.on_refused is not None and denial[0] == HTTPStatus.FORBIDDEN:
                 self.listener_context.on_refused(self.arrival.host, request.origin or "", denial[1])
@@ -73,12 +81,12 @@ class AutobahnProtocol(WebSocketServerProtocol):  # type: ignore[misc]  # autoba
 
     def onOpen(self) -> None:
         """Hand the connection to a ``WebSocket`` after the handshake."""
-        self.arrival.arrived()
+        self.arrival.cancel_handshake_timeout()
         assert self.spec is not None
         transport = self.transport
         has_extensions = bool(self.websocket_extensions_in_use)
         write = self.write_frames if has_extensions else None
-        connection = connection_of(self.arrival, transport, self.spec, write)
+        connection = build_websocket(self.arrival, transport, self.spec, write)
         if has_extensions:
             deflate = self.websocket_extensions_in_use[0]
             if deflate.server_no_context_takeover or not self.factory.context_takeover:
@@ -91,7 +99,7 @@ class AutobahnProtocol(WebSocketServerProtocol):  # type: ignore[misc]  # autoba
         self.data = b""
         self.transport = None
         self.factory.countConnections -= 1
-        pass_on(transport, connection, data)
+        switch_protocol(transport, connection, data)
 
     def _parseExtensionsHeader(self, header: str, removeQuotes: bool = True) -> list[Any]:  # noqa: N802, N803
         """Drop the permessage-deflate offers that Autobahn cannot parse.
@@ -131,7 +139,7 @@ class AutobahnProtocol(WebSocketServerProtocol):  # type: ignore[misc]  # autoba
             try:
                 connection.handle_events(((opcode, payload),))
             except Exception:  # noqa: BLE001 - a bug must not reach the reactor
-                connection.broken()
+                connection.close_after_bug()
 
     def onMessage(self, payload: bytes, isBinary: bool) -> None:  # noqa: N803 - autobahn's name
         """Handle a message that Autobahn has decompressed and validated."""
@@ -177,7 +185,7 @@ class AutobahnProtocol(WebSocketServerProtocol):  # type: ignore[misc]  # autoba
         """Send a complete error response instead of only a status line."""
         self.listener_context.refused += 1
         if code == HTTPStatus.FORBIDDEN:
-            self.listener_context.report("websocket", self.arrival.host, reason)
+            self.listener_context.log_rejection("websocket", self.arrival.host, reason)
         headers = list(responseHeaders or ())
         if code == HTTPStatus.UPGRADE_REQUIRED:
             headers.append(("Upgrade", "websocket"))
@@ -195,7 +203,7 @@ class AutobahnProtocol(WebSocketServerProtocol):  # type: ignore[misc]  # autoba
             super().dataReceived(data)
         except Exception:  # noqa: BLE001 - input that Autobahn cannot parse is the client's fault
             if connection is not None:
-                connection.broken()
+                connection.close_after_bug()
             elif self.transport is not None:
                 self.failHandshake("the request cannot be read")
 
@@ -209,8 +217,8 @@ class AutobahnProtocol(WebSocketServerProtocol):  # type: ignore[misc]  # autoba
         if connection is not None:
             connection.connectionLost(reason)
         else:
-            self.arrival.arrived()
-            self.listener_context.leave(self.arrival.host)
+            self.arrival.cancel_handshake_timeout()
+            self.listener_context.remove_connection(self.arrival.host)
 
 
 class AutobahnFactory(WebSocketServerFactory):  # type: ignore[misc]  # autobahn has no types
@@ -246,7 +254,7 @@ class AutobahnFactory(WebSocketServerFactory):  # type: ignore[misc]  # autobahn
         class_attributes = {name: staticmethod(value) if callable(value) else value for name, value in settings.items()}
         self._protocol = type("Opening", (AutobahnProtocol,), {**class_attributes, "CONFIG_ATTRS": ()})
 
-    def opening(self, arrival: PendingConnection) -> AutobahnProtocol:
+    def build_handshake_protocol(self, arrival: PendingConnection) -> AutobahnProtocol:
         """Create the protocol for a connection's handshake."""
         protocol: AutobahnProtocol = self._protocol(arrival)
         protocol.factory = self

@@ -94,12 +94,12 @@ class NativeDatagrams:
             return
 
         turn: LoopIteration = self.reactor.turn
-        turn.speaker = self  # type: ignore[assignment]  # Twisted's port, which follows in the MRO, has logPrefix
+        turn.current_transport = self  # type: ignore[assignment]  # Twisted's port, which follows in the MRO, has logPrefix
         try:
             self.protocol.datagramReceived(data[: self.maxPacketSize], address[:2])
         except BaseException:  # noqa: BLE001 - logged, as in Twisted: a datagram port has no connection to close
             log.err()
-        turn.speaker = None
+        turn.current_transport = None
 
     def refused(self) -> None:
         """Call the protocol's ``connectionRefused``, but only if this UDP port is connected to one address."""

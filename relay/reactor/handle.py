@@ -21,7 +21,7 @@ class BorrowedSocket(socket.socket):
         self.detach()
 
 
-def borrowed(transport: asyncio.BaseTransport) -> BorrowedSocket | None:
+def borrow_socket(transport: asyncio.BaseTransport) -> BorrowedSocket | None:
     """Return the socket of ``transport``, or None if it is closed.
 
     The result is valid only while the connection is open, so do not store it.

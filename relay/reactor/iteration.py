@@ -68,17 +68,17 @@ class LoopIteration:
     Attributes:
         dirty: The streams to flush. For speed, a stream appends itself directly to this list. It must then call
             ``schedule``, unless ``scheduled`` is already true.
-        speaker: The transport whose protocol is currently running, or None. It provides the log prefix.
+        current_transport: The transport whose protocol is currently running, or None. It provides the log prefix.
     """
 
-    __slots__ = ("_call_soon", "_calls", "_read_deadline", "dirty", "loop", "reactor", "scheduled", "speaker")
+    __slots__ = ("_call_soon", "_calls", "_read_deadline", "current_transport", "dirty", "loop", "reactor", "scheduled")
 
     def __init__(self, loop: AbstractEventLoop, reactor: UvReactor) -> None:
         self.loop = loop
         self.reactor = reactor
         self.dirty: list[Flushable] = []
         self.scheduled = False
-        self.speaker: HasLogPrefix | None = None
+        self.current_transport: HasLogPrefix | None = None
         self._calls: list[Callable[[], object]] = []
         self._call_soon = loop.call_soon
         self._read_deadline = 0.0
@@ -209,7 +209,7 @@ class LazyLogContext(dict[str, object]):
 
     def __getitem__(self, key: str) -> object:
         """Return the value for ``key``, computing "system" on demand."""
-        current_stream = self._turn.speaker
+        current_stream = self._turn.current_transport
         if key == "system" and current_stream is not None:
             return current_stream.logPrefix()
         return super().__getitem__(key)

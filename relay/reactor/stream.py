@@ -42,7 +42,7 @@ from twisted.python import log
 from twisted.python.failure import Failure
 from zope.interface import implementer
 
-from relay.reactor.handle import BorrowedSocket, borrowed, log_prefix_of
+from relay.reactor.handle import BorrowedSocket, borrow_socket, log_prefix_of
 from relay.reactor.iteration import LoopIteration
 from relay.reactor.writer import CoalescedOutput
 
@@ -76,7 +76,7 @@ class Stream(CoalescedOutput):
     __slots__ = (
         "__weakref__",
         "_eof",
-        "_held",
+        "_input_buffer",
         "_is_closing_write",
         "_reason",
         "disconnected",
@@ -98,7 +98,7 @@ class Stream(CoalescedOutput):
         self.sessionno = 0
         self.reading = True
         self._eof = False
-        self._held: NativeProtocolProxy | ReadBacklog | None = None
+        self._input_buffer: NativeProtocolProxy | ReadBacklog | None = None
 
     # Called by uvloop (asyncio.Protocol)
 
@@ -123,18 +123,18 @@ class Stream(CoalescedOutput):
 
         If the protocol raises an exception, the connection is closed.
         """
-        if len(data) >= READ_BYTES and self._held is None:
-            self._held = ReadBacklog(self, data)
-            self._held.start()
+        if len(data) >= READ_BYTES and self._input_buffer is None:
+            self._input_buffer = ReadBacklog(self, data)
+            self._input_buffer.start()
             return
 
         turn = self.turn
-        turn.speaker = self
+        turn.current_transport = self
         try:
             self.protocol.dataReceived(data)  # type: ignore[union-attr]  # there is one as long as there is data
         except BaseException:  # noqa: BLE001 - any error of the application closes its connection
             self.fail(Failure())
-        turn.speaker = None
+        turn.current_transport = None
 
     def eof_received(self) -> bool:
         """Handle the end of the peer's data.
@@ -168,23 +168,23 @@ class Stream(CoalescedOutput):
         turn = self.turn
         turn.reactor.opened(self)
 
-        previous_stream = turn.speaker
-        turn.speaker = self
+        previous_stream = turn.current_transport
+        turn.current_transport = self
         try:
             protocol.makeConnection(self)
         except BaseException:  # noqa: BLE001 - any error of the application closes its connection
             self.fail(Failure())
-        turn.speaker = previous_stream
+        turn.current_transport = previous_stream
 
     def _ready(self) -> None:
         # uvloop now has the socket, so enable output. Preserve any pause requested in the meantime.
         self.uv.set_write_buffer_limits(high=0)
         self._blocked = False
         if self._size or self._on_drain:
-            self._touch()
-        self._held = self._hold()
+            self._schedule_flush()
+        self._input_buffer = self._build_protocol_proxy()
 
-    def _hold(self) -> NativeProtocolProxy | None:
+    def _build_protocol_proxy(self) -> NativeProtocolProxy | None:
         # Return the object that must temporarily replace this stream as uvloop's protocol, if any.
         return None if self.reading else PausedProtocol(self)
 
@@ -195,7 +195,7 @@ class Stream(CoalescedOutput):
 
         self.disconnected = True
         self.connected = self.reading = False
-        self._drop()
+        self._discard_output()
         turn = self.turn
         turn.reactor.closed(self)
 
@@ -203,14 +203,14 @@ class Stream(CoalescedOutput):
             # Send FIN now. Unlike close, shutdown does so even if another process has a copy of the descriptor.
             self._shutdown(socket.SHUT_RDWR)
         self.uv.abort()
-        self._held = None
+        self._input_buffer = None
 
         producer = self.producer
         self.producer = None
         protocol = self.protocol
         self.protocol = None
-        previous_stream = turn.speaker
-        turn.speaker = self
+        previous_stream = turn.current_transport
+        turn.current_transport = self
         try:
             if producer is not None:
                 producer.stopProducing()
@@ -218,7 +218,7 @@ class Stream(CoalescedOutput):
                 protocol.connectionLost(self._reason or reason)
         except BaseException:  # noqa: BLE001 - logged: there is no connection left to close
             log.err(None, "while a connection was being lost")
-        turn.speaker = previous_stream
+        turn.current_transport = previous_stream
 
     def abortConnection(self) -> None:
         """Reset the connection, dropping unsent data. The reason is ``ConnectionAborted``."""
@@ -234,9 +234,9 @@ class Stream(CoalescedOutput):
     def _end(self, reason: Failure) -> None:
         self._reason = reason
         self.reading = False
-        self._drop()
+        self._discard_output()
         if reason.check(ConnectionAborted):
-            handle = borrowed(self.uv)
+            handle = borrow_socket(self.uv)
             if handle is not None:
                 with suppress(OSError):  # the peer has already closed the connection
                     handle.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _LINGER_NONE)
@@ -268,7 +268,7 @@ class Stream(CoalescedOutput):
             return
 
         self.reading = True
-        buffered = self._held
+        buffered = self._input_buffer
         if buffered is None:
             self.uv.resume_reading()
         else:
@@ -287,13 +287,13 @@ class Stream(CoalescedOutput):
             self.disconnecting = True
             self._on_drain = True
             self.stopReading()
-            self._touch()
+            self._schedule_flush()
 
     def loseWriteConnection(self) -> None:
         """Close the write side once all data is sent, then call the protocol's ``writeConnectionLost``."""
         self._is_closing_write = True
         self._on_drain = True
-        self._touch()
+        self._schedule_flush()
 
     def registerProducer(self, producer: IProducer, streaming: bool) -> None:
         """Register a push producer if ``streaming`` is True, and otherwise a pull producer.
@@ -319,7 +319,7 @@ class Stream(CoalescedOutput):
         """Unregister the producer, allowing a pending close to proceed."""
         self.producer = None
         if self.connected and self.disconnecting:
-            self._touch()
+            self._schedule_flush()
 
     def stopConsuming(self) -> None:
         """Unregister the producer and close."""
@@ -356,7 +356,7 @@ class Stream(CoalescedOutput):
                 self.fail(Failure())
 
     def _shutdown(self, how: int) -> None:
-        handle = borrowed(self.uv)
+        handle = borrow_socket(self.uv)
         if handle is not None:
             # An error means that the peer has already closed the connection, which uvloop reports itself.
             with suppress(OSError):
@@ -372,7 +372,7 @@ class Stream(CoalescedOutput):
     @property
     def socket(self) -> BorrowedSocket:
         """The connection's socket, with the restrictions described in ``getHandle``."""
-        handle = None if self.disconnected else borrowed(self.uv)
+        handle = None if self.disconnected else borrow_socket(self.uv)
         if handle is None:
             raise AttributeError("the connection is closed")
         handle.settimeout(0)
@@ -387,7 +387,7 @@ class Stream(CoalescedOutput):
 
     def fileno(self) -> int:
         """Return the descriptor, or -1 when the connection is lost."""
-        handle = None if self.disconnected else borrowed(self.uv)
+        handle = None if self.disconnected else borrow_socket(self.uv)
         return -1 if handle is None else handle.fileno()
 
     def logPrefix(self) -> str:
@@ -457,7 +457,7 @@ class ReadBacklog:
         self._stream.turn.loop.call_soon(self._continue_delivery)
 
     def _may_deliver(self) -> bool:
-        return self._stream._held is self and self._stream.reading
+        return self._stream._input_buffer is self and self._stream.reading
 
     def _deliver(self) -> None:
         stream = self._stream
@@ -472,8 +472,8 @@ class ReadBacklog:
 
     def _finish(self) -> None:
         stream = self._stream
-        if stream._held is self:
-            stream._held = None
+        if stream._input_buffer is self:
+            stream._input_buffer = None
             if stream.reading:
                 stream.uv.resume_reading()
 
@@ -533,22 +533,22 @@ class PausedProtocol(NativeProtocolProxy, asyncio.Protocol):
         Do nothing while reading is paused.
         """
         stream = self._stream
-        if stream._held is not self or not stream.reading:
+        if stream._input_buffer is not self or not stream.reading:
             return
 
         self._detach()
         stream.uv.resume_reading()
         if self._data and self._eof:
-            stream._held = self  # deliver all of it now, before the EOF
+            stream._input_buffer = self  # deliver all of it now, before the EOF
             stream.data_received(self._data)
-            stream._held = None
+            stream._input_buffer = None
         elif self._data:
             stream.data_received(self._data)
         if self._eof and stream.connected:
             stream.eof_received()
 
     def _detach(self) -> None:
-        self._stream._held = None
+        self._stream._input_buffer = None
         if not self._stream.disconnected:
             self._stream.uv.set_protocol(self._stream)
 

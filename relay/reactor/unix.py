@@ -33,7 +33,7 @@ from twisted.internet.protocol import Protocol
 from twisted.python.failure import Failure
 from zope.interface import implementer
 
-from relay.reactor.handle import borrowed, log_prefix_of
+from relay.reactor.handle import borrow_socket, log_prefix_of
 from relay.reactor.iteration import LoopIteration
 from relay.reactor.stream import NativeProtocolProxy, Stream
 from relay.reactor.tcp import ClientSide
@@ -110,7 +110,7 @@ class UnixStream(Stream):
         connection is closed with ``FileDescriptorOverrun``.
         """
         self._descriptors.append(fileno)
-        self._touch()
+        self._schedule_flush()
         if len(self._descriptors) > _DESCRIPTORS_QUEUED_MAX and self.streamingProducer and not self.producerPaused:
             if self.producer is not None:
                 self.producerPaused = self._on_drain = True
@@ -131,7 +131,7 @@ class UnixStream(Stream):
 
     def _send_descriptors(self) -> None:
         queue = self._descriptors
-        handle = borrowed(self.uv)
+        handle = borrow_socket(self.uv)
         if handle is None:
             return
         if len(queue) > self._size:
@@ -166,8 +166,12 @@ class UnixStream(Stream):
         os.close(duplicate)
         self.resume_writing()
 
-    def _hold(self) -> NativeProtocolProxy | None:
-        return DescriptorReader(self) if IFileDescriptorReceiver.providedBy(self.protocol) else super()._hold()
+    def _build_protocol_proxy(self) -> NativeProtocolProxy | None:
+        return (
+            DescriptorReader(self)
+            if IFileDescriptorReceiver.providedBy(self.protocol)
+            else super()._build_protocol_proxy()
+        )
 
 
 class UnixServer(UnixStream):
@@ -247,7 +251,7 @@ class DescriptorReader(NativeProtocolProxy, asyncio.BufferedProtocol):
 
     def get_buffer(self, sizehint: int) -> bytearray:
         """Peek at the pending data, collect its descriptors, and return a buffer of exactly its size."""
-        handle = borrowed(self._stream.uv)
+        handle = borrow_socket(self._stream.uv)
         peeked_bytes = 0
         try:
             if handle is not None:

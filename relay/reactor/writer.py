@@ -73,7 +73,7 @@ class CoalescedOutput(asyncio.Protocol):
         self._out = _NOTHING
         self._size = 0  # bytes in _out; 0 exactly when there is nothing in it
         self._blocked = True  # until uvloop has the socket
-        self._descriptor = -1  # for direct sends from C; uvloop closes it after ``_drop``
+        self._descriptor = -1  # for direct sends from C; uvloop closes it after ``_discard_output``
         self._writable = False  # connected and not half-closed
         self._on_drain = False  # whether a producer or a close is waiting for the output to drain
 
@@ -151,7 +151,7 @@ class CoalescedOutput(asyncio.Protocol):
 
     # Internals
 
-    def _touch(self) -> None:
+    def _schedule_flush(self) -> None:
         turn = self.turn
         turn.dirty.append(self)
         if not turn.scheduled:
@@ -186,7 +186,7 @@ class CoalescedOutput(asyncio.Protocol):
             self.producerPaused = self._on_drain = True
             cast(IPushProducer, self.producer).pauseProducing()
 
-    def _drop(self) -> None:
+    def _discard_output(self) -> None:
         self._out = _NOTHING
         self._size = 0
         self._writable = False

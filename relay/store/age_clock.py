@@ -19,7 +19,7 @@ from typing import Final, NamedTuple
 
 STEP_MS: Final = 250
 """The smallest change of the wall clock that counts as a jump (a step) rather than as a gradual correction."""
-KEYS_MS: Final = 86_400_000
+KEY_GRACE_MS: Final = 86_400_000
 """How long after a forward clock step to keep idempotency keys that appear to have expired."""
 STEPS_MAX: Final = 100
 """Number of clock steps to remember.
@@ -50,7 +50,7 @@ class AgeClock:
         wall = wall_ms()
         self._steps: tuple[_Step, ...] = (_Step(now, wall - now),) if wall else ()
 
-    def before_ms(self, length_ms: int) -> int:
+    def cutoff_ms(self, length_ms: int) -> int:
         """Return the lowest time that the wall clock showed during the last ``length_ms``.
 
         Data with an earlier timestamp is certain to be more than ``length_ms`` old.
@@ -81,10 +81,10 @@ class AgeClock:
         # started with a clock that was ahead and has since been corrected, that data has the corrected time.
         return min(lowest, window_start + steps[0].offset_ms, wall - length_ms)
 
-    def end_ms(self, length_ms: int) -> int:
+    def safe_now_ms(self, length_ms: int) -> int:
         """Return the time to use as "now" when checking whether an item has expired.
 
         ``length_ms`` is the item's lifetime. Compare the result with the item's expiry time. The result is the wall
         clock's time, adjusted for any jumps within the last ``length_ms`` so that the item never expires early.
         """
-        return self.before_ms(length_ms) + length_ms
+        return self.cutoff_ms(length_ms) + length_ms

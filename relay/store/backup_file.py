@@ -190,7 +190,7 @@ def is_backup(path: str) -> bool:
 
 
 @contextmanager
-def replacing(path: str) -> Iterator[BinaryIO]:
+def open_for_replacement(path: str) -> Iterator[BinaryIO]:
     """Open a private temporary file, which durably replaces ``path`` if the ``with`` block succeeds."""
     temporary_path = path + PART_SUFFIX
     with suppress(FileNotFoundError):

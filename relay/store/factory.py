@@ -119,9 +119,9 @@ class StoreFactory:
         def now_ms() -> int:
             return int(now_s() * 1000)
 
-        quota = self._memory_store().budget
+        quota = self._memory_store().quota
         age_clock = AgeClock(now_ms, self._steady_ms or now_ms)
-        return TransferableHistory(self._options, quota, now_ms, self._random_bytes, age_clock).begin()
+        return TransferableHistory(self._options, quota, now_ms, self._random_bytes, age_clock).seed_purge_counters()
 
     def _memory_store(self) -> MemoryStore:
         if self._memory is None:
@@ -153,7 +153,7 @@ class StoreFactory:
         """Return statistics of the stores in use. ``full`` is 1 while the disk is full."""
         stats: dict[str, int] = {}
         if self._memory is not None:
-            stats["memory_bytes"] = self._memory.budget.bytes
+            stats["memory_bytes"] = self._memory.quota.bytes
         if self._sqlite is not None:
             stats |= self._sqlite.statistics()
         return stats

@@ -16,7 +16,7 @@ from relay.errors import Conflict
 from relay.interfaces.records import HistoryAppend, QueuePut
 
 
-def is_known(item: HistoryAppend | QueuePut, original: tuple[int, int] | None) -> int:
+def resolve_duplicate(item: HistoryAppend | QueuePut, original: tuple[int, int] | None) -> int:
     """Check whether the idempotency key of ``item`` has been used before.
 
     If it has, set ``item.repeated`` for a duplicate, or ``item.error`` if the content is different.

@@ -14,7 +14,7 @@ This is the overhead in memory. The overhead on disk is smaller.
 """
 READ_BYTES_MAX: Final = 8_388_608
 """The approximate maximum size of the frames that one read returns. To get more, the caller must read again."""
-FORGET_SHARE: Final = 0.9
+QUEUE_CLEANUP_FRACTION: Final = 0.9
 """Empty queues are deleted once the number of queues reaches this fraction of ``store.queues_max``.
 
 So that no message number is reused, a new queue starts above the highest number that any deleted queue had reached.
@@ -32,7 +32,7 @@ class StorageQuota:
         self.bytes = 0
         self.realms: dict[str, int] = {}
 
-    def refuses(self, realm: str, size: int) -> str:
+    def refusal_for(self, realm: str, size: int) -> str:
         """Return an error message if ``size`` more bytes in ``realm`` would exceed a limit, otherwise ""."""
         if self.bytes_max and self.bytes + size > self.bytes_max:
             return f"the store is full: it holds {self.bytes} of {self.bytes_max} bytes"

@@ -25,13 +25,13 @@ import attrs
 
 from relay.store.filesystem import File, OsFileSystem
 
-NO_ROOM: Final = (errno.ENOSPC, errno.EDQUOT, errno.EFBIG)
-MARK_SUFFIX: Final = ".mark-"
+NO_SPACE_ERRNOS: Final = (errno.ENOSPC, errno.EDQUOT, errno.EFBIG)
+MARKER_SUFFIX: Final = ".mark-"
 CONTENT_BYTES_MAX: Final = 512
 _CONTENT: Final = "{:020} {:020} {:020} {:020} {:020}\n"
 """The format of a marker file, which has a fixed length and fits in one disk sector.
 
-The fields are the data's lineage and counter, ``RollbackMarker.copied``, and the marker's own inode number and inode
+The fields are the data's lineage and counter, ``RollbackMarker.checkpointed_counter``, and the marker's own inode number and inode
 generation.
 """
 _GET_GENERATION: Final = 0x80087601
@@ -58,13 +58,13 @@ class RollbackMarker:
 
     Attributes:
         generation: The data file's random ID and change counter.
-        copied: The counter value up to which all changes are known to have been copied from the data file's
+        checkpointed_counter: The counter value up to which all changes are known to have been copied from the data file's
             write-ahead log into the main file.
     """
 
     generation: FileGeneration
-    copied: int
-    own: bool  # whether this is the original marker file and not a copy
+    checkpointed_counter: int
+    is_original: bool  # whether this is the original marker file and not a copy
 
 
 class RollbackMarkers:
@@ -93,7 +93,7 @@ class RollbackMarkers:
             return "another file was here"
         if any(marker.generation.counter > generation.counter for marker in markers):
             return "it is older than the file that was here"
-        if not all(marker.own for marker in markers):
+        if not all(marker.is_original for marker in markers):
             return "it was copied here with its directory"
         return ""
 
@@ -101,14 +101,14 @@ class RollbackMarkers:
         """Return whether any marker exists."""
         return bool(self.read())
 
-    def begin(self, generation: FileGeneration) -> None:
+    def create_marker(self, generation: FileGeneration) -> None:
         """Create the marker for this run of the process, and delete the other markers.
 
         The marker records ``generation``, so the data file must already have reached that generation. If the disk is
         full, the latest marker is reused instead. Raises ``OSError``.
         """
         old_paths = [path for path, _ in self.read()]
-        path = f"{self.path}{MARK_SUFFIX}{generation.counter}"
+        path = f"{self.path}{MARKER_SUFFIX}{generation.counter}"
         files = OsFileSystem()
         self.lineage = generation.lineage
 
@@ -120,7 +120,7 @@ class RollbackMarkers:
             files.rename(path + ".new", path)
             files.sync_directory(os.path.dirname(path) or ".")
         except OSError as error:
-            if error.errno not in NO_ROOM or not old_paths:
+            if error.errno not in NO_SPACE_ERRNOS or not old_paths:
                 raise
             self._file = files.open(old_paths[0], writable=True)
             self._inode = _inode(old_paths[0])
@@ -142,10 +142,10 @@ class RollbackMarkers:
         try:
             self._file.write(0, _CONTENT.format(self.lineage, counter, copied, *self._inode).encode())
         except OSError as error:
-            if error.errno not in NO_ROOM:  # on a full disk the marker lags until there is space
+            if error.errno not in NO_SPACE_ERRNOS:  # on a full disk the marker lags until there is space
                 raise
 
-    def forget(self) -> None:
+    def delete_all(self) -> None:
         """Delete all markers. Call this if the generation could not be recorded in the data file."""
         self.close()
         for path, _ in self.read():
@@ -160,7 +160,7 @@ class RollbackMarkers:
     def read(self) -> list[tuple[str, RollbackMarker]]:
         """Return a (path, marker) pair for each readable marker, newest first."""
         markers = []
-        for path in glob.glob(f"{glob.escape(self.path)}{MARK_SUFFIX}*"):
+        for path in glob.glob(f"{glob.escape(self.path)}{MARKER_SUFFIX}*"):
             with open(path, "rb") as file:
                 parts = file.read(CONTENT_BYTES_MAX).split()
             with contextlib.suppress(ValueError):  # incompletely written

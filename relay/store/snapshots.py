@@ -40,7 +40,7 @@ from relay.store.filesystem import File, FileSystem
 from relay.store.wal.format import LogDamaged
 from relay.store.wal.log import LogStopped, end_process
 from relay.store.wal.raft_storage import decode_conf_state, encode_conf_state
-from relay.store.wal.segment import NO_ROOM, TEMPORARY_SUFFIX
+from relay.store.wal.segment import NO_SPACE_ERRNOS, TEMPORARY_SUFFIX
 
 VERSION = 1
 SNAPSHOTS_KEPT = 2
@@ -115,7 +115,7 @@ class SnapshotWriter:
         self.id = snapshot_id
         self._conf_state = conf_state
         self._path = os.path.join(store.directory, snapshot_id.file_name)
-        self._temporary_path = f"{self._path}.{next(store.numbers)}{TEMPORARY_SUFFIX}"
+        self._temporary_path = f"{self._path}.{next(store.temporary_numbers)}{TEMPORARY_SUFFIX}"
         self._digest = hashlib.sha256()
         self._offset = 0
         self._chunks = 0
@@ -146,7 +146,7 @@ class SnapshotWriter:
         file = self._require_file()
         self._file = None
         files = self._store.files
-        with self._store.fatal():
+        with self._store.fatal_on_disk_error():
             file.sync()
             file.close()
             files.rename(self._temporary_path, self._path)
@@ -172,7 +172,7 @@ class SnapshotWriter:
             self._require_file().write(self._offset, data)
         except OSError as error:
             self.abort()
-            if error.errno in NO_ROOM:
+            if error.errno in NO_SPACE_ERRNOS:
                 raise SnapshotFull(f"not enough disk space for {self._path}: {error.strerror}") from error
             raise
         self._digest.update(data)
@@ -265,7 +265,7 @@ class SnapshotStore:
     ) -> None:
         self.files = files
         self.directory = directory
-        self.numbers = count()
+        self.temporary_numbers = count()
         """Supplies unique numbers for temporary files."""
         self._on_fatal = on_fatal
 
@@ -334,7 +334,7 @@ class SnapshotStore:
     def prune(self, group: int) -> None:
         """Remove all but the newest two snapshots of ``group``."""
         old = self.kept(group)[SNAPSHOTS_KEPT:]
-        with self.fatal():
+        with self.fatal_on_disk_error():
             for snapshot_id in old:
                 self.files.unlink(os.path.join(self.directory, snapshot_id.file_name))
             if old:
@@ -342,12 +342,12 @@ class SnapshotStore:
 
     def _quarantine(self, snapshot_id: SnapshotId) -> None:
         path = os.path.join(self.directory, snapshot_id.file_name)
-        with self.fatal():
+        with self.fatal_on_disk_error():
             self.files.rename(path, path + DAMAGED_SUFFIX)
             self.files.sync_directory(self.directory)
 
     @contextmanager
-    def fatal(self) -> Iterator[None]:
+    def fatal_on_disk_error(self) -> Iterator[None]:
         """Treat any disk error in the ``with`` block as fatal to the process."""
         try:
             yield

@@ -22,29 +22,29 @@ class AddressCounter:
         counts: This process's connections by address, except for loopback addresses and Unix sockets.
         total: The number of connections in this process, from any address.
         in_other_workers: The number of connections in the node's other worker processes.
-        others: The ``counts`` of each of the other worker processes.
+        other_worker_counts: The ``counts`` of each of the other worker processes.
     """
 
-    __slots__ = ("_on_change", "counts", "in_other_workers", "others", "total")
+    __slots__ = ("_on_change", "counts", "in_other_workers", "other_worker_counts", "total")
 
     def __init__(self) -> None:
         self.counts: dict[str, int] = {}
         self.total = self.in_other_workers = 0
-        self.others: tuple[dict[str, int], ...] = ()
+        self.other_worker_counts: tuple[dict[str, int], ...] = ()
         self._on_change: Callable[[str], object] | None = None
 
-    def follow(self, changed: Callable[[str], object]) -> None:
+    def set_change_callback(self, changed: Callable[[str], object]) -> None:
         """Call ``changed(address)`` whenever a connection opens or closes."""
         self._on_change = changed
 
-    def of(self, address: str) -> int:
+    def count_for(self, address: str) -> int:
         """Return the number of connections from ``address`` across all worker processes."""
         count = self.counts.get(address, 0)
-        for worker_counts in self.others:
+        for worker_counts in self.other_worker_counts:
             count += worker_counts.get(address, 0)
         return count
 
-    def arrive(self, address: str) -> None:
+    def add_connection(self, address: str) -> None:
         """Count a new connection."""
         self.total += 1
         if not is_loopback(address):
@@ -52,7 +52,7 @@ class AddressCounter:
         if self._on_change is not None:
             self._on_change(address)
 
-    def leave(self, address: str) -> None:
+    def remove_connection(self, address: str) -> None:
         """Stop counting a connection that has closed."""
         self.total -= 1
         if self._on_change is not None:
@@ -70,23 +70,23 @@ class NetworkFilter:
     An empty ``allow`` list allows every network.
     """
 
-    __slots__ = ("_allow", "_deny", "_known")
+    __slots__ = ("_allow", "_deny", "_verdicts")
 
     def __init__(self, allow: Iterable[str] = (), deny: Iterable[str] = ()) -> None:
         self._allow: list[Network] = [ipaddress.ip_network(network, strict=False) for network in allow]
         self._deny: list[Network] = [ipaddress.ip_network(network, strict=False) for network in deny]
-        self._known: dict[str, bool] = {}
+        self._verdicts: dict[str, bool] = {}
 
     def admits(self, address: str) -> bool:
         """Return whether ``address`` may connect. The address '' means a Unix socket, which is always allowed."""
         if not address or not (self._allow or self._deny):
             return True
 
-        is_admitted = self._known.get(address)
+        is_admitted = self._verdicts.get(address)
         if is_admitted is None:
-            if len(self._known) >= VERDICTS_CACHED_MAX:
-                self._known.clear()
-            is_admitted = self._known[address] = self._look_up(address)
+            if len(self._verdicts) >= VERDICTS_CACHED_MAX:
+                self._verdicts.clear()
+            is_admitted = self._verdicts[address] = self._look_up(address)
         return is_admitted
 
     def _look_up(self, address: str) -> bool:

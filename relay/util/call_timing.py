@@ -1,6 +1,6 @@
 """Times application code (hooks, handlers and rooms), and logs slow calls.
 
-Report code that ran synchronously with ``CallTimer.spent``.
+Report code that ran synchronously with ``CallTimer.record_duration``.
 
 A call is *suspended* while it waits for an asynchronous result. If the node has to wait for a suspended call, as it
 does for a hook, call ``CallTimer.begin`` and later ``CallTimer.end``. Such a call is logged once it has taken longer
@@ -54,9 +54,9 @@ class CallTimer:
         self._timer: IDelayedCall | None = None
         self.seconds: defaultdict[str, float] = defaultdict(float)
         self.errors: defaultdict[str, int] = defaultdict(int)
-        self.slow = 0
+        self.slow_calls = 0
         self.now = clock.seconds
-        self.ticks: Callable[[], float] = getattr(clock, "monotonic", clock.seconds)
+        self.fast_clock: Callable[[], float] = getattr(clock, "monotonic", clock.seconds)
         """A clock that is cheaper to read than ``now``, if the reactor provides one.
 
         It starts from a different point in time than ``now``, so use it only to measure durations.
@@ -64,7 +64,7 @@ class CallTimer:
         self.on_hook: Callable[[str, tuple[Any, ...], object, float], None] | None = None
         """Called after each hook with its label, arguments, result and duration in seconds."""
 
-    def spent(self, label: str, seconds: float) -> None:
+    def record_duration(self, label: str, seconds: float) -> None:
         """Record a synchronous step, and log it if it was slow."""
         self.seconds[label] += seconds
         if seconds >= self.slow_s:
@@ -87,7 +87,7 @@ class CallTimer:
         if total_s >= self.slow_s:
             self._log_slow_call(operation.label, total_s, operation.blocked_s)
 
-    def failed(self, label: str, description: str, failure: Failure | None = None) -> None:
+    def record_failure(self, label: str, description: str, failure: Failure | None = None) -> None:
         """Count an unexpected exception and log it, with rate limiting.
 
         If ``failure`` is omitted, the exception currently being handled is used.
@@ -106,7 +106,7 @@ class CallTimer:
             self._timer = None
 
     def _log_slow_call(self, label: str, total_s: float, blocked_s: float) -> None:
-        self.slow += 1
+        self.slow_calls += 1
         suppressed = self._throttle.check(f"slow {label}")
         if suppressed is not None:
             log.warn(

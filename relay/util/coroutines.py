@@ -25,7 +25,9 @@ caught, because it must propagate when a coroutine is closed.
 """
 
 
-def run(coroutine: Coroutine[Any, Any, T], operations: CallTimer | None = None, label: str = "") -> T | Deferred[T]:
+def run_eagerly(
+    coroutine: Coroutine[Any, Any, T], operations: CallTimer | None = None, label: str = ""
+) -> T | Deferred[T]:
     """Run a coroutine until it first suspends. Return its result if it finished, or else a Deferred for the result.
 
     An exception that is raised before the first suspension propagates to the caller. The time that the coroutine spends
@@ -64,5 +66,5 @@ def _continue(
             return result
         finally:
             if timer is not None and resumed_at is not None:
-                timer.spent(label, timer.now() - resumed_at)
+                timer.record_duration(label, timer.now() - resumed_at)
                 resumed_at = None

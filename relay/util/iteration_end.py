@@ -7,7 +7,7 @@ from collections.abc import Callable
 from twisted.internet.interfaces import IReactorTime
 
 
-def at_turn_end(reactor: IReactorTime) -> Callable[[Callable[[], object]], object]:
+def iteration_end_scheduler(reactor: IReactorTime) -> Callable[[Callable[[], object]], object]:
     """Return a function that schedules a callback for the end of the current reactor iteration.
 
     It uses ``callAtTurnEnd`` on relay's reactor, and ``callLater(0, ...)`` on others.

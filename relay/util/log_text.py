@@ -7,7 +7,7 @@ from twisted.logger import LogEvent, formatEvent
 from relay.util.redaction import redact
 
 
-def message_of(event: LogEvent) -> str:
+def format_log_message(event: LogEvent) -> str:
     """Return the event's message as ``formatEvent`` formats it, with credentials masked."""
     template = event.get("log_format")
     if isinstance(template, str) and "log_flattened" not in event:

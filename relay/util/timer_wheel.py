@@ -99,7 +99,7 @@ class TimerWheel:
         bucket[entry] = None
         entry.bucket = bucket
 
-    def after(self, delay_s: float, function: Callable[[], object]) -> TimerCall:
+    def call_later(self, delay_s: float, function: Callable[[], object]) -> TimerCall:
         """Call ``function`` once, ``delay_s`` from now."""
         call = TimerCall(function)
         self.add(call, delay_s)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from importlib.metadata import PackageNotFoundError, version
 
 
-def release() -> str:
+def installed_version() -> str:
     """Return the installed version of relay, or "0" for a checkout that is not installed."""
     try:
         return version("relay-messaging")

@@ -207,7 +207,7 @@ class Target(msgspec.Struct, array_like=True, frozen=True):
     def linked_nodes(self) -> str:
         """For a MARKED target, the nodes that the session's new node is linked to.
 
-        See ``OutgoingMigration.marked``.
+        See ``OutgoingMigration.on_marker``.
         """
         return self.text
 

@@ -186,22 +186,22 @@ class _Node(Generic[T]):
 
     Attributes:
         segments: The segments on the edge from the parent to this node.
-        following: The child nodes, each keyed by the first of its ``segments``.
+        children: The child nodes, each keyed by the first of its ``segments``.
         depth: The number of segments from the root.
-        ending: Values of patterns that end here.
-        deep: Values of patterns that end here with ``**``.
+        values: Values of patterns that end here.
+        double_star_values: Values of patterns that end here with ``**``.
         literals: The literal (non-wildcard) segments of the edge, other than its first segment.
         pick: Extracts the corresponding segments from a name, so that they can be compared with ``literals`` in one
             step. None if there is nothing to compare.
     """
 
-    __slots__ = ("deep", "depth", "ending", "following", "literals", "pick", "segments")
+    __slots__ = ("children", "depth", "double_star_values", "literals", "pick", "segments", "values")
 
     def __init__(self, segments: list[str], depth: int) -> None:
         self.depth = depth
-        self.following: dict[str, _Node[T]] = {}
-        self.ending: dict[T, None] = {}
-        self.deep: dict[T, None] = {}
+        self.children: dict[str, _Node[T]] = {}
+        self.values: dict[T, None] = {}
+        self.double_star_values: dict[T, None] = {}
         self.set_edge(segments)
 
     def set_edge(self, segments: list[str]) -> None:
@@ -259,16 +259,16 @@ class PatternTable(Generic[T]):
         node = self._root
         while node.depth < len(segments):
             first = segments[node.depth]
-            child = node.following.get(first)
+            child = node.children.get(first)
             if child is None:
-                child = node.following[first] = _Node(segments[node.depth :], len(segments))
+                child = node.children[first] = _Node(segments[node.depth :], len(segments))
             else:
                 common = _common_prefix_length(child.segments, segments, node.depth)
                 if common < len(child.segments):
-                    child = node.following[first] = _split_edge(child, common)
+                    child = node.children[first] = _split_edge(child, common)
             node = child
 
-        values = node.deep if ends_with_double_star else node.ending
+        values = node.double_star_values if ends_with_double_star else node.values
         if value in values:
             return False
         values[value] = None
@@ -286,12 +286,12 @@ class PatternTable(Generic[T]):
         path = [self._root]
         while path[-1].depth < len(segments):
             depth = path[-1].depth
-            child = path[-1].following.get(segments[depth])
+            child = path[-1].children.get(segments[depth])
             if child is None or child.segments != segments[depth : child.depth]:
                 return False
             path.append(child)
 
-        values = path[-1].deep if ends_with_double_star else path[-1].ending
+        values = path[-1].double_star_values if ends_with_double_star else path[-1].values
         if value not in values:
             return False
         del values[value]
@@ -303,13 +303,13 @@ class PatternTable(Generic[T]):
     def _prune(self, path: list[_Node[T]]) -> None:
         """Remove the last node of ``path`` if it is empty, and merge a valueless node with its only child."""
         node = path.pop()
-        if path and not (node.ending or node.deep or node.following):
-            del path[-1].following[node.segments[0]]
+        if path and not (node.values or node.double_star_values or node.children):
+            del path[-1].children[node.segments[0]]
             node = path.pop()
-        if path and len(node.following) == 1 and not (node.ending or node.deep):
-            (only_child,) = node.following.values()
+        if path and len(node.children) == 1 and not (node.values or node.double_star_values):
+            (only_child,) = node.children.values()
             only_child.set_edge(node.segments + only_child.segments)
-            path[-1].following[node.segments[0]] = only_child
+            path[-1].children[node.segments[0]] = only_child
 
     def match(self, name: str) -> list[T]:
         """Return the values of all patterns that match ``name``. Do not modify the list.
@@ -336,11 +336,11 @@ class PatternTable(Generic[T]):
             node = nodes.pop()
             depth = node.depth
             if depth == size:
-                values += node.ending
+                values += node.values
                 continue
 
-            values += node.deep
-            children = node.following
+            values += node.double_star_values
+            children = node.children
             if children:
                 segment = segments[depth]
                 # The stack is LIFO, so literals are visited before wildcards.
@@ -369,5 +369,5 @@ def _split_edge(node: _Node[T], length: int) -> _Node[T]:
     """Split the edge to ``node`` after ``length`` segments, and return the new parent."""
     parent: _Node[T] = _Node(node.segments[:length], node.depth - len(node.segments) + length)
     node.set_edge(node.segments[length:])
-    parent.following[node.segments[0]] = node
+    parent.children[node.segments[0]] = node
     return parent

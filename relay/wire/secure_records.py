@@ -87,12 +87,12 @@ class StreamSealer:
             # The last number is reserved for the rekey record.
             if self._number >= self.records_max - 1:
                 pieces.append(self.rekey())
-            pieces += self._sealed(view[offset : offset + RECORD_BYTES_MAX], 0)
+            pieces += self._seal_record(view[offset : offset + RECORD_BYTES_MAX], 0)
         return b"".join(pieces)
 
     def rekey(self) -> bytes:
         """Switch to the next keys, and return the control record that announces the change."""
-        header, sealed = self._sealed(_REKEY, _CONTROL)
+        header, sealed = self._seal_record(_REKEY, _CONTROL)
         self._keys = self._keys.next()
         self._number = 0
         return header + sealed
@@ -100,9 +100,9 @@ class StreamSealer:
     def end(self) -> bytes:
         """Return the final record. A receiver that does not get it knows that the stream was truncated."""
         rekeyed = self.rekey() if self._number >= self.records_max - 1 else b""
-        return rekeyed + b"".join(self._sealed(_END, _CONTROL))
+        return rekeyed + b"".join(self._seal_record(_END, _CONTROL))
 
-    def _sealed(self, data: bytes | memoryview, control: int) -> tuple[bytes, bytes]:
+    def _seal_record(self, data: bytes | memoryview, control: int) -> tuple[bytes, bytes]:
         """Encrypt one record, and return its header and ciphertext."""
         keys = self._keys
         header = (len(data) + TAG_BYTES | control).to_bytes(LENGTH_BYTES)
@@ -114,12 +114,12 @@ class StreamSealer:
 class StreamOpener:
     """Decrypts one direction of a stream. ``ended`` is set when the final record arrives."""
 
-    __slots__ = ("_held", "_keys", "_number", "ended")
+    __slots__ = ("_keys", "_number", "_partial_record", "ended")
 
     def __init__(self, suite: int, secret: bytes) -> None:
         self._keys = _Keys(suite, secret)
         self._number = 0
-        self._held = b""
+        self._partial_record = b""
         self.ended = False
 
     def receive(self, data: bytes) -> Iterator[bytes]:
@@ -127,7 +127,7 @@ class StreamOpener:
 
         Raises ``RemoteProtocolError`` at the first invalid record, after which it must not be called again.
         """
-        buffer = self._held + data if self._held else data
+        buffer = self._partial_record + data if self._partial_record else data
         offset = 0
         end = len(buffer)
         while end - offset >= LENGTH_BYTES:
@@ -153,7 +153,7 @@ class StreamOpener:
                 self._handle_control(plain)
             else:
                 yield plain
-        self._held = buffer[offset:]
+        self._partial_record = buffer[offset:]
 
     def _handle_control(self, content: bytes) -> None:
         if content == _REKEY:

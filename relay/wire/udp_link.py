@@ -206,7 +206,6 @@ class UdpLink:
     __slots__ = (
         "_ack_due_at",
         "_acks_owed",
-        "_earlier",
         "_highest_acked",
         "_is_ack_urgent",
         "_last_position",
@@ -215,6 +214,7 @@ class UdpLink:
         "_packet_number",
         "_pending_ack_packets",
         "_recovery_number",
+        "_retransmit_history",
         "_unreliable_queue",
         "content_bytes_max",
         "ended",
@@ -253,7 +253,7 @@ class UdpLink:
         self._last_position = 0
         self._unreliable_queue: deque[tuple[int, int, bytes]] = deque()  # (kind, place, frame), never retransmitted
         self._latest_sent = 0
-        self._earlier = RetransmitHistory()
+        self._retransmit_history = RetransmitHistory()
         self._recovery_number = 0  # losses up to this packet number count as one congestion event
         self._highest_acked = 0  # the highest number acknowledged
         self._loss_deadline: float | None = None  # when the oldest earlier packet will count as lost
@@ -398,7 +398,7 @@ class UdpLink:
             raise RemoteProtocolError("a packet has an unknown kind or acknowledges a packet that was never sent")
 
         self.heard_at = now
-        if self.in_flight or self._earlier.by_number:
+        if self.in_flight or self._retransmit_history.by_number:
             self._process_acks(ack, acks, now)
         return number, kind, position
 
@@ -415,7 +415,7 @@ class UdpLink:
         newest: InflightFrame | None = in_flight.pop(ack, None)
         acked_count = 0 if newest is None else 1
         if newest is not None and newest.earlier:
-            self._earlier.was_lost(newest)
+            self._retransmit_history.was_lost(newest)
         if acks:
             # The low bits are the newest packets. Stop at the oldest packet in flight.
             oldest_number = next(iter(in_flight), ack)
@@ -426,7 +426,7 @@ class UdpLink:
                         acked_count += 1
                         newest = newest or sent
                         if sent.earlier:
-                            self._earlier.was_lost(sent)
+                            self._retransmit_history.was_lost(sent)
 
         if newest is not None:
             # Retransmissions get new packet numbers, so every sample is valid (no Karn ambiguity).
@@ -435,15 +435,15 @@ class UdpLink:
             increase = acked_count if is_slow_start else acked_count / self.window
             self.window = min(self.window + increase, float(self.window_max))
 
-        if self._earlier.by_number:
+        if self._retransmit_history.by_number:
             # If the round trip exceeds the timeout, a frame is always resent before its ack arrives.
-            for delayed, sent_at in self._earlier.arrived(ack, acks << 1 | 1):
+            for delayed, sent_at in self._retransmit_history.arrived(ack, acks << 1 | 1):
                 self.round_trip.sample(max(now - sent_at, 0.0))
                 if in_flight.pop(delayed.number, None) is None:
                     self.waiting.remove(delayed)
                     self.waiting_bytes -= len(delayed.frame)
                 # The retransmission was spurious, so restore the window.
-                self.window = max(self.window, self._earlier.window)
+                self.window = max(self.window, self._retransmit_history.window)
 
         if ack > self._highest_acked:
             self._highest_acked = ack
@@ -470,7 +470,7 @@ class UdpLink:
     def _retransmit(self, numbers: list[int]) -> None:
         """Mark packets as lost, and put their frames at the front of the send queue in order."""
         if numbers[-1] > self._recovery_number:
-            self._earlier.window = max(self.window, self._earlier.window)
+            self._retransmit_history.window = max(self.window, self._retransmit_history.window)
             self.window = max(self.window / 2, float(WINDOW_MIN))
             self._recovery_number = self._packet_number
 
@@ -478,7 +478,7 @@ class UdpLink:
         self.sent_again += len(numbers)
         for number in reversed(numbers):
             sent = self.in_flight.pop(number)
-            self._earlier.add(sent)
+            self._retransmit_history.add(sent)
             self.waiting.appendleft(sent)
             self.waiting_bytes += len(sent.frame)
 

@@ -20,8 +20,8 @@ from twisted.internet.defer import Deferred, fail
 from twisted.internet.task import deferLater
 
 from relay import errors
-from relay.admin.fanout.merge import merged, set_origin
-from relay.admin.fanout.merge_pages import join
+from relay.admin.fanout.merge import merge_replies, set_origin
+from relay.admin.fanout.merge_pages import merge_node_pages
 from relay.admin.fanout.remote_requests import call_legacy_node, encode_request, send_request
 from relay.admin.schema.base import FromNodes, Missing, Operation, Reply, Request
 from relay.util.node_ids import NodeId
@@ -110,9 +110,9 @@ class FanoutCoordinator:
         replies = _successful_replies(answers, local_node)
         reply: Any  # The operation's reply type.
         if operation.pages is None or len(replies) == 1:
-            reply = merged(replies)
+            reply = merge_replies(replies)
         else:
-            reply = await join(
+            reply = await merge_node_pages(
                 operation.pages, request, answers, pending.send_each, lambda: deferLater(self._hub.clock, 0)
             )
 
@@ -277,7 +277,7 @@ class FanoutRequest:
             return call_legacy_node(self._hub, peer.bit, operation, request, caller.realm)
 
         message = encode_request(operation, request, caller, only_rows)
-        return send_request(self._hub, peer.bit, message, self._timeout_s, run_to_completion=not operation.reads)
+        return send_request(self._hub, peer.bit, message, self._timeout_s, run_to_completion=not operation.is_read_only)
 
     async def _decode_reply(self, node: NodeId, deferred: Deferred[Any]) -> Reply | errors.RelayError:
         try:

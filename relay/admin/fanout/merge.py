@@ -17,7 +17,7 @@ Key = tuple[Any, str]
 Rule = Callable[[Sequence[Any]], Any]
 
 
-def merged(replies: Sequence[R]) -> R:
+def merge_replies(replies: Sequence[R]) -> R:
     """Merge one or more replies. A field that declares no rule gets the first non-empty value."""
     first = replies[0]
     if len(replies) == 1:
@@ -128,16 +128,16 @@ def _concatenate(values: Sequence[Any]) -> Any:
 def _merge_rows(values: Sequence[Any]) -> Any:
     groups: dict[Key, list[Any]] = {}
     for row in chain.from_iterable(values):
-        groups.setdefault(key(row), []).append(row)
-    return tuple(map(merged, groups.values()))
+        groups.setdefault(key_of_row(row), []).append(row)
+    return tuple(map(merge_replies, groups.values()))
 
 
-def key(row: Reply) -> Key:
+def key_of_row(row: Reply) -> Key:
     """Return a row's identity. Rows from different nodes with the same key describe the same object."""
     return getattr(row, row.__struct_fields__[0]), getattr(row, "realm", "")
 
 
-def same_rows(reply_type: type[Reply], name: str) -> bool:
+def has_shared_rows(reply_type: type[Reply], name: str) -> bool:
     """Return whether several nodes can return rows that describe the same object in the list field ``name``."""
     return dict(_rules_of(reply_type))[name] is _merge_rows
 

@@ -22,7 +22,7 @@ from typing import Any, Final, NamedTuple
 
 from msgspec import structs
 
-from relay.admin.fanout.merge import Key, key, merged, same_rows
+from relay.admin.fanout.merge import Key, has_shared_rows, key_of_row, merge_replies
 from relay.admin.pagination import SortKey, decode_cursor, encode_cursor
 from relay.admin.schema.base import PAGE_MAX, Pages, Reply
 from relay.errors import RelayError
@@ -41,7 +41,7 @@ FetchPages = Callable[[Mapping[NodeId, tuple[Any, tuple[str, ...]]]], Awaitable[
 """A function that sends a request to each of the given nodes, optionally for certain named rows only."""
 
 
-async def join(
+async def merge_node_pages(
     pages: Pages, request: Any, answers: Answers, fetch_pages: FetchPages, cooperate: Callable[[], Awaitable[object]]
 ) -> Any:
     """Merge the nodes' pages in ``answers`` into one reply that contains at most one page of sorted rows.
@@ -71,7 +71,7 @@ class _PageMerger:
         self._fetch_pages = fetch_pages
         self._cooperate = cooperate
         self._order = getattr(request, "order", "")
-        self._rank_column = pages.ranks.get(self._order, "")
+        self._rank_column = pages.rank_columns.get(self._order, "")
         self._is_ranked = bool(self._rank_column)
 
         # The state of the current round of requests.
@@ -81,17 +81,17 @@ class _PageMerger:
 
     async def merge(self, answers: Answers) -> Any:
         """Return the reply that holds the merged page."""
-        rows_field = self._pages.rows
+        rows_field = self._pages.rows_field
         replies: list[Any] = [answer for answer in answers.values() if isinstance(answer, Reply)]
         is_paginated = hasattr(replies[0], "next")
         if not is_paginated:
-            reply = merged(replies)
+            reply = merge_replies(replies)
             rows = sorted(getattr(reply, rows_field), key=self._position_of)
             return structs.replace(reply, **{rows_field: tuple(rows)})
 
         # Leave out the rows here. Only those that fit on the page are merged, below.
-        reply = merged([structs.replace(node_reply, **{rows_field: ()}) for node_reply in replies])
-        needs_totals = self._is_ranked and same_rows(type(reply), rows_field)
+        reply = merge_replies([structs.replace(node_reply, **{rows_field: ()}) for node_reply in replies])
+        needs_totals = self._is_ranked and has_shared_rows(type(reply), rows_field)
         row_keys = await self._find_rows_after_cursor(answers, needs_totals)
         next_cursor = self._next_cursor(row_keys)
 
@@ -132,11 +132,11 @@ class _PageMerger:
 
             await self._cooperate()
             reply: Any = answer
-            rows = getattr(reply, self._pages.rows)
-            self._rows_by_node[node] = {key(row): row for row in rows}
+            rows = getattr(reply, self._pages.rows_field)
+            self._rows_by_node[node] = {key_of_row(row): row for row in rows}
             self._record_positions(self._rows_by_node[node])
             if reply.next:
-                name, _ = key(rows[-1])
+                name, _ = key_of_row(rows[-1])
                 page_ends.append(_PageEnd(self._position_of(rows[-1]), name))
 
         self._earliest_end = min(page_ends, key=lambda end: end.position, default=None)
@@ -153,7 +153,9 @@ class _PageMerger:
             answers = await self._fetch_pages(requests)
             for node, answer in answers.items():
                 if isinstance(answer, Reply):
-                    self._rows_by_node[node].update((key(row), row) for row in getattr(answer, self._pages.rows))
+                    self._rows_by_node[node].update(
+                        (key_of_row(row), row) for row in getattr(answer, self._pages.rows_field)
+                    )
             missing_names = {node: names[PAGE_MAX:] for node, names in missing_names.items()}
 
         self._positions.clear()
@@ -168,23 +170,23 @@ class _PageMerger:
                 positions[row_key] = position
 
     def _position_of(self, row: Any) -> SortKey:
-        name, _ = key(row)
+        name, _ = key_of_row(row)
         if self._is_ranked:
-            return -getattr(row, self._rank_column), self._pages.tie(name)
+            return -getattr(row, self._rank_column), self._pages.tie_breaker(name)
         return 0, name
 
     def _merge_row(self, row_key: Key) -> Any:
-        return merged([rows[row_key] for rows in self._rows_by_node.values() if row_key in rows])
+        return merge_replies([rows[row_key] for rows in self._rows_by_node.values() if row_key in rows])
 
     def _decode_request_cursor(self) -> SortKey:
-        rank, name = decode_cursor(self._request.after, self._is_ranked, self._pages.tie)
+        rank, name = decode_cursor(self._request.after, self._is_ranked, self._pages.tie_breaker)
         if self._is_ranked and not rank:
             # An older version's cursor, which the nodes interpret themselves.
-            return decode_cursor("", self._is_ranked, self._pages.tie)
+            return decode_cursor("", self._is_ranked, self._pages.tie_breaker)
         return rank, name
 
     def _next_cursor(self, row_keys: list[Key]) -> str:
-        if self._order in self._pages.whole:
+        if self._order in self._pages.single_page_orders:
             return ""
         if len(row_keys) > self._request.limit:
             last_key = row_keys[self._request.limit - 1]

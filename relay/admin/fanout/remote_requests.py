@@ -115,7 +115,7 @@ def send_request(
         if answer is None:
             fail(errors.Unavailable("the link to it was lost"))
         elif answer.kind == kinds.ERROR:
-            fail(error_in(answer))
+            fail(decode_error(answer))
         else:
             chunks.append(answer.body)
             if not answer.flags & kinds.MORE:
@@ -137,12 +137,12 @@ def send_request(
             stop()
 
     result: Deferred[bytes] = Deferred(cancelled)
-    timeout = hub.wheel.after(timeout_s, timed_out)
+    timeout = hub.wheel.call_later(timeout_s, timed_out)
     stop = remote_nodes.pull(node_mask, REALM, Target(internode.OPERATE, message.name), message, None, on_reply)
     return result
 
 
-def follow(
+def start_remote_stream(
     hub: Hub,
     node_mask: NodeMask,
     message: Message,
@@ -160,7 +160,7 @@ def follow(
         if answer is None:
             on_end(None)
         elif answer.kind == kinds.ERROR:
-            on_end(error_in(answer))
+            on_end(decode_error(answer))
         else:
             on_item(answer.body)
 
@@ -168,7 +168,7 @@ def follow(
     return hub.remote_nodes.pull(node_mask, REALM, Target(internode.OPERATE, message.name), message, None, on_reply)
 
 
-def error_in(answer: Message) -> errors.RelayError:
+def decode_error(answer: Message) -> errors.RelayError:
     """Decode an error frame into an exception."""
     return errors.from_wire(
         answer.get(kinds.ERROR_CODE, 0),
@@ -213,13 +213,13 @@ class RemoteRequestHandler:
             name_permissions=permissions_for(permit, forwarded.user),
         )
         work: Deferred[None] = Deferred.fromCoroutine(self._execute(operation, request, caller, reply))
-        return work.cancel if operation.reads else _ignore_cancel
+        return work.cancel if operation.is_read_only else _ignore_cancel
 
     async def _execute(self, operation: Operation[Any, Any], request: Request, caller: Caller, reply: OnReply) -> None:
         try:
-            if operation.follows:
+            if operation.is_streaming:
                 # Stream replies until the requesting node cancels.
-                async with aclosing(self._dispatcher.follow(operation, request, caller)) as replies:
+                async with aclosing(self._dispatcher.start_stream(operation, request, caller)) as replies:
                     async for item in replies:
                         reply(Message(kinds.REPLY, "", _encode(item), kinds.MSGPACK, kinds.MORE))
                 return

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
-from relay.admin.fanout.remote_requests import encode_request, follow
+from relay.admin.fanout.remote_requests import encode_request, start_remote_stream
 from relay.admin.schema.base import Operation, Request
 from relay.errors import NotFound, RelayError
 from relay.util.node_ids import NodeId, NodeMask
@@ -81,13 +81,13 @@ class FanoutStream:
                 missing.append(str(node))
 
         self.missing = tuple(missing)
-        self._poll_timer = self._hub.wheel.after(POLL_S, self.poll)
+        self._poll_timer = self._hub.wheel.call_later(POLL_S, self.poll)
 
     def _start(self, node: NodeId, node_mask: NodeMask) -> None:
         self._failed_nodes.discard(node)
         on_item = partial(self._on_item, node)
         on_end = partial(self._on_end, node)
-        self._running[node] = follow(self._hub, node_mask, self._message, on_item, on_end)
+        self._running[node] = start_remote_stream(self._hub, node_mask, self._message, on_item, on_end)
 
     def _on_item(self, node: NodeId, reply: bytes) -> None:
         try:

@@ -34,7 +34,7 @@ class ProtobufConverter:
         self._decoders: dict[type, Converter] = {}
         self._encoders: dict[type, Converter] = {}
 
-    def reader(self, struct: type[msgspec.Struct]) -> Callable[[bytes], Any]:
+    def make_decoder(self, struct: type[msgspec.Struct]) -> Callable[[bytes], Any]:
         """Return a function that decodes a message into ``struct``.
 
         The function raises ``BadBody`` for a malformed message and ``msgspec.ValidationError`` for invalid values.
@@ -51,7 +51,7 @@ class ProtobufConverter:
 
         return read
 
-    def writer(self, struct: type[msgspec.Struct]) -> Callable[[Any], bytes]:
+    def make_encoder(self, struct: type[msgspec.Struct]) -> Callable[[Any], bytes]:
         """Return a function that encodes ``struct`` as a message."""
         message_class = self._classes[struct.__name__]
         converter = self._struct_encoder(struct)

@@ -55,7 +55,7 @@ _classes: Final = GeneratedClasses(FILE, File("google/rpc/status.proto", "google
 
 def to_grpc_error(problem: Problem) -> status.GrpcError:
     """Convert a problem to a gRPC error with details."""
-    name = problem.type.removeprefix(problems.ERROR)
+    name = problem.type.removeprefix(problems.ERROR_TYPE_PREFIX)
     code = CODES.get(name) or status.OF_HTTP.get(problem.status, status.INTERNAL)
     metadata = {
         "code": str(problem.code or ""),

@@ -90,7 +90,7 @@ class Health:
 
     async def _sleep(self, seconds: float) -> None:
         delay: Deferred[None] = Deferred()
-        timer = self._wheel.after(seconds, lambda: delay.callback(None))
+        timer = self._wheel.call_later(seconds, lambda: delay.callback(None))
         try:
             await delay
         finally:

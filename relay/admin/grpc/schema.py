@@ -78,7 +78,7 @@ def type_of(type_info: inspect.Type) -> tuple[str, Label]:
 
 def fields_of(struct: type) -> tuple[tuple[inspect.Field, Field], ...]:
     """Return each field of ``struct``, paired with its Protocol Buffers definition."""
-    return tuple((field, _proto_field(struct, field)) for field in structs()[struct].fields)
+    return tuple((field, _proto_field(struct, field)) for field in collect_structs()[struct].fields)
 
 
 def _proto_field(struct: type, field: inspect.Field) -> Field:
@@ -122,7 +122,7 @@ def _field_description(field: inspect.Field, kind: str) -> str:
 
 
 @cache
-def structs() -> dict[type, inspect.StructType]:
+def collect_structs() -> dict[type, inspect.StructType]:
     """Return every struct used in requests and replies, in catalog order.
 
     Raise ``TypeError`` if two have the same name.
@@ -157,7 +157,7 @@ def method_name(operation: Operation[Any, Any]) -> str:
     return "".join(word.capitalize() for word in operation.name.split("."))
 
 
-def file() -> File:
+def build_proto_file() -> File:
     """Build the definition of the whole ``.proto`` file."""
     methods = [
         Method(
@@ -165,13 +165,13 @@ def file() -> File:
             operation.request.__name__,
             operation.reply.__name__,
             f"{operation.about} Role: {operation.permission}.",
-            answers=operation.follows,
+            answers=operation.is_streaming,
         )
         for operation in OPERATIONS.values()
     ]
 
     proto_messages = []
-    for struct in structs():
+    for struct in collect_structs():
         fields = tuple(proto_field for _, proto_field in fields_of(struct))
         proto_messages.append(MessageDefinition(struct.__name__, fields, (struct.__doc__ or "").strip()))
     if any(field.type == LIST for message in proto_messages for field in message.fields):

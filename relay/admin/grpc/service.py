@@ -66,7 +66,7 @@ class GrpcAdminService:
     ) -> None:
         self._dispatcher = dispatcher
         self._keys = keys
-        file = schema.file()
+        file = schema.build_proto_file()
         classes = GeneratedClasses(file)
         self.session = file.path(SESSION.name)
         """The path of the method that carries a client session. The listener handles that method itself."""
@@ -78,10 +78,10 @@ class GrpcAdminService:
         converter = ProtobufConverter(classes)
         options: dict[str, Any] = {"bytes_max": bytes_max, "admit": self._admit}
         for operation in OPERATIONS.values():
-            read = converter.reader(operation.request)
-            write = converter.writer(operation.reply)
+            read = converter.make_decoder(operation.request)
+            write = converter.make_encoder(operation.reply)
             path = file.path(schema.method_name(operation))
-            if operation.follows:
+            if operation.is_streaming:
                 handle_stream = partial(self._handle_stream, operation, read, write)
                 self.methods[path] = partial(ServerStreamingMethod, handle_stream, **options)
             else:
@@ -112,7 +112,7 @@ class GrpcAdminService:
 
     async def _admit(self, request: Request) -> None:
         """Raise ``HttpError`` unless the request has credentials for the admin API or Centrifugo's API."""
-        result = self._keys.backend_caller(request)
+        result = self._keys.identify_backend_caller(request)
         if not isinstance(result, Caller):
             await result
 
@@ -120,7 +120,7 @@ class GrpcAdminService:
         self, operation: Operation[Any, Any], read: Read, write: Write, request: Request, message: bytes
     ) -> bytes:
         """Handle a unary call. The caller is authenticated before the request is validated."""
-        result = self._keys.caller(request)
+        result = self._keys.identify_caller(request)
         caller = result if isinstance(result, Caller) else await result
         caller = with_trace_context(caller, request)
 
@@ -138,12 +138,12 @@ class GrpcAdminService:
         self, operation: Operation[Any, Any], read: Read, write: Write, request: Request, message: bytes
     ) -> AsyncGenerator[bytes, None]:
         """Handle a server-streaming call."""
-        result = self._keys.caller(request)
+        result = self._keys.identify_caller(request)
         caller = result if isinstance(result, Caller) else await result
         caller = with_trace_context(caller, request)
 
         try:
-            stream = self._dispatcher.follow(operation, read(message), caller)
+            stream = self._dispatcher.start_stream(operation, read(message), caller)
             async with aclosing(self._keys.while_valid(caller, stream)) as replies:
                 async for reply in replies:
                     yield write(reply)

@@ -10,7 +10,7 @@ from relay.wire import kinds
 from relay.wire.bodies import shallow
 
 
-def value_of(body: bytes, codec: int) -> dict[str, Any]:
+def describe_body(body: bytes, codec: int) -> dict[str, Any]:
     """Return the reply fields for a body: decoded if it is JSON or text, and raw bytes otherwise."""
     try:
         if codec == kinds.JSON:

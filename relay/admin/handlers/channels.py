@@ -9,11 +9,11 @@ import msgspec
 from twisted.internet.defer import Deferred
 
 from relay.admin.dispatcher import AdminDispatcher, Caller
-from relay.admin.handlers.bodies import value_of
+from relay.admin.handlers.bodies import describe_body
 from relay.admin.handlers.router_requests import RouterRequester
 from relay.admin.handlers.stored_channels import StoredChannels
 from relay.admin.monitoring.activity import ChannelActivity
-from relay.admin.pagination import decode_cursor, keys_to_scan, name_filter, page
+from relay.admin.pagination import decode_cursor, keys_to_scan, name_filter, select_page
 from relay.admin.schema import channels as schema
 from relay.admin.schema.channels import (
     AskChannel,
@@ -107,7 +107,9 @@ class ChannelOperations:
             *keys_to_scan(subscribed, request.pattern, caller.only_rows),
             *(name for name in idle_names if name not in subscribed),
         ]
-        page_names, next_cursor = await page(self._hub.clock, candidates, is_listed, request.after, request.limit, rank)
+        page_names, next_cursor = await select_page(
+            self._hub.clock, candidates, is_listed, request.after, request.limit, rank
+        )
 
         stored = await self._stored.counts(realm, page_names) if request.stored else {}
         rows = tuple(
@@ -143,7 +145,7 @@ class ChannelOperations:
         def is_unranked_match(name: str) -> bool:
             return is_listed(name) and (rank is None or rank(name) == 0)
 
-        stored = await self._stored.first(realm, is_unranked_match, after, request.limit + 1)
+        stored = await self._stored.find_names(realm, is_unranked_match, after, request.limit + 1)
         return active.union(stored)
 
     def _show(self, request: AskChannel, caller: Caller) -> ChannelSeen:
@@ -155,7 +157,7 @@ class ChannelOperations:
 
         if names.is_pattern(name):
             return ChannelSeen(members=members, history="", presence=False)
-        rule = self._hub.rule(name)
+        rule = self._hub.channel_rule(name)
         return ChannelSeen(
             members=members, history="" if rule.history is None else rule.history.kind, presence=rule.presence
         )
@@ -172,7 +174,7 @@ class ChannelOperations:
         frame = write(kinds.HISTORY, options, SEQ)
         frame.name = request.channel
         parts: list[Message] = []
-        answer = self._requester.request(caller, self._router.table[kinds.HISTORY], frame, parts)
+        answer = self._requester.request(caller, self._router.handlers[kinds.HISTORY], frame, parts)
         end = read(answer if isinstance(answer, Message) else await answer, HistoryEnd)
         return HistoryPage(
             messages=tuple(map(self._describe_message, parts)),
@@ -187,7 +189,7 @@ class ChannelOperations:
         name = request.channel
         require(caller.name_permissions, "manage", "channel", name)
         histories = self._router.histories
-        plan = histories.plan(name)
+        plan = histories.policy_for(name)
         if plan is None:
             raise Unsupported(f"channel {name} keeps no history; set `history` in its rule in `channels`")
 
@@ -199,14 +201,14 @@ class ChannelOperations:
             else:
                 purged.errback(error)
 
-        histories.store(plan).purge(caller.realm or "default", name, done)
+        histories.store_for(plan).purge(caller.realm or "default", name, done)
         await purged
         return HistoryPurged()
 
     def _describe_message(self, message: Message) -> MessageShown:
         get = message.get
-        plain = self._hub.plain(message) if get(kinds.FILTERS) else message
-        value: dict[str, Any] = value_of(plain.body, plain.codec)
+        plain = self._hub.undo_filters(message) if get(kinds.FILTERS) else message
+        value: dict[str, Any] = describe_body(plain.body, plain.codec)
         return MessageShown(
             offset=get(kinds.OFFSET, 0),
             at_ms=get(kinds.ACCEPTED_AT, 0),

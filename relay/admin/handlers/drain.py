@@ -56,14 +56,14 @@ class DrainOperations:
 
     def _describe(self) -> DrainShown:
         drain = self._drain
-        if not drain.on:
+        if not drain.is_active:
             return DrainShown(state="open")
-        left = drain.left
+        left = drain.remaining_count
         return DrainShown(
             state="draining" if left else "drained",
             total=drain.total,
             left=left,
             started_at_ms=int(drain.began_at * 1000),
             until_at_ms=int(drain.ends_at * 1000),
-            waiting=self._sessions.detached,
+            waiting=self._sessions.detached_count,
         )

@@ -15,7 +15,7 @@ if TYPE_CHECKING:
 
     from relay.config import Log
 
-CHANGED_MAX: Final = 1000
+OVERRIDES_MAX: Final = 1000
 """The maximum number of log level overrides."""
 
 
@@ -67,8 +67,8 @@ class LoggerOperations:
     def _set(self, request: SetLogger, caller: Caller) -> LoggersShown:
         caller.require_node_wide()
         overrides = self._levels.overrides
-        if len(overrides) >= CHANGED_MAX and request.logger not in overrides:
-            raise LimitExceeded(f"the limit of {CHANGED_MAX} log level overrides is reached; reset some first")
+        if len(overrides) >= OVERRIDES_MAX and request.logger not in overrides:
+            raise LimitExceeded(f"the limit of {OVERRIDES_MAX} log level overrides is reached; reset some first")
 
         until_s = self._clock.seconds() + request.for_s if request.for_s else None
         self._levels.change(request.logger, request.level, until_s)

@@ -17,7 +17,7 @@ from twisted.python.failure import Failure
 
 from relay import errors
 from relay.admin.dispatcher import AdminDispatcher, Caller
-from relay.admin.handlers.bodies import value_of
+from relay.admin.handlers.bodies import describe_body
 from relay.admin.handlers.router_requests import RouterRequester, convert_reply
 from relay.admin.schema import messages as schema
 from relay.admin.schema.base import Failed
@@ -38,7 +38,7 @@ from relay.admin.schema.messages import (
     Stepped,
 )
 from relay.core.sessions.internal_session import SEQ
-from relay.util.coroutines import run
+from relay.util.coroutines import run_eagerly
 from relay.wire import kinds
 from relay.wire.message import Fields, Message
 
@@ -102,7 +102,7 @@ class MessageOperations:
 
     def _publish(self, request: Publish, caller: Caller) -> Published | Awaitable[Published]:
         """Publish a message to a channel."""
-        body, codec = content(request)
+        body, codec = encode_content(request)
         flags = kinds.RETAINED if request.retained else 0
         frame = Message(
             kinds.PUBLISH, request.channel, body, codec, flags, SEQ, _message_fields(request, _PUBLISH_FIELDS)
@@ -122,7 +122,7 @@ class MessageOperations:
             if value is not None:
                 fields[number] = value
 
-        body, codec = content(request)
+        body, codec = encode_content(request)
         frame = Message(kinds.PUSH, request.name, body, codec, 0, SEQ, fields or None)
         reply = self._requester.request(caller, self._router.push, frame)
         return _push_result(reply) if isinstance(reply, Message) else convert_reply(_push_result, reply)
@@ -135,20 +135,20 @@ class MessageOperations:
 
     def _call(self, request: Call, caller: Caller) -> Called | Awaitable[Called]:
         """Call a procedure and return its result."""
-        body, codec = content(request)
+        body, codec = encode_content(request)
         frame = Message(kinds.PULL, request.name, body, codec, 0, SEQ, _message_fields(request, _CALL_FIELDS))
-        reply = self._requester.request(caller, self._router.procedures.pull, frame)
+        reply = self._requester.request(caller, self._router.procedures.route_call, frame)
         return self._call_result(reply) if isinstance(reply, Message) else convert_reply(self._call_result, reply)
 
     def _call_result(self, answer: Message) -> Called:
-        plain = self._hub.for_handler(answer)
-        return Called(**value_of(plain.body, plain.codec))
+        plain = self._hub.prepare_for_handler(answer)
+        return Called(**describe_body(plain.body, plain.codec))
 
     # --- broadcast and batch -------------------------------------------------------------------------------------
 
     async def _broadcast(self, request: Broadcast, caller: Caller) -> Broadcasted:
         """Publish one message to many channels. A rejection by one channel does not affect the others."""
-        body, codec = content(request)
+        body, codec = encode_content(request)
         fields = _message_fields(request, _COMMON_FIELDS)
 
         async def publish_to(channel: str) -> int | Missed:
@@ -201,7 +201,7 @@ class MessageOperations:
             for number, item in enumerate(items):
                 if number and number % BATCH_SIZE == 0:
                     await deferLater(self._hub.clock, 0)
-                results.append(run(function(item)))
+                results.append(run_eagerly(function(item)))
             return [await result if isinstance(result, Deferred) else result for result in results]
         finally:
             for answer in results:
@@ -253,7 +253,7 @@ def error_result(error: errors.RelayError) -> Failed:
     )
 
 
-def content(request: Content) -> tuple[bytes, int]:
+def encode_content(request: Content) -> tuple[bytes, int]:
     """Return a request's message body and codec. Raise ``BadBody`` if it has more than one body."""
     data = request.data
     text = request.text

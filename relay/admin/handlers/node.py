@@ -26,7 +26,7 @@ from relay.admin.schema.node import (
     ShowNode,
 )
 from relay.core.fastpath.route_cache import count_paths
-from relay.util.version import release
+from relay.util.version import installed_version
 from relay.wire import kinds
 
 if TYPE_CHECKING:
@@ -57,7 +57,7 @@ class NodeOperations:
         self._node = node
         self._listeners = listeners
         self._is_draining = draining
-        self._started_at = admission.hub.wall()
+        self._started_at = admission.hub.unix_time()
         self.time_series = TimeSeries(self._sample)
         self._path_totals: deque[dict[str, int]] = deque(maxlen=MINUTE + 1)
         self._rejection_log = refusals
@@ -73,7 +73,7 @@ class NodeOperations:
         metrics = hub.metrics
         # Only stalled connections have data queued for any length of time.
         waiting = sum(outbox.queued_bytes for outbox in hub.flusher.stalled)
-        self._path_totals.append(count_paths(self._admission.lane, metrics))
+        self._path_totals.append(count_paths(self._admission.fast_path, metrics))
         return Sample(
             received=sum(metrics.frames_in),
             sent=sum(metrics.frames_out),
@@ -108,11 +108,11 @@ class NodeOperations:
 
         return NodeShown(
             node=self._node,
-            version=release(),
+            version=installed_version(),
             started_at_ms=int(self._started_at * 1000),
             draining=self._is_draining(),
             sessions=len(hub.sessions),
-            detached=admission.sessions.detached,
+            detached=admission.sessions.detached_count,
             connections=len(admission.connections),
             users=sum(len(realm.users) for realm in realms),
             channels=sum(len(realm.channels) for realm in realms),
@@ -132,7 +132,7 @@ class NodeOperations:
 
         columns = zip(*samples, strict=True) if samples else [()] * len(Sample._fields)
         series: dict[str, Any] = dict(zip(Sample._fields, columns, strict=True))
-        now_ms = int(self._hub.wall() * 1000)
+        now_ms = int(self._hub.unix_time() * 1000)
         return FiguresShown(step_s=step_s, end_at_ms=now_ms, paths=self._count_recent_paths(), **series)
 
     def _count_recent_paths(self) -> tuple[PathCount, ...]:
@@ -149,7 +149,7 @@ class NodeOperations:
         search = request.search.casefold()
         matches = []
         for row in self._rejection_log:
-            is_visible = caller.realm in ("", row.realm) if row.realm else caller.node_wide
+            is_visible = caller.realm in ("", row.realm) if row.realm else caller.is_node_wide
             if not is_visible or request.what not in ("", row.what):
                 continue
             if search in f"{row.text}\n{row.error}\n{row.name}\n{row.user}\n{row.address}".casefold():

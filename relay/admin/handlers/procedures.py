@@ -6,7 +6,7 @@ from itertools import islice
 from typing import TYPE_CHECKING, Final
 
 from relay.admin.dispatcher import AdminDispatcher, Caller
-from relay.admin.pagination import keys_to_scan, name_filter, page
+from relay.admin.pagination import keys_to_scan, name_filter, select_page
 from relay.admin.schema import procedures as schema
 from relay.admin.schema.procedures import (
     AskProcedure,
@@ -52,7 +52,7 @@ class ProcedureOperations:
                 return 0
             return len(procedure.providers) if request.order == "providers" else _count_pending(procedure)
 
-        names, next_cursor = await page(
+        names, next_cursor = await select_page(
             self._hub.clock,
             keys_to_scan(procedures, request.pattern, caller.only_rows),
             lambda name: matches(name) and is_allowed(caller.name_permissions, "call", "procedure", name),
@@ -106,7 +106,7 @@ def _describe_provider(registration: Registration) -> ProviderShown:
 
 def _describe_calls(procedure: Procedure, registration: Registration) -> Iterator[CallShown]:
     provider = registration.session
-    for pending in provider.pending.values():
+    for pending in provider.incoming_calls.values():
         if isinstance(pending, RoutedCall) and pending.registration is registration:
             caller = pending.caller
             yield CallShown(

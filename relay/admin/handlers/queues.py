@@ -10,10 +10,10 @@ import msgspec
 from twisted.internet.defer import Deferred
 
 from relay.admin.dispatcher import AdminDispatcher, Caller
-from relay.admin.handlers.bodies import value_of
+from relay.admin.handlers.bodies import describe_body
 from relay.admin.handlers.router_requests import RouterRequester
 from relay.admin.monitoring.activity import QueueActivity
-from relay.admin.pagination import keys_to_scan, name_filter, page
+from relay.admin.pagination import keys_to_scan, name_filter, select_page
 from relay.admin.schema import queues as schema
 from relay.admin.schema.queues import (
     DeadOnes,
@@ -76,7 +76,7 @@ class QueueOperations:
                 return 0
             return queue.dead if request.order == "dead" else queue.waiting
 
-        names, next_cursor = await page(
+        names, next_cursor = await select_page(
             self._hub.clock,
             keys_to_scan(all_queues, request.pattern, caller.only_rows, lambda name: (realm, name)),
             lambda name: matches(name) and is_allowed(caller.name_permissions, "manage", "queue", name),
@@ -97,7 +97,7 @@ class QueueOperations:
 
     def _describe_queue(self, queue: Queue, sample_count: int, oldest_ms: int) -> QueueShown:
         samples = self.activity.samples(queue.realm, queue.name, sample_count)
-        in_flight, _, _ = queue.numbers()
+        in_flight, _, _ = queue.window_counts()
         return QueueShown(
             queue=queue.name,
             waiting=queue.waiting,
@@ -177,5 +177,5 @@ def _describe_message(item: dict[str, Any]) -> QueuedShown:
         ordering_key=get("ordering_key", ""),
         deliveries=get("deliveries", 0),
         reason=get("reason", ""),
-        **value_of(b64decode(item["data"]), get("codec", kinds.RAW)),
+        **describe_body(b64decode(item["data"]), get("codec", kinds.RAW)),
     )

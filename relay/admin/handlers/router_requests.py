@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 
-SPARE_MAX: Final = 100
+IDLE_SESSIONS_MAX: Final = 100
 """The maximum number of realms for which an internal session is kept for reuse.
 
 Creating a new session for each request would add 10% to the cost of a publish.
@@ -58,7 +58,7 @@ class RouterRequester:
                 session.act_for(identity)
 
         reply = session.request(handle, message, parts)
-        if session.free and len(self._idle_sessions) < SPARE_MAX:
+        if session.is_reusable and len(self._idle_sessions) < IDLE_SESSIONS_MAX:
             self._idle_sessions[realm] = session
         return reply
 

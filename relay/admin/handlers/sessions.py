@@ -40,9 +40,9 @@ if TYPE_CHECKING:
 
 SCAN_BATCH_SIZE: Final = 500
 """The number of sessions to scan before yielding to the reactor. A batch takes at most a millisecond."""
-SHOWN_MAX: Final = 250
+DESCRIBE_BATCH_SIZE: Final = 250
 """The number of rows to build before yielding to the reactor."""
-CHANGED_MAX: Final = 20
+CHANGE_BATCH_SIZE: Final = 20
 """The number of sessions to change before yielding to the reactor."""
 NAMES_MAX: Final = 100
 """The maximum number of channels listed for one session. The same limit applies to its procedures."""
@@ -89,8 +89,8 @@ class SessionOperations:
             procedures=tuple(islice(procedures, NAMES_MAX)),
             received=session.received,
             sent=session.sent,
-            calls=len(session.calls),
-            pending=len(session.pending),
+            calls=len(session.outgoing_calls),
+            pending=len(session.incoming_calls),
         )
 
     async def _end(self, request: EndSessions, caller: Caller) -> SessionsChanged:
@@ -133,14 +133,14 @@ class SessionOperations:
             revocation = Revocation(realm=realm, token=request.token, until=self._token_expiry(request, tokens))
         else:
             sessions = self._sessions.tokens.of_user(realm, request.user)
-            revocation = Revocation(realm=realm, user=request.user, issued_before=int(self._hub.wall()))
+            revocation = Revocation(realm=realm, user=request.user, issued_before=int(self._hub.unix_time()))
 
         try:
             # In a cluster, a forwarded revocation arrives through replication, once a majority has stored it.
-            if not caller.forwarded or self._hub.shared is None:
+            if not caller.forwarded or self._hub.shared_tables is None:
                 await self._revocations.add(revocation, count_max)
-            if self._hub.shared is not None and not caller.forwarded:
-                await replicate(self._hub.shared, revocation, self._hub.clock)
+            if self._hub.shared_tables is not None and not caller.forwarded:
+                await replicate(self._hub.shared_tables, revocation, self._hub.clock)
         finally:
             for session, name in subscriptions:
                 self._sessions.end_subscription(session, name, errors.Denied("the subscription token was revoked"))
@@ -170,7 +170,7 @@ class SessionOperations:
             if not session.ended:
                 change(session)
                 changed += 1
-            if number % CHANGED_MAX == 0:
+            if number % CHANGE_BATCH_SIZE == 0:
                 await self._cooperate()
         return SessionsChanged(sessions=changed)
 
@@ -215,10 +215,10 @@ class SessionOperations:
 
     async def _describe_all(self, sessions: list[Session]) -> tuple[SessionShown, ...]:
         result: list[SessionShown] = []
-        for start in range(0, len(sessions), SHOWN_MAX):
+        for start in range(0, len(sessions), DESCRIBE_BATCH_SIZE):
             if start:
                 await self._cooperate()
-            result += map(self._describe, sessions[start : start + SHOWN_MAX])
+            result += map(self._describe, sessions[start : start + DESCRIBE_BATCH_SIZE])
         return tuple(result)
 
     def _describe(self, session: Session) -> SessionShown:

@@ -8,7 +8,7 @@ from typing import Any, TypeVar
 from twisted.internet.defer import Deferred
 from twisted.internet.interfaces import IReactorTime
 
-from relay.admin.pagination import page
+from relay.admin.pagination import select_page
 from relay.errors import RelayError
 from relay.interfaces.storage import IHistoryCatalog
 
@@ -25,7 +25,7 @@ class StoredChannels:
         self._clock = clock
         self._catalogs = catalogs
 
-    async def first(self, realm: str, predicate: Callable[[str], bool], after: str, count: int) -> list[str]:
+    async def find_names(self, realm: str, predicate: Callable[[str], bool], after: str, count: int) -> list[str]:
         """Return channel names that sort after the name ``after`` and satisfy ``predicate``.
 
         The result contains the first ``count`` such names from each store. Raises ``RelayError``.
@@ -36,7 +36,7 @@ class StoredChannels:
             missing = count
             while missing:
                 names, cursor = await _run_query(catalog.names, realm, cursor)
-                matching, _ = await page(self._clock, names, predicate, after, missing)
+                matching, _ = await select_page(self._clock, names, predicate, after, missing)
                 result += matching
                 missing -= len(matching)
                 if not cursor:

@@ -10,7 +10,7 @@ from relay.admin.dispatcher import AdminDispatcher, Caller
 from relay.admin.schema import tokens as schema
 from relay.admin.schema.tokens import CheckToken, IssueToken, TokenIssued, TokenSeen
 from relay.config.auth import Jwt
-from relay.core.auth.token_issuer import issuer, make_token
+from relay.core.auth.token_issuer import find_issuer, make_token
 from relay.core.identity import Identity
 from relay.errors import ConfigError, RelayError, Unsupported
 
@@ -39,7 +39,7 @@ class TokenOperations:
 
     def _issue(self, request: IssueToken, caller: Caller) -> TokenIssued:
         try:
-            entry = issuer(self._issuers(), request.issuer)
+            entry = find_issuer(self._issuers(), request.issuer)
         except ConfigError as error:
             raise Unsupported(str(error)) from None
 

@@ -57,7 +57,7 @@ class TraceOperations:
         If the caller is another node, stream only the steps recorded on this node, for the caller to assemble. Raise
         ``LimitExceeded`` if too many ``trace`` operations are running.
         """
-        self._tracer.check()
+        self._tracer.check_subscriber_limit()
         if caller.forwarded:
             return self._stream_fragments(TraceSubscriber(request, caller, self._hub))
         return self._stream_traces(request, caller)

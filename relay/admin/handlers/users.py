@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 from twisted.internet.defer import Deferred
 
 from relay.admin.dispatcher import AdminDispatcher, Caller
-from relay.admin.pagination import keys_to_scan, name_filter, page
+from relay.admin.pagination import keys_to_scan, name_filter, select_page
 from relay.admin.schema import users as schema
 from relay.admin.schema.users import AskUser, ListUsers, MembershipShown, UserPage, UserSeen, UserShown
 from relay.core.queues.enqueue import inbox_of
@@ -39,7 +39,7 @@ class UserOperations:
             return len(users.get(user, ()))
 
         rank = count_sessions if request.order == "sessions" else None
-        names, next_cursor = await page(
+        names, next_cursor = await select_page(
             self._hub.clock,
             keys_to_scan(users, "", caller.only_rows),
             name_filter("", request.search),

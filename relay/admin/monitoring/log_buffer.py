@@ -11,7 +11,7 @@ from twisted.python.failure import Failure
 from zope.interface import implementer
 
 from relay.admin.schema.node import LineShown
-from relay.util.log_text import message_of
+from relay.util.log_text import format_log_message
 from relay.util.redaction import redact
 
 LINE_CHARS_MAX: Final = 4096
@@ -41,7 +41,7 @@ class LogBuffer:
         self.count += 1
         level = event.get("log_level")
         failure = event.get("log_failure")
-        text = message_of(event)
+        text = format_log_message(event)
         if isinstance(failure, Failure):
             text = f"{text}\n{redact(failure.getTraceback())}"
         if len(text) > LINE_CHARS_MAX:

@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING, Any, Final, Literal
 from twisted.internet.defer import Deferred
 
 from relay.admin.dispatcher import Caller
-from relay.admin.handlers.bodies import value_of
+from relay.admin.handlers.bodies import describe_body
 from relay.admin.monitoring.trace_assembly import TraceFragment
 from relay.admin.schema.traces import Follow, StepShown, TraceShown
 from relay.core.authorization import is_allowed
@@ -50,12 +50,12 @@ TICK_S: Final = 1.0
 CHANNEL_KINDS: Final = frozenset((kinds.PUBLISH, kinds.EVENT, kinds.SUBSCRIBE, kinds.UNSUBSCRIBE, kinds.HISTORY))
 PROCEDURE_KINDS: Final = frozenset((kinds.PULL, kinds.PUSH, kinds.REGISTER, kinds.UNREGISTER))
 QUEUE_KINDS: Final = frozenset((kinds.CONSUME, kinds.UNCONSUME, kinds.ACK, kinds.NACK, kinds.QUEUE_KIND))
-SHOWN: Final = (kinds.USER, kinds.SESSION, kinds.QUEUE, kinds.TRACEPARENT)
-KINDS: Final = CHANNEL_KINDS | PROCEDURE_KINDS | QUEUE_KINDS | {kinds.PRESENCE, kinds.BIND}
+DISPLAYED_FIELDS: Final = (kinds.USER, kinds.SESSION, kinds.QUEUE, kinds.TRACEPARENT)
+TRACED_KINDS: Final = CHANNEL_KINDS | PROCEDURE_KINDS | QUEUE_KINDS | {kinds.PRESENCE, kinds.BIND}
 """The frame kinds that are traced. A reply is recorded as a step of its request."""
 PAYLOAD_KINDS: Final = frozenset((kinds.PUBLISH, kinds.EVENT, kinds.PULL, kinds.PUSH))
 """The frame kinds whose body is application data."""
-READS: Final = frozenset((kinds.HISTORY, kinds.PRESENCE, kinds.QUEUE_KIND))
+READ_KINDS: Final = frozenset((kinds.HISTORY, kinds.PRESENCE, kinds.QUEUE_KIND))
 """Read-only frame kinds.
 
 They are not traced when they come from the admin API, because the console sends them constantly.
@@ -77,14 +77,14 @@ class MessageTrace:
         "body",
         "codec",
         "correlation_id",
-        "done",
         "fields",
-        "first",
+        "forwarded_count",
         "fragment_subscribers",
+        "is_finished",
+        "is_origin",
         "kind",
-        "last",
+        "last_step_s",
         "name",
-        "nodes",
         "offset",
         "seq",
         "session",
@@ -99,29 +99,31 @@ class MessageTrace:
         self.body = message.body
         self.codec = message.codec
         self.seq = message.seq
-        self.fields = {field: message.get(field, "") for field in SHOWN}
+        self.fields = {field: message.get(field, "") for field in DISPLAYED_FIELDS}
         self.user = user
         self.session = session
         self.at_ms = at_ms
-        self.last = now
+        self.last_step_s = now
         self.steps: list[StepShown] = []
         self.subscribers: list[TraceSubscriber] = []
         # These subscribers want it only as part of another node's trace.
         self.fragment_subscribers: list[TraceSubscriber] = []
         self.correlation_id = ""
-        self.first = False  # Whether this node accepted the message.
-        self.nodes = 0  # The number of nodes it was forwarded to.
+        self.is_origin = False  # Whether this node accepted the message.
+        self.forwarded_count = 0  # The number of nodes it was forwarded to.
         self.offset = message.get(kinds.OFFSET, 0)
-        self.done = False
+        self.is_finished = False
 
     def __str__(self) -> str:
         """Return the trace ID, which is sent to other nodes."""
         return self.correlation_id
 
-    def step(self, now: float, name: StepName, detail: str = "", count: int = 0) -> None:
+    def add_step(self, now: float, name: StepName, detail: str = "", count: int = 0) -> None:
         """Record a step that ended at ``now``."""
-        self.steps.append(StepShown(step=name, took_us=round((now - self.last) * 1e6), about=detail, count=count))
-        self.last = now
+        self.steps.append(
+            StepShown(step=name, took_us=round((now - self.last_step_s) * 1e6), about=detail, count=count)
+        )
+        self.last_step_s = now
 
 
 class TraceSubscriber:
@@ -150,7 +152,7 @@ class TraceSubscriber:
 
     def selects(self, kind: int, name: str) -> bool:
         """Return whether a message with this kind and name could match the filter, ignoring who sent it."""
-        return kind in KINDS and self._matches_names(Message(kind, name))
+        return kind in TRACED_KINDS and self._matches_names(Message(kind, name))
 
     def needs_fragment(self, realm: str, message: Message) -> bool:
         """Return whether this subscriber may need the steps that this node records for a forwarded message.
@@ -237,7 +239,7 @@ class MessageTracer(MessageObserver):
         self._last_correlation_number = 0
         self._timer: TimerCall | None = None
 
-    def check(self) -> None:
+    def check_subscriber_limit(self) -> None:
         """Raise ``LimitExceeded`` if the maximum number of ``trace`` operations is already running."""
         if len(self._subscribers) >= self.config.traces_max:
             raise LimitExceeded(
@@ -251,14 +253,14 @@ class MessageTracer(MessageObserver):
 
         Adding the first subscriber turns tracing on.
         """
-        self.check()
+        self.check_subscriber_limit()
         self._subscribers.append(subscriber)
         if len(self._subscribers) > 1:
             self._hub.observers.changed()
             return
 
         self._budget = self.config.traced_per_s_max
-        self._timer = self._hub.wheel.after(TICK_S, self._tick)
+        self._timer = self._hub.wheel.call_later(TICK_S, self._tick)
         self._hub.observers.add(self)
 
     def remove_subscriber(self, subscriber: TraceSubscriber) -> None:
@@ -279,18 +281,18 @@ class MessageTracer(MessageObserver):
 
     def _tick(self) -> None:
         """Reset the number of messages that may be traced this second, and report traces that have timed out."""
-        self._timer = self._hub.wheel.after(TICK_S, self._tick)
+        self._timer = self._hub.wheel.call_later(TICK_S, self._tick)
         self._budget = self.config.traced_per_s_max
 
         cutoff = self.now() - TIMEOUT_S
         for key, trace in list(self._awaiting_reply.items()):
-            if trace.last < cutoff:
+            if trace.last_step_s < cutoff:
                 del self._awaiting_reply[key]
                 self._finish(trace)
 
         while self._one_way_traces:
             oldest = self._one_way_traces[0]
-            if not oldest.done and oldest.last >= self.now() - TICK_S:
+            if not oldest.is_finished and oldest.last_step_s >= self.now() - TICK_S:
                 break
             self._finish(self._one_way_traces.popleft())
 
@@ -300,7 +302,7 @@ class MessageTracer(MessageObserver):
         return any(subscriber.selects(kind, name) for subscriber in self._subscribers)
 
     def accepted(self, session: Session, message: Message) -> None:
-        if message.kind not in KINDS or (not session.id and message.kind in READS):
+        if message.kind not in TRACED_KINDS or (not session.id and message.kind in READ_KINDS):
             return
 
         realm = session.realm.name
@@ -318,12 +320,12 @@ class MessageTracer(MessageObserver):
         if trace is None:
             return
 
-        trace.first = True
+        trace.is_origin = True
         remote_nodes = self._hub.remote_nodes
         if remote_nodes is not None:
             self._last_correlation_number += 1
             trace.correlation_id = f"{remote_nodes.node} {trace.at_ms} {self._last_correlation_number}"
-        trace.step(trace.last, "accepted")
+        trace.add_step(trace.last_step_s, "accepted")
         if message.seq:
             self._awaiting_reply[session, message.seq] = trace
         else:
@@ -336,7 +338,7 @@ class MessageTracer(MessageObserver):
 
             trace = argument.fields.get(kinds.FOLLOWED)
             if trace:
-                trace.step(self.now(), "hook", label)
+                trace.add_step(self.now(), "hook", label)
                 fields = getattr(result, "fields", trace.fields)
                 if result is not None and (fields is None or kinds.FOLLOWED not in fields):
                     # The hook replaced the message, so move the trace to the new one.
@@ -346,19 +348,19 @@ class MessageTracer(MessageObserver):
         trace = self._trace_of(event, (), "")
         if trace is not None:
             trace.offset = event.get(kinds.OFFSET, 0)
-            trace.step(self.now(), "stored", count=trace.offset)
+            trace.add_step(self.now(), "stored", count=trace.offset)
 
     def passed(self, message: Message, nodes: int) -> None:
         trace = message.get(kinds.FOLLOWED)
         if trace is not None and nodes:
-            trace.nodes += nodes
-            trace.step(self.now(), "nodes", count=nodes)
+            trace.forwarded_count += nodes
+            trace.add_step(self.now(), "nodes", count=nodes)
 
     def delivered(self, message: Message, receivers: Iterable[Session], reached: int) -> None:
         trace = self._trace_of(message, receivers, "")
         if trace is None:
             return
-        trace.step(self.now(), "delivered", count=reached)
+        trace.add_step(self.now(), "delivered", count=reached)
         if not trace.seq:
             self._hub.clock.callLater(0, self._finish, trace)
 
@@ -398,7 +400,7 @@ class MessageTracer(MessageObserver):
 
         ``correlation_id`` is the trace ID assigned by another node, if any.
         """
-        if message.kind not in KINDS:
+        if message.kind not in TRACED_KINDS:
             return None
 
         sender = message.sender
@@ -436,7 +438,7 @@ class MessageTracer(MessageObserver):
             return
         if not trace.seq:
             self._hub.clock.callLater(0, self._finish, trace)
-        trace.step(self.now(), "sent", f"{session.user} {session.id}".strip(), 1)
+        trace.add_step(self.now(), "sent", f"{session.user} {session.id}".strip(), 1)
 
     def _record_reply(self, session: Session, message: Message) -> None:
         if message.flags & kinds.MORE:
@@ -451,10 +453,10 @@ class MessageTracer(MessageObserver):
             return
 
         if message.kind == kinds.ERROR:
-            trace.step(self.now(), "refused", redact(message.body[:BODY_BYTES_MAX].decode("utf-8", "replace")))
+            trace.add_step(self.now(), "refused", redact(message.body[:BODY_BYTES_MAX].decode("utf-8", "replace")))
         else:
             trace.offset = message.get(kinds.OFFSET, trace.offset)
-            trace.step(self.now(), "answered", count=message.get(kinds.OFFSET, 0))
+            trace.add_step(self.now(), "answered", count=message.get(kinds.OFFSET, 0))
         self._awaiting_reply.pop((session, message.seq), None)
         self._finish(trace)
 
@@ -491,14 +493,14 @@ class MessageTracer(MessageObserver):
             return None
 
         self._budget -= 1
-        trace = MessageTrace(message, user, session, int(self._hub.wall() * 1000), self.now())
+        trace = MessageTrace(message, user, session, int(self._hub.unix_time() * 1000), self.now())
         trace.subscribers = subscribers
         trace.fragment_subscribers = fragment_subscribers
         return trace
 
     def _finish(self, trace: MessageTrace) -> None:
-        if not trace.done:
-            trace.done = True
+        if not trace.is_finished:
+            trace.is_finished = True
             for subscriber in {*trace.subscribers, *trace.fragment_subscribers}:
                 subscriber.put(trace)
 
@@ -508,16 +510,16 @@ class MessageTracer(MessageObserver):
         skipped = subscriber.skipped
         subscriber.skipped = 0
 
-        correlation_ids = (trace.correlation_id,) if trace.nodes or not trace.first else ()
+        correlation_ids = (trace.correlation_id,) if trace.forwarded_count or not trace.is_origin else ()
         if trace.offset:
             # The offset in a history or queue identifies the message on every node.
             correlation_ids = (*correlation_ids, f"{trace.fields[kinds.QUEUE] or trace.name} {trace.offset}")
         return TraceFragment(
             shown=self._describe(trace, skipped),
             marks=tuple(filter(None, correlation_ids)),
-            first=trace.first,
+            first=trace.is_origin,
             wanted=subscriber in trace.subscribers,
-            nodes=trace.nodes,
+            nodes=trace.forwarded_count,
         )
 
     def _describe(self, trace: MessageTrace, skipped: int) -> TraceShown:
@@ -555,7 +557,7 @@ def _body_fields(trace: MessageTrace) -> dict[str, Any]:
     # The options of a request may include a token, which only JSON allows to be found reliably.
     if trace.kind not in PAYLOAD_KINDS and trace.codec != kinds.JSON:
         return {}
-    return value_of(redact_bytes(trace.body), trace.codec)
+    return describe_body(redact_bytes(trace.body), trace.codec)
 
 
 def _matches_pattern(pattern: str, name: str) -> bool:

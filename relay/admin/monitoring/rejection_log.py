@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Final, Literal
 from twisted.logger import Logger
 
 from relay.admin.schema.node import RefusalShown
-from relay.util.log_throttle import LogThrottle, SecondsClock, and_others
+from relay.util.log_throttle import LogThrottle, SecondsClock, suppressed_suffix
 from relay.util.redaction import redact
 from relay.wire import kinds
 from relay.wire.names import NAME_BYTES_MAX
@@ -32,13 +32,15 @@ log = Logger()
 
 RejectionKind = Literal["connection", "request", "page", "key"]
 
-ORDINARY: Final = frozenset((kinds.NORMAL, kinds.DRAIN, kinds.KICKED, kinds.REPLACED, kinds.REVOKED, kinds.IDLE))
+ORDINARY_CLOSE_REASONS: Final = frozenset(
+    (kinds.NORMAL, kinds.DRAIN, kinds.KICKED, kinds.REPLACED, kinds.REVOKED, kinds.IDLE)
+)
 """The reasons for closing a connection that do not count as rejections."""
 TEXT_CHARS_MAX: Final = 300
 LOG_PERIOD_S: Final = 10.0
 """Each combination of error and frame kind is logged at most once in this period."""
 
-OWN: Final = "reserved for the server"
+RESERVED_NAME_TEXT: Final = "reserved for the server"
 _SETTING: Final = re.compile(r"\b[a-z_]+(?:\.[a-z_]+)+\b")
 HINTS: Final = {
     "denied": "Grant the user this permission, in the token or in `permissions` of the authenticator in `auth`.",
@@ -127,7 +129,7 @@ class RejectionLog:
 
     def connection(self, peer: IPeer, session: Session | None, reason: int, text: str) -> None:
         """Record a closed connection, unless it was closed for an ordinary reason."""
-        if reason in ORDINARY:
+        if reason in ORDINARY_CLOSE_REASONS:
             return
 
         session_fields = {}
@@ -146,11 +148,11 @@ class RejectionLog:
         }.get(reason, "the node is stopping")
         self.record("connection", kinds.CLOSE_REASONS[reason][0], text, address=address, listener=listener)
 
-    def key(self, address: str, text: str) -> None:
+    def record_invalid_key(self, address: str, text: str) -> None:
         """Record an invalid API key."""
         self.record("key", "unauthenticated", text, address=address)
 
-    def page(self, listener: str) -> Callable[[str, str, str], None]:
+    def origin_recorder(self, listener: str) -> Callable[[str, str, str], None]:
         """Return a callback that records the cross-origin requests rejected by ``listener``."""
 
         def record(address: str, origin: str, text: str) -> None:
@@ -199,7 +201,7 @@ class RejectionLog:
                 name=name,
                 user=user,
                 address=address or "local",
-                others=and_others(suppressed),
+                others=suppressed_suffix(suppressed),
             )
 
         key = (what, label, text, name, user or address, realm)
@@ -229,7 +231,7 @@ class RejectionLog:
 
 def suggest_fix(what: str, label: str, text: str) -> str:
     """Suggest how to fix a rejection, or return "" if there is no general advice."""
-    if OWN in text:
+    if RESERVED_NAME_TEXT in text:
         return "Choose another name."
     setting = _SETTING.search(text)
     if setting is not None and label in ("limit", "full", "rate") and what != "page":

@@ -16,7 +16,7 @@ MINUTE: Final = 60
 
 
 class Sample(NamedTuple):
-    """One data point. The first ``COUNTED`` fields count events since the previous sample, and the rest are gauges."""
+    """One data point. The first ``COUNTER_FIELDS`` fields count events since the previous sample, and the rest are gauges."""
 
     received: float
     sent: float
@@ -34,7 +34,7 @@ class Sample(NamedTuple):
     resident_bytes: float
 
 
-COUNTED: Final = 9
+COUNTER_FIELDS: Final = 9
 """The number of leading ``Sample`` fields that are counters."""
 
 
@@ -56,8 +56,8 @@ class TimeSeries:
         if previous is None:
             return
 
-        increments = [new - old for new, old in zip(current[:COUNTED], previous[:COUNTED], strict=True)]
-        self.seconds.append(Sample._make([*increments, *current[COUNTED:]]))
+        increments = [new - old for new, old in zip(current[:COUNTER_FIELDS], previous[:COUNTER_FIELDS], strict=True)]
+        self.seconds.append(Sample._make([*increments, *current[COUNTER_FIELDS:]]))
         self._sample_count += 1
         if self._sample_count % MINUTE == 0:
             self.minutes.append(_aggregate(list(self.seconds)[-MINUTE:]))
@@ -66,5 +66,5 @@ class TimeSeries:
 def _aggregate(samples: list[Sample]) -> Sample:
     """Combine samples into one, with the mean rate of each counter and the maximum of each gauge."""
     columns = list(zip(*samples, strict=True))
-    means = [sum(column) / len(samples) for column in columns[:COUNTED]]
-    return Sample._make([*means, *map(max, columns[COUNTED:])])
+    means = [sum(column) / len(samples) for column in columns[:COUNTER_FIELDS]]
+    return Sample._make([*means, *map(max, columns[COUNTER_FIELDS:])])

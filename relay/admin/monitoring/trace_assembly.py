@@ -49,16 +49,16 @@ class TraceFragment(Reply, frozen=True, kw_only=True, omit_defaults=True):
 class PendingFragment:
     """A fragment that is waiting for related fragments from other nodes."""
 
-    __slots__ = ("fragment", "merged", "node", "remote_fragments")
+    __slots__ = ("fragment", "is_merged", "node", "remote_fragments")
 
     def __init__(self, node: str, fragment: TraceFragment) -> None:
         self.node = node
         self.fragment = fragment
         self.remote_fragments: list[tuple[str, TraceFragment]] = []
-        self.merged = False
+        self.is_merged = False
 
     @property
-    def complete(self) -> bool:
+    def is_complete(self) -> bool:
         """True once every node that received the message has sent its fragment."""
         return 0 < self.fragment.nodes <= len(self.remote_fragments)
 
@@ -88,12 +88,12 @@ class TraceAssembler:
     def _add_main_fragment(self, pending: PendingFragment) -> None:
         for correlation_id in pending.fragment.marks:
             for other in self._unmatched.pop(correlation_id, ()):
-                if not other.merged:
-                    other.merged = True
+                if not other.is_merged:
+                    other.is_merged = True
                     pending.remote_fragments.append((other.node, other.fragment))
             self._main_fragments[correlation_id] = pending
 
-        if pending.complete:
+        if pending.is_complete:
             self._stop_waiting(pending)
         else:
             self._wait(WAIT_S, lambda: self._stop_waiting(pending))
@@ -103,7 +103,7 @@ class TraceAssembler:
             main = self._main_fragments.get(correlation_id)
             if main is not None:
                 main.remote_fragments.append((other.node, other.fragment))
-                if main.complete:
+                if main.is_complete:
                     self._stop_waiting(main)
                 return
 
@@ -119,7 +119,7 @@ class TraceAssembler:
             self._pending_count -= 1
             function()
 
-        self._wheel.after(seconds, expired)
+        self._wheel.call_later(seconds, expired)
 
     def _stop_waiting(self, pending: PendingFragment) -> None:
         """Stop waiting for related fragments, and emit this one unless it is already part of a trace."""
@@ -127,12 +127,12 @@ class TraceAssembler:
             if self._main_fragments.get(correlation_id) is pending:
                 del self._main_fragments[correlation_id]
             unmatched = self._unmatched.pop(correlation_id, ())
-            remaining = [other for other in unmatched if other is not pending and not other.merged]
+            remaining = [other for other in unmatched if other is not pending and not other.is_merged]
             if remaining:
                 self._unmatched[correlation_id] = remaining
 
-        if not pending.merged:
-            pending.merged = True
+        if not pending.is_merged:
+            pending.is_merged = True
             self._emit(pending)
 
     def _emit(self, pending: PendingFragment) -> None:

@@ -38,7 +38,7 @@ from relay.http.sse import ServerSentEvent, events
 from relay.http.static_memory import file
 
 PREFIX: Final = "/api/v1/"
-SHORT: Final = {PUBLISH.name: "channel", CALL.name: "name"}
+SHORTHAND_FIELDS: Final = {PUBLISH.name: "channel", CALL.name: "name"}
 """The operations that have a short form, such as ``publish/CHANNEL``.
 
 Each operation's name maps to the request field whose value is the last part of the URL path.
@@ -46,11 +46,11 @@ Each operation's name maps to the request field whose value is the last part of 
 PARAMETERS_MAX: Final = 100
 TICKET_S: Final = 30.0
 """The lifetime of a ticket (a single-use key), which is long enough to open a connection."""
-BODY_S: Final = 60.0
+BODY_TIMEOUT_S: Final = 60.0
 """The time limit for receiving a request: enough for 2 MiB over a slow connection."""
 
 MSGPACK: Final = (b"application/msgpack", b"application/x-msgpack", b"application/vnd.msgpack")
-GUESSED: Final = (b"", b"application/x-www-form-urlencoded")
+SNIFFED_MEDIA_TYPES: Final = (b"", b"application/x-www-form-urlencoded")
 CODECS: Final = {
     b"text/plain": "text",
     b"application/cbor": "cbor",
@@ -66,9 +66,9 @@ PendingResponse = Coroutine[Any, Any, Response]
 @cache
 def _openapi_handler() -> Handler:
     """Build the OpenAPI document on first use, because building it would add 10% to the start-up time."""
-    from relay.admin.rest.openapi import document
+    from relay.admin.rest.openapi import build_document
 
-    return file(document(SHORT), "application/json", [])
+    return file(build_document(SHORTHAND_FIELDS), "application/json", [])
 
 
 async def _serve_openapi(request: Request) -> Response:
@@ -81,7 +81,7 @@ class RestApi:
     def __init__(self, dispatcher: AdminDispatcher, keys: ApiKeyAuthenticator, request_bytes_max: int) -> None:
         self._dispatcher = dispatcher
         self.keys = keys
-        self._limits = RouteLimits(request_bytes_max, BODY_S, None)
+        self._limits = RouteLimits(request_bytes_max, BODY_TIMEOUT_S, None)
 
     def routes(self, openapi: bool = True) -> list[Route]:
         """Return the API's routes, for a ``Site``. If ``openapi`` is true, also serve the OpenAPI document."""
@@ -89,9 +89,9 @@ class RestApi:
         for operation in OPERATIONS.values():
             post = partial(self._handle_post, operation)
             routes.append(self._route("POST", operation.name, post))
-            if operation.reads:
+            if operation.is_read_only:
                 routes.append(self._route("GET", operation.name, partial(self._handle_get, operation)))
-            if operation.name in SHORT:
+            if operation.name in SHORTHAND_FIELDS:
                 routes.append(self._route("POST", f"{operation.name}/*", partial(self._handle_shorthand, operation)))
 
         routes.append(self._route("POST", "login", self._handle_login))
@@ -121,7 +121,7 @@ class RestApi:
 
     def _handle_shorthand(self, operation: Operation[Any, Any], request: Request) -> PendingResponse:
         """Handle a request such as ``publish/CHANNEL``, where the path names the target and the body is the message."""
-        path_field = SHORT[operation.name]
+        path_field = SHORTHAND_FIELDS[operation.name]
 
         def read(data: bytes) -> Any:
             codec = _detect_codec(request.media_type, data)
@@ -144,7 +144,7 @@ class RestApi:
         self, operation: Operation[Any, Any], request: Request, read: Callable[[bytes], Any], is_msgpack: bool = False
     ) -> Response:
         """Run an operation and encode its reply. The caller is authenticated before the body is read."""
-        result = self.keys.caller(request)
+        result = self.keys.identify_caller(request)
         caller = result if isinstance(result, Caller) else await result
         caller = with_trace_context(caller, request)
 
@@ -153,8 +153,8 @@ class RestApi:
             data = await request.read()
 
         try:
-            if operation.follows:
-                replies = self._dispatcher.follow(operation, read(data), caller)
+            if operation.is_streaming:
+                replies = self._dispatcher.start_stream(operation, read(data), caller)
                 return events(_to_events(self.keys.while_valid(caller, replies)))
             reply = await self._dispatcher.execute(operation, read(data), caller)
         except msgspec.ValidationError as error:
@@ -170,7 +170,7 @@ class RestApi:
 
     async def _handle_login(self, request: Request) -> Response:
         """Exchange the caller's API key for a temporary one."""
-        result = self.keys.caller(request)
+        result = self.keys.identify_caller(request)
         caller = result if isinstance(result, Caller) else await result
         answer = {"key": self.keys.login(caller, request), "who": caller.name, "may": sorted(caller.permissions)}
         return Response(msgspec.json.encode(answer) + b"\n", headers=[JSON, NO_STORE])
@@ -180,9 +180,9 @@ class RestApi:
 
         A client token can be exchanged for a ticket too.
         """
-        result = self.keys.caller(request, client=True)
+        result = self.keys.identify_caller(request, client=True)
         caller = result if isinstance(result, Caller) else await result
-        answer = {"ticket": self.keys.issue(caller, TICKET_S, once=True), "expires_in_s": TICKET_S}
+        answer = {"ticket": self.keys.issue_key(caller, TICKET_S, once=True), "expires_in_s": TICKET_S}
         return Response(msgspec.json.encode(answer) + b"\n", headers=[JSON, NO_STORE])
 
     async def _handle_unknown(self, request: Request) -> Response:
@@ -234,7 +234,7 @@ def _parse_query(query: str, request_type: type[msgspec.Struct]) -> dict[str, st
 
 def _detect_codec(media_type: bytes, data: bytes) -> str:
     """Return the codec for a message body. Raise ``HttpError`` if the body does not match its content type."""
-    if media_type in GUESSED:
+    if media_type in SNIFFED_MEDIA_TYPES:
         if _is_json(data):
             return "json"
         return "text" if _is_text(data) else "raw"

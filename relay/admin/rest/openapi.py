@@ -15,7 +15,7 @@ from relay.admin.schema.messages import Call, Content, Publish, Push, Step
 from relay.admin.schema.sessions import Sessions
 from relay.config import Listener
 from relay.config.types import NAME_BYTES_MAX
-from relay.util.version import release
+from relay.util.version import installed_version
 
 Schema = dict[str, Any]
 TEMPLATE: Final = "#/components/schemas/{name}"
@@ -72,7 +72,7 @@ EXAMPLES: Final[dict[str, Schema]] = {
 }
 
 
-def document(shorthands: Mapping[str, str]) -> bytes:
+def build_document(shorthands: Mapping[str, str]) -> bytes:
     """Return the OpenAPI document as JSON.
 
     Streaming operations are omitted, because OpenAPI 3.1 cannot describe them.
@@ -81,7 +81,7 @@ def document(shorthands: Mapping[str, str]) -> bytes:
         shorthands: The operations that also have a short URL, such as ``publish/CHANNEL``. Each maps to the request
             field that is taken from the URL path.
     """
-    operations = [operation for operation in OPERATIONS.values() if not operation.follows]
+    operations = [operation for operation in OPERATIONS.values() if not operation.is_streaming]
     request_types = [operation.request for operation in operations]
     reply_types = [operation.reply for operation in operations]
     types = [*request_types, *reply_types, Problem, Listener]
@@ -98,7 +98,7 @@ def document(shorthands: Mapping[str, str]) -> bytes:
         schema = schemas[operation.request.__name__]
         reply_schema = reference_to[operation.reply]
         methods = {"post": _post_operation(operation, schema, reference_to[operation.request], reply_schema)}
-        if operation.reads:
+        if operation.is_read_only:
             methods["get"] = _get_operation(operation, schema, reply_schema)
         paths[f"/{operation.name}"] = methods
 
@@ -110,7 +110,7 @@ def document(shorthands: Mapping[str, str]) -> bytes:
     return msgspec.json.encode(
         {
             "openapi": "3.1.0",
-            "info": {"title": "relay", "version": release(), "description": DESCRIPTION},
+            "info": {"title": "relay", "version": installed_version(), "description": DESCRIPTION},
             "servers": [{"url": "/api/v1"}],
             "security": [{"key": []}, {}],
             "paths": paths,

@@ -19,7 +19,7 @@ from relay import errors
 from relay.admin.schema.base import NAME_PATTERN, PATTERN_PATTERN
 from relay.http.message import NO_STORE, HttpError, Response
 
-ERROR: Final = "urn:relay:error:"
+ERROR_TYPE_PREFIX: Final = "urn:relay:error:"
 """The start of the ``type`` field for a ``RelayError``. The error's name is appended to it."""
 CONTENT_TYPE: Final = (b"Content-Type", b"application/problem+json")
 
@@ -52,7 +52,7 @@ STATUSES: Final[dict[type[errors.RelayError], int]] = {
 }
 """HTTP status by error class. Any other error is an internal failure and maps to 500."""
 
-WORDS: Final = {
+PATTERN_EXPLANATIONS: Final = {
     NAME_PATTERN: "a name is expected, without control characters, and not a pattern",
     PATTERN_PATTERN: "a name or pattern is expected, without control characters, and with ** only at its end",
 }
@@ -91,7 +91,7 @@ def problem_of(error: errors.RelayError) -> Problem:
     status = next((STATUSES[cls] for cls in type(error).__mro__ if cls in STATUSES), 500)
     detail, path = _split_location(str(error))
     return Problem(
-        type=f"{ERROR}{error.label}",
+        type=f"{ERROR_TYPE_PREFIX}{error.label}",
         title=error.label.replace("_", " "),
         status=status,
         detail=detail,
@@ -111,7 +111,7 @@ def validation_problem(error: msgspec.ValidationError, request_type: type[msgspe
     """Convert a validation error to a ``Problem`` with a readable message, for either HTTP or gRPC."""
     detail, path = _split_location(str(error))
     if detail.startswith("Expected `str` matching regex"):
-        for regex, explanation in WORDS.items():
+        for regex, explanation in PATTERN_EXPLANATIONS.items():
             if repr(regex)[1:-1] in detail:
                 detail = explanation
                 break
@@ -129,7 +129,7 @@ def validation_problem(error: msgspec.ValidationError, request_type: type[msgspe
         path = f"$.{unknown[1]}"
 
     return Problem(
-        type=f"{ERROR}{errors.BadBody.label}",
+        type=f"{ERROR_TYPE_PREFIX}{errors.BadBody.label}",
         title="invalid request",
         status=422,
         detail=detail,

@@ -90,7 +90,7 @@ def pattern(number: int, description: str, required: bool = False) -> Meta:
     return Meta(description=description, extra={"number": number}, pattern=regex, max_length=NAME_BYTES_MAX)
 
 
-def packed(number: int, description: str) -> Meta:
+def bytes_field(number: int, description: str) -> Meta:
     """Annotate a bytes field, which is base64 in JSON."""
     return Meta(description=description, extra={"number": number}, extra_json_schema={"pattern": BASE64_PATTERN})
 
@@ -115,7 +115,7 @@ class Reply(msgspec.Struct, frozen=True, kw_only=True):
         return self
 
 
-ONE_OF_ALL: Final = field(90, "only this node, by its number in `cluster.show`; empty: all nodes")
+NODE_FILTER_FIELD: Final = field(90, "only this node, by its number in `cluster.show`; empty: all nodes")
 NODE_FIELD: Final = field(90, "another node, by its number in `cluster.show`; empty: this one")
 NODE_OR_ALL_FIELD: Final = field(90, "another node, by its number in `cluster.show`, or `all`; empty: this one")
 """Annotations for the ``node`` field of a request."""
@@ -153,16 +153,16 @@ class Pages:
     """Describes how a list is sorted and paginated, so that pages from several nodes can be merged.
 
     Attributes:
-        rows: The reply field that holds the rows. By default they are sorted by their first field.
-        ranks: Maps a request's ``order`` to the column by which to sort the rows instead, in descending order.
-        tie: Converts a row's first field to a secondary sort key, which breaks ties between rows.
-        whole: The values of ``order`` for which the list has only one page.
+        rows_field: The reply field that holds the rows. By default they are sorted by their first field.
+        rank_columns: Maps a request's ``order`` to the column by which to sort the rows instead, in descending order.
+        tie_breaker: Converts a row's first field to a secondary sort key, which breaks ties between rows.
+        single_page_orders: The values of ``order`` for which the list has only one page.
     """
 
-    rows: str
-    ranks: Mapping[str, str] = attrs.field(factory=dict)
-    tie: Callable[[str], Any] = str
-    whole: tuple[str, ...] = ()
+    rows_field: str
+    rank_columns: Mapping[str, str] = attrs.field(factory=dict)
+    tie_breaker: Callable[[str], Any] = str
+    single_page_orders: tuple[str, ...] = ()
 
 
 RequestT = TypeVar("RequestT", bound=Request)
@@ -178,12 +178,12 @@ class Operation(Generic[RequestT, ReplyT]):
     request: type[RequestT]
     reply: type[ReplyT]
     permission: Permission
-    repeatable: bool
-    follows: bool = False
+    is_idempotent: bool
+    is_streaming: bool = False
     nodes: Nodes = "here"
     pages: Pages | None = None
 
     @property
-    def reads(self) -> bool:
+    def is_read_only(self) -> bool:
         """True if the operation is read-only."""
         return self.permission == "read"

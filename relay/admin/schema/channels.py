@@ -7,8 +7,8 @@ from typing import Annotated, Any, Final, Literal
 from msgspec import UNSET, Meta, UnsetType
 
 from relay.admin.schema.base import (
+    NODE_FILTER_FIELD,
     NODES,
-    ONE_OF_ALL,
     PAGE_DEFAULT,
     PAGE_MAX,
     SAMPLES_MAX,
@@ -18,9 +18,9 @@ from relay.admin.schema.base import (
     Pages,
     Reply,
     Request,
+    bytes_field,
     field,
     name,
-    packed,
     pattern,
 )
 from relay.config.types import WHOLE_MAX
@@ -45,7 +45,7 @@ class ListChannels(Request, frozen=True, kw_only=True):
         int,
         field(7, "return this many `rates`; publications are counted for ten minutes from now", ge=0, le=SAMPLES_MAX),
     ] = 0
-    node: Annotated[str, ONE_OF_ALL] = ""
+    node: Annotated[str, NODE_FILTER_FIELD] = ""
 
 
 class ChannelShown(Reply, frozen=True, kw_only=True):
@@ -127,7 +127,7 @@ class MessageShown(Reply, frozen=True, kw_only=True, omit_defaults=True):
     session: Annotated[str, field(4, "session that published it")] = ""
     body: Annotated[Any, field(5, "a JSON value")] = UNSET
     text: Annotated[str | UnsetType, field(6, "text")] = UNSET
-    data: Annotated[bytes | UnsetType, packed(7, "bytes; base64 in JSON")] = UNSET
+    data: Annotated[bytes | UnsetType, bytes_field(7, "bytes; base64 in JSON")] = UNSET
     codec: Annotated[str, field(8, "codec of `data`")] = "raw"
     metadata: Annotated[dict[Label, str], field(9, "metadata")] = {}
     tags: Annotated[dict[Label, str], field(10, "tags that subscribers can filter on")] = {}
@@ -191,9 +191,9 @@ LIST_CHANNELS: Final = Operation(
     request=ListChannels,
     reply=ChannelPage,
     permission="read",
-    repeatable=True,
+    is_idempotent=True,
     nodes="all",
-    pages=Pages(rows="channels", ranks={"members": "members", "rate": "per_minute"}),
+    pages=Pages(rows_field="channels", rank_columns={"members": "members", "rate": "per_minute"}),
 )
 SHOW_CHANNEL: Final = Operation(
     name="channel.show",
@@ -201,7 +201,7 @@ SHOW_CHANNEL: Final = Operation(
     request=AskChannel,
     reply=ChannelSeen,
     permission="read",
-    repeatable=True,
+    is_idempotent=True,
     nodes="all",
 )
 PRESENCE: Final = Operation(
@@ -210,7 +210,7 @@ PRESENCE: Final = Operation(
     request=AskPresence,
     reply=MembersShown,
     permission="read",
-    repeatable=True,
+    is_idempotent=True,
 )
 HISTORY: Final = Operation(
     name="channel.history",
@@ -218,7 +218,7 @@ HISTORY: Final = Operation(
     request=AskHistory,
     reply=HistoryPage,
     permission="read",
-    repeatable=True,
+    is_idempotent=True,
 )
 PURGE: Final = Operation(
     name="channel.purge",
@@ -226,7 +226,7 @@ PURGE: Final = Operation(
     request=PurgeHistory,
     reply=HistoryPurged,
     permission="operate",
-    repeatable=True,
+    is_idempotent=True,
 )
 SUBSCRIBE: Final = Operation(
     name="channel.subscribe",
@@ -234,7 +234,7 @@ SUBSCRIBE: Final = Operation(
     request=Subscribe,
     reply=MembershipChanged,
     permission="operate",
-    repeatable=True,
+    is_idempotent=True,
 )
 UNSUBSCRIBE: Final = Operation(
     name="channel.unsubscribe",
@@ -242,7 +242,7 @@ UNSUBSCRIBE: Final = Operation(
     request=Member,
     reply=MembershipChanged,
     permission="operate",
-    repeatable=True,
+    is_idempotent=True,
 )
 REMOVE: Final = Operation(
     name="channel.remove",
@@ -250,6 +250,6 @@ REMOVE: Final = Operation(
     request=Remove,
     reply=Removed,
     permission="operate",
-    repeatable=True,
+    is_idempotent=True,
     nodes="all",
 )

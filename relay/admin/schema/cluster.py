@@ -111,7 +111,7 @@ SHOW_CLUSTER: Final = Operation(
     request=ShowCluster,
     reply=ClusterShown,
     permission="read",
-    repeatable=True,
+    is_idempotent=True,
 )
 TRANSFER: Final = Operation(
     name="cluster.transfer",
@@ -119,7 +119,7 @@ TRANSFER: Final = Operation(
     request=HandOver,
     reply=HandedOver,
     permission="admin",
-    repeatable=True,
+    is_idempotent=True,
 )
 ADD_MEMBER: Final = Operation(
     name="cluster.add",
@@ -127,7 +127,7 @@ ADD_MEMBER: Final = Operation(
     request=ChangeMember,
     reply=MembersChanged,
     permission="admin",
-    repeatable=True,
+    is_idempotent=True,
     nodes="leader",
 )
 PROMOTE_MEMBER: Final = Operation(
@@ -136,7 +136,7 @@ PROMOTE_MEMBER: Final = Operation(
     request=ChangeMember,
     reply=MembersChanged,
     permission="admin",
-    repeatable=True,
+    is_idempotent=True,
     nodes="leader",
 )
 REMOVE_MEMBER: Final = Operation(
@@ -145,6 +145,6 @@ REMOVE_MEMBER: Final = Operation(
     request=ChangeMember,
     reply=MembersChanged,
     permission="admin",
-    repeatable=True,
+    is_idempotent=True,
     nodes="leader",
 )

@@ -72,7 +72,7 @@ START_DRAIN: Final = Operation(
     request=StartDrain,
     reply=DrainShown,
     permission="admin",
-    repeatable=True,
+    is_idempotent=True,
     nodes="process",
 )
 SHOW_DRAIN: Final = Operation(
@@ -81,7 +81,7 @@ SHOW_DRAIN: Final = Operation(
     request=ShowDrain,
     reply=DrainShown,
     permission="read",
-    repeatable=True,
+    is_idempotent=True,
     nodes="process",
 )
 FOLLOW_DRAIN: Final = Operation(
@@ -90,8 +90,8 @@ FOLLOW_DRAIN: Final = Operation(
     request=ShowDrain,
     reply=DrainShown,
     permission="read",
-    repeatable=True,
-    follows=True,
+    is_idempotent=True,
+    is_streaming=True,
 )
 CANCEL_DRAIN: Final = Operation(
     name="drain.cancel",
@@ -99,6 +99,6 @@ CANCEL_DRAIN: Final = Operation(
     request=CancelDrain,
     reply=DrainShown,
     permission="admin",
-    repeatable=True,
+    is_idempotent=True,
     nodes="process",
 )

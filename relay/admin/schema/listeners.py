@@ -84,7 +84,7 @@ LIST_LISTENERS: Final = Operation(
     request=ListListeners,
     reply=ListenersShown,
     permission="read",
-    repeatable=True,
+    is_idempotent=True,
     nodes="process",
 )
 START_LISTENER: Final = Operation(
@@ -93,7 +93,7 @@ START_LISTENER: Final = Operation(
     request=StartListener,
     reply=ListenerState,
     permission="admin",
-    repeatable=True,
+    is_idempotent=True,
     nodes="one",
 )
 STOP_LISTENER: Final = Operation(
@@ -102,6 +102,6 @@ STOP_LISTENER: Final = Operation(
     request=StopListener,
     reply=ListenerState,
     permission="admin",
-    repeatable=True,
+    is_idempotent=True,
     nodes="one",
 )

@@ -69,7 +69,7 @@ LIST_LOGGERS: Final = Operation(
     request=ListLoggers,
     reply=LoggersShown,
     permission="read",
-    repeatable=True,
+    is_idempotent=True,
     nodes="one",
 )
 SET_LOGGER: Final = Operation(
@@ -78,7 +78,7 @@ SET_LOGGER: Final = Operation(
     request=SetLogger,
     reply=LoggersShown,
     permission="admin",
-    repeatable=True,
+    is_idempotent=True,
     nodes="process",
 )
 RESET_LOGGER: Final = Operation(
@@ -87,6 +87,6 @@ RESET_LOGGER: Final = Operation(
     request=ResetLogger,
     reply=LoggersShown,
     permission="admin",
-    repeatable=True,
+    is_idempotent=True,
     nodes="process",
 )

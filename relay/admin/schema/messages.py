@@ -6,7 +6,7 @@ from typing import Annotated, Any, Final
 
 from msgspec import UNSET, Meta, UnsetType, structs
 
-from relay.admin.schema.base import Codec, Failed, Label, Operation, Reply, Request, field, name, packed
+from relay.admin.schema.base import Codec, Failed, Label, Operation, Reply, Request, bytes_field, field, name
 from relay.config.types import WHOLE_MAX
 from relay.wire.kinds import PRIORITY_LEVELS
 
@@ -20,7 +20,7 @@ class Content(Request, frozen=True, kw_only=True):
 
     body: Annotated[Any, field(1, "any JSON value")] = UNSET
     text: Annotated[str | UnsetType, field(2, "the body as text instead")] = UNSET
-    data: Annotated[bytes | UnsetType, packed(3, "the body as bytes instead; base64 in JSON")] = UNSET
+    data: Annotated[bytes | UnsetType, bytes_field(3, "the body as bytes instead; base64 in JSON")] = UNSET
     codec: Annotated[Codec, field(4, "codec of `data`")] = "raw"
     metadata: Annotated[dict[Label, str], field(5, "metadata for the receivers")] = {}
     ttl_ms: Annotated[int, field(6, "lifetime in ms; 0: no limit", ge=0, le=WHOLE_MAX)] = 0
@@ -124,7 +124,7 @@ class Called(Reply, frozen=True, kw_only=True, omit_defaults=True):
 
     body: Annotated[Any, field(1, "a JSON value")] = UNSET
     text: Annotated[str | UnsetType, field(2, "text")] = UNSET
-    data: Annotated[bytes | UnsetType, packed(3, "bytes; base64 in JSON")] = UNSET
+    data: Annotated[bytes | UnsetType, bytes_field(3, "bytes; base64 in JSON")] = UNSET
     codec: Annotated[str, field(4, "codec of `data`")] = "raw"
 
 
@@ -192,7 +192,7 @@ PUBLISH: Final = Operation(
     request=Publish,
     reply=Published,
     permission="publish",
-    repeatable=False,
+    is_idempotent=False,
 )
 PUSH: Final = Operation(
     name="push",
@@ -200,7 +200,7 @@ PUSH: Final = Operation(
     request=Push,
     reply=Pushed,
     permission="publish",
-    repeatable=False,
+    is_idempotent=False,
 )
 ENQUEUE: Final = Operation(
     name="enqueue",
@@ -208,7 +208,7 @@ ENQUEUE: Final = Operation(
     request=EnqueueRequest,
     reply=Pushed,
     permission="publish",
-    repeatable=False,
+    is_idempotent=False,
 )
 CALL: Final = Operation(
     name="call",
@@ -216,7 +216,7 @@ CALL: Final = Operation(
     request=Call,
     reply=Called,
     permission="publish",
-    repeatable=False,
+    is_idempotent=False,
 )
 BROADCAST: Final = Operation(
     name="broadcast",
@@ -224,7 +224,7 @@ BROADCAST: Final = Operation(
     request=Broadcast,
     reply=Broadcasted,
     permission="publish",
-    repeatable=False,
+    is_idempotent=False,
 )
 BATCH: Final = Operation(
     name="batch",
@@ -232,5 +232,5 @@ BATCH: Final = Operation(
     request=Batch,
     reply=Batched,
     permission="publish",
-    repeatable=False,
+    is_idempotent=False,
 )

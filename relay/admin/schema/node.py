@@ -9,8 +9,8 @@ from msgspec import structs
 from relay.admin.schema.base import (
     NODE,
     NODE_FIELD,
+    NODE_FILTER_FIELD,
     NODE_OR_ALL_FIELD,
-    ONE_OF_ALL,
     PAGE_DEFAULT,
     PAGE_MAX,
     FromNodes,
@@ -116,7 +116,7 @@ class AskRefusals(Request, frozen=True, kw_only=True):
         field(1, "only rejected connections, client requests, cross-origin pages, or API keys"),
     ] = ""
     search: Annotated[str, field(2, "only rejections whose reason, name, user or address contains this")] = ""
-    node: Annotated[str, ONE_OF_ALL] = ""
+    node: Annotated[str, NODE_FILTER_FIELD] = ""
 
 
 class RefusalShown(Reply, frozen=True, kw_only=True):
@@ -238,7 +238,7 @@ SHOW_NODE: Final = Operation(
     request=ShowNode,
     reply=NodeShown,
     permission="read",
-    repeatable=True,
+    is_idempotent=True,
     nodes="one",
 )
 FIGURES: Final = Operation(
@@ -247,7 +247,7 @@ FIGURES: Final = Operation(
     request=AskFigures,
     reply=FiguresShown,
     permission="read",
-    repeatable=True,
+    is_idempotent=True,
     nodes="one",
 )
 REFUSALS: Final = Operation(
@@ -256,9 +256,9 @@ REFUSALS: Final = Operation(
     request=AskRefusals,
     reply=RefusalsShown,
     permission="read",
-    repeatable=True,
+    is_idempotent=True,
     nodes="all",
-    pages=Pages(rows="refusals", ranks={"": "at_ms"}),
+    pages=Pages(rows_field="refusals", rank_columns={"": "at_ms"}),
 )
 LOG: Final = Operation(
     name="node.log",
@@ -266,7 +266,7 @@ LOG: Final = Operation(
     request=AskLog,
     reply=LogShown,
     permission="read",
-    repeatable=True,
+    is_idempotent=True,
     nodes="one",
 )
 CONFIG: Final = Operation(
@@ -275,7 +275,7 @@ CONFIG: Final = Operation(
     request=ShowConfig,
     reply=ConfigShown,
     permission="read",
-    repeatable=True,
+    is_idempotent=True,
     nodes="one",
 )
 CHECK: Final = Operation(
@@ -284,7 +284,7 @@ CHECK: Final = Operation(
     request=CheckConfig,
     reply=ConfigChanges,
     permission="read",
-    repeatable=True,
+    is_idempotent=True,
     nodes="one",
 )
 RELOAD: Final = Operation(
@@ -293,6 +293,6 @@ RELOAD: Final = Operation(
     request=ReloadConfig,
     reply=ConfigChanges,
     permission="admin",
-    repeatable=True,
+    is_idempotent=True,
     nodes="one",
 )

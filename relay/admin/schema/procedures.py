@@ -6,8 +6,8 @@ from typing import Annotated, Final, Literal
 
 from relay.admin.schema.base import (
     NODE,
+    NODE_FILTER_FIELD,
     NODES,
-    ONE_OF_ALL,
     PAGE_DEFAULT,
     PAGE_MAX,
     FromNodes,
@@ -30,7 +30,7 @@ class ListProcedures(Request, frozen=True, kw_only=True):
     order: Annotated[
         Literal["name", "pending", "providers"], field(5, "sort by name, most pending calls or most providers")
     ] = "name"
-    node: Annotated[str, ONE_OF_ALL] = ""
+    node: Annotated[str, NODE_FILTER_FIELD] = ""
 
 
 class ProcedureShown(Reply, frozen=True, kw_only=True):
@@ -93,9 +93,9 @@ LIST_PROCEDURES: Final = Operation(
     request=ListProcedures,
     reply=ProcedurePage,
     permission="read",
-    repeatable=True,
+    is_idempotent=True,
     nodes="all",
-    pages=Pages(rows="procedures", ranks={"pending": "pending", "providers": "provided"}),
+    pages=Pages(rows_field="procedures", rank_columns={"pending": "pending", "providers": "provided"}),
 )
 SHOW_PROCEDURE: Final = Operation(
     name="procedure.show",
@@ -103,6 +103,6 @@ SHOW_PROCEDURE: Final = Operation(
     request=AskProcedure,
     reply=ProcedureSeen,
     permission="read",
-    repeatable=True,
+    is_idempotent=True,
     nodes="all",
 )

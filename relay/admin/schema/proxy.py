@@ -115,7 +115,7 @@ SHOW_PROXY: Final = Operation(
     request=ShowProxy,
     reply=ProxyShown,
     permission="read",
-    repeatable=True,
+    is_idempotent=True,
     nodes="one",
 )
 GET_PROXY_TABLE: Final = Operation(
@@ -124,7 +124,7 @@ GET_PROXY_TABLE: Final = Operation(
     request=GetProxyTable,
     reply=ProxyTable,
     permission="read",
-    repeatable=True,
+    is_idempotent=True,
     nodes="one",
 )
 LIST_PROXY_VERSIONS: Final = Operation(
@@ -133,7 +133,7 @@ LIST_PROXY_VERSIONS: Final = Operation(
     request=ShowProxy,
     reply=ProxyVersions,
     permission="read",
-    repeatable=True,
+    is_idempotent=True,
     nodes="one",
 )
 SET_PROXY_TABLE: Final = Operation(
@@ -142,7 +142,7 @@ SET_PROXY_TABLE: Final = Operation(
     request=SetProxyTable,
     reply=ProxyVersion,
     permission="admin",
-    repeatable=True,
+    is_idempotent=True,
     nodes="one",
 )
 ADD_PROXY_BACKEND: Final = Operation(
@@ -151,7 +151,7 @@ ADD_PROXY_BACKEND: Final = Operation(
     request=AddProxyBackend,
     reply=ProxyVersion,
     permission="admin",
-    repeatable=True,
+    is_idempotent=True,
     nodes="one",
 )
 DRAIN_PROXY_BACKEND: Final = Operation(
@@ -160,7 +160,7 @@ DRAIN_PROXY_BACKEND: Final = Operation(
     request=NameProxyBackend,
     reply=ProxyVersion,
     permission="admin",
-    repeatable=True,
+    is_idempotent=True,
     nodes="one",
 )
 REMOVE_PROXY_BACKEND: Final = Operation(
@@ -169,7 +169,7 @@ REMOVE_PROXY_BACKEND: Final = Operation(
     request=NameProxyBackend,
     reply=ProxyVersion,
     permission="admin",
-    repeatable=True,
+    is_idempotent=True,
     nodes="one",
 )
 ROLL_BACK_PROXY: Final = Operation(
@@ -178,6 +178,6 @@ ROLL_BACK_PROXY: Final = Operation(
     request=RollBackProxy,
     reply=ProxyVersion,
     permission="admin",
-    repeatable=True,
+    is_idempotent=True,
     nodes="one",
 )

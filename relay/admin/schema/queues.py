@@ -7,8 +7,8 @@ from typing import Annotated, Any, Final, Literal
 from msgspec import UNSET, Meta, UnsetType
 
 from relay.admin.schema.base import (
+    NODE_FILTER_FIELD,
     NODES,
-    ONE_OF_ALL,
     PAGE_DEFAULT,
     PAGE_MAX,
     SAMPLES_MAX,
@@ -17,9 +17,9 @@ from relay.admin.schema.base import (
     Pages,
     Reply,
     Request,
+    bytes_field,
     field,
     name,
-    packed,
     pattern,
 )
 from relay.config.types import WHOLE_MAX
@@ -41,7 +41,7 @@ class ListQueues(Request, frozen=True, kw_only=True):
     samples: Annotated[
         int, field(6, "return `oldest_ms`, and this many values of each time series", ge=0, le=SAMPLES_MAX)
     ] = 0
-    node: Annotated[str, ONE_OF_ALL] = ""
+    node: Annotated[str, NODE_FILTER_FIELD] = ""
 
 
 class QueueShown(Reply, frozen=True, kw_only=True):
@@ -97,7 +97,7 @@ class QueuedShown(Reply, frozen=True, kw_only=True, omit_defaults=True):
     reason: Annotated[str, field(10, "why it became a dead letter")] = ""
     body: Annotated[Any, field(11, "a JSON value")] = UNSET
     text: Annotated[str | UnsetType, field(12, "text")] = UNSET
-    data: Annotated[bytes | UnsetType, packed(13, "bytes; base64 in JSON")] = UNSET
+    data: Annotated[bytes | UnsetType, bytes_field(13, "bytes; base64 in JSON")] = UNSET
     codec: Annotated[str, field(14, "codec of `data`")] = "raw"
 
 
@@ -132,9 +132,9 @@ LIST_QUEUES: Final = Operation(
     request=ListQueues,
     reply=QueuePage,
     permission="read",
-    repeatable=True,
+    is_idempotent=True,
     nodes="all",
-    pages=Pages(rows="queues", ranks={"waiting": "waiting", "dead": "dead"}),
+    pages=Pages(rows_field="queues", rank_columns={"waiting": "waiting", "dead": "dead"}),
 )
 PEEK: Final = Operation(
     name="queue.peek",
@@ -142,7 +142,7 @@ PEEK: Final = Operation(
     request=Peek,
     reply=Peeked,
     permission="read",
-    repeatable=True,
+    is_idempotent=True,
 )
 REQUEUE: Final = Operation(
     name="queue.requeue",
@@ -150,7 +150,7 @@ REQUEUE: Final = Operation(
     request=DeadOnes,
     reply=MessagesChanged,
     permission="operate",
-    repeatable=True,
+    is_idempotent=True,
 )
 REMOVE: Final = Operation(
     name="queue.remove",
@@ -158,7 +158,7 @@ REMOVE: Final = Operation(
     request=DeadOnes,
     reply=MessagesChanged,
     permission="operate",
-    repeatable=True,
+    is_idempotent=True,
 )
 PURGE: Final = Operation(
     name="queue.purge",
@@ -166,7 +166,7 @@ PURGE: Final = Operation(
     request=OneQueue,
     reply=MessagesChanged,
     permission="operate",
-    repeatable=True,
+    is_idempotent=True,
 )
 PAUSE: Final = Operation(
     name="queue.pause",
@@ -174,7 +174,7 @@ PAUSE: Final = Operation(
     request=OneQueue,
     reply=Paused,
     permission="operate",
-    repeatable=True,
+    is_idempotent=True,
 )
 RESUME: Final = Operation(
     name="queue.resume",
@@ -182,5 +182,5 @@ RESUME: Final = Operation(
     request=OneQueue,
     reply=Paused,
     permission="operate",
-    repeatable=True,
+    is_idempotent=True,
 )

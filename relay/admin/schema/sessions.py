@@ -9,7 +9,7 @@ from msgspec import Meta
 from relay.admin.schema.base import (
     NETWORK,
     NODE,
-    ONE_OF_ALL,
+    NODE_FILTER_FIELD,
     PAGE_DEFAULT,
     PAGE_MAX,
     SESSION_CURSOR_PATTERN,
@@ -80,7 +80,7 @@ class ListSessions(Sessions, frozen=True, kw_only=True):
     idle_s: Annotated[
         float, field(26, "only connected sessions that have sent nothing for this many seconds", ge=0, le=SECONDS_MAX)
     ] = 0.0
-    node: Annotated[str, ONE_OF_ALL] = ""
+    node: Annotated[str, NODE_FILTER_FIELD] = ""
 
 
 class SessionShown(Reply, frozen=True, kw_only=True):
@@ -179,13 +179,13 @@ LIST_SESSIONS: Final = Operation(
     request=ListSessions,
     reply=SessionPage,
     permission="read",
-    repeatable=True,
+    is_idempotent=True,
     nodes="all",
     pages=Pages(
-        rows="sessions",
-        ranks={"newest": "started_at_ms", "waiting": "queued_bytes"},
-        tie=session_counter,
-        whole=("waiting",),
+        rows_field="sessions",
+        rank_columns={"newest": "started_at_ms", "waiting": "queued_bytes"},
+        tie_breaker=session_counter,
+        single_page_orders=("waiting",),
     ),
 )
 SHOW_SESSION: Final = Operation(
@@ -194,7 +194,7 @@ SHOW_SESSION: Final = Operation(
     request=AskSession,
     reply=SessionSeen,
     permission="read",
-    repeatable=True,
+    is_idempotent=True,
     nodes="all",
 )
 END_SESSIONS: Final = Operation(
@@ -203,7 +203,7 @@ END_SESSIONS: Final = Operation(
     request=EndSessions,
     reply=SessionsChanged,
     permission="operate",
-    repeatable=True,
+    is_idempotent=True,
     nodes="all",
 )
 REFRESH_SESSIONS: Final = Operation(
@@ -212,7 +212,7 @@ REFRESH_SESSIONS: Final = Operation(
     request=RefreshSessions,
     reply=SessionsChanged,
     permission="operate",
-    repeatable=True,
+    is_idempotent=True,
     nodes="all",
 )
 
@@ -239,6 +239,6 @@ REVOKE_TOKEN: Final = Operation(
     request=RevokeToken,
     reply=SessionsChanged,
     permission="operate",
-    repeatable=True,
+    is_idempotent=True,
     nodes="all",
 )

@@ -143,6 +143,6 @@ STATUS: Final = Operation(
     request=AskStatus,
     reply=ClusterStatus,
     permission="read",
-    repeatable=True,
+    is_idempotent=True,
     nodes="primaries",
 )

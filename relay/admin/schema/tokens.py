@@ -79,7 +79,7 @@ ISSUE_TOKEN: Final = Operation(
     request=IssueToken,
     reply=TokenIssued,
     permission="admin",
-    repeatable=False,
+    is_idempotent=False,
 )
 CHECK_TOKEN: Final = Operation(
     name="token.check",
@@ -87,5 +87,5 @@ CHECK_TOKEN: Final = Operation(
     request=CheckToken,
     reply=TokenSeen,
     permission="operate",
-    repeatable=True,
+    is_idempotent=True,
 )

@@ -6,7 +6,7 @@ from typing import Annotated, Any, Final, Literal
 
 from msgspec import UNSET, UnsetType
 
-from relay.admin.schema.base import NODE, ONE_OF_ALL, Operation, Reply, Request, field, packed, pattern
+from relay.admin.schema.base import NODE, NODE_FILTER_FIELD, Operation, Reply, Request, bytes_field, field, pattern
 
 
 class Follow(Request, frozen=True, kw_only=True):
@@ -17,7 +17,7 @@ class Follow(Request, frozen=True, kw_only=True):
     channel: Annotated[str, pattern(3, "messages of this channel, or of channels that match this pattern")] = ""
     procedure: Annotated[str, pattern(4, "calls of this procedure, or of procedures that match this pattern")] = ""
     queue: Annotated[str, pattern(5, "messages of this queue, or of queues that match this pattern")] = ""
-    node: Annotated[str, ONE_OF_ALL] = ""
+    node: Annotated[str, NODE_FILTER_FIELD] = ""
 
 
 class StepShown(Reply, frozen=True, kw_only=True, omit_defaults=True):
@@ -52,7 +52,7 @@ class TraceShown(Reply, frozen=True, kw_only=True, omit_defaults=True):
     skipped: Annotated[int, field(14, "messages skipped before this one because the rate was too high")] = 0
     body: Annotated[Any, field(15, "a JSON value")] = UNSET
     text: Annotated[str | UnsetType, field(16, "text")] = UNSET
-    data: Annotated[bytes | UnsetType, packed(17, "bytes; base64 in JSON. Large bodies are omitted")] = UNSET
+    data: Annotated[bytes | UnsetType, bytes_field(17, "bytes; base64 in JSON. Large bodies are omitted")] = UNSET
     codec: Annotated[str, field(18, "codec of `data`")] = "raw"
     trace_id: Annotated[str, field(19, "OpenTelemetry trace id")] = ""
     missing: Annotated[tuple[str, ...], field(20, "nodes whose steps are missing, because they do not answer")] = ()
@@ -65,7 +65,7 @@ FOLLOW: Final = Operation(
     request=Follow,
     reply=TraceShown,
     permission="read",
-    repeatable=True,
-    follows=True,
+    is_idempotent=True,
+    is_streaming=True,
     nodes="all",
 )

@@ -4,13 +4,23 @@ from __future__ import annotations
 
 from typing import Annotated, Final, Literal
 
-from relay.admin.schema.base import NODE, NODE_FIELD, ONE_OF_ALL, FromNodes, Operation, Reply, Request, field, name
+from relay.admin.schema.base import (
+    NODE,
+    NODE_FIELD,
+    NODE_FILTER_FIELD,
+    FromNodes,
+    Operation,
+    Reply,
+    Request,
+    field,
+    name,
+)
 
 
 class ListTunnels(Request, frozen=True, kw_only=True):
     """Request for all open tunnels."""
 
-    node: Annotated[str, ONE_OF_ALL] = ""
+    node: Annotated[str, NODE_FILTER_FIELD] = ""
 
 
 class TunnelShown(Reply, frozen=True, kw_only=True):
@@ -61,7 +71,7 @@ class CloseTunnel(Request, frozen=True, kw_only=True):
     """Request to stop accepting connections to a tunnel. Existing connections stay open."""
 
     tunnel: Annotated[str, name(1, "name of the tunnel", required=True)]
-    node: Annotated[str, ONE_OF_ALL] = ""
+    node: Annotated[str, NODE_FILTER_FIELD] = ""
 
 
 class TunnelClosed(FromNodes, frozen=True, kw_only=True):
@@ -76,7 +86,7 @@ LIST_TUNNELS: Final = Operation(
     request=ListTunnels,
     reply=TunnelsShown,
     permission="read",
-    repeatable=True,
+    is_idempotent=True,
     nodes="all",
 )
 OPEN_TUNNEL: Final = Operation(
@@ -85,7 +95,7 @@ OPEN_TUNNEL: Final = Operation(
     request=OpenTunnel,
     reply=TunnelOpened,
     permission="admin",
-    repeatable=False,
+    is_idempotent=False,
     nodes="one",
 )
 CLOSE_TUNNEL: Final = Operation(
@@ -94,6 +104,6 @@ CLOSE_TUNNEL: Final = Operation(
     request=CloseTunnel,
     reply=TunnelClosed,
     permission="operate",
-    repeatable=True,
+    is_idempotent=True,
     nodes="all",
 )

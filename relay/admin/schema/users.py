@@ -7,8 +7,8 @@ from typing import Annotated, Final, Literal
 from msgspec import structs
 
 from relay.admin.schema.base import (
+    NODE_FILTER_FIELD,
     NODES,
-    ONE_OF_ALL,
     PAGE_DEFAULT,
     PAGE_MAX,
     FromNodes,
@@ -28,7 +28,7 @@ class ListUsers(Request, frozen=True, kw_only=True):
     order: Annotated[Literal["name", "sessions"], field(2, "sort by name, or by most sessions")] = "name"
     limit: Annotated[int, field(3, "at most this many", ge=1, le=PAGE_MAX)] = PAGE_DEFAULT
     after: Annotated[str, field(4, "continue after the previous page: its `next`")] = ""
-    node: Annotated[str, ONE_OF_ALL] = ""
+    node: Annotated[str, NODE_FILTER_FIELD] = ""
 
 
 class UserShown(Reply, frozen=True, kw_only=True):
@@ -86,9 +86,9 @@ LIST_USERS: Final = Operation(
     request=ListUsers,
     reply=UserPage,
     permission="read",
-    repeatable=True,
+    is_idempotent=True,
     nodes="all",
-    pages=Pages(rows="users", ranks={"sessions": "sessions"}),
+    pages=Pages(rows_field="users", rank_columns={"sessions": "sessions"}),
 )
 SHOW_USER: Final = Operation(
     name="user.show",
@@ -96,6 +96,6 @@ SHOW_USER: Final = Operation(
     request=AskUser,
     reply=UserSeen,
     permission="read",
-    repeatable=True,
+    is_idempotent=True,
     nodes="all",
 )

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from typing import Annotated, Final, Literal
 
-from relay.admin.schema.base import NODES, ONE_OF_ALL, FromNodes, Operation, Reply, Request, field, name
+from relay.admin.schema.base import NODE_FILTER_FIELD, NODES, FromNodes, Operation, Reply, Request, field, name
 
 
 class ListWebhooks(Request, frozen=True, kw_only=True):
     """Request for all configured webhooks."""
 
-    node: Annotated[str, ONE_OF_ALL] = ""
+    node: Annotated[str, NODE_FILTER_FIELD] = ""
 
 
 class WebhookShown(Reply, frozen=True, kw_only=True):
@@ -59,7 +59,7 @@ LIST_WEBHOOKS: Final = Operation(
     request=ListWebhooks,
     reply=WebhooksShown,
     permission="read",
-    repeatable=True,
+    is_idempotent=True,
     nodes="all",
 )
 RETRY_WEBHOOK: Final = Operation(
@@ -68,6 +68,6 @@ RETRY_WEBHOOK: Final = Operation(
     request=OneWebhook,
     reply=WebhookAsked,
     permission="operate",
-    repeatable=True,
+    is_idempotent=True,
     nodes="all",
 )

@@ -34,10 +34,10 @@ async def write_isolating(write: Write, records: Sequence[BrokerRecord]) -> list
             rejection = results[index]
             if rejection is None:
                 continue
-            if rejection.collective and len(written) > 1:
+            if rejection.is_for_batch and len(written) > 1:
                 suspects.append(index)
                 maybe_stored = maybe_stored or rejection.maybe_stored
-            elif not rejection.final:
+            elif not rejection.is_permanent:
                 blocked_keys[records[index].topic, records[index].key] = rejection
 
         if suspects:

@@ -37,7 +37,7 @@ class BusConnection(ReconnectingService):
             node=number,
             publish=self._publish,
             now=params.reactor.seconds,
-            warn=partial(self.report, "links"),
+            warn=partial(self.warn_throttled, "links"),
             queue_bytes_max=queue_bytes_max,
             silent_s=config.silent_s,
             nodes_max=config.nodes_max,

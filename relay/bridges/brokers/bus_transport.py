@@ -40,9 +40,9 @@ from relay.interfaces import INodeTransport, IRaftReceiver
 
 HEARTBEAT, BYE, STATE, PART, LAST = range(1, 6)
 _HEAD: Final = Struct(">BQIIIIQQ")
-PIECE_BYTES_MAX: Final = 256 << 10
+FRAGMENT_BYTES_MAX: Final = 256 << 10
 """The maximum size of a fragment. It is well below the default message size limit of NATS and Kafka, which is 1 MB."""
-PACKET_BYTES_MAX: Final = PIECE_BYTES_MAX + _HEAD.size
+PACKET_BYTES_MAX: Final = FRAGMENT_BYTES_MAX + _HEAD.size
 
 
 class BusPeer:
@@ -116,7 +116,7 @@ class BusTransport:
         self._links: dict[int, BusPeer] = {}
         self._link_count = 0
 
-    def use(self, receiver: IRaftReceiver) -> None:
+    def set_receiver(self, receiver: IRaftReceiver) -> None:
         """Set the receiver of link events and frames. Call this before any other method."""
         self._receiver = receiver
 
@@ -181,8 +181,8 @@ class BusTransport:
             return False
 
         link.unacked_bytes += len(frame)
-        for start in range(0, len(frame), PIECE_BYTES_MAX):
-            end = start + PIECE_BYTES_MAX
+        for start in range(0, len(frame), FRAGMENT_BYTES_MAX):
+            end = start + FRAGMENT_BYTES_MAX
             kind = PART if end < len(frame) else LAST
             fragment = frame[start:end]
             link.unacked.append((kind, fragment))
@@ -251,7 +251,7 @@ class BusTransport:
         link.ack_due = True
         link.fragments.append(fragment)
         try:
-            if not fragment or (len(link.fragments) - 1) * PIECE_BYTES_MAX > self._queue_bytes_max:
+            if not fragment or (len(link.fragments) - 1) * FRAGMENT_BYTES_MAX > self._queue_bytes_max:
                 raise RemoteProtocolError("a frame is empty, or larger than bus.messages allows")
             if kind == LAST:
                 frame = b"".join(link.fragments)

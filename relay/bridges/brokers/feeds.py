@@ -41,10 +41,10 @@ class OutboxFeed:
         """Store a record until the broker confirms it. It counts against ``client``'s share of the outbox."""
         self.outbox.add(f"{record.topic}\n{record.key}", msgspec.msgpack.encode(record), at_ms, client)
 
-    def next(self) -> list[BrokerRecord]:
+    def next_batch(self) -> list[BrokerRecord]:
         """Return the next batch, dropping any entries that cannot be decoded."""
         while True:
-            batch = self.outbox.next()
+            batch = self.outbox.next_batch()
             if batch is None:
                 return []
 
@@ -55,12 +55,12 @@ class OutboxFeed:
                     records.append(_decode(entry.event))
                 except msgspec.DecodeError:
                     damaged.append(entry)
-            self.outbox.finished(batch, damaged, "damaged")
+            self.outbox.remove_entries(batch, damaged, "damaged")
             if records:
                 self._batch = batch
                 return records
 
-    def settle(self, rejections: Sequence[RecordRejection | None], dead_lettered: Sequence[bool]) -> None:
+    def record_results(self, rejections: Sequence[RecordRejection | None], dead_lettered: Sequence[bool]) -> None:
         """Record the results of a batch.
 
         If a record must be retried, the later records with the same topic and key are sent again too, even if the
@@ -74,14 +74,14 @@ class OutboxFeed:
             if rejection is None:
                 if entry.partition not in blocked_partitions:
                     by_outcome.setdefault("", []).append(entry)
-            elif rejection.final:
+            elif rejection.is_permanent:
                 outcome = "dead" if is_dead_lettered else "refused"
                 by_outcome.setdefault(outcome, []).append(entry)
             else:
                 blocked_partitions.add(entry.partition)
 
         for outcome, entries in by_outcome.items():
-            self.outbox.finished(batch, entries, outcome)
+            self.outbox.remove_entries(batch, entries, outcome)
         if batch.entries:
             self.outbox.failed(batch, refused=True)
 
@@ -121,7 +121,7 @@ class QueueFeed:
         self._received: list[Delivery] = []
         self._in_flight: list[Delivery] = []
 
-    def next(self) -> list[BrokerRecord]:
+    def next_batch(self) -> list[BrokerRecord]:
         """Return the messages received since the last call, starting a consumer if needed."""
         config = self._config
         if self._current_consumer() is None and self._queues.leads(config.realm, config.queue):
@@ -133,10 +133,11 @@ class QueueFeed:
         self._in_flight = self._received
         self._received = []
         return [
-            self._exporter.queued(delivery.message, delivery.number, delivery.at_ms) for delivery in self._in_flight
+            self._exporter.convert_queue_message(delivery.message, delivery.number, delivery.at_ms)
+            for delivery in self._in_flight
         ]
 
-    def settle(self, rejections: Sequence[RecordRejection | None], dead_lettered: Sequence[bool]) -> None:
+    def record_results(self, rejections: Sequence[RecordRejection | None], dead_lettered: Sequence[bool]) -> None:
         """Report the results of a batch to the queue.
 
         A message that can never be sent is normally written to the broker's dead-letter topic. If there is no such
@@ -152,7 +153,7 @@ class QueueFeed:
                 if rejection is None:
                     self._counts.delivered += 1
                     consumer.ack(delivery.number)
-                elif not rejection.final:
+                elif not rejection.is_permanent:
                     consumer.release(delivery.number, self._config.retry_s_max)
                 elif is_dead_lettered:
                     self._counts.dropped["dead"] += 1

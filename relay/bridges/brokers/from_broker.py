@@ -10,12 +10,12 @@ from twisted.internet.defer import Deferred
 
 from relay import errors
 from relay.bridges.brokers.interfaces import CONTENT_TYPE, ORIGIN, BrokerRecord, BrokerType
-from relay.bridges.brokers.templates import IN_SOURCES, Template, TemplateContext
+from relay.bridges.brokers.templates import SOURCE_VARIABLES, Template, TemplateContext
 from relay.config.bridges import Source
 from relay.core.auth.grant import check_user
 from relay.core.idempotency import KEY_BYTES_MAX
 from relay.core.queues.enqueue import inbox_of
-from relay.dialects.payloads import checked, is_json, text_or_raw
+from relay.dialects.payloads import is_json, require_json, text_or_raw
 from relay.interfaces.records import QueuePut
 from relay.wire import kinds, names, trace_context
 from relay.wire.message import Fields, Message
@@ -45,9 +45,9 @@ class RecordImporter:
         self._queues = queues
         convert_name = partial(names.to_name, separator=kind.separator)
         name = config.channel or config.route
-        self._name_template = Template(name, IN_SOURCES, names.to_segment, convert_name)
-        self._queue_template = Template(config.queue, IN_SOURCES, names.to_segment, convert_name)
-        self._user_template = Template(config.user, IN_SOURCES)
+        self._name_template = Template(name, SOURCE_VARIABLES, names.to_segment, convert_name)
+        self._queue_template = Template(config.queue, SOURCE_VARIABLES, names.to_segment, convert_name)
+        self._user_template = Template(config.user, SOURCE_VARIABLES)
 
     def deliver(self, record: BrokerRecord, keyed: bool = True) -> Deferred[object] | None:
         """Deliver a record. If ``keyed`` is true, duplicates are detected by the record's ID.
@@ -121,7 +121,7 @@ class RecordImporter:
         body = record.value
         configured_codec = self._config.codec
         if configured_codec == "json":
-            checked(body)
+            require_json(body)
             return kinds.JSON
         if configured_codec == "raw" or not body:
             return kinds.RAW

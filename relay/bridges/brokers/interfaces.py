@@ -61,15 +61,15 @@ class RecordRejection:
     """The broker's rejection of a record.
 
     Attributes:
-        final: Whether the rejection is permanent, so that neither a retry nor an operator's action can help.
-        collective: Whether the broker rejected the write as a whole. If the write had several records, another record
+        is_permanent: Whether the rejection is permanent, so that neither a retry nor an operator's action can help.
+        is_for_batch: Whether the broker rejected the write as a whole. If the write had several records, another record
             may be the cause.
         maybe_stored: Whether the broker may have stored the record despite the rejection.
     """
 
     reason: str
-    final: bool = False
-    collective: bool = False
+    is_permanent: bool = False
+    is_for_batch: bool = False
     maybe_stored: bool = False
 
 
@@ -82,7 +82,7 @@ class ConnectionParams:
         node: An ID that is unique to this node and stable across restarts.
         multi_node: Whether other nodes run the same routes.
         attempt: The number of earlier connection attempts.
-        former: The exchanges and topics to which a source subscribed before its configuration changed.
+        former_bindings: The exchanges and topics to which a source subscribed before its configuration changed.
     """
 
     reactor: IReactor
@@ -91,7 +91,7 @@ class ConnectionParams:
     node: str
     multi_node: bool = False
     attempt: int = 0
-    former: tuple[Binding, ...] = ()
+    former_bindings: tuple[Binding, ...] = ()
 
     @property
     def shared_name(self) -> str:
@@ -171,7 +171,7 @@ class BrokerType:
     """Describes a kind of broker.
 
     Attributes:
-        needs: The Python module of the client library, which must be installed.
+        required_module: The Python module of the client library, which must be installed.
         extra: The optional extra of the relay package that installs the client library.
         separator: The separator between segments of a topic.
         forbidden: Characters that may not appear in a topic.
@@ -179,7 +179,7 @@ class BrokerType:
         keeps_topics: Whether the broker keeps a source's subscriptions until they are removed.
     """
 
-    needs: str
+    required_module: str
     extra: str
     separator: str = "."
     forbidden: str = ""
@@ -196,6 +196,6 @@ KINDS: Final = {
 }
 
 
-def module_of(kind: str) -> Any:
+def import_broker_module(kind: str) -> Any:
     """Import and return the module for a kind of broker. This also imports the broker's client library."""
     return import_module(f"relay.bridges.brokers.{kind}")

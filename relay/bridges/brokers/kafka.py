@@ -61,7 +61,7 @@ TEMPORARY_ERRORS: Final = frozenset(
 """Errors that affect a single topic, which is unknown or not permitted. The rejected records are retried later."""
 REJECTIONS: Final = PERMANENT_ERRORS | BATCH_ERRORS | TEMPORARY_ERRORS
 """The errors that mean that a record was rejected. Any other error is treated as a connection failure."""
-UNSENT: Final = RecordRejection("another record of its batch was rejected", collective=True)
+UNSENT: Final = RecordRejection("another record of its batch was rejected", is_for_batch=True)
 CONNECTION_ERRORS: Final = frozenset(
     (KafkaError._ALL_BROKERS_DOWN, KafkaError._AUTHENTICATION, KafkaError._SSL, KafkaError._FATAL)
 )
@@ -386,7 +386,7 @@ class Writer(_Client):
             return rejections
 
         producer.abort_transaction(timeout_s)
-        if any(rejection is not None and rejection.final for rejection in rejections):
+        if any(rejection is not None and rejection.is_permanent for rejection in rejections):
             # librdkafka skips the sequence numbers of a batch that the broker has rejected, which would fail the
             # next transaction. A new producer starts a new sequence.
             self._producer = None
@@ -398,7 +398,9 @@ class Writer(_Client):
         results: list[RecordRejection | None] = []
         for part in _split_by_size(records):
             results += self._produce_part_in_thread(part)
-            if any(rejection is not None and (rejection.collective or self._is_transactional) for rejection in results):
+            if any(
+                rejection is not None and (rejection.is_for_batch or self._is_transactional) for rejection in results
+            ):
                 break
         return results + [UNSENT] * (len(records) - len(results))
 
@@ -460,7 +462,7 @@ def _to_rejection(error: Any) -> RecordRejection:
     code = error.code()
     if code not in REJECTIONS:
         return UNSENT
-    return RecordRejection(error.str(), final=code not in TEMPORARY_ERRORS, collective=code in BATCH_ERRORS)
+    return RecordRejection(error.str(), is_permanent=code not in TEMPORARY_ERRORS, is_for_batch=code in BATCH_ERRORS)
 
 
 @implementer(IBus)

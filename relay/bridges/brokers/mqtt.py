@@ -281,7 +281,7 @@ class Reader:
             return
 
         params = self._params
-        topics = [self._config.topic, *(topic for _, topic in params.former if topic)]
+        topics = [self._config.topic, *(topic for _, topic in params.former_bindings if topic)]
         if not params.multi_node:  # earlier versions of relay shared a subscription between the nodes' own sessions
             topics += [f"$share/{params.shared_name}/{topic}" for topic in topics]
         for topic in topics:
@@ -367,7 +367,7 @@ class Writer:
             if connection.reason not in REJECTIONS:
                 raise
             rejection = RecordRejection(
-                connection.error, connection.reason in PERMANENT_ERRORS, collective=True, maybe_stored=True
+                connection.error, connection.reason in PERMANENT_ERRORS, is_for_batch=True, maybe_stored=True
             )
             sent = [
                 rejection if isinstance(result, int) and result not in connection.reason_codes else result
@@ -396,15 +396,15 @@ class Writer:
         try:
             size = len(record.topic.encode()) + len(properties.pack()) + len(record.value) + FRAMING_BYTES
         except (ValueError, struct.error):
-            return RecordRejection("a header is longer than 65,535 bytes", final=True)
+            return RecordRejection("a header is longer than 65,535 bytes", is_permanent=True)
         if size > limit:
-            return RecordRejection(f"it is larger than the broker's limit of {limit} bytes", final=True)
+            return RecordRejection(f"it is larger than the broker's limit of {limit} bytes", is_permanent=True)
 
         retain = record.retained and bool(getattr(server_properties, "RetainAvailable", True))
         try:
             return self._connection.client.publish(record.topic, record.value, 1, retain, properties).mid
         except ValueError as error:
-            return RecordRejection(str(error), final=True)
+            return RecordRejection(str(error), is_permanent=True)
 
 
 def _to_rejection(code: Any) -> RecordRejection | None:

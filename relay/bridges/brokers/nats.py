@@ -22,7 +22,7 @@ from relay.bridges.brokers.interfaces import (
     PacketHandler,
     RecordRejection,
 )
-from relay.bridges.brokers.nats_protocol import NatsMessage, NatsProtocol, head_of
+from relay.bridges.brokers.nats_protocol import NatsMessage, NatsProtocol, encode_headers
 from relay.bridges.brokers.reconnect import ReceiveBuffer, repeat
 from relay.config.bridges import Route, Source
 
@@ -231,16 +231,16 @@ class Writer:
 
     def _send(self, record: BrokerRecord) -> Deferred[NatsMessage] | RecordRejection | None:
         if any(segment in ("", "*", ">") or " " in segment for segment in record.topic.split(".")):
-            return RecordRejection("the topic is not a valid NATS subject", final=True)
+            return RecordRejection("the topic is not a valid NATS subject", is_permanent=True)
 
         message_id = f"{record.topic}/{record.id}" if record.id else ""
         extra_headers = {"Nats-Msg-Id": message_id, KEY: record.key}
-        head = head_of(
+        head = encode_headers(
             record.headers | {name: value for name, value in extra_headers.items() if value and value.isprintable()}
         )
         if len(head) + len(record.value) > self._nats.info.max_payload:
             return RecordRejection(
-                f"it is larger than the server's max_payload, {self._nats.info.max_payload}", final=True
+                f"it is larger than the server's max_payload, {self._nats.info.max_payload}", is_permanent=True
             )
 
         if self._jetstream:

@@ -112,7 +112,7 @@ class NatsProtocol(Protocol):
         self._handlers.append(handler)
 
     def publish(self, subject: str, body: bytes, head: bytes = b"", reply: str = "") -> None:
-        """Publish a message. ``head`` holds headers encoded by ``head_of``."""
+        """Publish a message. ``head`` holds headers encoded by ``encode_headers``."""
         if head:
             line = f"HPUB {subject} {reply} {len(head)} {len(head) + len(body)}\r\n"
         else:
@@ -272,7 +272,7 @@ class NatsProtocol(Protocol):
                 waiter.errback(BrokerError(reason))
 
 
-def head_of(headers: Mapping[str, str]) -> bytes:
+def encode_headers(headers: Mapping[str, str]) -> bytes:
     """Encode message headers. Names and values must not contain line breaks."""
     return "".join(["NATS/1.0\r\n", *[f"{name}: {value}\r\n" for name, value in headers.items()], "\r\n"]).encode()
 

@@ -213,7 +213,7 @@ class Reader:
 
     def __init__(self, params: ConnectionParams, config: Source) -> None:
         self._name = params.shared_name
-        self._former = params.former
+        self._former = params.former_bindings
         self._config = config
         self._unacknowledged = 0
         self._receive_buffer = ReceiveBuffer(params.reactor, config.batch_max)
@@ -332,7 +332,7 @@ class Writer:
                 await connection.wait(lambda callback: None)
         except _Denied as denied:
             too_large = denied.code == PRECONDITION_FAILED and "message size" in str(denied)
-            rejection = RecordRejection(str(denied), final=too_large, collective=True, maybe_stored=True)
+            rejection = RecordRejection(str(denied), is_permanent=too_large, is_for_batch=True, maybe_stored=True)
             sent = [rejection if result in self._unconfirmed_tags else result for result in sent]
             await connection.open_channel()
             await self._enable_confirms()
@@ -351,7 +351,7 @@ class Writer:
     def _send(self, record: BrokerRecord) -> int | RecordRejection:
         """Publish a record and return its delivery tag, or a rejection."""
         if len(record.topic.encode()) > SHORT_BYTES_MAX:
-            return RecordRejection(f"a routing key has at most {SHORT_BYTES_MAX} bytes", final=True)
+            return RecordRejection(f"a routing key has at most {SHORT_BYTES_MAX} bytes", is_permanent=True)
 
         config = self._config
         exchange = "" if record.topic == config.dead_topic else config.exchange
@@ -367,7 +367,7 @@ class Writer:
         )
         if sum(map(len, properties.encode())) + FRAME_OVERHEAD_BYTES > self._connection.frame_bytes_max:
             return RecordRejection(
-                f"its headers exceed the broker's frame_max, {self._connection.frame_bytes_max}", final=True
+                f"its headers exceed the broker's frame_max, {self._connection.frame_bytes_max}", is_permanent=True
             )
 
         is_mandatory = not exchange or (isinstance(config, Sink) and bool(config.queue))

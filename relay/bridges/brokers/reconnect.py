@@ -25,7 +25,7 @@ from relay.bridges.brokers.interfaces import (
 )
 from relay.core.metrics import DeliveryCounts
 from relay.util.backoff import backoff_s, equal_jitter
-from relay.util.log_throttle import LogThrottle, and_others
+from relay.util.log_throttle import LogThrottle, suppressed_suffix
 
 log = Logger(namespace="relay.bridges.brokers")
 
@@ -106,7 +106,7 @@ class ReconnectingService(Service):
         def tick() -> None:
             waiting()
             if writer.blocked and deadline.active():
-                self.report("blocked", f"the broker has blocked publishing: {writer.blocked}; waiting")
+                self.warn_throttled("blocked", f"the broker has blocked publishing: {writer.blocked}; waiting")
                 deadline.reset(limit_s + IDLE_S)
 
         def expire() -> None:
@@ -134,16 +134,16 @@ class ReconnectingService(Service):
         self.error = ""
         self._failures = 0
 
-    def pause(self, failures: int) -> Deferred[None]:
+    def back_off(self, failures: int) -> Deferred[None]:
         """Wait for the backoff delay after ``failures`` consecutive failures."""
         delay_s = equal_jitter(backoff_s(*self._retry_s, failures - 1), random.random())
         return deferLater(self.params.reactor, delay_s)
 
-    def report(self, key: str, text: str) -> None:
+    def warn_throttled(self, key: str, text: str) -> None:
         """Log a warning, rate-limited separately for each value of ``key``."""
         suppressed = self._log_throttle.check(key)
         if suppressed is not None:
-            log.warn("{label}: {text}{others}", label=self.label, text=text, others=and_others(suppressed))
+            log.warn("{label}: {text}{others}", label=self.label, text=text, others=suppressed_suffix(suppressed))
 
     async def _reconnect_loop(self) -> None:
         while self.running:
@@ -152,7 +152,7 @@ class ReconnectingService(Service):
             except BrokerError as error:
                 self.error = str(error)
                 if self.running:
-                    self.report("connection", f"{', '.join(self.params.broker.servers)}: {error}; trying again")
+                    self.warn_throttled("connection", f"{', '.join(self.params.broker.servers)}: {error}; trying again")
             except CancelledError:
                 return
             except Exception:  # noqa: BLE001 - a bug here or in a library only costs this connection
@@ -166,7 +166,7 @@ class ReconnectingService(Service):
             self.params = attrs.evolve(self.params, attempt=self.params.attempt + 1)
             if self.running:
                 with suppress(CancelledError):
-                    await self.pause(self._failures)
+                    await self.back_off(self._failures)
 
     # --- IService
 

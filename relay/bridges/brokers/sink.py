@@ -33,10 +33,10 @@ example.
 class Feed(Protocol):
     """The source of a sink's records. Only one batch is in flight at a time."""
 
-    def next(self) -> list[BrokerRecord]:
+    def next_batch(self) -> list[BrokerRecord]:
         """Return the next batch, which may be empty."""
 
-    def settle(self, rejections: Sequence[RecordRejection | None], dead_lettered: Sequence[bool]) -> None:
+    def record_results(self, rejections: Sequence[RecordRejection | None], dead_lettered: Sequence[bool]) -> None:
         """Record the results of a batch.
 
         Both arguments have one item per record. ``rejections`` holds the record's rejection, or None if it was written.
@@ -82,11 +82,11 @@ class Sink(ReconnectingService):
             try:
                 while True:
                     self._wakeup.clear()
-                    records = self._feed.next()
+                    records = self._feed.next_batch()
                     rejections = await self._write(writer, records)
                     if records:
                         dead_lettered = await self._dead_letter(writer, records, rejections)
-                        self._feed.settle(rejections, dead_lettered)
+                        self._feed.record_results(rejections, dead_lettered)
                     self.mark_healthy()
                     if not records:
                         await self._wakeup.wait()
@@ -99,11 +99,15 @@ class Sink(ReconnectingService):
 
         rejections = []
         for record in records:
-            rejection = next(results) if record.topic else RecordRejection(record.headers[UNSENDABLE], final=True)
+            rejection = (
+                next(results) if record.topic else RecordRejection(record.headers[UNSENDABLE], is_permanent=True)
+            )
             rejections.append(rejection)
             if rejection is not None:
-                outcome = "cannot be sent" if rejection.final else "waits"
-                self.report(outcome, f"a message for {record.topic or 'no topic'!r} {outcome}: {rejection.reason}")
+                outcome = "cannot be sent" if rejection.is_permanent else "waits"
+                self.warn_throttled(
+                    outcome, f"a message for {record.topic or 'no topic'!r} {outcome}: {rejection.reason}"
+                )
         if any(rejections):
             self.counts.failed += 1
         return rejections
@@ -117,7 +121,7 @@ class Sink(ReconnectingService):
         reasons = {
             index: rejection.reason
             for index, rejection in enumerate(rejections)
-            if rejection is not None and rejection.final
+            if rejection is not None and rejection.is_permanent
         }
         if not topic or not reasons:
             return dead_lettered
@@ -129,8 +133,8 @@ class Sink(ReconnectingService):
             if rejection is None:
                 dead_lettered[index] = True
                 continue
-            self.report("dead", f"dead_topic {topic}: {rejection.reason}")
-            if not rejection.final:
+            self.warn_throttled("dead", f"dead_topic {topic}: {rejection.reason}")
+            if not rejection.is_permanent:
                 rejections[index] = rejection
         return dead_lettered
 
@@ -142,9 +146,9 @@ def dead_letter(topic: str, record: BrokerRecord, reason: str, group: str) -> Br
         "relay-topic": ascii(record.topic[:TOPIC_CHARS_MAX])[1:-1],
         ORIGIN: group,
     }
-    return BrokerRecord(topic, record.value, record.key, plain_headers(record.headers) | extra_headers, record.id)
+    return BrokerRecord(topic, record.value, record.key, safe_headers(record.headers) | extra_headers, record.id)
 
 
-def plain_headers(headers: dict[str, str]) -> dict[str, str]:
+def safe_headers(headers: dict[str, str]) -> dict[str, str]:
     """Return the headers that every broker accepts and none interprets as a command."""
     return {name: value for name, value in headers.items() if _is_safe_header(name) and value.isprintable()}

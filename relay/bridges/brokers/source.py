@@ -99,7 +99,7 @@ class Source(ReconnectingService):
         while unacknowledged:
             self.counts.waiting = len(unacknowledged)
             if failures:
-                await self.pause(failures)
+                await self.back_off(failures)
             records = await self._store(records, dead)
             await acknowledge_all_except([*records, *(record for record, _ in dead)])
             if dead:
@@ -135,12 +135,12 @@ class Source(ReconnectingService):
             if not isinstance(error, errors.RelayError):
                 failure.raiseException()
             if error.temporary or error.outcome == "unknown":
-                self.report("waits", f"will retry a message from {record.topic!r}: {error}")
+                self.warn_throttled("waits", f"will retry a message from {record.topic!r}: {error}")
                 to_retry.append(record)
             else:
                 topic = self.config.dead_topic
                 outcome = f"goes to {topic}" if topic else "is dropped (there is no dead_topic)"
-                self.report("dead", f"{record.id or 'a message'} from {record.topic!r} {outcome}: {error}")
+                self.warn_throttled("dead", f"{record.id or 'a message'} from {record.topic!r} {outcome}: {error}")
                 dead.append((record, str(error)))
         return to_retry
 
@@ -177,7 +177,7 @@ class Source(ReconnectingService):
         """
         config = self.config
         topic = config.dead_topic
-        rejections: Sequence[RecordRejection | None] = [RecordRejection("", final=True)] * len(dead)
+        rejections: Sequence[RecordRejection | None] = [RecordRejection("", is_permanent=True)] * len(dead)
         if topic:
             letters = [dead_letter(topic, record, reason, self.params.broker.group) for record, reason in dead]
             params = attrs.evolve(self.params, attempt=self.params.attempt + failures)  # rotates through the servers
@@ -191,14 +191,14 @@ class Source(ReconnectingService):
 
         to_retry = []
         for (record, reason), rejection in zip(dead, rejections, strict=True):
-            if rejection is None or rejection.final:
+            if rejection is None or rejection.is_permanent:
                 self.counts.dropped["dead" if rejection is None else "refused"] += 1
                 if topic and rejection is not None:
                     outcome = f"is dropped, because dead_topic {topic} rejected it: {rejection.reason}"
-                    self.report("dropped", f"{record.id or 'a message'} from {record.topic!r} {outcome}")
+                    self.warn_throttled("dropped", f"{record.id or 'a message'} from {record.topic!r} {outcome}")
                 self._remember(record)
             else:
-                self.report("dead_topic", f"waiting for dead_topic {topic}: {rejection.reason}")
+                self.warn_throttled("dead_topic", f"waiting for dead_topic {topic}: {rejection.reason}")
                 to_retry.append((record, reason))
         if to_retry:
             self.counts.failed += 1

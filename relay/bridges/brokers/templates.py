@@ -15,8 +15,8 @@ import msgspec
 
 from relay.errors import BadBody, BadName
 
-IN_SOURCES: Final = ("topic", "key")
-IN_SINKS: Final = ("name", "user")
+SOURCE_VARIABLES: Final = ("topic", "key")
+SINK_VARIABLES: Final = ("name", "user")
 MULTI_SEGMENT: Final = ("topic", "name")
 _PLACEHOLDER: Final = re.compile(r"\{([^{}]*)\}")
 

@@ -11,8 +11,8 @@ import msgspec
 from relay import errors
 from relay.bridges.brokers.from_broker import SOURCE_KEY, format_origin
 from relay.bridges.brokers.interfaces import CONTENT_TYPE, ID, KINDS, ORIGIN, BrokerRecord
-from relay.bridges.brokers.sink import UNSENDABLE, plain_headers
-from relay.bridges.brokers.templates import IN_SINKS, Template, TemplateContext
+from relay.bridges.brokers.sink import UNSENDABLE, safe_headers
+from relay.bridges.brokers.templates import SINK_VARIABLES, Template, TemplateContext
 from relay.config.bridges import Bridge, Sink
 from relay.core.lifecycle_events import LifecycleEvent
 from relay.wire import kinds, names
@@ -39,14 +39,14 @@ class RecordExporter:
         kind = KINDS[bridge.kind]
         convert_name = partial(names.to_text, separator=kind.separator, forbidden=kind.forbidden)
         self._topic_template = Template(
-            config.topic, IN_SINKS, lambda text: convert_name(names.to_segment(text)), convert_name
+            config.topic, SINK_VARIABLES, lambda text: convert_name(names.to_segment(text)), convert_name
         )
-        self._key_template = Template(config.key, IN_SINKS)
-        self._header_templates = {name: Template(text, IN_SINKS) for name, text in config.headers.items()}
+        self._key_template = Template(config.key, SINK_VARIABLES)
+        self._header_templates = {name: Template(text, SINK_VARIABLES) for name, text in config.headers.items()}
         self._id_prefix = os.urandom(ID_BYTES).hex()
         self._id_count = 0
 
-    def published(self, realm: str, event: Message) -> BrokerRecord | None:
+    def convert_publication(self, realm: str, event: Message) -> BrokerRecord | None:
         """Convert a publication, or return None if this sink should skip it.
 
         A publication is skipped if it is meant for only some subscribers, or if it originally came from the topic to
@@ -63,13 +63,13 @@ class RecordExporter:
         origin = None if event.sender is not None else event.get(kinds.METADATA, {}).get(SOURCE_KEY)
         return None if origin == format_origin(self._bridge_index, record.topic) else record
 
-    def queued(self, message: Message, number: int, at_ms: int) -> BrokerRecord:
+    def convert_queue_message(self, message: Message, number: int, at_ms: int) -> BrokerRecord:
         """Convert a message from the sink's queue. Its ``number`` and enqueue time ``at_ms`` form the record ID."""
         config = self._config
         id_ = f"{config.name}-{at_ms:x}-{number:x}"
         return self._build_record(message, config.queue, message.get(kinds.ORDERING_KEY, ""), id_)
 
-    def occurred(self, event: LifecycleEvent) -> BrokerRecord | None:
+    def convert_lifecycle_event(self, event: LifecycleEvent) -> BrokerRecord | None:
         """Convert a lifecycle event to the JSON that webhooks receive, or return None if this sink skips it."""
         topic = self._config.events.get(event.event)
         if topic is None or event.realm != self._config.realm:
@@ -104,13 +104,13 @@ class RecordExporter:
             topic="",
             value=message.body,
             key=key,
-            headers=plain_headers(headers),
+            headers=safe_headers(headers),
             id=id_,
             retained=message.get(kinds.KEPT, False),
         )
         try:
             if message.get(kinds.FILTERS) is not None:
-                record.value = self._hub.plain(message).body
+                record.value = self._hub.undo_filters(message).body
             context = TemplateContext({"name": name, "user": user}, metadata, record.value)
             for header, template in self._header_templates.items():
                 try:

@@ -26,7 +26,7 @@ from twisted.internet.interfaces import IReactorFromThreads, IReactorTime
 from twisted.logger import Logger
 
 from relay.config.tracing import Tracing
-from relay.util.log_throttle import LogThrottle, and_others
+from relay.util.log_throttle import LogThrottle, suppressed_suffix
 
 log = Logger(namespace="relay.bridges.otlp")
 
@@ -175,4 +175,4 @@ class OtlpPipeline:
     def _log(self, name: str, text: str) -> None:
         suppressed = self._log_throttle.check(name)
         if suppressed is not None:
-            log.warn("traces: {text}{others}", text=text, others=and_others(suppressed))
+            log.warn("traces: {text}{others}", text=text, others=suppressed_suffix(suppressed))

@@ -40,7 +40,7 @@ from opentelemetry.trace import (
 from zope.interface import implementer
 
 from relay.config.tracing import Tracing
-from relay.core.observers import CURRENT, MessageObserver
+from relay.core.observers import CURRENT_TRACE, MessageObserver
 from relay.errors import RelayError
 from relay.interfaces import ILocalProvider, IResponder
 from relay.wire import kinds
@@ -68,18 +68,18 @@ class MessageSpan:
     """The open ``accept`` span of a sampled message.
 
     Attributes:
-        last: The time at which the latest child span ended, as Unix time in nanoseconds.
+        last_step_at_ns: The time at which the latest child span ended, as Unix time in nanoseconds.
         started_at: When the span started, in whole seconds as counted by ``SpanRecorder.tick``. Used for the timeout.
         request_key: The session and ``seq`` of the request, if it expects a response.
     """
 
-    __slots__ = ("context", "last", "request_key", "span", "started_at")
+    __slots__ = ("context", "last_step_at_ns", "request_key", "span", "started_at")
 
     def __init__(self, span: Span, last: int, started_at: int, request_key: tuple[Session, int] | None) -> None:
         self.span = span
         self.context = set_span_in_context(span, Context())
         self.started_at = started_at
-        self.last = last
+        self.last_step_at_ns = last
         self.request_key = request_key
 
 
@@ -102,48 +102,48 @@ class SpanRecorder(MessageObserver):
         self._second = 0
         """The number of calls to ``tick``. It is used for timeouts because, unlike the wall clock, it cannot jump."""
         self._budget = config.traced_per_s_max
-        self._open: dict[str, MessageSpan] = {}
+        self._open_spans: dict[str, MessageSpan] = {}
         """The open spans, oldest first. The key is the ``traceparent`` that the span's message carries."""
         self._pending: dict[tuple[Session, int], str] = {}
         """The ``traceparent`` of each span that awaits a response, by session and ``seq``."""
         self._unanswered: deque[str] = deque()
         """The ``traceparent`` of each span that expects no response."""
 
-    def begin(self) -> None:
+    def install(self) -> None:
         """Start tracing. Call this after all local procedures have been registered."""
         hub = self._hub
         hub.observers.add(self)
         hub.sample_gap = self._next_gap()
-        for name, provider in hub.local.items():
-            hub.local[name] = TracedProvider(name, provider, self)
-        if hub.local_unknown is not None:
-            hub.local_unknown = TracedProvider("unknown", hub.local_unknown, self)
+        for name, provider in hub.local_providers.items():
+            hub.local_providers[name] = TracedProvider(name, provider, self)
+        if hub.fallback_provider is not None:
+            hub.fallback_provider = TracedProvider("unknown", hub.fallback_provider, self)
 
-    def end(self) -> None:
+    def uninstall(self) -> None:
         """Stop tracing and end all open spans."""
         hub = self._hub
         hub.observers.remove(self)
         hub.sample_gap = None
-        for name, provider in hub.local.items():
+        for name, provider in hub.local_providers.items():
             if isinstance(provider, TracedProvider):
-                hub.local[name] = provider.provider
-        if isinstance(hub.local_unknown, TracedProvider):
-            hub.local_unknown = hub.local_unknown.provider
-        for traceparent in list(self._open):
+                hub.local_providers[name] = provider.provider
+        if isinstance(hub.fallback_provider, TracedProvider):
+            hub.fallback_provider = hub.fallback_provider.provider
+        for traceparent in list(self._open_spans):
             self._end_span(traceparent)
 
     def tick(self) -> None:
         """Reset the sampling budget and end spans that will get no response. Called once a second."""
         self._budget = self._config.traced_per_s_max
-        if self._hub.sample_gap is None and self in self._hub.observing:
+        if self._hub.sample_gap is None and self in self._hub.active_observers:
             self._hub.sample_gap = self._next_gap()
         while self._unanswered:
             self._end_span(self._unanswered.popleft())
 
         self._second += 1
-        while self._open:
-            oldest = next(iter(self._open))
-            if self._open[oldest].started_at > self._second - RESPONSE_TIMEOUT_S:
+        while self._open_spans:
+            oldest = next(iter(self._open_spans))
+            if self._open_spans[oldest].started_at > self._second - RESPONSE_TIMEOUT_S:
                 return
             self._end_span(oldest)
 
@@ -165,7 +165,7 @@ class SpanRecorder(MessageObserver):
             traceparent = ""
             message.fields = {key: value for key, value in fields.items() if key not in TRACE_FIELDS} or None
             fields = message.fields or {}
-        CURRENT.set(traceparent)
+        CURRENT_TRACE.set(traceparent)
 
         if message.kind in RESPONSE_KINDS:
             return
@@ -203,9 +203,9 @@ class SpanRecorder(MessageObserver):
 
         traceparent = _format_traceparent(span_context)
         message.fields = {**fields, kinds.TRACEPARENT: traceparent}
-        CURRENT.set(traceparent)
+        CURRENT_TRACE.set(traceparent)
         request_key = (session, message.seq) if message.seq else None
-        self._open[traceparent] = MessageSpan(span, now, self._second, request_key)
+        self._open_spans[traceparent] = MessageSpan(span, now, self._second, request_key)
         if message.seq:
             self._pending[session, message.seq] = traceparent
         else:
@@ -244,7 +244,7 @@ class SpanRecorder(MessageObserver):
 
     # --- others ---------------------------------------------------------------------------------------------------
 
-    def start(self, name: str, fields: Fields, kind: SpanKind, attributes: Attributes) -> tuple[Span, str] | None:
+    def start_span(self, name: str, fields: Fields, kind: SpanKind, attributes: Attributes) -> tuple[Span, str] | None:
         """Start a span in the trace that the message's ``fields`` refer to. The caller must end the span.
 
         Returns:
@@ -257,7 +257,7 @@ class SpanRecorder(MessageObserver):
         span_context = span.get_span_context()
         return (span, _format_traceparent(span_context)) if span.is_recording() else None
 
-    def posting(self, webhook: str, events: list[bytes]) -> WebhookSpan | None:
+    def start_webhook_span(self, webhook: str, events: list[bytes]) -> WebhookSpan | None:
         """Start a span for a webhook request.
 
         Its parent is the span of the first sampled event in the request. It has links to the other sampled events.
@@ -305,7 +305,7 @@ class SpanRecorder(MessageObserver):
     def _parent_context(self, fields: Fields) -> Context | None:
         """Return the parent context for a message with ``fields``, or None if it is not sampled."""
         traceparent = fields[kinds.TRACEPARENT]
-        message_span = self._open.get(traceparent)
+        message_span = self._open_spans.get(traceparent)
         if message_span is not None:
             return message_span.context
         parent = read_parent(traceparent)
@@ -320,15 +320,15 @@ class SpanRecorder(MessageObserver):
             return
 
         now = self._now()
-        message_span = self._open.get(fields[kinds.TRACEPARENT])
+        message_span = self._open_spans.get(fields[kinds.TRACEPARENT])
         if message_span is not None:
-            started_at = started_at or message_span.last
-            message_span.last = now
+            started_at = started_at or message_span.last_step_at_ns
+            message_span.last_step_at_ns = now
         span = self._pipeline.tracer.start_span(name, context, attributes=attributes, start_time=started_at or now)
         span.end(now)
 
     def _end_with_response(self, traceparent: str, response: Message) -> None:
-        span = self._open[traceparent].span
+        span = self._open_spans[traceparent].span
         if response.kind == kinds.ERROR:
             span.set_attribute(
                 "error.type", response.get(kinds.ERROR_NAME, "") or str(response.get(kinds.ERROR_CODE, 0))
@@ -339,15 +339,15 @@ class SpanRecorder(MessageObserver):
             self._record_step(
                 {kinds.TRACEPARENT: traceparent}, "store", {"relay.offset": response.fields[kinds.OFFSET]}
             )
-        self._open[traceparent].last = self._now()
+        self._open_spans[traceparent].last_step_at_ns = self._now()
         self._end_span(traceparent)
 
     def _end_span(self, traceparent: str) -> None:
-        message_span = self._open.pop(traceparent, None)
+        message_span = self._open_spans.pop(traceparent, None)
         if message_span is not None:
             if message_span.request_key is not None and self._pending.get(message_span.request_key) == traceparent:
                 del self._pending[message_span.request_key]
-            message_span.span.end(message_span.last)
+            message_span.span.end(message_span.last_step_at_ns)
 
 
 def _remote_context(parent: TraceParent | None, fields: Fields) -> Context:
@@ -433,7 +433,7 @@ class TracedProvider:
         fields = message.fields
         if not fields or kinds.TRACEPARENT not in fields:
             return None
-        started = self._spans.start(self._name, fields, SpanKind.INTERNAL, {})
+        started = self._spans.start_span(self._name, fields, SpanKind.INTERNAL, {})
         if started is None:
             return None
         span, traceparent = started

@@ -156,7 +156,7 @@ class DurableOutbox:
         self._unsaved: list[OutboxEntry] = []
         """Events held until the end of this reactor iteration, or until the initial load has finished."""
         self._partitions = OutboxPartitions()
-        self.refused: set[OutboxBatch] = set()
+        self.rejected_batches: set[OutboxBatch] = set()
         """The batches that consist of one rejected event, and are waiting for their retry delay to pass."""
         self._due: deque[OutboxBatch] = deque()
         """Batches that are ready to be retried."""
@@ -187,7 +187,7 @@ class DurableOutbox:
 
     def stop(self) -> None:
         """Stop sending, and submit any unsaved events to the store."""
-        for batch in self.refused:
+        for batch in self.rejected_batches:
             batch.cancel()
         self._submit()
         self._stopped = True
@@ -262,7 +262,7 @@ class DurableOutbox:
             return
         if isinstance(items, RelayError):
             log.error("{name}: the store cannot be read: {error}", name=self._label, error=str(items))
-            self._wheel.after(RELOAD_S, partial(self._load, after))
+            self._wheel.call_later(RELOAD_S, partial(self._load, after))
             return
 
         damaged = []
@@ -286,7 +286,7 @@ class DurableOutbox:
 
     # --- out ------------------------------------------------------------------------------------------------------
 
-    def next(self, new: bool = False) -> OutboxBatch | None:
+    def next_batch(self, new: bool = False) -> OutboxBatch | None:
         """Return the next batch to send, or None.
 
         Batches that are due for a retry normally come first. If ``new`` is true, a newly formed batch is preferred.
@@ -295,7 +295,7 @@ class DurableOutbox:
             return None
         while self._due or self._partitions.ready:
             if self._partitions.ready and (new or not self._due):
-                batch = OutboxBatch(self._partitions.gather(self.config.batch_max), self._retry_due)
+                batch = OutboxBatch(self._partitions.take_batch(self.config.batch_max), self._retry_due)
             else:
                 batch = self._due.popleft()
             if self._drop_expired(batch):
@@ -308,7 +308,7 @@ class DurableOutbox:
         self._delete_entries(batch.entries)
         self._partitions.release(batch.entries)
 
-    def finished(self, batch: OutboxBatch, entries: list[OutboxEntry], reason: str = "") -> None:
+    def remove_entries(self, batch: OutboxBatch, entries: list[OutboxEntry], reason: str = "") -> None:
         """Remove ``entries`` from a batch. ``reason`` says why they were dropped, or is "" if they were delivered."""
         if entries:
             done = set(entries)
@@ -327,10 +327,10 @@ class DurableOutbox:
         """
         delivered = self._counts.delivered
         if not batch.failures:
-            batch.mark = delivered
-        fails_alone = batch.failures >= FAILURES_MAX and delivered > batch.mark
+            batch.delivered_at_first_failure = delivered
+        fails_alone = batch.failures >= FAILURES_MAX and delivered > batch.delivered_at_first_failure
         if (refused or fails_alone) and len(batch.entries) > 1:
-            parts = self._partitions.cut(batch.entries)
+            parts = self._partitions.split_batch(batch.entries)
             self._due.extendleft(OutboxBatch(part, self._retry_due) for part in reversed(parts))
             return
 
@@ -339,7 +339,7 @@ class DurableOutbox:
         limit = self.config.attempts_max
         if limit:
             exhausted = [entry for entry in batch.entries if entry.attempts >= limit]
-            self.finished(batch, exhausted, "attempts")
+            self.remove_entries(batch, exhausted, "attempts")
         if not batch.entries:
             return
 
@@ -348,8 +348,8 @@ class DurableOutbox:
         self._store.settle(retries, None)
         batch.failures += 1
         if refused:
-            self.refused.add(batch)
-            self._wheel.add(batch, self.wait_s(batch.failures))
+            self.rejected_batches.add(batch)
+            self._wheel.add(batch, self.retry_delay_s(batch.failures))
         else:
             # Retry it last, because this batch might be the one that makes the receiver time out.
             self._due.append(batch)
@@ -358,19 +358,19 @@ class DurableOutbox:
         """Requeue a batch that was not sent, ahead of all others."""
         self._due.appendleft(batch)
 
-    def wait_s(self, failures: int) -> float:
+    def retry_delay_s(self, failures: int) -> float:
         """Return the retry delay in seconds after ``failures`` consecutive failures."""
         return equal_jitter(backoff_s(self.config.retry_s_min, self.config.retry_s_max, failures - 1), self._random())
 
     def _retry_due(self, batch: OutboxBatch) -> None:
-        self.refused.discard(batch)
+        self.rejected_batches.discard(batch)
         self._due.append(batch)
         self._changed()
 
     def _drop_expired(self, batch: OutboxBatch) -> bool:
         """Drop the batch's expired events, and return whether the batch still has any events."""
         oldest_ms = self._now_ms() - int(self.config.age_s_max * 1000)
-        self.finished(batch, [entry for entry in batch.entries if entry.at_ms <= oldest_ms], "age")
+        self.remove_entries(batch, [entry for entry in batch.entries if entry.at_ms <= oldest_ms], "age")
         return bool(batch.entries)
 
     # --- removing events ------------------------------------------------------------------------------------------

@@ -56,16 +56,16 @@ class OutboxBatch(TimerEntry):
 
     Attributes:
         failures: Failed attempts since the batch was formed.
-        mark: The number of events that the outbox had delivered when this batch first failed.
+        delivered_at_first_failure: The number of events that the outbox had delivered when this batch first failed.
     """
 
-    __slots__ = ("_due", "entries", "failures", "mark")
+    __slots__ = ("_due", "delivered_at_first_failure", "entries", "failures")
 
     def __init__(self, entries: list[OutboxEntry], due: Callable[[OutboxBatch], None]) -> None:
         super().__init__()
         self.entries = entries
         self.failures = 0
-        self.mark = 0
+        self.delivered_at_first_failure = 0
         self._due = due
 
     def expire(self) -> None:
@@ -94,7 +94,7 @@ class OutboxPartitions:
 
     @property
     def ready(self) -> bool:
-        """Whether ``gather`` would return any events."""
+        """Whether ``take_batch`` would return any events."""
         return bool(self._ready)
 
     def append(self, entry: OutboxEntry) -> None:
@@ -106,7 +106,7 @@ class OutboxPartitions:
         if entry.partition not in self._locked:
             self._ready[entry.partition] = None
 
-    def gather(self, batch_max: int) -> list[OutboxEntry]:
+    def take_batch(self, batch_max: int) -> list[OutboxEntry]:
         """Take up to ``batch_max`` events from the front of the ready partitions, and lock those partitions."""
         entries: list[OutboxEntry] = []
         remaining = batch_max
@@ -121,7 +121,7 @@ class OutboxPartitions:
                 break
         return entries
 
-    def cut(self, entries: list[OutboxEntry]) -> list[list[OutboxEntry]]:
+    def split_batch(self, entries: list[OutboxEntry]) -> list[list[OutboxEntry]]:
         """Split a batch's events into smaller batches, and return a list of those batches.
 
         If the events come from several partitions, the result is two batches, and no partition is divided between them.

@@ -167,7 +167,7 @@ class RedisTransport:
         self.node = node
         self._receiver: IRaftReceiver | None = None
         self.waiting = 0
-        self.strays = 0  # ignored frames: malformed, or from stale links or unknown nodes
+        self.ignored_frames = 0  # ignored frames: malformed, or from stale links or unknown nodes
         self._publisher = connect(self._publisher_up, self._publisher_down)
         self._names = names
         self._extra_channels = others
@@ -193,7 +193,7 @@ class RedisTransport:
         self._poll_loop = LoopingCall(self._poll)
         self._poll_loop.clock = clock
 
-    def use(self, receiver: IRaftReceiver) -> None:
+    def set_receiver(self, receiver: IRaftReceiver) -> None:
         """Set the receiver of link events and frames. Call this before ``start``."""
         self._receiver = receiver
 
@@ -323,13 +323,13 @@ class RedisTransport:
             self._on_announcement(content)
             return
         if len(content) <= _HEADER.size:
-            self.strays += 1
+            self.ignored_frames += 1
             return
 
         node, generation = _HEADER.unpack_from(content)
         peer = self._touch_peer(node)
         if peer is None or generation < peer.publisher_generation or self._receiver is None:
-            self.strays += 1
+            self.ignored_frames += 1
             return
 
         peer.publisher_generation = generation

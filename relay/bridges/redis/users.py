@@ -139,7 +139,7 @@ class RedisUserDirectory:
                 self._log_unavailable(Failure(error))
         return identity
 
-    def writes(self, realm: str) -> bool:
+    def is_writable(self, realm: str) -> bool:
         """Return whether the Cable-compatible API writes the membership changes of this realm to Redis."""
         config = self._config
         return config.write and bool(config.join_prefix) and realm == config.realm
@@ -152,7 +152,7 @@ class RedisUserDirectory:
         """Remove channels from the user's hash. Raises ``Unavailable``."""
         await self._command("HDEL", user, *channels)
 
-    async def stored(self, user: str) -> dict[str, str]:
+    async def read_channels(self, user: str) -> dict[str, str]:
         """Return the channels and roles in the user's hash. Raises ``Unavailable``."""
         try:
             (reply,) = await self._fetch([user])
@@ -217,7 +217,7 @@ class RedisUserDirectory:
         cached.channels = channels
         realm = self._config.realm
         for name in before.keys() - channels.keys():
-            self._memberships.part(realm, user, name)
+            self._memberships.leave(realm, user, name)
         for name, role in channels.items():
             if before.get(name) != role:
                 try:

@@ -139,7 +139,7 @@ def instance_at(host: str, port: int, **details: Any) -> Instance | None:
     return Instance(written(host, port), **details)
 
 
-def instance_in(value: bytes) -> Instance | None:
+def parse_instance(value: bytes) -> Instance | None:
     """Parse a registered value, which is JSON or a bare ``HOST:PORT``. Return None if it is invalid."""
     try:
         is_json = value.lstrip().startswith(b"{")
@@ -180,12 +180,12 @@ def record_of(instance: Instance) -> Record:
     )
 
 
-def instances_in(records: Iterable[Record]) -> list[Instance]:
+def to_instances(records: Iterable[Record]) -> list[Instance]:
     """Convert entries that were read from a registry to instances, skipping invalid ones."""
 
     def convert(record: Record) -> Instance | None:
         if not record.address:
-            return instance_in(record.value)
+            return parse_instance(record.value)
         return Instance(
             record.address,
             record.weight,

@@ -14,8 +14,8 @@ from urllib.parse import quote
 
 import msgspec
 
-from relay.bridges.registries.base import Instance, Record, instances_in, log, record_at, record_of
-from relay.bridges.registries.http_client import RegistryServers, decoded
+from relay.bridges.registries.base import Instance, Record, log, record_at, record_of, to_instances
+from relay.bridges.registries.http_client import RegistryServers, decode_response
 from relay.config.addresses import host_and_port
 from relay.config.registry import Registry
 
@@ -67,7 +67,7 @@ class Consul:
 
     async def instances(self, service: str, port_name: str) -> list[Instance]:
         """List the instances of ``service`` whose checks pass."""
-        return instances_in(await self.records(service))
+        return to_instances(await self.records(service))
 
     async def records(self, service: str) -> list[Record]:
         """List the instances of ``service`` whose checks pass, with their metadata."""
@@ -82,7 +82,7 @@ class Consul:
                 service=service,
             )
 
-        records = [_to_record(row) for row in decoded(response, list[_Health])]
+        records = [_to_record(row) for row in decode_response(response, list[_Health])]
         return [record for record in records if record is not None]
 
     async def register(self, service: str, instance: Instance) -> None:

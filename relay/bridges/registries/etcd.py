@@ -14,8 +14,8 @@ from typing import TypeVar
 
 import msgspec
 
-from relay.bridges.registries.base import Instance, Record, instances_in, record_of
-from relay.bridges.registries.http_client import RegistryServers, decoded
+from relay.bridges.registries.base import Instance, Record, record_of, to_instances
+from relay.bridges.registries.http_client import RegistryServers, decode_response
 from relay.config.registry import Registry
 from relay.errors import Unavailable
 
@@ -62,7 +62,7 @@ class Etcd:
 
     async def instances(self, service: str, port_name: str) -> list[Instance]:
         """List the instances of ``service``, skipping invalid entries."""
-        return instances_in(await self.records(service))
+        return to_instances(await self.records(service))
 
     async def records(self, service: str) -> list[Record]:
         """Return the raw values registered under ``service``."""
@@ -118,11 +118,13 @@ class Etcd:
         if section.username and not self._token:
             login = {"name": section.username, "password": str(section.password)}
             response = await self._servers.request(b"POST", "/v3/auth/authenticate", {}, login)
-            self._token = decoded(response, _Token).token.encode()
+            self._token = decode_response(response, _Token).token.encode()
 
         headers = {b"Authorization": self._token} if self._token else {}
         try:
-            return decoded(await self._servers.request(b"POST", f"/v3/{method}", headers, request), response_type)
+            return decode_response(
+                await self._servers.request(b"POST", f"/v3/{method}", headers, request), response_type
+            )
         except Unavailable:
             self._token = b""  # it may have expired, or be unknown to the next server
             raise

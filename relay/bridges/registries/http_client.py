@@ -79,7 +79,7 @@ class RegistryHttpClient:
         await self._pool.closeCachedConnections()
 
 
-def blocking(section: Registry) -> Send:
+def blocking_sender(section: Registry) -> Send:
     """Return a blocking ``Send`` function.
 
     Like ``RegistryHttpClient``, it ignores proxies and does not follow redirects.
@@ -153,7 +153,7 @@ def _describe_error(error: FetchFailed) -> str:
     return str(cause) or type(cause).__name__
 
 
-def decoded(response: FetchResponse, response_type: type[T]) -> T:
+def decode_response(response: FetchResponse, response_type: type[T]) -> T:
     """Decode a JSON response as ``response_type``. Raises ``Unavailable`` if it does not match."""
     try:
         return msgspec.json.decode(response.body, type=response_type)

@@ -14,7 +14,7 @@ from typing import NamedTuple
 import msgspec
 
 from relay.bridges.registries.base import Instance, instance_at
-from relay.bridges.registries.http_client import RegistryServers, decoded
+from relay.bridges.registries.http_client import RegistryServers, decode_response
 from relay.config.registry import Registry
 from relay.errors import Unavailable
 
@@ -91,7 +91,7 @@ class Kubernetes:
         path = f"/apis/discovery.k8s.io/v1/namespaces/{namespace}/endpointslices"
         query = f"?labelSelector=kubernetes.io%2Fservice-name%3D{service}"
         response = await self._servers.request(b"GET", path + query, {b"Authorization": f"Bearer {token}".encode()})
-        candidates = list(_candidates_in(decoded(response, _Slices), port_name))
+        candidates = list(_candidates_in(decode_response(response, _Slices), port_name))
 
         # A pod appears once for each address family, and may appear in two slices while it moves between them.
         candidates.sort(key=lambda candidate: (candidate.state, candidate.instance.address.startswith("[")))

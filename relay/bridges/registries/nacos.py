@@ -15,8 +15,8 @@ from urllib.parse import urlencode
 
 import msgspec
 
-from relay.bridges.registries.base import Instance, Record, instances_in, record_at, record_of
-from relay.bridges.registries.http_client import RegistryServers, decoded
+from relay.bridges.registries.base import Instance, Record, record_at, record_of, to_instances
+from relay.bridges.registries.http_client import RegistryServers, decode_response
 from relay.config.addresses import host_and_port
 from relay.config.registry import Registry
 from relay.errors import Unavailable
@@ -72,12 +72,12 @@ class Nacos:
 
     async def instances(self, service: str, port_name: str) -> list[Instance]:
         """List the healthy, enabled instances of ``service``."""
-        return instances_in(await self.records(service))
+        return to_instances(await self.records(service))
 
     async def records(self, service: str) -> list[Record]:
         """List the healthy, enabled instances of ``service``, with their metadata."""
         query = self._service_parameters(service) | {"clusters": self._section.cluster, "healthyOnly": "false"}
-        hosts = decoded(await self._call(b"GET", f"{INSTANCE}/list", query), _Hosts).hosts
+        hosts = decode_response(await self._call(b"GET", f"{INSTANCE}/list", query), _Hosts).hosts
         usable = [host for host in hosts if host.healthy and host.enabled]
         scale = 1 if all(host.weight.is_integer() for host in usable) else WEIGHT_SCALE
         records = (record_at(host.ip, host.port, round(host.weight * scale), host.metadata) for host in usable)
@@ -91,7 +91,7 @@ class Nacos:
         """Send a heartbeat, and register ``record`` if it has changed or the server does not know it."""
         identity = self._instance_parameters(service, record)
         if self._registered == (service, record):
-            heartbeat = decoded(await self._call(b"PUT", f"{INSTANCE}/beat", identity), _HeartbeatResponse)
+            heartbeat = decode_response(await self._call(b"PUT", f"{INSTANCE}/beat", identity), _HeartbeatResponse)
             if heartbeat.code != UNKNOWN_INSTANCE:
                 return
 
@@ -141,7 +141,9 @@ class Nacos:
         section = self._section
         if section.username and not self._token:
             login = {"username": section.username, "password": str(section.password)}
-            self._token = decoded(await self._request(b"POST", "/v1/auth/users/login", login), _Token).access_token
+            self._token = decode_response(
+                await self._request(b"POST", "/v1/auth/users/login", login), _Token
+            ).access_token
         try:
             return await self._request(method, path, parameters, allowed_statuses)
         except Unavailable:

@@ -62,14 +62,14 @@ class CatalogNodeDiscovery:
         reactor = self._reactor
         if not self._host:
             server = servers_of(section, os.environ)[0]
-            self._host = await deferToThreadPool(reactor, reactor.getThreadPool(), own_host, server)
+            self._host = await deferToThreadPool(reactor, reactor.getThreadPool(), find_local_address, server)
         instance = Instance(
             written(self._host, port), section.weight, section.zone, section.region, environment=section.environment
         )
         await self._catalog.register(self._service, instance)
 
 
-def own_host(server: str) -> str:
+def find_local_address(server: str) -> str:
     """Return the local address that this host uses to reach ``server``, which is a URL or ``HOST:PORT``.
 
     It sends no packets, but may block on a DNS lookup. Raises ``Unavailable``.

@@ -15,8 +15,8 @@ from urllib.parse import quote, urlencode, urlsplit
 
 import msgspec
 
-from relay.bridges.registries.base import Instance, Record, instances_in, record_at, record_of
-from relay.bridges.registries.http_client import RegistryServers, decoded
+from relay.bridges.registries.base import Instance, Record, record_at, record_of, to_instances
+from relay.bridges.registries.http_client import RegistryServers, decode_response
 from relay.config.addresses import host_and_port
 from relay.config.registry import Registry
 from relay.errors import Unavailable
@@ -91,7 +91,7 @@ class ServiceComb:
         An instance may have several endpoints. If ``port_name`` is given, the first endpoint with that URL scheme is
         used.
         """
-        return instances_in(await self.records(service, port_name))
+        return to_instances(await self.records(service, port_name))
 
     async def records(self, service: str, scheme: str = "") -> list[Record]:
         """List the instances that are ``UP``, with their properties."""
@@ -99,7 +99,7 @@ class ServiceComb:
         response = await self._call_if_exists(b"GET", f"/instances?{query}")
         if response is None:
             return []
-        rows = decoded(response, _Instances).instances or ()
+        rows = decode_response(response, _Instances).instances or ()
         records = [_to_record(row, scheme) for row in rows if row.status == "UP"]
         return [record for record in records if record is not None]
 
@@ -135,7 +135,9 @@ class ServiceComb:
         The microservice is created first. If it already exists, the server simply returns its ID.
         """
         microservice = {"appId": self._application, "serviceName": service, "version": VERSION}
-        created = decoded(await self._call(b"POST", "/microservices", {"service": microservice}), _CreatedService)
+        created = decode_response(
+            await self._call(b"POST", "/microservices", {"service": microservice}), _CreatedService
+        )
 
         path = f"/microservices/{quote(created.service_id, safe='')}/instances"
         interval_s = math.ceil(self._section.ttl_s / (MISSED_HEARTBEATS + 1))
@@ -146,7 +148,7 @@ class ServiceComb:
             "properties": properties,
             "healthCheck": {"mode": "push", "interval": interval_s, "times": MISSED_HEARTBEATS},
         }
-        id_ = decoded(await self._call(b"POST", path, {"instance": instance}), _CreatedInstance).instance_id
+        id_ = decode_response(await self._call(b"POST", path, {"instance": instance}), _CreatedInstance).instance_id
         return f"{path}/{quote(id_, safe='')}"
 
     async def _call_if_exists(self, method: bytes, path: str) -> FetchResponse | None:
@@ -154,7 +156,7 @@ class ServiceComb:
         response = await self._call(method, path, allowed_statuses=(BAD_REQUEST,))
         if response.status != BAD_REQUEST:
             return response
-        error = decoded(response, _Error)
+        error = decode_response(response, _Error)
         if error.error_code not in NOT_FOUND_CODES:
             raise Unavailable(f"ServiceComb: error {error.error_code}, {error.detail or error.error_message!r}")
         return None
@@ -166,7 +168,9 @@ class ServiceComb:
         headers = {b"X-Domain-Name": DEFAULT.encode(), b"Content-Type": b"application/json"}
         if section.username and not self._token:
             login = {"name": section.username, "password": str(section.password)}
-            self._token = decoded(await self._servers.request(b"POST", "/v4/token", headers, login), _Token).token
+            self._token = decode_response(
+                await self._servers.request(b"POST", "/v4/token", headers, login), _Token
+            ).token
         if self._token:
             headers[b"Authorization"] = f"Bearer {self._token}".encode()
 

@@ -16,7 +16,7 @@ from twisted.internet.defer import Deferred, FirstError, TimeoutError, gatherRes
 from twisted.internet.threads import deferToThreadPool
 from twisted.python.failure import Failure
 
-from relay.bridges.registries.base import Instance, Record, instances_in, record_of
+from relay.bridges.registries.base import Instance, Record, record_of, to_instances
 from relay.config.registry import Registry
 from relay.errors import Unavailable
 from relay.util.reactor_interface import IReactor
@@ -48,7 +48,7 @@ class ZooKeeper:
 
     async def instances(self, service: str, port_name: str) -> list[Instance]:
         """List the instances of ``service``, skipping invalid entries."""
-        return instances_in(await self.records(service))
+        return to_instances(await self.records(service))
 
     async def records(self, service: str) -> list[Record]:
         """Return the data of the znodes under ``service``."""

@@ -27,22 +27,22 @@ class InstanceBalancer:
     """Chooses among the instances of one service."""
 
     def __init__(self, zone: str, region: str) -> None:
-        self.known: dict[str, InstanceState] = {}
+        self.by_address: dict[str, InstanceState] = {}
         self._zone = zone
         self._region = region
 
     def update(self, instances: Iterable[Instance]) -> None:
         """Replace the set of instances. New ones start out as unhealthy."""
-        previous, self.known = self.known, {}
+        previous, self.by_address = self.by_address, {}
         for instance in instances:
-            state = self.known[instance.address] = previous.get(instance.address) or InstanceState(
+            state = self.by_address[instance.address] = previous.get(instance.address) or InstanceState(
                 instance, healthy=False
             )
             state.instance = instance
 
     def usable(self) -> list[InstanceState]:
         """Return the instances that may receive calls."""
-        healthy = (state for state in self.known.values() if state.healthy)
+        healthy = (state for state in self.by_address.values() if state.healthy)
         return [state for state in healthy if state.instance.weight and not state.instance.draining]
 
     def choose(self, tried: Container[InstanceState] = ()) -> InstanceState | None:

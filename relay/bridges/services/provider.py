@@ -164,15 +164,15 @@ class ServiceProvider:
     async def _refresh(self) -> None:
         """Refresh the instances from the registry. If that fails, the current ones stay in use."""
         instances = await self._catalog.instances(self.name, self._service.port_name)
-        old_addresses = set(self.instances.known)
+        old_addresses = set(self.instances.by_address)
         self.instances.update(instances[: self._registry.instances_max])
-        self._client.retain(self.instances.known)
+        self._client.retain(self.instances.by_address)
         await self._check_health(
-            [state for address, state in self.instances.known.items() if address not in old_addresses]
+            [state for address, state in self.instances.by_address.items() if address not in old_addresses]
         )
 
     async def _check_all(self) -> None:
-        await self._check_health(list(self.instances.known.values()))
+        await self._check_health(list(self.instances.by_address.values()))
 
     async def _check_health(self, instances: list[InstanceState]) -> None:
         path = self._service.health

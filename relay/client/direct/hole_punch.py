@@ -35,7 +35,7 @@ from relay.client.direct.timers import Timers
 from relay.client.runtime import Runtime
 from relay.errors import RelayError, RemoteProtocolError
 from relay.nat.ice.hole_punch import HolePuncher, PeerCandidates, PunchPlan, PunchSignal
-from relay.nat.ice.nat_detection import TICK_S, Kind, NatDetector, NatProfile, profile_of
+from relay.nat.ice.nat_detection import TICK_S, Kind, NatDetector, NatProfile, classify_nat
 from relay.nat.ice.strategies import Method, methods_for
 from relay.nat.ice.stun import HostPort
 from relay.wire.secure import KEY_BYTES, agree, ephemeral_public, expand
@@ -250,15 +250,15 @@ class HolePunchPath:
     def _advance(self) -> None:
         """Move to the next phase of the attempt if the current one has finished."""
         puncher = self._puncher
-        has_punch_failed = puncher is not None and puncher.missed and self._path is None
+        has_punch_failed = puncher is not None and puncher.has_failed and self._path is None
         if self._ticks > ATTEMPT_TICKS_MAX or has_punch_failed:
             self._fail()
         elif self._own_offer is None and self._nat_detector is not None and self._nat_detector.done:
-            profile = profile_of(self._nat_detector.seen, self._local_addresses)
+            profile = classify_nat(self._nat_detector.mapped_addresses, self._local_addresses)
             self._own_offer = Offer(ephemeral_public(self._private_key), profile, self._local_addresses)
             self._owner.signal({"offer": self._own_offer})
-        elif puncher is not None and puncher.found is not None and self._signaling.calling and self._path is None:
-            self._select_path(puncher.found.socket, puncher.found.address)
+        elif puncher is not None and puncher.result is not None and self._signaling.calling and self._path is None:
+            self._select_path(puncher.result.socket, puncher.result.address)
 
     def _select_path(self, socket: int, address: HostPort) -> None:
         assert self._link is not None
@@ -336,8 +336,8 @@ class HolePunchPath:
 
     def _report_result(self, opened: bool) -> None:
         method = (self._method or "dial").partition("-")[0]
-        if self._puncher is not None and self._puncher.found is not None:
-            method = self._puncher.found.method
+        if self._puncher is not None and self._puncher.result is not None:
+            method = self._puncher.result.method
 
         caller, callee = self._nat_kinds()
         if self._signaling.calling and self._method is not None:

@@ -14,7 +14,7 @@ from relay.client.runtime import Runtime
 from relay.errors import RemoteProtocolError
 from relay.nat.ice import stun
 from relay.nat.ice.binding import CHANGE_HOST, CHANGE_PORT
-from relay.nat.ice.nat_detection import RETRY_TICKS, TICK_S, Kind, NatDetector, profile_of
+from relay.nat.ice.nat_detection import RETRY_TICKS, TICK_S, Kind, NatDetector, classify_nat
 from relay.nat.ice.stun import HostPort, StunMessage
 
 FILTER_TICKS: Final = 60
@@ -63,8 +63,12 @@ async def examine(runtime: Runtime, host: str, servers: StunServers) -> NatRepor
         detector.start()
         await _tick_until(runtime, lambda _: detector.tick(), lambda _: detector.done)
 
-    profile = profile_of(detector.seen, local)
-    admits = "unknown" if detector.other is None else await _detect_filtering(runtime, addresses[0], detector.other)
+    profile = classify_nat(detector.mapped_addresses, local)
+    admits = (
+        "unknown"
+        if detector.alternate_address is None
+        else await _detect_filtering(runtime, addresses[0], detector.alternate_address)
+    )
     external = profile.outside
     return NatReport(
         kind=profile.kind,

@@ -25,7 +25,14 @@ from relay.client.api import Client
 from relay.client.events import Event
 from relay.client.files.sending import piece_bytes
 from relay.client.files.transfer import ChunkSender, FileTransfer, Progress, read_answer
-from relay.nat.files.partial_file import PartialFile, check_free_space, disk, hashes_of, open_plain, root_of
+from relay.nat.files.partial_file import (
+    PartialFile,
+    check_free_space,
+    compute_root_hash,
+    hash_chunks,
+    open_regular_file,
+    translate_disk_errors,
+)
 from relay.util.atomic_write import sync_directory
 from relay.wire import files
 from relay.wire.files import HASH_BYTES, PEER, STORE, WINDOW_BYTES, ChunkPart, Offer, OfferAccepted, StoredFileInfo
@@ -172,7 +179,7 @@ class Receiver:
             return OfferAccepted(transfer_id, b"", self._window_bytes, whole=True, session=session)
         transfer.used_at = time.monotonic()
         return OfferAccepted(
-            transfer_id, transfer.part.have(), self._window_per_transfer(), whole=False, session=session
+            transfer_id, transfer.part.chunk_bitmap(), self._window_per_transfer(), whole=False, session=session
         )
 
     def take(self, user: str, piece: ChunkPart, path: str) -> int:
@@ -183,7 +190,7 @@ class Receiver:
         transfer = self._get_transfer(user, piece.transfer)
         if transfer.finishing is None:
             transfer.part.write(piece)
-            self._on_progress(Progress(transfer.offer.name, transfer.part.done, transfer.offer.size, path))
+            self._on_progress(Progress(transfer.offer.name, transfer.part.verified_bytes, transfer.offer.size, path))
         return DIRECT_WINDOW_BYTES if path == "direct" else self._window_per_transfer()
 
     async def finish(self, user: str, mark: str) -> None:
@@ -258,8 +265,8 @@ class Receiver:
         final = self._directory / transfer.offer.name
 
         def finish() -> None:
-            part.seal(transfer.offer.root)
-            part.strip()
+            part.verify_and_sync(transfer.offer.root)
+            part.remove_hash_table()
             _rename_without_overwrite(part.path, final)
 
         try:
@@ -272,7 +279,7 @@ class Receiver:
 
 def _open_partial_file(path: Path, final: Path, offer: Offer) -> PartialFile | None:
     """Open the partial file, or return None if ``final`` already has the offered content. Raises ``RelayError``."""
-    with disk():
+    with translate_disk_errors():
         if os.path.lexists(final):
             if not _matches_offer(final, offer):
                 raise errors.Conflict(f"the receiver has another {offer.name}; send it under another name")
@@ -287,16 +294,19 @@ def _open_partial_file(path: Path, final: Path, offer: Offer) -> PartialFile | N
 
 
 def _matches_offer(path: Path, offer: Offer) -> bool:
-    descriptor = open_plain(path, os.O_RDONLY)
+    descriptor = open_regular_file(path, os.O_RDONLY)
     try:
-        return os.fstat(descriptor).st_size == offer.size and root_of(hashes_of(descriptor, offer.size)) == offer.root
+        return (
+            os.fstat(descriptor).st_size == offer.size
+            and compute_root_hash(hash_chunks(descriptor, offer.size)) == offer.root
+        )
     finally:
         os.close(descriptor)
 
 
 def _rename_without_overwrite(path: Path, final: Path) -> None:
     """Rename ``path`` to ``final`` without overwriting. Raises ``RelayError``."""
-    with disk():
+    with translate_disk_errors():
         try:
             os.link(path, final)
         except OSError as error:
@@ -321,7 +331,10 @@ class _StoredSource:
     async def load(self) -> None:
         for first in range(0, files.chunks_of(self.offer.size), files.HASHES_MAX):
             self.hashes += (await self._client.call(f"{STORE}.hashes", {"id": self._id, "first": first})).body
-        if len(self.hashes) != files.chunks_of(self.offer.size) * HASH_BYTES or root_of(self.hashes) != self.offer.root:
+        if (
+            len(self.hashes) != files.chunks_of(self.offer.size) * HASH_BYTES
+            or compute_root_hash(self.hashes) != self.offer.root
+        ):
             raise errors.Refused(f"the node's copy of {self.offer.name} is damaged")
 
     async def read(self, offset: int, size: int) -> bytes:

@@ -21,7 +21,7 @@ from relay.client.api import Client
 from relay.client.events import Event
 from relay.client.files.transfer import PATIENCE_S, ChunkSender, FileTransfer, Progress, read_answer
 from relay.errors import RelayError
-from relay.nat.files.partial_file import hashes_of, root_of
+from relay.nat.files.partial_file import compute_root_hash, hash_chunks
 from relay.wire.files import (
     PEER,
     PIECE_BYTES,
@@ -121,8 +121,8 @@ class FileSource:
         if not stat.S_ISREG(status.st_mode):
             raise errors.ConfigError(f"{name} is not a regular file; pack a directory with tar or zip first")
         self._descriptor = descriptor
-        self.hashes = hashes_of(descriptor, status.st_size)
-        self.offer = Offer(name, status.st_size, root_of(self.hashes))
+        self.hashes = hash_chunks(descriptor, status.st_size)
+        self.offer = Offer(name, status.st_size, compute_root_hash(self.hashes))
 
     async def read(self, offset: int, size: int) -> bytes:
         return os.pread(self._descriptor, size, offset)

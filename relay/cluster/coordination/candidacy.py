@@ -59,7 +59,7 @@ class Candidacy:
     def give_up(self) -> Deferred[None]:
         return self._resign(self)
 
-    def become(self, state: State, duty: str = "", token: Token | None = None) -> None:
+    def set_state(self, state: State, duty: str = "", token: Token | None = None) -> None:
         """Change the state, and call ``changed`` if anything is different. The state ``OUT`` is final."""
         if self.state == OUT or (state, duty, token) == (self.state, self.duty, self.token):
             return

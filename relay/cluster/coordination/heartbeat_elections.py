@@ -30,10 +30,10 @@ from relay.interfaces import ICandidacy, IElections
 
 VERSION: Final = 1
 INTERVAL_S: Final = 0.5
-TIMEOUTS: Final = 3
+MISSED_HEARTBEATS_MAX: Final = 3
 """The number of heartbeats that a candidate may miss before it is considered gone."""
 CANDIDACIES_MAX: Final = 1000
-OTHERS_MAX: Final = 1000
+RIVALS_MAX: Final = 1000
 """The maximum number of other candidates tracked per election. Additional candidates are ignored."""
 
 
@@ -91,7 +91,7 @@ class HeartbeatElections:
         self._clock = clock
         self._send = send
         self._interval_s = interval_s
-        self._timeout_s = interval_s * TIMEOUTS
+        self._timeout_s = interval_s * MISSED_HEARTBEATS_MAX
         self._candidacies_max = candidacies_max
         self._elections: dict[str, _Election] = {}
         self._heartbeat_call: IDelayedCall | None = None
@@ -127,7 +127,7 @@ class HeartbeatElections:
         state = self._elections.get(candidacy.election)
         if state is not None and state.candidacy is candidacy:
             del self._elections[candidacy.election]
-            candidacy.become(OUT)
+            candidacy.set_state(OUT)
             self._broadcast(state)
         return succeed(None)
 
@@ -146,7 +146,7 @@ class HeartbeatElections:
 
         if heartbeat.state == OUT:
             state.rivals.pop(heartbeat.candidate, None)
-        elif heartbeat.candidate in state.rivals or len(state.rivals) < OTHERS_MAX:
+        elif heartbeat.candidate in state.rivals or len(state.rivals) < RIVALS_MAX:
             state.rivals[heartbeat.candidate] = _RemoteCandidate(
                 heartbeat.epoch, heartbeat.state == ELECTED, self._clock.seconds()
             )
@@ -182,12 +182,12 @@ class HeartbeatElections:
             # The highest epoch wins, then the first name, so nodes with the same heartbeats agree.
             _, leader = min(claims)
             if leader != self.candidate:
-                candidacy.become(STANDBY, leader)
+                candidacy.set_state(STANDBY, leader)
         elif now_s - state.listening_since_s < self._timeout_s:
-            candidacy.become(BUSY)  # there may be a leader whose heartbeat has not arrived yet
+            candidacy.set_state(BUSY)  # there may be a leader whose heartbeat has not arrived yet
         elif min([self.candidate, *state.rivals]) == self.candidate:
             state.epoch += 1
-            candidacy.become(ELECTED, self.candidate, (state.epoch, 0))
+            candidacy.set_state(ELECTED, self.candidate, (state.epoch, 0))
             self._broadcast(state)
         else:
-            candidacy.become(BUSY)
+            candidacy.set_state(BUSY)

@@ -26,7 +26,7 @@ from relay.cluster.kv.commands import Command, Event, OpenSession, Operation, Pa
 from relay.cluster.kv.internal_keys import is_internal
 from relay.cluster.kv.machine import KeyValueMachine
 from relay.cluster.kv.state import KeyValueState
-from relay.cluster.kv.watch_history import WHOLE_BYTES
+from relay.cluster.kv.watch_history import UNLIMITED_BYTES
 from relay.interfaces import IRaftGroup, IStateMachine
 from relay.util.backoff import Backoff
 from relay.util.coroutines import APPLICATION_EXCEPTIONS
@@ -61,7 +61,7 @@ It receives None if a snapshot has replaced the whole state.
 """
 
 
-def check(result: Result, repeated: bool = False) -> Result:
+def raise_for_error(result: Result, repeated: bool = False) -> Result:
     """Return ``result``, or raise the ``RelayError`` that corresponds to its error.
 
     Set ``repeated`` if an earlier attempt at the same command had an unknown outcome. That attempt may have been
@@ -160,7 +160,7 @@ class KeyValueClient:
             finally:
                 session.mark_finished(seq)
             if result.error != "no_session":
-                return check(result, repeated)
+                return raise_for_error(result, repeated)
 
             # This node's session was evicted. This attempt was not applied, but an earlier one may have been.
             if self._session is session:
@@ -168,11 +168,11 @@ class KeyValueClient:
             if repeated:
                 raise errors.Unavailable("the session of this node has ended", outcome="unknown")
 
-    async def execute_for(self, operation: Operation, client: int, seq: int, ack: int) -> Result:
+    async def execute_in_session(self, operation: Operation, client: int, seq: int, ack: int) -> Result:
         """Apply ``operation`` like ``execute``, but with a client's own session and sequence number."""
         deadline_s = self.clock.seconds() + self._write_timeout_s
         result, repeated = await self._propose_with_retries(operation, client, seq, lambda: ack, deadline_s)
-        return check(result, repeated)
+        return raise_for_error(result, repeated)
 
     async def _propose_with_retries(
         self, operation: Operation, client: int, seq: int, ack: Callable[[], int], deadline_s: float
@@ -230,7 +230,7 @@ class KeyValueClient:
                 result, _ = await self._propose_with_retries(
                     OpenSession(own=True), client=0, seq=0, ack=lambda: 0, deadline_s=deadline_s
                 )
-                self._session = _Session(check(result).ids[0])
+                self._session = _Session(raise_for_error(result).ids[0])
             finally:
                 self._is_opening_session = False
                 waiters, self._session_waiters = self._session_waiters, {}
@@ -265,7 +265,7 @@ class KeyValueClient:
 
     # --- reading --------------------------------------------------------------------------------------------------
 
-    def barrier(self) -> Deferred[None]:
+    def read_barrier(self) -> Deferred[None]:
         """Return a Deferred that fires once this node has applied every write acknowledged before the call.
 
         Reading ``state`` is then linearizable until the next ``await``. If the barrier fails, the error is a
@@ -366,14 +366,14 @@ class Watch:
         self._waiting: Deferred[None] | None = None
         self._stop_listening = keys.listen(prefix, self._wake)
 
-    async def read(self, events_max: int, bytes_max: int = WHOLE_BYTES) -> list[Event]:
+    async def read(self, events_max: int, bytes_max: int = UNLIMITED_BYTES) -> list[Event]:
         """Wait for the next events, and return as many as fit the count and size limits, but at least one.
 
         The events of one revision may be split over several reads. Raises ``Gone`` if they were compacted.
         """
         while True:
             history = self._keys.state.keys.history
-            events, self.revision, self._events_read = history.since(
+            events, self.revision, self._events_read = history.events_since(
                 self.revision, self._prefix, events_max, bytes_max, self._events_read
             )
             visible = [event for event in events if not is_internal(event.pair.key)]

@@ -270,7 +270,7 @@ class KeyValueProcedures:
             return await self._keys.execute(operation)
         if not seq or ack >= seq:
             raise errors.BadBody("a command in a session needs a seq of at least 1 and an ack below its seq")
-        return await self._keys.execute_for(operation, client, seq, ack)
+        return await self._keys.execute_in_session(operation, client, seq, ack)
 
     def _restrict_to_user_keys(self, txn: commands.Txn) -> commands.Txn:
         """Return ``txn`` in a form that cannot touch an internal key. Raises ``Denied`` if it names one."""
@@ -294,7 +294,7 @@ class KeyValueProcedures:
         """Return a key and its value. Raises ``NotFound``."""
         _check_key(key)
         if not stale:
-            await self._keys.barrier()
+            await self._keys.read_barrier()
         pair = self._keys.state.keys.get(key)
         if pair is None:
             raise errors.NotFound(f"there is no key {key}")
@@ -314,7 +314,7 @@ class KeyValueProcedures:
         To get the next page, pass the response's ``next`` field as ``start``. That field is '' after the last page.
         """
         if not stale:
-            await self._keys.barrier()
+            await self._keys.read_barrier()
         pairs, next_key = self._keys.range(prefix, start, end, limit, ANSWER_BYTES_MAX, internal=False)
         return {"revision": self._keys.state.keys.revision, "pairs": [*map(pair_response, pairs)], "next": next_key}
 
@@ -326,7 +326,7 @@ class KeyValueProcedures:
         been compacted.
         """
         if not revision:
-            await self._keys.barrier()
+            await self._keys.read_barrier()
         with closing(self._keys.watch(prefix, revision)) as watch:
             yield {"revision": watch.revision, "events": []}
             while True:
@@ -389,7 +389,7 @@ class KeyValueProcedures:
     async def election(self, election: Text, candidate: Text = "", stale: bool = False) -> dict[str, object]:
         """Return the leader of an election and the state of ``candidate``."""
         if not stale:
-            await self._keys.barrier()
+            await self._keys.read_barrier()
         return self._election_status(election, candidate)
 
     def _election_status(self, election: str, candidate: str) -> dict[str, object]:

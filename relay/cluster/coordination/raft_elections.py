@@ -39,7 +39,7 @@ TTL_S: Final = 5.0
 
 A crashed leader is not replaced until its lease expires.
 """
-RENEWALS: Final = 3
+RENEWALS_PER_TTL: Final = 3
 DRIFT: Final = 0.05
 """A candidate treats its lease as shorter by this fraction, to allow for clock drift against the Raft leader."""
 RETRY_S: Final = 0.2
@@ -153,7 +153,7 @@ class RaftElections:
         self._stop_timers()
         self._valid_until_s = sent_at_s + self._ttl_s * (1 - DRIFT)
         remaining_s = self._valid_until_s - self._now()
-        delay_s = self._ttl_s / RENEWALS if remaining_s > 0 else 0
+        delay_s = self._ttl_s / RENEWALS_PER_TTL if remaining_s > 0 else 0
         self._renewal_call = self._clock.callLater(delay_s, lambda: self._run_in_background(self._renew(self._lease)))
         self._watch_lease()
 
@@ -165,7 +165,7 @@ class RaftElections:
             return
         self._expiry_call = None
         for candidacy in list(self._candidacies.values()):
-            candidacy.become(BUSY)
+            candidacy.set_state(BUSY)
 
     async def _renew(self, lease: int) -> None:
         if not self._candidacies:
@@ -196,7 +196,7 @@ class RaftElections:
         """Handle an expired lease: acquire a new one and rejoin every election at the back of its queue."""
         self._clear_lease()
         for candidacy in list(self._candidacies.values()):
-            candidacy.become(BUSY)
+            candidacy.set_state(BUSY)
         self._run_in_background(self._acquire_lease())
 
     def _clear_lease(self) -> None:
@@ -252,7 +252,7 @@ class RaftElections:
     def _withdraw(self, candidacy: Candidacy) -> Deferred[None]:
         if candidacy.state == OUT:
             return succeed(None)
-        candidacy.become(OUT)
+        candidacy.set_state(OUT)
         if self._candidacies.get(candidacy.election) is candidacy:
             del self._candidacies[candidacy.election]
         return Deferred.fromCoroutine(self._resign(candidacy.election, self._lease))
@@ -297,14 +297,14 @@ class RaftElections:
         own_pair = keys.get(candidate_key(election, self.candidate))
         if own_pair is None:
             # It has not joined yet, or a delayed earlier resignation removed it.
-            candidacy.become(BUSY)
+            candidacy.set_state(BUSY)
             self._run_in_background(self._join(candidacy))
         elif leader_record is None or own_pair.lease != self._lease or self._now() >= self._valid_until_s:
-            candidacy.become(BUSY)
+            candidacy.set_state(BUSY)
         elif leader_record.candidate == self.candidate:
-            candidacy.become(ELECTED, leader_record.candidate, leader_record.token)
+            candidacy.set_state(ELECTED, leader_record.candidate, leader_record.token)
         else:
-            candidacy.become(STANDBY, leader_record.candidate)
+            candidacy.set_state(STANDBY, leader_record.candidate)
 
     # --- in the background ----------------------------------------------------------------------------------------
 

@@ -25,9 +25,9 @@ if TYPE_CHECKING:
     from relay.app import Application
     from relay.core.hub import Hub
 
-GROUP: Final = 1
+KV_GROUP: Final = 1
 """The number of the Raft group that replicates the key-value store."""
-NOT_YET: Final = "the cluster has not started yet: this node is waiting for all other founding voters"
+NOT_STARTED: Final = "the cluster has not started yet: this node is waiting for all other founding voters"
 
 
 class CoordinationService:
@@ -42,18 +42,18 @@ class CoordinationService:
         self._shared_tables = shared
         self.machine = KeyValueMachine()
         # Typed as Any because ``kv_client`` declares the interface at run time, where mypy cannot see it.
-        self.machines: dict[int, Any] = {GROUP: self.machine}
+        self.machines: dict[int, Any] = {KV_GROUP: self.machine}
         self.keys: KeyValueClient | None = None
         self.elections: RaftElections | None = None
         self.heartbeat_elections: HeartbeatElections | None = None
         self._config = config
         self._hub = hub
         self._lease_clock: LeaseClock | None = None
-        self._set_access(NOT_YET)
+        self._set_access(NOT_STARTED)
 
     def start(self, groups: MultiRaft, clock: IReactorTime, application: Application, level: FeatureLevel) -> None:
         """Make the store available to applications and clients, once the Raft groups are running."""
-        group = groups.groups[GROUP]
+        group = groups.groups[KV_GROUP]
         settings = self._config.keys
         keys = self.keys = KeyValueClient(
             self.machine,
@@ -75,7 +75,7 @@ class CoordinationService:
 
         application.add(KeyValueProcedures(keys, level), own=True)
         application.add(ClusterProcedures(keys, lambda: self._status(group)), own=True)
-        self._hub.provide(application.providers())
+        self._hub.add_local_providers(application.providers())
         self._set_access("")
 
     def stop(self) -> Deferred[None]:
@@ -97,7 +97,9 @@ class CoordinationService:
 
         ``rejection_reason`` is the error message with which to reject calls, or "" to accept them.
         """
-        self._hub.guards[PREFIX] = SystemProcedureGuard(PREFIX, self._config.api == "local", rejection_reason)
+        self._hub.system_procedure_guards[PREFIX] = SystemProcedureGuard(
+            PREFIX, self._config.api == "local", rejection_reason
+        )
 
     def _status(self, group: IRaftGroup) -> dict[str, object]:
         """Build the response to ``$raft.status``."""

@@ -82,7 +82,7 @@ class ReplicatedTables:
 
     async def put(self, table: str, name: str, value: bytes | None) -> None:
         """Write or delete a row, and wait until a majority has the change. Raises ``RelayError``."""
-        key = key_of(table, name)
+        key = row_key(table, name)
         if key in self._pending:
             self._pending[key] = value  # An earlier background write must not undo this one.
         step = Delete(key) if value is None else Put(key, value)
@@ -90,7 +90,7 @@ class ReplicatedTables:
 
     async def synchronize(self) -> None:
         """Wait until every committed change has taken effect in this process. Raises ``RelayError``."""
-        await self._require_keys().barrier()
+        await self._require_keys().read_barrier()
         await deferLater(self._clock, 0)  # ``_notify`` calls the handlers in the next reactor iteration.
 
     def _require_keys(self) -> KeyValueClient:
@@ -100,7 +100,7 @@ class ReplicatedTables:
 
     def want(self, table: str, name: str, value: bytes | None) -> None:
         """Queue a background write, or a deletion if ``value`` is None. Raises ``Full``."""
-        key = key_of(table, name)
+        key = row_key(table, name)
         if len(self._pending) >= PENDING_MAX and key not in self._pending:
             raise errors.Full(f"{PENDING_MAX} changes are waiting for a majority of the cluster; try again later")
         self._pending.pop(key, None)
@@ -112,7 +112,7 @@ class ReplicatedTables:
 
         The table's change callback in this process is notified without waiting for the write to be replicated.
         """
-        key = key_of(table, name)
+        key = row_key(table, name)
         before = self._pending.get(key, self._values.get(key))
         self.want(table, name, value)
         self._notify(key, value, before)
@@ -193,6 +193,6 @@ def _table_name(key: str) -> str:
     return key.removeprefix(PREFIX).partition(".")[0]
 
 
-def key_of(table: str, name: str) -> str:
+def row_key(table: str, name: str) -> str:
     """Return the key that stores a row."""
     return f"{PREFIX}{table}.{hashlib.blake2b(name.encode(), digest_size=16).hexdigest()}"

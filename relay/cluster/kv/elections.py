@@ -83,7 +83,7 @@ def leader_of(keys: KeySpace, election: str) -> Leadership | None:
     return None if pair is None else decode_leader(pair.value)
 
 
-def settle(keys: KeySpace, election: str, term: int, index: int) -> None:
+def update_leader(keys: KeySpace, election: str, term: int, index: int) -> None:
     """Update the leader of ``election`` after the entry at ``(term, index)`` added or removed candidates.
 
     If the leader left and rejoined within this entry, it counts as a new candidate. In that case, the

@@ -85,7 +85,7 @@ class KeySpace:
             self._changes.append(Event(tombstone, deleted=True))
         return before
 
-    def changing(self) -> list[str]:
+    def changed_keys(self) -> list[str]:
         """Return the keys changed since the last ``commit``, once for each change."""
         return [event.pair.key for event in self._changes]
 

@@ -35,7 +35,14 @@ from relay.cluster.kv.commands import (
     Txn,
     decode,
 )
-from relay.cluster.kv.elections import PREFIX, candidate_key, candidates_prefix, check_election, election_of, settle
+from relay.cluster.kv.elections import (
+    PREFIX,
+    candidate_key,
+    candidates_prefix,
+    check_election,
+    election_of,
+    update_leader,
+)
 from relay.cluster.kv.internal_keys import is_internal
 from relay.cluster.kv.sessions import Session
 from relay.cluster.kv.snapshot import read_snapshot, write_snapshot
@@ -111,7 +118,7 @@ class KeyValueMachine:
         stored_result = session.results.get(command.seq)
         if stored_result is not None:
             return stored_result
-        if command.seq <= session.floor:
+        if command.seq <= session.acknowledged_seq:
             return self._error("forgotten", f"command {command.seq} of session {command.client} is not known any more")
 
         refusal = self._check_capacity(session, command.operation)
@@ -145,11 +152,11 @@ class KeyValueMachine:
         except CommandRejected as refused:
             return self._error(refused.label, refused.text)
 
-        changed_keys = self.state.keys.changing()
+        changed_keys = self.state.keys.changed_keys()
         if changed_keys:
             elections = {election_of(key) for key in changed_keys if key.startswith(PREFIX)}
             for election in sorted(elections):
-                settle(self.state.keys, election, term, index)
+                update_leader(self.state.keys, election, term, index)
             events += self.state.keys.commit(self.state.limits)
         return msgspec.structs.replace(result, revision=self.state.keys.revision)
 

@@ -27,12 +27,12 @@ def result_bytes(result: Result) -> int:
 class Session:
     """The stored results of one client. ``used`` is the index of the last entry that used the session."""
 
-    __slots__ = ("floor", "id", "results", "used")
+    __slots__ = ("acknowledged_seq", "id", "last_used_index", "results")
 
     def __init__(self, id_: int, used: int, floor: int = 0, results: Iterable[tuple[int, Result]] = ()) -> None:
         self.id = id_
-        self.used = used
-        self.floor = floor
+        self.last_used_index = used
+        self.acknowledged_seq = floor
         self.results = dict(results)
 
 
@@ -40,7 +40,7 @@ class Sessions:
     """The table of sessions, ordered from least to most recently used."""
 
     def __init__(self, sessions: Iterable[Session] = ()) -> None:
-        by_last_use = sorted(sessions, key=lambda session: (session.used, session.id))
+        by_last_use = sorted(sessions, key=lambda session: (session.last_used_index, session.id))
         self._sessions = {session.id: session for session in by_last_use}
         self.bytes = 0
         for session in self._sessions.values():
@@ -72,7 +72,7 @@ class Sessions:
         session = self._sessions.pop(session_id, None)
         if session is not None:
             self._sessions[session_id] = session
-            session.used = index
+            session.last_used_index = index
         return session
 
     def has(self, session: Session) -> bool:
@@ -81,10 +81,10 @@ class Sessions:
 
     def acknowledge(self, session: Session, ack: int) -> None:
         """Discard the results up to ``ack``, which the client has received."""
-        if ack <= session.floor:
+        if ack <= session.acknowledged_seq:
             return
-        if ack - session.floor <= len(session.results):
-            acknowledged: Iterable[int] = range(session.floor + 1, ack + 1)
+        if ack - session.acknowledged_seq <= len(session.results):
+            acknowledged: Iterable[int] = range(session.acknowledged_seq + 1, ack + 1)
         else:
             acknowledged = [seq for seq in session.results if seq <= ack]
 
@@ -92,7 +92,7 @@ class Sessions:
             result = session.results.pop(seq, None)
             if result is not None:
                 self.bytes -= result_bytes(result)
-        session.floor = ack
+        session.acknowledged_seq = ack
 
     def store_result(self, session: Session, seq: int, result: Result) -> None:
         """Store the result of command ``seq``."""

@@ -74,7 +74,7 @@ def write_snapshot(state: KeyValueState) -> Iterator[bytes]:
     head = _Head(state.keys.revision, state.leases.time_ms, state.keys.history.compacted, state.limits)
     leases = [_Lease(lease.id, lease.ttl_ms, lease.deadline_ms) for lease in state.leases.all()]
     sessions = [
-        _Session(session.id, session.used, session.floor, sorted(session.results.items()))
+        _Session(session.id, session.last_used_index, session.acknowledged_seq, sorted(session.results.items()))
         for session in state.sessions.all()
     ]
     return _encode_chunks(_records(head, state.keys.pairs(), leases, sessions, state.keys.history.events()))

@@ -19,7 +19,7 @@ from relay.errors import Gone
 
 EVENT_BYTES: Final = 128
 """The estimated overhead of an event, in addition to its key and value."""
-WHOLE_BYTES: Final = 2**62
+UNLIMITED_BYTES: Final = 2**62
 """A value for ``bytes_max`` that imposes no limit."""
 _TRIM: Final = 1024
 """The minimum number of discarded events to remove from the list at once. Each removal has to shift the whole list."""
@@ -68,8 +68,8 @@ class WatchHistory:
             self._bytes -= event_bytes(self._events[self._first])
             self._first += 1
 
-    def since(
-        self, revision: int, prefix: str, events_max: int, bytes_max: int = WHOLE_BYTES, skip: int = 0
+    def events_since(
+        self, revision: int, prefix: str, events_max: int, bytes_max: int = UNLIMITED_BYTES, skip: int = 0
     ) -> tuple[list[Event], int, int]:
         """Read the events for the keys under ``prefix``, starting at ``revision``.
 

@@ -60,8 +60,8 @@ BULK: Final = 1
 SNAPSHOT: Final = 2
 LANES: Final = 3
 
-PART: Final = Struct("<II")
-NOTHING: Final = b"\x02\x90"
+PART_HEADER: Final = Struct("<II")
+KEEPALIVE: Final = b"\x02\x90"
 """An empty heartbeat frame, used as a keepalive."""
 
 Number = Annotated[int, Meta(ge=0)]
@@ -168,7 +168,7 @@ def encode_raft(parts: Sequence[bytes]) -> bytes:
 
 def raft_part(group: int, message: bytes) -> bytes:
     """Prefix an encoded Raft message with its group and length."""
-    return PART.pack(group, len(message)) + message
+    return PART_HEADER.pack(group, len(message)) + message
 
 
 def encode_propose(frame: Propose) -> bytes:
@@ -238,10 +238,10 @@ def decode_raft(frame: bytes) -> Iterator[tuple[int, Message]]:
     end = len(frame)
     view = memoryview(frame)
     while offset < end:
-        if end - offset < PART.size:
+        if end - offset < PART_HEADER.size:
             raise RemoteProtocolError("a raft frame ends inside a message header")
-        group, length = PART.unpack_from(frame, offset)
-        offset += PART.size
+        group, length = PART_HEADER.unpack_from(frame, offset)
+        offset += PART_HEADER.size
         if length > end - offset or not group:
             raise RemoteProtocolError(f"a raft frame has {length} bytes for group {group} and {end - offset} left")
         yield group, decode_message(view[offset : offset + length])

@@ -43,7 +43,7 @@ RECORDS_MAX: Final = 2**16
 This many records amount to an hour of heartbeats at 50 ms intervals, or 1 GiB of snapshots. The cipher would allow far
 more, but replacing a key costs only 50 µs. Counting records instead of measuring time means that no clock is needed.
 """
-IN_CLEAR: Final = "received unexpected data immediately after the handshake"
+DATA_AFTER_HANDSHAKE: Final = "received unexpected data immediately after the handshake"
 
 
 class Deframer:
@@ -57,7 +57,7 @@ class Deframer:
         self._buffered_bytes = 0
 
     @property
-    def empty(self) -> bool:
+    def is_empty(self) -> bool:
         """Whether the buffer is empty, which means that the data so far ended at a frame boundary."""
         return not self._chunks
 
@@ -135,15 +135,15 @@ class _Link(Protocol):
         handshake = self.handshake
         for frame in self.deframer.add(data):
             if handshake.done:
-                raise RemoteProtocolError(IN_CLEAR)
+                raise RemoteProtocolError(DATA_AFTER_HANDSHAKE)
             answer = handshake.receive(frame)
             if answer is not None:
                 self.write_clear(answer)
 
         if not handshake.done:
             return None
-        if not self.deframer.empty:
-            raise RemoteProtocolError(IN_CLEAR)
+        if not self.deframer.is_empty:
+            raise RemoteProtocolError(DATA_AFTER_HANDSHAKE)
         return handshake.peer
 
 

@@ -41,12 +41,12 @@ class LinkLog:
             for Raft links.
     """
 
-    __slots__ = ("_inbound_throttle", "_nodes", "_purpose", "_unlogged_changes")
+    __slots__ = ("_inbound_throttle", "_node_throttle", "_purpose", "_unlogged_changes")
 
     def __init__(self, clock: SecondsClock, repeat_s: float, purpose: str = "") -> None:
         self._purpose = purpose
         self._inbound_throttle = LogThrottle(clock, repeat_s, INBOUND_HOSTS_MAX)
-        self._nodes = LogThrottle(clock, repeat_s, NODES_MAX)
+        self._node_throttle = LogThrottle(clock, repeat_s, NODES_MAX)
         # For each node, the number of changes not yet logged and whether the link is up.
         self._unlogged_changes: dict[int, tuple[int, bool]] = {}
 
@@ -57,14 +57,14 @@ class LinkLog:
 
     def refused(self, node: NodeId, host: str, error: RemoteProtocolError) -> None:
         """Log that an outbound link was refused."""
-        if self._nodes.allows((node, _refusal_category(error), "refused")):
+        if self._node_throttle.allows((node, _refusal_category(error), "refused")):
             log.warn(
                 "cluster link with {host} refused: link to node {node}: {reason}", host=host, node=node, reason=error
             )
 
     def ended(self, node: NodeId, host: str, error: RemoteProtocolError, *, dialled: bool) -> None:
         """Log that an established link ended with a protocol error."""
-        if self._nodes.allows((node, _refusal_category(error), dialled)):
+        if self._node_throttle.allows((node, _refusal_category(error), dialled)):
             log.warn(
                 "the link {way} node {node} at {host} ended: {reason}",
                 way="to" if dialled else "from",
@@ -79,13 +79,13 @@ class LinkLog:
 
     def connect_failed(self, node: NodeId, address: str, reason: str) -> None:
         """Log that a connection attempt failed."""
-        if self._nodes.allows((node, "not reached")):
+        if self._node_throttle.allows((node, "not reached")):
             log.info("node {node} at {address} cannot be reached: {why}", node=node, address=address, why=reason)
 
     def changed(self, node: NodeId, *, is_up: bool) -> None:
         """Log that the link to ``node`` went up or down."""
         count, _ = self._unlogged_changes.pop(node, (0, False))
-        if not self._nodes.allows((node, is_up)):
+        if not self._node_throttle.allows((node, is_up)):
             self._unlogged_changes[node] = (count + 1, is_up)
             return
 
@@ -96,13 +96,15 @@ class LinkLog:
 
     def log_summaries(self) -> None:
         """Log summaries of the suppressed messages. The summaries are throttled too."""
-        if self._inbound_throttle.overflow and self._nodes.allows("left out"):
+        if self._inbound_throttle.overflow and self._node_throttle.allows("left out"):
             count = self._inbound_throttle.overflow
             self._inbound_throttle.overflow = 0
             log.warn("{count} more messages about refused cluster links were suppressed", count=count)
 
         for node, (count, is_up) in list(self._unlogged_changes.items()):
-            if not (self._nodes.logged_recently((node, True)) or self._nodes.logged_recently((node, False))):
+            if not (
+                self._node_throttle.logged_recently((node, True)) or self._node_throttle.logged_recently((node, False))
+            ):
                 del self._unlogged_changes[node]
                 state = "is up" if is_up else "is down"
                 log.info(

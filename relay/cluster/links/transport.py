@@ -43,7 +43,7 @@ from twisted.internet.task import LoopingCall
 from twisted.python.failure import Failure
 from zope.interface import implementer
 
-from relay.cluster.links.frames import NOTHING
+from relay.cluster.links.frames import KEEPALIVE
 from relay.cluster.links.handshake import (
     RAFT,
     REFUSED_VERSION,
@@ -64,7 +64,7 @@ from relay.wire.secure import KEY_BYTES
 
 POLL_INTERVAL_S: Final = 1.0
 """The interval at which links are checked for silence."""
-WAITING_MAX: Final = 8
+HANDSHAKES_PER_SOURCE_MAX: Final = 8
 """The maximum number of unfinished handshakes from one remote address.
 
 The limit is high enough for several nodes on one host, or behind one NAT, to start at the same time. It is no more than
@@ -215,7 +215,7 @@ class TcpTransport:
 
         evicted = None
         from_source = handshakes.get(source, [])
-        if len(from_source) >= WAITING_MAX:
+        if len(from_source) >= HANDSHAKES_PER_SOURCE_MAX:
             evicted = from_source[0]
         elif len(self.incoming) >= self.options.links_max:
             # Evict from the source with the most pending handshakes. An attacker can then block a node only by using as
@@ -232,7 +232,7 @@ class TcpTransport:
             evicted.end()
 
         link = IncomingLink(
-            self.handshake(),
+            self.create_handshake(),
             self.options.frame_bytes_max,
             self._link_accepted,
             self._receive,
@@ -257,11 +257,11 @@ class TcpTransport:
             owner.add(hello.node, hello.address)
 
         if hello.node in owner.dialers:
-            owner.dialers[hello.node].announced(hello.address, hello.boot)
+            owner.dialers[hello.node].address_announced(hello.address, hello.boot)
             owner.dialers[hello.node].retry_now()
 
     def _receive(self, node: NodeId, frame: bytes) -> None:
-        if node in self.dropped and frame != NOTHING:
+        if node in self.dropped and frame != KEEPALIVE:
             self.add(node, self.dropped[node])
         if self.receiver is not None:
             self.receiver.received(node, frame)
@@ -280,7 +280,7 @@ class TcpTransport:
 
     # --- outgoing -----------------------------------------------------------------------------------------------------
 
-    def handshake(self, node: NodeId = 0, version: int = VERSION) -> Handshake:
+    def create_handshake(self, node: NodeId = 0, version: int = VERSION) -> Handshake:
         """Create the handshake for a link to ``node``, or for an incoming link if ``node`` is 0."""
         ephemeral = self._random_bytes(KEY_BYTES) if self._secret else b""
         secret_for = self._secret_for
@@ -316,7 +316,7 @@ class TcpTransport:
         self.refusals += 1
         self.link_log.ended(node, _host(address), error, dialled=True)
 
-    def backoff(self, attempts: int) -> float:
+    def retry_delay_s(self, attempts: int) -> float:
         """Return the delay in seconds after ``attempts`` failed attempts."""
         options = self.options
         return equal_jitter(backoff_s(options.retry_s_min, options.retry_s_max, attempts), 1.0 - self._random())
@@ -419,7 +419,7 @@ class Dialer:
         self._connecting: Deferred[Any] | None = None
 
     @property
-    def absent(self) -> bool:
+    def is_absent(self) -> bool:
         """Whether dialling has failed and the node has not been reached since."""
         return self._attempts > 0 and self.link is None
 
@@ -437,7 +437,7 @@ class Dialer:
         self._connecting = connecting
         connecting.addCallbacks(self._connected, self._connect_failed)
 
-    def announced(self, address: str, boot: int) -> None:
+    def address_announced(self, address: str, boot: int) -> None:
         """Record the address in an authenticated hello from the node."""
         old_address, old_boot = self._announced
         self._announced = (address, boot)
@@ -477,7 +477,7 @@ class Dialer:
     def build_link(self, address: object) -> OutgoingLink:
         """Build the protocol for a new connection."""
         self._peer_address = address
-        handshake = self._transport.handshake(self.node, self._version)
+        handshake = self._transport.create_handshake(self.node, self._version)
         self._version = VERSION
         return OutgoingLink(handshake, self._transport.options.lane_bytes_max, self._link_up, self._link_lost)
 
@@ -571,7 +571,7 @@ class Dialer:
     def _schedule_dial(self, attempts: int, *, keep_backoff: bool) -> None:
         self._keep_backoff = keep_backoff
         transport = self._transport
-        self._dial_call = transport.reactor.callLater(transport.backoff(attempts), self.dial)
+        self._dial_call = transport.reactor.callLater(transport.retry_delay_s(attempts), self.dial)
 
 
 def _host(address: object) -> str:

@@ -46,7 +46,7 @@ class Announcement(msgspec.Struct, array_like=True, frozen=True):
     port: int
 
 
-def announcement(secret: bytes, name: str, port: int) -> bytes:
+def encode_announcement(secret: bytes, name: str, port: int) -> bytes:
     """Build a signed announcement datagram."""
     content = msgspec.msgpack.encode(Announcement(VERSION, name, port))
     return content + _mac(secret, content)
@@ -106,7 +106,7 @@ class MulticastDiscovery(DatagramProtocol):
 
     def start(self, port: int, found: OnFound) -> None:
         """Start calling ``found`` with the discovered addresses. Also announce this node's ``port``, unless it is 0."""
-        self._datagram = announcement(self._secret, self._name, port) if port else b""
+        self._datagram = encode_announcement(self._secret, self._name, port) if port else b""
         self._on_found = found
         self._port = self._reactor.listenMulticast(self._group[1], self, listenMultiple=True)
 

@@ -29,7 +29,7 @@ from twisted.internet.task import LoopingCall
 from twisted.logger import Logger
 
 from relay.cluster.links.handshake import REFUSED_NODE, REFUSED_PROTOCOL, Hello
-from relay.cluster.membership.join_tokens import JoinTokenClaims, read_token, ticket_of
+from relay.cluster.membership.join_tokens import JoinTokenClaims, read_token, token_claims_of
 from relay.cluster.membership.peer_finder import AbsenceTracker, DialBackTransport, PeerFinder, PeerFinderOptions
 from relay.cluster.multiraft.group import RaftGroup
 from relay.cluster.multiraft.manager import MultiRaft
@@ -42,13 +42,13 @@ from relay.util.node_ids import NodeId
 log = Logger(namespace="relay.cluster.comers")
 
 POLL_INTERVAL_S: Final = 1.0
-FIRST: Final = 1
+KV_GROUP: Final = 1
 LAG_MAX: Final = 100
 """The number of committed entries that a member may have left to apply and still count as caught up.
 
 It is not zero because a member always lags slightly while writes continue.
 """
-ENDED: Final = "the token (cluster.token) has expired: create a new one with `relay cluster token`"
+TOKEN_EXPIRED: Final = "the token (cluster.token) has expired: create a new one with `relay cluster token`"
 
 
 def has_joined(groups: MultiRaft, slots: Sequence[int]) -> bool:
@@ -59,7 +59,7 @@ def has_joined(groups: MultiRaft, slots: Sequence[int]) -> bool:
     if not slots:
         return False
 
-    for number in (FIRST, *slots):
+    for number in (KV_GROUP, *slots):
         status = groups.groups[number].status()
         lag = status.committed - status.applied
         if groups.node not in status.learners or not status.leader or lag > LAG_MAX:
@@ -122,7 +122,7 @@ class DynamicMembers:
         wall_s: Callable[[], float],
         refuse: Callable[[str], object],
     ) -> None:
-        self.ticket: JoinTokenClaims | None = read_token(str(config.token))[0] if config.token else None
+        self.token_claims: JoinTokenClaims | None = read_token(str(config.token))[0] if config.token else None
         """The claims in this node's join token, if it has one."""
         self._config = config
         self._raft_links = raft
@@ -153,12 +153,12 @@ class DynamicMembers:
         for registry in registries:
             registry.start(0 if self._config.is_member else port, self._addresses_found)
 
-    def begin(self, groups: MultiRaft) -> None:
+    def start_admitting(self, groups: MultiRaft) -> None:
         """Start admitting members, once the Raft groups are running."""
         self._groups = groups
         absences = AbsenceTracker(self._raft_links.reactor.seconds, self._config.members.forget_s)
-        if FIRST in groups.groups:
-            self._admission = LearnerAdmission(groups.groups[FIRST], self.connected_nodes, absences)
+        if KV_GROUP in groups.groups:
+            self._admission = LearnerAdmission(groups.groups[KV_GROUP], self.connected_nodes, absences)
 
     def stop(self) -> None:
         """Stop discovery and polling."""
@@ -172,22 +172,22 @@ class DynamicMembers:
         """Return the members that have Raft links with this node in both directions."""
         return {node for node in self._raft_links.connected_nodes() if node in MEMBERS}
 
-    def check(self, hello: Hello) -> tuple[int, str] | None:
+    def check_hello(self, hello: Hello) -> tuple[int, str] | None:
         """Check a peer's handshake message against the rules for members and join tokens.
 
         Return None to accept the connection, or a ``(code, reason)`` pair to refuse it.
         """
         config = self._config
-        claims = ticket_of(hello)
+        claims = token_claims_of(hello)
         if hello.node not in MEMBERS:
             return None if claims is None else (REFUSED_NODE, f"node {hello.node} has a token, but is not a member")
         if not (hello.address.isascii() and hello.address.isdecimal()):
             return REFUSED_PROTOCOL, f"member {hello.node} names no port"
 
-        if claims is not None and self.ticket is not None:
+        if claims is not None and self.token_claims is not None:
             return REFUSED_PROTOCOL, "members with tokens cannot link to one another"
-        if claims is not None and claims.ends_s <= self._wall_s():
-            return REFUSED_PROTOCOL, ENDED
+        if claims is not None and claims.expires_at_s <= self._wall_s():
+            return REFUSED_PROTOCOL, TOKEN_EXPIRED
         if self._uses_other_token(hello):
             return REFUSED_NODE, f"another member has the ID {hello.node}: restart this one to pick a new ID"
 
@@ -200,9 +200,9 @@ class DynamicMembers:
 
     def hello_received(self, hello: Hello) -> None:
         """Record the join token with which a node authenticated, or None if it used the cluster secret."""
-        self._credentials[hello.node] = ticket_of(hello)
+        self._credentials[hello.node] = token_claims_of(hello)
 
-    def learn(self, advertised: Mapping[int, PathAdvertisement]) -> None:
+    def paths_changed(self, advertised: Mapping[int, PathAdvertisement]) -> None:
         """Handle an update to the list of nodes that peers have advertised.
 
         If this node is a non-voting member, it connects to those nodes. If it is a configured node, it checks whether
@@ -214,17 +214,17 @@ class DynamicMembers:
             return
 
         finder = self._message_finder
-        finder.learn(advertised)
+        finder.paths_changed(advertised)
         for node, dialer in self._message_links.dialers.items():
             if node not in MEMBERS and node not in self._raft_links.dropped:
-                self._raft_links.point(node, dialer.address)
-        if self.ticket is None and not finder.at_direct_limit:
+                self._raft_links.dial_at(node, dialer.address)
+        if self.token_claims is None and not finder.at_direct_limit:
             for path in advertised.values():
                 if path.role != LEAF:
                     finder.dial(path)
 
     def _uses_other_token(self, hello: Hello) -> bool:
-        claims = ticket_of(hello)
+        claims = token_claims_of(hello)
         return claims is not None and self._credentials.get(hello.node, claims) != claims
 
     def _addresses_found(self, addresses: Iterable[str]) -> None:
@@ -236,8 +236,8 @@ class DynamicMembers:
 
     def _poll(self) -> None:
         now_s = self._wall_s()
-        if self.ticket is not None and self.ticket.ends_s <= now_s:
-            self._refuse(ENDED)
+        if self.token_claims is not None and self.token_claims.expires_at_s <= now_s:
+            self._refuse(TOKEN_EXPIRED)
 
         dialled = [
             dialer.link
@@ -246,8 +246,12 @@ class DynamicMembers:
         ]
         for link in (*self._raft_links.incoming, *filter(None, dialled)):
             peer = link.handshake.peer
-            claims = ticket_of(peer)
-            if peer is not None and claims is not None and (claims.ends_s <= now_s or self._uses_other_token(peer)):
+            claims = token_claims_of(peer)
+            if (
+                peer is not None
+                and claims is not None
+                and (claims.expires_at_s <= now_s or self._uses_other_token(peer))
+            ):
                 link.end()
 
         self._message_finder.poll()

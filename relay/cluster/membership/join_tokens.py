@@ -24,15 +24,15 @@ ID_BYTES: Final = 4
 class JoinTokenClaims(NamedTuple):
     """The public part of a join token: its expiry time and ID."""
 
-    ends_s: int
+    expires_at_s: int
     id: str
 
     @property
     def feature(self) -> str:
         """The claims in the form ``token END ID``, as they appear in the handshake's list of features."""
-        return f"token {self.ends_s} {self.id}"
+        return f"token {self.expires_at_s} {self.id}"
 
-    def key(self, secret: bytes, cluster: str) -> bytes:
+    def derive_key(self, secret: bytes, cluster: str) -> bytes:
         """Derive the secret that the token's holder uses in link handshakes."""
         return hmac.digest(secret, f"member {self.feature}{cluster}".encode(), "sha256")
 
@@ -40,7 +40,7 @@ class JoinTokenClaims(NamedTuple):
 def make_token(secret: bytes, cluster: str, ends_s: int, token_id: bytes) -> str:
     """Create a join token that expires at ``ends_s``. ``token_id`` must be ``ID_BYTES`` random bytes."""
     claims = JoinTokenClaims(ends_s, token_id.hex())
-    return f"relay-member.{ends_s}.{claims.id}.{claims.key(secret, cluster).hex()}"
+    return f"relay-member.{ends_s}.{claims.id}.{claims.derive_key(secret, cluster).hex()}"
 
 
 def read_token(token: str) -> tuple[JoinTokenClaims, bytes]:
@@ -51,7 +51,7 @@ def read_token(token: str) -> tuple[JoinTokenClaims, bytes]:
     return JoinTokenClaims(int(match[1]), match[2]), bytes.fromhex(match[3])
 
 
-def ticket_of(hello: Hello | None) -> JoinTokenClaims | None:
+def token_claims_of(hello: Hello | None) -> JoinTokenClaims | None:
     """Return the join token claims in the handshake message ``hello``, or None if it contains none."""
     if hello is None:
         return None

@@ -86,13 +86,13 @@ class DialBackTransport(TcpTransport):
                 dialer.address = address  # an address learned from another node may be valid only on that node
         super()._link_accepted(link, hello)
 
-    def point(self, node: NodeId, address: str) -> None:
+    def dial_at(self, node: NodeId, address: str) -> None:
         """Start dialling ``node`` at ``address``.
 
         If the node is already being dialled, its address is changed only if it is unreachable at the current address.
         """
         self.add(node, address)
-        if self.dialers[node].absent:
+        if self.dialers[node].is_absent:
             self.dialers[node].address = address
 
     def address_of(self, node: NodeId) -> str:
@@ -105,7 +105,7 @@ class DialBackTransport(TcpTransport):
         dialer = self.dialers.get(node)
         return dialer is not None and dialer.link is not None and dialer.link.is_established
 
-    def forget(self, node: NodeId) -> None:
+    def stop_dialling(self, node: NodeId) -> None:
         """Stop dialling ``node``, without recording it as removed."""
         self.dialers.pop(node).stop()
 
@@ -267,7 +267,7 @@ class PeerFinder:
                 return
             self._probe(address)
 
-    def learn(self, advertised: Mapping[int, PathAdvertisement]) -> None:
+    def paths_changed(self, advertised: Mapping[int, PathAdvertisement]) -> None:
         """Record the nodes that peers advertise, and dial the hubs among them."""
         self._advertised = advertised
         for path in advertised.values():
@@ -280,7 +280,7 @@ class PeerFinder:
         if links.is_established(path.node) or path.node in links.dropped or not _is_tcp(path.address):
             return
         if path.node in links.dialers or len(links.dialers) < self._options.nodes_max:
-            links.point(path.node, path.address)
+            links.dial_at(path.node, path.address)
 
     def poll(self) -> None:
         """Stop dialling nodes that have been absent for too long."""
@@ -288,7 +288,7 @@ class PeerFinder:
         disconnected = links.dialers.keys() - links.connected_nodes()
         absent = [node for node in disconnected if not self._is_permanent(node)]
         for node in self._absences.overdue(absent):
-            links.forget(node)
+            links.stop_dialling(node)
 
         for address, node in list(self._node_by_address.items()):
             if node != self._node and node not in links.dialers:
@@ -305,7 +305,7 @@ class PeerFinder:
                 log.info("no node answers at {address}: {why}", address=address, why=reason)
 
         probe = self._probes[address] = AddressProbe(
-            address, self._links.handshake(ANY_NODE), self._links.reactor, done
+            address, self._links.create_handshake(ANY_NODE), self._links.reactor, done
         )
         probe.begin()
 

@@ -17,10 +17,10 @@ class Applier:
 
     Attributes:
         index: The index of the last applied entry.
-        bytes_since: The payload bytes applied since the last snapshot was started.
+        bytes_since_snapshot: The payload bytes applied since the last snapshot was started.
     """
 
-    __slots__ = ("_changes", "_machine", "_proposals", "_raw", "_reads", "bytes_since", "index")
+    __slots__ = ("_changes", "_machine", "_proposals", "_raw", "_reads", "bytes_since_snapshot", "index")
 
     def __init__(
         self,
@@ -32,7 +32,7 @@ class Applier:
         changes: PendingConfChanges,
     ) -> None:
         self.index = index
-        self.bytes_since = 0
+        self.bytes_since_snapshot = 0
         self._machine = machine
         self._raw = raw
         self._proposals = proposals
@@ -48,7 +48,7 @@ class Applier:
         else:  # fast path: commands only
             self._proposals.applied(entries, self._apply_commands(entries))
         self.index = entries[-1].index
-        self.bytes_since += sum([len(entry.data) for entry in entries])
+        self.bytes_since_snapshot += sum([len(entry.data) for entry in entries])
         if self._reads.count:
             self._reads.applied(self.index)
 
@@ -56,9 +56,9 @@ class Applier:
         """Restore the state machine from a snapshot that the Raft core has accepted."""
         self._machine.restore(chunks)
         self.index = snapshot.index
-        self.bytes_since = 0
-        self._proposals.skipped(snapshot.index)
-        self._changes.skipped()
+        self.bytes_since_snapshot = 0
+        self._proposals.snapshot_restored(snapshot.index)
+        self._changes.snapshot_restored()
         self._reads.applied(snapshot.index)
 
     def _apply_commands(self, entries: Sequence[Entry]) -> Sequence[object]:

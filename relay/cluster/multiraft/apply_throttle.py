@@ -47,7 +47,7 @@ class ApplyThrottle:
         while self.waiting and self._machine.takes(self._wake):
             self._apply(self.waiting.popleft())
 
-    def finish(self) -> None:
+    def apply_all(self) -> None:
         """Apply all queued batches regardless of capacity, before a snapshot replaces the state."""
         while self.waiting:
             self._apply(self.waiting.popleft())

@@ -9,12 +9,12 @@ class Counters:
     __slots__ = (
         "elections",
         "leader_changes",
+        "snapshot_receive_failures",
+        "snapshot_send_failures",
+        "snapshot_take_failures",
         "snapshots_received",
         "snapshots_sent",
         "snapshots_taken",
-        "snapshots_unreceived",
-        "snapshots_unsent",
-        "snapshots_untaken",
     )
 
     def __init__(self) -> None:
@@ -25,11 +25,11 @@ class Counters:
         self.snapshots_taken = 0
         """The number of snapshots that were written completely.
 
-        ``snapshots_untaken`` counts the failed attempts. In the same way, ``snapshots_sent`` and ``snapshots_received``
-        count successful transfers, while ``snapshots_unsent`` and ``snapshots_unreceived`` count failed ones.
+        ``snapshot_take_failures`` counts the failed attempts. In the same way, ``snapshots_sent`` and ``snapshots_received``
+        count successful transfers, while ``snapshot_send_failures`` and ``snapshot_receive_failures`` count failed ones.
         """
         self.snapshots_sent = 0
         self.snapshots_received = 0
-        self.snapshots_untaken = 0
-        self.snapshots_unsent = 0
-        self.snapshots_unreceived = 0
+        self.snapshot_take_failures = 0
+        self.snapshot_send_failures = 0
+        self.snapshot_receive_failures = 0

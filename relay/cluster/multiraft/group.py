@@ -188,7 +188,7 @@ class RaftGroup:
 
         host = replica.host
         replica.wake()
-        replica.changes.transferring(host.ticks + 2 * host.options.election_ticks, target, done)
+        replica.conf_changes.track_transfer(host.ticks + 2 * host.options.election_ticks, target, done)
         replica.raw.transfer_leadership(target)
         host.schedule(replica)
 
@@ -263,13 +263,13 @@ class RaftGroup:
                 done, Unavailable("too many commands are uncommitted, or this node was removed from the cluster")
             )
             return
-        replica.changes.proposed(raft.log.last_index, raft.term, done)
+        replica.conf_changes.track_change(raft.log.last_index, raft.term, done)
         replica.host.schedule(replica)
 
     def _best_successor(self) -> int:
         """Return the reachable voter that has replicated the most of this node's log, or 0 if no voter is reachable."""
         raft = self._replica.raw.raft
-        is_linked = self._replica.host.outbound.linked_to
+        is_linked = self._replica.host.outbound.is_linked_to
         voters = raft.configuration.incoming
         match_by_node = {node: progress.match for node, progress in raft.peers if node in voters and is_linked(node)}
         return max(sorted(match_by_node), key=lambda node: match_by_node[node], default=NONE)  # the lowest ID wins ties

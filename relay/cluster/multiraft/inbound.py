@@ -43,13 +43,13 @@ class FrameDispatcher:
     """Decodes each frame and passes its contents to the right replica.
 
     Attributes:
-        unknown: The number of messages dropped because their group does not exist here.
+        unknown_group_count: The number of messages dropped because their group does not exist here.
         on_broadcast: The handler for broadcasts that do not belong to any Raft group. It may raise
             ``RemoteProtocolError``.
         on_clock: Called with a node's ID and the reading of that node's clock, as Unix time in milliseconds.
     """
 
-    __slots__ = ("_handlers", "_host", "_replicas", "_snapshots", "on_broadcast", "on_clock", "unknown")
+    __slots__ = ("_handlers", "_host", "_replicas", "_snapshots", "on_broadcast", "on_clock", "unknown_group_count")
 
     def __init__(
         self, host: ReplicaHost, replicas: Mapping[int, Replica], snapshots: Mapping[int, GroupSnapshots]
@@ -59,7 +59,7 @@ class FrameDispatcher:
         self._snapshots = snapshots
         self.on_broadcast: Callable[[bytes], object] | None = None
         self.on_clock: Callable[[int, int], object] | None = None
-        self.unknown = 0
+        self.unknown_group_count = 0
         self._handlers = {
             frames.RAFT: self._handle_raft,
             frames.HEARTBEATS: self._handle_heartbeats,
@@ -92,12 +92,12 @@ class FrameDispatcher:
     def _handle_rebuild(self, node: NodeId, frame: bytes) -> None:
         request = frames.decode_rebuild(frame)
         if self._find_replica(request.group) is not None:
-            self._snapshots[request.group].rebuilding.requested(node, request)
+            self._snapshots[request.group].rebuilder.request_received(node, request)
 
     def _find_replica(self, group: int) -> Replica | None:
         replica = self._replicas.get(group)
         if replica is None:
-            self.unknown += 1
+            self.unknown_group_count += 1
         return replica
 
     def _handle_raft(self, node: NodeId, frame: bytes) -> None:
@@ -143,9 +143,9 @@ class FrameDispatcher:
     def _handle_chunk(self, node: NodeId, frame: bytes) -> None:
         chunk = frames.decode_chunk(frame)
         if self._find_replica(chunk.group) is not None:
-            self._snapshots[chunk.group].receiving.receive(node, chunk)
+            self._snapshots[chunk.group].receiver.receive(node, chunk)
 
     def _handle_chunk_response(self, node: NodeId, frame: bytes) -> None:
         response = frames.decode_chunk_response(frame)
         if self._find_replica(response.group) is not None:
-            self._snapshots[response.group].sending.acknowledged(node, response)
+            self._snapshots[response.group].sender.acknowledged(node, response)

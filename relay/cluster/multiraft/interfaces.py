@@ -117,7 +117,7 @@ class RaftStores:
     write: Callable[..., Any]  # builds a ``relay.store.wal.writer.GroupWrite`` for ``log``
     background: Background
 
-    def find(self, group: int, index: int, term: int) -> Any:
+    def find_snapshot(self, group: int, index: int, term: int) -> Any:
         """Return the handle with which ``Snapshots.read`` can open a stored snapshot. Raises FileNotFoundError."""
         for identity in self.snapshots.kept(group):
             if (identity.position, identity.term) == (index, term):

@@ -85,7 +85,7 @@ class LeaderBalancer:
 
     def _can_transfer(self, replica: Replica) -> bool:
         raft = replica.raw.raft
-        linked = self._host.outbound.linked_to
+        linked = self._host.outbound.is_linked_to
         return raft.role == LEADER and any(linked(node) for node in raft.configuration.incoming if node != raft.id)
 
     def _balance_step(self) -> None:
@@ -105,7 +105,7 @@ class LeaderBalancer:
             if raft.role == LEADER:
                 led_here.append(number)
                 for node in raft.configuration.incoming:
-                    if self._host.outbound.linked_to(node):
+                    if self._host.outbound.is_linked_to(node):
                         leader_counts.setdefault(node, 0)
 
         fair_share = math.ceil(len(self._replicas) / len(leader_counts))
@@ -127,7 +127,7 @@ class LeaderBalancer:
             for node, progress in raft.peers
             if node in raft.configuration.incoming
             and progress.match == raft.log.last_index
-            and self._host.outbound.linked_to(node)
+            and self._host.outbound.is_linked_to(node)
             and node not in replica.copying_to
         ]
 

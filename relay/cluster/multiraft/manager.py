@@ -34,7 +34,7 @@ from relay.cluster.multiraft.leader_balancer import LeaderBalancer
 from relay.cluster.multiraft.options import GroupOptions
 from relay.cluster.multiraft.replica import Replica
 from relay.cluster.multiraft.snapshots.manager import GroupSnapshots
-from relay.cluster.multiraft.startup import audit, begin
+from relay.cluster.multiraft.startup import check_configured_voters, restore_group
 from relay.errors import Conflict, RemoteProtocolError, Unavailable
 from relay.interfaces import INodeTransport, IRaftReceiver, IStateMachine
 from relay.util.node_ids import NodeId
@@ -70,7 +70,7 @@ class MultiRaft:
         self.replicas = self.batcher.replicas
         self.groups: dict[int, RaftGroup] = {}
         self.snapshots: dict[int, GroupSnapshots] = {}
-        self.campaigns = FastFailover(self.batcher, clock)
+        self.failover = FastFailover(self.batcher, clock)
         self.balancer = LeaderBalancer(self.batcher, self.replicas, self.groups)
         self.inbound = FrameDispatcher(self.batcher, self.replicas, self.snapshots)
         self._clock = clock
@@ -81,7 +81,7 @@ class MultiRaft:
     def add(self, number: int, machine: IStateMachine, *, voters: tuple[int, ...] = ()) -> RaftGroup:
         """Add a Raft group to this node.
 
-        The writes from :func:`relay.cluster.multiraft.startup.prepare` must already be durable. This method blocks
+        The writes from :func:`relay.cluster.multiraft.startup.prepare_log` must already be durable. This method blocks
         while it reads the group's snapshot. ``voters`` lists the voters in the configuration file, which must agree
         with the membership in the log. Raises Conflict or ConfigError.
         """
@@ -89,8 +89,8 @@ class MultiRaft:
             raise Conflict(f"group {number} was already added")
 
         batcher = self.batcher
-        start = begin(batcher.stores, number, machine)
-        audit(number, batcher.stores.log.group(number), start.conf_state, start.applied, file=voters)
+        start = restore_group(batcher.stores, number, machine)
+        check_configured_voters(number, batcher.stores.log.group(number), start.conf_state, start.applied, file=voters)
         replica = Replica(number, batcher, machine, start.storage, start.applied)
         self.replicas[number] = replica
         self.snapshots[number] = GroupSnapshots(replica, batcher, start.storage, start.available)
@@ -125,12 +125,12 @@ class MultiRaft:
         batcher.stopped = True
         if self._timer is not None and self._timer.active():
             self._timer.cancel()
-        self.campaigns.stop()
+        self.failover.stop()
 
         for replica in self.replicas.values():
-            replica.proposals.end("the node is stopping")
-            replica.reads.end(Unavailable("the node is stopping"))
-            replica.changes.end("the node is stopping")
+            replica.proposals.fail_all("the node is stopping")
+            replica.reads.fail_all(Unavailable("the node is stopping"))
+            replica.conf_changes.fail_all("the node is stopping")
         batcher.run_callbacks()
         # Ignore writes that complete from now on: no request is waiting, and the log is about to close.
         batcher.closed = True
@@ -155,7 +155,7 @@ class MultiRaft:
                     snapshots.tick()
             if batcher.ticks % self.options.election_ticks == 0:
                 for snapshots in self.snapshots.values():
-                    snapshots.rebuilding.poll()
+                    snapshots.rebuilder.poll()
 
             if batcher.queue.blocked:
                 batcher.blocked = not batcher.queue.flush()
@@ -164,7 +164,7 @@ class MultiRaft:
                 if batcher.blocked:
                     self.balancer.transfer_all()
 
-            for node in batcher.outbound.live(batcher.ticks, self.options.election_ticks):
+            for node in batcher.outbound.check_liveness(batcher.ticks, self.options.election_ticks):
                 self._node_lost(node)
             self.balancer.tick()
         except Exception as error:  # noqa: BLE001 - an inconsistent Raft core must stop the node
@@ -226,7 +226,7 @@ class MultiRaft:
     def _node_lost(self, node: NodeId) -> None:
         """Start elections in the groups led by a dead or silent node."""
         self._wake_groups_with(node)
-        self.campaigns.leader_lost(node, self.replicas.values())
+        self.failover.leader_lost(node, self.replicas.values())
 
     def _wake_groups_with(self, node: NodeId) -> None:
         """Resume ticking the groups that have ``node`` as a member."""

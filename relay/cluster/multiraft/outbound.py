@@ -16,7 +16,7 @@ from __future__ import annotations
 
 from relay.cluster.links.frames import (
     BULK,
-    NOTHING,
+    KEEPALIVE,
     SNAPSHOT,
     URGENT,
     Heartbeat,
@@ -158,10 +158,10 @@ class PeerBatch:
         self.sent_this_tick = True
         return lost
 
-    def live(self, transport: INodeTransport, node: NodeId) -> None:
+    def send_keepalive(self, transport: INodeTransport, node: NodeId) -> None:
         """Send a keepalive, unless a frame was sent since the previous call."""
         if not self.sent_this_tick:
-            transport.send(node, URGENT, NOTHING)
+            transport.send(node, URGENT, KEEPALIVE)
         self.sent_this_tick = False
 
     def _flush_appends(self, transport: INodeTransport, node: NodeId, frame_bytes_max: int) -> list[int]:
@@ -203,7 +203,7 @@ class PeerBatches:
             batch = self.nodes[node] = PeerBatch(self._message_bytes_max)
         return batch
 
-    def linked_to(self, node: NodeId) -> bool:
+    def is_linked_to(self, node: NodeId) -> bool:
         """Return whether ``node`` is connected and has sent something within the last election timeout."""
         batch = self.nodes.get(node)
         return batch is not None and batch.linked and not batch.silent
@@ -262,7 +262,7 @@ class PeerBatches:
             lost += [(node, group) for group in batch.flush(self._transport, node, self._frame_bytes_max)]
         return lost
 
-    def live(self, ticks: int, silent_ticks: int) -> list[int]:
+    def check_liveness(self, ticks: int, silent_ticks: int) -> list[int]:
         """Send keepalives, and detect nodes that have stopped responding. Call this once per tick.
 
         Return the nodes from which nothing has arrived for more than ``silent_ticks``. A silent node is returned once,
@@ -271,7 +271,7 @@ class PeerBatches:
         silent = []
         for node, batch in self.nodes.items():
             if batch.linked:
-                batch.live(self._transport, node)
+                batch.send_keepalive(self._transport, node)
                 if not batch.silent and ticks - batch.last_received_tick > silent_ticks:
                     batch.silent = True
                     silent.append(node)

@@ -124,7 +124,7 @@ class Replica:
         "_term",
         "_throttle",
         "applier",
-        "changes",
+        "conf_changes",
         "copying_to",
         "file_machine",
         "forked",
@@ -147,7 +147,7 @@ class Replica:
         self.quiet = False
         self.proposals = Proposals(host.outcomes)
         self.reads = PendingReads(host.outcomes, host.boot)
-        self.changes = PendingConfChanges(host.outcomes)
+        self.conf_changes = PendingConfChanges(host.outcomes)
         self.on_log_grown: Callable[[], object] | None = None
         self.on_snapshot_needed: Callable[[Message], object] | None = None
         self._idle_ticks = 0
@@ -186,7 +186,7 @@ class Replica:
                 step_down_on_removal=True,
             )
         )
-        self.applier = Applier(machine, applied, self.raw, self.proposals, self.reads, self.changes)
+        self.applier = Applier(machine, applied, self.raw, self.proposals, self.reads, self.conf_changes)
 
     # --- inputs ---------------------------------------------------------------------------------------------------
 
@@ -270,8 +270,8 @@ class Replica:
             self.proposals.expire(cutoff_tick)
         if self.reads.count:
             self.reads.expire(cutoff_tick)
-        if len(self.changes):
-            self.changes.expire(ticks)
+        if len(self.conf_changes):
+            self.conf_changes.expire(ticks)
         self.host.schedule(self)
 
     def work(self) -> None:
@@ -429,7 +429,7 @@ class Replica:
         if snapshot is not None:
             assert self._restored is not None and self._restored[0] == snapshot, "the core restored an unknown snapshot"
             if self._throttle is not None:
-                self._throttle.finish()
+                self._throttle.apply_all()
             self.applier.restore(*self._restored)
             self.forked = False
 
@@ -449,8 +449,8 @@ class Replica:
         self.applier.apply(message.entries)
         for response in message.responses:
             self.raw.step(response)
-        if self.applier.bytes_since > self.host.options.snapshot_log_bytes and self.on_log_grown is not None:
-            self.applier.bytes_since = 0
+        if self.applier.bytes_since_snapshot > self.host.options.snapshot_log_bytes and self.on_log_grown is not None:
+            self.applier.bytes_since_snapshot = 0
             self.on_log_grown()
 
     def _check_leader_change(self) -> None:
@@ -468,7 +468,7 @@ class Replica:
             self.reads.requeue()
             if raft.lead != NONE:
                 self.host.counters.leader_changes += 1
-                self.changes.leader_changed(raft.lead)
+                self.conf_changes.leader_changed(raft.lead)
                 self.proposals.leader_changed(raft.lead)
         self.machine.leader_changed(raft.lead, raft.term, raft.role == LEADER)
         self.host.schedule(self)
@@ -479,7 +479,7 @@ class Replica:
         return (
             log.last_index == log.committed == self.applier.index == log.applied
             and not log.unstable.entries
-            and not (self.proposals.count or self.reads.count or len(self.changes))
+            and not (self.proposals.count or self.reads.count or len(self.conf_changes))
         )
 
     def _maybe_quiesce(self) -> bool:
@@ -499,7 +499,7 @@ class Replica:
         last = raft.log.last_index
         if raft.lead_transferee != NONE or raft.configuration.outgoing:
             return False
-        reachable = [(node, progress) for node, progress in raft.peers if host.outbound.linked_to(node)]
+        reachable = [(node, progress) for node, progress in raft.peers if host.outbound.is_linked_to(node)]
         if any(progress.match != last or progress.state != REPLICATE for _, progress in reachable):
             return False
         voters = raft.configuration.incoming

@@ -201,7 +201,7 @@ class Proposals:
         while blocks and blocks[0].term < entries[-1].term:  # an idle group would never reach their indexes
             self.fail(blocks.popleft().callbacks, Unavailable(OVERWRITTEN))
 
-    def skipped(self, index: int) -> None:
+    def snapshot_restored(self, index: int) -> None:
         """Handle a snapshot that has replaced the log up to ``index``.
 
         The proposals in that part of the log fail with an unknown outcome.
@@ -239,7 +239,7 @@ class Proposals:
         while self._appended and self._appended[0].tick < before:
             self.fail(self._appended.popleft().callbacks, DeadlineExceeded("no majority confirmed it in time"))
 
-    def end(self, reason: str) -> None:
+    def fail_all(self, reason: str) -> None:
         """Fail all proposals, because the group is stopping on this node."""
         callbacks, self.queued_callbacks = self.queued_callbacks, []
         self.queued = []
@@ -337,7 +337,7 @@ class PendingReads:
         while self._ready and self._ready[0][2] < before:
             self._complete(self._ready.popleft()[1], DeadlineExceeded("not applied in time", outcome="not_done"))
 
-    def end(self, error: RelayError) -> None:
+    def fail_all(self, error: RelayError) -> None:
         """Fail all reads with ``error``."""
         pending = self._in_flight + self._waiting
         for _, callbacks, _ in self._ready:
@@ -381,11 +381,11 @@ class PendingConfChanges:
     def __len__(self) -> int:
         return len(self._changes) + len(self._transfers)
 
-    def proposed(self, index: int, term: int, done: Done) -> None:
+    def track_change(self, index: int, term: int, done: Done) -> None:
         """Track a membership change that was appended at ``(index, term)``."""
         self._changes.append(_PendingChange(index, term, done))
 
-    def transferring(self, until: int, node: NodeId, done: Done) -> None:
+    def track_transfer(self, until: int, node: NodeId, done: Done) -> None:
         """Track a leadership transfer to ``node``, which times out at the tick ``until``."""
         self._transfers.append(_PendingTransfer(until, node, done))
 
@@ -403,7 +403,7 @@ class PendingConfChanges:
             else:
                 self._outcomes.append((done, None, Unavailable(OVERWRITTEN)))
 
-    def skipped(self) -> None:
+    def snapshot_restored(self) -> None:
         """Handle a snapshot that has replaced the log. The pending membership changes fail with an unknown outcome."""
         changes, self._changes = self._changes, []
         for _, _, done in changes:
@@ -424,7 +424,7 @@ class PendingConfChanges:
             error = DeadlineExceeded("the other node did not take over the leadership in time")
             self._outcomes.append((transfer.done, None, error))
 
-    def end(self, reason: str) -> None:
+    def fail_all(self, reason: str) -> None:
         """Fail all requests, because the group is stopping on this node."""
         for _, _, done in (*self._changes, *self._transfers):
             self._outcomes.append((done, None, Unavailable(reason, outcome="unknown")))

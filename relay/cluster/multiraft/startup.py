@@ -21,11 +21,11 @@ the log starts at a given snapshot. The action at start-up depends on the state 
         Refuse, because the snapshot belongs to another log.
 
 The membership recorded in the log takes precedence over the configuration file. The file only defines the founders.
-After the first start, it must agree with the log, which :func:`audit` checks.
+After the first start, it must agree with the log, which :func:`check_configured_voters` checks.
 
 A node that has lost its log has also forgotten its votes, and must not vote again under the same ID. To detect a
 deleted or swapped log, the log contains the ID of its data directory, in a record under the reserved group number
-:data:`MARKER`.
+:data:`MARKER_GROUP`.
 """
 
 from __future__ import annotations
@@ -56,7 +56,7 @@ from relay.util.node_ids import NodeId
 
 FOUNDING_INDEX: Final = 1
 FOUNDING_TERM: Final = 1
-MARKER: Final = 2**32 - 1
+MARKER_GROUP: Final = 2**32 - 1
 """A reserved group number. Its only record identifies the node and the data directory to which the log belongs."""
 AUDIT_ENTRIES: Final = 1024
 """The number of entries read at a time when scanning for membership changes."""
@@ -82,7 +82,7 @@ def mark_log(stores: RaftStores, node: NodeId, incarnation: int, *, used: bool) 
     Raises:
         ConfigError: The log belongs to another directory, or has been deleted.
     """
-    log = stores.log.group(MARKER)
+    log = stores.log.group(MARKER_GROUP)
     _, recorded = log.initial_state()
     expected = ConfState(voters=(node,), learners=divmod(incarnation, 1 << 64))  # the ID's high and low halves
     if recorded == expected:
@@ -94,13 +94,13 @@ def mark_log(stores: RaftStores, node: NodeId, incarnation: int, *, used: bool) 
             "the log is empty, but this data directory had one: the node cannot return under its id; add it under a "
             "new one"
         )
-    return [stores.write(MARKER, snapshot=Snapshot(b"", 0, 0, expected))]
+    return [stores.write(MARKER_GROUP, snapshot=Snapshot(b"", 0, 0, expected))]
 
 
-def prepare(stores: RaftStores, number: int, founders: Sequence[int]) -> list[Any]:
+def prepare_log(stores: RaftStores, number: int, founders: Sequence[int]) -> list[Any]:
     """Return the log write that a group needs before it can start, if any. Raises ConfigError.
 
-    The write must be durable before :func:`begin` is called.
+    The write must be durable before :func:`restore_group` is called.
     """
     log = stores.log.group(number)
     hard_state, _ = log.initial_state()
@@ -139,8 +139,8 @@ def prepare(stores: RaftStores, number: int, founders: Sequence[int]) -> list[An
     return []
 
 
-def begin(stores: RaftStores, number: int, machine: IStateMachine) -> GroupStartState:
-    """Restore ``machine`` from the newest snapshot, blocking while it is read. Call this after :func:`prepare`."""
+def restore_group(stores: RaftStores, number: int, machine: IStateMachine) -> GroupStartState:
+    """Restore ``machine`` from the newest snapshot, blocking while it is read. Call this after :func:`prepare_log`."""
     log = stores.log.group(number)
     info, _ = stores.snapshots.newest(number)
     if info is None:
@@ -148,7 +148,7 @@ def begin(stores: RaftStores, number: int, machine: IStateMachine) -> GroupStart
         return GroupStartState(ReplicaStorage(log, state), state, log.first_index() - 1, None)
 
     snapshot = info.as_raft()
-    reader = stores.snapshots.read(stores.find(number, snapshot.index, snapshot.term))
+    reader = stores.snapshots.read(stores.find_snapshot(number, snapshot.index, snapshot.term))
     try:
         machine.restore(iter(reader))
     finally:
@@ -156,7 +156,9 @@ def begin(stores: RaftStores, number: int, machine: IStateMachine) -> GroupStart
     return GroupStartState(ReplicaStorage(log, snapshot.conf_state), snapshot.conf_state, snapshot.index, snapshot)
 
 
-def audit(number: int, log: GroupStorage, conf_state: ConfState, applied: int, *, file: Iterable[int]) -> None:
+def check_configured_voters(
+    number: int, log: GroupStorage, conf_state: ConfState, applied: int, *, file: Iterable[int]
+) -> None:
     """Raise ConfigError if the configured voters disagree with the membership in the log.
 
     ``file`` holds the IDs of the voters that the configuration file lists. The check passes if they match the voters of

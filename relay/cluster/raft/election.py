@@ -14,8 +14,8 @@ from __future__ import annotations
 from typing import Final
 
 from relay.cluster.raft.errors import RaftInvariantError
-from relay.cluster.raft.log import scan
-from relay.cluster.raft.logger import DEBUG, INFO, WARNING, emit, fail
+from relay.cluster.raft.log import any_entry_matches
+from relay.cluster.raft.logger import DEBUG, INFO, WARNING, emit, invariant_error
 from relay.cluster.raft.quorum import VOTE_LOST, VOTE_WON, joint_vote_result
 from relay.cluster.raft.read_only import ReadOnly
 from relay.cluster.raft.replication import append_entries, broadcast_append
@@ -61,7 +61,7 @@ def reset(raft: RaftState, term: int) -> None:
 
     last = raft.log.last_index
     for node, progress in raft.progress.items():
-        progress.forget(last if node == raft.id else 0, last + 1)
+        progress.reset(last if node == raft.id else 0, last + 1)
     raft.pending_conf_index = 0
     raft.uncommitted_size = 0
     raft.read_only = ReadOnly(raft.options.waiting_reads_max)
@@ -113,24 +113,24 @@ def become_leader(raft: RaftState) -> None:
     # The uncommitted tail may contain a membership change, so allow no new one until all of it is applied.
     raft.pending_conf_index = raft.log.last_index
     if not append_entries(raft, (Entry(ENTRY_NORMAL),)):
-        raise fail(raft.logger, "empty entry was dropped")
+        raise invariant_error(raft.logger, "empty entry was dropped")
     emit(raft.logger, INFO, "%x became leader at term %d", raft.id, raft.term)
 
 
 def tick_election(raft: RaftState) -> None:
     """Advance the election timer of a node that is not the leader."""
     raft.election_elapsed += 1
-    if raft.election_elapsed >= raft.randomized_election_timeout and raft.promotable():
+    if raft.election_elapsed >= raft.randomized_election_timeout and raft.is_promotable():
         raft.election_elapsed = 0
         start_election(raft)
 
 
 def start_election(raft: RaftState) -> None:
     """Start an election, after a timeout or at the application's request."""
-    hup(raft, CAMPAIGN_PRE_ELECTION if raft.options.pre_vote else CAMPAIGN_ELECTION)
+    campaign_if_eligible(raft, CAMPAIGN_PRE_ELECTION if raft.options.pre_vote else CAMPAIGN_ELECTION)
 
 
-def hup(raft: RaftState, campaign_type: str) -> None:
+def campaign_if_eligible(raft: RaftState, campaign_type: str) -> None:
     """Start a campaign if this node is eligible.
 
     In this implementation, a membership change takes effect when it is applied. (In section 4.1 of the Raft thesis, it
@@ -140,12 +140,12 @@ def hup(raft: RaftState, campaign_type: str) -> None:
     if raft.role == LEADER:
         emit(raft.logger, DEBUG, "%x ignoring MsgHup because already leader", raft.id)
         return
-    if not raft.promotable():
+    if not raft.is_promotable():
         emit(raft.logger, WARNING, "%x is unpromotable and can not campaign", raft.id)
         return
 
     log = raft.log
-    if scan(log, log.applied + 1, log.committed + 1, log.applying_size_max, _changes_membership):
+    if any_entry_matches(log, log.applied + 1, log.committed + 1, log.applying_size_max, _changes_membership):
         emit(
             raft.logger,
             WARNING,

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from relay.cluster.raft.election import CAMPAIGN_TRANSFER, become_follower, handle_vote_response, hup
+from relay.cluster.raft.election import CAMPAIGN_TRANSFER, become_follower, campaign_if_eligible, handle_vote_response
 from relay.cluster.raft.errors import ProposalDropped
 from relay.cluster.raft.log import find_conflict_by_term
 from relay.cluster.raft.logger import DEBUG, ERROR, INFO, emit
@@ -189,7 +189,7 @@ def campaign_now(raft: RaftState, message: Message) -> None:
         raft.term,
         message.from_,
     )
-    hup(raft, CAMPAIGN_TRANSFER)
+    campaign_if_eligible(raft, CAMPAIGN_TRANSFER)
 
 
 def ignore_campaign_now(raft: RaftState, message: Message) -> None:

@@ -72,7 +72,7 @@ def handle_append_response(raft: RaftState, message: Message) -> None:
     if not (has_advanced or (progress.match == index and progress.state == PROBE)):
         return
     if progress.state == REPLICATE:
-        progress.inflights.free_le(index)
+        progress.inflights.free_up_to(index)
     elif progress.state == PROBE:
         progress.become_replicate()
     elif progress.match + 1 >= raft.log.first_index():

@@ -15,7 +15,7 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from relay.cluster.raft.errors import Compacted, RaftInvariantError, StorageError, Unavailable
-from relay.cluster.raft.logger import INFO, Logger, emit, fail
+from relay.cluster.raft.logger import INFO, Logger, emit, invariant_error
 from relay.cluster.raft.storage import Storage
 from relay.cluster.raft.types import NO_LIMIT, Entry, Snapshot, limit_size
 from relay.cluster.raft.unstable import Unstable
@@ -86,7 +86,7 @@ class RaftLog:
             conflict = _find_conflict(self, self._logger, entries)
             if conflict:
                 if conflict <= self.committed:
-                    raise fail(
+                    raise invariant_error(
                         self._logger,
                         "entry %d conflict with committed entry [committed(%d)]",
                         conflict,
@@ -102,7 +102,7 @@ class RaftLog:
         """Append one or more entries, replacing any that they overlap, and return the new last index."""
         after = entries[0].index - 1
         if after < self.committed:
-            raise fail(self._logger, "after(%d) is out of range [committed(%d)]", after, self.committed)
+            raise invariant_error(self._logger, "after(%d) is out of range [committed(%d)]", after, self.committed)
 
         unstable = self.unstable
         if after == self.last_index:  # fast path: appending at the end
@@ -130,7 +130,7 @@ class RaftLog:
     def accept_applying(self, index: int, size: int, allow_unstable: bool) -> None:
         """Record that the entries up to ``index``, totalling ``size`` bytes, were handed to the state machine."""
         if self.committed < index:
-            raise fail(
+            raise invariant_error(
                 self._logger,
                 "applying(%d) is out of range [prevApplying(%d), committed(%d)]",
                 index,
@@ -147,7 +147,7 @@ class RaftLog:
     def applied_to(self, index: int, size: int) -> None:
         """Record that the state machine has applied the entries up to ``index``, totalling ``size`` bytes."""
         if self.committed < index or index < self.applied:
-            raise fail(
+            raise invariant_error(
                 self._logger,
                 "applied(%d) is out of range [prevApplied(%d), committed(%d)]",
                 index,
@@ -165,7 +165,7 @@ class RaftLog:
         """Advance the commit index to ``index``, unless it is already there or beyond."""
         if self.committed < index:
             if self.last_index < index:
-                raise fail(
+                raise invariant_error(
                     self._logger,
                     "tocommit(%d) is out of range [lastIndex(%d)]. Was the raft log corrupted, truncated, or lost?",
                     index,
@@ -249,7 +249,7 @@ class RaftLog:
         if low < self.first_index():
             raise Compacted
         if high > self.last_index + 1 or low > high:
-            raise fail(
+            raise invariant_error(
                 self._logger, "slice[%d,%d) out of bound [%d,%d]", low, high, self.first_index(), self.last_index
             )
 
@@ -259,7 +259,9 @@ class RaftLog:
         try:
             stored = tuple(self._storage.entries(low, stored_high, size_max))
         except Unavailable:
-            raise fail(self._logger, "entries[%d:%d) is unavailable from storage", low, stored_high) from None
+            raise invariant_error(
+                self._logger, "entries[%d:%d) is unavailable from storage", low, stored_high
+            ) from None
         if high <= offset or len(stored) < stored_high - low:
             return stored
         return limit_size(stored + unstable.slice(offset, high), size_max)
@@ -285,7 +287,7 @@ def find_conflict_by_term(log: RaftLog, index: int, term: int) -> tuple[int, int
     return 0, 0
 
 
-def scan(log: RaftLog, low: int, high: int, size_max: int, predicate: Callable[[Entry], bool]) -> bool:
+def any_entry_matches(log: RaftLog, low: int, high: int, size_max: int, predicate: Callable[[Entry], bool]) -> bool:
     """Return whether ``predicate`` is true for any entry from ``low`` to ``high - 1``.
 
     The entries are read in batches of at most ``size_max`` bytes.

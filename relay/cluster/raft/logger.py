@@ -44,7 +44,7 @@ def emit(logger: Logger, level: int, template: str, *values: object) -> None:
         logger.write(level, template % values)
 
 
-def fail(logger: Logger, template: str, *values: object) -> RaftInvariantError:
+def invariant_error(logger: Logger, template: str, *values: object) -> RaftInvariantError:
     """Log a violated invariant at FATAL, and return the error to raise."""
     line = template % values
     if logger.level <= FATAL:

@@ -12,7 +12,7 @@ from collections.abc import Callable
 
 from relay.cluster.raft import election, follower, leader, reads
 from relay.cluster.raft.log import RaftLog
-from relay.cluster.raft.logger import INFO, emit, fail
+from relay.cluster.raft.logger import INFO, emit, invariant_error
 from relay.cluster.raft.membership import applied_snapshot, applied_to, restore_configuration
 from relay.cluster.raft.options import Options
 from relay.cluster.raft.replication import broadcast_heartbeat, count_applied
@@ -65,7 +65,7 @@ def new_raft(options: Options) -> RaftState:
 
     if hard_state != HardState():
         if not log.committed <= hard_state.commit <= last_index:
-            raise fail(
+            raise invariant_error(
                 raft.logger,
                 "%x state.commit %d is out of range [%d, %d]",
                 raft.id,

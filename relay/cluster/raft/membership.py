@@ -3,7 +3,7 @@
 A change takes effect when its entry is *applied*. In section 4.1 of the Raft thesis, it takes effect when it is
 appended. The difference is safe under two conditions. First, only one change may be in progress, which
 ``pending_conf_index`` enforces. Second, a node must apply all committed changes before it campaigns, which
-``election.hup`` enforces.
+``election.campaign_if_eligible`` enforces.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ from relay.cluster.raft.types import (
 
 def apply_conf_change(raft: RaftState, change: ConfChangeV2) -> ConfState:
     """Apply a committed membership change. Raises :class:`BadConfChange` if it is invalid."""
-    changer = raft.changer()
+    changer = raft.create_changer()
     if leaves_joint(change):
         result = changer.leave_joint()
     else:
@@ -43,7 +43,7 @@ def apply_conf_change(raft: RaftState, change: ConfChangeV2) -> ConfState:
 
 def restore_configuration(raft: RaftState, state: ConfState) -> None:
     """Install a stored configuration, at start-up or from a snapshot."""
-    restored = switch_to(raft, *restore(raft.changer(from_empty=True), state))
+    restored = switch_to(raft, *restore(raft.create_changer(from_empty=True), state))
     expected = ConfState(
         tuple(sorted(state.voters)),
         tuple(sorted(state.learners)),

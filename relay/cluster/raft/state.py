@@ -118,7 +118,7 @@ class RaftState:
         """Return the term, vote and commit index."""
         return HardState(self.term, self.vote, self.log.committed)
 
-    def changer(self, *, from_empty: bool = False) -> Changer:
+    def create_changer(self, *, from_empty: bool = False) -> Changer:
         """Return a ``Changer`` that starts from the current configuration, or from an empty one if ``from_empty``."""
         return Changer(
             Configuration() if from_empty else self.configuration,
@@ -152,7 +152,7 @@ class RaftState:
         """Return whether there is only one voter, which is then a quorum by itself."""
         return len(self.configuration.incoming) == 1 and not self.configuration.outgoing
 
-    def promotable(self) -> bool:
+    def is_promotable(self) -> bool:
         """Return whether this node may campaign: it is a voter and has no snapshot waiting to be written."""
         own = self.progress.get(self.id)
         return own is not None and not own.is_learner and self.log.unstable.snapshot is None

@@ -59,7 +59,7 @@ class Inflights:
         self._bytes += size
         self.full = len(window) >= self._count_max or 0 < self._bytes_max <= self._bytes
 
-    def free_le(self, index: int) -> None:
+    def free_up_to(self, index: int) -> None:
         """Remove the messages that an acknowledgement of ``index`` covers."""
         window = self._window
         if not window or index < window[0][0]:
@@ -130,7 +130,7 @@ class Progress:
         other.flow_paused = self.flow_paused
         return other
 
-    def forget(self, match: int, next: int) -> None:
+    def reset(self, match: int, next: int) -> None:
         """Reset the progress, as at the start of a term."""
         self.match = match
         self.next = next

@@ -14,7 +14,7 @@ been written. It precedes the entries.
 
 from __future__ import annotations
 
-from relay.cluster.raft.logger import DEBUG, INFO, Logger, emit, fail
+from relay.cluster.raft.logger import DEBUG, INFO, Logger, emit, invariant_error
 from relay.cluster.raft.types import Entry, Snapshot
 
 
@@ -128,7 +128,9 @@ class Unstable:
 
     def _check_bounds(self, low: int, high: int) -> None:
         if low > high:
-            raise fail(self._logger, "invalid unstable.slice %d > %d", low, high)
+            raise invariant_error(self._logger, "invalid unstable.slice %d > %d", low, high)
         upper = self.offset + len(self.entries)
         if low < self.offset or high > upper:
-            raise fail(self._logger, "unstable.slice[%d,%d) out of bound [%d,%d]", low, high, self.offset, upper)
+            raise invariant_error(
+                self._logger, "unstable.slice[%d,%d) out of bound [%d,%d]", low, high, self.offset, upper
+            )

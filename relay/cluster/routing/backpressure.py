@@ -18,7 +18,7 @@ from relay.util.timer_wheel import TimerWheel
 from relay.wire.kinds import LATEST
 from relay.wire.message import Message, latest_key
 
-PACE_S: Final = 0.1
+PAUSE_S: Final = 0.1
 """The longest time for which a congested link pauses a client."""
 LATEST_MAX: Final = 10_000
 """The maximum number of keys whose newest event is saved for one peer."""
@@ -34,7 +34,7 @@ class PeerBackpressure:
         self._wheel = wheel
         self._paused_connections: dict[Any, None] = {}
 
-    def has_room(
+    def admit_record(
         self, peer_node: PeerNode, message: Message, record: bytes, sender: Any, realm: str = "", target: bytes = b""
     ) -> bool:
         """Return whether ``record`` fits in the send queue of the peer ``peer_node``.
@@ -51,32 +51,32 @@ class PeerBackpressure:
         if not waiting_bytes or waiting_bytes + len(record) <= self._queue_bytes_max:
             return True
 
-        if record and message.flags & LATEST and len(peer_node.latest) < LATEST_MAX:
-            if not peer_node.latest:
-                self._wheel.after(PACE_S, partial(self._send_saved_events, peer_node))
-            peer_node.latest[realm, target, latest_key(message)] = record
+        if record and message.flags & LATEST and len(peer_node.saved_latest_events) < LATEST_MAX:
+            if not peer_node.saved_latest_events:
+                self._wheel.call_later(PAUSE_S, partial(self._send_saved_events, peer_node))
+            peer_node.saved_latest_events[realm, target, latest_key(message)] = record
         return False
 
-    def space(self, peer: PeerNode) -> int:
+    def free_bytes(self, peer: PeerNode) -> int:
         """Return how many bytes can be sent to a peer without the risk of pausing a sender or dropping a record."""
         bytes_max = peer.frame_bytes_max - 1
-        if not peer.busy:
+        if not peer.has_backlog:
             return bytes_max
         return min(bytes_max, self._queue_bytes_max // 2 - self._batcher.waiting_bytes(peer))
 
     def _send_saved_events(self, peer_node: PeerNode) -> None:
         """Send the saved ``latest`` events once the queue has drained."""
         if self._batcher.waiting_bytes(peer_node) * 2 > self._queue_bytes_max:
-            self._wheel.after(PACE_S, partial(self._send_saved_events, peer_node))
+            self._wheel.call_later(PAUSE_S, partial(self._send_saved_events, peer_node))
             return
 
-        latest, peer_node.latest = peer_node.latest, {}
+        latest, peer_node.saved_latest_events = peer_node.saved_latest_events, {}
         for record in latest.values():
             self._batcher.send(peer_node, record)
 
     def _pause_sender(self, connection: Any) -> None:
         if not self._paused_connections:
-            self._wheel.after(PACE_S, self._resume_senders)
+            self._wheel.call_later(PAUSE_S, self._resume_senders)
         if connection not in self._paused_connections:
             self.pause_count += 1
             self._paused_connections[connection] = None

@@ -18,8 +18,8 @@ from relay.cluster.routing.codec import (
     INTEREST_ACK,
     LANE,
     counts_record,
-    frame_of,
     interest_record,
+    join_records,
     plain_record,
 )
 from relay.cluster.routing.interest import InterestCursor, LocalInterest
@@ -62,7 +62,7 @@ class RecordBatcher:
         """
         peer.records.append(record)
         peer.sent += count
-        peer.size += len(record)
+        peer.record_bytes += len(record)
         if not self._flush_scheduled:
             self.flush_later()
 
@@ -77,24 +77,24 @@ class RecordBatcher:
         self._flush_scheduled = False
         for peer in self._peers:
             cursor = peer.interest_cursor
-            if peer.records or peer.counts or peer.ack_due or (cursor is not None and not cursor.done):
+            if peer.records or peer.counts or peer.ack_due or (cursor is not None and not cursor.is_caught_up):
                 self._flush_peer(peer)
 
     def waiting_bytes(self, peer: PeerNode) -> int:
         """Return the number of unsent bytes for a peer, here and in the transport."""
-        return peer.size + self._transport.waiting_bytes(peer.node, LANE)
+        return peer.record_bytes + self._transport.waiting_bytes(peer.node, LANE)
 
     def _flush_peer(self, peer: PeerNode) -> None:
         records = peer.records
         counts = peer.counts
         peer.records = []
         peer.counts = []
-        peer.size = 0
-        if not peer.up:
+        peer.record_bytes = 0
+        if not peer.is_linked:
             return
 
         cursor = peer.interest_cursor
-        has_changes = cursor is not None and not cursor.done
+        has_changes = cursor is not None and not cursor.is_caught_up
         congested = has_changes and self._transport.waiting_bytes(peer.node, LANE) * 2 > self._queue_bytes_max
         if peer.ack_due and not congested:  # the peer takes an ack to mean that our interest is current
             peer.ack_due = False
@@ -104,15 +104,15 @@ class RecordBatcher:
 
         if has_changes and cursor is not None:
             if not congested:
-                version, changes, reset = cursor.next()
+                version, changes, reset = cursor.next_changes()
                 records.insert(0, interest_record(version, changes, reset=reset))
-                if not cursor.done:
+                if not cursor.is_caught_up:
                     self._clock.callLater(0, self.flush_later)
             else:
                 self._clock.callLater(CONGESTED_RETRY_S, self.flush_later)
 
         self._write_records(peer, records)
-        peer.busy = self._transport.waiting_bytes(peer.node, LANE) > 0
+        peer.has_backlog = self._transport.waiting_bytes(peer.node, LANE) > 0
 
     def _write_records(self, peer: PeerNode, records: list[bytes]) -> None:
         start = size = 0
@@ -126,7 +126,7 @@ class RecordBatcher:
             self._write_frame(peer, records[start:])
 
     def _write_frame(self, peer: PeerNode, records: list[bytes]) -> None:
-        accepted = self._transport.send(peer.node, LANE, frame_of(records))
+        accepted = self._transport.send(peer.node, LANE, join_records(records))
         if not accepted and peer.interest_cursor is not None:
             # The link is overfull or lost. The frame may have contained interest changes, so resend them.
             peer.interest_cursor = InterestCursor(self._interest, self._interest.boot, peer.acked_version)

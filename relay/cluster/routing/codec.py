@@ -86,10 +86,10 @@ QUEUE_REQUEST: Final = 12
 QUEUE_REPLY: Final = 13
 PEER_REQUEST: Final = 14
 PEER_RESPONSE: Final = 15
-WORK: Final = 32
-WORKED: Final = 33
-LED_WORK: Final = 34
-LED_WORKED: Final = 35
+WORKER_REQUEST: Final = 32
+WORKER_RESPONSE: Final = 33
+LEADER_REQUEST: Final = 34
+LEADER_RESPONSE: Final = 35
 WORKER_TABLE: Final = 36
 CIRCUIT_TABLE: Final = 37
 FORWARDED: Final = 38
@@ -106,7 +106,7 @@ NO_REALM: Final = b"-"
 
 These records need no realm, because their number identifies the call.
 """
-ORIGINS_KNOWN_MAX: Final = 20_000
+CACHED_ORIGINS_MAX: Final = 20_000
 """The maximum number of entries in an ``OriginCache``, which is cleared when it is full."""
 
 _RECORD_HEADER: Final = Struct("<IBB")
@@ -122,18 +122,18 @@ _MESSAGE_FIXED_BYTES: Final = _MESSAGE.size - 4
 _PREFIX: Final = bytes((BATCH,))
 
 T = TypeVar("T")
-Error = tuple[int, str, bool, str]
+EncodedError = tuple[int, str, bool, str]
 """An encoded error: code, message, whether it is temporary, and outcome."""
 
 encode: Final = msgspec.msgpack.Encoder().encode
 
 
-def frame_of(records: list[bytes]) -> bytes:
+def join_records(records: list[bytes]) -> bytes:
     """Join records into one frame."""
     return _PREFIX + b"".join(records)
 
 
-def records_of(frame: bytes) -> Iterator[tuple[int, int, int, int]]:
+def iter_records(frame: bytes) -> Iterator[tuple[int, int, int, int]]:
     """Yield the op, flags and content offsets (start, end) of each record. Raises ``RemoteProtocolError``."""
     offset = 1  # skip the frame's kind
     size = len(frame)
@@ -205,7 +205,7 @@ class OriginCache:
 
     def _decode_and_cache(self, origin: bytes) -> tuple[str, Sender | None]:
         decoded_origin = read_origin(origin)
-        if len(self._cache) >= ORIGINS_KNOWN_MAX:
+        if len(self._cache) >= CACHED_ORIGINS_MAX:
             self._cache.clear()
         self._cache[origin] = decoded_origin
         return decoded_origin
@@ -249,12 +249,12 @@ def read_counts(frame: bytes, start: int, end: int) -> list[tuple[int, int, int]
     return [_COUNT.unpack_from(frame, offset) for offset in range(start, end, _COUNT.size)]
 
 
-def error_row(error: RelayError | None) -> Error | None:
+def encode_error(error: RelayError | None) -> EncodedError | None:
     """Convert an error to its wire form."""
     return None if error is None else (number_of(error), str(error), error.temporary, error.outcome)
 
 
-def error_of(row: Error | None) -> RelayError | None:
+def decode_error(row: EncodedError | None) -> RelayError | None:
     """Rebuild an error from its wire form."""
     if row is None:
         return None

@@ -105,7 +105,7 @@ class DeviceClaims:
 
         peer_count = self._send_claim(realm, target, answered)
         if peer_count:
-            claim.timer = self._wheel.after(self._wait_s, lambda: claim.end(refused=False))
+            claim.timer = self._wheel.call_later(self._wait_s, lambda: claim.end(refused=False))
         else:
             claim.end(refused=False)
 

@@ -13,7 +13,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 
-from relay.cluster.routing.interest import CHANNEL, HERE, OCCUPIED, PROCEDURE, SESSION, STEP, USER, WATCHED
+from relay.cluster.routing.interest import CHANNEL, HERE, KEYS_PER_STEP, OCCUPIED, PROCEDURE, SESSION, USER, WATCHED
 from relay.cluster.routing.sharded_dict import ShardedBitmaskDict
 from relay.util.node_ids import NodeMask
 from relay.wire.names import GROUP_PREFIX, PatternTable, is_pattern
@@ -29,17 +29,17 @@ class PeerInterest:
         bit: The peer's bit in node bitmasks.
         boot: Identifies the current run of the peer's process.
         version: The last version of its interest that was received, or 0 if the copy is incomplete.
-        syncing: Whether the peer is in the middle of sending a full copy of its interest.
+        is_syncing: Whether the peer is in the middle of sending a full copy of its interest.
     """
 
-    __slots__ = ("bit", "bits", "boot", "stale", "syncing", "version")
+    __slots__ = ("bit", "boot", "flags_by_key", "is_syncing", "stale", "version")
 
     def __init__(self, bit: NodeMask) -> None:
         self.bit = bit
         self.boot = 0
         self.version = 0
-        self.syncing = False
-        self.bits: ShardedBitmaskDict[Key] = ShardedBitmaskDict()
+        self.is_syncing = False
+        self.flags_by_key: ShardedBitmaskDict[Key] = ShardedBitmaskDict()
         self.stale: ShardedBitmaskDict[Key] = ShardedBitmaskDict()
         """Entries that the peer announced earlier, but has not repeated since it began resending everything.
 
@@ -81,15 +81,23 @@ class RealmDirectory:
     """The routing table of one realm: the nodes with subscribers, presence watchers, users and providers.
 
     ``providers[key][bit]`` describes the providers of one procedure on one node, as an integer built by
-    ``provider_selection.value_of``. ``key`` is the procedure's registered name or pattern, and ``bit`` identifies the
+    ``provider_selection.pack_providers``. ``key`` is the procedure's registered name or pattern, and ``bit`` identifies the
     node.
     """
 
-    __slots__ = ("groups", "members", "occupied", "provider_patterns", "providers", "users", "watchers")
+    __slots__ = (
+        "occupied",
+        "provider_patterns",
+        "providers",
+        "shared_subscriptions",
+        "subscribers",
+        "users",
+        "watchers",
+    )
 
     def __init__(self) -> None:
-        self.members = NameIndex()
-        self.groups: PatternTable[tuple[str, int]] = PatternTable()
+        self.subscribers = NameIndex()
+        self.shared_subscriptions: PatternTable[tuple[str, int]] = PatternTable()
         """The shared subscriptions on other nodes, by pattern.
 
         Each value is a pair: the subscription's name, and the bit of one node on which it has subscribers.
@@ -101,20 +109,20 @@ class RealmDirectory:
         self.provider_patterns: PatternTable[str] = PatternTable()
 
     @property
-    def empty(self) -> bool:
+    def is_empty(self) -> bool:
         """Whether the table has no entries."""
         return not (
             self.users
             or self.occupied
             or self.providers
-            or self.members.names
+            or self.subscribers.names
             or self.watchers.names
-            or len(self.members.patterns)
+            or len(self.subscribers.patterns)
             or len(self.watchers.patterns)
-            or len(self.groups)
+            or len(self.shared_subscriptions)
         )
 
-    def provide(self, key: str, bit: NodeMask, value: int) -> None:
+    def set_providers(self, key: str, bit: NodeMask, value: int) -> None:
         """Record a node's providers of a procedure. A ``value`` of 0 removes them."""
         providers_by_node = self.providers.setdefault(key, {})
         name = key.partition("\n")[0]
@@ -141,9 +149,9 @@ class InterestDirectory:
 
     def __init__(self, on_occupancy: Callable[[Key, bool], object]) -> None:
         self.realms: dict[str, RealmDirectory] = {}
-        self.sessions: ShardedBitmaskDict[str] = ShardedBitmaskDict()
+        self.migrated_sessions: ShardedBitmaskDict[str] = ShardedBitmaskDict()
         """The current node of each session that has migrated away from the node that issued its ID."""
-        self.groups = 0
+        self.shared_subscription_count = 0
         """The number of shared subscriptions on other nodes. One that has subscribers on two nodes counts twice."""
         self._on_occupancy = on_occupancy
 
@@ -154,9 +162,9 @@ class InterestDirectory:
         everything.
         """
         if reset:
-            interest.stale = interest.bits.copy()
+            interest.stale = interest.flags_by_key.copy()
             interest.version = 0
-            interest.syncing = True
+            interest.is_syncing = True
 
         stale = interest.stale or None
         for kind, realm, name, bits in changes:
@@ -167,15 +175,15 @@ class InterestDirectory:
 
         if version:
             interest.version = version
-            interest.syncing = False
+            interest.is_syncing = False
 
     def mark_stale(self, interest: PeerInterest) -> None:
         """Mark all entries of a lost peer as stale, for ``sweep`` to remove."""
         interest.boot = interest.version = 0
-        interest.syncing = False
-        interest.stale = interest.bits.copy()
+        interest.is_syncing = False
+        interest.stale = interest.flags_by_key.copy()
 
-    def sweep(self, interest: PeerInterest, limit: int = STEP) -> bool:
+    def sweep(self, interest: PeerInterest, limit: int = KEYS_PER_STEP) -> bool:
         """Remove up to ``limit`` stale entries of a peer, and return whether any remain."""
         stale = interest.stale
         for _ in range(min(limit, len(stale))):
@@ -183,14 +191,14 @@ class InterestDirectory:
         return bool(stale)
 
     def _set_flags(self, interest: PeerInterest, key: Key, flags: int) -> None:
-        old_flags = interest.bits.put(key, flags)
+        old_flags = interest.flags_by_key.put(key, flags)
         changed_flags = old_flags ^ flags
         if not changed_flags:
             return
 
         kind, realm, name = key
         if kind == SESSION:
-            _set_bit(self.sessions, name, interest.bit, bool(flags & HERE))
+            _set_bit(self.migrated_sessions, name, interest.bit, bool(flags & HERE))
         if kind not in (CHANNEL, USER, PROCEDURE):
             return  # not part of a realm, or from a newer version
 
@@ -202,19 +210,19 @@ class InterestDirectory:
         if kind == USER:
             _set_bit(realm_directory.users, name, bit, bool(flags & HERE))
         elif kind == PROCEDURE:
-            realm_directory.provide(name, bit, flags)
+            realm_directory.set_providers(name, bit, flags)
         elif name.startswith(GROUP_PREFIX):
             if changed_flags & HERE:
                 self._update_shared_subscription(realm_directory, name, bit, bool(flags & HERE))
         else:
             if changed_flags & HERE:
-                realm_directory.members.set(name, bit, bool(flags & HERE))
+                realm_directory.subscribers.set(name, bit, bool(flags & HERE))
             if changed_flags & WATCHED:
                 realm_directory.watchers.set(name, bit, bool(flags & WATCHED))
             if changed_flags & OCCUPIED and _set_bit(realm_directory.occupied, name, bit, bool(flags & OCCUPIED)):
                 self._on_occupancy(key, bool(flags & OCCUPIED))
 
-        if not flags and realm_directory.empty:
+        if not flags and realm_directory.is_empty:
             self.realms.pop(realm, None)
 
     def _update_shared_subscription(
@@ -222,29 +230,29 @@ class InterestDirectory:
     ) -> None:
         pattern = name.removeprefix(GROUP_PREFIX).partition(".")[2]
         if present:
-            if realm_directory.groups.add(pattern, (name, bit)):
-                self.groups += 1
-        elif realm_directory.groups.remove(pattern, (name, bit)):
-            self.groups -= 1
+            if realm_directory.shared_subscriptions.add(pattern, (name, bit)):
+                self.shared_subscription_count += 1
+        elif realm_directory.shared_subscriptions.remove(pattern, (name, bit)):
+            self.shared_subscription_count -= 1
 
     # --- lookups --------------------------------------------------------------------------------------------------
 
-    def members(self, realm: str, name: str) -> NodeMask:
+    def nodes_with_subscribers(self, realm: str, name: str) -> NodeMask:
         """Return the nodes with subscribers of a channel, or of a pattern that matches it."""
         realm_directory = self.realms.get(realm)
-        return 0 if realm_directory is None else realm_directory.members.find(name)
+        return 0 if realm_directory is None else realm_directory.subscribers.find(name)
 
-    def watchers(self, realm: str, name: str) -> NodeMask:
+    def nodes_with_watchers(self, realm: str, name: str) -> NodeMask:
         """Return the nodes with clients that watch a channel's presence."""
         realm_directory = self.realms.get(realm)
         return 0 if realm_directory is None else realm_directory.watchers.find(name)
 
-    def occupied(self, realm: str, name: str) -> NodeMask:
+    def nodes_with_members(self, realm: str, name: str) -> NodeMask:
         """Return the nodes where a channel has members, including disconnected ones that may return."""
         realm_directory = self.realms.get(realm)
         return 0 if realm_directory is None else realm_directory.occupied.get(name)
 
-    def users(self, realm: str, user: str) -> NodeMask:
+    def nodes_with_user(self, realm: str, user: str) -> NodeMask:
         """Return the nodes with sessions of a user."""
         realm_directory = self.realms.get(realm)
         return 0 if realm_directory is None else realm_directory.users.get(user)

@@ -11,9 +11,9 @@ from relay.cluster.routing.codec import PeerInfo, encode, message_record
 from relay.cluster.routing.directory import InterestDirectory
 from relay.cluster.routing.fastpath import FastPathArrivals
 from relay.cluster.routing.inbound import InboundDispatcher
-from relay.cluster.routing.interest import OCCUPIED, STEP, Key, LocalInterest
+from relay.cluster.routing.interest import KEYS_PER_STEP, OCCUPIED, Key, LocalInterest
 from relay.cluster.routing.interest_announcer import InterestAnnouncer
-from relay.cluster.routing.outbound import NOTHING, RemoteNodes
+from relay.cluster.routing.outbound import EMPTY_MESSAGE, RemoteNodes
 from relay.cluster.routing.peers import MessageOptions, PeerNode, PeerNodes
 from relay.cluster.routing.remote_presence import RemotePresence
 from relay.interfaces import ILocalNode, INodeTransport
@@ -51,10 +51,10 @@ class MessageExchange:
         reports: Returns whether this node is configured to report lifecycle events anywhere.
 
     Attributes:
-        delivery: Sends local clients' messages to other nodes.
-        arrivals: Handles the records that other nodes send.
+        remote_nodes: Sends local clients' messages to other nodes.
+        inbound: Handles the records that other nodes send.
         interest, directory: The channels, users and procedures of this node, and those of its peers.
-        mirror: The remote members of channels that are watched locally.
+        remote_presence: The remote members of channels that are watched locally.
         peers: The peer nodes and their links.
     """
 
@@ -83,20 +83,20 @@ class MessageExchange:
 
         self.interest = LocalInterest(boot)
         self.directory = InterestDirectory(self._occupancy_changed)
-        self.mirror = RemotePresence(options.members_max, self._notify_watchers)
+        self.remote_presence = RemotePresence(options.members_max, self._notify_watchers)
         self.peers = PeerNodes(
             transport, self.interest, self.directory, clock, at_turn_end, options, self._peer_info, self
         )
-        self.announcements = InterestAnnouncer(self.peers, self.interest, wheel)
-        self.delivery = RemoteNodes(
-            node, local_node, self.peers, self.announcements, self.directory, self.mirror, wheel, random
+        self.announcer = InterestAnnouncer(self.peers, self.interest, wheel)
+        self.remote_nodes = RemoteNodes(
+            node, local_node, self.peers, self.announcer, self.directory, self.remote_presence, wheel, random
         )
-        delivery = self.delivery
-        self.arrivals = InboundDispatcher(
-            node, local_node, self.peers, delivery.queries, delivery.calls, delivery.claims, self.mirror
+        delivery = self.remote_nodes
+        self.inbound = InboundDispatcher(
+            node, local_node, self.peers, delivery.queries, delivery.calls, delivery.claims, self.remote_presence
         )
 
-    def follow(self, on_lost: Callable[[NodeId], object], on_ready: Callable[[NodeId], object]) -> None:
+    def add_peer_callbacks(self, on_lost: Callable[[NodeId], object], on_ready: Callable[[NodeId], object]) -> None:
         """Register two callbacks, each of which receives a node number.
 
         ``on_lost`` is called when messages can no longer be sent to a peer. ``on_ready`` is called when a peer appears
@@ -109,15 +109,15 @@ class MessageExchange:
         """Start handling incoming records. Links may already be up."""
         fast_path = self.local_node.lane
         if fast_path is None:
-            self.peers.start(self.arrivals.dispatch)
+            self.peers.start(self.inbound.dispatch)
         else:
-            arrivals = FastPathArrivals(fast_path, self.arrivals, self.delivery.calls, self.local_node)
+            arrivals = FastPathArrivals(fast_path, self.inbound, self.remote_nodes.calls, self.local_node)
             self.peers.start(arrivals.dispatch)
 
     def stop(self) -> None:
         """Stop all timers."""
         self.peers.stop()
-        self.delivery.meeting.stop()
+        self.remote_nodes.meeting.stop()
 
     def _peer_info(self, link: int) -> PeerInfo:
         return PeerInfo(
@@ -131,7 +131,7 @@ class MessageExchange:
 
     def _occupancy_changed(self, key: Key, occupied: bool) -> None:
         """Handle a channel getting its first remote member, or losing its last."""
-        if not self.interest.bits.get(key, 0) & OCCUPIED:
+        if not self.interest.flags_by_key.get(key, 0) & OCCUPIED:
             _, realm, channel = key
             self.local_node.occupied(realm, channel, occupied)
 
@@ -140,10 +140,10 @@ class MessageExchange:
 
     def _close_older_device_sessions(self, peer: PeerNode, devices: Iterator[tuple[str, str, str, str, bool]]) -> None:
         for index, (realm, user, device, age, connected) in enumerate(devices):
-            if self.directory.users(realm, user) & peer.interest.bit:
+            if self.directory.nodes_with_user(realm, user) & peer.interest.bit:
                 target = encode(Target.for_older_session(user, device, age, connected=connected))
-                self.peers.batcher.send(peer, message_record(realm.encode(), NOTHING, target))
-            if index >= STEP:
+                self.peers.batcher.send(peer, message_record(realm.encode(), EMPTY_MESSAGE, target))
+            if index >= KEYS_PER_STEP:
                 self._clock.callLater(0, self._close_older_device_sessions, peer, devices)
                 return
 
@@ -154,9 +154,9 @@ class MessageExchange:
 
         Peers acknowledge each change to this node's channels, users or procedures.
         """
-        self.announcements.check_acks()
+        self.announcer.check_acks()
 
-    def usable(self, peer: PeerNode) -> None:
+    def peer_usable(self, peer: PeerNode) -> None:
         """Tell the core that ``peer`` can now be sent messages.
 
         The core can then send its announcements about migrated sessions ahead of any client's message.
@@ -174,13 +174,13 @@ class MessageExchange:
 
     def peer_expired(self, peer: PeerNode) -> None:
         """Remove the channel members of a node that has restarted or has been absent for too long."""
-        self.mirror.node_lost(peer.interest.bit)
+        self.remote_presence.node_lost(peer.interest.bit)
 
     def peer_lost(self, peer: PeerNode) -> None:
         """Fail the pending requests to a node that can no longer be reached. The node may still have executed them."""
-        peer.latest.clear()
-        self.delivery.queries.node_lost(peer.interest.bit)
-        self.delivery.calls.node_lost(peer.interest.bit)
+        peer.saved_latest_events.clear()
+        self.remote_nodes.queries.node_lost(peer.interest.bit)
+        self.remote_nodes.calls.node_lost(peer.interest.bit)
         for on_lost in self._on_lost:
             on_lost(peer.node)
 
@@ -191,12 +191,12 @@ class MessageExchange:
         nodes, only one session is kept: a connected session is preferred to a disconnected one, and otherwise the newer
         session wins. If both nodes provide a procedure whose policy is ``single``, one of the providers is removed.
         """
-        for realm, user, device in self.delivery.claims:
+        for realm, user, device in self.remote_nodes.claims:
             claim = encode(Target(internode.DEVICE, user, device))
-            self.peers.batcher.send(peer, message_record(realm.encode(), NOTHING, claim))
+            self.peers.batcher.send(peer, message_record(realm.encode(), EMPTY_MESSAGE, claim))
 
         self._resolve_duplicates(peer)
         for on_ready in self._on_peer_ready:
             on_ready(peer.node)
-        for realm, channel in list(self.mirror.channels_on(peer.interest.bit)):
-            self.delivery.comparisons.begin(peer.interest.bit, realm, channel)
+        for realm, channel in list(self.remote_presence.channels_to_resync(peer.interest.bit)):
+            self.remote_nodes.presence_resync.resync_channel(peer.interest.bit, realm, channel)

@@ -42,7 +42,7 @@ class DecodeCache(dict[bytes, T | None]):
             decoded = self._read(packed)
         except (RemoteProtocolError, msgspec.DecodeError, UnicodeDecodeError, RecursionError):
             return None
-        if len(self) >= codec.ORIGINS_KNOWN_MAX:
+        if len(self) >= codec.CACHED_ORIGINS_MAX:
             self.clear()
         self[packed] = decoded
         return decoded
@@ -86,7 +86,7 @@ class FastPathArrivals:
 
             if unhandled_start < offset:
                 is_whole_frame = offset - unhandled_start == size - 1
-                unhandled = frame if is_whole_frame else codec.frame_of([frame[unhandled_start:offset]])
+                unhandled = frame if is_whole_frame else codec.join_records([frame[unhandled_start:offset]])
                 self._dispatcher.dispatch(peer, unhandled)
 
     def _delivery_failed(self, error: Exception) -> None:

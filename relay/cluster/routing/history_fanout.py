@@ -53,9 +53,9 @@ class HistoryFanout:
         for append in batch:
             publication = Publication(append.offset, append.at_ms, append.expires_ms, append.frame, append.retained)
             row = (append.realm, append.channel, append.epoch, publication)
-            node_mask = peers.usable
+            node_mask = peers.usable_mask
             if not append.retained:
-                node_mask &= self._directory.members(append.realm, append.channel)
+                node_mask &= self._directory.nodes_with_subscribers(append.realm, append.channel)
             for peer in peers.in_mask(node_mask) if node_mask else ():
                 worker = self._rpc.process_id(peer.node)
                 if worker < 0:
@@ -72,7 +72,7 @@ class HistoryFanout:
 
         if self._waiting_publishers or self._is_congested():
             if not self._waiting_publishers:
-                self._wheel.after(POLL_INTERVAL_S, self._poll_congestion)
+                self._wheel.call_later(POLL_INTERVAL_S, self._poll_congestion)
             self._waiting_publishers.append(done)
         else:
             done()
@@ -84,8 +84,10 @@ class HistoryFanout:
         Once that worker has caught up, it is sent a ``missed`` notice.
         """
         peers = self._peers
-        node_mask = peers.usable if publication.retained else self._directory.members(realm, channel)
-        for peer in peers.in_mask(node_mask & peers.usable):
+        node_mask = (
+            peers.usable_mask if publication.retained else self._directory.nodes_with_subscribers(realm, channel)
+        )
+        for peer in peers.in_mask(node_mask & peers.usable_mask):
             worker = self._rpc.process_id(peer.node)
             if worker < 0 or worker in self._lost_workers:
                 continue
@@ -98,21 +100,21 @@ class HistoryFanout:
     def _await_drain(self, worker: int) -> None:
         peer = self._peers.by_node.get(self._rpc.node_of(worker))
         if peer is not None and self._peers.batcher.waiting_bytes(peer) > CONGESTED_BYTES:
-            self._wheel.after(POLL_INTERVAL_S, lambda: self._await_drain(worker))
+            self._wheel.call_later(POLL_INTERVAL_S, lambda: self._await_drain(worker))
         else:
             self.worker_ready(worker)
 
     def _is_congested(self) -> bool:
         peers = self._peers
-        for peer in peers.in_mask(peers.usable):
-            is_busy_worker = peer.busy and self._rpc.process_id(peer.node) >= 0
+        for peer in peers.in_mask(peers.usable_mask):
+            is_busy_worker = peer.has_backlog and self._rpc.process_id(peer.node) >= 0
             if is_busy_worker and peers.batcher.waiting_bytes(peer) > CONGESTED_BYTES:
                 return True
         return False
 
     def _poll_congestion(self) -> None:
         if self._is_congested():
-            self._wheel.after(POLL_INTERVAL_S, self._poll_congestion)
+            self._wheel.call_later(POLL_INTERVAL_S, self._poll_congestion)
             return
         waiting, self._waiting_publishers = self._waiting_publishers, deque()
         for done in waiting:
@@ -130,7 +132,7 @@ class HistoryFanout:
             function()
         else:
             boot = peer.interest.boot
-            self._wheel.after(POLL_INTERVAL_S, lambda: self.when_synced(worker, version, function, boot))
+            self._wheel.call_later(POLL_INTERVAL_S, lambda: self.when_synced(worker, version, function, boot))
 
     def worker_lost(self, worker: int) -> None:
         """Record that a worker has exited or gone silent."""

@@ -22,9 +22,9 @@ from relay.cluster.routing.codec import (
     RESET,
     OriginCache,
     encode,
+    iter_records,
     message_record,
     numbered_record,
-    records_of,
 )
 from relay.cluster.routing.device_claims import DeviceClaims
 from relay.cluster.routing.peers import PeerNode, PeerNodes
@@ -48,7 +48,7 @@ ANSWERS: Final[dict[str, Any]] = {
 _TARGET: Final = msgspec.msgpack.Decoder(Target)
 _QUERY: Final = msgspec.msgpack.Decoder(PresenceQuery)
 _ANSWER: Final = msgspec.msgpack.Decoder(tuple[str, bytes])
-_ERROR: Final = msgspec.msgpack.Decoder(codec.Error)
+_ERROR: Final = msgspec.msgpack.Decoder(codec.EncodedError)
 
 OnQueueRequest = Callable[[int, str, bytes, Message], object]
 
@@ -97,7 +97,7 @@ class InboundDispatcher:
         handlers = self._handlers
         source = self._source
         try:
-            for op, flags, start, end in records_of(frame):
+            for op, flags, start, end in iter_records(frame):
                 source.node = 0  # clear the previous record's source
                 handle = handlers.get(op)
                 if handle is None:
@@ -170,7 +170,7 @@ class InboundDispatcher:
                 raise RemoteProtocolError(f"a target that cannot be read: {error}") from None
             if target.move or target.text:
                 return target  # used only once, so not worth caching
-            if len(self._targets) >= codec.ORIGINS_KNOWN_MAX:
+            if len(self._targets) >= codec.CACHED_ORIGINS_MAX:
                 self._targets.clear()
             self._targets[packed] = target
         return target
@@ -185,7 +185,7 @@ class InboundDispatcher:
             self._record_failure(message, error)
             error = errors.InternalError()
         if number:
-            record = numbered_record(codec.ANSWER, number, codec.error_row(error), ERROR)
+            record = numbered_record(codec.ANSWER, number, codec.encode_error(error), ERROR)
             self._peers.batcher.send(peer, record)
 
     def _record_failure(self, message: Message, error: BaseException) -> None:
@@ -223,7 +223,7 @@ class InboundDispatcher:
         number, packed = codec.read_number(frame, start, end)
         answer: Any
         if flags & ERROR:
-            answer = codec.error_of(_decode(_ERROR, packed))
+            answer = codec.decode_error(_decode(_ERROR, packed))
         else:
             kind, text = _decode(_ANSWER, packed)
             if kind not in ANSWERS:
@@ -253,7 +253,9 @@ class InboundDispatcher:
 
     # --- queues ---------------------------------------------------------------------------------------------------
 
-    def share_queues(self, on_request: OnQueueRequest, on_reply: Callable[[int, str, Message], object]) -> None:
+    def register_queue_handlers(
+        self, on_request: OnQueueRequest, on_reply: Callable[[int, str, Message], object]
+    ) -> None:
         """Register the handlers for queue records.
 
         Args:
@@ -280,7 +282,7 @@ class InboundDispatcher:
 
     # --- workers of one node ------------------------------------------------------------------------------------------
 
-    def share_work(self, op: int, on_record: Callable[[int, int, memoryview], object]) -> None:
+    def register_record_handler(self, op: int, on_record: Callable[[int, int, memoryview], object]) -> None:
         """Register ``on_record(node, number, content)`` as the handler for records of type ``op``."""
 
         def handle(peer: PeerNode, frame: bytes, flags: int, start: int, end: int) -> None:

@@ -26,7 +26,7 @@ USER: Final = 2
 PROCEDURE: Final = 3
 """The kind of key that names a procedure.
 
-Instead of flags, its value holds the number of providers and their policy (see ``provider_selection.value_of``).
+Instead of flags, its value holds the number of providers and their policy (see ``provider_selection.pack_providers``).
 """
 SESSION: Final = 4
 """The kind of key that names a session that has migrated to this node."""
@@ -50,7 +50,7 @@ CHANGES_MIN: Final = 2048
 Between ``CHANGES_MIN`` and ``CHANGES_MAX``, the journal retains as many changes as the table has keys. Replaying more
 changes than that would cost as much as sending a full copy.
 """
-STEP: Final = 250
+KEYS_PER_STEP: Final = 250
 """The maximum number of keys in one record. A full record takes 0.1 ms to encode and 1 ms to apply."""
 
 Key = tuple[int, str, str]
@@ -65,50 +65,50 @@ class LocalInterest:
     ``boot`` is an ID that changes whenever this process restarts.
     """
 
-    __slots__ = ("_journal", "bits", "boot", "oldest", "version")
+    __slots__ = ("_journal", "boot", "flags_by_key", "oldest_version", "version")
 
     def __init__(self, boot: int) -> None:
         self.boot = boot
         self.version = 1
-        self.oldest = 1
+        self.oldest_version = 1
         """The journal holds all changes after this version."""
-        self.bits: dict[Key, int] = {}
+        self.flags_by_key: dict[Key, int] = {}
         self._journal: list[Key] = []
 
     def set(self, key: Key, bit: int, present: bool) -> bool:
         """Set or clear ``bit`` for ``key``, and return whether that changed anything."""
-        flags = self.bits.get(key, 0)
+        flags = self.flags_by_key.get(key, 0)
         return self.put(key, flags | bit if present else flags & ~bit)
 
     def put(self, key: Key, flags: int) -> bool:
         """Replace the bits of ``key``, removing it if they are 0. Return whether that changed anything."""
-        if flags == self.bits.get(key, 0):
+        if flags == self.flags_by_key.get(key, 0):
             return False
         if flags:
-            self.bits[key] = flags
+            self.flags_by_key[key] = flags
         else:
-            del self.bits[key]
+            del self.flags_by_key[key]
 
         self.version += 1
         self._journal.append(key)
-        retained = min(CHANGES_MAX, max(CHANGES_MIN, len(self.bits)))
+        retained = min(CHANGES_MAX, max(CHANGES_MIN, len(self.flags_by_key)))
         if len(self._journal) >= 2 * retained:
-            self.oldest = self.version - retained
+            self.oldest_version = self.version - retained
             del self._journal[:-retained]
         return True
 
-    def since(self, version: int, limit: int) -> tuple[int, list[Change]]:
+    def changes_since(self, version: int, limit: int) -> tuple[int, list[Change]]:
         """Return the changes after ``version``, reading at most ``limit`` journal entries.
 
         The result is a pair: the version reached, and the changes.
         """
-        start = version - self.oldest
+        start = version - self.oldest_version
         keys = dict.fromkeys(self._journal[start : start + limit])
-        return min(version + limit, self.version), self.now(keys)
+        return min(version + limit, self.version), self.current_values(keys)
 
-    def now(self, keys: Iterable[Key]) -> list[Change]:
+    def current_values(self, keys: Iterable[Key]) -> list[Change]:
         """Return a ``Change`` with the current flags of each key in ``keys``."""
-        bits = self.bits
+        bits = self.flags_by_key
         return [(*key, bits.get(key, 0)) for key in keys]
 
 
@@ -129,14 +129,14 @@ class InterestCursor:
         self.sent_version = version if boot == interest.boot and version <= interest.version else 0
 
     @property
-    def done(self) -> bool:
+    def is_caught_up(self) -> bool:
         """Whether everything has been sent to the peer.
 
         This is False until the first record has been produced, so that the peer gets one even if nothing has changed.
         """
         return self._started and self._unsent_keys is None and self.sent_version == self._interest.version
 
-    def next(self, limit: int = STEP) -> tuple[int, list[Change], bool]:
+    def next_changes(self, limit: int = KEYS_PER_STEP) -> tuple[int, list[Change], bool]:
         """Return the next batch of changes to send, as ``(version, changes, reset)``.
 
         ``version`` is 0 if more batches follow. If ``reset`` is true, the peer must discard its old copy first.
@@ -145,15 +145,15 @@ class InterestCursor:
         self._started = True
         reset = False
         if self._unsent_keys is None:
-            if self.sent_version >= interest.oldest:
-                self.sent_version, changes = interest.since(self.sent_version, limit)
+            if self.sent_version >= interest.oldest_version:
+                self.sent_version, changes = interest.changes_since(self.sent_version, limit)
                 return self.sent_version, changes, False
             # The peer knows nothing, or the journal does not go back far enough.
             reset = True
             self.sent_version = interest.version
-            self._unsent_keys = list(interest.bits)
+            self._unsent_keys = list(interest.flags_by_key)
 
-        changes = interest.now(self._unsent_keys[-limit:])
+        changes = interest.current_values(self._unsent_keys[-limit:])
         del self._unsent_keys[-limit:]
         if self._unsent_keys:
             return 0, changes, reset

@@ -13,7 +13,7 @@ from zope.interface import implementer
 
 from relay.cluster.routing.interest import CHANNEL, HERE, PROCEDURE, USER, Key, LocalInterest
 from relay.cluster.routing.peers import PeerNodes
-from relay.cluster.routing.provider_selection import value_of
+from relay.cluster.routing.provider_selection import pack_providers
 from relay.interfaces import IDirectory
 from relay.util.timer_wheel import TimerEntry, TimerWheel
 
@@ -64,7 +64,7 @@ class InterestAnnouncer:
 
     def providers_changed(self, realm: str, procedure: str, providers: int, policy: str) -> None:
         """Record the number and policy of a procedure's local providers."""
-        if self._interest.put((PROCEDURE, realm, procedure), value_of(providers, policy)):
+        if self._interest.put((PROCEDURE, realm, procedure), pack_providers(providers, policy)):
             self._peers.batcher.flush_later()
 
     # --- acknowledgements -------------------------------------------------------------------------------------------
@@ -90,7 +90,7 @@ class InterestAnnouncer:
         self._waiters.append(waiter)
         self._wheel.add(waiter, self._peers.options.ack_wait_s)
 
-    def expect(self, realm: str, user: str, function: Callable[[Callable[[], None]], object]) -> None:
+    def expect_user(self, realm: str, user: str, function: Callable[[Callable[[], None]], object]) -> None:
         """Announce ``user`` to the peers in advance, before a new session of that user starts.
 
         ``function(release)`` is called once the peers have acknowledged the announcement, or the wait times out.

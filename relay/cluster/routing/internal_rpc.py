@@ -23,14 +23,21 @@ import msgspec
 from twisted.logger import Logger
 
 from relay import errors
-from relay.cluster.routing.codec import WORK, WORKED, Error, error_of, error_row, numbered_record
+from relay.cluster.routing.codec import (
+    WORKER_REQUEST,
+    WORKER_RESPONSE,
+    EncodedError,
+    decode_error,
+    encode_error,
+    numbered_record,
+)
 from relay.cluster.routing.exchange import MessageExchange
 from relay.errors import RelayError, RemoteProtocolError
 from relay.util.request_table import RequestTable, TrackedRequest
 
 log = Logger(namespace="relay.workers")
 
-EARLY_MAX: Final = 10_000
+BUFFERED_RECORDS_MAX: Final = 10_000
 """The most records that are buffered for one process while there is no link to it."""
 
 Done = Callable[[Any, RelayError | None], object]
@@ -44,7 +51,7 @@ def _not_found(worker: int, content: object, answer: Answer) -> None:
 
 _NO_HANDLER: Final[tuple[msgspec.msgpack.Decoder[Any], Handler]] = (msgspec.msgpack.Decoder(), _not_found)
 _REQUEST: Final = msgspec.msgpack.Decoder(tuple[str, msgspec.Raw])
-_RESPONSE: Final = msgspec.msgpack.Decoder(tuple[msgspec.Raw, Error | None])
+_RESPONSE: Final = msgspec.msgpack.Decoder(tuple[msgspec.Raw, EncodedError | None])
 
 
 class _RpcRequest(TrackedRequest, msgspec.Struct, eq=False):
@@ -73,21 +80,21 @@ class InternalRpc:
         exchange: MessageExchange,
         node_of: Callable[[int], int] = lambda worker: worker + 1,
         process_id: Callable[[int], int] = lambda node: node - 1,
-        ops: tuple[int, int] = (WORK, WORKED),
+        ops: tuple[int, int] = (WORKER_REQUEST, WORKER_RESPONSE),
         early: bool = True,
     ) -> None:
         self.node_of = node_of
         self.process_id = process_id
         self._peers = exchange.peers
-        self._local_id = process_id(exchange.delivery.node)
+        self._local_id = process_id(exchange.remote_nodes.node)
         self._request_op, self._response_op = ops
         self._buffers_until_linked = early
         self._handlers: dict[str, tuple[msgspec.msgpack.Decoder[Any], Handler]] = {}
         # Start at a random number: responses to an earlier incarnation of this process may still arrive.
         self._pending: RequestTable[_RpcRequest] = RequestTable(int.from_bytes(os.urandom(4)))
         self._buffered_records: dict[int, list[bytes]] = {}
-        exchange.arrivals.share_work(self._request_op, self._request_received)
-        exchange.arrivals.share_work(self._response_op, self._response_received)
+        exchange.inbound.register_record_handler(self._request_op, self._request_received)
+        exchange.inbound.register_record_handler(self._response_op, self._response_received)
 
     def register(self, method: str, content_type: Any, handler: Handler) -> None:
         """Register ``handler(process, content, answer)`` for requests named ``method``."""
@@ -144,14 +151,14 @@ class InternalRpc:
         """Send or buffer a record. Return False if it was dropped."""
         peers = self._peers
         peer = peers.by_node.get(self.node_of(process))
-        if peer is not None and peer.interest.bit & peers.usable:
+        if peer is not None and peer.interest.bit & peers.usable_mask:
             peers.batcher.send(peer, record)
             return True
         if not self._buffers_until_linked:
             return False
 
         buffered = self._buffered_records.setdefault(process, [])
-        if len(buffered) >= EARLY_MAX:
+        if len(buffered) >= BUFFERED_RECORDS_MAX:
             return False
         buffered.append(record)
         return True
@@ -162,7 +169,7 @@ class InternalRpc:
 
         def answer(result: Any, error: RelayError | None) -> None:
             if number:
-                self._send(process, numbered_record(self._response_op, number, (result, error_row(error))))
+                self._send(process, numbered_record(self._response_op, number, (result, encode_error(error))))
 
         if process >= 0:
             self._handle(process, method, lambda decoder: _decode(decoder, packed), answer)
@@ -181,7 +188,7 @@ class InternalRpc:
         packed, encoded_error = _decode(_RESPONSE, content)
         request = self._pending.get(number)
         if request is not None:
-            error = None if encoded_error is None else error_of(encoded_error)
+            error = None if encoded_error is None else decode_error(encoded_error)
             # Decode first: if that fails, the link is closed and the request must still be there for ``process_lost``.
             result = _decode(_decoder(request.result_type), packed) if error is None else None
             del self._pending[number]

@@ -18,7 +18,7 @@ class LinkGaps:
         self._peers = exchange.peers
         self._wall = wall
         self._complete_since_s = wall()
-        exchange.follow(self._link_changed, self._link_changed)
+        exchange.add_peer_callbacks(self._link_changed, self._link_changed)
 
     def complete_since_ms(self) -> int:
         """Return the Unix time after which no publication is known to have been missed."""

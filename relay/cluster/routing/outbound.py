@@ -40,8 +40,8 @@ from relay.wire.kinds import MORE, PUSH
 from relay.wire.message import Fields, Message
 from relay.wire.names import is_pattern
 
-REALMS_KNOWN_MAX: Final = 10_000
-NOTHING: Final = Message(0)
+CACHED_REALMS_MAX: Final = 10_000
+EMPTY_MESSAGE: Final = Message(0)
 """An empty message, used in records whose ``target`` field carries all the information."""
 
 
@@ -68,25 +68,25 @@ class RemoteNodes:
         self.was_paused = peers.was_paused
         self.when_told = announcements.when_acked
         self.meeting = StartupSync(
-            peers, wheel.clock, partial(self.tell, "-", Target(internode.ARRIVED), NOTHING, None)
+            peers, wheel.clock, partial(self.tell, "-", Target(internode.ARRIVED), EMPTY_MESSAGE, None)
         )
 
         self.providers = ProviderSelector(node, directory, peers, random)
         self.choose = self.providers.choose
         self.candidates = self.providers.candidates
         self.policy = self.providers.policy
-        self.prevails = self.providers.prevails
+        self.prevails = self.providers.has_provider_on_higher_node
 
         self.claims = DeviceClaims(
             node,
-            lambda realm, target, done: self.tell(realm, target, NOTHING, None, done),
+            lambda realm, target, done: self.tell(realm, target, EMPTY_MESSAGE, None, done),
             wheel,
             peers.options.ack_wait_s,
         )
         self.calls = RemoteCalls(local_node, peers.batcher, self.providers.in_flight)
         self.queries = PendingQueries(wheel, peers.options.answer_s)
-        self.comparisons = PresenceResync(peers, self.queries, presence)
-        self.others = partial(_describe_peers, peers, self.comparisons)
+        self.presence_resync = PresenceResync(peers, self.queries, presence)
+        self.others = partial(_describe_peers, peers, self.presence_resync)
         self.backpressure = PeerBackpressure(peers.batcher, peers.options.queue_bytes_max, wheel)
 
         self._peers = peers
@@ -104,7 +104,7 @@ class RemoteNodes:
         table = self._directory.realms.get(realm)
         if table is None:
             return 0
-        node_mask = table.members.find(event.name) & self._peers.usable
+        node_mask = table.subscribers.find(event.name) & self._peers.usable_mask
         return self._send(node_mask, realm, event, mark.encode(), sender, done, EVENT) if node_mask else 0
 
     def _nodes_that_support(self, feature: str, node_mask: NodeMask) -> NodeMask:
@@ -114,13 +114,13 @@ class RemoteNodes:
     def tell(self, realm: str, target: Target, message: Message, sender: Any, done: Done | None) -> int:
         """Send ``message`` to the nodes that host ``target``, and return how many nodes there are."""
         if target.what == internode.WATCHERS:
-            node_mask = self._directory.watchers(realm, message.name) & self._peers.usable
+            node_mask = self._directory.nodes_with_watchers(realm, message.name) & self._peers.usable_mask
             if message.kind == kinds.UPDATED:
                 node_mask = self._nodes_that_support(internode._PRESENCE_UPDATES, node_mask)
         elif target.what == internode.SESSION:
             # Include the node in the session's ID: a migrating session is on both, and each handles its own part.
-            node_mask = self._directory.sessions.get(target.name) & self._peers.usable
-            node_mask |= self._peers.owner(target.name)
+            node_mask = self._directory.migrated_sessions.get(target.name) & self._peers.usable_mask
+            node_mask |= self._peers.find_session_issuer(target.name)
         else:
             node_mask = self.find(realm, target)
         return self._send(node_mask, realm, message, encode(target), sender, done) if node_mask else 0
@@ -128,7 +128,7 @@ class RemoteNodes:
     @property
     def grouped(self) -> bool:
         """Whether any other node has subscribers of a shared subscription."""
-        return self._directory.groups > 0
+        return self._directory.shared_subscription_count > 0
 
     def groups(self, realm: str, name: str) -> dict[str, tuple[int, ...]]:
         """Return the shared subscriptions on other nodes that match the channel ``name``.
@@ -140,27 +140,27 @@ class RemoteNodes:
             return {}
 
         nodes_by_group: dict[str, tuple[NodeMask, ...]] = {}
-        for group, bit in table.groups.match(name):
-            if bit & self._peers.usable:
+        for group, bit in table.shared_subscriptions.match(name):
+            if bit & self._peers.usable_mask:
                 nodes_by_group[group] = (*nodes_by_group.get(group, ()), bit)
         return nodes_by_group
 
     def find(self, realm: str, target: Target, passed: NodeMask = 0) -> NodeMask:
         """Return the bitmask of the nodes that host ``target``, excluding those in ``passed``."""
-        node_mask = self._peers.usable & ~passed
+        node_mask = self._peers.usable_mask & ~passed
         if target.what in (internode.SESSION, internode.COMMANDS):
-            migrated_mask = self._directory.sessions.get(target.name) & node_mask
+            migrated_mask = self._directory.migrated_sessions.get(target.name) & node_mask
             if migrated_mask:
                 return migrated_mask & -migrated_mask  # the lowest set bit
-            return self._peers.owner(target.name) & node_mask
+            return self._peers.find_session_issuer(target.name) & node_mask
 
         if target.what in (internode.USER, internode.OLDER):
-            node_mask &= self._directory.users(realm, target.name)
+            node_mask &= self._directory.nodes_with_user(realm, target.name)
         elif target.what in internode.TO_NODES or target.node:
             node_mask &= target.node
         elif target.what == internode.CHOSEN:
             table = self._directory.realms.get(realm)
-            node_mask &= 0 if table is None else table.members.find(target.name)
+            node_mask &= 0 if table is None else table.subscribers.find(target.name)
         return node_mask
 
     def _send(
@@ -183,19 +183,19 @@ class RemoteNodes:
         for peer in recipients:
             # Fast path: a peer with an empty queue needs no backpressure check.
             if len(record) < peer.frame_bytes_max and (
-                not peer.busy or self.backpressure.has_room(peer, message, record, sender, realm, target)
+                not peer.has_backlog or self.backpressure.admit_record(peer, message, record, sender, realm, target)
             ):
                 self._batcher.send(peer, record)
             else:
                 peer.dropped += 1
                 if number:
-                    self._wheel.after(0, partial(self._report_dropped, peer, number, message.kind == PUSH))
+                    self._wheel.call_later(0, partial(self._report_dropped, peer, number, message.kind == PUSH))
         return len(recipients)
 
     def _encode_realm(self, realm: str) -> bytes:
         encoded = self._encoded_realms.get(realm)
         if encoded is None:
-            if len(self._encoded_realms) >= REALMS_KNOWN_MAX:
+            if len(self._encoded_realms) >= CACHED_REALMS_MAX:
                 self._encoded_realms.clear()
             encoded = self._encoded_realms[realm] = realm.encode()
         return encoded
@@ -221,16 +221,18 @@ class RemoteNodes:
         ``on_reply`` is called with each reply, or with None if the node is lost.
         """
         (peer,) = self._peers.in_mask(node & -node)  # the lowest set bit
-        if peer.busy:
-            self.backpressure.has_room(peer, message, b"", sender)  # only pauses the sender; calls are never dropped
-        key = self.providers.key_of(realm, target.name)
+        if peer.has_backlog:
+            self.backpressure.admit_record(
+                peer, message, b"", sender
+            )  # only pauses the sender; calls are never dropped
+        key = self.providers.procedure_key(realm, target.name)
         send_further = self.calls.call(peer, self._encode_realm(realm), key, encode(target), message, on_reply)
         if not message.flags & MORE:
             return send_further
 
         def send_with_backpressure(part: Message | None = None) -> None:
-            if part is not None and peer.busy:
-                self.backpressure.has_room(peer, part, b"", sender)
+            if part is not None and peer.has_backlog:
+                self.backpressure.admit_record(peer, part, b"", sender)
             send_further(part)
 
         return send_with_backpressure
@@ -242,12 +244,12 @@ class RemoteNodes:
 
         The C fast path uses routes to send messages without calling ``publish``.
         """
-        node_mask = self._directory.members(realm, channel) & self._peers.usable
+        node_mask = self._directory.nodes_with_subscribers(realm, channel) & self._peers.usable_mask
         return self._build_route(EVENT, realm, b"", node_mask) if node_mask else None
 
     def push_route(self, realm: str, user: str) -> LinkRoute | None:
         """Return the route that ``tell`` would use for ``user``, or None if the user is on no other node."""
-        node_mask = self._directory.users(realm, user) & self._peers.usable
+        node_mask = self._directory.nodes_with_user(realm, user) & self._peers.usable_mask
         return (
             self._build_route(TARGETED, realm, encode(Target(internode.USER, user)), node_mask) if node_mask else None
         )
@@ -267,7 +269,7 @@ class RemoteNodes:
         ``plan``, ``fields`` and ``is_only`` are stored unchanged in the result, for use by the C fast path.
         """
         (peer,) = self._peers.in_mask(node)
-        load_key = node, self.providers.key_of(realm, target.name)
+        load_key = node, self.providers.procedure_key(realm, target.name)
         send = partial(self._send_calls, peer, load_key, sender)
         return CallRoute(
             PULL,
@@ -295,10 +297,10 @@ class RemoteNodes:
     def _build_route(self, op: int, realm: str, target: bytes, node_mask: NodeMask) -> LinkRoute:
         peers = self._peers.in_mask(node_mask)
         if len(peers) == 1:
-            space = self.backpressure.space(peers[0])
+            space = self.backpressure.free_bytes(peers[0])
             send = partial(self._batcher.send, peers[0])
         else:
-            space = min(map(self.backpressure.space, peers))
+            space = min(map(self.backpressure.free_bytes, peers))
             send = partial(self._send_to_all, peers)
         return LinkRoute(op, self._encode_realm(realm), target, node_mask, space, send)
 
@@ -308,8 +310,8 @@ class RemoteNodes:
 
     def _send_calls(self, peer: PeerNode, load_key: LoadKey, sender: Any, records: bytes, count: int) -> None:
         self.providers.in_flight[load_key] += count
-        if peer.busy:
-            self.backpressure.has_room(peer, NOTHING, b"", sender)
+        if peer.has_backlog:
+            self.backpressure.admit_record(peer, EMPTY_MESSAGE, b"", sender)
         self._batcher.send(peer, records, count)
 
     # --- presence queries -----------------------------------------------------------------------------------------
@@ -320,14 +322,16 @@ class RemoteNodes:
         If that number is 0, ``done`` is never called. Otherwise ``done`` receives two arguments: a function that
         returns the results, and the number of nodes that did not respond.
         """
-        node_mask = self._peers.usable
+        node_mask = self._peers.usable_mask
         if question.what == internode.MEMBERS:
-            node_mask &= self._directory.occupied(question.realm, question.name)
+            node_mask &= self._directory.nodes_with_members(question.realm, question.name)
         cached = self._presence.cached_members(question.realm, question.name, node_mask) if question.watch else {}
         if not node_mask:
             if cached:
                 # Read the members only when the list is built, because their node may be removed before then.
-                self._wheel.after(0, lambda: done(partial(self._presence.members, question.realm, question.name), 0))
+                self._wheel.call_later(
+                    0, lambda: done(partial(self._presence.members, question.realm, question.name), 0)
+                )
             return len(cached)
 
         number = self.queries.next_number()
@@ -360,13 +364,15 @@ class RemoteNodes:
 
         def answers(query: PendingQuery) -> Sequence[Any]:
             cached = presence.cached_members(realm, channel, sum(query.answers)) if question.watch else {}
-            received = [presence.now(bit, realm, channel, members) for bit, members in query.answers.items()]
+            received = [
+                presence.current_members(bit, realm, channel, members) for bit, members in query.answers.items()
+            ]
             return [*cached.values(), *received]
 
         def answered(query: PendingQuery) -> None:
             done(lambda: answers(query), query.unsure)
-            if question.watch and query.waiting:
-                self.comparisons.begin(query.waiting, realm, channel)
+            if question.watch and query.waiting_mask:
+                self.presence_resync.resync_channel(query.waiting_mask, realm, channel)
 
         self.queries.begin(number, node_mask, answered, members_received)
 
@@ -378,7 +384,7 @@ class RemoteNodes:
 
     def knows(self, what: str) -> bool:
         """Return whether all reachable peers support the feature ``what``."""
-        peers = self._peers.in_mask(self._peers.usable)
+        peers = self._peers.in_mask(self._peers.usable_mask)
         return all(peer.info is not None and what in peer.info.knows for peer in peers)
 
     def crowded(self, node: NodeMask) -> bool:
@@ -417,7 +423,7 @@ class RemoteNodes:
             finish_claim = finish
             continue_if_ready()
 
-        self._announcements.expect(realm, user, on_announced)
+        self._announcements.expect_user(realm, user, on_announced)
         if device:
             self.claims.begin((realm, user, device), refuse, on_claimed)
         else:
@@ -428,9 +434,9 @@ class RemoteNodes:
     def watched(self, realm: str, name: str, watched: bool) -> None:
         """Start or stop receiving the ``joined`` and ``left`` events of a channel or pattern."""
         self._announcements.set((CHANNEL, realm, name), WATCHED, watched)
-        self._presence.watch(realm, name, watched)
+        self._presence.set_watched(realm, name, watched)
         if watched and not is_pattern(name):
-            self.when_told(partial(self.comparisons.query_unacked, self._announcements.version, realm, name))
+            self.when_told(partial(self.presence_resync.query_unacked, self._announcements.version, realm, name))
 
     def occupied(self, realm: str, name: str, occupied: bool) -> bool:
         """Announce that a channel got its first local member or lost its last.
@@ -438,7 +444,7 @@ class RemoteNodes:
         Return False if the channel has members on other nodes.
         """
         self._announcements.set((CHANNEL, realm, name), OCCUPIED, occupied)
-        return not self._directory.occupied(realm, name)
+        return not self._directory.nodes_with_members(realm, name)
 
     @property
     def reports(self) -> bool:
@@ -446,7 +452,7 @@ class RemoteNodes:
 
         The task falls to the lowest-numbered node that has event reporting enabled.
         """
-        peers = self._peers.in_mask(self._peers.usable)
+        peers = self._peers.in_mask(self._peers.usable_mask)
         return not any(peer.node < self.node and peer.info is not None and peer.info.reports for peer in peers)
 
 
@@ -455,9 +461,9 @@ def _describe_peers(peers: PeerNodes, resync: PresenceResync) -> list[NodeInfo]:
     return [
         NodeInfo(
             peer.node,
-            peer.interest.bit & peers.usable,
+            peer.interest.bit & peers.usable_mask,
             () if peer.info is None else peer.info.knows,
-            resync.waits_for(peer.interest.bit),
+            resync.is_waiting_for(peer.interest.bit),
         )
         for peer in peers.all
         if not peer.is_expired

@@ -23,11 +23,11 @@ class PeerRpc:
     """Implements ``relay.core.internode.interfaces.PeerRequests``."""
 
     def __init__(self, exchange: MessageExchange, wheel: TimerWheel) -> None:
-        self.node = exchange.delivery.node
+        self.node = exchange.remote_nodes.node
         self._peers = exchange.peers
         self._wheel = wheel
         self._rpc = InternalRpc(exchange, node_of=int, process_id=int, ops=(PEER_REQUEST, PEER_RESPONSE), early=False)
-        exchange.follow(self._rpc.process_lost, self._rpc.process_ready)
+        exchange.add_peer_callbacks(self._rpc.process_lost, self._rpc.process_ready)
 
     def register(self, method: str, content_type: Any, handler: Callable[[Any], object]) -> None:
         """Serve ``method`` with ``handler``."""
@@ -46,7 +46,7 @@ class PeerRpc:
 
     def peers(self, node_mask: NodeMask = -1) -> list[NodeId]:
         """Return the linked processes in ``node_mask`` that accept requests."""
-        linked = self._peers.in_mask(node_mask & self._peers.usable)
+        linked = self._peers.in_mask(node_mask & self._peers.usable_mask)
         return [peer.node for peer in linked if peer.info is not None and PEER_REQUESTS in peer.info.knows]
 
     def call(self, node: NodeId, method: str, content: object, result_type: Any) -> Deferred[Any]:
@@ -60,7 +60,7 @@ class PeerRpc:
             else:
                 response.errback(error)
 
-        timeout = self._wheel.after(self._peers.options.answer_s, lambda: self._rpc.abandon(number))
+        timeout = self._wheel.call_later(self._peers.options.answer_s, lambda: self._rpc.abandon(number))
         number = self._rpc.request(node, method, content, result_type, done)
         return response
 

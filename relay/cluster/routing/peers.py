@@ -50,7 +50,7 @@ PAUSE_S: Final = 1.5
 AFTER_PAUSE_S: Final = 1.0
 """The time that a process may need after a suspension to read the data that arrived while it was suspended."""
 SILENCE_S: Final = 0.1
-ALIVE: Final = bytes((BATCH,))
+HEARTBEAT_FRAME: Final = bytes((BATCH,))
 """The heartbeat: a frame without records, sent once a second."""
 CACHED_SETS_MAX: Final = 1024
 REPLACED_MAX: Final = 1024
@@ -103,32 +103,32 @@ class PeerNode:
     __slots__ = (
         "ack_due",
         "acked_version",
-        "busy",
         "counts",
         "dropped",
         "frame_bytes_max",
-        "fresh",
+        "has_backlog",
+        "has_sent_interest",
         "info",
         "interest",
         "interest_cursor",
+        "is_linked",
         "last_received_at",
-        "latest",
-        "link",
+        "link_number",
         "lost_at",
         "node",
+        "record_bytes",
         "records",
+        "saved_latest_events",
         "sent",
         "silence",
-        "size",
-        "up",
         "was_unusable",
     )
 
     def __init__(self, node: NodeId, bit: NodeMask) -> None:
         self.node = node
         self.interest = PeerInterest(bit)
-        self.up = False  # The transport accepts frames for it.
-        self.link = 0  # The number of links to it so far, including the current one.
+        self.is_linked = False  # The transport accepts frames for it.
+        self.link_number = 0  # The number of links to it so far, including the current one.
         self.info: PeerInfo | None = None  # Its introduction.
         # Our interest as sent to it; None until it asks on this link.
         self.interest_cursor: InterestCursor | None = None
@@ -137,14 +137,14 @@ class PeerNode:
         self.silence = (0.0, 0.0)  # The start and end of the latest period of at least ``SILENCE_S`` without a frame.
         self.lost_at: float | None = None
         self.records: list[bytes] = []  # To be sent at the end of this reactor iteration.
-        self.size = 0  # Bytes in ``records``.
+        self.record_bytes = 0  # Bytes in ``records``.
         self.counts: list[tuple[int, int, int]] = []
         self.ack_due = False  # We have yet to acknowledge its interest.
         self.was_unusable = True  # It has been unusable, and the observer has not been notified of its return.
-        self.fresh = False  # It has sent its interest since the link came up.
-        self.busy = False  # Data for it is waiting in the transport.
+        self.has_sent_interest = False  # It has sent its interest since the link came up.
+        self.has_backlog = False  # Data for it is waiting in the transport.
         # For each realm, target and key, the newest message that was held back by congestion.
-        self.latest: dict[tuple[str, bytes, str | None], bytes] = {}
+        self.saved_latest_events: dict[tuple[str, bytes, str | None], bytes] = {}
         self.sent = 0
         self.dropped = 0  # Messages that did not fit.
         self.frame_bytes_max = BATCH_BYTES_MAX
@@ -152,9 +152,9 @@ class PeerNode:
     @property
     def is_expired(self) -> bool:
         """Whether the node is lost and all of its interest has been removed."""
-        if self.up or self.lost_at is None:
+        if self.is_linked or self.lost_at is None:
             return False
-        return not (self.interest.boot or self.interest.bits or self.interest.stale)
+        return not (self.interest.boot or self.interest.flags_by_key or self.interest.stale)
 
     @property
     def sent_after(self) -> float:
@@ -182,7 +182,7 @@ class PeerObserver(Protocol):
     def interest_acked(self) -> None:
         """Called when a peer may have acknowledged more of this node's interest changes."""
 
-    def usable(self, peer: PeerNode) -> None:
+    def peer_usable(self, peer: PeerNode) -> None:
         """Called when it becomes possible to send messages to a peer."""
 
     def peer_lost(self, peer: PeerNode) -> None:
@@ -220,7 +220,7 @@ class PeerNodes:
         observer: PeerObserver,
     ) -> None:
         self.all: list[PeerNode] = []
-        self.usable: NodeMask = 0
+        self.usable_mask: NodeMask = 0
         """Bitmask of the peers that messages can be sent to."""
         self._on_batch: OnBatch = lambda peer, frame: None
         self._observer = observer
@@ -234,7 +234,7 @@ class PeerNodes:
         self.by_node: dict[int, PeerNode] = {}
         """The entries of ``all``, by node number."""
         self._replaced: dict[int, tuple[int, PeerInfo | None]] = {}
-        """The ``link`` and ``info`` of peers whose bit was reused, oldest first.
+        """The ``link_number`` and ``info`` of peers whose bit was reused, oldest first.
 
         Such a peer's own link may still be up. It then does not introduce itself again, and recognizes a new link from
         this node only by its number.
@@ -266,7 +266,7 @@ class PeerNodes:
             peers = self._peers_by_mask[node_mask] = tuple(peer for peer in self.all if peer.interest.bit & node_mask)
         return peers
 
-    def owner(self, session: str) -> NodeMask:
+    def find_session_issuer(self, session: str) -> NodeMask:
         """Return the peer that issued a session ID, as a one-bit mask.
 
         The peer is identified by the ID's prefix. Return 0 if that peer is unknown or unusable.
@@ -274,7 +274,7 @@ class PeerNodes:
         prefix = session.rpartition("-")[0]
         for peer in self.all:
             if prefix and peer.info is not None and peer.info.prefix == prefix:
-                return peer.interest.bit & self.usable
+                return peer.interest.bit & self.usable_mask
         return 0
 
     def was_paused(self) -> bool:
@@ -292,27 +292,27 @@ class PeerNodes:
 
     def min_acked_version(self) -> int:
         """Return the version of this node's interest that every usable peer has acknowledged."""
-        return min((peer.acked_version for peer in self.in_mask(self.usable)), default=self._interest.version)
+        return min((peer.acked_version for peer in self.in_mask(self.usable_mask)), default=self._interest.version)
 
     # --- IRaftReceiver --------------------------------------------------------------------------------------------
 
     def linked(self, node: NodeId) -> None:
         """Introduce this node on a new link to ``node``."""
         peer = self._get_or_add_peer(node)
-        peer.up = True
-        peer.link += 1
-        peer.fresh = False
+        peer.is_linked = True
+        peer.link_number += 1
+        peer.has_sent_interest = False
         peer.records.clear()
-        peer.size = 0
+        peer.record_bytes = 0
 
-        self.batcher.send(peer, plain_record(PEER_INFO, self._local_info(peer.link)))
+        self.batcher.send(peer, plain_record(PEER_INFO, self._local_info(peer.link_number)))
         if peer.info is not None:
             self.info_received(peer, peer.info)
 
     def unlinked(self, node: NodeId) -> None:
         """Handle the loss of the link to ``node``."""
         peer = self._get_or_add_peer(node)
-        peer.up = False
+        peer.is_linked = False
         peer.interest_cursor = None
         peer.acked_version = 0
         self._mark_lost(peer)
@@ -351,9 +351,9 @@ class PeerNodes:
             # A new link means that the peer lost this node, even if our own link to it was fine. It has dropped our
             # requests, and whatever it sent while it had no link. Its INTEREST_ACK follows at once and makes it usable
             # again.
-            if self.usable & peer.interest.bit:
+            if self.usable_mask & peer.interest.bit:
                 self._mark_lost(peer)
-            peer.fresh = False
+            peer.has_sent_interest = False
 
         peer.info = info
         peer.frame_bytes_max = max(info.frame_bytes_max, BATCH_BYTES_MAX)
@@ -363,9 +363,9 @@ class PeerNodes:
                 self._observer.peer_expired(peer)
             interest.boot = info.boot
             interest.version = 0
-            interest.syncing = False
+            interest.is_syncing = False
 
-        if peer.up:
+        if peer.is_linked:
             self.batcher.send(peer, plain_record(INTEREST_ACK, peer.interest_ack, BEGIN))
 
     def ack_received(self, peer: PeerNode, ack: InterestAck, begin: bool) -> None:
@@ -373,7 +373,7 @@ class PeerNodes:
 
         If ``begin`` is true, the link is new, and the peer is asking for all changes after the acknowledged version.
         """
-        if not peer.up or ack.link != peer.link:
+        if not peer.is_linked or ack.link != peer.link_number:
             return  # It refers to an earlier link.
 
         if begin:
@@ -384,7 +384,7 @@ class PeerNodes:
             self.batcher.flush_later()
             if not peer.interest.boot and peer.info is not None:
                 self.info_received(peer, peer.info)  # It was forgotten meanwhile, so ask for all of its interest.
-            if peer.fresh and not peer.was_unusable:
+            if peer.has_sent_interest and not peer.was_unusable:
                 self._observer.peer_caught_up(peer)
             self._report_if_ready(peer)
         elif ack.boot == self._interest.boot:
@@ -396,7 +396,7 @@ class PeerNodes:
         interest = peer.interest
         if not interest.boot:
             return  # It was forgotten again meanwhile. Nothing would remove these entries if it never came back.
-        if not (reset or interest.version or interest.syncing):
+        if not (reset or interest.version or interest.is_syncing):
             return  # These changes apply to interest that we dropped. A full copy is on its way.
 
         self._directory.apply_changes(interest, version, changes, reset)
@@ -405,12 +405,12 @@ class PeerNodes:
             self.batcher.flush_later()
             if interest.stale:
                 self.sweep_later()
-            peer.fresh = True
+            peer.has_sent_interest = True
             self._report_if_ready(peer)
 
     def _report_if_ready(self, peer: PeerNode) -> None:
         """Report that a peer is back, once it is usable and its interest is known."""
-        if peer.was_unusable and peer.fresh and self.usable & peer.interest.bit:
+        if peer.was_unusable and peer.has_sent_interest and self.usable_mask & peer.interest.bit:
             peer.was_unusable = False
             self._observer.peer_ready(peer)
 
@@ -428,14 +428,14 @@ class PeerNodes:
         if reports != self._reports_events:
             self._reports_events = reports
             for peer in self.all:
-                if peer.up:
-                    self.batcher.send(peer, plain_record(PEER_INFO, self._local_info(peer.link)))
+                if peer.is_linked:
+                    self.batcher.send(peer, plain_record(PEER_INFO, self._local_info(peer.link_number)))
 
         for peer in self.all:
-            if peer.up:
-                self._transport.send(peer.node, LANE, ALIVE)
-                peer.busy = self._transport.waiting_bytes(peer.node, LANE) > 0
-            if peer.interest.bit & self.usable and now - peer.last_received_at > options.silent_s:
+            if peer.is_linked:
+                self._transport.send(peer.node, LANE, HEARTBEAT_FRAME)
+                peer.has_backlog = self._transport.waiting_bytes(peer.node, LANE) > 0
+            if peer.interest.bit & self.usable_mask and now - peer.last_received_at > options.silent_s:
                 self._mark_lost(peer)
             if peer.lost_at is not None and now - peer.lost_at > options.forget_s and peer.interest.boot:
                 self._directory.mark_stale(peer.interest)
@@ -446,20 +446,20 @@ class PeerNodes:
         """Resume using a peer that was only silent, while its links stayed up."""
         peer.lost_at = None
         self._mark_usable(peer)
-        peer.fresh = False
+        peer.has_sent_interest = False
         if peer.info is not None:
             self.info_received(peer, peer.info)
 
     def _mark_usable(self, peer: PeerNode) -> None:
-        if not self.usable & peer.interest.bit:
-            self.usable |= peer.interest.bit
-            self._observer.usable(peer)
+        if not self.usable_mask & peer.interest.bit:
+            self.usable_mask |= peer.interest.bit
+            self._observer.peer_usable(peer)
 
     def _mark_lost(self, peer: PeerNode) -> None:
         if peer.lost_at is None:
             peer.lost_at = self._clock.seconds()
-        if self.usable & peer.interest.bit:
-            self.usable &= ~peer.interest.bit
+        if self.usable_mask & peer.interest.bit:
+            self.usable_mask &= ~peer.interest.bit
             peer.was_unusable = True
             self._observer.peer_lost(peer)
             self._observer.interest_acked()
@@ -491,11 +491,11 @@ class PeerNodes:
         free_indexes = (index for index, other in enumerate(self.all) if other.is_expired)
         index = next(free_indexes, len(self.all))
         peer = self.by_node[node] = PeerNode(node, 1 << index)
-        peer.link, peer.info = self._replaced.pop(node, (0, None))
+        peer.link_number, peer.info = self._replaced.pop(node, (0, None))
 
         if index < len(self.all):
             expired = self.by_node.pop(self.all[index].node)
-            self._replaced[expired.node] = expired.link, expired.info
+            self._replaced[expired.node] = expired.link_number, expired.info
             if len(self._replaced) > REPLACED_MAX:
                 oldest = next(iter(self._replaced))
                 del self._replaced[oldest]

@@ -3,7 +3,7 @@
 A *watcher* is a local client that wants to know who joins and leaves a channel. This node asks a peer again for the
 members of a watched channel in three cases. The peer may have returned after being lost. It may have been too slow to
 answer a watcher's request for the member list. Or it may have been too slow to acknowledge that the channel is watched.
-``RemotePresence.compare`` then reports any differences to the watchers.
+``RemotePresence.reconcile_members`` then reports any differences to the watchers.
 
 These queries have no deadline. If the link is lost before the response arrives, the peer is queried again when it
 returns. At most one query per node and channel is in flight. If further resynchronizations are requested during that
@@ -17,7 +17,7 @@ from functools import partial
 from relay.cluster.routing.codec import ASK, numbered_record
 from relay.cluster.routing.peers import PeerNodes
 from relay.cluster.routing.queries import PendingQueries, PendingQuery
-from relay.cluster.routing.remote_presence import Name, RemotePresence
+from relay.cluster.routing.remote_presence import ChannelKey, RemotePresence
 from relay.util.node_ids import NodeMask
 from relay.wire import internode
 
@@ -29,23 +29,23 @@ class PresenceResync:
         self._peers = peers
         self._queries = queries
         self._presence = presence
-        self._in_flight: dict[int, dict[Name, bool]] = {}
+        self._in_flight: dict[int, dict[ChannelKey, bool]] = {}
         """For each node, the channels being queried and whether each needs a follow-up query."""
 
-    def waits_for(self, node: NodeMask) -> bool:
+    def is_waiting_for(self, node: NodeMask) -> bool:
         """Return whether a query to ``node`` is pending.
 
         While one is, some of that node's members may be unknown here.
         """
         return node in self._in_flight
 
-    def begin(self, node_mask: NodeMask, realm: str, name: str) -> None:
+    def resync_channel(self, node_mask: NodeMask, realm: str, name: str) -> None:
         """Ask the reachable nodes in ``node_mask`` for a channel's members, if a local client watches it."""
-        if not self._presence.watches(realm, name):
+        if not self._presence.is_watched(realm, name):
             return
 
         peers = self._peers
-        for peer in peers.in_mask(node_mask & peers.usable):
+        for peer in peers.in_mask(node_mask & peers.usable_mask):
             bit = peer.interest.bit
             needs_follow_up = self._in_flight.setdefault(bit, {})
             is_in_flight = (realm, name) in needs_follow_up
@@ -62,13 +62,13 @@ class PresenceResync:
         ``version`` is the number of the announcement in which this node told them about the watch.
         """
         unacked_mask = sum(peer.interest.bit for peer in self._peers.all if peer.acked_version < version)
-        self.begin(unacked_mask, realm, name)
+        self.resync_channel(unacked_mask, realm, name)
 
     def _answered(self, bit: NodeMask, realm: str, name: str, query: PendingQuery) -> None:
         needs_follow_up = self._in_flight[bit].pop((realm, name))
         if not self._in_flight[bit]:
             del self._in_flight[bit]
         if bit in query.answers:
-            self._presence.compare(bit, realm, name, query.answers[bit])
+            self._presence.reconcile_members(bit, realm, name, query.answers[bit])
         if needs_follow_up:
-            self.begin(bit, realm, name)
+            self.resync_channel(bit, realm, name)

@@ -22,8 +22,8 @@ from typing import Final
 
 from relay.cluster.routing.directory import InterestDirectory, RealmDirectory
 from relay.cluster.routing.peers import PeerNodes
-from relay.core.rpc.load_balancing import BOUND, LABELLED, POLICIES, plain_key, variant
-from relay.core.rpc.procedures import width
+from relay.core.rpc.load_balancing import BOUND, LABELLED, POLICIES, plain_key, subset_key
+from relay.core.rpc.procedures import specificity_key
 from relay.util.node_ids import NodeId, NodeMask
 from relay.wire import kinds
 from relay.wire.message import Message
@@ -36,7 +36,7 @@ _POLICY_BITS: Final = 8
 _POLICY_MASK: Final = (1 << _POLICY_BITS) - 1
 
 
-def value_of(providers: int, policy: str) -> int:
+def pack_providers(providers: int, policy: str) -> int:
     """Pack a procedure's provider count and policy into the integer that is announced to other nodes.
 
     The result is 0 if there are no providers.
@@ -46,8 +46,8 @@ def value_of(providers: int, policy: str) -> int:
     return providers << _POLICY_BITS | POLICIES.index(policy)
 
 
-def policy_of(providers: dict[NodeMask, int]) -> str:
-    """Unpack the policy from the integers built by ``value_of``. An unknown policy is treated as ``round_robin``."""
+def unpack_policy(providers: dict[NodeMask, int]) -> str:
+    """Unpack the policy from the integers built by ``pack_providers``. An unknown policy is treated as ``round_robin``."""
     index = next(iter(providers.values())) & _POLICY_MASK
     return POLICIES[index] if index < len(POLICIES) else "round_robin"
 
@@ -70,15 +70,15 @@ class ProviderSelector:
         """Return the policy of a procedure's remote providers, or '' if there are none."""
         table = self._directory.realms.get(realm)
         providers = {} if table is None else self._usable_providers(table, name, 0)
-        return policy_of(providers) if providers else ""
+        return unpack_policy(providers) if providers else ""
 
-    def prevails(self, realm: str, name: str) -> bool:
+    def has_provider_on_higher_node(self, realm: str, name: str) -> bool:
         """Return whether a node with a higher number than this node provides the procedure whose key is ``name``."""
         table = self._directory.realms.get(realm)
         provider_mask = 0 if table is None else sum(self._usable_providers(table, name, 0))
         return any(peer.node > self._node for peer in self._peers.in_mask(provider_mask))
 
-    def key_of(self, realm: str, name: str) -> str:
+    def procedure_key(self, realm: str, name: str) -> str:
         """Return the procedure key (the registered name or pattern) that ``in_flight`` uses for a call to ``name``."""
         table = self._directory.realms.get(realm)
         if table is None or not len(table.provider_patterns):
@@ -93,7 +93,7 @@ class ProviderSelector:
         table = self._directory.realms.get(realm)
         if table is None:
             return 0
-        node_mask = sum(table.providers.get(name, ())) & self._peers.usable  # fast path: a literal name
+        node_mask = sum(table.providers.get(name, ())) & self._peers.usable_mask  # fast path: a literal name
         if node_mask or not table.providers:
             return node_mask
         _, providers = self._best_match(table, name, 0)
@@ -117,7 +117,7 @@ class ProviderSelector:
         if not providers:
             return LOCAL
         local_key, local_weight, local_in_flight = local or (None, 0, 0)
-        if local_key is not None and width(plain_key(local_key)) < width(best_key):
+        if local_key is not None and specificity_key(plain_key(local_key)) < specificity_key(best_key):
             return LOCAL
 
         if message.fields is not None:
@@ -128,12 +128,12 @@ class ProviderSelector:
 
         provider_id = message.get(kinds.PROVIDER)
         if provider_id is not None:
-            return self._peers.owner(provider_id) & sum(providers)
+            return self._peers.find_session_issuer(provider_id) & sum(providers)
 
         weights = {bit: value >> _POLICY_BITS for bit, value in providers.items()}
         if local_key == best_key:
             weights[LOCAL] = local_weight
-        policy = policy_of(providers)
+        policy = unpack_policy(providers)
         if len(weights) == 1:
             return next(iter(weights))
 
@@ -158,29 +158,29 @@ class ProviderSelector:
     ) -> str:
         """Return the variant of the procedure key ``best`` that matches the call's ordering key or label.
 
-        ``relay.core.rpc.load_balancing.narrowed`` does the same for local providers.
+        ``relay.core.rpc.load_balancing.eligible_providers`` does the same for local providers.
         """
         ordering_key = message.get(kinds.ORDERING_KEY)
         label = message.get(kinds.LABEL)
         if ordering_key is not None and message.get(kinds.PROVIDER) is None:
-            bound_key = variant(BOUND, ordering_key, best)
+            bound_key = subset_key(BOUND, ordering_key, best)
             if self._usable_providers(table, bound_key, 0) or (local is not None and local[0] == bound_key):
                 return bound_key
-        return best if label is None else variant(LABELLED, label, best)
+        return best if label is None else subset_key(LABELLED, label, best)
 
     def _best_match(self, table: RealmDirectory, name: str, excluded: NodeMask) -> tuple[str, dict[int, int]]:
         """Return the narrowest matching name or pattern that has remote providers, and their nodes."""
         providers = self._usable_providers(table, name, excluded)
         if not providers and len(table.provider_patterns):
             matches = (key for key in table.provider_patterns.match(name) if name.startswith(key.partition("\n")[2]))
-            for pattern in sorted(matches, key=width):
+            for pattern in sorted(matches, key=specificity_key):
                 providers = self._usable_providers(table, pattern, excluded)
                 if providers:
                     return pattern, providers
         return name, providers
 
     def _usable_providers(self, table: RealmDirectory, name: str, excluded: NodeMask) -> dict[int, int]:
-        node_mask = self._peers.usable & ~excluded
+        node_mask = self._peers.usable_mask & ~excluded
         return {bit: value for bit, value in table.providers.get(name, {}).items() if bit & node_mask}
 
     # --- policies -------------------------------------------------------------------------------------------------

@@ -30,13 +30,13 @@ class PendingQuery(TrackedRequest, msgspec.Struct, eq=False):
     """One query and the answers so far.
 
     Attributes:
-        waiting: Bitmask of the nodes that have not answered. After a timeout, it holds those that were too late.
+        waiting_mask: Bitmask of the nodes that have not answered. After a timeout, it holds those that were too late.
         answers: The values received, by node bit.
         error: The last error received, if any.
         unsure: The number of nodes that were lost or too late. They may have acted on the query.
     """
 
-    waiting: NodeMask
+    waiting_mask: NodeMask
     done: Callable[[PendingQuery], object]
     on_answer: OnAnswer | None
     deadline: float = NEVER
@@ -48,11 +48,11 @@ class PendingQuery(TrackedRequest, msgspec.Struct, eq=False):
 
     def lose_node(self, node: NodeMask) -> bool:
         """Stop waiting for ``node``, a one-bit mask. Return True if it was the last node that had not answered."""
-        if not self.waiting & node:
+        if not self.waiting_mask & node:
             return False
-        self.waiting &= ~node
+        self.waiting_mask &= ~node
         self.unsure += 1
-        return not self.waiting
+        return not self.waiting_mask
 
 
 class PendingQueries:
@@ -95,7 +95,7 @@ class PendingQueries:
         self._pending[number] = PendingQuery(nodes, done, on_answer, deadline)
         if not self._sweep_scheduled:
             self._sweep_scheduled = True
-            self._wheel.after(self._sweep_s, self._sweep)
+            self._wheel.call_later(self._sweep_s, self._sweep)
 
     def counts_received(self, bit: NodeMask, number: int, addressed: int, reached: int) -> None:
         """Record a node's answer: how many sessions the message addressed there, and how many it reached.
@@ -103,7 +103,7 @@ class PendingQueries:
         ``bit`` identifies the node, as a one-bit mask.
         """
         query = self._pending.get(number)
-        if query is not None and query.waiting & bit:
+        if query is not None and query.waiting_mask & bit:
             query.addressed += addressed
             query.reached += reached
             self._stop_waiting(number, query, bit)
@@ -111,7 +111,7 @@ class PendingQueries:
     def answer_received(self, bit: NodeMask, number: int, answer: Any) -> None:
         """Record a node's answer, which is a value or a ``RelayError``. ``bit`` identifies the node."""
         query = self._pending.get(number)
-        if query is None or not query.waiting & bit:
+        if query is None or not query.waiting_mask & bit:
             return
         if isinstance(answer, RelayError):
             query.error = answer
@@ -127,8 +127,8 @@ class PendingQueries:
             self._finish(query)
 
     def _stop_waiting(self, number: int, query: PendingQuery, bit: NodeMask) -> None:
-        query.waiting &= ~bit
-        if not query.waiting:
+        query.waiting_mask &= ~bit
+        if not query.waiting_mask:
             self._finish(self._pending.pop(number))
 
     def _finish(self, query: PendingQuery) -> None:
@@ -139,9 +139,9 @@ class PendingQueries:
         self._sweep_count += 1
         try:
             for query in self._pending.pop_expired(self._sweep_count):
-                query.unsure += query.waiting.bit_count()
+                query.unsure += query.waiting_mask.bit_count()
                 self._finish(query)
         finally:  # A bug in one callback must not stop all later queries from timing out.
             self._sweep_scheduled = bool(self._pending)
             if self._sweep_scheduled:
-                self._wheel.after(self._sweep_s, self._sweep)
+                self._wheel.call_later(self._sweep_s, self._sweep)

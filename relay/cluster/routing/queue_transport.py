@@ -66,8 +66,8 @@ class _Backlog:
 class QueueTransport:
     """The queue transport of the node numbered ``node``. Call ``attach`` before the first reactor iteration."""
 
-    _host: QueueLeader
-    _clients: QueueProxy
+    _queue_leader: QueueLeader
+    _proxy: QueueProxy
     _wheel: TimerWheel
 
     def __init__(self, node: NodeId, exchange: MessageExchange) -> None:
@@ -82,23 +82,23 @@ class QueueTransport:
         ``leader`` runs the queues that this node leads. ``proxy`` makes queue requests on behalf of this node's
         sessions.
         """
-        self._host = leader
-        self._clients = proxy
+        self._queue_leader = leader
+        self._proxy = proxy
         self._wheel = wheel
-        self._exchange.arrivals.share_queues(self._request_received, self._answer_received)
-        self._exchange.follow(self._node_lost, self._node_ready)
+        self._exchange.inbound.register_queue_handlers(self._request_received, self._answer_received)
+        self._exchange.add_peer_callbacks(self._node_lost, self._node_ready)
 
     def ask(self, node: NodeId, realm: str, ask: QueueRequest, message: Message) -> bool:
         """Send a local session's request to ``node``. Return False if it could not be sent."""
         if node == self._node:
-            self._host.asked(node, realm, ask, message)
+            self._queue_leader.handle_request(node, realm, ask, message)
             return True
         return self._send(node, message_record(realm.encode(), message, encode(ask), 0, QUEUE_REQUEST))
 
     def tell(self, node: NodeId, session: str, message: Message) -> None:
         """Send an answer or a queue message to a session on ``node``."""
         if node == self._node:
-            self._clients.told(node, session, message)
+            self._proxy.handle_from_leader(node, session, message)
         else:
             self._send(node, message_record(b"-", message, (session or NO_SESSION).encode(), 0, QUEUE_REPLY))
 
@@ -126,7 +126,7 @@ class QueueTransport:
 
     def _usable_peer(self, node: NodeId) -> PeerNode | None:
         peer = self._peers.by_node.get(node)
-        return peer if peer is not None and peer.interest.bit & self._peers.usable else None
+        return peer if peer is not None and peer.interest.bit & self._peers.usable_mask else None
 
     def _has_space(self, peer: PeerNode) -> bool:
         """Return whether the link has space for a queue record.
@@ -151,7 +151,7 @@ class QueueTransport:
             del self._backlogs[node]
         elif not backlog.retry_scheduled:
             backlog.retry_scheduled = True
-            self._wheel.after(0, partial(self._retry, node, backlog))
+            self._wheel.call_later(0, partial(self._retry, node, backlog))
 
     def _retry(self, node: NodeId, backlog: _Backlog) -> None:
         backlog.retry_scheduled = False
@@ -166,13 +166,13 @@ class QueueTransport:
             request = _REQUEST.decode(packed)
         except msgspec.DecodeError as error:
             raise RemoteProtocolError(f"a request for a queue that cannot be read: {error}") from None
-        self._host.asked(node, realm, request, message)
+        self._queue_leader.handle_request(node, realm, request, message)
 
     def _answer_received(self, node: NodeId, session: str, message: Message) -> None:
         if session == NO_SESSION and message.kind == kinds.UNCONSUME:
             self._report_loss(node)
         else:
-            self._clients.told(node, session, message)
+            self._proxy.handle_from_leader(node, session, message)
 
     # --- node loss ------------------------------------------------------------------------------------------------
 
@@ -181,14 +181,14 @@ class QueueTransport:
         self._backlogs = {
             other: backlog for other, backlog in self._backlogs.items() if other != node and other in peers
         }
-        if node in peers and peers[node].up:  # Otherwise it learns of the loss from the next link.
+        if node in peers and peers[node].is_linked:  # Otherwise it learns of the loss from the next link.
             self._backlogs[node] = _Backlog(RESET)
         self._report_loss(node)
 
     def _report_loss(self, node: NodeId) -> None:
-        self._clients.lost(node)
-        self._host.lost(node)
+        self._proxy.lost(node)
+        self._queue_leader.lost(node)
 
     def _node_ready(self, node: NodeId) -> None:
         self._drain(node)
-        self._clients.schedule_check()
+        self._proxy.schedule_check()

@@ -17,7 +17,7 @@ from typing import Final, NamedTuple, Protocol
 import msgspec
 from zope.interface import implementer
 
-from relay.cluster.routing.codec import Error, error_of, error_row
+from relay.cluster.routing.codec import EncodedError, decode_error, encode_error
 from relay.cluster.routing.internal_rpc import Answer, InternalRpc
 from relay.errors import RelayError
 from relay.interfaces import ISharedHistory
@@ -28,9 +28,9 @@ PIECE_BYTES: Final = 1_048_576
 READ_BYTES_MAX: Final = 2_097_152
 """The size limit of one response to a read. A reader that needs more sends another request."""
 
-Row = tuple[str, str, bytes, int, Retention, int, str, int, bool, int]
+AppendRow = tuple[str, str, bytes, int, Retention, int, str, int, bool, int]
 """The wire form of a ``HistoryAppend``."""
-Stored = tuple[int, str, bool, Error | None]
+AppendResultRow = tuple[int, str, bool, EncodedError | None]
 """The result of one append: offset, epoch, whether it was a duplicate, and the error."""
 StoredPublication = tuple[str, str, str, Publication]
 """A stored publication as it is sent to other workers: (realm, channel, epoch, publication)."""
@@ -47,7 +47,7 @@ class PageRow(NamedTuple):
     last: int
     publications: tuple[Publication, ...]
     retained: Publication | None
-    error: Error | None
+    error: EncodedError | None
     forgotten: int
     stale: bool = False
 
@@ -86,7 +86,9 @@ class RemoteHistory:
         pieces = list(split_batch(batch))
         pending_count = len(pieces)
 
-        def stored(piece: Sequence[HistoryAppend], result: list[Stored] | None, error: RelayError | None) -> None:
+        def stored(
+            piece: Sequence[HistoryAppend], result: list[AppendResultRow] | None, error: RelayError | None
+        ) -> None:
             nonlocal pending_count
             record_results(piece, result, error)
             pending_count -= 1
@@ -94,12 +96,14 @@ class RemoteHistory:
                 done(batch)
 
         for piece in pieces:
-            self._rpc.request(0, f"{self._kind} append", rows_of(piece), list[Stored], partial(stored, piece))
+            self._rpc.request(
+                0, f"{self._kind} append", encode_appends(piece), list[AppendResultRow], partial(stored, piece)
+            )
 
     def read(self, query: HistoryQuery, done: Callable[[HistoryResult], None]) -> None:
         """Read a page of a channel's history."""
         request = self._version(), query
-        self._rpc.request(0, f"{self._kind} read", request, PageRow, lambda row, error: done(page_of(row, error)))
+        self._rpc.request(0, f"{self._kind} read", request, PageRow, lambda row, error: done(decode_page(row, error)))
 
     def purge(self, realm: str, channel: str, done: Callable[[RelayError | None], None]) -> None:
         """Delete a channel's publications."""
@@ -118,7 +122,7 @@ def split_batch(batch: Sequence[HistoryAppend]) -> Iterable[Sequence[HistoryAppe
     yield batch[start:]
 
 
-def rows_of(piece: Sequence[HistoryAppend]) -> list[Row]:
+def encode_appends(piece: Sequence[HistoryAppend]) -> list[AppendRow]:
     """Convert appends to their wire form."""
     return [
         (
@@ -137,7 +141,9 @@ def rows_of(piece: Sequence[HistoryAppend]) -> list[Row]:
     ]
 
 
-def record_results(piece: Sequence[HistoryAppend], result: list[Stored] | None, error: RelayError | None) -> None:
+def record_results(
+    piece: Sequence[HistoryAppend], result: list[AppendResultRow] | None, error: RelayError | None
+) -> None:
     """Record the outcome of a request in each ``HistoryAppend`` of ``piece``.
 
     ``result`` holds one result for each append. If it is None, the whole request failed with ``error``.
@@ -147,16 +153,23 @@ def record_results(piece: Sequence[HistoryAppend], result: list[Stored] | None, 
             append.error = error
         else:
             append.offset, append.epoch, append.repeated, encoded_error = result[index]
-            append.error = error_of(encoded_error)
+            append.error = decode_error(encoded_error)
 
 
-def page_of(row: PageRow | None, error: RelayError | None) -> HistoryResult:
+def decode_page(row: PageRow | None, error: RelayError | None) -> HistoryResult:
     """Convert the response to a read into a ``HistoryResult``."""
     if row is None:
         return HistoryResult(epoch="", first=1, last=0, error=error)
     row = PageRow(*row)  # A response from this process was never decoded, so it is a plain tuple.
     return HistoryResult(
-        row.epoch, row.first, row.last, row.publications, row.retained, error_of(row.error), row.forgotten, row.stale
+        row.epoch,
+        row.first,
+        row.last,
+        row.publications,
+        row.retained,
+        decode_error(row.error),
+        row.forgotten,
+        row.stale,
     )
 
 
@@ -193,15 +206,17 @@ class HistoryServer:
 
     def serve(self, kind: str, rpc: InternalRpc) -> None:
         """Register the RPC handlers through which other workers use this history."""
-        rpc.register(f"{kind} append", list[Row], self.handle_append)
+        rpc.register(f"{kind} append", list[AppendRow], self.handle_append)
         rpc.register(f"{kind} read", tuple[int, HistoryQuery], self.handle_read)
         rpc.register(f"{kind} purge", tuple[str, str], self.handle_purge)
 
-    def handle_append(self, process: int, rows: list[Row], answer: Answer) -> None:
+    def handle_append(self, process: int, rows: list[AppendRow], answer: Answer) -> None:
         """Handle an append request from another process."""
 
         def done(batch: Sequence[HistoryAppend]) -> None:
-            answer([(append.offset, append.epoch, append.repeated, error_row(append.error)) for append in batch], None)
+            answer(
+                [(append.offset, append.epoch, append.repeated, encode_error(append.error)) for append in batch], None
+            )
 
         self.append([HistoryAppend(*row[:8], retained=row[8], digest=row[9]) for row in rows], done)
 
@@ -213,7 +228,7 @@ class HistoryServer:
         version, query = request
 
         def send_page(page: HistoryResult) -> None:
-            error = error_row(page.error)
+            error = encode_error(page.error)
             row = page.epoch, page.first, page.last, page.publications, page.retained, error, page.forgotten
             answer((*row, True) if page.stale else row, None)
 

@@ -24,7 +24,7 @@ from relay.wire.message import Message, Sender
 from relay.wire.names import PatternTable, is_pattern
 from relay.wire.text import stamp_json
 
-Name = tuple[str, str]
+ChannelKey = tuple[str, str]
 """Realm and channel."""
 
 
@@ -60,16 +60,16 @@ class RemotePresence:
         self._members_max = members_max
         self._deliver = deliver
         self._member_count = 0
-        self._watched_names: set[Name] = set()
+        self._watched_names: set[ChannelKey] = set()
         self._watched_patterns: dict[str, PatternTable[str]] = {}
-        self._cache: dict[Name, dict[int, RemoteMembers]] = {}
+        self._cache: dict[ChannelKey, dict[int, RemoteMembers]] = {}
 
     def __len__(self) -> int:
         return self._member_count
 
     # --- watches --------------------------------------------------------------------------------------------------
 
-    def watch(self, realm: str, name: str, watched: bool) -> None:
+    def set_watched(self, realm: str, name: str, watched: bool) -> None:
         """Record whether a channel or pattern is watched locally, and evict members that are no longer needed."""
         if not is_pattern(name):
             if watched:
@@ -87,11 +87,11 @@ class RemotePresence:
             unwatched = [channel_key for channel_key in self._cache if channel_key[0] == realm]
 
         for channel_key in unwatched:
-            if channel_key in self._cache and not self.watches(*channel_key):
+            if channel_key in self._cache and not self.is_watched(*channel_key):
                 for cached in self._cache.pop(channel_key).values():
                     self._member_count -= len(cached.members)
 
-    def watches(self, realm: str, name: str) -> bool:
+    def is_watched(self, realm: str, name: str) -> bool:
         """Return whether a channel is watched locally, by name or by pattern."""
         patterns = self._watched_patterns.get(realm)
         return (realm, name) in self._watched_names or (patterns is not None and bool(patterns.match(name)))
@@ -110,7 +110,7 @@ class RemotePresence:
             return True
 
         channel_key = (realm, message.name)
-        if not self.watches(*channel_key):
+        if not self.is_watched(*channel_key):
             return True
 
         cached = self._cache.setdefault(channel_key, {}).setdefault(node, RemoteMembers())
@@ -133,7 +133,7 @@ class RemotePresence:
 
     def replace_members(self, node: NodeMask, realm: str, name: str, reported: Members) -> None:
         """Replace the cached members of a channel on ``node`` with the list that it returned."""
-        if self.watches(realm, name):
+        if self.is_watched(realm, name):
             members_by_node = self._cache.setdefault((realm, name), {})
             previous = members_by_node.pop(node, None)
             if previous is not None:
@@ -144,7 +144,7 @@ class RemotePresence:
             for member in reported.members:
                 self._store_member(cached, member)
 
-    def now(self, node: NodeMask, realm: str, name: str, reported: Members) -> Members:
+    def current_members(self, node: NodeMask, realm: str, name: str, reported: Members) -> Members:
         """Return the list ``reported`` from ``node``, updated with the events received since."""
         cached = self._cache.get((realm, name), {}).get(node)
         return reported if cached is None else cached.member_list
@@ -173,7 +173,7 @@ class RemotePresence:
 
     # --- lost and returning nodes -----------------------------------------------------------------------------------
 
-    def channels_on(self, node: NodeMask) -> Iterator[Name]:
+    def channels_to_resync(self, node: NodeMask) -> Iterator[ChannelKey]:
         """Yield the channels to resynchronize when ``node`` returns."""
         yield from self._watched_names
         yield from (
@@ -182,7 +182,7 @@ class RemotePresence:
             if node in members_by_node and name not in self._watched_names
         )
 
-    def compare(self, node: NodeMask, realm: str, name: str, reported: Members) -> None:
+    def reconcile_members(self, node: NodeMask, realm: str, name: str, reported: Members) -> None:
         """Store a fresh list from ``node``, and generate events for the differences."""
         old_members = self._cache.get((realm, name), {}).get(node, RemoteMembers()).members
         new_members = {member.key: member for member in reported.members}

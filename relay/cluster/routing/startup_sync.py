@@ -33,7 +33,7 @@ the fault of its peers.
 """
 DISCOVERY_S: Final = 0.5
 """How long a node listens for peers if its transport cannot tell how many there are."""
-SLOW_TIMES: Final = 3
+SLOW_PEER_FACTOR: Final = 3
 """The timeout for a peer that is sending data, as a multiple of the timeout for a silent peer."""
 
 
@@ -97,7 +97,7 @@ class StartupSync:
         self._polled_at_s = now_s
         self._waited_s += elapsed_s
         self._silent_s = 0.0 if is_receiving else self._silent_s + elapsed_s
-        if self._silent_s >= within_s or self._waited_s >= within_s * SLOW_TIMES:
+        if self._silent_s >= within_s or self._waited_s >= within_s * SLOW_PEER_FACTOR:
             if missing:
                 log.warn(
                     "serving clients without nodes that do not answer (cluster.messages.meeting_s): {nodes}",

@@ -31,18 +31,18 @@ import msgspec
 from twisted.internet.interfaces import IDelayedCall, IReactorTime
 from zope.interface import implementer
 
-from relay.cluster.routing.codec import BATCH, CIRCUIT_TABLE, FORWARDED, LANE, WORKER_TABLE, frame_of, plain_record
+from relay.cluster.routing.codec import BATCH, CIRCUIT_TABLE, FORWARDED, LANE, WORKER_TABLE, join_records, plain_record
 from relay.errors import RemoteProtocolError
 from relay.interfaces import INodeTransport, IRaftReceiver
 from relay.util.node_ids import NodeId
 from relay.wire.internode import WORKERS_MAX, node_of, process_of, worker_of
 
 POLL_INTERVAL_S: Final = 1.0
-BUSY_S: Final = 0.02
+BUSY_POLL_INTERVAL_S: Final = 0.02
 """The interval between reports of queue sizes while data is queued."""
 SILENT_S: Final = 5.0
 """Another node's workers are considered lost if it has sent no WORKER_TABLE record for this many seconds."""
-NUMBERS: Final = 1 << 32
+NUMBER_MODULUS: Final = 1 << 32
 OP_AT: Final = 5
 CONTENT_AT: Final = 7
 _PRIMARY: Final = 1
@@ -79,7 +79,7 @@ def read_forwarded(frame: bytes) -> tuple[int, int, int, memoryview]:
 
 
 def _table_frame(op: int, table: Table) -> bytes:
-    return frame_of([plain_record(op, [(process, *row) for process, row in table.items()])])
+    return join_records([plain_record(op, [(process, *row) for process, row in table.items()])])
 
 
 def _decode_table(frame: bytes) -> Table:
@@ -264,13 +264,13 @@ class PrimaryWorkerTransport:
     # --- reachability reports ---------------------------------------------------------------------------------------
 
     def _next_number(self) -> int:
-        self._last_number = (self._last_number + 1) % NUMBERS
+        self._last_number = (self._last_number + 1) % NUMBER_MODULUS
         return self._last_number
 
     def _poll_soon(self) -> None:
         if not self._poll_scheduled and self._poll_call is not None:
             self._poll_scheduled = True
-            self._poll_call.reset(BUSY_S)
+            self._poll_call.reset(BUSY_POLL_INTERVAL_S)
 
     def _poll(self) -> None:
         """Send changed tables, and repeat the list of workers to other nodes once a second."""

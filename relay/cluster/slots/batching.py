@@ -20,9 +20,9 @@ from relay.cluster.slots.manager import SlotGroup, SlotManager
 from relay.errors import LimitExceeded, RelayError, Unavailable
 from relay.interfaces.slot_commands import Operation
 
-PIECE_BYTES: Final = 262_144
+COMMAND_BYTES_MAX: Final = 262_144
 """The size limit of one command. An item that exceeds the limit gets a command of its own."""
-PIECE_ITEMS: Final = 2000
+COMMAND_ITEMS_MAX: Final = 2000
 """The maximum number of items in one command."""
 
 Item = TypeVar("Item")
@@ -90,14 +90,14 @@ class CommandBatcher(Generic[Item]):
                 # Only this process follows the cluster's time. Its workers and bridges read the system clock.
                 if is_clock_skewed and clock.is_from_system_clock(item.at_ms):  # type: ignore[attr-defined]  # see ``checked``
                     raise Unavailable("this node's clock is wrong, so it assigns no timestamps; use another node")
-                slot.check(realm, size if self._checked else 0)
+                slot.check_writable(realm, size if self._checked else 0)
             except RelayError as error:
                 item.error = error  # type: ignore[attr-defined]  # all records have it
                 continue
             _, sized_items = groups.setdefault(slot.number, (slot, []))
             sized_items.append((item, size))
 
-        limit = min(PIECE_BYTES, self._bytes_max)
+        limit = min(COMMAND_BYTES_MAX, self._bytes_max)
         pieces = [(slot, piece) for slot, items in groups.values() for piece in split_by_size(items, limit)]
         if not pieces:
             done(batch)
@@ -139,7 +139,7 @@ def split_by_size(items: list[tuple[Item, int]], limit: int) -> Iterator[list[It
     piece_bytes = 0
     for item, size in items:
         piece_bytes += size
-        if piece and (piece_bytes > limit or len(piece) >= PIECE_ITEMS):
+        if piece and (piece_bytes > limit or len(piece) >= COMMAND_ITEMS_MAX):
             yield piece
             piece = []
             piece_bytes = size

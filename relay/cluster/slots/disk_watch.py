@@ -39,7 +39,7 @@ class DiskWatch:
         Requests are rejected for that reason only if the log is full in two consecutive checks, because a snapshot may
         free space in between.
         """
-        store_full = next((slot.view.full for slot in slots if slot.view.full), "")
+        store_full = next((slot.store.full for slot in slots if slot.store.full), "")
         reason = store_full
         if not reason and log_full and self._log_was_full:
             reason = f"this node's log is full: {log_full}"
@@ -48,7 +48,7 @@ class DiskWatch:
         for slot in slots:
             if store_full and slot.group.leading:
                 slot.group.transfer(0, _noop)  # this moves its queues too; MultiRaft does it for a full log
-            slot.refuse(reason)
+            slot.set_refusal(reason)
 
 
 def free_log_space(

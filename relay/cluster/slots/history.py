@@ -64,13 +64,13 @@ class SlotHistory:
 
         def read_local(error: RelayError | None) -> None:
             if error is None:
-                slot.view.history.read(query, done)
+                slot.store.history.read(query, done)
             elif slot.group.leader and not slot.caught_up:
                 done(_unavailable_result(f"this node is still catching up with the others: {error}"))
             else:
-                slot.view.history.read(query, lambda page: done(_stale_result(page, query, error)))
+                slot.store.history.read(query, lambda page: done(_stale_result(page, query, error)))
 
-        if query.limit or not slot.caught_up or slot.cannot_catch_up():
+        if query.limit or not slot.caught_up or slot.stall_reason():
             slot.catch_up(read_local)
         else:
             read_local(None)  # A new subscription needs only a position, and receives what follows it as events.

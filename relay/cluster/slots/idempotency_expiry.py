@@ -57,14 +57,14 @@ class IdempotencyExpiry:
     def poll(self, now_s: float) -> ForgetKeys | None:
         """Return the expiry command to propose, if one is due. Call this once a second."""
         checkpoints = self._checkpoints
-        if not self._store.keys:
+        if not self._store.key_count:
             checkpoints.clear()
             return None
         if not checkpoints or now_s - checkpoints[-1].at_s >= self._checkpoint_interval_s:
             checkpoints.append(_Checkpoint(now_s, self._group.applied))
 
         index = 0
-        if self._store.keys > self._keys_max and checkpoints[0].at_s <= now_s - CHECKPOINT_INTERVAL_S:
+        if self._store.key_count > self._keys_max and checkpoints[0].at_s <= now_s - CHECKPOINT_INTERVAL_S:
             index = checkpoints.popleft().applied_index
         while checkpoints and checkpoints[0].at_s <= now_s - self._window_s:
             index = checkpoints.popleft().applied_index

@@ -44,7 +44,7 @@ class PlannedImport(msgspec.Struct, frozen=True):
     finished: bool = False
 
 
-def importers(features: Mapping[int, Collection[str]], voters: Sequence[int]) -> list[int]:
+def find_importers(features: Mapping[int, Collection[str]], voters: Sequence[int]) -> list[int]:
     """Return the voters that have announced an import. Raises ``Unavailable`` if a voter's features are unknown."""
     for node in voters:
         if node not in features:
@@ -57,7 +57,7 @@ def put_plan(node: NodeId, state: PlannedImport) -> Put:
     return Put(f"{PREFIX}{node}", msgspec.json.encode(state))
 
 
-def planned(keys: KeyValueClient) -> dict[int, PlannedImport]:
+def planned_imports(keys: KeyValueClient) -> dict[int, PlannedImport]:
     """Return the planned imports, by node."""
     return {
         int(pair.key.removeprefix(PREFIX)): msgspec.json.decode(pair.value, type=PlannedImport)
@@ -65,11 +65,11 @@ def planned(keys: KeyValueClient) -> dict[int, PlannedImport]:
     }
 
 
-def unfinished(keys: KeyValueClient) -> dict[int, PlannedImport]:
+def unfinished_imports(keys: KeyValueClient) -> dict[int, PlannedImport]:
     """Return the imports that the cluster is waiting for, in order.
 
     An import is left out if its node has been removed from the cluster.
     """
     status = keys.group.status()
     members = {*status.voters, *status.outgoing, *status.learners}
-    return {node: plan for node, plan in sorted(planned(keys).items()) if not plan.finished and node in members}
+    return {node: plan for node, plan in sorted(planned_imports(keys).items()) if not plan.finished and node in members}

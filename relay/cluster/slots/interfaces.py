@@ -23,7 +23,7 @@ class AppliedEntry(Protocol):
         """The decoded command, or None if it is unreadable."""
 
     @property
-    def taken(self) -> bool:
+    def was_executed(self) -> bool:
         """Whether the command was executed.
 
         Each node numbers the commands that it proposes. A command that is out of sequence is skipped.
@@ -133,7 +133,7 @@ class ReplicaStore(Protocol):
         """The approximate size of the store."""
 
     @property
-    def crowded(self) -> bool:
+    def is_congested(self) -> bool:
         """Whether so many writes are pending that no more entries should be applied for now."""
 
     @property
@@ -141,11 +141,11 @@ class ReplicaStore(Protocol):
         """An error message while writes are waiting for disk space, or ''."""
 
     @property
-    def keys(self) -> int:
+    def key_count(self) -> int:
         """The number of idempotency keys."""
 
     @property
-    def place(self) -> int:
+    def applied_index(self) -> int:
         """The index of the last entry that the store contained when it was opened."""
 
     def start(self, call_in_loop: Callable[..., object]) -> None:
@@ -157,10 +157,10 @@ class ReplicaStore(Protocol):
     def apply(self, index: int, data: bytes, done: Callable[[AppliedEntry], object]) -> None:
         """Apply a log entry. ``done`` is called in log order."""
 
-    def idle(self, before_ms: int, done: Callable[[list[tuple[str, str, int]]], object]) -> None:
+    def find_idle_channels(self, before_ms: int, done: Callable[[list[tuple[str, str, int]]], object]) -> None:
         """List some empty channels with no publication since ``before_ms``, as (realm, name, last offset)."""
 
-    def settle(self, done: Callable[[], object]) -> None:
+    def flush_applied(self, done: Callable[[], object]) -> None:
         """Call ``done`` once all entries applied so far are visible to reads."""
 
     def refusal(self, realm: str, size: int) -> str:
@@ -172,7 +172,7 @@ class ReplicaStore(Protocol):
     def verify(self) -> None:
         """Start checking the whole store in the background. A problem shows in ``damage``."""
 
-    def reject(self, why: str, *, diverged: bool = False) -> None:
+    def mark_damaged(self, why: str, *, diverged: bool = False) -> None:
         """Stop using the store until it has been replaced.
 
         ``why`` is appended to the store's name to form the error message, as in "NAME has diverged".

@@ -17,7 +17,7 @@ from typing import Final
 from twisted.logger import Logger
 from zope.interface import implementer
 
-from relay.cluster.slots.batching import PIECE_BYTES, split_by_size
+from relay.cluster.slots.batching import COMMAND_BYTES_MAX, split_by_size
 from relay.cluster.slots.interfaces import AppliedEntry
 from relay.cluster.slots.manager import SlotGroup, SlotManager
 from relay.errors import LimitExceeded, RelayError, Unavailable
@@ -45,7 +45,7 @@ class SlotLastValues:
         self._values_before_start: dict[Key, LastValue] | None = {}
         """The values that are waiting for the cluster to start. It is None once the cluster has started."""
 
-    def begin(self, learn: OnValues, on_stored: OnFound, on_loaded: Callable[[], object]) -> None:
+    def start_reporting(self, learn: OnValues, on_stored: OnFound, on_loaded: Callable[[], object]) -> None:
         """Start reporting the values of all Raft groups. Call this before the groups apply any entries.
 
         Args:
@@ -64,8 +64,8 @@ class SlotLastValues:
                 on_loaded()
 
         for slot in slots:
-            read = slot.view.last_values.read
-            slot.follow(learn, partial(read, lambda values: on_stored(values, _noop)))
+            read = slot.store.last_values.read
+            slot.watch_last_values(learn, partial(read, lambda values: on_stored(values, _noop)))
             read(lambda values: on_stored(values, processed))
 
         early, self._values_before_start = self._values_before_start, None
@@ -92,13 +92,13 @@ class SlotLastValues:
 
         def caught_up(slot: SlotGroup, error: RelayError | None) -> None:
             if error is None:
-                slot.view.last_values.read(partial(values_read, slot))
+                slot.store.last_values.read(partial(values_read, slot))
 
         for slot in dict.fromkeys(self._slots.group_for(*key) for key in get_keys()):
             slot.catch_up(partial(caught_up, slot))
 
     def take(self) -> Sequence[LastValue]:
-        """Return an empty sequence. Stored values are reported to the callbacks that are passed to ``begin``."""
+        """Return an empty sequence. Stored values are reported to the callbacks that are passed to ``start_reporting``."""
         return ()
 
     def keep(self, batch: Sequence[LastValue], done: Callable[[RelayError | None], None]) -> None:
@@ -129,7 +129,7 @@ class SlotLastValues:
                         f"the last value has {len(value.frame)} bytes; the cluster replicates at most "
                         f"{self._bytes_max} at once (cluster.proposal_bytes_max)"
                     )
-                slot.check(value.realm, size if value.frame else 0)
+                slot.check_writable(value.realm, size if value.frame else 0)
             except RelayError as error:
                 batch_error = error
                 continue
@@ -137,9 +137,9 @@ class SlotLastValues:
             writes.append((value, size))
 
         for slot, values in expired_by_group.values():
-            slot.view.last_values.keep(values, _log_failure)
+            slot.store.last_values.keep(values, _log_failure)
 
-        limit = min(PIECE_BYTES, self._bytes_max)
+        limit = min(COMMAND_BYTES_MAX, self._bytes_max)
         pieces = [(slot, piece) for slot, writes in writes_by_group.values() for piece in split_by_size(writes, limit)]
         remaining = len(pieces)
         if not remaining:

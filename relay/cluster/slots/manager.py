@@ -34,13 +34,13 @@ from relay.cluster.kv.commands import Compare, Event, Pair, Put, Txn
 from relay.cluster.multiraft.group import RaftGroup
 from relay.cluster.multiraft.interfaces import RaftStores
 from relay.cluster.multiraft.manager import MultiRaft
-from relay.cluster.multiraft.startup import prepare
+from relay.cluster.multiraft.startup import prepare_log
 from relay.cluster.slots.disk_watch import DiskWatch, free_log_space
 from relay.cluster.slots.idempotency_expiry import IdempotencyExpiry
 from relay.cluster.slots.import_plan import PREFIX as PLAN_PREFIX
-from relay.cluster.slots.import_plan import PlannedImport, put_plan, unfinished
+from relay.cluster.slots.import_plan import PlannedImport, put_plan, unfinished_imports
 from relay.cluster.slots.interfaces import AppliedEntry, ReplicaStore
-from relay.cluster.slots.membership import follow
+from relay.cluster.slots.membership import sync_membership
 from relay.cluster.slots.proposer import OrderedProposer
 from relay.cluster.slots.state_machine import OnPublication, SlotMachine
 from relay.cluster.slots.supervision import REBUILDING, ReplicaSupervisor
@@ -53,8 +53,8 @@ if TYPE_CHECKING:
 
 log = Logger(namespace="relay.cluster.slots.slots")
 
-KEY: Final = "relay.slots"
-SLOTS: Final = 256
+SLOT_MAP_KEY: Final = "relay.slots"
+SLOT_COUNT: Final = 256
 FIRST_SLOT_GROUP: Final = 2
 """The lowest number of a Raft group that stores slots. Group 1 is the key-value store."""
 GROUPS_MIN: Final = 3
@@ -72,7 +72,7 @@ RETRY_S: Final = 1.0
 """The delay before retrying to write the slot map."""
 LEADERLESS_S: Final = 1.0
 """Requests are rejected once a group has had no leader for this many seconds. A normal election is faster."""
-NOT_YET: Final = "the cluster has not started yet: this node is waiting for the others"
+NOT_STARTED: Final = "the cluster has not started yet: this node is waiting for the others"
 IMPORTING: Final = "the cluster is still importing its data; try again later"
 
 Importers = Callable[[Sequence[int]], Sequence[int]]
@@ -91,16 +91,16 @@ class SlotMap(msgspec.Struct, frozen=True):
 
 def slot_number(realm: str, name: str) -> int:
     """Return the slot of a channel or queue."""
-    return crc32(f"{realm}\0{name}".encode()) & (SLOTS - 1)
+    return crc32(f"{realm}\0{name}".encode()) & (SLOT_COUNT - 1)
 
 
 class SlotGroup:
     """The local replica of one Raft group that stores slots.
 
     Attributes:
-        view: The store that holds this node's copy of the group's data.
+        store: The store that holds this node's copy of the group's data.
         proposer: Proposes this node's commands to the group.
-        ages: Expires the group's idempotency keys.
+        key_expiry: Expires the group's idempotency keys.
         supervisor: Checks the replica for damage, and proposes the timestamps by which all replicas expire data.
         caught_up: Whether ``catch_up`` has succeeded. It is reset when this node loses contact with a majority of the
             group.
@@ -117,19 +117,21 @@ class SlotGroup:
     ) -> None:
         self.supervisor = supervisor
         self.number = group.number
-        self.ages = key_expiry
+        self.key_expiry = key_expiry
         self.group = group
-        self.view = store
+        self.store = store
         self.proposer = proposer
         self.caught_up = False
         self.on_imported: list[Callable[[], object]] = []
         """Called when an import has added data to a group that was already serving clients."""
         self._machine = machine
         self._catching_up: dict[object, Callable[[RelayError | None], object]] = {}
-        machine.on_restored.append(proposer.restored)
-        machine.on_executed = supervisor.executed
+        machine.on_restored.append(proposer.snapshot_restored)
+        machine.on_executed = supervisor.operation_executed
 
-    def follow(self, values: Callable[[Sequence[LastValue]], object], restored: Callable[[], object]) -> None:
+    def watch_last_values(
+        self, values: Callable[[Sequence[LastValue]], object], restored: Callable[[], object]
+    ) -> None:
         """Register callbacks for changes to this replica.
 
         ``values`` is called with replicated last values (retained messages) in log order. ``restored`` is called after
@@ -139,20 +141,20 @@ class SlotGroup:
         self._machine.on_restored.append(restored)
         self.on_imported.append(restored)
 
-    def check(self, realm: str, size: int) -> None:
+    def check_writable(self, realm: str, size: int) -> None:
         """Raise ``Unavailable`` or ``Full`` if ``size`` more bytes cannot be stored for ``realm``."""
         if self._machine.leaderless_s > LEADERLESS_S:
             raise Unavailable("the cluster has no majority: this node is cut off, or too many others are down")
-        reason = self.supervisor.refusal()
+        reason = self.supervisor.write_refusal()
         if reason:
             raise Unavailable(reason)
-        refusal = self.proposer.refusal or self.view.refusal(realm, size)
+        refusal = self.proposer.refusal or self.store.refusal(realm, size)
         if refusal:
             raise Full(refusal)
 
-    def cannot_catch_up(self) -> str:
+    def stall_reason(self) -> str:
         """Return the reason why this replica cannot receive new writes at the moment, or "" if it can."""
-        if self.view.needs_copy:
+        if self.store.needs_copy:
             return REBUILDING
         if self._machine.leaderless_s > LEADERLESS_S:
             return "no leader is known"
@@ -160,7 +162,7 @@ class SlotGroup:
 
     def catch_up(self, done: Callable[[RelayError | None], object]) -> None:
         """Call ``done`` once the local store has every write that any node acknowledged before this call."""
-        reason = self.cannot_catch_up()
+        reason = self.stall_reason()
         if reason:
             done(Unavailable(reason))
             return
@@ -177,17 +179,17 @@ class SlotGroup:
             if error is not None:
                 end(error)
             else:
-                self.view.settle(lambda: end(None))
+                self.store.flush_applied(lambda: end(None))
 
         self._catching_up[key] = done
         self.group.read_index(index_confirmed)
 
-    def refuse(self, reason: str) -> None:
+    def set_refusal(self, reason: str) -> None:
         """Fail pending and new requests with the message ``reason``, because the disk is full.
 
         Pass an empty string to accept requests again.
         """
-        self.proposer.refuse(reason)
+        self.proposer.set_refusal(reason)
         if reason:
             waiting, self._catching_up = self._catching_up, {}
             for done in waiting.values():
@@ -263,7 +265,7 @@ class SlotManager:
         """Called with each applied entry that another node or an import proposed."""
 
         self._by_slot: list[SlotGroup] = []
-        self.table: tuple[int, ...] = ()
+        self.group_numbers: tuple[int, ...] = ()
         """The group number of each slot, once the groups serve requests."""
         self._slot_map = SlotMap((), ())
         self._stored_groups: Collection[int] = ()
@@ -281,12 +283,12 @@ class SlotManager:
         self._maintenance: LoopingCall | None = None
 
     @property
-    def serving(self) -> bool:
+    def is_serving(self) -> bool:
         """Whether the groups accept requests."""
         return bool(self._by_slot)
 
     @property
-    def importing(self) -> bool:
+    def is_importing(self) -> bool:
         """Whether the groups are running, but accept no requests until the planned imports have finished."""
         return bool(self.by_number) and not self._by_slot
 
@@ -300,11 +302,11 @@ class SlotManager:
             return self._by_slot[slot_number(realm, name)]
         if self._stopped:
             raise Unavailable("the node is stopping")
-        raise Unavailable(IMPORTING if self.by_number else NOT_YET)
+        raise Unavailable(IMPORTING if self.by_number else NOT_STARTED)
 
-    def owner(self, realm: str, name: str) -> SlotGroup:
+    def running_group_for(self, realm: str, name: str) -> SlotGroup:
         """Return the group that owns a name, even during an import. Raises ``Unavailable`` if it is not running."""
-        if not self.importing:
+        if not self.is_importing:
             return self.group_for(realm, name)
         return self.by_number[self._slot_map.groups[slot_number(realm, name)]]
 
@@ -335,7 +337,9 @@ class SlotManager:
         self._keys = keys
 
         # Each prefix needs a listener of its own.
-        self._unsubscribers = [keys.listen(prefix, partial(self._keys_changed)) for prefix in (KEY, PLAN_PREFIX)]
+        self._unsubscribers = [
+            keys.listen(prefix, partial(self._keys_changed)) for prefix in (SLOT_MAP_KEY, PLAN_PREFIX)
+        ]
         self._check_startup()
         if not self._startup_done:
             self._bootstrapping = Deferred.fromCoroutine(self._bootstrap(keys, importers))
@@ -363,10 +367,12 @@ class SlotManager:
             try:
                 if voters:
                     group_count = max(len(voters), GROUPS_MIN)
-                    slot_map = SlotMap(voters, tuple(FIRST_SLOT_GROUP + slot % group_count for slot in range(SLOTS)))
+                    slot_map = SlotMap(
+                        voters, tuple(FIRST_SLOT_GROUP + slot % group_count for slot in range(SLOT_COUNT))
+                    )
                     plan = [put_plan(node, PlannedImport(self._new_incarnation())) for node in importers(voters)]
-                    puts = (Put(KEY, msgspec.json.encode(slot_map)), *plan)
-                    is_absent = Compare(KEY, "create", "=", 0)
+                    puts = (Put(SLOT_MAP_KEY, msgspec.json.encode(slot_map)), *plan)
+                    is_absent = Compare(SLOT_MAP_KEY, "create", "=", 0)
                     await keys.execute(Txn(puts, compare=(is_absent,)))
             except RelayError as error:
                 log.info("the cluster's histories are not available yet: {error}", error=str(error))
@@ -383,14 +389,14 @@ class SlotManager:
     def _check_startup(self) -> None:
         """Start the groups if the slot map is known, and serve requests if the planned imports have finished."""
         assert self._keys is not None
-        pair = None if self._startup_done else self._keys.state.keys.get(KEY)
+        pair = None if self._startup_done else self._keys.state.keys.get(SLOT_MAP_KEY)
         if pair is not None:
             self._startup_done = True
             try:
                 self._prepare_logs(_decode_slot_map(pair, self._stored_groups))
             except RelayError as error:
                 self._abort_startup(str(error))
-        elif self.importing and not self._is_catching_up and not unfinished(self._keys):
+        elif self.is_importing and not self._is_catching_up and not unfinished_imports(self._keys):
             self._is_catching_up = True
             self._serve_after(list(self))
 
@@ -418,7 +424,7 @@ class SlotManager:
         node = self._groups.node
         numbers = sorted(set(slot_map.groups))
         founders = slot_map.voters if node in slot_map.voters else ()
-        writes = [write for number in numbers for write in prepare(stores, number, founders)]
+        writes = [write for number in numbers for write in prepare_log(stores, number, founders)]
         if writes:
             stores.log.submit(writes, lambda: self._start_groups(slot_map, numbers))
         else:
@@ -444,14 +450,14 @@ class SlotManager:
         )
 
         assert self._keys is not None
-        if not unfinished(self._keys):
+        if not unfinished_imports(self._keys):
             self._start_serving()
 
     def set_idempotency_window(self, window_s: float) -> None:
         """Change how long the present and future groups keep idempotency keys."""
         self._options = attrs.evolve(self._options, keys_s=window_s)
         for slot in self.by_number.values():
-            slot.ages.set_window(window_s)
+            slot.key_expiry.set_window(window_s)
 
     def _start_group(self, groups: MultiRaft, number: int) -> SlotGroup:
         store = self._open_store(number)
@@ -471,15 +477,15 @@ class SlotManager:
         return slot
 
     def _start_serving(self) -> None:
-        self.table = self._slot_map.groups
-        self._by_slot = [self.by_number[number] for number in self.table]
+        self.group_numbers = self._slot_map.groups
+        self._by_slot = [self.by_number[number] for number in self.group_numbers]
         for number in self.by_number:
             self._leader_changed(number)  # the leader may already be known
         self._on_serving()
 
     def _entry_applied(self, slot: SlotGroup, entry: AppliedEntry) -> None:
-        is_own = slot.proposer.applied(entry)
-        if not entry.taken or entry.command is None:
+        is_own = slot.proposer.entry_applied(entry)
+        if not entry.was_executed or entry.command is None:
             return
 
         operation = entry.command.operation
@@ -505,23 +511,23 @@ class SlotManager:
         """Run periodic maintenance: disk space, membership, expiry, audits, idempotency keys and idle channels."""
         assert self._stores is not None and self._keys is not None
         self._disk.check(list(self), self._stores.log.disk_full if groups.batcher.blocked else None)
-        follow(groups, [slot.number for slot in self])
+        sync_membership(groups, [slot.number for slot in self])
         self._check_startup()
 
         for slot in self:
             slot.supervisor.poll()
-            expiry_command = slot.ages.poll(self._clock.seconds())
+            expiry_command = slot.key_expiry.poll(self._clock.seconds())
             if expiry_command is not None:
                 slot.proposer.send(expiry_command, _noop)
 
         self._maintenance_count += 1
         if self._maintenance_count % LOG_SIZE_POLLS == 0 and self._log_bytes() > self._options.log_bytes_max:
             free_log_space(list(self), self._keys, self._stores.log.holding_oldest(), self._log_bytes())
-        if self._options.idle_s and self.serving and self._maintenance_count % IDLE_SCAN_POLLS == 0:
+        if self._options.idle_s and self.is_serving and self._maintenance_count % IDLE_SCAN_POLLS == 0:
             before_ms = int((self.time.now() - self._options.idle_s) * 1000)
             for slot in self:
-                if slot.group.leading and not slot.supervisor.refusal():
-                    slot.view.idle(before_ms, partial(_delete_idle, slot))
+                if slot.group.leading and not slot.supervisor.write_refusal():
+                    slot.store.find_idle_channels(before_ms, partial(_delete_idle, slot))
 
 
 def _decode_slot_map(pair: Pair, stored_groups: Collection[int]) -> SlotMap:
@@ -539,9 +545,9 @@ def _decode_slot_map(pair: Pair, stored_groups: Collection[int]) -> SlotMap:
     mapped = set(slot_map.groups)
     lacks_stored_group = not stored <= mapped
     was_changed = bool(stored) and stored != mapped and pair.version > 1
-    if len(slot_map.groups) != SLOTS or lacks_stored_group or was_changed:
+    if len(slot_map.groups) != SLOT_COUNT or lacks_stored_group or was_changed:
         raise ConfigError(
-            f"the key {KEY} was overwritten and no longer matches this node's Raft groups, so histories and queues "
+            f"the key {SLOT_MAP_KEY} was overwritten and no longer matches this node's Raft groups, so histories and queues "
             "would appear empty; stop all nodes and run `relay cluster recover` on one of them"
         )
     return slot_map

@@ -17,16 +17,16 @@ from relay.errors import RelayError
 
 log = Logger(namespace="relay.cluster.slots.members")
 
-FIRST: Final = 1
+REFERENCE_GROUP: Final = 1
 """The Raft group that the commands ``relay raft add``, ``promote`` and ``remove`` act on."""
 
 
-def follow(groups: MultiRaft, numbers: Iterable[int]) -> None:
+def sync_membership(groups: MultiRaft, numbers: Iterable[int]) -> None:
     """Bring the membership of the given groups in line with group 1, one change at a time.
 
     Groups that this node does not lead are skipped.
     """
-    reference = groups.groups[FIRST].status()
+    reference = groups.groups[REFERENCE_GROUP].status()
     if reference.outgoing or not reference.voters:
         return
 
@@ -57,6 +57,6 @@ def follow(groups: MultiRaft, numbers: Iterable[int]) -> None:
 def _change_finished(groups: MultiRaft, number: int, members: object, error: RelayError | None) -> None:
     """Continue with the next change. A change that failed is retried at the next check."""
     if error is None:
-        follow(groups, [number])
+        sync_membership(groups, [number])
     elif not error.temporary:
         log.info("changing the members of the cluster's histories: {error}", error=str(error))

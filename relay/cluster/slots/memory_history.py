@@ -20,7 +20,14 @@ from zope.interface import implementer
 
 from relay.cluster.routing.exchange import MessageExchange
 from relay.cluster.routing.internal_rpc import Done, InternalRpc
-from relay.cluster.routing.remote_history import PageRow, Stored, page_of, record_results, rows_of, split_batch
+from relay.cluster.routing.remote_history import (
+    AppendResultRow,
+    PageRow,
+    decode_page,
+    encode_appends,
+    record_results,
+    split_batch,
+)
 from relay.errors import Conflict, RelayError, Unavailable
 from relay.interfaces import ISharedHistory
 from relay.interfaces.records import HistoryAppend, HistoryQuery, HistoryResult
@@ -29,11 +36,11 @@ from relay.util.timer_wheel import TimerWheel
 from relay.wire.internode import LED
 
 POLL_INTERVAL_S: Final = 0.02
-WAIT_S: Final = 2.0
+LEADER_WAIT_S: Final = 2.0
 """How long a request waits for its group to have a leader, in seconds. A normal election is faster."""
 FIRST_WAIT_S: Final = 10.0
 """How long a request waits for a leader if this node has not reached any leader since it started."""
-ANSWER_S: Final = 5.0
+RESPONSE_TIMEOUT_S: Final = 5.0
 """The timeout for a leader's response."""
 FORMER_LEADER_TIMEOUT_S: Final = 1.0
 """The shorter response timeout that applies if the leader is replaced, or becomes unreachable, during a request."""
@@ -116,7 +123,7 @@ class GroupRequests:
             self._is_sending = False
         if not self._poll_scheduled and (self._waiting or self._retries or self._in_flight):
             self._poll_scheduled = True
-            self._wheel.after(POLL_INTERVAL_S, self._poll)
+            self._wheel.call_later(POLL_INTERVAL_S, self._poll)
 
     def _process_next(self) -> bool:
         """Send or fail the next request. Return False if it must wait."""
@@ -143,7 +150,7 @@ class GroupRequests:
             self._leaderless_since_s = now_s
         self._tried_s = now_s
         previous_leader, _ = self._target
-        timeout_s = WAIT_S if previous_leader else FIRST_WAIT_S
+        timeout_s = LEADER_WAIT_S if previous_leader else FIRST_WAIT_S
         if now_s - self._leaderless_since_s < timeout_s:
             return False
 
@@ -169,7 +176,7 @@ class GroupRequests:
 
     def _poll(self) -> None:
         self._poll_scheduled = False
-        timeout_s = ANSWER_S if self._leader_unchanged() else FORMER_LEADER_TIMEOUT_S
+        timeout_s = RESPONSE_TIMEOUT_S if self._leader_unchanged() else FORMER_LEADER_TIMEOUT_S
         cutoff_s = self._now_s() - timeout_s
         timed_out = [request for request in self._in_flight if request.since_s <= cutoff_s]
         for request in timed_out:
@@ -218,7 +225,9 @@ class LeaderHostedHistory:
         pieces = [(group, piece) for group, appends in groups.items() for piece in split_batch(appends)]
         remaining = len(pieces)
 
-        def stored(piece: Sequence[HistoryAppend], result: list[Stored] | None, error: RelayError | None) -> None:
+        def stored(
+            piece: Sequence[HistoryAppend], result: list[AppendResultRow] | None, error: RelayError | None
+        ) -> None:
             nonlocal remaining
             record_results(piece, result, error)
             remaining -= 1
@@ -226,7 +235,9 @@ class LeaderHostedHistory:
                 done(batch)
 
         for group, piece in pieces:
-            self._send(group, Request("append", partial(rows_of, piece), list[Stored], partial(stored, piece)))
+            self._send(
+                group, Request("append", partial(encode_appends, piece), list[AppendResultRow], partial(stored, piece))
+            )
 
     def read(self, query: HistoryQuery, done: Callable[[HistoryResult], None]) -> None:
         """Read a page of a channel's history.
@@ -237,7 +248,7 @@ class LeaderHostedHistory:
             "read",
             lambda: (self._exchange.interest.version, query),
             PageRow,
-            lambda row, error: done(page_of(row, error)),
+            lambda row, error: done(decode_page(row, error)),
         )
         self._submit(query.realm, query.channel, request)
 
@@ -254,13 +265,13 @@ class LeaderHostedHistory:
         self._requests_by_group[group].send(request)
 
     def _is_reachable(self, node: NodeId) -> bool:
-        if node == self._exchange.delivery.node:
+        if node == self._exchange.remote_nodes.node:
             return True
         peers = self._exchange.peers
         peer = peers.by_node.get(node)
         if peer is None or peer.info is None:
             return False
-        return bool(peer.interest.bit & peers.usable) and LED in peer.info.knows
+        return bool(peer.interest.bit & peers.usable_mask) and LED in peer.info.knows
 
     def _when_ready(self, proceed: Callable[[], None], failed: Callable[[RelayError], object]) -> None:
         """Call ``proceed`` once this node knows which Raft group owns each name.
@@ -271,7 +282,7 @@ class LeaderHostedHistory:
             proceed()
             return
         if not self._waiting_for_start:
-            self._wheel.after(POLL_INTERVAL_S, self._poll)
+            self._wheel.call_later(POLL_INTERVAL_S, self._poll)
         self._waiting_for_start.append((self._now_s() + FIRST_WAIT_S, proceed, failed))
 
     def _poll(self) -> None:
@@ -286,4 +297,4 @@ class LeaderHostedHistory:
                 break
             self._waiting_for_start.popleft()
         if self._waiting_for_start:
-            self._wheel.after(POLL_INTERVAL_S, self._poll)
+            self._wheel.call_later(POLL_INTERVAL_S, self._poll)

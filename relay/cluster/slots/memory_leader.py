@@ -9,7 +9,7 @@ each with an internal RPC request:
 
 3. It sends "serves" to all nodes, which discard their older copies. It then handles the requests that have waited.
 
-If no node has the most recent copy, or a step takes longer than ``STEP_S``, the histories start again from empty, with
+If no node has the most recent copy, or a step takes longer than ``STEP_TIMEOUT_S``, the histories start again from empty, with
 new epochs. An epoch is the ID of a channel's history. Offsets are reused only under a new epoch, so the pair of epoch
 and offset never refers to two different publications. This holds even if a leader that is cut off from the others keeps
 serving for a moment.
@@ -28,7 +28,7 @@ from twisted.logger import Logger
 
 from relay.cluster.routing.history_fanout import HistoryFanout
 from relay.cluster.routing.internal_rpc import Answer, Done, InternalRpc
-from relay.cluster.routing.remote_history import HistoryServer, Row
+from relay.cluster.routing.remote_history import AppendRow, HistoryServer
 from relay.cluster.slots.manager import SlotGroup, SlotManager
 from relay.errors import Conflict, RelayError
 from relay.interfaces.records import HistoryAppend, HistoryQuery, HistoryResult
@@ -36,7 +36,7 @@ from relay.util.node_ids import NodeId
 
 log = Logger()
 
-STEP_S: Final = 1.0
+STEP_TIMEOUT_S: Final = 1.0
 HAND_OVER_S: Final = 0.05
 LEADERLESS_POLLS: Final = 10
 """The number of polls without a leader after which a stopping node abandons the handover of its histories.
@@ -64,10 +64,10 @@ class TransferableStore(Protocol):
     def sweep(self) -> None:
         """Do a limited amount of the work of deleting publications that are no longer retained."""
 
-    def pieces(self) -> Iterator[bytes]:
+    def export_chunks(self) -> Iterator[bytes]:
         """Serialize the whole store in pieces."""
 
-    def take(self, piece: bytes) -> None:
+    def import_chunk(self, piece: bytes) -> None:
         """Load the next piece of another store."""
 
     def clear(self) -> None:
@@ -85,24 +85,24 @@ class GroupHistoryState:
         """The last Raft term in which any node is known to have served these histories."""
         self.elected_term = 0
         """The last term in which any node is known to have been elected."""
-        self.open: HistoryServer | None = None
+        self.server: HistoryServer | None = None
         self.waiting: list[Callable[[], None]] = []
         self.transfer: tuple[int, Iterator[bytes]] | None = None
-        self.stored_s = -1e9
+        self.last_append_s = -1e9
         """The time of the last append."""
 
     def close(self) -> None:
         """Stop serving, and retry the waiting requests. Requests for an old term are rejected when they are retried."""
-        self.open = None
-        self.release()
+        self.server = None
+        self.retry_waiting()
 
-    def release(self) -> None:
+    def retry_waiting(self) -> None:
         """Retry the waiting requests."""
         waiting, self.waiting = self.waiting, []
         for retry in waiting:
             retry()
 
-    def replace(self, store: TransferableStore | None, term: int) -> None:
+    def replace_store(self, store: TransferableStore | None, term: int) -> None:
         """Replace this node's copy."""
         if self.store is not None and self.store is not store:
             self.store.clear()
@@ -141,7 +141,7 @@ class MemoryLeader:
         self._is_stopping = False
 
         slots.on_leader.append(lambda group: clock.callLater(0, self._leader_changed, group))
-        rpc.register("append", tuple[int, int, list[Row]], partial(self._serve, HistoryServer.handle_append))
+        rpc.register("append", tuple[int, int, list[AppendRow]], partial(self._serve, HistoryServer.handle_append))
         rpc.register("read", tuple[int, int, tuple[int, HistoryQuery]], partial(self._serve, HistoryServer.handle_read))
         rpc.register("purge", tuple[int, int, tuple[str, str]], partial(self._serve, HistoryServer.handle_purge))
         rpc.register("elected", tuple[int, int], self._handle_elected)
@@ -151,7 +151,7 @@ class MemoryLeader:
     def sweep(self) -> None:
         """Call ``sweep`` on each history that this node is serving, to delete some of its old publications."""
         for state in self.states.values():
-            if state.open is not None and state.store is not None:
+            if state.server is not None and state.store is not None:
                 state.store.sweep()
 
     def send_served_terms(self, node: NodeId) -> None:
@@ -203,10 +203,10 @@ class MemoryLeader:
             return
 
         state = self._state_of(group)
-        if state.open is None or state.term != term:
+        if state.server is None or state.term != term:
             state.waiting.append(partial(self._serve, operation, node, request, answer))
         else:
-            operation(state.open, node, content, answer)
+            operation(state.server, node, content, answer)
 
     # --- the new leader ---------------------------------------------------------------------------------------------
 
@@ -224,7 +224,7 @@ class MemoryLeader:
 
     def _request(self, node: NodeId, method: str, content: object, result_type: Any, done: Done) -> None:
         number = self._rpc.request(node, method, content, result_type, done)
-        self._clock.callLater(STEP_S, self._rpc.abandon, number)
+        self._clock.callLater(STEP_TIMEOUT_S, self._rpc.abandon, number)
 
     def _find_newest_copy(self, slot: SlotGroup, state: GroupHistoryState, term: int) -> None:
         """Ask all nodes which one has the newest copy, then fetch it or start empty."""
@@ -245,7 +245,7 @@ class MemoryLeader:
             if state.store is not None and state.term == state.served_term:
                 self._start_serving(slot, state, term, state.store, source=0)
             elif state.served_term and state.served_term in holder_by_term:
-                state.replace(None, 0)
+                state.replace_store(None, 0)
                 self._fetch_copy(slot, state, term, holder_by_term[state.served_term], self._new_store())
             else:
                 self._start_serving(slot, state, term, store=None, source=0)
@@ -260,7 +260,7 @@ class MemoryLeader:
         def piece_received(piece: bytes | None, error: RelayError | None) -> None:
             try:
                 if piece:
-                    store.take(piece)
+                    store.import_chunk(piece)
             except msgspec.DecodeError as decode_error:
                 error = Conflict(f"its data cannot be read: {decode_error}")
 
@@ -286,17 +286,17 @@ class MemoryLeader:
         assigns any new offset.
         """
         serving_store = self._new_store() if store is None else store
-        state.replace(serving_store, term)
+        state.replace_store(serving_store, term)
         state.served_term = term
 
         def fan_out(batch: Sequence[HistoryAppend], done: Callable[[], None]) -> None:
-            state.stored_s = self._clock.seconds()
+            state.last_append_s = self._clock.seconds()
             self._fanout.send_batch(batch, done)
 
         def serve(_: object = None, error: RelayError | None = None) -> None:
             if self._is_leader(slot.number, term):
-                state.open = HistoryServer(serving_store, fan_out, self._fanout.when_synced)
-                state.release()
+                state.server = HistoryServer(serving_store, fan_out, self._fanout.when_synced)
+                state.retry_waiting()
 
         for node in self._peer_nodes():
             if node != source:
@@ -327,10 +327,10 @@ class MemoryLeader:
     def _handle_fetch(self, node: NodeId, request: tuple[int, int], answer: Answer) -> None:
         group, term = request
         state = self._state_of(group)
-        if state.store is None or state.open is not None or term != state.elected_term:
+        if state.store is None or state.server is not None or term != state.elected_term:
             raise Conflict("the node no longer has these histories")
         if state.transfer is None or state.transfer[0] != term:
-            state.transfer = term, state.store.pieces()
+            state.transfer = term, state.store.export_chunks()
         _, pieces = state.transfer
         answer(next(pieces, b""), None)
 
@@ -340,6 +340,6 @@ class MemoryLeader:
         state.served_term = max(state.served_term, term)
         state.elected_term = max(state.elected_term, term)
         if state.term < term and state.store is not None:
-            state.replace(None, 0)
+            state.replace_store(None, 0)
             state.close()
         answer(None, None)

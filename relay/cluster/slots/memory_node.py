@@ -8,7 +8,7 @@ from typing import Final
 
 from twisted.internet.interfaces import IReactorTime
 
-from relay.cluster.routing.codec import LED_WORK, LED_WORKED
+from relay.cluster.routing.codec import LEADER_REQUEST, LEADER_RESPONSE
 from relay.cluster.routing.exchange import MessageExchange
 from relay.cluster.routing.history_fanout import HistoryFanout
 from relay.cluster.routing.internal_rpc import Answer, InternalRpc
@@ -22,8 +22,8 @@ from relay.util.node_ids import NodeId
 from relay.util.timer_wheel import TimerWheel
 from relay.wire.internode import LED
 
-SETTLE_S: Final = 0.5
-"""The longest time that ``settle`` waits for a node."""
+FLUSH_TIMEOUT_S: Final = 0.5
+"""The longest time that ``when_flushed`` waits for a node."""
 
 
 class SlotLeaders:
@@ -34,7 +34,7 @@ class SlotLeaders:
 
     def group(self, realm: str, name: str) -> int:
         """Return the group of a channel or queue, or 0 if the groups have not started."""
-        return self._slots.group_for(realm, name).number if self._slots.serving else 0
+        return self._slots.group_for(realm, name).number if self._slots.is_serving else 0
 
     def leader(self, group: int) -> tuple[int, int]:
         """Return the group's leader and Raft term. The leader is a node ID, or 0 if it is unknown."""
@@ -61,8 +61,10 @@ class MemoryNode:
         self._exchange = exchange
         self._histories = histories
         self._clock = clock
-        rpc = self._rpc = InternalRpc(exchange, node_of=int, process_id=int, ops=(LED_WORK, LED_WORKED), early=False)
-        self._fanout = HistoryFanout(exchange, rpc, wheel, histories.deliver_locally)
+        rpc = self._rpc = InternalRpc(
+            exchange, node_of=int, process_id=int, ops=(LEADER_REQUEST, LEADER_RESPONSE), early=False
+        )
+        self._fanout = HistoryFanout(exchange, rpc, wheel, histories.deliver_shared)
         self.history = LeaderHostedHistory(leaders, exchange, rpc, wheel, clock.seconds)
         self.leader: MemoryLeader | None = None
         self._lost_nodes: dict[int, tuple[int, float]] = {}
@@ -74,19 +76,19 @@ class MemoryNode:
         rpc.register("stored", list[StoredPublication], self._handle_stored)
         rpc.register("missed", list[int], self._handle_missed)
         rpc.register("settle", None, lambda node, _, answer: answer(None, None))
-        exchange.follow(self._node_lost, self._node_ready)
+        exchange.add_peer_callbacks(self._node_lost, self._node_ready)
 
-    def lead(self, slots: SlotManager, new_store: Callable[[], TransferableStore]) -> MemoryLeader:
+    def create_leader(self, slots: SlotManager, new_store: Callable[[], TransferableStore]) -> MemoryLeader:
         """Set up the leader side, on a process that runs the slot groups. ``new_store`` creates an empty history."""
         self.leader = MemoryLeader(
-            slots, self._rpc, self._fanout, self._clock, new_store, self._peer_nodes, self.settle
+            slots, self._rpc, self._fanout, self._clock, new_store, self._peer_nodes, self.when_flushed
         )
         return self.leader
 
-    def settle(self, callback: Callable[[], object]) -> None:
+    def when_flushed(self, callback: Callable[[], object]) -> None:
         """Call ``callback`` once every peer has received the messages sent so far.
 
-        This takes a round trip to each peer. The wait lasts at most ``SETTLE_S``.
+        This takes a round trip to each peer. The wait lasts at most ``FLUSH_TIMEOUT_S``.
         """
         nodes = self._peer_nodes()
         remaining = len(nodes) + 1
@@ -99,19 +101,19 @@ class MemoryNode:
 
         for node in nodes:
             number = self._rpc.request(node, "settle", None, None, answered)
-            self._clock.callLater(SETTLE_S, self._rpc.abandon, number)
+            self._clock.callLater(FLUSH_TIMEOUT_S, self._rpc.abandon, number)
         answered()
 
     def _peer_nodes(self) -> Sequence[int]:
         peers = self._exchange.peers
-        return [peer.node for peer in peers.in_mask(peers.usable) if peer.info and LED in peer.info.knows]
+        return [peer.node for peer in peers.in_mask(peers.usable_mask) if peer.info and LED in peer.info.knows]
 
     def _handle_stored(self, node: NodeId, rows: list[StoredPublication], answer: Answer) -> None:
         for row in rows:
-            self._histories.deliver_locally(*row)
+            self._histories.deliver_shared(*row)
 
     def _handle_missed(self, node: NodeId, groups: list[int], answer: Answer) -> None:
-        self._histories.skipped(partial(_is_in_groups, self._leaders, groups), "memory")
+        self._histories.on_publications_missed(partial(_is_in_groups, self._leaders, groups), "memory")
 
     def _node_lost(self, node: NodeId) -> None:
         self._rpc.process_lost(node)
@@ -132,7 +134,7 @@ class MemoryNode:
             return
 
         self.leader.send_served_terms(node)
-        groups = [group for group, state in self.leader.states.items() if state.stored_s >= since_s]
+        groups = [group for group, state in self.leader.states.items() if state.last_append_s >= since_s]
         if groups and boot == info.boot:
             self._rpc.notify(node, "missed", groups)
 

@@ -38,18 +38,18 @@ UNKNOWN_S: Final = 2.0
 
 It is longer than ``UNREACHABLE_S`` because this node may have just started, and may still be connecting to the holder.
 """
-AFTER_S: Final = 2.0
+ADOPTION_ALERT_S: Final = 2.0
 """How long after an adoption other nodes may still be unaware of the session's new location."""
 POLL_INTERVAL_S: Final = 1.0
 FAST_POLL_S: Final = 0.1
 """The shorter poll interval that applies while there may be orphaned sessions."""
-STEP: Final = 100
+SESSIONS_PER_COMMAND: Final = 100
 """The number of sessions adopted per command."""
 
 Device = tuple[str, str, str]
 
 
-def slot_of(slots: SlotManager, device: Device) -> SlotGroup:
+def group_for_device(slots: SlotManager, device: Device) -> SlotGroup:
     """Return the group that stores the session of a realm, user and device. Raises ``Unavailable``."""
     realm, user, name = device
     return slots.group_for(realm, f"{user}\0{name}")
@@ -87,7 +87,7 @@ class OrphanAdopter:
         """The sessions whose adoption is in flight."""
         self._alert_until_s = 0.0
         self._poll_call: IDelayedCall | None = None
-        exchange.follow(self._node_lost, lambda node: None)
+        exchange.add_peer_callbacks(self._node_lost, lambda node: None)
 
     @property
     def may_have_orphans(self) -> bool:
@@ -105,7 +105,7 @@ class OrphanAdopter:
             self._poll_call = None
 
     def _is_reachable(self, holder: str) -> bool:
-        return holder == self._holder or bool(self._peers.owner(f"{holder}-"))
+        return holder == self._holder or bool(self._peers.find_session_issuer(f"{holder}-"))
 
     # --- adoption by the leader -------------------------------------------------------------------------------------
 
@@ -121,7 +121,7 @@ class OrphanAdopter:
     def _poll(self) -> None:
         self._poll_call = self._clock.callLater(FAST_POLL_S if self.may_have_orphans else POLL_INTERVAL_S, self._poll)
         for slot in self._slots:
-            slot.view.held_sessions.holders(partial(self._check_holders, slot))
+            slot.store.held_sessions.holders(partial(self._check_holders, slot))
 
     def _check_holders(self, slot: SlotGroup, holders: list[str] | RelayError) -> None:
         if isinstance(holders, RelayError) or self._poll_call is None:
@@ -142,13 +142,13 @@ class OrphanAdopter:
         self._adoption_deadlines[number] = deadlines
         self._unchecked_groups.discard(number)
         if deadlines:
-            self._alert_until_s = now_s + AFTER_S
+            self._alert_until_s = now_s + ADOPTION_ALERT_S
 
         lost_holder = next((holder for holder, at_s in deadlines.items() if at_s <= now_s), None)
         if lost_holder is None or not slot.group.leading or number in self._adopting_groups:
             return
         # A node that does not know the time cannot tell which of the sessions have expired.
-        if not slot.supervisor.refusal():
+        if not slot.supervisor.write_refusal():
             self._adopting_groups.add(number)
             self._adopt_next_batch(slot, lost_holder)
 
@@ -162,7 +162,7 @@ class OrphanAdopter:
             else:
                 self._adopting_groups.discard(slot.number)
 
-        slot.view.held_sessions.held_by(lost_holder, STEP, sessions_listed)
+        slot.store.held_sessions.held_by(lost_holder, SESSIONS_PER_COMMAND, sessions_listed)
 
     def _adopt(self, slot: SlotGroup, lost_holder: str, numbers: list[int], callback: Callable[[], object]) -> None:
         """Propose an adoption, retrying until its outcome is known, so that no session is left without a holder.
@@ -201,7 +201,7 @@ class OrphanAdopter:
                 self._clock.callLater(POLL_INTERVAL_S, self._load_adopted, slot, numbers, lambda: None)
             callback()
 
-        slot.view.held_sessions.read(numbers, self._holder, sessions_read)
+        slot.store.held_sessions.read(numbers, self._holder, sessions_read)
 
     # --- adoption for a reconnecting client -------------------------------------------------------------------------
 
@@ -216,7 +216,7 @@ class OrphanAdopter:
         If a majority of the Raft group is unreachable, only the local replica is checked.
         """
         try:
-            slot = slot_of(self._slots, device)
+            slot = group_for_device(self._slots, device)
         except RelayError as error:
             done(error)
             return
@@ -239,6 +239,6 @@ class OrphanAdopter:
                 self._adopt(slot, session.holder, [session.number], lambda: done(session))
 
         def caught_up(lag_error: RelayError | None) -> None:
-            slot.view.held_sessions.of_device(device, partial(looked_up, lag_error))
+            slot.store.held_sessions.of_device(device, partial(looked_up, lag_error))
 
         slot.catch_up(caught_up)

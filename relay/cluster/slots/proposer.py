@@ -80,7 +80,7 @@ class OrderedProposer:
         self._retry_call: IDelayedCall | None = None
         self._stopped = False
         self.refusal = ""
-        """The reason for rejecting commands, set by ``refuse``, or ''."""
+        """The reason for rejecting commands, set by ``set_refusal``, or ''."""
 
     def __len__(self) -> int:
         return len(self._sent)
@@ -105,13 +105,13 @@ class OrderedProposer:
         if self._retry_call is None:
             self._propose(self._last_number)
 
-    def applied(self, entry: AppliedEntry) -> bool:
+    def entry_applied(self, entry: AppliedEntry) -> bool:
         """Handle an applied entry. Return False if it is not part of this proposer's sequence."""
         command = entry.command
         if command is None or command.life != self._incarnation:
             return False
 
-        if entry.taken:
+        if entry.was_executed:
             sent = self._sent.pop(command.number, None)
             if sent is not None:
                 sent.done(entry, None)
@@ -122,7 +122,7 @@ class OrderedProposer:
             self._proposal_lost(sent)  # an earlier command is missing
         return True
 
-    def restored(self) -> None:
+    def snapshot_restored(self) -> None:
         """Fail all pending commands after this node has restored a snapshot.
 
         The snapshot may already include the commands, in which case this node will never see them being applied.
@@ -134,7 +134,7 @@ class OrderedProposer:
         if self._sent:
             self._fail_pending(reason, unknown=True)
 
-    def refuse(self, reason: str) -> None:
+    def set_refusal(self, reason: str) -> None:
         """Fail pending and new commands with the message ``reason``, because the disk is full.
 
         Pass an empty string to accept commands again.
@@ -154,7 +154,7 @@ class OrderedProposer:
         self._group.propose(sent.data, partial(self._proposal_done, self._incarnation, number))
 
     def _proposal_done(self, incarnation: int, number: int, result: object, error: RelayError | None) -> None:
-        """Handle a failed proposal. Successful ones are reported through ``applied``."""
+        """Handle a failed proposal. Successful ones are reported through ``entry_applied``."""
         sent = self._sent.get(number) if incarnation == self._incarnation else None
         if sent is not None and error is not None:
             sent.unknown = sent.unknown or error.outcome == "unknown"

@@ -33,24 +33,24 @@ class QueueRunner(Protocol):
     def hand_over(self, theirs: Callable[[str, str], bool]) -> None:
         """Stop running the queues for which ``theirs(realm, name)`` is true."""
 
-    def came(self, put: QueuePut) -> None:
+    def on_late_put(self, put: QueuePut) -> None:
         """Handle a message that the previous leader proposed and that has now been stored."""
 
-    def gone(self, settle: QueueSettlement) -> None:
+    def on_late_settlement(self, settle: QueueSettlement) -> None:
         """Handle the settlement of a message (such as an acknowledgement) that the previous leader proposed."""
 
     def paused(self, realm: str, queue: str, paused: bool) -> None:
         """Handle a pause or resumption that the previous leader proposed."""
 
-    def look(self) -> None:
+    def check_leaders(self) -> None:
         """Check for changed queue leaders."""
 
 
 class LedQueues:
-    """Starts and stops queues as leadership changes. ``open`` holds the groups whose queues run here."""
+    """Starts and stops queues as leadership changes. ``running_groups`` holds the groups whose queues run here."""
 
     def __init__(self, slots: SlotManager, runner: QueueRunner, clock: IReactorTime) -> None:
-        self.open: set[int] = set()
+        self.running_groups: set[int] = set()
         self._taking_over: set[int] = set()
         self._slots = slots
         self._runner = runner
@@ -61,23 +61,23 @@ class LedQueues:
     def _leader_changed(self, number: int) -> None:
         """Handle a change of a group's leader."""
         slot = next((slot for slot in self._slots if slot.number == number), None)
-        if slot is None or not self._slots.serving:
+        if slot is None or not self._slots.is_serving:
             return
 
-        if slot.group.leading and number not in self.open | self._taking_over:
+        if slot.group.leading and number not in self.running_groups | self._taking_over:
             self._taking_over.add(number)
             self._take_over(slot)
-        elif not slot.group.leading and number in self.open:
-            self.open.discard(number)
+        elif not slot.group.leading and number in self.running_groups:
+            self.running_groups.discard(number)
             self._runner.hand_over(lambda realm, name: self._slots.group_for(realm, name) is slot)
-        self._runner.look()
+        self._runner.check_leaders()
 
     def _take_over(self, slot: SlotGroup) -> None:
         """Take over a group's queues once the local store is up to date."""
 
         def caught_up(error: RelayError | None) -> None:
             if error is None:
-                slot.view.queues.states(states_loaded)
+                slot.store.queues.states(states_loaded)
             else:
                 states_loaded(error)
 
@@ -90,15 +90,15 @@ class LedQueues:
                 self._clock.callLater(RETRY_S, self._leader_changed, slot.number)
                 return
 
-            self.open.add(slot.number)
+            self.running_groups.add(slot.number)
             self._runner.take_over(states)
-            self._runner.look()
+            self._runner.check_leaders()
 
         slot.catch_up(caught_up)
 
     def _foreign_entry_applied(self, slot: SlotGroup, entry: AppliedEntry) -> None:
         """Handle an applied entry that another node or an import proposed."""
-        if slot.number not in self.open or entry.command is None:
+        if slot.number not in self.running_groups or entry.command is None:
             return
         operation = entry.command.operation
         if type(operation) is Pause:
@@ -115,6 +115,6 @@ class LedQueues:
         if type(change) is Pause:
             self._runner.paused(change.realm, change.queue, change.paused)
         elif type(change) is QueuePut and change.error is None and not change.repeated:
-            self._runner.came(change)
+            self._runner.on_late_put(change)
         elif type(change) is QueueSettlement and change.error is None:
-            self._runner.gone(change)
+            self._runner.on_late_settlement(change)

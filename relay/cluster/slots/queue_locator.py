@@ -33,6 +33,6 @@ class QueueLocator(QueueTransport):
         """Return whether this node is running the queue."""
         assert self.led_queues is not None
         try:
-            return self._slots.group_for(realm, queue).number in self.led_queues.open
+            return self._slots.group_for(realm, queue).number in self.led_queues.running_groups
         except RelayError:
             return False

@@ -61,7 +61,7 @@ class SlotQueues:
     def _size_after(self, put: QueuePut) -> int:
         """Return the size that the queue would have after ``put``."""
         try:
-            store = self._slots.group_for(put.realm, put.queue).view
+            store = self._slots.group_for(put.realm, put.queue).store
         except RelayError:
             return 0  # the batcher reports this error
         return store.queue_bytes(put.realm, put.queue) + len(put.frame) + ROW_BYTES
@@ -87,7 +87,7 @@ class SlotQueues:
         except RelayError as error:
             done(error)
         else:
-            slot.view.queues.load(realm, queue, after, limit, dead, done)
+            slot.store.queues.load(realm, queue, after, limit, dead, done)
 
     def states(self, done: Callable[[Sequence[QueueState] | RelayError], None]) -> None:
         """Call ``done`` with an empty list. A group's queues are loaded when this node becomes its leader."""

@@ -20,10 +20,10 @@ from twisted.logger import Logger
 from zope.interface import implementer
 
 from relay.cluster.routing.exchange import MessageExchange
-from relay.cluster.slots.batching import PIECE_BYTES, PIECE_ITEMS
+from relay.cluster.slots.batching import COMMAND_BYTES_MAX, COMMAND_ITEMS_MAX
 from relay.cluster.slots.interfaces import AppliedEntry
 from relay.cluster.slots.manager import SlotGroup, SlotManager
-from relay.cluster.slots.orphaned_sessions import OrphanAdopter, slot_of
+from relay.cluster.slots.orphaned_sessions import OrphanAdopter, group_for_device
 from relay.config.cluster import MEMBERS
 from relay.errors import RelayError, Unavailable
 from relay.interfaces.records import POSITIONS_PART, OwnedSession, SessionChange, StoredSession
@@ -111,7 +111,7 @@ class _CommandPacker:
     def _reserve(self, size: int) -> bool:
         """Reserve ``size`` bytes, and return whether that started a new command."""
         last = self.commands[-1]
-        is_full = bool(last.rows) and (size > self._bytes_left or len(last.rows) >= PIECE_ITEMS)
+        is_full = bool(last.rows) and (size > self._bytes_left or len(last.rows) >= COMMAND_ITEMS_MAX)
         if is_full:
             self.commands.append(UpdateSessions(last.holder, [], []))
             self._bytes_left = self._limit
@@ -146,7 +146,7 @@ class SlotSessions:
         """Called with the number of each session that another node has adopted."""
         self._slots = slots
         self._exchange = exchange
-        self._supporting_nodes = {exchange.delivery.node}
+        self._supporting_nodes = {exchange.remote_nodes.node}
         """The nodes that have announced support for replicated sessions."""
         self._holder = holder
         self._bytes_max = command_bytes_max
@@ -161,7 +161,7 @@ class SlotSessions:
         self._core: ISessionHolder | None = None
         self._orphans = OrphanAdopter(slots, exchange, clock, holder, self._adopted)
         slots.on_foreign_entry.append(self._foreign_entry_applied)
-        exchange.follow(lambda node: None, self._node_ready)
+        exchange.add_peer_callbacks(lambda node: None, self._node_ready)
 
     def serve(self, core: ISessionHolder) -> OrphanAdopter:
         """Report adopted and lost sessions to ``core``.
@@ -225,9 +225,9 @@ class SlotSessions:
                 self._delete_local_copy(change.number)
 
         held_changes = [change for change in batch if change.number in self._devices]
-        limit = min(PIECE_BYTES, self._bytes_max // 2)
+        limit = min(COMMAND_BYTES_MAX, self._bytes_max // 2)
         for change in held_changes:
-            slot = slot_of(self._slots, self._devices[change.number])
+            slot = group_for_device(self._slots, self._devices[change.number])
             if slot.number not in groups:
                 self._check_versions(slot)
                 groups[slot.number] = slot, _CommandPacker(holder, limit, self._bytes_max - 2 * ROW_BYTES)
@@ -238,7 +238,7 @@ class SlotSessions:
         for slot, packer in groups.values():
             has_messages = any(command.frames for command in packer.commands)
             try:
-                slot.check("", packer.size if has_messages else 0)
+                slot.check_writable("", packer.size if has_messages else 0)
             except RelayError as error:
                 refusal = error
                 continue
@@ -258,7 +258,7 @@ class SlotSessions:
         An older node would skip a session command that it cannot decode. It would then see a gap in this node's
         sequence of commands, and skip all later commands too, including publications.
         """
-        if not self._exchange.delivery.knows(SESSIONS):
+        if not self._exchange.remote_nodes.knows(SESSIONS):
             raise Unavailable("a node of the cluster runs an earlier version without replicated sessions; upgrade it")
 
         if self._orphans.any_stored:

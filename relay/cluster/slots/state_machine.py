@@ -32,7 +32,7 @@ class SlotMachine:
     """
 
     def __init__(self, store: ReplicaStore, on_publication: OnPublication, now_s: Callable[[], float]) -> None:
-        self.view = store
+        self.store = store
         self.on_applied: Callable[[AppliedEntry], object] | None = None
         self.on_restored: list[Callable[[], object]] = []
         """Called after a snapshot has replaced the store. No events are emitted for the entries in the snapshot."""
@@ -45,7 +45,7 @@ class SlotMachine:
         self._on_drained: Callable[[], object] | None = None
         self._on_publication = on_publication
         self._now_s = now_s
-        self._last_index = store.place
+        self._last_index = store.applied_index
         self._leaderless_since: float | None = now_s()
 
     @property
@@ -56,19 +56,19 @@ class SlotMachine:
     @property
     def size_bytes(self) -> int:
         """The approximate size of the store."""
-        return self.view.size_bytes
+        return self.store.size_bytes
 
     @property
     def needed_index(self) -> int:
         """The log index that a replacement for a damaged store must have reached, or 0 if no replacement is needed."""
-        return max(1, self._last_index) if self.view.needs_copy else 0
+        return max(1, self._last_index) if self.store.needs_copy else 0
 
     def apply(self, entries: Sequence[Entry]) -> Sequence[object]:
         """Queue entries for the store. Their results go to ``on_applied`` once they are visible to reads."""
         for entry in entries:
             if entry.index > self._last_index:  # otherwise it is being replayed after a restart
                 self._last_index = entry.index
-                self.view.apply(entry.index, entry.data, self._applied)
+                self.store.apply(entry.index, entry.data, self._applied)
         return (None,) * len(entries)
 
     def takes(self, on_drained: Callable[[], object]) -> bool:
@@ -76,19 +76,19 @@ class SlotMachine:
 
         If the result is False, ``on_drained`` will be called once the store has caught up.
         """
-        if not self.view.crowded and not self.view.needs_copy:
+        if not self.store.is_congested and not self.store.needs_copy:
             return True
         self._on_drained = on_drained
         return False
 
     def _applied(self, entry: AppliedEntry) -> None:
-        if self._on_drained is not None and not self.view.crowded:
+        if self._on_drained is not None and not self.store.is_congested:
             on_drained, self._on_drained = self._on_drained, None
             on_drained()
-        if self.view.damage:
+        if self.store.damage:
             return  # ``on_restored`` reports the gap
 
-        operation = entry.command.operation if entry.taken and entry.command else None
+        operation = entry.command.operation if entry.was_executed and entry.command else None
         if type(operation) is Appends:
             unsubscribed: set[tuple[str, str]] = set()
             for append in entry.batch:
@@ -112,11 +112,11 @@ class SlotMachine:
 
     def settle(self, done: Callable[[], object]) -> None:
         """Call ``done`` once all entries applied so far are in the store."""
-        self.view.settle(done)
+        self.store.flush_applied(done)
 
     def sync(self) -> None:
         """Make the store durable for the next ``snapshot``. This runs in a background thread."""
-        self._snapshot = self.view.sync()
+        self._snapshot = self.store.sync()
 
     def snapshot(self) -> Iterator[bytes]:
         """Yield the snapshot that ``sync`` prepared.
@@ -127,22 +127,22 @@ class SlotMachine:
 
     def export(self, index: int, level: int) -> Generator[bytes, None, None]:
         """Yield a verified copy of the store for another node. This runs in a background thread."""
-        return self.view.export(index, schema=OLDER_SCHEMAS.get(level))
+        return self.store.export(index, schema=OLDER_SCHEMAS.get(level))
 
     def receive(self) -> IncomingCopy:
         """Start storing another node's copy. This runs in a background thread."""
-        return self.view.receive()
+        return self.store.receive()
 
     def restore(self, chunks: Iterable[bytes]) -> None:
         """Replace the store with a snapshot, unless the store is undamaged and at least as new as the snapshot."""
-        self._last_index, replaced = self.view.restore(chunks, self._last_index)
+        self._last_index, replaced = self.store.restore(chunks, self._last_index)
         if replaced:
             for callback in self.on_restored:
                 callback()
 
     def diverged(self, why: str) -> None:
         """Stop using the store until it has been replaced."""
-        self.view.reject(f"has diverged: {why}", diverged=True)
+        self.store.mark_damaged(f"has diverged: {why}", diverged=True)
 
     def leader_changed(self, leader: int, term: int, leading: bool) -> None:
         """Track how long there has been no leader, and call ``on_leader``."""

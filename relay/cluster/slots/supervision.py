@@ -68,7 +68,7 @@ class ReplicaSupervisor:
         self._reports: dict[int, dict[int, bytes]] = {}  # by audit and node
         self._lacks_majority_digest = False
 
-    def refusal(self) -> str:
+    def write_refusal(self) -> str:
         """Return the reason why this node must not write to the group, or ""."""
         if self._store.damage:
             return REBUILDING
@@ -92,7 +92,7 @@ class ReplicaSupervisor:
             )
             yield Problem("divergence", message)
 
-    def executed(self, operation: Operation) -> None:
+    def operation_executed(self, operation: Operation) -> None:
         """Take note of an operation that the replica has executed."""
         if type(operation) is ReportDigest:
             self._reports.setdefault(operation.index, {})[operation.node] = operation.digest
@@ -154,7 +154,9 @@ class ReplicaSupervisor:
         if majority_digest is not None or len(votes) > 1:
             self._lacks_majority_digest = majority_digest is None
         if majority_digest is not None and majority_digest != own_digest:
-            self._store.reject(f"has diverged: it differs from a majority at entry {index} of the log", diverged=True)
+            self._store.mark_damaged(
+                f"has diverged: it differs from a majority at entry {index} of the log", diverged=True
+            )
 
     def _propose(self, operation: AdvanceTime | Audit | ReportDigest) -> None:
         def done(entry: AppliedEntry | None, error: RelayError | None) -> None:

@@ -24,14 +24,14 @@ from relay.admin.rest.csrf import has_fetch_metadata, is_cross_origin
 from relay.admin.schema import channels, cluster, listeners, messages, node, sessions, status, users
 from relay.admin.schema.base import PAGE_MAX, Operation, Reply
 from relay.admin.schema.base import Request as AdminRequest
-from relay.compat.cable.protocol.mapping import KIND, NAMES, TO_ALL, codec_of
+from relay.compat.cable.protocol.mapping import KIND, NAMES, TO_ALL, guess_codec
 from relay.config import Config, Listener
 from relay.dialects.length_prefixed import parse_integer
 from relay.dialects.registry import CABLE, GRPC
 from relay.http.message import JSON, NO_STORE, HttpError, Request, Response, RouteLimits
 from relay.http.site import Route
 from relay.node.admin import AdminService
-from relay.node.auth import users_in_redis
+from relay.node.auth import redis_user_directory
 from relay.node.core import CoreService
 from relay.node.listeners import ListenersService
 from relay.node.service import NodeServices
@@ -71,8 +71,8 @@ class CableContext:
             dispatcher=node[CoreService].dispatcher,
             keys=node[AdminService].api.keys,
             config=node.config,
-            listeners=lambda: node[ListenersService].run_time.all_listeners(),
-            directory=users_in_redis(node),
+            listeners=lambda: node[ListenersService].control.all_listeners(),
+            directory=redis_user_directory(node),
         )
 
 
@@ -83,7 +83,7 @@ class CableApi:
         self._context = context
         self._caller = caller
         directory = context.directory
-        is_writable = directory is not None and directory.writes(caller.realm or "default")
+        is_writable = directory is not None and directory.is_writable(caller.realm or "default")
         self._directory = directory if is_writable else None
 
     async def is_online(self, user: str) -> bool:
@@ -142,7 +142,7 @@ class CableApi:
     async def channels_of(self, user: str) -> dict[str, str]:
         """Return the user's channels, with the user's role in each."""
         user_info = await self._execute(users.SHOW_USER, user=user)
-        stored = {} if self._directory is None else await self._directory.stored(user)
+        stored = {} if self._directory is None else await self._directory.read_channels(user)
         return {names.to_text(membership.channel): membership.role for membership in user_info.memberships} | stored
 
     async def switch_listeners(self, network: str, enabled: bool) -> None:
@@ -213,7 +213,7 @@ def _push_name(kind: int) -> str:
 
 
 def _body_fields(payload: bytes) -> dict[str, object]:
-    return {"data": payload, "codec": kinds.CODECS[codec_of(payload)]}
+    return {"data": payload, "codec": kinds.CODECS[guess_codec(payload)]}
 
 
 def _validate_roles(roles: Mapping[str, str]) -> list[tuple[str, str]]:
@@ -292,7 +292,7 @@ async def _serve(context: CableContext, request: Request) -> Response:
         # /kickUser changes state with a GET request, which any web page can make a browser send.
         raise HttpError(HTTPStatus.FORBIDDEN, "pages of other origins may not use this API")
 
-    caller = context.keys.backend_caller(request)
+    caller = context.keys.identify_backend_caller(request)
     if not isinstance(caller, Caller):
         caller = await caller
     caller = with_trace_context(caller, request)

@@ -34,7 +34,7 @@ PATHS: Final = tuple(
 
 async def handle_request(context: CableContext, request: Request, message: bytes) -> bytes:
     """Authenticate and run a request for one of ``PATHS``, and return the encoded response."""
-    caller = context.keys.backend_caller(request)
+    caller = context.keys.identify_backend_caller(request)
     if not isinstance(caller, Caller):
         caller = await caller
     api = CableApi(context, with_trace_context(caller, request))

@@ -21,7 +21,7 @@ USER_KIND, GROUP_KIND = 1, 2
 LEVELS: Final = {"debug": "debug", "info": "info", "warn": "warn", "error": "error", "fatal": "error"}
 
 
-def imported(old: ForeignConfig) -> Json:
+def convert_settings(old: ForeignConfig) -> Json:
     """Return the equivalent relay configuration. Raises ``ConfigError`` if the file is not valid for Cable."""
     if not old.parts("listeners"):
         raise ConfigError("there are no listeners; is this the configuration of Cable?")

@@ -78,10 +78,10 @@ class CableIntegration(BuiltinIntegration):
         return dict.fromkeys(grpc.PATHS, partial(grpc.handle_request, api.CableContext.from_node(node)))
 
     def import_config(self, path: str) -> tuple[dict[str, Any], list[str]]:
-        from relay.compat.cable.importer import imported
+        from relay.compat.cable.importer import convert_settings
         from relay.config.imports.source_file import convert_file
 
-        return convert_file(path, imported)
+        return convert_file(path, convert_settings)
 
 
 INTEGRATION: Final = CableIntegration()

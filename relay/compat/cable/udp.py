@@ -45,7 +45,7 @@ class PacketTransport:
         offset = 0
         datagrams = []
         while offset < len(data):
-            size = packets.size_of(data, offset)
+            size = packets.packet_size(data, offset)
             if not 0 < size <= len(data) - offset:
                 break
             if size <= DATAGRAM_BYTES_MAX:
@@ -67,7 +67,7 @@ class PacketTransport:
         if self._is_open:
             self._is_open = False
             self._port.remove(self._peer_address)
-            self._port.soon(lambda: self.protocol.connectionLost(Failure(ConnectionDone())))
+            self._port.call_soon(lambda: self.protocol.connectionLost(Failure(ConnectionDone())))
 
     abortConnection = loseConnection
 
@@ -101,7 +101,7 @@ class CablePort(DatagramPort):
         """Dispatch a batch of datagrams to their connections."""
         for datagram, address in batch:
             client = None
-            if datagram and packets.size_of(datagram, 0) == len(datagram):
+            if datagram and packets.packet_size(datagram, 0) == len(datagram):
                 if datagram[0] >> 4 == packets.CONNECT:
                     client = self._accept_client(address)
                 else:
@@ -133,7 +133,7 @@ class CablePort(DatagramPort):
         protocol.makeConnection(client)  # type: ignore[arg-type]  # implements enough of ITransport
         return client
 
-    def _busy(self) -> bool:
+    def _has_connections(self) -> bool:
         return bool(self._clients)
 
     def _stop_timers(self) -> None:

@@ -390,7 +390,7 @@ class CentrifugoApi:
         return Response(body, headers=[JSON, NO_STORE])
 
     async def _authenticate(self, request: Request) -> Caller:
-        caller = self._keys.backend_caller(request)
+        caller = self._keys.identify_backend_caller(request)
         if not isinstance(caller, Caller):
             caller = await caller
         return with_trace_context(caller, request)
@@ -428,7 +428,7 @@ def _normalize(value: Any) -> Any:
 def _convert_error(number: int, text: str) -> Json:
     if number >= errors.APPLICATION_CODE_MIN:
         return codes.error(number, text or "error")
-    return codes.error(codes.OF_ERRORS.get(number, codes.INTERNAL), text)
+    return codes.error(codes.CODE_BY_RELAY_ERROR.get(number, codes.INTERNAL), text)
 
 
 def _require_channel(channel: str) -> str:

@@ -21,7 +21,7 @@ from relay.core.internode.outbound import run_commands
 from relay.errors import RemoteProtocolError
 from relay.http.message import Headers, HttpError, Request, Response
 from relay.http.site import Route
-from relay.protocols.http.streaming import arrival_of, head, preflight, shared, streaming_response
+from relay.protocols.http.streaming import arrival_of, encode_stream_head, preflight, shared, streaming_response
 from relay.wire import kinds
 from relay.wire.internode import DeliveryTally, Target
 from relay.wire.message import Message
@@ -83,7 +83,9 @@ def _stream_handler(name: str, create_protocol: ProtocolFactory) -> Callable[[Re
         else:
             data = _connect_command_in_query(request)
         context = arrival_of(request).listener_context
-        protocol = create_protocol(context, request.media_type, lambda content_type: head(content_type, cors_headers))
+        protocol = create_protocol(
+            context, request.media_type, lambda content_type: encode_stream_head(content_type, cors_headers)
+        )
         return streaming_response(request, protocol, data)
 
     return serve
@@ -137,13 +139,13 @@ class EmulationEndpoint:
                 parsed = _decode_emulation(data)
                 commands = msgspec.json.decode(bytes(parsed.data) or b'""', type=str).encode()
             else:
-                parsed = protobuf.emulation(data)
+                parsed = protobuf.decode_emulation(data)
                 commands = bytes(parsed.data)
         except (msgspec.DecodeError, UnicodeDecodeError, RecursionError, RemoteProtocolError) as error:
             text = f"expected session, node and data: {error}"
             raise HttpError(HTTPStatus.BAD_REQUEST, text, headers) from None
 
-        realm, target = http_streaming.target_of(parsed.session)
+        realm, target = http_streaming.parse_session_address(parsed.session)
         is_delivered = run_commands(self._hub, realm, target, commands)
         if not is_delivered:
             is_delivered = await self._forward_to_other_nodes(realm, target, commands)

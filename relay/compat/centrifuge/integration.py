@@ -80,7 +80,9 @@ class CentrifugeIntegration(BuiltinIntegration):
         yield from http_transports.routes(core.hub)
         if listener.http.api:
             keys = node[AdminService].api.keys
-            yield from CentrifugoApi(core.dispatcher, keys, node.config.api.request_bytes_max, core.hub.wall).routes()
+            yield from CentrifugoApi(
+                core.dispatcher, keys, node.config.api.request_bytes_max, core.hub.unix_time
+            ).routes()
 
     def import_config(self, path: str) -> tuple[dict[str, Any], list[str]]:
         from relay.compat.centrifuge.importer import convert

@@ -50,16 +50,16 @@ class GateClient:
     ``cid`` is its connection ID and ``uid`` is its user ID. due's nodes use these to refer to the client.
 
     Attributes:
-        waiting: The frames that are queued until the locator reports the user's nodes. Each frame is paired with its
+        queued_frames: The frames that are queued until the locator reports the user's nodes. Each frame is paired with its
             responder if it is a call, and otherwise with None. Only the first frame needs the locator's result. The
             rest are queued behind it to preserve their order.
     """
 
     cid: int
     session: Session
-    machine: DueProtocol
+    dialect: DueProtocol
     uid: int = 0
-    waiting: list[tuple[Message, IResponder | None]] = attrs.field(factory=list)
+    queued_frames: list[tuple[Message, IResponder | None]] = attrs.field(factory=list)
 
 
 @implementer(ILocalProvider)
@@ -91,15 +91,15 @@ class DueGate:
         """Register a procedure for each route that the known nodes serve."""
         self._route_table = RouteTable(self._peers.instances.values())
         for name in self._route_by_procedure:
-            del self._hub.local[name]
+            del self._hub.local_providers[name]
 
         self._route_by_procedure = {}
         for layout in self._layouts:
             for number in self._route_table.routes:
-                _, name = layout.meaning(number)
-                if name not in self._hub.local:
+                _, name = layout.kind_and_name_of(number)
+                if name not in self._hub.local_providers:
                     self._route_by_procedure[name] = number
-        self._hub.provide(dict.fromkeys(self._route_by_procedure, self))
+        self._hub.add_local_providers(dict.fromkeys(self._route_by_procedure, self))
 
     def bind(self, client: GateClient, uid: int) -> Deferred[bool]:
         """Bind a client to user ``uid``, or unbind the client if ``uid`` is 0.
@@ -164,37 +164,37 @@ class DueGate:
         """
         client = self._by_session.get(session)
         route = self._route_by_procedure.get(message.name)
-        if client is None or route is None or client.machine.layout.route_of(message.name) != route:
+        if client is None or route is None or client.dialect.layout.route_of(message.name) != route:
             raise errors.Unsupported(f"{message.name} is a route of a node of due, which serves clients of due only")
 
-        if client.waiting:
-            if len(client.waiting) >= WAITING_MAX:
+        if client.queued_frames:
+            if len(client.queued_frames) >= WAITING_MAX:
                 raise errors.Full(f"{WAITING_MAX} frames of this client are waiting for due_cluster.locator")
-            client.waiting.append((message, responder))
+            client.queued_frames.append((message, responder))
             return
 
         if uid_of(session.user) != client.uid:
             self._sync_user(client)  # a handler has bound the session to a user
         bound_nodes = None if self._locator is None else self._locator.nodes.get(client.uid, {})
         try:
-            node = self._route_table.choose(route, client.uid, bound_nodes)
+            node = self._route_table.select_node(route, client.uid, bound_nodes)
         except errors.NoProvider:
             if not (may_wait and self._locator is not None and self._route_table.routes[route].stateful):
                 raise
             # A login binds the user to a node, but the client's next frame can arrive before the locator's event for
             # that binding. Ask the locator directly.
-            client.waiting.append((message, responder))
+            client.queued_frames.append((message, responder))
             self._locator.refresh(client.uid).addCallback(lambda _: self._deliver_waiting(client))
             return
 
-        dialect = client.machine
+        dialect = client.dialect
         seq = 0
         if responder is not None:
             _, seq = dialect.pending.get(message.seq, (0, 0))
         body = message.body
         if dialect.encryptor is not None:
-            body = dialect.encryptor.for_node(body, os.urandom)
-        frame = dialect.layout.head_of(route, seq, len(body)) + body
+            body = dialect.encryptor.encrypt_for_node(body, os.urandom)
+        frame = dialect.layout.encode_header(route, seq, len(body)) + body
         self._peers.send(node.id, Request(link.DELIVER, target=client.cid, uid=client.uid, frame=frame))
 
         if responder is not None:
@@ -202,8 +202,8 @@ class DueGate:
             responder.reply(b"", kinds.RAW)
 
     def _deliver_waiting(self, client: GateClient) -> None:
-        waiting = client.waiting
-        client.waiting = []
+        waiting = client.queued_frames
+        client.queued_frames = []
         for index, (message, responder) in enumerate(waiting):
             if client.session.ended or (responder is not None and responder.done):
                 continue
@@ -304,7 +304,7 @@ class GateRequestHandler:
             else:
                 result.addCallback(lambda done: source.answer(request, link.OK if done else link.FAILED))
 
-    def unlinked(self, source: IncomingLink) -> None:
+    def link_lost(self, source: IncomingLink) -> None:
         """Do nothing. Clients stay connected when a node goes away."""
 
     def _bind(self, request: Request) -> Deferred[bool]:
@@ -323,7 +323,7 @@ class GateRequestHandler:
             return b""  # the protocol has room for IPv4 only
 
     def _count(self, request: Request) -> bytes:
-        return link.total(len(self._clients_of_kind(request.kind)))
+        return link.encode_count(len(self._clients_of_kind(request.kind)))
 
     def _is_online(self, request: Request) -> bytes:
         return bytes((request.target in self._clients_of_kind(request.kind),))
@@ -357,20 +357,20 @@ class GateRequestHandler:
         if not layout.is_data(request.frame):
             raise errors.BadBody("the frame does not fit due.byte_order, due.route_bytes and due.seq_bytes")
 
-        header = layout.head.unpack_from(request.frame)
+        header = layout.header_struct.unpack_from(request.frame)
         route = header[2]
         seq = header[3] if layout.has_seq else 0
         if not name:
-            _, name = layout.meaning(route)
+            _, name = layout.kind_and_name_of(route)
         # If the game uses encryption, the node has already applied it.
         fields: Fields = {kinds.METADATA: {ROUTE: str(route), SEQ: str(seq), VERBATIM: "true"}}
-        body = request.frame[layout.head.size :]
+        body = request.frame[layout.header_struct.size :]
         message = Message(kind, name, body, layout.codec, fields=fields)
 
         reached = self._hub.deliver(message, sessions)
-        if request.last:
+        if request.disconnect_after:
             _disconnect_sessions(sessions)
-        return link.total(reached)
+        return link.encode_count(reached)
 
     def _clients_of_kind(self, kind: int) -> dict[int, GateClient]:
         if kind not in (link.CONNECTION, link.USER):

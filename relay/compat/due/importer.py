@@ -16,7 +16,7 @@ PACKET_SETTINGS: Final = {
 }
 
 
-def imported(old: ForeignConfig) -> Json:
+def convert_settings(old: ForeignConfig) -> Json:
     """Return the equivalent relay configuration. Raises ``ConfigError`` if the file is not valid for a due gateway."""
     packet = {name: old.take(f"packet.{key}", default) for key, (name, default) in PACKET_SETTINGS.items()}
     networks = [network for network in NETWORKS if old.parts(f"network.{network}.server")]

@@ -69,10 +69,10 @@ class DueIntegration(BuiltinIntegration):
         return DueRegistry(catalog, registry.kind)
 
     def import_config(self, path: str) -> tuple[dict[str, Any], list[str]]:
-        from relay.compat.due.importer import imported
+        from relay.compat.due.importer import convert_settings
         from relay.config.imports.source_file import convert_file
 
-        return convert_file(path, imported)
+        return convert_file(path, convert_settings)
 
 
 INTEGRATION: Final = DueIntegration()

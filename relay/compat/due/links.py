@@ -28,7 +28,7 @@ from relay.config.due import DueCluster
 from relay.errors import FrameTooLarge, Full, RemoteProtocolError, Unavailable
 from relay.protocols.listener_context import host_of
 from relay.util.addresses import NetworkFilter
-from relay.util.log_throttle import LogThrottle, and_others
+from relay.util.log_throttle import LogThrottle, suppressed_suffix
 
 log = Logger(namespace="relay.node.due.links")
 
@@ -49,7 +49,7 @@ class LinkHandler(Protocol):
     def serve(self, source: IncomingLink, request: Request) -> None:
         """Run a request and reply with ``source.answer``."""
 
-    def unlinked(self, source: IncomingLink) -> None:
+    def link_lost(self, source: IncomingLink) -> None:
         """Handle the loss of the last link from a due instance."""
 
 
@@ -82,7 +82,7 @@ class DueLinkFactory(protocol.ServerFactory):
         """Log a warning, rate-limited per ``cause``."""
         others = self._log_throttle.check(cause)
         if others is not None:
-            log.warn("due_cluster: {sentence}{others}", sentence=text, others=and_others(others))
+            log.warn("due_cluster: {sentence}{others}", sentence=text, others=suppressed_suffix(others))
 
     # --- IProtocolFactory -------------------------------------------------------------------------------------------
 
@@ -174,7 +174,7 @@ class IncomingLink(_Link):
         """Reply to a request, if it expects a reply."""
         if request.seq and not self._closed:
             try:
-                self.write(link.reply(request, code, result))
+                self.write(link.encode_reply(request, code, result))
             except Full as error:
                 self.abort(str(error))
 
@@ -232,7 +232,7 @@ class IncomingLink(_Link):
             self._deadline.cancel()
 
         if self.id and not any((other.kind, other.id) == (self.kind, self.id) for other in links.incoming):
-            links.get_handler().unlinked(self)
+            links.get_handler().link_lost(self)
 
 
 class OutgoingLink(protocol.Factory):
@@ -322,7 +322,7 @@ class _OutgoingProtocol(_Link):
         self.transport.loseConnection()
 
     def frame_received(self, frame: bytes) -> None:
-        if self.handshake_done.called or frame != link.reply(self._links.handshake, link.OK):
+        if self.handshake_done.called or frame != link.encode_reply(self._links.handshake, link.OK):
             raise RemoteProtocolError("the peer did not respond as a due gate or node")
         self.handshake_done.callback(self)
 

@@ -66,9 +66,9 @@ class RemoteClients:
         """Return the routes to register with due: the configured routes, plus every route that has a handler."""
         layout = self._layout
         numbers = {rule.route for rule in self._listener_context.listener.due.routes}
-        handled = (layout.route_of(name) for name in self._hub.local if name.startswith(PREFIX))
+        handled = (layout.route_of(name) for name in self._hub.local_providers if name.startswith(PREFIX))
         numbers.update(number for number in handled if number is not None)
-        return [Route(number, authorized=number in layout.stateful) for number in sorted(numbers)]
+        return [Route(number, authorized=number in layout.stateful_routes) for number in sorted(numbers)]
 
     def peers_changed(self) -> None:
         """Do nothing. Gates are looked up when there is something to send."""
@@ -83,7 +83,7 @@ class RemoteClients:
         else:
             source.answer(request, link.OK)
 
-    def unlinked(self, source: IncomingLink) -> None:
+    def link_lost(self, source: IncomingLink) -> None:
         """Drop the clients of a gate whose link was lost, because the gate can no longer report their disconnects."""
         if source.kind != link.GATE:
             return
@@ -155,7 +155,7 @@ class RemoteClient:
 
     def begin(self) -> None:
         """Start the client's session."""
-        self._listener_context.arrive("")
+        self._listener_context.add_connection("")
         self._stream.makeConnection(self)
 
     def handle(self, request: Request) -> None:
@@ -267,8 +267,8 @@ class _GateOutput(StreamOutput):
     __slots__ = ()
 
     def write(self, head: bytes, body: bytes = b"", key: str | None = None, flags: int = 0) -> None:
-        assert isinstance(self.machine, _RemoteProtocol)
-        if not self.machine.remote.push(head + body):
+        assert isinstance(self.adapter, _RemoteProtocol)
+        if not self.adapter.remote.push(head + body):
             self.overflow()
 
 

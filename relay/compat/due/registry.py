@@ -18,7 +18,7 @@ import msgspec
 
 from relay.bridges.registries import base
 from relay.bridges.registries.base import Record, RecordCatalog
-from relay.compat.due.protocol.instances import Instance, Route, instance_in
+from relay.compat.due.protocol.instances import Instance, Route, parse_instance
 from relay.config.addresses import written
 
 MESH: Final = "mesh"
@@ -74,7 +74,7 @@ class DueRegistry:
 
 def _decode(record: Record) -> Instance | None:
     if record.value:
-        return instance_in(record.value)
+        return parse_instance(record.value)
 
     try:
         fields = {
@@ -83,7 +83,7 @@ def _decode(record: Record) -> Instance | None:
             if value
         }
         fields.setdefault("routes", list(_parse_consul_routes(record.metadata)))
-        return instance_in(msgspec.json.encode(fields))
+        return parse_instance(msgspec.json.encode(fields))
     except (msgspec.MsgspecError, RecursionError):
         return None
 

@@ -76,9 +76,9 @@ class DueService(NodeService):
         self._handler: GateRequestHandler | RemoteClients
         if section.role == "gate":
             layouts = [layout_of(listener.due) for listener in config.listeners if "due" in listener.protocols]
-            self._handler = GateRequestHandler(core.hub, core.access, self._peers, layouts, self._locator)
+            self._handler = GateRequestHandler(core.hub, core.node_api, self._peers, layouts, self._locator)
         else:
-            gate = node[AdmissionService].gate
+            gate = node[AdmissionService].admission
             listener = Listener(name=LISTENER, address=section.address, protocols=("due",), due=section.clients)
             self._listener_context = ListenerContext(
                 listener,
@@ -91,7 +91,7 @@ class DueService(NodeService):
                 config.slow,
                 gate.addresses,
             )
-            self._handler = RemoteClients(core.hub, core.access, self._peers, self._listener_context)
+            self._handler = RemoteClients(core.hub, core.node_api, self._peers, self._listener_context)
 
         self._catalog: RecordCatalog | None = None
         self._pollers: list[Poller] = []
@@ -158,9 +158,9 @@ class DueService(NodeService):
         else:
             source.answer(request, link.FAILED)
 
-    def unlinked(self, source: IncomingLink) -> None:
+    def link_lost(self, source: IncomingLink) -> None:
         """Notify the gate or node handler that the last link from a due instance has closed."""
-        self._handler.unlinked(source)
+        self._handler.link_lost(source)
 
     def _endpoint(self, host: str, port: int) -> IStreamClientEndpoint:
         return HostnameEndpoint(self._reactor, host, port, self._section.connect_s)

@@ -59,9 +59,9 @@ class FabricaIntegration(BuiltinIntegration):
         yield from check_section_is_used(listener, path, "fabrica")
         yield from check_section_is_used(listener, path, "janus")
         if "janus" in listener.protocols and listener.janus.encrypted:
-            from relay.compat.fabrica.protocol.keys import keys_of
+            from relay.compat.fabrica.protocol.keys import load_keys
 
-            yield from errors_from(f"{path}.janus", keys_of, listener.janus)
+            yield from errors_from(f"{path}.janus", load_keys, listener.janus)
 
     def authenticators(self, config: Auth, unix_time: Callable[[], float]) -> Iterable[ConfiguredAuthenticator]:
         if config.janus is not None:

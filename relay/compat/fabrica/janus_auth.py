@@ -12,9 +12,9 @@ from typing import Final
 
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
-from relay.compat.fabrica.protocol.keys import unsealed
+from relay.compat.fabrica.protocol.keys import decrypt
 from relay.config.auth import JanusTokens
-from relay.core.auth.grant import Declined, Grant, check_configured, check_permit, identity_of, secret_text
+from relay.core.auth.grant import Declined, Grant, check_configured_patterns, check_permit, identity_of, secret_text
 from relay.core.auth.sources import ConfiguredAuthenticator, Entry, source_name
 from relay.core.identity import Identity
 from relay.errors import ConfigError, Expired, Unauthenticated
@@ -34,7 +34,7 @@ class JanusAuthenticator(ConfiguredAuthenticator):
 
     def __init__(self, config: JanusTokens, unix_time: Callable[[], float]) -> None:
         check_permit(config.permissions, "auth.janus")
-        check_configured(config.subscriptions, "auth.janus.subscriptions")
+        check_configured_patterns(config.subscriptions, "auth.janus.subscriptions")
         try:
             self._cipher = AESGCM(secret_text(config.key, "auth.janus.key").encode())
         except ValueError:
@@ -55,7 +55,7 @@ class JanusAuthenticator(ConfiguredAuthenticator):
             return None
 
         try:
-            plaintext = unsealed(self._cipher, base64.urlsafe_b64decode(hello.token))
+            plaintext = decrypt(self._cipher, base64.urlsafe_b64decode(hello.token))
         except ValueError:
             plaintext = None
         if plaintext is None:

@@ -61,7 +61,7 @@ class NullTransport:
 
     def start(self) -> None:
         """Open the connection to the core."""
-        self._listener_context.arrive(self._host)
+        self._listener_context.add_connection(self._host)
         self.stream.makeConnection(self)
 
     def end(self, reason: str) -> None:

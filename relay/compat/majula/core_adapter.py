@@ -64,7 +64,7 @@ class CoreAdapter:
         self.network = Network(options, self, link_identity)
         self.folder = None if options.files is None else SharedFolder(options.files, self.network.streams, in_thread)
         targets = TargetConnector(self.network, listener_context.clock, hub.wheel, tunnel)
-        self.openings = InboundStreams(self.network, targets, self.folder)
+        self.inbound_streams = InboundStreams(self.network, targets, self.folder)
         listener_context.common[MAJULA] = self.network
 
     def now(self) -> float:
@@ -81,7 +81,7 @@ class CoreAdapter:
 
     def open(self, node: str, function: str, params: bytes, answer: Callable[[bytes], None]) -> None:
         """Handle ``node``'s call to open or close a stream, and pass the result to ``answer``."""
-        self.openings.ask(node, function, params, answer)
+        self.inbound_streams.handle_call(node, function, params, answer)
 
     def topics(self) -> Collection[str]:
         """Return the topics to announce to other Majula nodes.
@@ -96,7 +96,7 @@ class CoreAdapter:
 
     def services(self) -> Collection[tuple[str, str]]:
         """Return the functions to announce: the node's handlers and the procedures of relay's clients."""
-        procedures = chain(self._hub.local, self._client_procedures())
+        procedures = chain(self._hub.local_providers, self._client_procedures())
         allowed = (name for name in procedures if is_allowed(self._permissions, "call", "procedure", name))
         return self._limit_announced(filter(None, map(names.service_of, allowed)), "functions")
 
@@ -105,7 +105,7 @@ class CoreAdapter:
         if realm is None:
             return
         for procedure in self._limit_scan(realm.procedures.values()):
-            if not procedure.pattern and _has_relay_client(provider.session for provider in procedure.providers):
+            if not procedure.is_pattern and _has_relay_client(provider.session for provider in procedure.providers):
                 yield procedure.name
 
     def _subscribed_topics(self) -> Iterator[str]:
@@ -113,7 +113,7 @@ class CoreAdapter:
         if realm is None:
             return
         for channel in self._limit_scan(realm.channels.values()):
-            if channel.pattern or not is_allowed(self._permissions, "publish", "channel", channel.name):
+            if channel.is_pattern or not is_allowed(self._permissions, "publish", "channel", channel.name):
                 continue
             if _has_relay_client(channel.members) or realm.patterns.match(channel.name):
                 topic = names.topic_of(channel.name)

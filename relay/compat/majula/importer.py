@@ -17,7 +17,7 @@ KEY_NOTE: Final = (
 )
 
 
-def imported(old: ForeignConfig) -> Json:
+def convert_settings(old: ForeignConfig) -> Json:
     """Return the equivalent relay configuration. Raises ``ConfigError`` if the file is not valid for Majula."""
     if old.parts("network"):
         return _convert_signaling_server(old)

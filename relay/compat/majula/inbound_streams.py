@@ -15,7 +15,7 @@ from twisted.logger import Logger
 
 from relay import errors
 from relay.compat.majula.files import SharedFolder
-from relay.compat.majula.protocol.builtin_functions import parameters
+from relay.compat.majula.protocol.builtin_functions import decode_parameters
 from relay.compat.majula.protocol.network import Network
 from relay.compat.majula.protocol.remote_node import NOT_FOUND
 from relay.compat.majula.protocol.streams import Stub, StubId
@@ -49,7 +49,7 @@ class InboundStreams:
         self._folder = shared_folder
         self.running: set[Deferred[None]] = set()
 
-    def ask(self, node: str, function: str, params: bytes, answer: Callable[[bytes], None]) -> None:
+    def handle_call(self, node: str, function: str, params: bytes, answer: Callable[[bytes], None]) -> None:
         """Run a stream function and call ``answer`` once with its result.
 
         On failure, the result has an ``error`` key.
@@ -82,7 +82,7 @@ class InboundStreams:
     async def _open(self, node: str, function: str, params: bytes, on_open: Callable[[Stub], None]) -> None:
         if function not in (CONNECT, CONNECT_TO, OPEN_FILE, CLOSE_FILE):
             raise errors.NotFound(NOT_FOUND)
-        request = parameters(params, _StreamParams)
+        request = decode_parameters(params, _StreamParams)
         limit = self._network.options.streams_max
         if not request.stub_id:
             raise errors.BadBody("Params: stub_id is empty")

@@ -83,10 +83,10 @@ class MajulaIntegration(BuiltinIntegration):
         return node[MajulaService].connector(majula_node, server)
 
     def import_config(self, path: str) -> tuple[dict[str, Any], list[str]]:
-        from relay.compat.majula.importer import imported
+        from relay.compat.majula.importer import convert_settings
         from relay.config.imports.source_file import convert_file
 
-        return convert_file(path, imported)
+        return convert_file(path, convert_settings)
 
 
 INTEGRATION: Final = MajulaIntegration()

@@ -16,7 +16,7 @@ from twisted.internet.interfaces import IReactorTime
 
 from relay import errors
 from relay.compat.majula.protocol import frames, packages
-from relay.compat.majula.protocol.builtin_functions import parameters
+from relay.compat.majula.protocol.builtin_functions import decode_parameters
 from relay.compat.majula.protocol.learner import NO_KEY, Index, Replica
 from relay.compat.majula.protocol.network import Network
 from relay.compat.majula.protocol.packages import Args
@@ -100,7 +100,7 @@ class Learners:
                 raise errors.Refused(NO_KEY)
             try:
                 return {"value": shallow(msgspec.json.decode(replica.values[key]))}
-            except frames.UNREADABLE as error:
+            except frames.DECODE_ERRORS as error:
                 raise errors.Refused(f"the value cannot be read: {error}") from None
 
         if replica.lag_s > LEADER_TIMEOUT_S:
@@ -116,7 +116,7 @@ class Learners:
         rejoin_interval_s = int(self._options.idle_timeout_s) + 1
         for group, replica in list(self.joined.items()):
             replica.tick()
-            if replica.full:
+            if replica.is_full:
                 self._warn(group, self._too_large_error(group))
                 del self.joined[group]
                 self._abandon(group, replica.leader)
@@ -177,7 +177,7 @@ class Learners:
             await caught_up.addTimeout(self._options.call_timeout_s, self._clock)
         except defer.TimeoutError:
             self._abandon(group, replica.leader)
-            if replica.full:
+            if replica.is_full:
                 raise self._too_large_error(group) from None
             raise errors.Unavailable(
                 f"the log of the group {group} did not arrive in time (majula.call_timeout_s); if it is larger than "
@@ -187,7 +187,7 @@ class Learners:
 
     async def _call_leader(self, group: str, function: str, **params: object) -> tuple[str, _Result]:
         """Call the nodes that announce ``group`` until one accepts. Return that node and its result."""
-        nodes = [node for node, member in self._network.members.items() if group in member.groups]
+        nodes = [node for node, member in self._network.remote_nodes.items() if group in member.groups]
         if not nodes:
             raise errors.Refused(f"raft group {group} does not exist: no linked node announces it")
 
@@ -210,7 +210,7 @@ class Learners:
     async def _call(self, node: str, function: str, params: Args) -> _Result:
         reply = await self._call_procedure(packages.build_call(self._options, node, PROVIDER, function, params, SEQ))
         try:
-            return parameters(reply.body, _Result)
+            return decode_parameters(reply.body, _Result)
         except errors.BadBody as error:
             raise errors.Refused(f"the result of {function} is invalid: {error}") from None
 

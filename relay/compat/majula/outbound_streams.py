@@ -16,7 +16,7 @@ from relay import errors
 from relay.compat.majula.check import host_and_port
 from relay.compat.majula.core_adapter import CoreAdapter
 from relay.compat.majula.inbound_streams import OPEN_FILE
-from relay.compat.majula.protocol.packages import Args, texts
+from relay.compat.majula.protocol.packages import Args, require_strings
 from relay.compat.majula.protocol.streams import Stub
 from relay.compat.majula.tunnels import PortForwarder
 from relay.config.majula import MajulaForward
@@ -74,7 +74,7 @@ class OutboundStreams:
             raise errors.Unavailable("the node is stopping")
 
         if path in ("upload", "download"):
-            node, local, remote = texts(args, "remote_node", "local_path", "remote_path")
+            node, local, remote = require_strings(args, "remote_node", "local_path", "remote_path")
             await self._transfer(node, local, remote, "w" if path == "upload" else "r")
             return {"status": f"{path} dispatched", "remote_node": node, "local_path": local, "remote_path": remote}
 
@@ -110,7 +110,7 @@ class OutboundStreams:
         network = self._adapter.network
         if shared_folder is None:
             raise errors.Denied("this node does not share files (majula.files)")
-        if node not in network.members:
+        if node not in network.remote_nodes:
             raise errors.Unavailable(f"there is no route to the node {node}")
 
         started: Deferred[None] = Deferred()
@@ -133,12 +133,12 @@ class OutboundStreams:
                     return
                 log.warn("majula: the transfer of {name!r} has failed: {error}", name=local, error=str(error))
 
-        self._adapter.openings.track(run(), OPEN_FILE)
+        self._adapter.inbound_streams.track(run(), OPEN_FILE)
         await started
 
 
 def _parse_forward(args: Args) -> MajulaForward:
-    listen, node, address = texts(args, "local_addr", "remote_node", "remote_addr")
+    listen, node, address = require_strings(args, "local_addr", "remote_node", "remote_addr")
     if listen.startswith(":"):
         listen = ALL_INTERFACES + listen
     listen = listen.replace("localhost:", "127.0.0.1:")

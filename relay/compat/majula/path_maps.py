@@ -23,9 +23,9 @@ from relay import errors
 from relay.admin.key_sessions import looks_like_key
 from relay.compat.majula.backend import LinkedNodeConnector
 from relay.compat.majula.connections import client_tls
-from relay.compat.majula.protocol.frames import is_node
+from relay.compat.majula.protocol.frames import is_valid_node_id
 from relay.compat.majula.protocol.network import Network
-from relay.compat.majula.protocol.packages import Args, texts
+from relay.compat.majula.protocol.packages import Args, require_strings
 from relay.config.addresses import written
 from relay.config.proxy import Route
 from relay.http.connection import HttpConnection, RequestProcessor
@@ -35,7 +35,7 @@ from relay.nat.proxy import headers, validation
 from relay.nat.proxy.connectors import MAJULA_NODE, TUNNEL, DynamicBackend
 from relay.nat.proxy.frontend import client_of
 from relay.nat.proxy.request import RequestForwarder
-from relay.nat.proxy.routes import plain_path
+from relay.nat.proxy.routes import normalize_path
 
 if TYPE_CHECKING:
     from twisted.internet.interfaces import IReactorTime
@@ -83,7 +83,7 @@ class PathMaps:
         if action not in ("start", "stop"):
             raise errors.BadBody("invalid action; use /majula/map/start, /majula/map/stop or /majula/map/list")
 
-        node, url = texts(args, "remote_node", "url")
+        node, url = require_strings(args, "remote_node", "url")
         scheme, host, port, path = _split_url(url)
         conditions = {
             name: _condition_text(value) for name, value in args.items() if name not in ("remote_node", "url")
@@ -92,10 +92,10 @@ class PathMaps:
         if action == "stop":
             if key not in self._maps:
                 raise errors.BadBody("proxy not found")
-            self._proxy().withdraw(self._maps.pop(key).name)
+            self._proxy().remove_dynamic_route(self._maps.pop(key).name)
             return {"ok": True}
 
-        if not is_node(node):
+        if not is_valid_node_id(node):
             raise errors.BadBody("remote_node is not a valid node id")
         options = self._network.options
         address = written(host, port)
@@ -108,7 +108,7 @@ class PathMaps:
             name = f"majula/{next(self._pool_numbers)}"
         tls = client_tls(options.tls, host) if scheme == "https" else None
         connector = LinkedNodeConnector(self._network.streams, self._reactor, node, address, tls)
-        self._proxy().offer(name, [DynamicBackend(f"{MAJULA_NODE}{node}/{address}", connector)])
+        self._proxy().add_dynamic_route(name, [DynamicBackend(f"{MAJULA_NODE}{node}/{address}", connector)])
 
         self._maps[key] = _Map(name, scheme, address, path)
         most_specific_first = sorted(self._maps, key=lambda other: (-len(other.prefix), -len(other.conditions)))
@@ -126,7 +126,10 @@ class PathMaps:
             if path_map is None or _has_api_key(head):
                 return None
             address, requested = client_of(
-                connection, head, context.locality, lambda address: not context.gate.admit(address, context.name)
+                connection,
+                head,
+                context.address_resolver,
+                lambda address: not context.gate.admit(address, context.name),
             )
         except HttpError:
             return None  # The path is ambiguous or the client is not admitted, so the listener rejects the request.
@@ -138,7 +141,7 @@ class PathMaps:
         )
 
     def _find_map(self, head: ParsedHead) -> _Map | None:
-        path = plain_path(head.path) + "/"
+        path = normalize_path(head.path) + "/"
         if path.startswith(API):
             return None
         query = dict(reversed(parse_qsl(head.query, keep_blank_values=True)))
@@ -172,9 +175,9 @@ def _split_url(url: str) -> tuple[str, str, int, str]:
         raise errors.BadBody("unsupported scheme; the url must begin with http:// or https://")
 
     port = port or DEFAULT_PORTS[parts.scheme]
-    if not validation.is_server(written(host, port)):
+    if not validation.is_host_and_port(written(host, port)):
         raise errors.BadBody(f"invalid url: {host[:80]!r} is not a host name or an IP address")
-    for problem in validation.of_route(Route(path=parts.path or "/", pool="")):
+    for problem in validation.route_problems(Route(path=parts.path or "/", pool="")):
         raise errors.BadBody(f"invalid url: {problem}")
     if (parts.path + "/").startswith(API):
         raise errors.BadBody(f"invalid url: paths under {API} belong to the API")

@@ -49,7 +49,7 @@ THREADS_MAX: Final = 2
 class MajulaService(NodeService):
     """Owns the Majula network, its dialled links and its streams.
 
-    Listeners find the network in ``AdmissionService.common``.
+    Listeners find the network in ``AdmissionService.protocol_state``.
 
     Attributes:
         maps: The dynamic proxy, or None until it is first used.
@@ -68,7 +68,7 @@ class MajulaService(NodeService):
         in_thread = partial(deferToThreadPool, node.reactor, self._threads)
         self._adapter = CoreAdapter(options, core.hub, self._listener_context, self._find_tunnel, in_thread)
         self.network = self._adapter.network
-        self.starts = OutboundStreams(self._adapter, node.reactor, core.hub.wheel)
+        self.outbound_streams = OutboundStreams(self._adapter, node.reactor, core.hub.wheel)
 
         self._requester = RouterRequester(core.hub)
         self._caller = Caller(name="the Majula node", realm=options.realm)
@@ -100,7 +100,7 @@ class MajulaService(NodeService):
                 options.signaling, self.network, self._create_context(listener), runtime, _spawn
             )
 
-    def make_maps(self) -> PathMaps:
+    def ensure_path_maps(self) -> PathMaps:
         """Return the dynamic proxy, creating it if necessary."""
         if self.maps is None:
             from relay.compat.majula import path_maps
@@ -126,7 +126,7 @@ class MajulaService(NodeService):
 
         for index, forward in enumerate(self.network.options.forwards):
             try:
-                self.starts.listen(forward)
+                self.outbound_streams.listen(forward)
             except RelayError as error:
                 raise ConfigError(f"majula.forwards[{index}].listen: {error}") from None
 
@@ -156,7 +156,7 @@ class MajulaService(NodeService):
         """
         for dialer in self._dialers:
             dialer.stop()
-        self.starts.stop()
+        self.outbound_streams.stop()
         self.learners.stop()
         if self.signaling is not None:
             self.signaling.stop()
@@ -169,7 +169,7 @@ class MajulaService(NodeService):
         """Drain, then wait for pending disk I/O."""
         super().stopService()
         self.drain()
-        return DeferredList(list(self._adapter.openings.running)).addCallback(lambda _: self._threads.stop())
+        return DeferredList(list(self._adapter.inbound_streams.running)).addCallback(lambda _: self._threads.stop())
 
     def _create_context(self, listener: Listener) -> ListenerContext:
         node = self._node
@@ -178,26 +178,26 @@ class MajulaService(NodeService):
         config = node.config
         context = ListenerContext(
             listener,
-            admission.gate,
+            admission.admission,
             core.flusher,
             core.hub.wheel,
             node.reactor,
             config.limits,
             config.timing,
             config.slow,
-            admission.gate.addresses,
-            common=admission.common,
+            admission.admission.addresses,
+            common=admission.protocol_state,
         )
         self._contexts.append(context)
         return context
 
     async def _call_procedure(self, message: Message) -> Message:
-        reply = self._requester.request(self._caller, self._node[CoreService].router.procedures.pull, message)
+        reply = self._requester.request(self._caller, self._node[CoreService].router.procedures.route_call, message)
         return reply if isinstance(reply, Message) else await reply
 
     def _find_tunnel(self, name: str) -> TunnelEndpoint | None:
         runtime = self._node[TunnelService].runtime
-        return None if runtime is None else runtime.registry.names.get(name)
+        return None if runtime is None else runtime.registry.endpoints.get(name)
 
 
 def _spawn(work: Coroutine[Any, Any, None], description: str) -> None:

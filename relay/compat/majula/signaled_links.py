@@ -26,7 +26,7 @@ from relay import errors
 from relay.client.runtime import Runtime
 from relay.compat.majula.connections import PeerDialer, client_tls
 from relay.compat.majula.protocol import signaling_client as messages
-from relay.compat.majula.protocol.frames import is_node
+from relay.compat.majula.protocol.frames import is_valid_node_id
 from relay.compat.majula.protocol.network import Network
 from relay.compat.majula.protocol.signaling import REQUEST, RESPONSE
 from relay.compat.majula.protocol.signaling_client import SignalingData
@@ -79,7 +79,7 @@ class _LinkPort(KcpPort):
             if source[:2] != self.server:
                 link_datagrams.append((datagram, source))
                 continue
-            address = messages.address_in(datagram)
+            address = messages.parse_public_address(datagram)
             if address:
                 self.public_address = address
                 self.age_s = 0
@@ -192,7 +192,7 @@ class SignaledLinks:
 
         If the link is lost later, it is requested again.
         """
-        if not is_node(node) or node == self._node:
+        if not is_valid_node_id(node) or node == self._node:
             raise errors.BadBody("target_node_id must be the id of another node")
 
         limit = self._network.options.started_max
@@ -241,10 +241,10 @@ class SignaledLinks:
             return
         if now_s - self._last_heartbeat_s >= options.heartbeat_s:
             self._last_heartbeat_s = now_s
-            self._send(messages.heartbeat(self._node, self._context.wall()))
+            self._send(messages.encode_heartbeat(self._node, self._context.wall()))
 
         for node, due_s in list(self._link_due_s.items()):
-            if self._registered and now_s >= due_s and node not in self._network.neighbours.newest:
+            if self._registered and now_s >= due_s and node not in self._network.neighbours.link_by_node:
                 self._link_due_s[node] = now_s + options.reconnect_s
                 self.connect_soon(node)
 
@@ -273,7 +273,7 @@ class SignaledLinks:
             is_fresh = self._port.age_s < ADDRESS_TTL_S
             address = self._port.public_address if is_fresh else ""
             failure = "" if is_fresh else NO_ADDRESS
-            self._send(messages.response(self._node, data, address, failure, self._context.wall()))
+            self._send(messages.encode_response(self._node, data, address, failure, self._context.wall()))
         elif type_ == RESPONSE and data.invoke_id in self._pending:
             self._pending.pop(data.invoke_id).callback(data)
 
@@ -309,7 +309,7 @@ class SignaledLinks:
             self._port.server = (hosts[0], self._options.udp_port) if hosts else None
         if connection is self._connection:
             self._port.probe(self._node)
-            self._send(messages.register(self._node, self._context.wall()))
+            self._send(messages.encode_register(self._node, self._context.wall()))
 
     async def _request_address(self, node: str) -> str:
         if not self._registered:
@@ -317,7 +317,7 @@ class SignaledLinks:
 
         invoke_id = f"{self._node}-{next(self._network.invoke_ids)}"
         pending = self._pending[invoke_id] = defer.Deferred()
-        self._send(messages.request(self._node, node, invoke_id, self._context.wall()))
+        self._send(messages.encode_request(self._node, node, invoke_id, self._context.wall()))
         try:
             data = await pending.addTimeout(self._options.request_s, self._reactor)
         except defer.TimeoutError:

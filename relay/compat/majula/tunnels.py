@@ -85,7 +85,7 @@ class StreamSocket(protocol.Protocol):
             self.transport.unregisterProducer()
             self.transport.loseConnection()
             self._network.streams.lingering += 1
-            self._deadline = self._wheel.after(self._network.options.stream_idle_s, self.transport.abortConnection)
+            self._deadline = self._wheel.call_later(self._network.options.stream_idle_s, self.transport.abortConnection)
 
     # --- IProtocol, IPushProducer -----------------------------------------------------------------------------------
 
@@ -170,7 +170,7 @@ class TargetConnector:
             raise errors.NotFound(f"there is no tunnel {name!r} for TCP or HTTP")
 
         client = HttpPeer(None, UNKNOWN_HOST)
-        transport = tunnel_transport(tunnel.choose(UNKNOWN_HOST), socket, client, self._call_soon)
+        transport = tunnel_transport(tunnel.choose_tunnel(UNKNOWN_HOST), socket, client, self._call_soon)
         socket.makeConnection(transport)  # type: ignore[no-untyped-call]  # twisted's is untyped
 
     def _call_soon(self, function: Callable[[], object]) -> None:

@@ -12,7 +12,7 @@ ADDRESS_SETTINGS: Final = ("listen_address", "listen_port")
 """The settings that hold a server's listen address, in Teleport 3 and later. A peer without them is only a client."""
 
 
-def imported(old: ForeignConfig) -> Json:
+def convert_settings(old: ForeignConfig) -> Json:
     """Return the equivalent relay configuration. Raises ``ConfigError`` if the file describes no server."""
     # Programs store each ``PeerConfig`` in a section with a name of their choice.
     prefixes = []

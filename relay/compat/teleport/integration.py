@@ -50,10 +50,10 @@ class TeleportIntegration(BuiltinIntegration):
             yield TeleportServersService
 
     def import_config(self, path: str) -> tuple[dict[str, Any], list[str]]:
-        from relay.compat.teleport.importer import imported
+        from relay.compat.teleport.importer import convert_settings
         from relay.config.imports.source_file import convert_file
 
-        return convert_file(path, imported)
+        return convert_file(path, convert_settings)
 
 
 INTEGRATION: Final = TeleportIntegration()

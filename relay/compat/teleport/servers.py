@@ -50,7 +50,7 @@ class TeleportServersService(NodeService):
 
     def __init__(self, node: NodeServices) -> None:
         core = node[CoreService]
-        gate = node[AdmissionService].gate
+        gate = node[AdmissionService].admission
         config = node.config
         self._dialers = []
         for server in config.teleport_servers:
@@ -156,7 +156,7 @@ class _Connection(Protocol):
         peer = Peer(PendingConnection(context, None, server.address), transport, transport_name, dialect)
         self._stream = DialectStreamProtocol(context, peer, dialect)
         self.established = True
-        context.arrive(server.address)
+        context.add_connection(server.address)
         self._stream.makeConnection(transport)
 
     def dataReceived(self, data: bytes) -> None:

@@ -76,7 +76,7 @@ def allows_anonymous(config: Auth, sole_source: bool = True) -> bool:
     return config.allow_anonymous or not has_credentials
 
 
-def anonymous_on(config: Config, listener: Listener) -> Anonymous:
+def anonymous_settings_for(config: Config, listener: Listener) -> Anonymous:
     """Return the effective settings for anonymous sessions on ``listener``."""
     defaults = config.auth.anonymous
     if listener.anonymous is not None:
@@ -195,7 +195,7 @@ class AuthenticatorChain:
         """
         return self._try_from(hello, peer, realm, first=0, declined=None)
 
-    async def of_token(self, token: str) -> Identity:
+    async def identify_token(self, token: str) -> Identity:
         """Authenticate a bare token using only the JWT authenticators. Raises the same errors as ``identify``."""
         hello = Hello(token=token)
         declined: Declined | None = None
@@ -222,14 +222,14 @@ class AuthenticatorChain:
             return _check_same_user(result, identity)
         return self._finish_refresh(result, identity)
 
-    def review(self, identity: Identity) -> Identity:
+    def revalidate(self, identity: Identity) -> Identity:
         """Check an identity that was authenticated earlier, and return it with its current permissions.
 
         Raises:
             Unauthenticated: If its credential has been revoked, or removed from the configuration.
         """
         self._check_not_revoked(identity)
-        return self._sources.review(identity)
+        return self._sources.revalidate(identity)
 
     def stop(self) -> None:
         """Cancel any downloads of JSON Web Key Sets that are in progress."""
@@ -320,7 +320,7 @@ class AuthenticatorChain:
             raise Unauthenticated("the credentials are not valid for this realm")
 
         completed = attrs.evolve(
-            identity, realm=granted_realm, source=self._sources.name(authenticator, identity, peer)
+            identity, realm=granted_realm, source=self._sources.source_of(authenticator, identity, peer)
         )
         self._check_not_revoked(completed)
         return completed

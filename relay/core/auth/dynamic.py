@@ -21,8 +21,8 @@ from zope.interface import implementer
 from relay import errors
 from relay.config.auth import EVERYTHING, Auth, Procedures
 from relay.core.auth.grant import Grant, check_permit, identity_of
-from relay.core.auth.wamp import WampAuthenticator, WampCredentials, challenge_request, key_of
-from relay.core.authorization import USER_KINDS, AccessRequest, requests_of
+from relay.core.auth.wamp import WampAuthenticator, WampCredentials, challenge_request, public_key_of
+from relay.core.authorization import USER_KINDS, AccessRequest, access_requests_of
 from relay.core.identity import Identity
 from relay.core.permissions import permissions_for
 from relay.core.sessions.internal_session import SEQ, InternalSession
@@ -91,9 +91,9 @@ class ProcedureCaller:
         caller = InternalSession(self._hub, identity)
 
         try:
-            result = caller.request(self._router.procedures.pull, request)
+            result = caller.request(self._router.procedures.route_call, request)
             reply = result if isinstance(result, Message) else await result
-            encoded_args = payload.unpack(self._hub.for_handler(reply))[0]
+            encoded_args = payload.unpack(self._hub.prepare_for_handler(reply))[0]
             values = msgspec.json.decode(encoded_args or b"[null]")
             return msgspec.convert(values[0], type_)
         except errors.ApplicationError:
@@ -138,11 +138,11 @@ class ProcedureAuthenticator:
             salted = SaltedPassword(principal.iterations, principal.keylen, principal.salt, principal.secret)
         keys = principal.authorized_keys
         if keys is None and method == CRYPTOSIGN:
-            keys = (key_of(extra),)  # the procedure has already approved this key
+            keys = (public_key_of(extra),)  # the procedure has already approved this key
 
         public_keys = frozenset(key.lower() for key in keys or ())
         credentials = WampCredentials(identity, secret=principal.secret or "", salted=salted, keys=public_keys)
-        return await self._challenger.prove(method, credentials, hello.user, extra, peer)
+        return await self._challenger.challenge_client(method, credentials, hello.user, extra, peer)
 
     async def _authenticate_by_ticket(self, hello: Hello, peer: IPeer, ticket: str) -> Identity:
         principal, identity = await self._call_authenticator(hello, peer, {"authmethod": TICKET, "ticket": ticket})
@@ -217,7 +217,7 @@ class ProcedureAuthorizer:
         settings = authorizer_for(self._hub.config.auth, session.identity.known_as)
         if settings is None:
             return None
-        queries = [_build_query(request, message) for request in requests_of(session, message)]
+        queries = [_build_query(request, message) for request in access_requests_of(session, message)]
         if not queries:
             return None
 

@@ -137,7 +137,7 @@ def _check_patterns(patterns: tuple[str, ...], count_max: int) -> None:
         check_pattern(pattern)
 
 
-def converted(value: Any, type_: Any, label: str) -> Any:
+def convert_value(value: Any, type_: Any, label: str) -> Any:
     """Convert ``value`` to ``type_``, or raise a ``BadBody`` error that mentions ``label``."""
     try:
         return msgspec.convert(value, type_)
@@ -145,7 +145,7 @@ def converted(value: Any, type_: Any, label: str) -> Any:
         raise BadBody(f"{label}: {error}") from None
 
 
-def refused(error: RelayError, label: str) -> Unauthenticated:
+def as_unauthenticated(error: RelayError, label: str) -> Unauthenticated:
     """Convert an error from :func:`identity_of` into an authentication failure."""
     return Unauthenticated(f"{label}: {error}")
 
@@ -160,11 +160,11 @@ def secret_text(secret: Secret | None, label: str) -> str:
 def check_permit(permit: Permit, label: str) -> None:
     """Raise ``ConfigError`` if any permission pattern is malformed."""
     for action in ACTIONS:
-        check_configured(getattr(permit, action), f"{label}.{action}")
-    check_configured(permit.enqueue or (), f"{label}.enqueue")
+        check_configured_patterns(getattr(permit, action), f"{label}.{action}")
+    check_configured_patterns(permit.enqueue or (), f"{label}.enqueue")
 
 
-def check_configured(patterns: Iterable[str], label: str) -> None:
+def check_configured_patterns(patterns: Iterable[str], label: str) -> None:
     """Raise ``ConfigError`` if any of the configured patterns is malformed."""
     for pattern in patterns:
         try:

@@ -32,10 +32,18 @@ from twisted.web.iweb import IAgent
 from zope.interface import implementer
 
 from relay.config.auth import Jwt, Permit
-from relay.core.auth.grant import Declined, Grant, check_permit, converted, identity_of, refused, secret_text
+from relay.core.auth.grant import (
+    Declined,
+    Grant,
+    as_unauthenticated,
+    check_permit,
+    convert_value,
+    identity_of,
+    secret_text,
+)
 from relay.core.auth.jwt_keys import (
+    ALGORITHM_ALIASES,
     KEYS_MAX,
-    OTHER_NAMES,
     FixedKeys,
     KeySource,
     RemoteKeys,
@@ -82,12 +90,12 @@ class JwtAuthenticator:
         self.key_name = key_name
         self._keys = keys
         self._unix_time = unix_time
-        self._algorithms = accepted(config)
+        self._algorithms = accepted_algorithms(config)
         import jwt  # imported lazily: a node without auth.jwt does not need PyJWT
 
         self._pyjwt = jwt
         self._jws = jwt.PyJWS(algorithms=self._algorithms)
-        for name, algorithm in OTHER_NAMES.items():
+        for name, algorithm in ALGORITHM_ALIASES.items():
             if algorithm in self._algorithms:
                 self._jws.register_algorithm(name, self._jws.get_algorithm_by_name(algorithm))
         self._has_warned_of_audience = False
@@ -136,7 +144,7 @@ class JwtAuthenticator:
             raise Declined("the token is not a valid JSON Web Token") from None
 
         declared = str(header.get("alg"))
-        algorithm = OTHER_NAMES.get(declared, declared)
+        algorithm = ALGORITHM_ALIASES.get(declared, declared)
         if algorithm not in self._algorithms:
             raise Declined("the token's algorithm is not accepted (algorithms of auth.jwt)")
         # RFC 7515 section 4.1.11: a token with an unsupported critical extension must be rejected.
@@ -154,7 +162,7 @@ class JwtAuthenticator:
             self._check_audience(claims)
             identity = self._build_identity(claims, expires_at, issued_at)
         except (BadBody, BadName) as error:
-            raise refused(error, "the token's claims") from None
+            raise as_unauthenticated(error, "the token's claims") from None
         if hello.user and hello.user != identity.user:
             raise Unauthenticated("the token is for another user")
         return identity
@@ -162,7 +170,7 @@ class JwtAuthenticator:
     def _verify_signature(self, token: str, keys: Sequence[VerifyKey]) -> Claims:
         """Verify the signature and return the claims. ``_parse_header`` must have accepted the token."""
         for key in keys[:TRIED_MAX]:
-            aliases = [alias for alias, algorithm in OTHER_NAMES.items() if algorithm == key.algorithm]
+            aliases = [alias for alias, algorithm in ALGORITHM_ALIASES.items() if algorithm == key.algorithm]
             try:
                 payload = self._jws.decode_complete(token, key.key, algorithms=[key.algorithm, *aliases])["payload"]
             except self._pyjwt.InvalidSignatureError:
@@ -243,10 +251,10 @@ class JwtAuthenticator:
 
         permissions = claims.get(config.permissions_claim)
         grant = Grant(
-            user=user if isinstance(user, str) else converted(user, str | int, config.user_claim),
+            user=user if isinstance(user, str) else convert_value(user, str | int, config.user_claim),
             realm=_read_claim(claims, config.realm_claim, str, ""),
             device=_read_claim(claims, "device", str, ""),
-            permissions=None if permissions is None else converted(permissions, Permit, config.permissions_claim),
+            permissions=None if permissions is None else convert_value(permissions, Permit, config.permissions_claim),
             subscriptions=_read_claim(claims, config.subscriptions_claim, tuple[str, ...], ()),
             token_id=_read_claim(claims, "jti", str, ""),
         )
@@ -276,7 +284,7 @@ def _read_time_claim(claims: Claims, name: str) -> float | None:
     if value is None or (type(value) is int and 0 <= value <= SECONDS_LATEST):
         return value
 
-    seconds: float = converted(value, float, name)
+    seconds: float = convert_value(value, float, name)
     if SECONDS_LATEST < seconds <= SECONDS_LATEST * 1000:
         seconds /= 1000
     if not math.isfinite(seconds) or seconds > SECONDS_LATEST:
@@ -287,12 +295,12 @@ def _read_time_claim(claims: Claims, name: str) -> float | None:
 def _read_claim(claims: Claims, name: str, type_: Any, default: Any) -> Any:
     """Return a claim as ``type_``, or ``default`` if it is absent. Raises ``BadBody`` if it has the wrong type."""
     # Fast path: most tokens have few claims.
-    return converted(claims[name], type_, name) if name in claims else default
+    return convert_value(claims[name], type_, name) if name in claims else default
 
 
-def accepted(config: Jwt) -> tuple[str, ...]:
+def accepted_algorithms(config: Jwt) -> tuple[str, ...]:
     """Return the configured algorithms under their canonical names."""
-    return tuple(OTHER_NAMES.get(name, name) for name in config.algorithms)
+    return tuple(ALGORITHM_ALIASES.get(name, name) for name in config.algorithms)
 
 
 def jwt_authenticator(
@@ -338,6 +346,6 @@ def _load_key_file(config: Jwt, setting: str) -> tuple[VerifyKey, bytes]:
     except OSError as error:
         raise ConfigError(f"{setting}: {config.public_key_file}: {error.strerror}") from None
     key = pem_key(pem, setting)
-    if key.algorithm not in accepted(config):
+    if key.algorithm not in accepted_algorithms(config):
         raise ConfigError(f"{setting}: {config.public_key_file} is a key for {key.algorithm}, which is not configured")
     return key, pem

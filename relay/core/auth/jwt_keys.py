@@ -45,7 +45,7 @@ RETRY_AFTER_S_MAX: Final = 300.0
 """The longest ``Retry-After`` delay that is honoured from a key set server."""
 STALE_S_MAX: Final = 86_400.0
 
-OTHER_NAMES: Final = {"Ed25519": "EdDSA"}
+ALGORITHM_ALIASES: Final = {"Ed25519": "EdDSA"}
 """Maps alternative algorithm names to the canonical ones."""
 
 log = Logger(namespace="relay.core.auth.keys")
@@ -70,7 +70,7 @@ class KeySource(Protocol):
         """Cancel any request in flight."""
 
 
-def suitable(keys: Sequence[VerifyKey], kid: str, algorithm: str) -> list[VerifyKey]:
+def matching_keys(keys: Sequence[VerifyKey], kid: str, algorithm: str) -> list[VerifyKey]:
     """Select the keys that match ``algorithm`` and ``kid``. An empty ID on either side matches any ID."""
     return [key for key in keys if key.algorithm == algorithm and (not kid or key.kid in ("", kid))]
 
@@ -83,7 +83,7 @@ class FixedKeys:
 
     def find(self, kid: str, algorithm: str) -> Sequence[VerifyKey]:
         """Return the keys that match the key ID and algorithm."""
-        return suitable(self._keys, kid, algorithm)
+        return matching_keys(self._keys, kid, algorithm)
 
     def stop(self) -> None:
         """Do nothing, since this source makes no requests."""
@@ -132,7 +132,7 @@ class _KeySet(msgspec.Struct):
     keys: list[dict[str, Any]]
 
 
-def parse_set(data: bytes) -> list[VerifyKey]:
+def parse_key_set(data: bytes) -> list[VerifyKey]:
     """Parse a JSON Web Key Set, skipping encryption keys, secrets and unknown key types.
 
     Raises:
@@ -168,7 +168,7 @@ def _parse_jwk(jwk: dict[str, Any]) -> VerifyKey | None:
 
     algorithm = algorithm_of(key)
     declared = jwk.get("alg", algorithm)
-    if algorithm is None or algorithm not in (declared, OTHER_NAMES.get(str(declared))):
+    if algorithm is None or algorithm not in (declared, ALGORITHM_ALIASES.get(str(declared))):
         return None
     return VerifyKey(algorithm, key, kid)
 
@@ -206,7 +206,7 @@ class RemoteKeys:
         now = self._clock.seconds()
         can_fetch = self._waiters is not None or not self._is_too_early_to_refetch(now)
         if self._keys is not None and now - self._fetched_at < self._cache_s:
-            keys = suitable(self._keys, kid, algorithm)
+            keys = matching_keys(self._keys, kid, algorithm)
             if keys or not can_fetch:
                 return keys
         elif not can_fetch:
@@ -225,7 +225,7 @@ class RemoteKeys:
         """Return matching keys from the cached set. Raises ``AuthUnavailable`` if it is missing or too stale."""
         if self._keys is None or self._clock.seconds() - self._fetched_at > max(STALE_S_MAX, self._cache_s):
             raise AuthUnavailable("the keys that verify tokens cannot be fetched; try again")
-        return suitable(self._keys, kid, algorithm)
+        return matching_keys(self._keys, kid, algorithm)
 
     async def _fetch_and_find(self, kid: str, algorithm: str) -> list[VerifyKey]:
         failures_before = self.failures
@@ -285,7 +285,7 @@ class RemoteKeys:
                 self._refetch_delay_s = max(REFETCH_S_MIN, retry_after_s)
                 raise FetchFailed(response.problem or f"status {response.status}")
 
-            keys = parse_set(response.body)
+            keys = parse_key_set(response.body)
             if not keys:
                 self._keys = None
                 raise FetchFailed("the key set has no usable key; tokens of this issuer are refused until it has one")

@@ -10,7 +10,7 @@ from typing import Final
 from zope.interface import implementer
 
 from relay.config.auth import KeyUser
-from relay.core.auth.grant import Declined, Grant, check_configured, check_permit, check_user, identity_of
+from relay.core.auth.grant import Declined, Grant, check_configured_patterns, check_permit, check_user, identity_of
 from relay.core.identity import Identity
 from relay.errors import BadName, ConfigError
 from relay.interfaces import IAuthenticator, IPeer
@@ -32,7 +32,7 @@ class KeyAuthenticator:
             if user.key in self._users:
                 raise ConfigError(f"{setting}: the key is given twice")
             check_permit(user.permissions, setting)
-            check_configured(user.subscriptions, setting)
+            check_configured_patterns(user.subscriptions, setting)
             try:
                 check_user(user.name)
             except BadName as error:

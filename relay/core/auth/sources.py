@@ -97,7 +97,7 @@ class CredentialSources:
         for authenticator in chain:
             self._add_sources(config, authenticator)
 
-    def name(self, authenticator: IAuthenticator, identity: Identity, peer: IPeer | None) -> str:
+    def source_of(self, authenticator: IAuthenticator, identity: Identity, peer: IPeer | None) -> str:
         """Return the source of an identity that ``authenticator`` has just returned."""
         source = self._by_authenticator.get(id(authenticator))
         if source is not None:
@@ -112,7 +112,7 @@ class CredentialSources:
             return sys.intern(f"{ANY_ROLE}:{identity.authrole}")
         return identity.source
 
-    def review(self, identity: Identity) -> Identity:
+    def revalidate(self, identity: Identity) -> Identity:
         """Return ``identity`` with the permissions that its source grants now.
 
         If nothing has changed, the same object is returned.

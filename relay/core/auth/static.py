@@ -13,7 +13,15 @@ import attrs
 from zope.interface import implementer
 
 from relay.config.auth import StaticUser
-from relay.core.auth.grant import Declined, Grant, check_configured, check_permit, check_user, identity_of, secret_text
+from relay.core.auth.grant import (
+    Declined,
+    Grant,
+    check_configured_patterns,
+    check_permit,
+    check_user,
+    identity_of,
+    secret_text,
+)
 from relay.core.auth.password_pool import PasswordCheckPool
 from relay.core.auth.passwords import PASSWORD_BYTES_MAX, StoredHash, parse
 from relay.core.identity import Identity
@@ -94,7 +102,7 @@ class StaticAuthenticator:
 def _load_account(user: StaticUser) -> _Account:
     setting = f"auth.static, user {user.name!r}"
     check_permit(user.permissions, setting)
-    check_configured(user.subscriptions, setting)
+    check_configured_patterns(user.subscriptions, setting)
     try:
         check_user(user.name)
         password = parse(secret_text(user.password_scrypt, setting))

@@ -15,7 +15,7 @@ from relay.errors import ConfigError
 ID_BYTES: Final = 9
 
 
-def issuer(entries: Iterable[Jwt], name: str) -> Jwt:
+def find_issuer(entries: Iterable[Jwt], name: str) -> Jwt:
     """Return the ``auth.jwt`` entry to sign with. Raises ``ConfigError``.
 
     ``name`` may be "" if only one entry has a secret.

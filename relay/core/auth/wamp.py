@@ -20,7 +20,7 @@ from cryptography.hazmat.primitives.kdf.argon2 import Argon2id
 from zope.interface import implementer
 
 from relay.config.auth import WampUser
-from relay.core.auth.grant import Grant, check_configured, check_permit, check_user, identity_of, secret_text
+from relay.core.auth.grant import Grant, check_configured_patterns, check_permit, check_user, identity_of, secret_text
 from relay.core.identity import Identity
 from relay.dialects import challenge_auth
 from relay.dialects.challenge_auth import CRYPTOSIGN, SCRAM, WAMPCRA, AuthChallenge, SaltedPassword, ScramPassword
@@ -71,7 +71,7 @@ class WampAuthenticator:
             if user.name in self._users:
                 raise ConfigError(f"{setting}: the name is given twice")
             check_permit(user.permissions, setting)
-            check_configured(user.subscriptions, setting)
+            check_configured_patterns(user.subscriptions, setting)
             try:
                 check_user(user.name)
             except BadName as error:
@@ -92,13 +92,13 @@ class WampAuthenticator:
         method, extra = requested
         credentials = self._users.get(hello.user)
         if method == CRYPTOSIGN and not hello.user:
-            key = key_of(extra)
+            key = public_key_of(extra)
             credentials = next((candidate for candidate in self._users.values() if key in candidate.keys), None)
         if credentials is None and not self._exclusive:
             return None
-        return self.prove(method, credentials, hello.user, extra, peer)
+        return self.challenge_client(method, credentials, hello.user, extra, peer)
 
-    def prove(
+    def challenge_client(
         self, method: str, credentials: WampCredentials | None, user: str, extra: Extra, peer: IPeer
     ) -> Coroutine[Any, Any, Identity]:
         """Challenge the client to prove that it has ``credentials``.
@@ -155,7 +155,7 @@ class WampAuthenticator:
     async def _challenge_cryptosign(
         self, credentials: WampCredentials | None, user: str, extra: Extra, peer: IPeer
     ) -> Identity:
-        key = key_of(extra)
+        key = public_key_of(extra)
         if extra.get("channel_binding"):
             raise Unauthenticated("channel_binding: not supported on this transport")
 
@@ -166,7 +166,7 @@ class WampAuthenticator:
         if (
             credentials is None
             or key not in credentials.keys
-            or not challenge_auth.signed(key, challenge, str(signature))
+            or not challenge_auth.verify_cryptosign(key, challenge, str(signature))
         ):
             raise Unauthenticated(LOGIN_FAILED)
         return credentials.identity
@@ -200,7 +200,7 @@ class WampAuthenticator:
         )
         proof = await peer.challenge(prompt)
 
-        signature = challenge_auth.scram_answer(password, user, client_nonce, nonce, str(proof))
+        signature = challenge_auth.verify_scram_proof(password, user, client_nonce, nonce, str(proof))
         if credentials is None or signature is None:
             raise Unauthenticated(LOGIN_FAILED)
         prompt.welcome["scram_server_signature"] = signature
@@ -235,7 +235,7 @@ def challenge_request(hello: Hello) -> tuple[str, Extra] | None:
     return requested["method"], requested["extra"]
 
 
-def key_of(extra: Extra) -> str:
+def public_key_of(extra: Extra) -> str:
     """Return the public key that a ``cryptosign`` client presented."""
     return str(extra.get("pubkey", "")).lower()
 
@@ -247,11 +247,11 @@ def _load_credentials(user: WampUser, setting: str) -> WampCredentials:
 
     grant = Grant(user.name, user.realm, subscriptions=user.subscriptions)
     secret = "" if user.secret is None else secret_text(user.secret, f"{setting}.secret")
-    salted = challenge_auth.read_salted(secret)
+    salted = challenge_auth.parse_salted_password(secret)
     identity = identity_of(grant, method=NAME, permit=user.permissions)
     scram_password = None
     if user.scram is not None:
-        scram_password = challenge_auth.read_scram(secret_text(user.scram, f"{setting}.scram"))
+        scram_password = challenge_auth.parse_scram_verifier(secret_text(user.scram, f"{setting}.scram"))
 
     return WampCredentials(
         identity,

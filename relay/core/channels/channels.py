@@ -19,16 +19,22 @@ from relay.config import ChannelRule
 from relay.core.auth.grant import check_user
 from relay.core.authorization import authorize, require
 from relay.core.channels import user_presence
-from relay.core.channels.event_filters import check_options, deliver_locally, forget, options_bytes, select
+from relay.core.channels.event_filters import (
+    check_options,
+    deliver_locally,
+    install_filter,
+    options_bytes,
+    stop_filtering,
+)
 from relay.core.channels.last_value_requests import LastValueReplay
 from relay.core.channels.presence import member_of
 from relay.core.channels.recovery import Recovery, RecoveryLimiter
 from relay.core.channels.subscription_grants import SubscriptionGrant, SubscriptionGrants
 from relay.core.hub import FORWARDED_FLAGS, FORWARDED_IN_EVENTS, error_message
-from relay.core.internode.outbound import EMPTY_TALLY, answer_with, publish_remote
+from relay.core.internode.outbound import EMPTY_TALLY, make_reply_callback, publish_remote
 from relay.core.realm import Channel, Position, Subscription
 from relay.core.sessions.pacing import when_ready
-from relay.core.sessions.positions import receives
+from relay.core.sessions.positions import is_subscribed_to
 from relay.core.timestamps import check_ms
 from relay.wire import kinds, names
 from relay.wire.handshake import SubscribeOptions, write
@@ -38,7 +44,7 @@ from relay.wire.message import Message
 if TYPE_CHECKING:
     from relay.core.channels.histories import HistoryManager, HistoryPolicy
     from relay.core.channels.last_values import LastValueCache
-    from relay.core.channels.presence import Others, Presence
+    from relay.core.channels.presence import Presence, RemoteMembers
     from relay.core.hub import Hub
     from relay.core.realm import Realm
     from relay.core.sessions.session import Session
@@ -60,8 +66,8 @@ class Channels:
         self._presence = presence
         self._histories = histories
         self._read_slots = read_slots
-        self.groups = histories.groups
-        self.permits = SubscriptionGrants(hub, self.revoke)
+        self.shared_subscriptions = histories.shared_subscriptions
+        self.grants = SubscriptionGrants(hub, self.revoke)
         self.pending_replies: dict[Session, int] = {}
         """For each session, the number of subscribe requests that are waiting for other nodes."""
         self._channel_count = 0
@@ -69,17 +75,17 @@ class Channels:
 
     def _fill_gap(self, session: Session, subscription: Subscription, position: Position) -> None:
         """Read the events after ``position`` from the channel's history, and send them to the subscription."""
-        policy = self._histories.plan(subscription.channel.name)
+        policy = self._histories.policy_for(subscription.channel.name)
         if policy is not None:
             recovery = Recovery(
-                self._histories, self._read_slots, self.part, policy, session, subscription, seq=0, answer=dict
+                self._histories, self._read_slots, self.leave, policy, session, subscription, seq=0, answer=dict
             )
             recovery.fill(position)
 
     def publish(self, session: Session, message: Message) -> None:
         """Publish a client's message to the subscribers of its channel and of all matching patterns."""
         authorize(session, "publish", "channel", message.name)
-        rule = self._hub.rule(message.name)
+        rule = self._hub.channel_rule(message.name)
         event, skip = self._build_event(rule, message, session)
         counter = self._hub.metrics.publications
         if counter is not None:
@@ -100,11 +106,11 @@ class Channels:
         stored_fields = event.fields if rule.history is not None else None
         is_stored = stored_fields is not None
         reached = deliver_locally(self._hub, realm, event, skip, rule.slow, is_stored)
-        if self._hub.grouped:
-            reached += self.groups.publish(realm.name, event, skip)
+        if self._hub.may_have_shared_subscriptions:
+            reached += self.shared_subscriptions.publish(realm.name, event, skip)
 
         if self._hub.remote_nodes is not None:
-            reply = answer_with(session, message, None, reached, stored_fields) if message.seq else None
+            reply = make_reply_callback(session, message, None, reached, stored_fields) if message.seq else None
             if publish_remote(self._hub, realm.name, event, message, is_stored, session, reply):
                 return  # the reply is sent once the other nodes have reported their counts
         if message.seq:
@@ -121,10 +127,10 @@ class Channels:
         realm = session.realm
         self._last_values.publish(realm.name, event)
         reached = deliver_locally(hub, realm, event, skip, rule.slow, is_accepted=True)
-        if hub.grouped:
-            reached += self.groups.publish(realm.name, event, skip)
+        if hub.may_have_shared_subscriptions:
+            reached += self.shared_subscriptions.publish(realm.name, event, skip)
 
-        reply: Done | None = answer_with(session, message, None, reached) if message.seq else None
+        reply: Done | None = make_reply_callback(session, message, None, reached) if message.seq else None
         if reply is not None and self._last_values.store is not None:
             reply = self._last_values.when_stored(session, message, reply)
         is_forwarded = hub.remote_nodes is not None and publish_remote(
@@ -133,13 +139,13 @@ class Channels:
         if reply is not None and not is_forwarded:
             reply(EMPTY_TALLY)
 
-    def send(self, realm: str, message: Message, arrived: bool = False) -> int | Deferred[int]:
+    def publish_in_realm(self, realm: str, message: Message, arrived: bool = False) -> int | Deferred[int]:
         """Publish a message. ``arrived`` is true if it came from another node.
 
         Returns:
             The number of local sessions reached, as a Deferred if the message must be stored first.
         """
-        rule = self._hub.rule(message.name)
+        rule = self._hub.channel_rule(message.name)
         event, skip = self._build_event(rule, message, None)
         counter = self._hub.metrics.publications
         if counter is not None and not arrived:
@@ -162,8 +168,8 @@ class Channels:
             fences = migrations.fences if arrived and migrations is not None else None
             is_accepted = is_retained or rule.history is not None
             reached = deliver_locally(self._hub, local_realm, event, skip, rule.slow, is_accepted, fences)
-        if self._hub.grouped and not arrived:
-            reached += self.groups.publish(realm, event, skip)
+        if self._hub.may_have_shared_subscriptions and not arrived:
+            reached += self.shared_subscriptions.publish(realm, event, skip)
         return reached
 
     def _build_event(
@@ -176,12 +182,12 @@ class Channels:
             event, and otherwise None.
         """
         hub = self._hub
-        fields = hub.forwarded(message.fields, FORWARDED_IN_EVENTS, publisher)
+        fields = hub.forwarded_fields(message.fields, FORWARDED_IN_EVENTS, publisher)
         if fields is not None and kinds.TTL_MS in fields:
-            fields[kinds.ENDS_AT] = int(hub.wall() * 1000) + fields[kinds.TTL_MS]
+            fields[kinds.ENDS_AT] = int(hub.unix_time() * 1000) + fields[kinds.TTL_MS]
         if rule.timestamp:
             fields = {} if fields is None else fields
-            fields[kinds.ACCEPTED_AT] = int(hub.wall() * 1000)
+            fields[kinds.ACCEPTED_AT] = int(hub.unix_time() * 1000)
 
         flags = message.flags & FORWARDED_FLAGS
         sender = message.sender if publisher is None else publisher.sender
@@ -212,9 +218,9 @@ class Channels:
         if name.startswith(user_presence.PREFIX):
             self._presence.users.subscribe(session, name, seq, self.join)
             return
-        if name in self._hub.topics:
-            self._hub.topics[name](session, True)
-            self._hub.answer(session, seq)
+        if name in self._hub.system_channels:
+            self._hub.system_channels[name](session, True)
+            self._hub.send_reply(session, seq)
             return
         if name.startswith(names.GROUP_PREFIX):
             self._join_group(session, name, options, seq)
@@ -225,7 +231,7 @@ class Channels:
         require(permissions, "subscribe", "channel", name)
         if options.presence:
             require(permissions, "presence", "channel", name)
-        if options.presence and not names.is_pattern(name) and not self._hub.rule(name).presence:
+        if options.presence and not names.is_pattern(name) and not self._hub.channel_rule(name).presence:
             raise errors.Unsupported(f"presence is off for {name} (presence: false in its rule)")
 
         if options.role:
@@ -240,21 +246,21 @@ class Channels:
         wants_recovery = options.since is not None or options.last or options.since_time
         if is_pattern and wants_recovery:
             raise errors.Unsupported(f"{name} is a pattern; a history belongs to one channel: subscribe to it by name")
-        policy = None if is_pattern else self._histories.plan(name)
+        policy = None if is_pattern else self._histories.policy_for(name)
         if policy is not None:
-            self._histories.store(policy)
+            self._histories.store_for(policy)
         self._subscribe_and_reply(session, name, options, seq, policy, bool(wants_recovery), prefix, grant)
-        self.permits.set(session, name, grant)
+        self.grants.set(session, name, grant)
 
     def _join_group(self, session: Session, name: str, options: SubscribeOptions, seq: int) -> None:
         """Join a shared subscription, and reply once the other nodes know about it."""
         if options != SubscribeOptions():
             raise errors.Unsupported("a subscription with a group takes no other options")
-        self.groups.join(session, name)
+        self.shared_subscriptions.join(session, name)
         if self._hub.remote_nodes is not None:
-            self._hub.remote_nodes.when_told(partial(self._hub.answer, session, seq))
+            self._hub.remote_nodes.when_told(partial(self._hub.send_reply, session, seq))
         else:
-            self._hub.answer(session, seq)
+            self._hub.send_reply(session, seq)
 
     def _subscribe_and_reply(
         self,
@@ -270,12 +276,14 @@ class Channels:
         """Subscribe, then reply once the other nodes have learned of the subscription and reported their members."""
         # An MQTT client may subscribe again to a channel that it already receives. It cannot request missed events, so
         # none may be lost while the new request is handled.
-        is_renewal = policy is not None and session.placed and not wants_recovery and receives(session, name)
+        is_renewal = (
+            policy is not None and session.has_unique_device and not wants_recovery and is_subscribed_to(session, name)
+        )
         channel = self.join(session, name, options, prefix)
-        remote_members: list[Others] = []
+        remote_members: list[RemoteMembers] = []
 
         def build_result() -> dict[str, object]:
-            lifetime = {} if grant is None else grant.lifetime(self._hub.wall())
+            lifetime = {} if grant is None else grant.lifetime(self._hub.unix_time())
             if not options.presence:
                 return lifetime
             members = self._presence.members(session.realm, name, True, remote_members[0]())
@@ -286,7 +294,7 @@ class Channels:
                 then()
                 return
 
-            def on_members(members: Others, unanswered: int) -> None:
+            def on_members(members: RemoteMembers, unanswered: int) -> None:
                 remote_members.append(members)
                 when_ready(session, then)
 
@@ -297,7 +305,7 @@ class Channels:
             recovery = Recovery(
                 self._histories,
                 self._read_slots,
-                self.part,
+                self.leave,
                 policy,
                 session,
                 subscription,
@@ -349,8 +357,8 @@ class Channels:
                 "(limits.subscription_bytes_max)"
             )
 
-        if session.stored is not None:
-            session.stored.names_changed()
+        if session.persistent is not None:
+            session.persistent.mark_core_changed()
         if existing is not None:
             session.subscribed_bytes += size - previous_size
             self._resubscribe(session, existing, options, prefix)
@@ -367,21 +375,21 @@ class Channels:
             )
 
         channel = self._channel_for_new_member(realm, name)
-        subscription = Subscription(channel, options, int(hub.wall() * 1000), session.id)
+        subscription = Subscription(channel, options, int(hub.unix_time() * 1000), session.id)
         channel.members[session] = subscription
         session.subscriptions[name] = subscription
         session.subscribed_bytes += size
         if is_pattern:
             session.subscribed_patterns += 1
-        elif session.asleep:
-            channel.asleep += 1
+        elif session.is_offline:
+            channel.offline_count += 1
         if prefix:
             subscription.prefixes = (prefix,)
 
-        if hub.watch is not None:
-            hub.watch.interest(session, channel, prefix, True)
+        if hub.realm_observer is not None:
+            hub.realm_observer.interest(session, channel, prefix, True)
         if options.tags or options.max_rate or options.skip_own:
-            select(hub, session, subscription)
+            install_filter(hub, session, subscription)
         if not is_pattern:
             self._presence.joined(session, subscription)
         self._presence.watch(channel, session, options.presence)
@@ -404,7 +412,7 @@ class Channels:
             )
         self._channel_count += 1
         channel = realm.channels[name] = Channel(name)
-        if channel.pattern:
+        if channel.is_pattern:
             realm.patterns.add(name, channel)
         realm.directory.channel_interest(realm.name, name, True)
         return channel
@@ -415,26 +423,26 @@ class Channels:
         """Update an existing subscription with new options."""
         if prefix not in subscription.prefixes:
             subscription.prefixes += (prefix,)
-            if self._hub.watch is not None:
-                self._hub.watch.interest(session, subscription.channel, prefix, True)
+            if self._hub.realm_observer is not None:
+                self._hub.realm_observer.interest(session, subscription.channel, prefix, True)
         if subscription.recovery is not None:
             subscription.recovery.cancel()
             subscription.recovery = None
 
         previous = member_of(session, subscription)
         subscription.options = options
-        select(self._hub, session, subscription)
+        install_filter(self._hub, session, subscription)
         self._presence.watch(subscription.channel, session, options.presence)
         self._presence.announce_update(session, subscription, previous)
 
     def unsubscribe(self, session: Session, message: Message) -> None:
         """Handle an unsubscribe request."""
-        system_handler = self._hub.topics.get(message.name)
+        system_handler = self._hub.system_channels.get(message.name)
         if system_handler is not None:
             system_handler(session, False)
         elif not self._end_subscription(session, message.name, message.get(kinds.BEYOND, "")):
             raise errors.NotFound(f"this session is not subscribed to {message.name}")
-        self._hub.answer(session, message.seq)
+        self._hub.send_reply(session, message.seq)
 
     def revoke(self, session: Session, name: str, reason: errors.RelayError, prefix: str | None = None) -> bool:
         """End a subscription and notify the client. Return False if there was no such subscription.
@@ -460,7 +468,11 @@ class Channels:
 
     def _end_subscription(self, session: Session, name: str, prefix: str) -> bool:
         """End one prefix of a subscription, a whole subscription or a shared one. Return False if there is none."""
-        return self._remove_prefix(session, name, prefix) or self.part(session, name) or self.groups.part(session, name)
+        return (
+            self._remove_prefix(session, name, prefix)
+            or self.leave(session, name)
+            or self.shared_subscriptions.leave(session, name)
+        )
 
     def _remove_prefix(self, session: Session, name: str, prefix: str) -> bool:
         """Remove ``prefix`` from a subscription that also has other prefixes. Return whether it was removed."""
@@ -468,42 +480,42 @@ class Channels:
         if subscription is None or len(subscription.prefixes) < 2 or prefix not in subscription.prefixes:
             return False
         subscription.prefixes = tuple(other for other in subscription.prefixes if other != prefix)
-        if self._hub.watch is not None:
-            self._hub.watch.interest(session, subscription.channel, prefix, False)
+        if self._hub.realm_observer is not None:
+            self._hub.realm_observer.interest(session, subscription.channel, prefix, False)
         return True
 
-    def part(self, session: Session, name: str, away_s: float = 0.0) -> bool:
+    def leave(self, session: Session, name: str, away_s: float = 0.0) -> bool:
         """Remove a subscription, or return False if there is none. See ``Presence.left`` for ``away_s``."""
         subscription = session.subscriptions.pop(name, None)
         if subscription is None:
             return False
 
         channel = subscription.channel
-        self.permits.forget(session, name)
+        self.grants.forget(session, name)
         session.subscribed_bytes -= options_bytes(subscription.options)
-        forget(session, subscription)
+        stop_filtering(session, subscription)
         del channel.members[session]
-        if channel.pattern:
+        if channel.is_pattern:
             session.subscribed_patterns -= 1
-        elif session.asleep:
-            channel.asleep -= 1
-        if session.stored is not None:
-            session.stored.names_changed()
+        elif session.is_offline:
+            channel.offline_count -= 1
+        if session.persistent is not None:
+            session.persistent.mark_core_changed()
 
         self._presence.watch(channel, session, False)
         if not channel.members:
             realm = session.realm
             self._channel_count -= 1
             del realm.channels[channel.name]
-            if channel.pattern:
+            if channel.is_pattern:
                 realm.patterns.remove(channel.name, channel)
             realm.directory.channel_interest(realm.name, channel.name, False)
 
-        if not channel.pattern:
+        if not channel.is_pattern:
             self._presence.left(session, subscription, away_s)
-        if self._hub.watch is not None:
+        if self._hub.realm_observer is not None:
             for prefix in subscription.prefixes:
-                self._hub.watch.interest(session, channel, prefix, False)
+                self._hub.realm_observer.interest(session, channel, prefix, False)
         return True
 
 

@@ -21,7 +21,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Final
 
-from relay.core.channels.event_filters import reconsider
+from relay.core.channels.event_filters import update_selective
 
 if TYPE_CHECKING:
     from relay.core.realm import Channel, Position, Subscription
@@ -64,7 +64,7 @@ def continue_from(session: Session, subscription: Subscription, position: Positi
     else:
         subscription.epoch = epoch
         subscription.seen_offset = offset
-    reconsider(session, subscription)
+    update_selective(session, subscription)
 
 
 class Continuity:
@@ -100,7 +100,7 @@ class Continuity:
         channel.position = epoch, offset
         return True
 
-    def gap(self, session: Session, subscription: Subscription, position: Position) -> None:
+    def report_gap(self, session: Session, subscription: Subscription, position: Position) -> None:
         """Report that a subscription may have missed the publications after ``position``."""
         for callback in self.on_gap:
             callback(session, subscription, position)
@@ -115,4 +115,4 @@ class Continuity:
 
             seen_epoch, seen_offset = position
             if epoch != seen_epoch or offset > seen_offset:
-                self.gap(session, subscription, position)
+                self.report_gap(session, subscription, position)

@@ -9,7 +9,7 @@ A subscription can have these states and options:
     skip_own        receives events that the session did not publish itself
     max_rate        receives at most this many events per second
 
-A subscription that is not plain is called *selective*. ``Realm.selective`` counts these subscriptions, and no filtering
+A subscription that is not plain is called *selective*. ``Realm.selective_count`` counts these subscriptions, and no filtering
 is done while it is zero.
 
 With the ``latest`` option, events that exceed ``max_rate`` are delayed rather than dropped. A newer event replaces a
@@ -196,7 +196,7 @@ class EventFilter:
     def _start_timer(self) -> None:
         if self._timer is None:
             wait_s = min((1.0 - min(self._tokens, 1.0)) / self._rate, WAIT_S_MAX)
-            self._timer = self._hub.wheel.after(wait_s, self._on_timer)
+            self._timer = self._hub.wheel.call_later(wait_s, self._on_timer)
 
     def _pop_oldest(self) -> Message:
         return self._drop(next(iter(self._waiting)))
@@ -220,7 +220,7 @@ class EventFilter:
             self._start_timer()
 
 
-def reconsider(session: Session, subscription: Subscription) -> None:
+def update_selective(session: Session, subscription: Subscription) -> None:
     """Add ``subscription`` to its channel's selective subscriptions, or remove it from them.
 
     A subscription is selective if it does not receive every event.
@@ -235,16 +235,16 @@ def reconsider(session: Session, subscription: Subscription) -> None:
         if channel.selective is None:
             channel.selective = {}
         channel.selective[session] = subscription
-        session.realm.selective += 1
+        session.realm.selective_count += 1
     elif is_listed and not is_selective:
         assert channel.selective is not None
         del channel.selective[session]
         if not channel.selective:
             channel.selective = None
-        session.realm.selective -= 1
+        session.realm.selective_count -= 1
 
 
-def select(hub: Hub, session: Session, subscription: Subscription) -> None:
+def install_filter(hub: Hub, session: Session, subscription: Subscription) -> None:
     """Install the event filter that the subscription's options require, replacing any previous one."""
     options = subscription.options
     if subscription.selector is not None:
@@ -252,10 +252,10 @@ def select(hub: Hub, session: Session, subscription: Subscription) -> None:
         subscription.selector = None
     if options.tags or options.max_rate or options.skip_own:
         subscription.selector = EventFilter(hub, session, options)
-    reconsider(session, subscription)
+    update_selective(session, subscription)
 
 
-def forget(session: Session, subscription: Subscription) -> None:
+def stop_filtering(session: Session, subscription: Subscription) -> None:
     """Stop the recovery and event filter of a subscription that has ended."""
     if subscription.recovery is not None:
         subscription.recovery.cancel()
@@ -263,7 +263,7 @@ def forget(session: Session, subscription: Subscription) -> None:
         subscription.selector.stop()
     subscription.recovery = subscription.selector = None
     subscription.seen_offset = 0
-    reconsider(session, subscription)
+    update_selective(session, subscription)
 
 
 def deliver_locally(
@@ -284,16 +284,18 @@ def deliver_locally(
         is_accepted: Whether the event has been stored already, so that it can no longer be rejected.
         fences: Must be passed if the event came from another node, to exclude sessions that are migrating.
     """
-    sessions = choose(realm, event, skip, policy) if realm.selective else receivers(realm, event.name)
+    sessions = (
+        select_receivers(realm, event, skip, policy) if realm.selective_count else subscribers_of(realm, event.name)
+    )
     if fences is not None and fences.receivers:
-        sessions = fences.allowed(sessions)
+        sessions = fences.filter_receivers(sessions)
 
     if is_accepted:
         return hub.deliver_accepted(event, sessions, skip, policy)
     return hub.deliver(event, sessions, skip, policy)
 
 
-def receivers(realm: Realm, name: str) -> Iterable[Session]:
+def subscribers_of(realm: Realm, name: str) -> Iterable[Session]:
     """Return the distinct sessions subscribed to ``name``, directly or by pattern, without applying filters."""
     channel = realm.channels.get(name)
     patterns = realm.patterns.match(name) if len(realm.patterns) else ()
@@ -311,7 +313,7 @@ def receivers(realm: Realm, name: str) -> Iterable[Session]:
     return merged
 
 
-def choose(realm: Realm, event: Message, skip: Session | None, policy: str | None) -> Iterable[Session]:
+def select_receivers(realm: Realm, event: Message, skip: Session | None, policy: str | None) -> Iterable[Session]:
     """Return the distinct sessions that should get ``event`` now.
 
     The event is also offered to subscriptions that are still recovering missed events.
@@ -322,7 +324,7 @@ def choose(realm: Realm, event: Message, skip: Session | None, policy: str | Non
     if len(realm.patterns):
         sources += realm.patterns.match(name)
     if not any(source.selective for source in sources):
-        return receivers(realm, name)
+        return subscribers_of(realm, name)
 
     # Plain subscriptions receive every event.
     selected: dict[Session, None] = {}
@@ -346,7 +348,7 @@ def choose(realm: Realm, event: Message, skip: Session | None, policy: str | Non
                     postponed.append((session, None))
                     continue
                 subscription.seen_offset = 0
-                reconsider(session, subscription)
+                update_selective(session, subscription)
             selector = subscription.selector
             if session not in selected and (selector is None or selector.accepts(event, policy)):
                 selected[session] = None

@@ -27,13 +27,13 @@ from relay import errors
 from relay.config import ChannelRule
 from relay.config.history import ChannelHistory
 from relay.core.channels.continuity import Continuity, position_of
-from relay.core.channels.event_filters import deliver_locally, receivers
+from relay.core.channels.event_filters import deliver_locally, subscribers_of
 from relay.core.channels.last_values import LastValueCache
 from relay.core.channels.recent_channels import RecentChannels
 from relay.core.channels.shared_subscriptions import SharedSubscriptions
 from relay.core.frame_order import HISTORY, FrameSequencer
 from relay.core.idempotency import check_key, digest_of
-from relay.core.internode.outbound import EMPTY_TALLY, answer_with, publish_remote
+from relay.core.internode.outbound import EMPTY_TALLY, make_reply_callback, publish_remote
 from relay.interfaces import IEventHistory, IHistory, IRunHistory, ISharedHistory
 from relay.interfaces.records import HistoryAppend, HistoryResult, Publication, Retention
 from relay.wire import kinds
@@ -48,7 +48,7 @@ log = Logger(namespace="relay.core.histories")
 
 TTL_MS_MAX: Final = 100 * 366 * 24 * 3600 * 1000
 """TTLs are capped at a century, so that the expiry time fits in 63 bits."""
-PLANS_MAX: Final = 10_000
+POLICY_CACHE_MAX: Final = 10_000
 """The size of the per-channel policy cache. The cache is cleared when it is full."""
 
 
@@ -62,11 +62,11 @@ class HistoryPolicy:
         "durable",
         "fast_append",
         "is_in_redis",
+        "is_shared",
         "options",
         "retention",
         "rule",
-        "runs",
-        "shared",
+        "run_store",
         "store",
         "ttl_ms",
     )
@@ -83,22 +83,22 @@ class HistoryPolicy:
 
         It is set only if the store accepts event objects and the channel's rule does not modify events.
         """
-        self.runs: IRunHistory | None = None
+        self.run_store: IRunHistory | None = None
         """The store if it can write several publications as one record, and otherwise None."""
         self.durable = out_of_process or options.kind != "memory"
         """Whether the store writes asynchronously, so that delivery has to wait until a write has finished."""
-        self.shared = False
+        self.is_shared = False
         """Whether all nodes share one history.
 
-        If so, the store reports each publication to every node by calling ``HistoryManager.deliver_locally``.
+        If so, the store reports each publication to every node by calling ``HistoryManager.deliver_shared``.
         """
         self.retention = Retention(options.messages_max, options.bytes_max, int(options.age_s_max * 1000))
         self.ttl_ms = int(options.ttl_s * 1000)
 
     @property
-    def tracked(self) -> bool:
+    def is_tracked(self) -> bool:
         """Whether ``Continuity`` tracks the positions of the channel's subscribers."""
-        return self.shared and not self.is_in_redis
+        return self.is_shared and not self.is_in_redis
 
 
 class PendingPublish:
@@ -140,7 +140,7 @@ class HistoryManager:
 
     Attributes:
         last_values: The node's last values, including those of channels with history.
-        groups: The node's shared subscriptions.
+        shared_subscriptions: The node's shared subscriptions.
         continuity: Detects late and missing publications of shared histories.
         recent: The channels with a cluster-wide history that had publications recently.
     """
@@ -158,7 +158,7 @@ class HistoryManager:
     ) -> None:
         self._hub = hub
         self.last_values = LastValueCache(hub, sequencer)
-        self.groups = SharedSubscriptions(hub)
+        self.shared_subscriptions = SharedSubscriptions(hub)
         self.continuity = Continuity()
         self.recent = RecentChannels()
         self._stores = {"memory": memory, "durable": durable, "redis": shared}
@@ -167,26 +167,26 @@ class HistoryManager:
         self._out_of_process = out_of_process
         self._all_in_redis = hub.config.store.kind == "redis"
         self.waiting_bytes = 0
-        self.batches = 0
+        self.batches_in_flight = 0
         """The number of batches being written to durable stores."""
         self._unsubmitted: dict[IHistory, list[HistoryAppend]] = {}
-        self._plans: dict[str, HistoryPolicy] = {}
+        self._policies: dict[str, HistoryPolicy] = {}
         self._skipped: dict[tuple[str, str], None] = {}
         """The (realm, channel) pairs whose subscribers missed events and are about to be disconnected."""
 
-    def plan(self, name: str) -> HistoryPolicy | None:
+    def policy_for(self, name: str) -> HistoryPolicy | None:
         """Return the channel's history policy, or None if it has no history. Raises ``BadName``."""
-        rule = self._hub.rule(name)
-        policy = self._plans.get(name)
+        rule = self._hub.channel_rule(name)
+        policy = self._policies.get(name)
         if policy is None or policy.rule is not rule:
             if rule.history is None:
                 return None
-            if len(self._plans) >= PLANS_MAX:
-                self._plans.clear()
-            policy = self._plans[name] = HistoryPolicy(rule, rule.history, self._out_of_process, self._all_in_redis)
+            if len(self._policies) >= POLICY_CACHE_MAX:
+                self._policies.clear()
+            policy = self._policies[name] = HistoryPolicy(rule, rule.history, self._out_of_process, self._all_in_redis)
         return policy
 
-    def store(self, policy: HistoryPolicy) -> IHistory:
+    def store_for(self, policy: HistoryPolicy) -> IHistory:
         """Return the store for a policy, opening it if necessary. Raises ``Unavailable`` if there is none."""
         if policy.store is None:
             get_store = self._stores[policy.options.kind]
@@ -194,8 +194,8 @@ class HistoryManager:
             if store is None:
                 raise errors.Unavailable("this node has no store for this channel")
             policy.store = store
-            policy.shared = ISharedHistory.providedBy(store)
-            policy.runs = IRunHistory(store, None)
+            policy.is_shared = ISharedHistory.providedBy(store)
+            policy.run_store = IRunHistory(store, None)
 
             options = policy.options
             retained = options.retained or policy.rule.retained
@@ -232,7 +232,7 @@ class HistoryManager:
         Raises:
             Full: If the store is full.
         """
-        policy = self._plans.get(event.name)
+        policy = self._policies.get(event.name)
         if (
             policy is None
             or policy.fast_append is None
@@ -244,7 +244,7 @@ class HistoryManager:
             or not 0 <= event.codec <= 0xFF
         ):
             return False
-        policy.fast_append(realm, event, int(self._hub.wall() * 1000), policy.retention)
+        policy.fast_append(realm, event, int(self._hub.unix_time() * 1000), policy.retention)
         return True
 
     def publish(
@@ -272,13 +272,13 @@ class HistoryManager:
         Raises:
             RelayError: If the publication is rejected.
         """
-        policy = self._plans.get(message.name)
+        policy = self._policies.get(message.name)
         if policy is None or policy.rule is not rule:
-            policy = self.plan(message.name)
+            policy = self.policy_for(message.name)
             assert policy is not None
-        store = policy.store or self.store(policy)
+        store = policy.store or self.store_for(policy)
         if message.fields is not None and kinds.FILTERS in message.fields:
-            self._hub.plain(event)  # never store an event whose filters cannot be undone for later readers
+            self._hub.undo_filters(event)  # never store an event whose filters cannot be undone for later readers
 
         append = self._build_append(realm, policy, event, message)
         if policy.durable:
@@ -293,7 +293,7 @@ class HistoryManager:
         return reached
 
     def _build_append(self, realm: str, policy: HistoryPolicy, event: Message, message: Message) -> HistoryAppend:
-        now_ms = int(self._hub.wall() * 1000)
+        now_ms = int(self._hub.unix_time() * 1000)
         if message.flags & kinds.NO_ECHO or not policy.rule.echo:
             event.flags |= kinds.NO_ECHO
 
@@ -338,8 +338,8 @@ class HistoryManager:
         reached = 0
         if realm is not None:
             reached = deliver_locally(self._hub, realm, event, skip, policy, is_accepted=True)
-        if self._hub.grouped and not arrived:
-            reached += self.groups.publish(append.realm, event, skip)
+        if self._hub.may_have_shared_subscriptions and not arrived:
+            reached += self.shared_subscriptions.publish(append.realm, event, skip)
         return reached
 
     def _forward_and_reply(
@@ -357,7 +357,7 @@ class HistoryManager:
             position: Fields = {kinds.OFFSET: append.offset, kinds.EPOCH: append.epoch}
             if append.repeated:
                 position[kinds.REPEATED] = True
-            reply = answer_with(publisher, message, None, reached, position)
+            reply = make_reply_callback(publisher, message, None, reached, position)
 
         is_forwarded = (
             not arrived
@@ -373,7 +373,7 @@ class HistoryManager:
         self, policy: HistoryPolicy, append: HistoryAppend, pending: PendingPublish
     ) -> int | Deferred[int]:
         publisher = pending.publisher
-        pending.shared = policy.shared
+        pending.shared = policy.is_shared
         size = pending.size = len(append.frame)
         limit = self._hub.config.history.waiting_bytes_max
         if self.waiting_bytes + size > limit:
@@ -383,14 +383,14 @@ class HistoryManager:
             )
 
         append.context = pending
-        self.gather(policy, append, size)
+        self.add_to_batch(policy, append, size)
         if publisher is None:
             pending.deferred = Deferred()
             return pending.deferred
-        self._sequencer.begin(publisher, HISTORY)
+        self._sequencer.begin_writes(publisher, HISTORY)
         return 0
 
-    def gather(self, policy: HistoryPolicy, append: HistoryAppend, size: int) -> None:
+    def add_to_batch(self, policy: HistoryPolicy, append: HistoryAppend, size: int) -> None:
         """Add ``append``, whose frames total ``size`` bytes, to the batch for this reactor iteration."""
         assert policy.store is not None
         self.waiting_bytes += size
@@ -403,11 +403,11 @@ class HistoryManager:
         batches = self._unsubmitted
         self._unsubmitted = {}
         for store, batch in batches.items():
-            self.batches += 1
+            self.batches_in_flight += 1
             store.append(batch, self._on_batch_stored)
 
     def _on_batch_stored(self, batch: Sequence[HistoryAppend]) -> None:
-        self.batches -= 1
+        self.batches_in_flight -= 1
         for append in batch:
             context = append.context
             self.waiting_bytes -= context.size
@@ -419,7 +419,7 @@ class HistoryManager:
             except Exception:  # noqa: BLE001 - a bug in one delivery must not block the publications after it
                 log.failure("delivering a publication to {name} has failed", name=append.channel)
             if context.publisher is not None:
-                self._sequencer.end(context.publisher, 1 + len(append.more))
+                self._sequencer.end_writes(context.publisher, 1 + len(append.more))
 
     def finish(self, append: HistoryAppend, pending: PendingPublish) -> None:
         """Deliver and acknowledge a publication that the store has written, or report its error."""
@@ -429,7 +429,7 @@ class HistoryManager:
             if deferred is not None:
                 deferred.errback(append.error)
             elif publisher is not None:
-                self._hub.refuse(publisher, pending.message, append.error)
+                self._hub.send_error(publisher, pending.message, append.error)
             return
 
         is_shared = pending.shared
@@ -438,9 +438,9 @@ class HistoryManager:
         elif is_shared:
             # The store has the event delivered on every node, so the subscribers only have to be counted.
             realm = self._hub.realms.get(append.realm)
-            reached = 0 if realm is None else len(list(receivers(realm, append.channel)))
-            if self._hub.grouped:
-                reached += self.groups.publish(append.realm, pending.event, pending.skip)
+            reached = 0 if realm is None else len(list(subscribers_of(realm, append.channel)))
+            if self._hub.may_have_shared_subscriptions:
+                reached += self.shared_subscriptions.publish(append.realm, pending.event, pending.skip)
         else:
             reached = self._deliver(append, pending.event, pending.skip, pending.policy, pending.arrived)
 
@@ -450,7 +450,7 @@ class HistoryManager:
             append, pending.event, pending.message, publisher, pending.arrived or is_shared, reached
         )
 
-    def deliver_locally(self, realm_name: str, channel: str, epoch: str, publication: Publication) -> bool:
+    def deliver_shared(self, realm_name: str, channel: str, epoch: str, publication: Publication) -> bool:
         """Deliver a publication to the local subscribers.
 
         The store calls this for histories that all nodes share.
@@ -459,13 +459,13 @@ class HistoryManager:
             False if the channel has no local subscribers and no last value.
         """
         realm = self._hub.realms.get(realm_name)
-        rule = self._hub.rule(channel)
+        rule = self._hub.channel_rule(channel)
         history = rule.history
         if history is not None and history.kind == "durable":
             self.recent.published(realm_name, channel, publication.at_ms)
 
         is_retained = publication.retained or rule.retained or (history is not None and history.retained)
-        if not is_retained and (realm is None or not receivers(realm, channel)):
+        if not is_retained and (realm is None or not subscribers_of(realm, channel)):
             return False
         # The Redis store tracks its own positions.
         if history is not None and history.kind != "redis" and not self._all_in_redis:
@@ -473,7 +473,7 @@ class HistoryManager:
             if not self.continuity.advance(realm_name, channel, local_channel, epoch, publication.offset):
                 return True
 
-        event = event_of(publication, epoch, int(self._hub.wall() * 1000))
+        event = event_of(publication, epoch, int(self._hub.unix_time() * 1000))
         if is_retained:
             event.fields = {**(event.fields or {}), kinds.KEPT: True}
             self.last_values.cache(realm_name, event, publication.at_ms, publication.expires_ms)
@@ -488,7 +488,7 @@ class HistoryManager:
         deliver_locally(self._hub, realm, event, skip, rule.slow, is_accepted=True)
         return True
 
-    def skipped(self, is_affected: Callable[[str, str], bool], kind: str = "durable") -> None:
+    def on_publications_missed(self, is_affected: Callable[[str, str], bool], kind: str = "durable") -> None:
         """Disconnect local subscribers after this node has missed publications from a shared history.
 
         This happens when the node lags or loses its connection to the store. The clients then reconnect and recover the
@@ -501,7 +501,7 @@ class HistoryManager:
         """
         for realm_name, realm in self._hub.realms.items():
             for channel in realm.channels.values():
-                history = None if channel.pattern else self._hub.rule(channel.name).history
+                history = None if channel.is_pattern else self._hub.channel_rule(channel.name).history
                 if history is not None and history.kind == kind and is_affected(realm_name, channel.name):
                     self._skipped[realm_name, channel.name] = None
         if self._skipped:
@@ -517,12 +517,12 @@ class HistoryManager:
                 continue
 
             for session, subscription in list(channel.members.items()):
-                if session.stored is None:
+                if session.persistent is None:
                     session.close(kinds.UNAVAILABLE, "this node fell behind the cluster; reconnect to catch up")
                 elif subscription.recovery is None:
                     position = position_of(subscription)
                     if position is not None:
-                        self.continuity.gap(session, subscription, position)
+                        self.continuity.report_gap(session, subscription, position)
 
 
 def _noop(batch: Sequence[HistoryAppend]) -> None:

@@ -53,12 +53,12 @@ class HistoryRequestHandler:
         name = message.name
         if not message.seq:
             raise errors.BadBody("a history request needs a seq")
-        policy = self._histories.plan(name)
+        policy = self._histories.policy_for(name)
         authorize(session, "subscribe", "channel", name)
         if policy is None:
             raise errors.Unsupported(f"channel {name} keeps no history; set `history` in its rule in `channels`")
         check_ms("since_time", options.since_time)
-        store = self._histories.store(policy)
+        store = self._histories.store_for(policy)
 
         limits = self._hub.config.history
         in_flight = self._in_flight.get(session, 0)
@@ -91,9 +91,9 @@ class HistoryRequestHandler:
         def done(page: HistoryResult) -> None:
             self._release_slot(session)
             if page.error is not None:
-                self._hub.refuse(session, message, page.error)
+                self._hub.send_error(session, message, page.error)
             elif page.stale and options.fresh:
-                self._hub.refuse(session, message, errors.Unavailable(STALE))
+                self._hub.send_error(session, message, errors.Unavailable(STALE))
             else:
                 epoch = page.epoch or self._histories.initial_epoch(policy, page)
                 self._send_page(
@@ -127,7 +127,7 @@ class HistoryRequestHandler:
 
         if options.epoch in valid_epochs:
             tags = tuple((options.tags or {}).items())
-            now_ms = int(self._hub.wall() * 1000)
+            now_ms = int(self._hub.unix_time() * 1000)
             for publication in page.publications:
                 event = event_of(publication, page.epoch, now_ms)
                 if tags and not has_tags(event, tags):
@@ -136,11 +136,11 @@ class HistoryRequestHandler:
                 event.seq = seq
                 event.flags |= kinds.MORE
                 self._hub.replay(session, event)
-            end = msgspec.structs.replace(end, next=next_of(query, page))
+            end = msgspec.structs.replace(end, next=next_cursor(query, page))
         session.send(write(kinds.REPLY, end, seq), ahead=True)
 
 
-def next_of(query: HistoryQuery, page: HistoryResult) -> int:
+def next_cursor(query: HistoryQuery, page: HistoryResult) -> int:
     """Return the cursor for the next page, or 0 if this is the last one."""
     if not page.publications:
         return 0

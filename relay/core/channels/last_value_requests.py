@@ -34,7 +34,7 @@ if TYPE_CHECKING:
     from relay.core.sessions.session import Session
     from relay.wire.message import Message
 
-LISTED_S: Final = 10.0
+NAME_CACHE_S: Final = 10.0
 """How long the sorted list of names from the first page is reused for later pages."""
 
 
@@ -75,7 +75,7 @@ class LastValueReplay:
         session = self._session
         name = self._subscription.channel.name
         bytes_left = self._hub.config.history.page_bytes_max
-        now_ms = int(self._hub.wall() * 1000)
+        now_ms = int(self._hub.unix_time() * 1000)
         tags = tuple((self._options.tags or {}).items())
 
         # If the client has resubscribed with other options, the new subscription sends the values.
@@ -124,7 +124,7 @@ class LastValueRequestHandler:
             limits = self._hub.config.history
             bytes_left = limits.page_bytes_max
             count_max = min(options.limit, limits.page_messages_max)
-            now_ms = int(self._hub.wall() * 1000)
+            now_ms = int(self._hub.unix_time() * 1000)
             after = options.after
             realm = session.realm.name
             channels = self._sorted_names(realm, message.name, after)
@@ -167,7 +167,7 @@ class LastValueRequestHandler:
         ):
             self._cached_names = sorted([entry.name for entry in self._table.find(realm, pattern)])
             self._cached_query = realm, pattern
-            self._cache_expires_at = now + LISTED_S
+            self._cache_expires_at = now + NAME_CACHE_S
         return self._cached_names
 
 

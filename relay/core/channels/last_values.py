@@ -123,9 +123,9 @@ class LastValueCache:
                 that the event came from another node.
             BadBody, FilterError: If the event cannot be encoded, or its body filters cannot be reversed.
         """
-        now_ms = int(self._hub.wall() * 1000)
+        now_ms = int(self._hub.unix_time() * 1000)
         if event.get(kinds.FILTERS) is not None:
-            self._hub.plain(event)
+            self._hub.undo_filters(event)
         event.fields = {**(event.fields or {}), kinds.KEPT: True}
         frame = encode_frame(event) if event.body else b""
         ttl_ms = min(event.get(kinds.TTL_MS, 0), TTL_MS_MAX)
@@ -179,20 +179,20 @@ class LastValueCache:
         self._shared_bytes_max = shared_bytes_max
         self._time_trusted = time_trusted
 
-        now_ms = int(self._hub.wall() * 1000)
+        now_ms = int(self._hub.unix_time() * 1000)
         for value in store.take():
             self.load_value(value, now_ms)
 
     def import_value(self, value: LastValue) -> None:
         """Import ``value`` from another store, unless its channel already has a last value."""
         if self.get(value.realm, value.channel) is None:
-            self.load_value(value, int(self._hub.wall() * 1000))
+            self.load_value(value, int(self._hub.unix_time() * 1000))
             if self.get(value.realm, value.channel) is not None:
                 self._schedule_write(value)
 
     def load_value(self, value: LastValue, now_ms: int) -> None:
         """Load a stored value or deletion into the table."""
-        history = self._hub.rule(value.channel).history
+        history = self._hub.channel_rule(value.channel).history
         # Ignore the value if the channel's rule has changed and its last value is now stored elsewhere.
         is_from_history = value.epoch != ""
         if is_from_history != (history is not None):
@@ -274,7 +274,7 @@ class LastValueCache:
         if not self._time_trusted():
             return
 
-        now_ms = int(self._hub.wall() * 1000)
+        now_ms = int(self._hub.unix_time() * 1000)
         expiries = self._expiries
         for _ in range(SWEPT_MAX):
             if not expiries or expiries[0][0] > now_ms:
@@ -333,12 +333,12 @@ class LastValueCache:
                 answer(tallies[0])
             else:
                 # The value was delivered and is in memory, so the outcome is not a clean failure.
-                self._hub.refuse(session, message, type(error)(str(error), outcome="unknown"))
+                self._hub.send_error(session, message, type(error)(str(error), outcome="unknown"))
 
         def on_stored(error: errors.RelayError | None) -> None:
             write_results.append(error)
             finish()
-            self._sequencer.end(session)
+            self._sequencer.end_writes(session)
 
         def on_delivered(tally: DeliveryTally) -> None:
             tallies.append(tally)
@@ -347,7 +347,7 @@ class LastValueCache:
         if not self._write_callbacks:
             self._hub.flusher.at_turn_end(self.submit)
         self._write_callbacks.append(on_stored)
-        self._sequencer.begin(session, LAST_VALUES)
+        self._sequencer.begin_writes(session, LAST_VALUES)
         return on_delivered
 
     # --- look-ups -------------------------------------------------------------------------------------------------

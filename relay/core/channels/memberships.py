@@ -61,7 +61,7 @@ class Memberships:
         Raises:
             RelayError: If the change is invalid or cannot be stored.
         """
-        tables = self._hub.shared
+        tables = self._hub.shared_tables
         requests = self._hub.peer_requests
         if role is not None:
             self._check_join(realm, user, channel)
@@ -83,14 +83,14 @@ class Memberships:
         """Like ``change``, but apply the change here at once, and in the other processes in the background."""
         self._apply(realm, user, channel, role)
         requests = self._hub.peer_requests
-        if self._hub.shared is not None:
-            self._hub.shared.want(MEMBERS, *_encode_row(realm, user, channel, role))
+        if self._hub.shared_tables is not None:
+            self._hub.shared_tables.want(MEMBERS, *_encode_row(realm, user, channel, role))
         elif requests is not None:
             requests.call_each(requests.peers(), APPLY_CHANGE, (realm, user, channel, role), None)
 
     async def _synchronize(self, membership: tuple[str, str, str]) -> None:
-        if self._hub.shared is not None:
-            await self._hub.shared.synchronize()
+        if self._hub.shared_tables is not None:
+            await self._hub.shared_tables.synchronize()
 
         # A repeated request leaves the table unchanged, but must restore the subscriptions that have since ended.
         realm, user, channel = membership
@@ -102,7 +102,7 @@ class Memberships:
 
     def _apply(self, realm: str, user: str, channel: str, role: str | None) -> None:
         if role is None:
-            self.part(realm, user, channel)
+            self.leave(realm, user, channel)
         else:
             self.join(realm, user, channel, role)
 
@@ -127,7 +127,7 @@ class Memberships:
             if session.peer is not None and session.peer.machine is not None:
                 session.peer.machine.joined(channel)
 
-    def part(self, realm: str, user: str, channel: str) -> bool:
+    def leave(self, realm: str, user: str, channel: str) -> bool:
         """Unsubscribe a user. Return False if the user was not subscribed."""
         channels = self._by_user.get((realm, user), {})
         if channels.pop(channel, None) is None:
@@ -137,7 +137,7 @@ class Memberships:
             del self._by_user[realm, user]
 
         for session in self._sessions(realm, user):
-            self._channels.part(session, channel)
+            self._channels.leave(session, channel)
             if session.peer is not None and session.peer.machine is not None:
                 session.peer.machine.parted(channel)
         return True

@@ -40,7 +40,7 @@ if TYPE_CHECKING:
     from relay.core.sessions.session import Session
     from relay.interfaces import IPresence
 
-Others = Callable[[], Sequence[Members]]
+RemoteMembers = Callable[[], Sequence[Members]]
 """Returns the current members on other nodes."""
 NO_PRESENCE_RULE = ChannelRule(pattern="**", presence=False)
 """The rule for relay's built-in ``$`` channels, which have no presence."""
@@ -61,16 +61,16 @@ class Presence:
         user = message.get(kinds.USER)
         if user is not None:
             self.users.check(session, user)
-            self.users.answer(session, user, message)
+            self.users.send_status(session, user, message)
             return
 
         name = message.name
         authorize(session, "presence", "channel", name)
-        if not self._hub.rule(name).presence:
+        if not self._hub.channel_rule(name).presence:
             raise errors.Unsupported(f"presence is off for {name} (presence: false in its rule)")
         options = read(message, PresenceOptions)
 
-        def answer(others: Others, unanswered: int) -> None:
+        def answer(others: RemoteMembers, unanswered: int) -> None:
             def send() -> None:
                 members = self.members(session.realm, name, not options.count_only, others())
                 session.send(with_unanswered(unanswered, write(kinds.REPLY, members, message.seq)), ahead=True)
@@ -80,7 +80,7 @@ class Presence:
         self.query_other_nodes(session.realm, name, not options.count_only, answer)
 
     def query_other_nodes(
-        self, realm: Realm, name: str, listed: bool, done: Callable[[Others, int], object], watch: bool = False
+        self, realm: Realm, name: str, listed: bool, done: Callable[[RemoteMembers, int], object], watch: bool = False
     ) -> None:
         """Query the other nodes for a channel's members.
 
@@ -104,14 +104,16 @@ class Presence:
         channel = realm.channels.get(name)
         count = self.absences.count(realm.name, name) + sum(remote.count for remote in others)
         if channel is not None:
-            count += len(channel.members) - channel.asleep
+            count += len(channel.members) - channel.offline_count
         if not listed:
             return Members(count)
 
         limits = self._hub.config.limits
         local_members: Iterable[tuple[Session, Subscription]] = channel.members.items() if channel is not None else ()
-        if channel is not None and channel.asleep:
-            local_members = [(session, subscription) for session, subscription in local_members if not session.asleep]
+        if channel is not None and channel.offline_count:
+            local_members = [
+                (session, subscription) for session, subscription in local_members if not session.is_offline
+            ]
 
         bytes_left = limits.frame_bytes_max
         members: list[Member] = []
@@ -127,15 +129,15 @@ class Presence:
         """Start or stop sending the channel's presence events to ``session``."""
         remote_nodes = self._hub.remote_nodes
         if enabled:
-            if channel.watchers is None:
-                channel.watchers = {}
+            if channel.presence_watchers is None:
+                channel.presence_watchers = {}
                 if remote_nodes is not None:
                     remote_nodes.watched(session.realm.name, channel.name, True)
-            channel.watchers[session] = None
-        elif channel.watchers is not None:
-            channel.watchers.pop(session, None)
-            if not channel.watchers:
-                channel.watchers = None
+            channel.presence_watchers[session] = None
+        elif channel.presence_watchers is not None:
+            channel.presence_watchers.pop(session, None)
+            if not channel.presence_watchers:
+                channel.presence_watchers = None
                 if remote_nodes is not None:
                     remote_nodes.watched(session.realm.name, channel.name, False)
 
@@ -143,7 +145,7 @@ class Presence:
 
     def joined(self, session: Session, subscription: Subscription) -> None:
         """Announce a new member, which must already be in the channel's table."""
-        if session.asleep:
+        if session.is_offline:
             return
 
         channel = subscription.channel
@@ -164,7 +166,7 @@ class Presence:
             return
         # If a member was in its grace period, the channel was never empty. That is so even if the member has since been
         # bound to another user.
-        if len(channel.members) - channel.asleep == 1 and not absent_count:
+        if len(channel.members) - channel.offline_count == 1 and not absent_count:
             self.occupied(realm, name)
         self._announce(kinds.JOINED, name, session, member_of(session, subscription), session.sender)
 
@@ -174,7 +176,7 @@ class Presence:
         Args:
             away_s: How long the member has already been disconnected, or infinity if it will not return.
         """
-        if session.asleep:
+        if session.is_offline:
             return
         name = subscription.channel.name
         rule = self._rule(name)
@@ -191,7 +193,7 @@ class Presence:
 
     def announce_update(self, session: Session, subscription: Subscription, previous: Member) -> None:
         """Announce a member's info and role, if they differ from those in its ``previous`` entry."""
-        if session.asleep or subscription.channel.pattern:
+        if session.is_offline or subscription.channel.is_pattern:
             return
         member = member_of(session, subscription)
         if not member._has_same_info(previous):
@@ -200,29 +202,29 @@ class Presence:
     def hide(self, session: Session, away_s: float) -> None:
         """Remove a long-disconnected session from presence. It stays subscribed and keeps buffering messages."""
         subscriptions = [
-            subscription for subscription in session.subscriptions.values() if not subscription.channel.pattern
+            subscription for subscription in session.subscriptions.values() if not subscription.channel.is_pattern
         ]
         for subscription in subscriptions:
-            subscription.channel.asleep += 1
+            subscription.channel.offline_count += 1
         for subscription in subscriptions:
             self.left(session, subscription, away_s)
 
-        session.asleep = True
+        session.is_offline = True
         if session.user and not session.realm.count_online(session.user):
-            self.users.went(session.realm, session.user)
+            self.users.user_disconnected(session.realm, session.user)
 
     def unhide(self, session: Session) -> None:
         """Restore the presence of a session whose client has returned."""
-        session.asleep = False
+        session.is_offline = False
         for subscription in session.subscriptions.values():
-            if not subscription.channel.pattern:
-                subscription.channel.asleep -= 1
-                subscription.since = int(self._hub.wall() * 1000)
+            if not subscription.channel.is_pattern:
+                subscription.channel.offline_count -= 1
+                subscription.since = int(self._hub.unix_time() * 1000)
                 self.joined(session, subscription)
         if session.user and session.realm.count_online(session.user) == 1:
             self.users.user_connected(session.realm, session.user)
 
-    def bound(self, session: Session, before: list[tuple[Subscription, Member]], sender: Sender) -> None:
+    def announce_user_change(self, session: Session, before: list[tuple[Subscription, Member]], sender: Sender) -> None:
         """Announce a change of user as the old user leaving and the new one joining.
 
         Args:
@@ -232,7 +234,7 @@ class Presence:
         for subscription, member in before:
             name = subscription.channel.name
             self._announce(kinds.LEFT, name, session, member, sender)
-            subscription.since = int(self._hub.wall() * 1000)
+            subscription.since = int(self._hub.unix_time() * 1000)
             self._announce(kinds.JOINED, name, session, member_of(session, subscription), session.sender)
 
     def member_entries(self, session: Session) -> list[tuple[Subscription, Member]]:
@@ -240,7 +242,7 @@ class Presence:
         return [
             (subscription, member_of(session, subscription))
             for subscription in session.subscriptions.values()
-            if not subscription.channel.pattern and self._rule(subscription.channel.name).presence
+            if not subscription.channel.is_pattern and self._rule(subscription.channel.name).presence
         ]
 
     def occupied(self, realm: str, name: str) -> None:
@@ -259,14 +261,14 @@ class Presence:
         """Return True if there is certainly no watcher, webhook or other node to notify."""
         hub = self._hub
         return (
-            not channel.watchers
+            not channel.presence_watchers
             and not len(realm.patterns)
             and hub.on_lifecycle_event is None
             and hub.remote_nodes is None
         )
 
     def _rule(self, name: str) -> ChannelRule:
-        return NO_PRESENCE_RULE if name.startswith("$") else self._hub.rule(name)
+        return NO_PRESENCE_RULE if name.startswith("$") else self._hub.channel_rule(name)
 
     def _grace_expired(self, absence: AbsentMember) -> None:
         """Announce that a member left, because its grace period has expired."""
@@ -280,7 +282,7 @@ class Presence:
 
         realm = self._hub.realms.get(session.realm.name)
         channel = None if realm is None else realm.channels.get(name)
-        is_occupied = channel is not None and len(channel.members) > channel.asleep
+        is_occupied = channel is not None and len(channel.members) > channel.offline_count
         if not is_occupied and not self.absences.count(session.realm.name, name):
             self.vacated(session.realm.name, name)
 
@@ -306,7 +308,7 @@ class Presence:
                 LifecycleEvent(
                     kinds.KINDS[kind],
                     session.realm.name,
-                    at=int(hub.wall() * 1000),
+                    at=int(hub.unix_time() * 1000),
                     channel=name,
                     user=member.user,
                     session=member.session,
@@ -324,7 +326,7 @@ class Presence:
         if event.kind == kinds.UPDATED:
             watchers = _watchers_of_updates([channel, *realm.patterns.match(event.name)])
         else:
-            watchers = dict(channel.watchers) if channel is not None and channel.watchers else {}
+            watchers = dict(channel.presence_watchers) if channel is not None and channel.presence_watchers else {}
             _add_watchers(watchers, realm, event.name)
         if member is not None:
             watchers.pop(member, None)
@@ -335,7 +337,7 @@ class Presence:
         """Send an ``occupied`` or ``vacated`` event to local pattern watchers and webhooks."""
         hub = self._hub
         kind = kinds.OCCUPIED if occupied else kinds.VACATED
-        at_ms = int(hub.wall() * 1000)
+        at_ms = int(hub.unix_time() * 1000)
         realm = hub.realms.get(realm_name)
         if realm is not None and len(realm.patterns):
             watchers: dict[Session, None] = {}
@@ -358,17 +360,17 @@ def _add_watchers(watchers: dict[Session, None], realm: Realm, name: str) -> Non
     if not len(realm.patterns):
         return
     for pattern in realm.patterns.match(name):
-        if pattern.watchers:
-            watchers.update(pattern.watchers)
+        if pattern.presence_watchers:
+            watchers.update(pattern.presence_watchers)
 
 
 def _watchers_of_updates(channels: Iterable[Channel | None]) -> dict[Session, None]:
     """Return the watchers that asked for ``updated`` events. Other clients may not know that kind of frame."""
     watchers: dict[Session, None] = {}
     for channel in channels:
-        if channel is None or not channel.watchers:
+        if channel is None or not channel.presence_watchers:
             continue
-        for session in channel.watchers:
+        for session in channel.presence_watchers:
             if channel.members[session].options.updates:
                 watchers[session] = None
     return watchers

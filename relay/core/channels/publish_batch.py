@@ -12,7 +12,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from relay.core.channels.event_filters import receivers
+from relay.core.channels.event_filters import subscribers_of
 from relay.core.channels.histories import HistoryManager, HistoryPolicy, PendingPublish
 from relay.core.frame_order import HISTORY
 from relay.interfaces.records import HistoryAppend
@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from relay.core.sessions.session import Session
 
 
-def is_plain(rule: ChannelRule) -> bool:
+def is_batchable(rule: ChannelRule) -> bool:
     """Return whether ``rule`` stores events durably and unmodified, so that they can be batched."""
     history = rule.history
     if history is None or history.kind != "durable":
@@ -38,12 +38,12 @@ def is_plain(rule: ChannelRule) -> bool:
 def publish(router: Router, session: Session, name: str, frames: list[bytes], seqs: list[int]) -> None:
     """Store a batch of encoded events. ``seqs`` holds the request number (``seq``) of each publication.
 
-    The channel's rule must satisfy ``is_plain``, the session must be allowed to publish, and no hook may apply.
+    The channel's rule must satisfy ``is_batchable``, the session must be allowed to publish, and no hook may apply.
     """
     hub = session.hub
     histories = router.histories
-    policy = histories.plan(name)
-    backlog = router.behind.backlogs.get(session)
+    policy = histories.policy_for(name)
+    backlog = router.sequencer.backlogs.get(session)
     size = sum(map(len, frames))
     counter = hub.metrics.publications
     if counter is not None:
@@ -58,21 +58,21 @@ def publish(router: Router, session: Session, name: str, frames: list[bytes], se
 
     realm = session.realm.name
     retention = policy.retention
-    now_ms = int(hub.wall() * 1000)
+    now_ms = int(hub.unix_time() * 1000)
     if counter is not None:
         counter.add((realm, name), len(frames))
     expires_ms = now_ms + policy.ttl_ms if policy.ttl_ms else 0
 
-    if policy.runs is not None and policy.runs.takes_run(realm, name, len(frames), size):
+    if policy.run_store is not None and policy.run_store.takes_run(realm, name, len(frames), size):
         context = PublishBatch(session, policy, seqs, size)
         run = HistoryAppend(realm, name, frames[0], now_ms, retention, expires_ms, context=context, more=frames[1:])
-        histories.gather(policy, run, size)
+        histories.add_to_batch(policy, run, size)
     else:
         for frame, seq in zip(frames, seqs, strict=True):
             context = PublishBatch(session, policy, [seq], len(frame))
             single = HistoryAppend(realm, name, frame, now_ms, retention, expires_ms, context=context)
-            histories.gather(policy, single, len(frame))
-    router.behind.begin(session, HISTORY, len(frames))
+            histories.add_to_batch(policy, single, len(frame))
+    router.sequencer.begin_writes(session, HISTORY, len(frames))
 
 
 class PublishBatch:
@@ -93,16 +93,18 @@ class PublishBatch:
     def finish(self, histories: HistoryManager, run: HistoryAppend) -> None:
         """Deliver and acknowledge the publications after the store has written them."""
         publisher = self.publisher
-        is_shared = self.plan.shared
+        is_shared = self.plan.is_shared
         hub = publisher.hub
         realm = hub.realms.get(run.realm)
-        subscribers = None if realm is None else receivers(realm, run.channel)
+        subscribers = None if realm is None else subscribers_of(realm, run.channel)
 
         # A shared history delivers its events itself, on every node.
         needs_delivery = not is_shared and (
             subscribers or hub.on_stored is not None or hub.on_delivered is not None or hub.remote_nodes is not None
         )
-        has_groups = hub.grouped and histories.groups.applies_to(run.realm, run.channel)
+        has_groups = hub.may_have_shared_subscriptions and histories.shared_subscriptions.applies_to(
+            run.realm, run.channel
+        )
         if run.error is None and not needs_delivery and not has_groups:
             reached = len(list(subscribers or ()))
             epoch = run.epoch

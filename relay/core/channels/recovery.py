@@ -9,7 +9,7 @@
                       ▼ caught up
            send the live events buffered since the last read, skipping duplicates ──▶ live
 
-The session is subscribed from the start, and ``event_filters.choose`` passes its live events to the recovery. The
+The session is subscribed from the start, and ``event_filters.select_receivers`` passes its live events to the recovery. The
 recovery buffers these events, but empties the buffer whenever it starts another read. Nothing is lost, because the
 buffered events are also in the history and will be read from there. However many events the client missed, the recovery
 therefore needs memory only for one page and for the events that arrive during one read.
@@ -33,7 +33,7 @@ import msgspec
 
 from relay import errors
 from relay.core.channels.continuity import continue_from, follows
-from relay.core.channels.event_filters import has_tags, is_from, reconsider
+from relay.core.channels.event_filters import has_tags, is_from, update_selective
 from relay.core.channels.histories import event_of, is_own
 from relay.core.sessions.pacing import has_capacity
 from relay.core.sessions.session import buffered_bytes
@@ -156,7 +156,7 @@ class Recovery:
         self._read_slots = read_slots
         self._unsubscribe = part
         self._policy = policy
-        self._store: IHistory = histories.store(policy)
+        self._store: IHistory = histories.store_for(policy)
         self._session = session
         self._subscription = subscription
         self._seq = seq
@@ -185,7 +185,7 @@ class Recovery:
             subscription.selector.flush()
         subscription.recovery = self
         subscription.seen_offset = 0
-        reconsider(self._session, subscription)
+        update_selective(self._session, subscription)
         self._read_later(0)
 
     def _read_later(self, delay_s: float) -> None:
@@ -199,7 +199,7 @@ class Recovery:
                 call ``proceed()`` when the read may start. The read then waits for a free read slot.
         """
         self._subscription.recovery = self
-        reconsider(self._session, self._subscription)
+        update_selective(self._session, self._subscription)
         after(lambda: self._read_slots.acquire_for(self._session, self._read_first_page, FIRST_BYTES))
 
     def offer(self, event: Message, offset: int) -> None:
@@ -230,7 +230,7 @@ class Recovery:
             self._replied = True
             error = errors.Cancelled("the subscription ended or was replaced before its history was read")
             error.outcome = "not_done"
-            self._hub.refuse(self._session, Message(kinds.SUBSCRIBE, self._name, seq=self._seq), error)
+            self._hub.send_error(self._session, Message(kinds.SUBSCRIBE, self._name, seq=self._seq), error)
 
     @property
     def _name(self) -> str:
@@ -342,10 +342,10 @@ class Recovery:
         self._epoch = page.epoch
         self._replied = True
         self._hub.metrics.recovered[{True: "yes", False: "no", None: "none"}[recovered]] += 1
-        stored = self._session.stored
+        stored = self._session.persistent
         if stored is not None and stored.positions is not None:
             stored.positions.subscribed(self._name, page.epoch, offset)
-            stored.changed()
+            stored.mark_changed()
 
         if self._seq:
             result = Subscribed(recovered, offset, page.epoch or self._histories.initial_epoch(self._policy, page))
@@ -355,7 +355,7 @@ class Recovery:
 
         retained = page.retained
         if self._subscription.options.retained and retained is not None and retained.offset <= offset:
-            event = event_of(retained, page.epoch, int(self._hub.wall() * 1000))
+            event = event_of(retained, page.epoch, int(self._hub.unix_time() * 1000))
             if event.body:  # an empty body deletes the last value
                 event.flags |= kinds.RETAINED
                 assert event.fields is not None
@@ -389,7 +389,7 @@ class Recovery:
 
         # A failure would close the session, and a persistent session would then lose its buffered messages. Skip the
         # trimmed events instead.
-        may_skip = self.filling and self._session.stored is not None
+        may_skip = self.filling and self._session.persistent is not None
         if self._offset < page.last and page.first > self._offset + 1 and not may_skip:
             self._fail(errors.Unavailable("the history was trimmed while it was read"))
             return
@@ -397,7 +397,7 @@ class Recovery:
         self._epoch = page.epoch
         tags = tuple((self._subscription.options.tags or {}).items())
         skip_own = self._subscription.options.skip_own
-        now_ms = int(self._hub.wall() * 1000)
+        now_ms = int(self._hub.unix_time() * 1000)
         # An empty page means that the remaining publications have expired.
         offset = page.last if not page.publications else self._offset
         for publication in page.publications:
@@ -432,12 +432,12 @@ class Recovery:
         # The page may include publications that the store has not yet delivered live. Those must not be sent twice.
         # A renewed subscription that intercepted nothing has replayed nothing, and still needs them.
         has_replayed = not self._renewed or self._first_live_offset > 0
-        if has_replayed and self._policy.tracked:
+        if has_replayed and self._policy.is_tracked:
             continue_from(session, subscription, position)
-        elif has_replayed and (self._policy.shared or (self._policy.durable and self._histories.batches)):
+        elif has_replayed and (self._policy.is_shared or (self._policy.durable and self._histories.batches_in_flight)):
             subscription.epoch, subscription.seen_offset = position
         self._reset_live_buffer(None)
-        reconsider(session, subscription)
+        update_selective(session, subscription)
 
         for event in live:
             if selector is None or selector.accepts(event, policy):
@@ -454,7 +454,7 @@ class Recovery:
             epoch = event.get(kinds.EPOCH, "")
             if not offset or (epoch == position[0] and offset <= self._offset):
                 continue
-            if self._policy.tracked and not follows(position, epoch, offset):
+            if self._policy.is_tracked and not follows(position, epoch, offset):
                 return None
             position = epoch, offset
         return position
@@ -467,7 +467,7 @@ class Recovery:
         if not self._replied:
             self._replied = True
             self._cancelled = True
-            self._hub.refuse(session, Message(kinds.SUBSCRIBE, self._name, seq=self._seq), error)
+            self._hub.send_error(session, Message(kinds.SUBSCRIBE, self._name, seq=self._seq), error)
             self._subscription.recovery = None
             self._unsubscribe(session, self._name)
         else:

@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from relay.interfaces.storage import ILastValues
     from relay.wire.message import Message
 
-STEP: Final = 2000
+VALUES_PER_ITERATION: Final = 2000
 """The number of stored values processed per reactor iteration."""
 DELETED_MAX: Final = 10_000
 """The number of deletions remembered, so that older values from the store do not undo them."""
@@ -60,7 +60,7 @@ class ReplicatedLastValues:
         Args:
             reread: Called as ``reread(overdue)`` every ``CONFIRM_S`` seconds. ``overdue()`` returns the (realm,
                 channel) pairs whose published values have not reached the log in time. ``reread`` must read the log's
-                current values for these channels and pass them to ``learn``.
+                current values for these channels and pass them to ``apply_committed``.
         """
         unconfirmed = self._table.unconfirmed = {}
         clock = self._hub.clock
@@ -70,15 +70,15 @@ class ReplicatedLastValues:
             return {key for key, at_s in unconfirmed.items() if at_s <= before_s}
 
         def poll() -> None:
-            self._hub.wheel.after(CONFIRM_S, poll)
+            self._hub.wheel.call_later(CONFIRM_S, poll)
             reread(overdue)
 
-        self._hub.wheel.after(CONFIRM_S, poll)
+        self._hub.wheel.call_later(CONFIRM_S, poll)
 
-    def found(self, values: Sequence[LastValue], done: Callable[[], None]) -> None:
+    def merge_stored(self, values: Sequence[LastValue], done: Callable[[], None]) -> None:
         """Merge values recently read from the store, at most one per channel, and then call ``done``."""
-        now_ms = int(self._hub.wall() * 1000)
-        for value in values[:STEP]:
+        now_ms = int(self._hub.unix_time() * 1000)
+        for value in values[:VALUES_PER_ITERATION]:
             cached = self._table.get(value.realm, value.channel)
             if cached is None or cached.event is None:
                 has_newer = self._deleted.get((value.realm, value.channel), -1) >= value.at_ms
@@ -89,15 +89,15 @@ class ReplicatedLastValues:
             if not has_newer:
                 self._table.load_value(value, now_ms)
 
-        if len(values) > STEP:
-            self._hub.clock.callLater(0, self.found, values[STEP:], done)
+        if len(values) > VALUES_PER_ITERATION:
+            self._hub.clock.callLater(0, self.merge_stored, values[VALUES_PER_ITERATION:], done)
         else:
             done()
 
     def import_local(self, local_store: ILastValues) -> None:
         """Import into the cluster the values that this node stored while it ran standalone.
 
-        If a channel already has a value in the cluster, that value is kept. Call this after ``found`` has finished.
+        If a channel already has a value in the cluster, that value is kept. Call this after ``merge_stored`` has finished.
         """
         values = [value for value in local_store.take() if not value.epoch]
         for value in values:
@@ -107,7 +107,7 @@ class ReplicatedLastValues:
             # Delete them later, once they have had time to reach the log.
             self._hub.clock.callLater(DELETE_IMPORTED_S, local_store.keep, deletions, _noop)
 
-    def learn(self, values: Sequence[LastValue]) -> None:
+    def apply_committed(self, values: Sequence[LastValue]) -> None:
         """Apply values that were committed to the log, in order."""
         if self._table.unconfirmed:
             for value in values:
@@ -115,7 +115,7 @@ class ReplicatedLastValues:
         self._apply(values)
 
     def _apply(self, values: Sequence[LastValue]) -> None:
-        now_ms = int(self._hub.wall() * 1000)
+        now_ms = int(self._hub.unix_time() * 1000)
         for value in values:
             key = value.realm, value.channel
             self._postponed.pop(key, None)

@@ -50,7 +50,7 @@ class SharedSubscription:
         self.pattern = pattern
         self.members: deque[Session] = deque()
 
-    def next(self, skip: Session | None, audience: Callable[[Session], bool] | None) -> Session | None:
+    def choose_member(self, skip: Session | None, audience: Callable[[Session], bool] | None) -> Session | None:
         """Choose the next member other than ``skip``, or return None if there is none.
 
         If the predicate ``audience`` is given, only the members that it accepts are considered.
@@ -128,17 +128,17 @@ class SharedSubscriptions:
                 f"group {name} has {limits.channel_members_max} members, its limit (limits.channel_members_max)"
             )
 
-        self._hub.grouped = True
+        self._hub.may_have_shared_subscriptions = True
         self._sessions.setdefault(session, joined)[name] = group
         group.members.append(session)
-        if session.stored is not None:
-            session.stored.names_changed()
+        if session.persistent is not None:
+            session.persistent.mark_core_changed()
 
-    def of(self, session: Session) -> tuple[str, ...]:
+    def names_of(self, session: Session) -> tuple[str, ...]:
         """Return the names of the session's groups."""
         return tuple(self._sessions.get(session, ()))
 
-    def part(self, session: Session, name: str) -> bool:
+    def leave(self, session: Session, name: str) -> bool:
         """Remove ``session`` from a group. Return False if it was not a member."""
         joined = self._sessions.get(session, {})
         group = joined.pop(name, None)
@@ -147,8 +147,8 @@ class SharedSubscriptions:
         if not joined:
             del self._sessions[session]
         group.members.remove(session)
-        if session.stored is not None:
-            session.stored.names_changed()
+        if session.persistent is not None:
+            session.persistent.mark_core_changed()
 
         if not group.members:
             realm = session.realm
@@ -160,21 +160,21 @@ class SharedSubscriptions:
             realm.directory.channel_interest(realm.name, name, False)
         return True
 
-    def lost(self, session: Session, peer: IPeer) -> None:
+    def on_connection_lost(self, session: Session, peer: IPeer) -> None:
         """Remember a disconnected member's unacknowledged messages, in case its session ends."""
         if session in self._sessions and peer.machine is not None:
             self._unfinished[session] = peer.machine.unfinished
 
-    def ended(self, session: Session) -> None:
+    def on_session_ended(self, session: Session) -> None:
         """Remove an ended session from its groups, and redeliver its unsent and unacknowledged messages."""
         unfinished = self._unfinished.pop(session, tuple)
         if session not in self._sessions:
             return
         for name in list(self._sessions[session]):
-            self.part(session, name)
+            self.leave(session, name)
 
         undelivered = list(unfinished())
-        unsent = session.sent - session.handed
+        unsent = session.sent - session.possibly_sent
         if session.unacked and unsent > 0:
             undelivered += list(session.unacked)[-unsent:]
         for message in undelivered:
@@ -188,7 +188,7 @@ class SharedSubscriptions:
     def tap(self, callback: Callable[[str, Message], None]) -> None:
         """Call ``callback(realm, event)`` once for each event published on this node, after it has been stored."""
         self._taps.append(callback)
-        self._hub.grouped = True
+        self._hub.may_have_shared_subscriptions = True
 
     def applies_to(self, realm: str, name: str) -> bool:
         """Return whether ``publish`` would do anything with an event on the channel ``name``."""
@@ -231,7 +231,7 @@ class SharedSubscriptions:
             reached += remote_nodes.tell(realm, Target(internode.GROUP, name, node=node_mask), event, None, None)
         return reached
 
-    def arrived(self, realm: str, name: str, event: Message) -> int:
+    def deliver_from_remote(self, realm: str, name: str, event: Message) -> int:
         """Deliver an event that another node has assigned to this node. It goes to one local member of the group."""
         group = self._groups.get((realm, name))
         return 0 if group is None else self._deliver(group, event, None)
@@ -247,7 +247,7 @@ class SharedSubscriptions:
         if not pattern_reaches(group.pattern, event.name):
             return 0
         audience = event.get(kinds.AUDIENCE)
-        session = group.next(skip, audience)
+        session = group.choose_member(skip, audience)
         if session is None:
             return 0
         fields = {kinds.GROUP: group.name} if event.fields is None else {**event.fields, kinds.GROUP: group.name}

@@ -110,7 +110,7 @@ class SubscriptionGrants:
             self._by_token.setdefault((token.realm, token.token_id), {})[session, name] = token
         if token.expires_at is not None:
             remaining_s = max(0.0, token.expires_at - self._hub.clock_watch.now())
-            self._timers[session, name] = self._hub.wheel.after(remaining_s, lambda: self._expire(session, name))
+            self._timers[session, name] = self._hub.wheel.call_later(remaining_s, lambda: self._expire(session, name))
 
     def forget(self, session: Session, name: str) -> None:
         """Remove a subscription's grant, if it has one."""

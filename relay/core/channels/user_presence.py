@@ -56,7 +56,7 @@ class UserPresenceTracker:
         """Raise ``Denied`` if ``session`` may not see the user's presence."""
         authorize(session, "presence", "user", user)
 
-    def answer(self, session: Session, user: str, message: Message) -> None:
+    def send_status(self, session: Session, user: str, message: Message) -> None:
         """Reply with the user's status, session count and last-seen time. Later requests may be answered first."""
         realm = session.realm.name
         remote_nodes = self._hub.remote_nodes
@@ -64,7 +64,7 @@ class UserPresenceTracker:
         def on_remote_presence(others: Callable[[], Sequence[UserPresence]], unanswered: int) -> None:
             def on_local_presence(local: UserPresence | errors.RelayError) -> None:
                 if isinstance(local, errors.RelayError):
-                    self._hub.refuse(session, message, local)
+                    self._hub.send_error(session, message, local)
                     return
                 reply = write(kinds.REPLY, _merge([local, *others()]), message.seq)
                 if unanswered:
@@ -98,7 +98,7 @@ class UserPresenceTracker:
         self.check(session, user)
         join(session, name, SubscribeOptions())
         if seq:
-            self.answer(session, user, Message(kinds.SUBSCRIBE, name, seq=seq))
+            self.send_status(session, user, Message(kinds.SUBSCRIBE, name, seq=seq))
 
     # --- arrivals and departures ----------------------------------------------------------------------------------
 
@@ -111,13 +111,13 @@ class UserPresenceTracker:
             return
         self._set_online(realm.name, user, True)
 
-    def went(self, realm: Realm, user: str) -> None:
+    def user_disconnected(self, realm: Realm, user: str) -> None:
         """Handle the end of a user's last session."""
         self._record_seen(realm.name, user)
         key = (realm.name, user)
         grace_s = self._hub.config.timing.presence_grace_s
         if grace_s > 0 and len(self._grace_timers) < self._hub.config.limits.absent_members_max:
-            self._grace_timers[key] = self._hub.wheel.after(grace_s, lambda: self._grace_expired(*key))
+            self._grace_timers[key] = self._hub.wheel.call_later(grace_s, lambda: self._grace_expired(*key))
         else:
             self._set_online(*key, False)
 
@@ -143,7 +143,7 @@ class UserPresenceTracker:
         """Notify local watchers and webhooks that a user came online or went offline."""
         hub = self._hub
         kind = kinds.OCCUPIED if online else kinds.VACATED
-        at_ms = int(hub.wall() * 1000)
+        at_ms = int(hub.unix_time() * 1000)
         name = PREFIX + user
         realm = hub.realms.get(realm_name)
         channel = None if realm is None else realm.channels.get(name)
@@ -158,11 +158,11 @@ class UserPresenceTracker:
     def _record_seen(self, realm: str, user: str) -> None:
         if self._store is None:
             return
-        self._unwritten_last_seen[realm, user] = int(self._hub.wall() * 1000)
+        self._unwritten_last_seen[realm, user] = int(self._hub.unix_time() * 1000)
         if len(self._unwritten_last_seen) >= BATCH_MAX:
             self._write()
         elif self._write_timer is None:
-            self._write_timer = self._hub.wheel.after(BATCH_S, self._write)
+            self._write_timer = self._hub.wheel.call_later(BATCH_S, self._write)
 
     def _write(self) -> None:
         if self._write_timer is not None:

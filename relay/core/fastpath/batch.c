@@ -20,7 +20,7 @@ struct made {
 PyObject *straight(PyObject *session, int64_t kept_bytes, int64_t kept_bytes_max)
 {
     if (!can_keep(session, kept_bytes, kept_bytes_max) || AT(session, Session, ended) != Py_False ||
-        AT(session, Session, moving) != Py_None)
+        AT(session, Session, migration) != Py_None)
         return NULL;
     PyObject *peer = AT(session, Session, peer);
     if (!IS_A(peer, BufferedPeer) || AT(peer, BufferedPeer, send) == NULL)
@@ -235,7 +235,7 @@ int count_arrived(struct run *run, const struct frame *first, size_t frames, siz
     PyObject **unreported = &AT(session, Session, received_bytes);
     if (increase(unreported, (int64_t)(body_bytes + frames * KEPT_OVERHEAD)) < 0)
         return -1;
-    return count_of(*unreported) < run->report_bytes ? 0 : done(CALL(report_later, session));
+    return count_of(*unreported) < run->report_bytes ? 0 : done(CALL(schedule_ack, session));
 }
 
 static int count_left(const struct run *run, int64_t sessions, int64_t bytes_out)
@@ -255,7 +255,7 @@ static int deliver_to_others(struct run *run, PyObject *sender, struct made *mad
 {
     int failed = make_messages(&run->batch, sender, made);
     for (size_t each = 0; each < made->count && !failed; each++) {
-        PyObject *result = CALL(rest, run->lane, made->messages[each], others);
+        PyObject *result = CALL(deliver_remaining, run->lane, made->messages[each], others);
         run->batch.entries[each].reached = Py_MAX(0, count_of(result));
         failed = done(result);
     }
@@ -330,7 +330,7 @@ int settle(struct run *run)
     Py_INCREF(sender);
     run->looked = false;
     int64_t reached = batch->first.kind ? count_arrived(run, &batch->first, batch->count, batch->body_bytes) : 0;
-    if (reached == 0 && batch->first.kind == PUBLISH && AT(batch->route, CachedRoute, remembered) == Py_True)
+    if (reached == 0 && batch->first.kind == PUBLISH && AT(batch->route, CachedRoute, has_memory_history) == Py_True)
         reached = remember(run, &positions);
     if (reached == 0 && batch->to == Py_None)
         reached = store(run, sender);

@@ -60,7 +60,7 @@ static enum outcome ask_handler(struct run *run, const struct frame *frame, PyOb
         result = PyObject_Vectorcall(direct, asked, 2, NULL);
     enum outcome outcome = result == NULL ? FAILED : send_result(run, session, number, frame->seq, result);
     if (outcome == LEFT)
-        outcome = go_on_in_python(run, shapes.conclude, session, result, route, frame);
+        outcome = go_on_in_python(run, shapes.finish_local_call, session, result, route, frame);
     Py_XDECREF(result);
     Py_XDECREF(asked[0]);
     Py_XDECREF(asked[1]);
@@ -80,7 +80,7 @@ int watch(struct run *run, PyObject *pending, int64_t deadline_ms)
         return PyDict_SetItem(run->bucket, pending, Py_None);
     }
     PyObject *ms = PyLong_FromLongLong(deadline_ms);
-    const int failed = ms == NULL ? -1 : done(CALL(watch, run->lane, pending, ms));
+    const int failed = ms == NULL ? -1 : done(CALL(start_deadline, run->lane, pending, ms));
     Py_XDECREF(ms);
     PyObject *bucket = AT(pending, PendingCall, bucket);
     Py_XSETREF(run->bucket, IS_DICT(bucket) ? Py_NewRef(bucket) : NULL);
@@ -117,13 +117,13 @@ static PyObject *new_pull(struct run *run, PyObject *number, PyObject *registrat
     AT(pending, RoutedCall, provider) = Py_NewRef(provider);
     AT(pending, RoutedCall, provider_seq) = Py_NewRef(given);
     AT(pending, RoutedCall, registration) = Py_NewRef(registration);
-    AT(pending, RoutedCall, open) = Py_NewRef(shapes.nothing);
-    AT(pending, RoutedCall, asked) = Py_NewRef(Py_None);
+    AT(pending, RoutedCall, open_stream_name) = Py_NewRef(shapes.nothing);
+    AT(pending, RoutedCall, kept_request) = Py_NewRef(Py_None);
     Py_XSETREF(AT(provider, Session, next_seq), Py_NewRef(given));
-    if ((AT(pending, RoutedCall, index) = PyLong_FromLongLong(index)) == NULL ||
+    if ((AT(pending, RoutedCall, frame_number) = PyLong_FromLongLong(index)) == NULL ||
         (caller == NULL ? attach_to_link(run, pending, number)
-                        : PyDict_SetItem(AT(caller, Session, calls), number, pending)) < 0 ||
-        PyDict_SetItem(AT(provider, Session, pending), given, pending) < 0 ||
+                        : PyDict_SetItem(AT(caller, Session, outgoing_calls), number, pending)) < 0 ||
+        PyDict_SetItem(AT(provider, Session, incoming_calls), given, pending) < 0 ||
         increase(&AT(registration, Registration, pending), 1) < 0)
         Py_CLEAR(pending);
     return pending;
@@ -144,7 +144,7 @@ static enum outcome is_ready(struct run *run, const struct frame *frame, PyObjec
     if (last < 0 || count_of(AT(provider, Session, sent)) < 0)
         return LEFT;
     *given = PyLong_FromLongLong(last % UINT32_MAX + 1);
-    enum outcome outcome = *given == NULL ? FAILED : has_room(run, AT(provider, Session, pending), *given);
+    enum outcome outcome = *given == NULL ? FAILED : has_room(run, AT(provider, Session, incoming_calls), *given);
     if (outcome == TAKEN)
         outcome = make_room(run, frame, provider, run->route, PULL);
     if (outcome != TAKEN)
@@ -207,7 +207,7 @@ static enum outcome ask_one_of(struct run *run, const struct frame *frame, PyObj
     if (outcome == LEFT && chosen != Py_None && run->session != NULL)
         outcome = count_arrived(run, frame, 1, frame->body.size) < 0
                       ? FAILED
-                      : go_on_in_python(run, shapes.ask, run->session, chosen, run->route, frame);
+                      : go_on_in_python(run, shapes.send_call, run->session, chosen, run->route, frame);
     Py_DECREF(chosen);
     return outcome;
 }
@@ -227,7 +227,7 @@ enum outcome ask_procedure(struct run *run, const struct frame *frame, PyObject 
 /* Find the handler or provider, as Procedures.find does for a literal name, and pass it the call. */
 static enum outcome ask(struct run *run, const struct frame *frame, PyObject *number)
 {
-    PyObject *name = AT(run->route, CachedRoute, name), *handlers = AT(run->hub, Hub, local);
+    PyObject *name = AT(run->route, CachedRoute, name), *handlers = AT(run->hub, Hub, local_providers);
     PyObject *realm = AT(run->session, Session, realm);
     if (!is_exactly(name, &PyUnicode_Type) || !IS_DICT(handlers) || !IS(realm, Realm) ||
         !IS_DICT(AT(realm, Realm, procedures)))
@@ -245,7 +245,7 @@ static enum outcome ask(struct run *run, const struct frame *frame, PyObject *nu
 
 enum outcome pull(struct run *run, const struct frame *frame)
 {
-    const int64_t asked_bytes = count_of(AT(run->session, Session, asked_bytes));
+    const int64_t asked_bytes = count_of(AT(run->session, Session, pending_call_bytes));
     if (!frame->seq || asked_bytes < 0 || (int64_t)frame->body.size > run->asked_bytes_max - asked_bytes)
         return LEFT;
     enum outcome outcome = find_route(run, frame);
@@ -254,7 +254,7 @@ enum outcome pull(struct run *run, const struct frame *frame)
     if (outcome != TAKEN)
         return outcome;
     PyObject *number = PyLong_FromUnsignedLong(frame->seq);
-    outcome = number == NULL ? FAILED : has_room(run, AT(run->session, Session, calls), number);
+    outcome = number == NULL ? FAILED : has_room(run, AT(run->session, Session, outgoing_calls), number);
     if (outcome == TAKEN)
         outcome = ask(run, frame, number);
     Py_XDECREF(number);
@@ -290,29 +290,29 @@ enum outcome answer_caller(struct run *run, const struct frame *frame, PyObject 
     PyObject *caller = AT(pending, PendingCall, caller), *own = AT(pending, PendingCall, seq);
     const int64_t seq = count_of(own);
     if (AT(pending, PendingCall, done) != Py_False || !IS(caller, Session) || seq < 0 || seq > UINT32_MAX ||
-        !IS_DICT(AT(caller, Session, calls)))
+        !IS_DICT(AT(caller, Session, outgoing_calls)))
         return LEFT;
-    if (PyDict_GetItemWithError(AT(caller, Session, calls), own) != pending)
+    if (PyDict_GetItemWithError(AT(caller, Session, outgoing_calls), own) != pending)
         return PyErr_Occurred() ? FAILED : LEFT;
     const enum outcome outcome = make_room(run, frame, caller, NULL, REPLY);
     if (outcome != TAKEN)
         return outcome;
     add_entry(run, frame, (uint32_t)seq, own);
-    return end_call(pending) < 0 || take_out(AT(caller, Session, calls), own) < 0 ? FAILED : TAKEN;
+    return end_call(pending) < 0 || take_out(AT(caller, Session, outgoing_calls), own) < 0 ? FAILED : TAKEN;
 }
 
 /* Complete a call with its provider's final reply. `number` is the provider's sequence number for the call. */
 static enum outcome finish(struct run *run, const struct frame *frame, PyObject *pending, PyObject *number)
 {
     PyObject *registration = AT(pending, RoutedCall, registration);
-    if (AT(pending, RoutedCall, asked) != Py_None || AT(pending, RoutedCall, provider) != run->session ||
+    if (AT(pending, RoutedCall, kept_request) != Py_None || AT(pending, RoutedCall, provider) != run->session ||
         (registration != Py_None && !IS(registration, Registration)))
         return LEFT;
     const enum outcome outcome =
         IS(pending, RoutedCall) ? answer_caller(run, frame, pending) : reply_to_node(run, frame, pending);
     if (outcome != TAKEN)
         return outcome;
-    if (take_out(AT(run->session, Session, pending), number) < 0 ||
+    if (take_out(AT(run->session, Session, incoming_calls), number) < 0 ||
         (registration != Py_None && increase(&AT(registration, Registration, pending), -1) < 0))
         return FAILED;
     return TAKEN;
@@ -320,7 +320,7 @@ static enum outcome finish(struct run *run, const struct frame *frame, PyObject 
 
 enum outcome reply(struct run *run, const struct frame *frame)
 {
-    PyObject *asked = AT(run->session, Session, pending);
+    PyObject *asked = AT(run->session, Session, incoming_calls);
     if (frame->name.size || !IS_DICT(asked))
         return LEFT;
     PyObject *number = PyLong_FromUnsignedLong(frame->seq);

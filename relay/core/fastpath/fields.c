@@ -2,12 +2,12 @@
  * an acknowledgement.
  *
  * They are always held in the binary encoding. A frame with any other field takes the slow path, as does one whose
- * fields Python would reject, change or encode differently. The Python equivalent is Hub.forwarded. */
+ * fields Python would reject, change or encode differently. The Python equivalent is Hub.forwarded_fields. */
 
 #include "lane.h"
 
 #define NUMBER_BYTES_MAX 7
-#define NUMBER_COST 11 /* what Hub.forwarded counts for a number */
+#define NUMBER_COST 11 /* what Hub.forwarded_fields counts for a number */
 #define METADATA_ENTRIES_MAX 32
 
 bool next_field(struct span *section, unsigned *number, struct span *value)

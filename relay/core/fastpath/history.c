@@ -21,7 +21,7 @@ static PyObject *store_bodies(struct run *run, struct positions *positions)
     }
     PyObject *packed = bytes_of((struct span){codecs, batch->count});
     PyObject *result =
-        packed == NULL ? NULL : CALL(remember, run->lane, run->session, batch->route, positions->bodies, packed);
+        packed == NULL ? NULL : CALL(append_to_history, run->lane, run->session, batch->route, positions->bodies, packed);
     Py_XDECREF(packed);
     return result;
 }

@@ -44,34 +44,32 @@ enum path { BY_FAST_PATH, FOR_HOOK, FOR_CLUSTER, FOR_RATE, FOR_OPTIONS, FOR_RULE
     X(CallRoute) X(RequestTable) X(PatternTable) X(Channel)
 
 #define SLOTS(X)                                                                                                      \
-    X(FastPath, hub) X(FastPath, config) X(FastPath, routes) X(FastPath, held) X(FastPath, storing)                    \
-    X(FastPath, calls_max) X(FastPath, asked_bytes_max) X(FastPath, kept_bytes_max) X(FastPath, report_bytes)          \
-    X(FastPath, forwarded_bytes_max) X(FastPath, paths)                                                                \
-    X(FastPath, inspectors) X(FastPath, replies_inspected) X(CachedRoute, inspected) X(Hub, observing)                 \
-    X(Hub, sample_gap) X(Hooks, before_message) X(Hooks, before_publish) X(Hooks, after_message)                       \
-    X(CachedRoute, remembered) X(Hub, grouped) X(Metrics, publications) X(Realm, selective) X(Realm, patterns)         \
-    X(Realm, channels) X(PatternTable, _size) X(Channel, members)                                                      \
-    X(CachedRoute, name) X(CachedRoute, allowed) X(CachedRoute, plain) X(CachedRoute, echo) X(CachedRoute, local)      \
-    X(CachedRoute, direct) X(CachedRoute, durable)                                                                     \
-    X(Connection, heard) X(Connection, state) X(Connection, _pace) X(Connection, session) X(Connection, peer)          \
-    X(ConnectionRateLimiter, _frames) X(ConnectionRateLimiter, _bytes) X(TokenBucket, _tokens)                         \
-    X(Session, ended) X(Session, moving) X(Session, stored) X(Session, peer) X(Session, identity) X(Session, sender)   \
-    X(Session, realm) X(Session, sent) X(Session, unacked) X(Session, unacked_bytes) X(Session, received)              \
-    X(Session, received_bytes) X(Session, calls) X(Session, pending) X(Session, next_seq) X(Session, asked_bytes)      \
-    X(Identity, permissions)                                                                                           \
-    X(Hub, config) X(Hub, hooks) X(Hub, metrics) X(Hub, local) X(Hub, remote_nodes) X(Hub, on_accepted)                \
-    X(Hub, on_sent) X(Hub, on_delivered) X(Hub, realms)                                                                \
+    X(FastPath, hub) X(FastPath, config) X(FastPath, routes) X(FastPath, suspended) X(FastPath, store_backlogs)        \
+    X(FastPath, calls_max) X(FastPath, pending_call_bytes_max) X(FastPath, resume_bytes_max)                           \
+    X(FastPath, resume_ack_bytes) X(FastPath, forwarded_bytes_max) X(FastPath, paths) X(FastPath, inspectors)          \
+    X(FastPath, replies_inspected) X(CachedRoute, inspected) X(Hub, active_observers) X(Hub, sample_gap)               \
+    X(Hooks, before_message) X(Hooks, before_publish) X(Hooks, after_message) X(CachedRoute, has_memory_history)       \
+    X(Hub, may_have_shared_subscriptions) X(Metrics, publications) X(Realm, selective_count) X(Realm, patterns)        \
+    X(Realm, channels) X(PatternTable, _size) X(Channel, members) X(CachedRoute, name)                                 \
+    X(CachedRoute, allowed_permissions) X(CachedRoute, is_eligible) X(CachedRoute, echo) X(CachedRoute, local)         \
+    X(CachedRoute, direct) X(CachedRoute, durable) X(Connection, heard) X(Connection, state)                           \
+    X(Connection, _rate_limiter) X(Connection, session) X(Connection, peer) X(ConnectionRateLimiter, _frames)          \
+    X(ConnectionRateLimiter, _bytes) X(TokenBucket, _tokens) X(Session, ended) X(Session, migration)                   \
+    X(Session, persistent) X(Session, peer) X(Session, identity) X(Session, sender) X(Session, realm)                  \
+    X(Session, sent) X(Session, unacked) X(Session, unacked_bytes) X(Session, received) X(Session, received_bytes)     \
+    X(Session, outgoing_calls) X(Session, incoming_calls) X(Session, next_seq) X(Session, pending_call_bytes)          \
+    X(Identity, permissions) X(Hub, config) X(Hub, hooks) X(Hub, metrics) X(Hub, local_providers)                      \
+    X(Hub, remote_nodes) X(Hub, on_accepted) X(Hub, on_sent) X(Hub, on_delivered) X(Hub, realms)                       \
     X(Metrics, frames_in) X(Metrics, bytes_in) X(Metrics, frames_out) X(Metrics, bytes_out) X(Metrics, delivered)      \
-    X(Realm, name) X(Realm, users) X(Realm, procedures) X(Procedure, providers)                                        \
-    X(Registration, session) X(Registration, pending) X(Registration, pending_max)                                     \
-    X(RoutedCall, provider) X(RoutedCall, provider_seq) X(RoutedCall, registration) X(RoutedCall, index)               \
-    X(RoutedCall, open) X(RoutedCall, asked)                                                                           \
-    X(BufferedPeer, encoding) X(BufferedPeer, encode) X(BufferedPeer, outbox) X(BufferedPeer, send)                    \
-    X(BufferedPeer, ended) X(Outbox, paused) X(Outbox, _write)                                                         \
-    X(Message, kind) X(Message, body) X(Message, seq) X(Message, fields) X(Sender, binary) X(Sender, json)             \
-    X(PendingCall, bucket) X(PendingCall, hub) X(PendingCall, caller) X(PendingCall, seq) X(PendingCall, done)         \
-    X(OutboundRemoteCall, message) X(OutboundRemoteCall, plan) X(OutboundRemoteCall, tried)                            \
-    X(OutboundRemoteCall, _open) X(OutboundRemoteCall, _started) X(OutboundRemoteCall, _stop)                          \
+    X(Realm, name) X(Realm, users) X(Realm, procedures) X(Procedure, providers) X(Registration, session)               \
+    X(Registration, pending) X(Registration, pending_max) X(RoutedCall, provider) X(RoutedCall, provider_seq)          \
+    X(RoutedCall, registration) X(RoutedCall, frame_number) X(RoutedCall, open_stream_name)                            \
+    X(RoutedCall, kept_request) X(BufferedPeer, encoding) X(BufferedPeer, encode) X(BufferedPeer, outbox)              \
+    X(BufferedPeer, send) X(BufferedPeer, ended) X(Outbox, paused) X(Outbox, _write) X(Message, kind)                  \
+    X(Message, body) X(Message, seq) X(Message, fields) X(Sender, binary) X(Sender, json) X(PendingCall, bucket)       \
+    X(PendingCall, hub) X(PendingCall, caller) X(PendingCall, seq) X(PendingCall, done)                                \
+    X(OutboundRemoteCall, message) X(OutboundRemoteCall, plan) X(OutboundRemoteCall, tried_mask)                       \
+    X(OutboundRemoteCall, _open) X(OutboundRemoteCall, _started) X(OutboundRemoteCall, _send_or_cancel)                \
     X(InboundRemoteCall, _reply) X(OutgoingCall, link) X(OutgoingCall, load) X(OutgoingCall, on_reply)                 \
     X(ReplyPath, link) X(ReplyPath, number) X(NodeLink, node) X(NodeLink, outgoing) X(NodeLink, incoming)              \
     X(NodeLink, in_flight) X(NodeLink, replies) X(LinkRoute, op) X(LinkRoute, realm) X(LinkRoute, target)              \
@@ -84,24 +82,24 @@ enum path { BY_FAST_PATH, FOR_HOOK, FOR_CLUSTER, FOR_RATE, FOR_OPTIONS, FOR_RULE
     X(Subscriptions) X(DeliveryOptions)
 
 #define MQTT_SLOTS(X)                                                                                                  \
-    X(StreamOutput, machine) X(StreamOutput, outbox) X(StreamOutput, gate) X(StreamOutput, session)                    \
-    X(StreamOutput, told) X(MqttProtocol, state) X(MqttProtocol, _inbound) X(MqttProtocol, _outbound)                  \
-    X(InboundPublishes, _quick) X(InboundPublishes, _asked) X(InboundPublishes, level) X(OutboundPublishes, counts)    \
-    X(OutboundPublishes, level) X(OutboundPublishes, bytes_max) X(OutboundPublishes, session_state)                    \
-    X(MqttSessionState, window) X(MqttSessionState, subscriptions) X(MqttSessionState, asked)                          \
-    X(MqttSessionState, shared) X(MqttSessionState, exact) X(Subscriptions, _grants) X(DeliveryOptions, qos)           \
-    X(DeliveryOptions, others) X(DeliveryOptions, numbers) X(InflightWindow, full) X(InflightWindow, backlog_bytes)    \
-    X(InflightWindow, _position) X(InflightWindow, _seen) X(InflightWindow, _last) X(InflightWindow, _open)            \
+    X(StreamOutput, adapter) X(StreamOutput, outbox) X(StreamOutput, gate) X(StreamOutput, session)                    \
+    X(StreamOutput, on_state_changed) X(MqttProtocol, state) X(MqttProtocol, _inbound) X(MqttProtocol, _outbound)      \
+    X(InboundPublishes, _can_use_topic_cache) X(InboundPublishes, _unacknowledged) X(InboundPublishes, level)          \
+    X(OutboundPublishes, is_resumable) X(OutboundPublishes, level) X(OutboundPublishes, bytes_max)                     \
+    X(OutboundPublishes, session_state) X(MqttSessionState, window) X(MqttSessionState, subscriptions)                 \
+    X(MqttSessionState, last_request_seq) X(MqttSessionState, shared) X(MqttSessionState, outbound_qos2)               \
+    X(Subscriptions, _options_cache) X(DeliveryOptions, qos) X(DeliveryOptions, others) X(DeliveryOptions, numbers)    \
+    X(InflightWindow, has_overflowed) X(InflightWindow, backlog_bytes) X(InflightWindow, _position)                    \
+    X(InflightWindow, _seen) X(InflightWindow, _last_number) X(InflightWindow, _unacked_numbers)                       \
     X(InflightWindow, _positions) X(InflightWindow, _in_flight) X(InflightWindow, _in_flight_bytes)                    \
-    X(InflightWindow, under_way_max) X(InflightWindow, in_flight_bytes_max) X(Subscriptions, ready)
+    X(InflightWindow, in_flight_max) X(InflightWindow, in_flight_bytes_max) X(Subscriptions, ready)
 
 /* The methods and attributes that are looked up by name. */
 #define NAMES(X)                                                                                                      \
-    X(can_remember) X(remember)                                                                                        \
-    X(receive) X(encode) X(decode) X(decode_json) X(refresh) X(learn) X(permits) X(members) X(choose) X(ask) X(watch)  \
-    X(rest) X(answer) X(conclude) X(store) X(report_later) X(charge) X(acknowledge)                                    \
-    X(send) X(grant) X(expect_reply)                                                                                   \
-    X(subscribers) X(locate) X(link_route) X(await_counts) X(send_counts)
+    X(can_append_to_history) X(append_to_history) X(receive) X(encode) X(decode) X(decode_json) X(refresh)             \
+    X(cache_route) X(permits) X(members) X(choose) X(send_call) X(start_deadline) X(deliver_remaining) X(send_reply)   \
+    X(finish_local_call) X(store) X(schedule_ack) X(charge) X(acknowledge) X(send) X(options_for_channel)              \
+    X(expect_reply) X(subscribers) X(locate) X(link_route) X(await_counts) X(send_counts)
 
 struct shapes {
 #define X(type) PyTypeObject *type;

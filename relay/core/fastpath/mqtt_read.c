@@ -1,6 +1,6 @@
 /* Reads the most common MQTT packets. A plain PUBLISH becomes a frame, and takes the same route as relay's own.
  *
- * The Python equivalents are PacketFramer.next, InboundPublishes.plain and OutboundPublishes.acknowledged. */
+ * The Python equivalents are PacketFramer.next, InboundPublishes.convert_simple_publish and OutboundPublishes.acknowledged. */
 
 #include "lane.h"
 
@@ -90,7 +90,7 @@ static enum outcome take_publish(struct run *run, PyObject *mqtt, struct series 
     PyObject *inbound = AT(mqtt, MqttProtocol, _inbound);
     struct frame frame = {0};
     struct span topic;
-    if (!IS(inbound, InboundPublishes) || AT(inbound, InboundPublishes, _quick) != Py_True ||
+    if (!IS(inbound, InboundPublishes) || AT(inbound, InboundPublishes, _can_use_topic_cache) != Py_True ||
         !read_publish(first, body, count_of(AT(inbound, InboundPublishes, level)) == MQTT_5, &topic, &frame))
         return LEFT;
     enum outcome outcome = TAKEN;
@@ -122,13 +122,13 @@ static enum outcome take_puback(struct run *run, PyObject *peer, struct span bod
         return AGAIN;
     struct mqtt_client client;
     if (body.size != 2 || !read_number(body.at, 2) || !find_mqtt_client(peer, &client) ||
-        AT(client.output, StreamOutput, session) != Py_None || AT(client.output, StreamOutput, told) != Py_None ||
+        AT(client.output, StreamOutput, session) != Py_None || AT(client.output, StreamOutput, on_state_changed) != Py_None ||
         !is_empty_dict(AT(client.state, MqttSessionState, shared)) ||
-        !is_empty_dict(AT(client.state, MqttSessionState, exact)))
+        !is_empty_dict(AT(client.state, MqttSessionState, outbound_qos2)))
         return LEFT;
     PyObject *window = client.window, *number = PyLong_FromUnsignedLongLong(read_number(body.at, 2));
     PyObject *position = number == NULL ? NULL : pop(AT(window, InflightWindow, _positions), number), *size = NULL;
-    if (position != NULL && PyDict_DelItem(AT(window, InflightWindow, _open), position) == 0 &&
+    if (position != NULL && PyDict_DelItem(AT(window, InflightWindow, _unacked_numbers), position) == 0 &&
         (size = pop(AT(window, InflightWindow, _in_flight), position)) != NULL)
         increase(&AT(window, InflightWindow, _in_flight_bytes), -count_of(size));
     Py_XDECREF(number);

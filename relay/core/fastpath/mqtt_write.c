@@ -1,6 +1,6 @@
 /* Writes batches of events, and acknowledgements, to MQTT clients whose sessions end with their connections.
  *
- * The Python equivalents are OutboundPublishes.event, InflightWindow.number and InboundPublishes.answered. */
+ * The Python equivalents are OutboundPublishes.deliver_event, InflightWindow.assign_number and InboundPublishes.handle_reply. */
 
 #include "lane.h"
 
@@ -19,7 +19,7 @@ static PyObject *output_of(PyObject *peer)
 /* Return the MqttProtocol of `peer` (borrowed) if it is an open MQTT connection over a stream, otherwise NULL. */
 PyObject *mqtt_of(PyObject *peer)
 {
-    PyObject *output = output_of(peer), *mqtt = output == NULL ? NULL : AT(output, StreamOutput, machine);
+    PyObject *output = output_of(peer), *mqtt = output == NULL ? NULL : AT(output, StreamOutput, adapter);
     return IS(mqtt, MqttProtocol) && count_of(AT(mqtt, MqttProtocol, state)) == MQTT_OPEN ? mqtt : NULL;
 }
 
@@ -30,8 +30,8 @@ static bool is_flowing(PyObject *window)
         return false;
     const int64_t position = count_of(AT(window, InflightWindow, _position));
     return position >= 0 && position == count_of(AT(window, InflightWindow, _seen)) &&
-           AT(window, InflightWindow, full) == Py_False && count_of(AT(window, InflightWindow, backlog_bytes)) == 0 &&
-           IS_DICT(AT(window, InflightWindow, _open)) && IS_DICT(AT(window, InflightWindow, _positions)) &&
+           AT(window, InflightWindow, has_overflowed) == Py_False && count_of(AT(window, InflightWindow, backlog_bytes)) == 0 &&
+           IS_DICT(AT(window, InflightWindow, _unacked_numbers)) && IS_DICT(AT(window, InflightWindow, _positions)) &&
            IS_DICT(AT(window, InflightWindow, _in_flight));
 }
 
@@ -42,7 +42,7 @@ bool find_mqtt_client(PyObject *peer, struct mqtt_client *client)
         return false;
     client->output = output_of(peer);
     PyObject *outbound = client->outbound = AT(client->mqtt, MqttProtocol, _outbound);
-    if (!IS(outbound, OutboundPublishes) || AT(outbound, OutboundPublishes, counts) != Py_False ||
+    if (!IS(outbound, OutboundPublishes) || AT(outbound, OutboundPublishes, is_resumable) != Py_False ||
         !IS(client->state = AT(outbound, OutboundPublishes, session_state), MqttSessionState))
         return false;
     const int64_t level = count_of(AT(outbound, OutboundPublishes, level));
@@ -87,7 +87,7 @@ static int advance(PyObject *window, size_t frames)
 static int64_t next_packet_id(PyObject *window, size_t size)
 {
     PyObject *positions = AT(window, InflightWindow, _positions), *number = NULL;
-    int64_t id = count_of(AT(window, InflightWindow, _last));
+    int64_t id = count_of(AT(window, InflightWindow, _last_number));
     int used = 1;
     while (used > 0) {
         id = id % PACKET_IDS + 1;
@@ -96,12 +96,12 @@ static int64_t next_packet_id(PyObject *window, size_t size)
     }
     PyObject *bytes = used < 0 || advance(window, 1) < 0 ? NULL : PyLong_FromSize_t(size);
     PyObject *position = AT(window, InflightWindow, _position);
-    const bool failed = bytes == NULL || PyDict_SetItem(AT(window, InflightWindow, _open), position, number) < 0 ||
+    const bool failed = bytes == NULL || PyDict_SetItem(AT(window, InflightWindow, _unacked_numbers), position, number) < 0 ||
                         PyDict_SetItem(AT(window, InflightWindow, _in_flight), position, bytes) < 0 ||
                         PyDict_SetItem(positions, number, position) < 0 ||
                         increase(&AT(window, InflightWindow, _in_flight_bytes), (int64_t)size) < 0;
     if (!failed)
-        Py_XSETREF(AT(window, InflightWindow, _last), Py_NewRef(number));
+        Py_XSETREF(AT(window, InflightWindow, _last_number), Py_NewRef(number));
     Py_XDECREF(bytes);
     Py_XDECREF(number);
     return failed ? -1 : id;
@@ -111,7 +111,7 @@ static bool has_room(PyObject *window, const struct batch *batch)
 {
     const int64_t count = (int64_t)batch->count, bytes = count_of(AT(window, InflightWindow, _in_flight_bytes));
     return PyDict_GET_SIZE(AT(window, InflightWindow, _in_flight)) + count <=
-               count_of(AT(window, InflightWindow, under_way_max)) &&
+               count_of(AT(window, InflightWindow, in_flight_max)) &&
            PyDict_GET_SIZE(AT(window, InflightWindow, _positions)) + count <= PACKET_IDS && bytes >= 0 &&
            bytes + (int64_t)batch->body_bytes < count_of(AT(window, InflightWindow, in_flight_bytes_max));
 }
@@ -160,12 +160,12 @@ static PyObject *join_packets(const struct batch *batch, struct span topic, bool
 static int64_t granted_qos(const struct mqtt_client *client, PyObject *name)
 {
     PyObject *subscriptions = AT(client->state, MqttSessionState, subscriptions);
-    if (!IS(subscriptions, Subscriptions) || !IS_DICT(AT(subscriptions, Subscriptions, _grants)))
+    if (!IS(subscriptions, Subscriptions) || !IS_DICT(AT(subscriptions, Subscriptions, _options_cache)))
         return -1;
-    PyObject *grant = Py_XNewRef(PyDict_GetItemWithError(AT(subscriptions, Subscriptions, _grants), name));
+    PyObject *grant = Py_XNewRef(PyDict_GetItemWithError(AT(subscriptions, Subscriptions, _options_cache), name));
     if (grant == NULL && !PyErr_Occurred()) {
         const int collects = PyGC_Disable(); /* finalizers must not run in the middle of a batch */
-        grant = CALL(grant, subscriptions, name);
+        grant = CALL(options_for_channel, subscriptions, name);
         if (collects)
             PyGC_Enable();
     }
@@ -238,7 +238,7 @@ static int acknowledge_in_python(struct run *run, PyObject *inbound, const struc
         PyObject *id = PyLong_FromUnsignedLong(receipts->seqs[each]);
         PyObject *seq = id == NULL ? NULL : CALL(expect_reply, inbound, id);
         PyObject *fields = seq == NULL ? NULL : Py_BuildValue("{iL}", REACHED, (long long)receipts->reached[each]);
-        failed = fields == NULL ? -1 : done(CALL(answer, run->hub, run->session, seq, fields));
+        failed = fields == NULL ? -1 : done(CALL(send_reply, run->hub, run->session, seq, fields));
         Py_XDECREF(id);
         Py_XDECREF(seq);
         Py_XDECREF(fields);
@@ -258,7 +258,7 @@ int acknowledge_mqtt(struct run *run, const struct receipts *receipts)
     struct mqtt_client client;
     if (!is_exactly(on_sent, &PyTuple_Type) || PyTuple_GET_SIZE(on_sent) || !IS(metrics, Metrics) ||
         !find_writable(run->session, &client) || client.mqtt != mqtt ||
-        !is_empty_dict(AT(inbound, InboundPublishes, _asked))) {
+        !is_empty_dict(AT(inbound, InboundPublishes, _unacknowledged))) {
         Py_INCREF(inbound);
         const int failed = acknowledge_in_python(run, inbound, receipts);
         Py_DECREF(inbound);
@@ -276,7 +276,7 @@ int acknowledge_mqtt(struct run *run, const struct receipts *receipts)
     }
     PyObject *packets = bytes_of((struct span){acks, (size_t)(at - acks)});
     const int64_t count = (int64_t)receipts->count;
-    const bool failed = packets == NULL || increase(&AT(client.state, MqttSessionState, asked), count) < 0 ||
+    const bool failed = packets == NULL || increase(&AT(client.state, MqttSessionState, last_request_seq), count) < 0 ||
                         advance(client.window, receipts->count) < 0 ||
                         count_in_row(AT(metrics, Metrics, frames_out), REPLY, count) < 0 ||
                         write_packets(run->session, &client, packets, receipts->count) < 0;

@@ -35,7 +35,7 @@ static PyObject *literal_members(const struct run *run)
 {
     PyObject *realm = AT(run->session, Session, realm), *metrics = AT(run->hub, Hub, metrics);
     if (!IS(realm, Realm) || !IS(metrics, Metrics) || AT(metrics, Metrics, publications) != Py_None ||
-        AT(run->hub, Hub, grouped) != Py_False || count_of(AT(realm, Realm, selective)))
+        AT(run->hub, Hub, may_have_shared_subscriptions) != Py_False || count_of(AT(realm, Realm, selective_count)))
         return NULL;
     PyObject *patterns = AT(realm, Realm, patterns), *channels = AT(realm, Realm, channels);
     if (!IS_A(patterns, PatternTable) || count_of(AT(patterns, PatternTable, _size)) || !IS_DICT(channels))
@@ -50,10 +50,10 @@ static enum outcome find_members(struct run *run, PyObject **to)
     const enum outcome outcome = permitted(run, shapes.nothing);
     if (outcome != TAKEN)
         return outcome;
-    if (AT(run->route, CachedRoute, remembered) == Py_True) {
+    if (AT(run->route, CachedRoute, has_memory_history) == Py_True) {
         if (AT(run->hub, Hub, remote_nodes) != Py_None)
             return leave(run, FOR_CLUSTER); /* every node adds the publication to its own history */
-        PyObject *verdict = CALL(can_remember, run->lane, run->session, run->route);
+        PyObject *verdict = CALL(can_append_to_history, run->lane, run->session, run->route);
         const bool possible = verdict == Py_True;
         if (done(verdict) < 0 || !possible)
             return PyErr_Occurred() ? FAILED : leave(run, FOR_RULE);
@@ -128,7 +128,7 @@ static enum outcome publish_durable(struct run *run, const struct frame *frame)
 static int acknowledge_in_python(struct run *run, uint32_t seq, struct span section)
 {
     PyObject *number = PyLong_FromUnsignedLong(seq), *fields = number == NULL ? NULL : fields_object(section);
-    const int failed = fields == NULL ? -1 : done(CALL(answer, run->hub, run->session, number, fields));
+    const int failed = fields == NULL ? -1 : done(CALL(send_reply, run->hub, run->session, number, fields));
     Py_XDECREF(number);
     Py_XDECREF(fields);
     return failed;
@@ -174,13 +174,13 @@ enum outcome publish_or_push(struct run *run, const struct frame *frame)
     if (outcome != TAKEN)
         return outcome;
     const bool durable = AT(run->route, CachedRoute, durable) == Py_True;
-    if (frame->mqtt && (durable || AT(run->route, CachedRoute, remembered) == Py_True))
+    if (frame->mqtt && (durable || AT(run->route, CachedRoute, has_memory_history) == Py_True))
         return leave(run, FOR_RULE);
     if (durable)
         return publish_durable(run, frame);
     if (run->storing)
         return LEFT;
-    if (frame->fields.size && AT(run->route, CachedRoute, remembered) == Py_True)
+    if (frame->fields.size && AT(run->route, CachedRoute, has_memory_history) == Py_True)
         return leave(run, FOR_OPTIONS);
     const struct batch *batch = &run->batch;
     if (!batch->count)

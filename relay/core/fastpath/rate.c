@@ -19,7 +19,7 @@ static bool covers(PyObject *bucket, size_t amount)
  * that joins the batch has the same name as they do. */
 bool within_rate(const struct run *run, const struct frame *frame)
 {
-    PyObject *limiter = AT(run->connection, Connection, _pace);
+    PyObject *limiter = AT(run->connection, Connection, _rate_limiter);
     if (!IS(limiter, ConnectionRateLimiter))
         return limiter == Py_None;
     const size_t frames = run->batch.count + 1;
@@ -31,7 +31,7 @@ bool within_rate(const struct run *run, const struct frame *frame)
 /* Charge frames that `within_rate` has allowed, and that have the name of `first`. Return -1 on error. */
 int charge(const struct run *run, const struct frame *first, size_t frames, size_t body_bytes)
 {
-    PyObject *limiter = AT(run->connection, Connection, _pace);
+    PyObject *limiter = AT(run->connection, Connection, _rate_limiter);
     if (!IS(limiter, ConnectionRateLimiter))
         return 0;
     PyObject *count = PyLong_FromSize_t(frames);

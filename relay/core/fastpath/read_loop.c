@@ -13,7 +13,7 @@ static bool is_current(PyObject *lane, PyObject *hub)
            PyTuple_GET_ITEM(cached, 0) == AT(hooks, Hooks, before_message) &&
            PyTuple_GET_ITEM(cached, 1) == AT(hooks, Hooks, before_publish) &&
            PyTuple_GET_ITEM(cached, 2) == AT(hooks, Hooks, after_message) &&
-           PyTuple_GET_ITEM(cached, 3) == AT(hub, Hub, observing);
+           PyTuple_GET_ITEM(cached, 3) == AT(hub, Hub, active_observers);
 }
 
 /* Return whether the next message after those in the batch is the one that tracing samples. */
@@ -49,12 +49,12 @@ int look_at_hub(struct run *run)
     if (!is_current(lane, hub) && done(CALL(refresh, lane)) < 0)
         return -1;
     run->calls_max = count_of(AT(lane, FastPath, calls_max));
-    run->asked_bytes_max = count_of(AT(lane, FastPath, asked_bytes_max));
-    run->kept_bytes_max = count_of(AT(lane, FastPath, kept_bytes_max));
-    run->report_bytes = count_of(AT(lane, FastPath, report_bytes));
+    run->asked_bytes_max = count_of(AT(lane, FastPath, pending_call_bytes_max));
+    run->kept_bytes_max = count_of(AT(lane, FastPath, resume_bytes_max));
+    run->report_bytes = count_of(AT(lane, FastPath, resume_ack_bytes));
     run->forwarded_bytes_max = count_of(AT(lane, FastPath, forwarded_bytes_max));
     /* A callback that is not an observer's needs every reply. */
-    PyObject *on_sent = AT(hub, Hub, on_sent), *observers = AT(hub, Hub, observing);
+    PyObject *on_sent = AT(hub, Hub, on_sent), *observers = AT(hub, Hub, active_observers);
     return is_exactly(on_sent, &PyTuple_Type) && is_exactly(observers, &PyList_Type) &&
            PyTuple_GET_SIZE(on_sent) == PyList_GET_SIZE(observers) && IS(AT(hub, Hub, metrics), Metrics);
 }
@@ -71,12 +71,12 @@ int look(struct run *run)
     PyObject *session = AT(connection, Connection, session);
     run->closed = FOR_STATE;
     if (count_of(AT(connection, Connection, state)) != OPEN ||
-        !IS(session, Session) || AT(session, Session, ended) != Py_False || AT(session, Session, moving) != Py_None ||
+        !IS(session, Session) || AT(session, Session, ended) != Py_False || AT(session, Session, migration) != Py_None ||
         !IS(AT(session, Session, realm), Realm) || !IS(AT(session, Session, identity), Identity) ||
         !IS(AT(session, Session, sender), Sender))
         return 0;
-    const int open = lacks(AT(lane, FastPath, held), session);
-    const int idle = open > 0 ? lacks(AT(lane, FastPath, storing), session) : 0;
+    const int open = lacks(AT(lane, FastPath, suspended), session);
+    const int idle = open > 0 ? lacks(AT(lane, FastPath, store_backlogs), session) : 0;
     if (open <= 0 || idle < 0)
         return Py_MIN(open, idle);
     run->storing = !idle;
@@ -100,11 +100,11 @@ enum outcome find_route(struct run *run, const struct frame *frame)
     write_span((unsigned char *)PyBytes_AS_STRING(key) + 1, frame->name);
     PyObject *route = Py_XNewRef(PyDict_GetItemWithError(routes, key));
     if (route == NULL && !PyErr_Occurred())
-        route = CALL(learn, run->lane, key);
+        route = CALL(cache_route, run->lane, key);
     Py_DECREF(key);
     if (route == NULL)
         return FAILED;
-    if (!IS(route, CachedRoute) || AT(route, CachedRoute, plain) != Py_True || AT(route, CachedRoute, name) == NULL) {
+    if (!IS(route, CachedRoute) || AT(route, CachedRoute, is_eligible) != Py_True || AT(route, CachedRoute, name) == NULL) {
         Py_DECREF(route);
         return leave(run, FOR_RULE);
     }
@@ -123,7 +123,7 @@ enum outcome permitted(struct run *run, PyObject *user)
     PyObject *permissions = IS(identity, Identity) ? AT(identity, Identity, permissions) : NULL;
     if (permissions == NULL || permissions == Py_None)
         return LEFT;
-    if (permissions == AT(run->route, CachedRoute, allowed))
+    if (permissions == AT(run->route, CachedRoute, allowed_permissions))
         return TAKEN;
     Py_INCREF(permissions);
     PyObject *verdict = CALL(permits, run->route, permissions, user);

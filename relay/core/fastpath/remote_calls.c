@@ -37,7 +37,7 @@ static PyObject *new_outbound_call(struct run *run, const struct frame *frame, P
     if (call == NULL)
         return NULL;
     AT(call, OutboundRemoteCall, plan) = Py_NewRef(AT(calls, CallRoute, plan));
-    AT(call, OutboundRemoteCall, tried) = Py_NewRef(node);
+    AT(call, OutboundRemoteCall, tried_mask) = Py_NewRef(node);
     AT(call, OutboundRemoteCall, _open) = Py_NewRef(Py_False);
     AT(call, OutboundRemoteCall, _started) = Py_NewRef(Py_False);
     PyObject *parts[] = {node, link, number, AT(calls, CallRoute, load), call}, *outgoing = NULL;
@@ -46,10 +46,10 @@ static PyObject *new_outbound_call(struct run *run, const struct frame *frame, P
         outgoing = PyObject_Vectorcall((PyObject *)shapes.OutgoingCall, parts, 5, NULL);
     if (collects)
         PyGC_Enable();
-    if ((AT(call, OutboundRemoteCall, _stop) = outgoing) == NULL ||
+    if ((AT(call, OutboundRemoteCall, _send_or_cancel) = outgoing) == NULL ||
         PyDict_SetItem(AT(link, NodeLink, outgoing), number, outgoing) < 0 ||
-        PyDict_SetItem(AT(run->session, Session, calls), seq, call) < 0 ||
-        increase(&AT(run->session, Session, asked_bytes), (int64_t)frame->body.size) < 0)
+        PyDict_SetItem(AT(run->session, Session, outgoing_calls), seq, call) < 0 ||
+        increase(&AT(run->session, Session, pending_call_bytes), (int64_t)frame->body.size) < 0)
         Py_CLEAR(call);
     return call;
 }
@@ -148,7 +148,7 @@ static enum outcome finish_outbound(struct run *run, const struct frame *frame, 
         return outcome;
     const size_t asked_bytes = span_of(AT(AT(call, OutboundRemoteCall, message), Message, body)).size;
     Py_XSETREF(AT(call, OutboundRemoteCall, _started), Py_NewRef(Py_True));
-    if (increase(&AT(AT(call, PendingCall, caller), Session, asked_bytes), -(int64_t)asked_bytes) < 0 ||
+    if (increase(&AT(AT(call, PendingCall, caller), Session, pending_call_bytes), -(int64_t)asked_bytes) < 0 ||
         PyDict_DelItem(AT(run->link, NodeLink, outgoing), number) < 0 ||
         count_down(in_flight, AT(outgoing, OutgoingCall, load)) < 0)
         return FAILED;
@@ -177,7 +177,7 @@ enum outcome reply_arrived(struct run *run, const struct frame *frame, uint32_t 
 enum outcome call_arrived(struct run *run, const struct frame *frame, PyObject *realm, PyObject *name,
                           uint32_t record_number, int64_t deadline_ms)
 {
-    PyObject *handlers = AT(run->hub, Hub, local), *procedures = AT(realm, Realm, procedures);
+    PyObject *handlers = AT(run->hub, Hub, local_providers), *procedures = AT(realm, Realm, procedures);
     PyObject *incoming = AT(run->link, NodeLink, incoming);
     if (!IS_DICT(handlers) || !IS_DICT(procedures) || !IS_DICT(incoming))
         return LEFT;

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
-from relay.core.internode.outbound import answer_with
+from relay.core.internode.outbound import make_reply_callback
 from relay.wire import kinds
 from relay.wire.message import Message
 
@@ -32,7 +32,7 @@ _NO_FIELDS: Final = Message(kinds.PULL)
 def locate(
     procedures: ProcedureRouter, session: Session, name: str, deadline_s: float, fields: Fields | None, is_ready: bool
 ) -> CallRoute | int:
-    """Choose the node for a call, as ``RemoteCallRouter.pull`` does.
+    """Choose the node for a call, as ``RemoteCallRouter.try_remote_call`` does.
 
     Args:
         is_ready: Whether the C code is able to deliver the call to a local provider that registered exactly ``name``.
@@ -45,7 +45,7 @@ def locate(
     if not node_mask:
         return ONLY_HERE
 
-    local_offer = procedures.offer(realm, name, _NO_FIELDS)
+    local_offer = procedures.summarize_providers(realm, name, _NO_FIELDS)
     is_only = local_offer is None and node_mask.bit_count() == 1
     if not is_only:
         if local_offer is not None and not (is_ready and local_offer[0] == name):
@@ -90,6 +90,6 @@ def await_counts(
 
     request_numbers = []
     for seq, reached in requests:
-        reply = answer_with(session, Message(kind, route.name, seq=seq), locally_addressed, reached)
+        reply = make_reply_callback(session, Message(kind, route.name, seq=seq), locally_addressed, reached)
         request_numbers.append(remote_nodes.await_counts(remote.nodes, reply))
     return request_numbers

@@ -1,4 +1,4 @@
-/* The fast path for resume buffers: Session.keep when nothing must be evicted, the loop of Session.acknowledge, and
+/* The fast path for resume buffers: Session.buffer_for_resume when nothing must be evicted, the loop of Session.acknowledge, and
  * the pongs that lead to it. */
 
 #include "lane.h"
@@ -11,7 +11,7 @@
 #define PREFETCH(address) (void)(address)
 #endif
 
-/* Return whether `session` is a Session for which Session.keep would at most append messages costing `kept_bytes`. */
+/* Return whether `session` is a Session for which Session.buffer_for_resume would at most append messages costing `kept_bytes`. */
 bool can_keep(PyObject *session, int64_t kept_bytes, int64_t kept_bytes_max)
 {
     if (!IS(session, Session))
@@ -20,7 +20,7 @@ bool can_keep(PyObject *session, int64_t kept_bytes, int64_t kept_bytes_max)
     if (kept == Py_None)
         return true;
     const int64_t before = count_of(AT(session, Session, unacked_bytes));
-    return (IS(kept, deque) || IS(kept, EmptyResumeBuffer)) && AT(session, Session, stored) == Py_None && before >= 0 &&
+    return (IS(kept, deque) || IS(kept, EmptyResumeBuffer)) && AT(session, Session, persistent) == Py_None && before >= 0 &&
            kept_bytes <= kept_bytes_max - before;
 }
 

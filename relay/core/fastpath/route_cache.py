@@ -21,13 +21,13 @@ from twisted.logger import Logger
 from relay import errors
 from relay.core.authorization import allows_everything, is_allowed
 from relay.core.channels import publish_batch
-from relay.core.channels.event_filters import receivers
+from relay.core.channels.event_filters import subscribers_of
 from relay.core.fastpath import extension, remote_routes
-from relay.core.hub import NAMES_KNOWN_MAX, Hub
+from relay.core.hub import RULE_CACHE_MAX, Hub
 from relay.core.identity import Identity
 from relay.core.metrics import Metrics
 from relay.core.realm import Channel, Procedure, Realm, Registration
-from relay.core.rpc.load_balancing import choose
+from relay.core.rpc.load_balancing import choose_provider
 from relay.core.rpc.pending_calls import HandlerCall, PendingCall, RoutedCall
 from relay.core.rpc.remote_calls import CANCEL_S, InboundRemoteCall, OutboundRemoteCall
 from relay.core.sessions.connection import Connection
@@ -67,59 +67,61 @@ _NO_FIELDS: Final = Message(kinds.PULL)
 
 def is_inspected(hub: Hub, kind: int, name: str) -> bool:
     """Return whether a hook or an observer must see the messages with this kind and name."""
-    return hub.hooks.selects(kind, name) or any(observer.selects(kind, name) for observer in hub.observing)
+    return hub.hooks.selects(kind, name) or any(observer.selects(kind, name) for observer in hub.active_observers)
 
 
 class CachedRoute:
     """The cached routing decision for one frame kind and name.
 
     Attributes:
-        plain: Whether these frames may use the fast path.
+        is_eligible: Whether these frames may use the fast path.
         inspected: Whether a hook or an observer must see the frames that this node's clients send.
         echo: Whether the sender also receives its own publications.
         durable: Whether publications must be stored before delivery.
-        remembered: Whether publications are added to an in-memory history. If so, ``history`` holds its store.
+        has_memory_history: Whether publications are added to an in-memory history. If so, ``history`` holds its store.
         local: The in-process handler for the name, if any.
         direct: A shortcut that calls ``local``, if it has one.
-        allowed: The most recent ``Permissions`` object that was found to allow every frame of this route. Frames with
+        allowed_permissions: The most recent ``Permissions`` object that was found to allow every frame of this route. Frames with
             the same permissions are not checked again.
     """
 
     __slots__ = (
         "_may_be_registered",
         "action",
-        "allowed",
+        "allowed_permissions",
         "direct",
         "durable",
         "echo",
+        "has_memory_history",
         "history",
         "inspected",
+        "is_eligible",
         "local",
         "name",
-        "plain",
-        "remembered",
     )
 
     def __init__(self, hub: Hub, kind: int, name: str, may_be_registered: Callable[[str], bool]) -> None:
         """Raises ``RelayError`` if clients cannot use ``name``."""
-        rule = hub.rule(name)
+        rule = hub.channel_rule(name)
         self.name = name
         self.action = ACTIONS[kind]
         self._may_be_registered = may_be_registered
-        self.allowed: Permissions | None = None
+        self.allowed_permissions: Permissions | None = None
         self.inspected = is_inspected(hub, kind, name)
 
         self.echo = kind != kinds.PUBLISH or rule.echo
-        self.durable = kind == kinds.PUBLISH and publish_batch.is_plain(rule)
-        self.remembered = kind == kinds.PUBLISH and rule.history is not None and rule.history.kind == "memory"
+        self.durable = kind == kinds.PUBLISH and publish_batch.is_batchable(rule)
+        self.has_memory_history = kind == kinds.PUBLISH and rule.history is not None and rule.history.kind == "memory"
         self.history: IEventHistory | None = None
         if kind == kinds.PUBLISH:
-            is_stored = rule.history is not None and not self.remembered
-            self.plain = self.durable or not (is_stored or rule.slow or rule.retained or rule.timestamp)
+            is_stored = rule.history is not None and not self.has_memory_history
+            self.is_eligible = self.durable or not (is_stored or rule.slow or rule.retained or rule.timestamp)
         else:
-            self.plain = kind == kinds.PULL or not any(names.matches(push.pattern, name) for push in hub.config.pushes)
+            self.is_eligible = kind == kinds.PULL or not any(
+                names.matches(push.pattern, name) for push in hub.config.pushes
+            )
 
-        self.local: ILocalProvider | None = hub.local.get(name) if kind == kinds.PULL else None
+        self.local: ILocalProvider | None = hub.local_providers.get(name) if kind == kinds.PULL else None
         self.direct: Callable[[bytes, int], object] | None = None
         if IDirectProvider.providedBy(self.local):
             self.direct = IDirectProvider(self.local).direct(hub.config.limits.frame_bytes_max)
@@ -139,14 +141,14 @@ class CachedRoute:
         elif not is_allowed(permissions, action, "channel" if action == "publish" else "procedure", name):
             return False
 
-        self.allowed = permissions
+        self.allowed_permissions = permissions
         return True
 
 
 class FastPath:
     """A node's fast path state. The C code reads its slots and calls its methods.
 
-    The order of the methods matters. Those defined before ``rest()`` are called in the middle of routing a frame, and
+    The order of the methods matters. Those defined before ``deliver_remaining()`` are called in the middle of routing a frame, and
     must not change any state that the C code has already read.
 
     Attributes:
@@ -157,19 +159,19 @@ class FastPath:
 
     __slots__ = (
         "_router",
-        "asked_bytes_max",
         "calls_max",
         "config",
         "forwarded_bytes_max",
-        "held",
         "hub",
         "inspectors",
-        "kept_bytes_max",
         "paths",
+        "pending_call_bytes_max",
         "replies_inspected",
-        "report_bytes",
+        "resume_ack_bytes",
+        "resume_bytes_max",
         "routes",
-        "storing",
+        "store_backlogs",
+        "suspended",
     )
 
     decode = staticmethod(decode_frame)
@@ -179,8 +181,8 @@ class FastPath:
 
     def __init__(self, hub: Hub, router: Router) -> None:
         self.hub = hub
-        self.held = router.held
-        self.storing = router.behind.backlogs
+        self.suspended = router.suspended
+        self.store_backlogs = router.sequencer.backlogs
         self.paths = [0] * len(PATHS)
         self._router = router
         self.refresh()
@@ -189,17 +191,22 @@ class FastPath:
         """Drop the cached routes and reread the limits after the configuration, hooks or observers changed."""
         hub = self.hub
         config = self.config = hub.config
-        self.inspectors = hub.hooks.before_message, hub.hooks.before_publish, hub.hooks.after_message, hub.observing
+        self.inspectors = (
+            hub.hooks.before_message,
+            hub.hooks.before_publish,
+            hub.hooks.after_message,
+            hub.active_observers,
+        )
         self.replies_inspected = is_inspected(hub, kinds.REPLY, "")
         self.routes: dict[bytes, CachedRoute] = {}
 
         self.calls_max = config.limits.pending_pulls_max
-        self.asked_bytes_max = config.limits.pending_bytes_max
+        self.pending_call_bytes_max = config.limits.pending_bytes_max
         self.forwarded_bytes_max = config.limits.metadata_bytes_max
-        self.kept_bytes_max = config.timing.resume_bytes_max
-        self.report_bytes = config.timing.resume_ack_bytes
+        self.resume_bytes_max = config.timing.resume_bytes_max
+        self.resume_ack_bytes = config.timing.resume_ack_bytes
 
-    def learn(self, key: bytes) -> CachedRoute | None:
+    def cache_route(self, key: bytes) -> CachedRoute | None:
         """Create and cache the route for ``key``: a kind byte followed by a name.
 
         Returns None if the name is invalid, leaving the slow path to reject the frame.
@@ -208,7 +215,7 @@ class FastPath:
             route = CachedRoute(self.hub, key[0], key[1:].decode(), self._router.procedures.may_be_registered)
         except (UnicodeDecodeError, errors.RelayError):
             return None
-        if len(self.routes) >= NAMES_KNOWN_MAX:
+        if len(self.routes) >= RULE_CACHE_MAX:
             self.routes.clear()
         self.routes[key] = route
         return route
@@ -220,7 +227,9 @@ class FastPath:
         """
         hub = self.hub
         realm = session.realm
-        if hub.grouped and self._router.channels.groups.applies_to(realm.name, route.name):
+        if hub.may_have_shared_subscriptions and self._router.channels.shared_subscriptions.applies_to(
+            realm.name, route.name
+        ):
             return None
         subscribers = self.subscribers(realm, route)
         if subscribers is not None and hub.metrics.publications is not None:
@@ -229,15 +238,15 @@ class FastPath:
 
     def subscribers(self, realm: Realm, route: CachedRoute) -> Iterable[Session] | None:
         """Return the local subscribers of a channel, or None if any of them has a filter."""
-        if realm.selective:
+        if realm.selective_count:
             sources = (realm.channels.get(route.name), *realm.patterns.match(route.name))
             if any(source is not None and source.selective for source in sources):
                 return None
-        return receivers(realm, route.name) or _NO_RECEIVERS
+        return subscribers_of(realm, route.name) or _NO_RECEIVERS
 
-    def can_remember(self, session: Session, route: CachedRoute) -> bool:
+    def can_append_to_history(self, session: Session, route: CachedRoute) -> bool:
         """Return whether the channel's in-memory history is certain to accept any batch."""
-        policy = self._router.histories.plan(route.name)
+        policy = self._router.histories.policy_for(route.name)
         if policy is None or policy.fast_append is None:
             return False
         store = route.history = cast(IEventHistory, policy.store)
@@ -252,15 +261,15 @@ class FastPath:
 
     def choose(self, procedure: Procedure) -> Registration | None:
         """Choose one of a procedure's providers according to its policy."""
-        return choose(procedure, _NO_FIELDS, self._router.procedures.random)
+        return choose_provider(procedure, _NO_FIELDS, self._router.procedures.random)
 
-    def watch(self, pending: PendingCall, deadline_ms: int) -> None:
+    def start_deadline(self, pending: PendingCall, deadline_ms: int) -> None:
         """Start the deadline timer of a call."""
         is_inbound = type(pending) is InboundRemoteCall
         deadline_s = deadline_ms / 1000 + CANCEL_S if is_inbound else self._deadline_s(deadline_ms)
         self.hub.wheel.add(pending, deadline_s)
 
-    def rest(self, message: Message, others: dict[Session, None]) -> int:
+    def deliver_remaining(self, message: Message, others: dict[Session, None]) -> int:
         """Deliver ``message`` to the receivers that the C code skipped, and return how many it reached."""
         try:
             return self.hub.deliver_accepted(message, others, None, None)
@@ -272,15 +281,15 @@ class FastPath:
         """Store publications to a durable channel. ``frames`` are their encoded events."""
         publish_batch.publish(self._router, session, route.name, frames, seqs)
 
-    def remember(
+    def append_to_history(
         self, session: Session, route: CachedRoute, bodies: tuple[bytes, ...], codecs: bytes
     ) -> tuple[int, str]:
-        """Add a batch to an in-memory history after ``can_remember``, and return its first offset and its epoch."""
+        """Add a batch to an in-memory history after ``can_append_to_history``, and return its first offset and its epoch."""
         assert route.history is not None
-        now_ms = int(self.hub.wall() * 1000)
+        now_ms = int(self.hub.unix_time() * 1000)
         return route.history.keep_all(session.realm.name, route.name, session.sender, bodies, codecs, now_ms)
 
-    def ask(
+    def send_call(
         self,
         session: Session,
         chosen: Registration,
@@ -296,9 +305,9 @@ class FastPath:
         try:
             self._router.procedures.send_call(session, message, chosen.session, chosen, self._deadline_s(deadline_ms))
         except errors.RelayError as error:
-            self.hub.refuse(session, message, error)
+            self.hub.send_error(session, message, error)
 
-    def conclude(
+    def finish_local_call(
         self,
         session: Session,
         result: bytes | Callable[[Session, IResponder], None],
@@ -337,7 +346,7 @@ def count_paths(fast_path: FastPath | None, metrics: Metrics) -> dict[str, int]:
     return dict(zip(PATHS, fast_path.paths, strict=False)) | {"protocol": max(0, total - sum(fast_path.paths))}
 
 
-def lane_of(hub: Hub, router: Router) -> FastPath | None:
+def create_fast_path(hub: Hub, router: Router) -> FastPath | None:
     """Create a node's ``FastPath``, or return None if the C extension is not available."""
     return FastPath(hub, router) if COMPILED else None
 

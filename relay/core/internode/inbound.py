@@ -14,8 +14,8 @@ from relay import errors
 from relay.core.channels.event_filters import deliver_locally
 from relay.core.channels.user_presence import PREFIX as USER_PREFIX
 from relay.core.fastpath import extension
-from relay.core.fastpath.route_cache import lane_of
-from relay.core.internode.outbound import addressed, age_of, run_commands
+from relay.core.fastpath.route_cache import create_fast_path
+from relay.core.internode.outbound import age_of, resolve_remote_target, run_commands
 from relay.core.rpc.rival_providers import RivalProviders
 from relay.core.sessions.migration.manager import MigrationManager
 from relay.interfaces import ILocalNode
@@ -67,7 +67,7 @@ class LocalNode:
     def __init__(self, hub: Hub, router: Router, sessions: SessionManager, prefix: str) -> None:
         self.source = MessageOrigin()
         self.migrations = MigrationManager(hub, router, sessions, self.source, prefix)
-        fast_path = lane_of(hub, router)
+        fast_path = create_fast_path(hub, router)
         self.lane = None if fast_path is None else partial(extension.arrive, fast_path)
         self._fences = self.migrations.fences
         self._rivals = RivalProviders(hub, router.procedures)
@@ -83,7 +83,7 @@ class LocalNode:
         fences = self._fences
         if fences.owners and fences.is_late(event):
             return 0
-        slow = self._hub.rule(event.name).slow
+        slow = self._hub.channel_rule(event.name).slow
         return deliver_locally(self._hub, local_realm, event, None, slow, fences=fences)
 
     def linked(self, node: int) -> None:
@@ -117,33 +117,35 @@ class LocalNode:
         local_realm = self._hub.realms.get(realm)
         if local_realm is None:
             return 0, 0
-        sessions = addressed(self._hub, local_realm, target, "push", message.name)
-        return len(sessions), self._hub.deliver(message, self._fences.allowed(sessions))
+        sessions = resolve_remote_target(self._hub, local_realm, target, "push", message.name)
+        return len(sessions), self._hub.deliver(message, self._fences.filter_receivers(sessions))
 
     def _push_all(self, realm: str, target: Target, message: Message) -> Outcome:
         local_realm = self._hub.realms.get(realm)
         if local_realm is None:
             return 0, 0
-        return len(local_realm.sessions), self._hub.deliver(message, self._fences.allowed(list(local_realm.sessions)))
+        return len(local_realm.sessions), self._hub.deliver(
+            message, self._fences.filter_receivers(list(local_realm.sessions))
+        )
 
     def _publish_to_audience(self, realm: str, target: Target, message: Message) -> Outcome:
         reached = self.publish(realm, message)
         return reached, reached
 
     def _publish_to_group(self, realm: str, target: Target, message: Message) -> Outcome:
-        if self._router.channels.groups.arrived(realm, target.name, message):
+        if self._router.channels.shared_subscriptions.deliver_from_remote(realm, target.name, message):
             return 1, 1
         node_masks = self.migrations.remote_nodes.groups(realm, message.name).get(target.name, (0,))
         return self._forward(realm, target, message, node_masks[0]) or (0, 0)
 
     def _store_and_publish(self, realm: str, target: Target, message: Message) -> Outcome:
-        if self._hub.config.store.kind == "redis" and self._hub.rule(message.name).history is not None:
+        if self._hub.config.store.kind == "redis" and self._hub.channel_rule(message.name).history is not None:
             # The sender has a store of its own. If each receiver stored this in Redis, it would be there several times.
             return self._publish_to_audience(realm, target, message)
         # A node-local history must store the publication even if it is late, because it may have been acknowledged.
-        if self._fences.is_late(message) and self._hub.rule(message.name).history is None:
+        if self._fences.is_late(message) and self._hub.channel_rule(message.name).history is None:
             return 0, 0
-        reached = self._router.channels.send(realm, message, arrived=True)
+        reached = self._router.channels.publish_in_realm(realm, message, arrived=True)
         return (reached, reached) if isinstance(reached, int) else reached
 
     def _notify_watchers(self, realm: str, target: Target, message: Message) -> Outcome:
@@ -162,7 +164,7 @@ class LocalNode:
         return 0, 0
 
     def _operate(self, realm: str, target: Target, message: Message) -> Outcome:
-        remote_admin = self._hub.operators
+        remote_admin = self._hub.remote_admin
         return (0, 0) if remote_admin is None else remote_admin.tell(realm, target.name, target.request)
 
     def _run_commands(self, realm: str, target: Target, message: Message) -> Outcome:
@@ -216,7 +218,7 @@ class LocalNode:
     def _push_procedure(self, realm: str, target: Target, message: Message) -> Outcome:
         local_realm = self._hub.realms.get(realm)
         registration = (
-            None if local_realm is None else self._router.procedures.find(local_realm, target.name, message)[1]
+            None if local_realm is None else self._router.procedures.find_provider(local_realm, target.name, message)[1]
         )
         if registration is not None:
             return 1, self._hub.deliver(message, (registration.session,))
@@ -280,16 +282,16 @@ class LocalNode:
         if target.what == internode.TAKE:
             return self.migrations.handle_request(origin_mask, message, reply)
         if target.what == internode.OPERATE:
-            if self._hub.operators is None:
+            if self._hub.remote_admin is None:
                 raise errors.Unavailable("the node is starting")
-            return self._hub.operators.pull(message, reply)
+            return self._hub.remote_admin.pull(message, reply)
         if target.what == internode.ROOM:
             if self._hub.rooms is None:
                 raise errors.Unsupported("a node has no rooms: rooms.classes has to be the same on all nodes")
             self._hub.rooms.asked(realm, message, reply)
             return lambda *part: None
-        if target.what == internode.DIRECT and self._hub.calls is not None:
-            return self._hub.calls.pull(realm, target.session_id, message, reply)
+        if target.what == internode.DIRECT and self._hub.signaling is not None:
+            return self._hub.signaling.pull(realm, target.session_id, message, reply)
 
         local_realm = self._hub.realms.get(realm)
         if local_realm is None:
@@ -329,10 +331,10 @@ def _is_in_use(session: Session) -> bool:
     A session that this node has adopted from an unreachable node also counts as in use. Its client may still be
     connected to the outdated copy of the session on that node, and the outdated copy must not replace the adopted one.
     """
-    if session.stored is not None and session.stored.adopted:
+    if session.persistent is not None and session.persistent.adopted:
         return True
     if session.peer is None:
-        return session.moving is not None
+        return session.migration is not None
     return not session.peer.hung_up()
 
 

@@ -35,7 +35,7 @@ EMPTY_TALLY: Final = DeliveryTally()
 NOT_CONNECTED: Final = "the target user or session is not connected"
 
 
-def answer_with(
+def make_reply_callback(
     session: Session, message: Message, addressed: int | None, reached: int, fields: Fields | None = None
 ) -> Callable[[DeliveryTally], None]:
     """Return a callback that adds the other nodes' counts to the local ones and replies to ``message``.
@@ -49,18 +49,18 @@ def answer_with(
     def answer(tally: DeliveryTally) -> None:
         hub = session.hub
         if tally.error is not None and not reached + tally.reached:
-            hub.refuse(session, message, tally.error)
+            hub.send_error(session, message, tally.error)
             return
 
         counts: Fields = {kinds.REACHED: reached + tally.reached}
         if addressed is not None:
             counts[kinds.ADDRESSED] = addressed + tally.addressed
             if not (counts[kinds.ADDRESSED] or tally.unsure or kinds.ALL in (message.fields or ())):
-                hub.refuse(session, message, errors.NoReceiver(NOT_CONNECTED))
+                hub.send_error(session, message, errors.NoReceiver(NOT_CONNECTED))
                 return
         if tally.unsure:
             counts[kinds.UNSURE] = tally.unsure
-        hub.answer(session, message.seq, counts if fields is None else counts | fields)
+        hub.send_reply(session, message.seq, counts if fields is None else counts | fields)
 
     return answer
 
@@ -76,7 +76,7 @@ def target_of(session: Session, message: Message, action: Action) -> Target:
     return Target(internode.USER, message.get(kinds.USER), message.get(kinds.DEVICE), user, patterns)
 
 
-def targets(session: Session, fields: Fields, action: Action, name: str) -> list[Session]:
+def resolve_receivers(session: Session, fields: Fields, action: Action, name: str) -> list[Session]:
     """Return the local sessions that the message ``fields`` address, newest first.
 
     The fields contain either a session ID, or a user and optionally a device.
@@ -122,7 +122,7 @@ def sessions_of(hub: Hub, realm: Realm, target: Target) -> list[Session]:
     return sessions if target.device is None else [session for session in sessions if session.device == target.device]
 
 
-def addressed(hub: Hub, realm: Realm, target: Target, action: Action, name: str) -> list[Session]:
+def resolve_remote_target(hub: Hub, realm: Realm, target: Target, action: Action, name: str) -> list[Session]:
     """Return the local receivers of a push or call from another node.
 
     If the target is a user, the sender's node has already checked that the sender may address that user. The remaining

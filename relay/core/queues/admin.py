@@ -97,7 +97,7 @@ class QueueAdmin:
         if queue is None:
             # The queue is empty and has no consumers. Use an unregistered Queue to report its statistics.
             queue = Queue(self._registry, session.realm.name, name, self._registry.rule(name))
-        leased, retrying, ready = queue.numbers()
+        leased, retrying, ready = queue.window_counts()
         self._reply(
             session,
             message,
@@ -118,11 +118,11 @@ class QueueAdmin:
         limit = min(command.limit, limits.peek_max)
         queue = self._registry.find(session.realm.name, name)
         if queue is not None:
-            limit = queue.chunk(limits.peek_bytes_max, limit)
+            limit = queue.estimate_count(limits.peek_bytes_max, limit)
 
         def loaded(items: Sequence[QueueItem] | errors.RelayError) -> None:
             if isinstance(items, errors.RelayError):
-                self._hub.refuse(session, message, items)
+                self._hub.send_error(session, message, items)
                 return
 
             listed: list[dict[str, Any]] = []
@@ -143,11 +143,11 @@ class QueueAdmin:
 
         def purged(count: int | errors.RelayError) -> None:
             if isinstance(count, errors.RelayError):
-                self._hub.refuse(session, message, count)
+                self._hub.send_error(session, message, count)
                 return
             queue = registry.find(session.realm.name, name)
             if queue is not None:
-                queue.emptied()
+                queue.on_purged()
             self._reply(session, message, {"removed": count})
 
         registry.store.purge(session.realm.name, name, False, purged)
@@ -161,7 +161,7 @@ class QueueAdmin:
         def stored(error: errors.RelayError | None) -> None:
             if error is not None:
                 queue.paused = was_paused
-                self._hub.refuse(session, message, error)
+                self._hub.send_error(session, message, error)
             else:
                 self._reply(session, message, {"paused": paused})
             queue.run()
@@ -180,7 +180,7 @@ class QueueAdmin:
 
         def finished(error: errors.RelayError | None) -> None:
             if error is not None:
-                self._hub.refuse(session, message, error)
+                self._hub.send_error(session, message, error)
             else:
                 self._reply(session, message, {key: batch.changed})
 
@@ -240,10 +240,12 @@ class _DeadLetterBatch:
                 finished(error)
             else:
                 # Scheduled, not called directly: a memory store completes synchronously and would recurse.
-                self._registry.wheel.after(0.0, step)
+                self._registry.wheel.call_later(0.0, step)
 
         def step() -> None:
-            self._registry.store.load(queue.realm, queue.name, 0, queue.chunk(CHUNK_BYTES, CHUNK), True, loaded)
+            self._registry.store.load(
+                queue.realm, queue.name, 0, queue.estimate_count(CHUNK_BYTES, CHUNK), True, loaded
+            )
 
         step()
 

@@ -35,7 +35,17 @@ class Consumer:
         held_bytes: The total size of the messages with active leases.
     """
 
-    __slots__ = ("claimed", "credits", "cut", "held", "held_bytes", "in_rotation", "lease_s", "queue", "stopped")
+    __slots__ = (
+        "claimed",
+        "credits",
+        "held",
+        "held_bytes",
+        "in_rotation",
+        "lease_s",
+        "lost_connection",
+        "queue",
+        "stopped",
+    )
 
     def __init__(self, queue: Queue, credits: int, lease_s: float) -> None:
         self.queue = queue
@@ -52,7 +62,7 @@ class Consumer:
         """Whether the consumer is in the queue's round-robin list of consumers that are waiting for a message."""
         self.stopped = False
         """Whether the consumer has stopped taking new messages. It may still ack or nack the messages it holds."""
-        self.cut = False
+        self.lost_connection = False
         """Whether the consumer's connection closed without a goodbye frame, and its session has not resumed."""
 
     def can_accept(self) -> bool:
@@ -69,7 +79,7 @@ class Consumer:
         self.held[entry.number] = entry
         self.held_bytes += entry.size
 
-    def lose(self, entry: WindowEntry) -> None:
+    def end_lease(self, entry: WindowEntry) -> None:
         """End the consumer's lease on a message, unless the consumer has already settled it.
 
         The message continues to use one of the consumer's credits.
@@ -131,7 +141,7 @@ class SessionConsumer(Consumer):
         if fields is None:
             fields = stored.fields = {}
         elif kinds.FILTERS in fields:
-            stored = self.session.hub.fit(stored, self.session)
+            stored = self.session.hub.adapt_filters(stored, self.session)
             fields = stored.fields = dict(stored.fields or {})
         fields[kinds.QUEUE] = self.name
         fields[kinds.OFFSET] = entry.number
@@ -188,7 +198,7 @@ class LocalConsumer(Consumer):
 
         Raises ``NotFound`` if this consumer does not hold the message.
         """
-        self.queue.registry.outcomes.ack(self, number, done)
+        self.queue.registry.settlement_handler.ack(self, number, done)
         self.queue.run()
 
     def nack(self, number: int, delay_s: float | None = None, *, dead: bool = False, reason: str = "") -> None:
@@ -196,7 +206,7 @@ class LocalConsumer(Consumer):
 
         If ``dead`` is true, dead-letter the message instead. Raises ``NotFound`` if this consumer does not hold it.
         """
-        self.queue.registry.outcomes.nack(self, number, delay_s, dead, reason or "refused")
+        self.queue.registry.settlement_handler.nack(self, number, delay_s, dead, reason or "refused")
         self.queue.run()
 
     def release(self, number: int, delay_s: float = 0.0) -> None:
@@ -204,7 +214,7 @@ class LocalConsumer(Consumer):
 
         Raises ``NotFound`` if this consumer does not hold the message.
         """
-        self.queue.registry.outcomes.release(self, number, delay_s)
+        self.queue.registry.settlement_handler.release(self, number, delay_s)
         self.queue.run()
 
     def credit(self, more: int) -> None:

@@ -131,20 +131,20 @@ class EnqueueHandler:
 
         def done(put: QueuePut) -> None:
             if put.error is not None:
-                hub.refuse(session, Message(kinds.PUSH, message.name, seq=seq), put.error)
+                hub.send_error(session, Message(kinds.PUSH, message.name, seq=seq), put.error)
             elif seq:
                 fields = {kinds.OFFSET: put.number}
                 if put.repeated:
                     fields[kinds.REPEATED] = True
-                hub.answer(session, seq, fields)
-            self._sequencer.end(session)
+                hub.send_reply(session, seq, fields)
+            self._sequencer.end_writes(session)
 
         # Idempotency keys are scoped to the user, and shared by that user's sessions.
         key = message.get(kinds.IDEMPOTENCY_KEY, "")
         check_key(key)
         key = f"{session.user}\n{key}" if key else ""
         self.store(session.realm.name, name, message, session.sender, key, done, by=session)
-        self._sequencer.begin(session, QUEUE)
+        self._sequencer.begin_writes(session, QUEUE)
 
     def store(
         self,
@@ -163,7 +163,7 @@ class EnqueueHandler:
         stored.
         """
         hub = self._hub
-        hub.rule(message.name)
+        hub.channel_rule(message.name)
         to_store = Message(
             kinds.PUSH,
             message.name,
@@ -171,7 +171,7 @@ class EnqueueHandler:
             message.codec,
             message.flags & FORWARDED_FLAGS,
             0,
-            hub.forwarded(message.fields, by=by),
+            hub.forwarded_fields(message.fields, by=by),
             sender,
         )
 

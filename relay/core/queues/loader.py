@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING, Final
 from twisted.logger import Logger
 
 from relay import errors
-from relay.core.queues.cluster.claims import READ_RETRY_S, claimed
+from relay.core.queues.cluster.claims import READ_RETRY_S, restore_lease
 from relay.core.queues.window import DELAYED, RETRYING, WindowEntry
 from relay.interfaces.records import is_end
 
@@ -53,7 +53,7 @@ class QueueLoader:
         if entry.queue.claims:
             consumer = entry.queue.claims.pop(entry.number, None)
             if consumer is not None:
-                claimed(entry, consumer)
+                restore_lease(entry, consumer)
         if entry.state in (DELAYED, RETRYING):
             self.set_timer(entry, now_ms)
         self._set_alarm(entry.queue, window, now_ms)
@@ -70,7 +70,7 @@ class QueueLoader:
                 queue.alarm.cancel()
             queue.alarm_due_ms = due_ms
             delay_s = min(max(due_ms - now_ms, 0) / 1000, TIMER_S_MAX)
-            queue.alarm = self._registry.wheel.after(delay_s, partial(self._on_alarm, queue))
+            queue.alarm = self._registry.wheel.call_later(delay_s, partial(self._on_alarm, queue))
 
     def _on_alarm(self, queue: Queue) -> None:
         queue.alarm = None
@@ -103,33 +103,33 @@ class QueueLoader:
     def read(self, queue: Queue) -> bool:
         """Start loading more messages if the window needs them. Return True if the read completed synchronously."""
         window = queue.window
-        if window is None or queue.reading or not queue.consumers or queue.paused:
+        if window is None or queue.is_reading or not queue.consumers or queue.paused:
             return False
         limit = window.load_count()
         if not limit:
             return False
-        limit = queue.chunk(queue.rule.window_bytes, limit)
+        limit = queue.estimate_count(queue.rule.window_bytes, limit)
         if self._registry.is_memory_full(queue):
             # Memory is short: load one message at a time, so that every queue still makes progress.
             if window.entries:
                 return False
             limit = 1
 
-        queue.reading = True
+        queue.is_reading = True
         window.missed = False
         done = partial(self._loaded, queue, window, window.cursor, limit)
         self._registry.store.load(queue.realm, queue.name, window.cursor, limit, False, done)
-        return not queue.reading
+        return not queue.is_reading
 
     def _loaded(
         self, queue: Queue, window: QueueWindow, after: int, limit: int, items: Sequence[QueueItem] | errors.RelayError
     ) -> None:
         if isinstance(items, errors.RelayError):
             log.warn("reading queue {queue}: {error}", queue=queue.name, error=str(items))
-            self._registry.wheel.after(READ_RETRY_S, partial(_retry_read, queue))
+            self._registry.wheel.call_later(READ_RETRY_S, partial(_retry_read, queue))
             return
 
-        queue.reading = False
+        queue.is_reading = False
         # If the cursor was rewound during the read, earlier messages (perhaps with the same ordering key) must come
         # first. Discard these; they will be reloaded.
         if window is queue.window and window.cursor != after:
@@ -143,7 +143,7 @@ class QueueLoader:
 
             if items:
                 window.cursor = items[-1].number
-                window.seen = max(window.seen, window.cursor)
+                window.highest_read = max(window.highest_read, window.cursor)
             if is_end(items, limit) and not window.missed:
                 window.caught_up = True
                 self._recount(queue, window)
@@ -165,5 +165,5 @@ class QueueLoader:
 
 
 def _retry_read(queue: Queue) -> None:
-    queue.reading = False
+    queue.is_reading = False
     queue.run()

@@ -32,7 +32,7 @@ def export_consumers(clients: QueueProxy, session: Session) -> tuple[ConsumerRec
         consumer.moved = True
         clients.requests.send_waiting(consumer)
     return tuple(
-        ConsumerRecord(consumer.queue, encode_frame(consumer.consume), tuple(consumer.held), consumer.stopped)
+        ConsumerRecord(consumer.queue, encode_frame(consumer.consume_request), tuple(consumer.held), consumer.stopped)
         for consumer in consumers
     )
 
@@ -44,6 +44,6 @@ def import_consumers(clients: QueueProxy, session: Session, consumed: Iterable[C
         consumer = RemoteConsumer(session, record.queue, request)
         consumer.held = dict.fromkeys(record.held, 0)
         consumer.stopped = record.stopped
-        consumer.known = True
+        consumer.was_registered = True
         clients.sessions.setdefault(session, {})[request.name] = consumer
         clients.join(consumer)

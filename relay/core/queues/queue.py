@@ -53,17 +53,17 @@ class Queue:
         "consumers",
         "counts",
         "dead",
+        "is_awaiting_claims",
+        "is_reading",
         "name",
         "paused",
         "putting",
         "putting_bytes",
-        "reading",
         "realm",
         "registry",
         "rule",
         "settling",
         "waiting",
-        "waits",
         "window",
     )
 
@@ -77,7 +77,7 @@ class Queue:
         self.dead = 0
         self.bytes = 0
         self.paused = False
-        self.waits = False
+        self.is_awaiting_claims = False
         """Whether delivery is suspended after a leader change, while consumers report the messages that they hold."""
         self.claims: dict[int, Consumer] | None = None
         """The messages that must be loaded because a consumer held them before a leader change.
@@ -93,7 +93,7 @@ class Queue:
         self.settling = 0
         self.consumers: dict[Consumer, None] | None = None
         self.window: QueueWindow | None = None
-        self.reading = False
+        self.is_reading = False
         """Whether a store read is in progress."""
         self.alarm: TimerCall | None = None
         """The timer that reloads delayed messages that did not fit in the window. It fires at ``alarm_due_ms``."""
@@ -101,7 +101,7 @@ class Queue:
         self._rotation: deque[Consumer] | None = None
         self._running = False
 
-    def chunk(self, size: int, count_max: int) -> int:
+    def estimate_count(self, size: int, count_max: int) -> int:
         """Estimate how many messages fit in ``size`` bytes, from their average size.
 
         The result is between 1 and ``count_max``.
@@ -113,7 +113,7 @@ class Queue:
 
     # --- incoming messages --------------------------------------------------------------------------------------------
 
-    def check_room(self, size: int) -> None:
+    def check_capacity(self, size: int) -> None:
         """Raise ``Full`` if a message of ``size`` bytes would exceed the queue's limits."""
         rule = self.rule
         if self.waiting + self.putting >= rule.messages_max:
@@ -127,7 +127,7 @@ class Queue:
         self.waiting += 1
         self.bytes += size
         window = self.window
-        if window is None or put.number <= window.seen or put.number in window.entries:
+        if window is None or put.number <= window.highest_read or put.number in window.entries:
             return  # a read may return the message before the store confirms the put
 
         now_ms = self.registry.now_ms()
@@ -143,7 +143,7 @@ class Queue:
             entry = WindowEntry(
                 self, put.number, put.at_ms, put.due_ms, put.expires_ms, put.priority, 0, put.ordering_key, put.frame
             )
-            self.registry.reading.offer(window, entry, now_ms)
+            self.registry.loader.offer(window, entry, now_ms)
         else:
             window.caught_up = False
             window.missed = True
@@ -181,7 +181,7 @@ class Queue:
         consumer.held_bytes = 0
         for entry in reversed(held.values()):
             if entry is not None and entry.state == LEASED and entry.consumer is consumer:
-                self.registry.outcomes.retry(entry, 0.0, reason)
+                self.registry.settlement_handler.retry(entry, 0.0, reason)
         self.stop(consumer)
 
     def stop(self, consumer: Consumer) -> None:
@@ -201,7 +201,7 @@ class Queue:
         try:
             while True:
                 self._deliver_all()
-                if not self.registry.reading.read(self):
+                if not self.registry.loader.read(self):
                     break
         finally:
             self._running = False
@@ -211,7 +211,7 @@ class Queue:
     def _deliver_all(self) -> None:
         window = self.window
         rotation = self._rotation
-        if window is None or not rotation or self.paused or self.waits:
+        if window is None or not rotation or self.paused or self.is_awaiting_claims:
             return
 
         registry = self.registry
@@ -231,10 +231,10 @@ class Queue:
             if 0 < entry.expires_ms <= now_ms:
                 registry.metrics.queue_expired += 1
                 self.counts.expired += 1
-                registry.outcomes.settle(entry, ACKED)
+                registry.settlement_handler.settle(entry, ACKED)
                 continue
 
-            if registry.busy(self):
+            if registry.is_store_backlogged(self):
                 return
             if consumer.held and registry.is_memory_full(self):
                 if all(candidate.held for candidate in rotation):
@@ -262,35 +262,35 @@ class Queue:
             consumer.deliver(entry)
         except errors.RelayError as error:
             consumer.drop(entry.number)
-            self.registry.outcomes.dead_letter(entry, f"it cannot be delivered: {error}")
+            self.registry.settlement_handler.dead_letter(entry, f"it cannot be delivered: {error}")
         except APPLICATION_EXCEPTIONS:  # a bug in one delivery must not block the other messages
             log.failure("delivering from queue {queue}", queue=self.name)
             if consumer.drop(entry.number) and entry.state == LEASED:
-                self.registry.outcomes.retry(entry, None, "delivering failed")
+                self.registry.settlement_handler.retry(entry, None, "delivering failed")
 
     def renew(self, consumer: Consumer) -> None:
         """Resume delivery to a consumer that has reconnected, and restart its leases.
 
         An expired lease is restarted too, provided that its message has not been redelivered.
         """
-        consumer.cut = False
+        consumer.lost_connection = False
         for number, entry in consumer.held.items():
             if entry is None:
-                self.registry.outcomes.extend(consumer, number)
+                self.registry.settlement_handler.extend(consumer, number)
             elif entry.state == LEASED:
                 self.registry.wheel.add(entry, consumer.lease_s)
         if not consumer.stopped:
             self.join(consumer)
         self.run()
 
-    def cut(self, consumer: Consumer) -> None:
+    def shorten_leases(self, consumer: Consumer) -> None:
         """Make a consumer's leases expire in ``absence_s`` seconds, because its connection was lost unexpectedly."""
-        consumer.cut = True
+        consumer.lost_connection = True
         for entry in consumer.held.values():
             if entry is not None and entry.state == LEASED:
                 self.registry.wheel.add(entry, self.rule.absence_s)
 
-    def emptied(self) -> None:
+    def on_purged(self) -> None:
         """Reset the window and counts after all waiting messages were purged."""
         window = self.window
         if window is not None:
@@ -298,9 +298,9 @@ class Queue:
                 entry.cancel()
                 entry.state = -1
                 if entry.consumer is not None:
-                    entry.consumer.lose(entry)
+                    entry.consumer.end_lease(entry)
             self.drop_alarm()
-            window.memory.bytes -= window.total
+            window.memory.bytes -= window.total_bytes
             fresh = self.window = QueueWindow(self.rule.window, self.rule.window_bytes, self.registry.memory)
             fresh.caught_up = True
 
@@ -325,16 +325,16 @@ class Queue:
     def _release_if_idle(self) -> None:
         """Free the memory of a queue that has no consumers, once nothing is leased or pending."""
         window = self.window
-        if window is not None and not window.counts[LEASED] and not self.settling and not self.reading:
+        if window is not None and not window.counts[LEASED] and not self.settling and not self.is_reading:
             for entry in window.entries.values():
                 entry.cancel()
             self.drop_alarm()
-            window.memory.bytes -= window.total
+            window.memory.bytes -= window.total_bytes
             self.window = self.consumers = self._rotation = None
         if self.window is None and not (self.waiting or self.dead or self.paused or self.putting or self.settling):
             self.registry.forget(self)
 
-    def numbers(self) -> tuple[int, int, int]:
+    def window_counts(self) -> tuple[int, int, int]:
         """Return the numbers of leased, retrying and ready messages in the window."""
         counts = self.window.counts if self.window is not None else [0] * STATES
         return counts[LEASED], counts[RETRYING], counts[READY]

@@ -63,14 +63,14 @@ class Queues:
         self._early: deque[tuple[Session, Message]] | None = None
         self._early_bytes = 0
         self._sequencer = sequencer
-        self.clients: QueueProxy | None = None
+        self.proxy: QueueProxy | None = None
         """Forwards requests to the queues' leaders. None on a standalone node."""
-        self.table: dict[int, Callable[[Session, Message], None]] = {
+        self.handlers: dict[int, Callable[[Session, Message], None]] = {
             kinds.CONSUME: hosted.consume,
             kinds.UNCONSUME: hosted.unconsume,
             kinds.CREDIT: hosted.credit,
-            kinds.ACK: hosted.settle,
-            kinds.NACK: hosted.settle,
+            kinds.ACK: hosted.handle_ack_or_nack,
+            kinds.NACK: hosted.handle_ack_or_nack,
             kinds.RENEW: hosted.renew,
             kinds.QUEUE_KIND: self._manage,
         }
@@ -79,7 +79,7 @@ class Queues:
 
     def join(self, clients: QueueProxy) -> None:
         """Switch to cluster mode, in which other nodes may lead queues. Call it before the first session starts."""
-        self.clients = self.sessions = clients
+        self.proxy = self.sessions = clients
 
     def open(self, store: IQueueStore, opened: Callable[[], None] | None = None) -> None:
         """Load the list of queues from ``store``, then call ``opened``. Requests are buffered until then."""
@@ -89,7 +89,7 @@ class Queues:
         def read_all(states: Sequence[QueueState] | errors.RelayError) -> None:
             if isinstance(states, errors.RelayError):
                 log.error("the queues cannot be read: {error}", error=str(states))
-                self._hub.wheel.after(OPEN_RETRY_S, lambda: self.open(store, opened))
+                self._hub.wheel.call_later(OPEN_RETRY_S, lambda: self.open(store, opened))
                 return
 
             self.registry.open(store, states)
@@ -111,19 +111,19 @@ class Queues:
             if message.kind == kinds.PUSH:
                 self.push(session, message)
             else:
-                self.table[message.kind](session, message)
+                self.handlers[message.kind](session, message)
         except errors.RelayError as error:
-            self._hub.refuse(session, message, error)
+            self._hub.send_error(session, message, error)
         finally:
             if message.kind == kinds.PUSH:
-                self._sequencer.end(session)
+                self._sequencer.end_writes(session)
 
     def handle(self, session: Session, message: Message) -> None:
-        """Handle a frame of one of the kinds in ``table``."""
-        if self.clients is not None:
-            self.clients.handle(session, message)
+        """Handle a frame of one of the kinds in ``handlers``."""
+        if self.proxy is not None:
+            self.proxy.handle(session, message)
         elif self._early is None:
-            self.table[message.kind](session, message)
+            self.handlers[message.kind](session, message)
         else:
             self._buffer(session, message)
 
@@ -142,11 +142,11 @@ class Queues:
         name = self.puts.queue_for(session, message)
         if name is None:
             return False
-        if self.clients is not None:
-            self.clients.push(session, message, name)
+        if self.proxy is not None:
+            self.proxy.push(session, message, name)
         elif self._early is not None:
             self._buffer(session, message)
-            self._sequencer.begin(session, QUEUE)
+            self._sequencer.begin_writes(session, QUEUE)
         else:
             self.puts.put(session, message, name)
         return True
@@ -160,7 +160,7 @@ class Queues:
 
     def leads(self, realm: str, name: str) -> bool:
         """Return whether the node's services can ``consume`` this queue now."""
-        return self.opened and (self.clients is None or self.clients.leads(realm, name))
+        return self.opened and (self.proxy is None or self.proxy.leads(realm, name))
 
     def put(
         self,
@@ -180,8 +180,8 @@ class Queues:
             key: An idempotency key.
             key_s: How many seconds to remember the key. The queue's ``idempotency_s`` applies if it is longer.
         """
-        if self.clients is not None:
-            self.clients.put(realm, name, message, done or (lambda put: None), key, key_s)
+        if self.proxy is not None:
+            self.proxy.put(realm, name, message, done or (lambda put: None), key, key_s)
         else:
             self.puts.store(realm, name, message, message.sender, key, done or (lambda put: None), key_s)
 

@@ -49,7 +49,7 @@ class Recount:
 
     def step(self) -> None:
         """Read the next chunk."""
-        self._limit = self._queue.chunk(CHUNK_BYTES, CHUNK)
+        self._limit = self._queue.estimate_count(CHUNK_BYTES, CHUNK)
         self._store.load(self._queue.realm, self._queue.name, self._after, self._limit, False, self._loaded)
 
     def _loaded(self, items: Sequence[QueueItem] | errors.RelayError) -> None:

@@ -70,9 +70,9 @@ class QueueRegistry:
         self.metrics = hub.metrics
         self.counts = QueueCounts(hub)
         self.queues: dict[tuple[str, str], Queue] = {}
-        self.letters = DeadLetters(hub, publish)
-        self.reading = QueueLoader(self)
-        self.outcomes = SettlementHandler(self)
+        self.dead_letters = DeadLetters(hub, publish)
+        self.loader = QueueLoader(self)
+        self.settlement_handler = SettlementHandler(self)
         self._store: IQueueStore | None = None
         self._puts: list[QueuePut] = []
         self._settlements: list[QueueSettlement] = []
@@ -126,7 +126,7 @@ class QueueRegistry:
 
     def _clock_set(self, by_s: float) -> None:
         for queue in list(self.queues.values()):
-            self.reading.clock_set(queue, int(by_s * 1000))
+            self.loader.clock_set(queue, int(by_s * 1000))
 
     # --- queues ---------------------------------------------------------------------------------------------------
 
@@ -171,7 +171,7 @@ class QueueRegistry:
             queue.run()
             raise errors.Full("too many messages are waiting to be stored (queue_limits.pending_max); try again later")
         try:
-            queue.check_room(size)
+            queue.check_capacity(size)
         except errors.Full:
             self._recount(queue)
             queue.run()
@@ -192,7 +192,7 @@ class QueueRegistry:
             return
 
         def done() -> None:
-            self.wheel.after(PERIOD_S, lambda: self._recounts.pop(queue, None))
+            self.wheel.call_later(PERIOD_S, lambda: self._recounts.pop(queue, None))
 
         recount = Recount(queue, self.store, lambda step: self._hub.clock.callLater(0, step), done)
         self._recounts[queue] = recount
@@ -208,7 +208,7 @@ class QueueRegistry:
         if not self._scheduled:
             self._schedule()
 
-    def busy(self, queue: Queue) -> bool:
+    def is_store_backlogged(self, queue: Queue) -> bool:
         """Return whether delivery must pause because too many settlements, such as acks, are waiting to be stored.
 
         If so, ``queue`` resumes delivery automatically once fewer are waiting.
@@ -224,7 +224,7 @@ class QueueRegistry:
             return False
         self._waiting_for_memory[queue] = None
         if self._memory_timer is None:
-            self._memory_timer = self.wheel.after(MEMORY_POLL_S, self._run_waiting)
+            self._memory_timer = self.wheel.call_later(MEMORY_POLL_S, self._run_waiting)
         return True
 
     def _run_waiting(self) -> None:
@@ -282,10 +282,10 @@ class QueueRegistry:
                 if error.temporary and done is None and settlement.action != RETRY:
                     # No caller will see the failure, so retry it here.
                     self.settling += 1
-                    self.wheel.after(SETTLE_RETRY_S, partial(self._retry_settlement, settlement))
+                    self.wheel.call_later(SETTLE_RETRY_S, partial(self._retry_settlement, settlement))
                     continue
 
-            self.outcomes.settled(settlement, entry)
+            self.settlement_handler.settled(settlement, entry)
             if done is not None:
                 # NotFound counts as success: the message has expired or was purged.
                 done(None if isinstance(error, errors.NotFound) else error)

@@ -147,7 +147,7 @@ class RecurringJob:
     def _wait(self, seconds: float) -> None:
         if self._timer is not None:
             self._timer.cancel()
-        self._timer = self._hub.wheel.after(max(seconds, 0.0), self.check)
+        self._timer = self._hub.wheel.call_later(max(seconds, 0.0), self.check)
 
     def _run(self, at_s: float) -> None:
         config = self.config

@@ -83,10 +83,10 @@ class QueueSessions:
         for consumer in list(self.sessions.get(session, {}).values()):
             consumer.queue.renew(consumer)
 
-    def cut(self, session: Session) -> None:
+    def on_abrupt_disconnect(self, session: Session) -> None:
         """Shorten the leases of a session whose connection closed without a goodbye frame."""
         for consumer in self.sessions.get(session, _NO_CONSUMERS).values():
-            consumer.queue.cut(consumer)
+            consumer.queue.shorten_leases(consumer)
 
     def ended(self, session: Session) -> None:
         """Remove an ended session's consumers, and requeue their messages."""
@@ -95,9 +95,9 @@ class QueueSessions:
 
     def rebound(self, session: Session) -> None:
         """Stop consuming the previous user's inbox after a session is bound to another user."""
-        self.left(session, INBOX, "its consumer is bound to another user")
+        self.remove_consumer(session, INBOX, "its consumer is bound to another user")
 
-    def left(self, session: Session, name: str, reason: str) -> None:
+    def remove_consumer(self, session: Session, name: str, reason: str) -> None:
         """Remove a session's consumer of one queue, and requeue its messages."""
         consumer = self.sessions.get(session, _NO_CONSUMERS).get(name)
         if consumer is not None:
@@ -164,7 +164,7 @@ class QueueSessions:
                 if consumer.held[number] is None:
                     consumer.drop(number)
                 else:
-                    self._registry.outcomes.release(consumer, number)
+                    self._registry.settlement_handler.release(consumer, number)
             _start_consuming(self._hub, consumer, message.seq)
 
         read_claimed(queue, leased)
@@ -214,12 +214,12 @@ class QueueSessions:
         if consumer.stopped and keep is None:
             raise errors.NotFound(f"this session does not consume queue {message.name}")
 
-        self._hub.answer(session, message.seq)
+        self._hub.send_reply(session, message.seq)
         if keep is not None:
             consumer.stopped = True
             for number, entry in reversed(list(consumer.held.items())):
                 if number not in keep and entry is not None and entry.consumer is consumer:
-                    self._registry.outcomes.release(consumer, number)
+                    self._registry.settlement_handler.release(consumer, number)
         consumer.queue.stop(consumer)
         if not consumer.held:
             self._drop(session, consumer)
@@ -248,19 +248,19 @@ class QueueSessions:
         consumer = self._consumer(session, message.name)
         more = message.get(kinds.CREDITS, 0)
         consumer.credits = min(consumer.credits + more, self._hub.config.queue_limits.credits_max)
-        self._hub.answer(session, message.seq, {kinds.CREDITS: consumer.credits})
+        self._hub.send_reply(session, message.seq, {kinds.CREDITS: consumer.credits})
         if not consumer.stopped:
             consumer.queue.join(consumer)
             consumer.queue.run()
 
-    def settle(self, session: Session, message: Message) -> None:
+    def handle_ack_or_nack(self, session: Session, message: Message) -> None:
         """Handle an ack or nack frame."""
         consumer = self._consumer(session, message.name)
         queue = consumer.queue
         offset = message.get(kinds.OFFSET)
         # Fast path: a plain ack of one message that needs no reply.
         if offset is not None and message.kind == kinds.ACK and not message.body and not message.seq:
-            self._registry.outcomes.ack(consumer, offset, None)
+            self._registry.settlement_handler.ack(consumer, offset, None)
         else:
             self._settle_all(session, message, consumer)
         queue.run()
@@ -276,7 +276,9 @@ class QueueSessions:
         offsets = _offsets(self._hub, message, read(message, Settlement))
         consumer = self.sessions.get(session, _NO_CONSUMERS).get(message.name)
         missing = [
-            offset for offset in offsets if consumer is None or not self._registry.outcomes.extend(consumer, offset)
+            offset
+            for offset in offsets
+            if consumer is None or not self._registry.settlement_handler.extend(consumer, offset)
         ]
         if message.seq:
             _reply_with_missing(self._hub, session, message.seq, missing)
@@ -284,7 +286,7 @@ class QueueSessions:
     def _settle_all(self, session: Session, message: Message, consumer: SessionConsumer) -> None:
         settlement = read(message, Settlement)
         queue = consumer.queue
-        outcomes = self._registry.outcomes
+        outcomes = self._registry.settlement_handler
         offsets = _offsets(self._hub, message, settlement)
         delay_s = None if settlement.delay_ms is None else settlement.delay_ms / 1000
         if delay_s is not None and not 0 <= delay_s <= queue.rule.delay_s_max:
@@ -330,7 +332,7 @@ class _SettlementReply:
 
         only_missing = isinstance(self._error, errors.NotFound)
         if self._error is not None and not (only_missing and self._size > 1):
-            self._hub.refuse(self._session, self._message, self._error)
+            self._hub.send_error(self._session, self._message, self._error)
         elif self._message.seq:
             _reply_with_missing(self._hub, self._session, self._message.seq, self.missing)
 
@@ -340,13 +342,13 @@ def _reply_with_missing(hub: Hub, session: Session, seq: int, missing: list[int]
     if missing:
         session.send(write(kinds.REPLY, {"missing": missing}, seq))
     else:
-        hub.answer(session, seq)
+        hub.send_reply(session, seq)
 
 
 def _start_consuming(hub: Hub, consumer: SessionConsumer, seq: int) -> None:
     consumer.queue.join(consumer)  # before the reply, to which an in-process session may react synchronously
     fields = {kinds.CREDITS: consumer.credits, kinds.LEASE_MS: int(consumer.lease_s * 1000)}
-    hub.answer(consumer.session, seq, fields)
+    hub.send_reply(consumer.session, seq, fields)
     consumer.queue.run()
 
 

@@ -148,20 +148,20 @@ class SettlementHandler:
         if entry.state == LEASED:
             consumer = entry.consumer
             assert consumer is not None
-            if consumer.cut:
-                consumer.lose(entry)
+            if consumer.lost_connection:
+                consumer.end_lease(entry)
                 self.retry(entry, 0.0, "its consumer's connection was lost")
             elif not consumer.is_reachable():
                 # Keep the lease while the session may still resume. The message is requeued if the session ends.
                 registry.wheel.add(entry, consumer.lease_s)
                 return
             else:
-                consumer.lose(entry)
+                consumer.end_lease(entry)
                 self.retry(entry, None, "its lease expired")
         elif entry.state in (DELAYED, RETRYING):
             now_ms = registry.now_ms()
             if entry.due_ms > now_ms + 1:
-                registry.reading.set_timer(entry, now_ms)
+                registry.loader.set_timer(entry, now_ms)
                 return
             window.mark_due(entry)
         queue.run()
@@ -186,7 +186,7 @@ class SettlementHandler:
         assert queue.window is not None
         if entry.due_ms:
             queue.window.move(entry, RETRYING)
-            registry.reading.set_timer(entry, now_ms)
+            registry.loader.set_timer(entry, now_ms)
         else:
             queue.window.make_ready(entry, first=True)
 
@@ -224,12 +224,12 @@ class SettlementHandler:
         window = queue.window  # None if another node now leads the queue
         if settlement.action != RETRY and entry.state == SETTLING and window is not None:
             if error is None or isinstance(error, errors.NotFound):
-                window.settled(entry, queue.reading)
+                window.settled(entry, queue.is_reading)
                 if queue.waiting:
                     queue.waiting -= 1
                 if settlement.action == DEAD and error is None:
                     queue.dead += 1
-                    registry.letters.report(queue, entry, settlement.reason)
+                    registry.dead_letters.report(queue, entry, settlement.reason)
                 else:
                     queue.bytes = max(0, queue.bytes - entry.size)
             else:
@@ -237,7 +237,7 @@ class SettlementHandler:
                 window.settled(entry, False)
                 now_ms = registry.now_ms()
                 entry.due_ms = now_ms + int(queue.rule.backoff_s_min * 1000) + 1
-                registry.reading.offer(window, entry, now_ms)
+                registry.loader.offer(window, entry, now_ms)
 
         if self._extra_callbacks and settlement.action != RETRY:
             for done in self._extra_callbacks.pop(entry, ()):

@@ -127,7 +127,7 @@ class WindowEntry(TimerEntry):
 
     def expire(self) -> None:
         """Handle the timer: the lease has expired or the message is due."""
-        self.queue.registry.outcomes.on_timer(self)
+        self.queue.registry.settlement_handler.on_timer(self)
 
 
 class OrderingKeyQueue:
@@ -144,7 +144,7 @@ class OrderingKeyQueue:
 
 
 class MemoryUsage:
-    """The total size of the messages in all of a node's windows. When you discard a window, subtract its ``total``."""
+    """The total size of the messages in all of a node's windows. When you discard a window, subtract its ``total_bytes``."""
 
     __slots__ = ("bytes",)
 
@@ -158,39 +158,39 @@ class QueueWindow:
     Attributes:
         size: Maximum number of ready messages. Delayed and blocked messages are each limited to half of this.
         bytes_max: Maximum total size of the ready messages.
-        total: The size of all messages in the window, including those being settled. It is part of ``memory.bytes``.
+        total_bytes: The size of all messages in the window, including those being settled. It is part of ``memory.bytes``.
     """
 
     __slots__ = (
-        "bytes",
         "bytes_max",
         "caught_up",
         "counts",
         "cursor",
+        "cursor_before_rescan",
         "delayed",
         "entries",
-        "high",
+        "highest_read",
         "key_queues",
         "memory",
         "missed",
         "ready",
+        "ready_bytes",
         "rescan_keys",
-        "seen",
         "settling",
         "size",
         "skipped_due_ms",
         "skipped_from",
         "skipped_keys",
         "stale",
-        "total",
+        "total_bytes",
     )
 
     def __init__(self, size: int, bytes_max: int, memory: MemoryUsage) -> None:
         self.size = size
         self.memory = memory
-        self.total = 0
+        self.total_bytes = 0
         self.bytes_max = bytes_max
-        self.bytes = 0
+        self.ready_bytes = 0
         self.entries: dict[int, WindowEntry] = {}
         self.ready: tuple[deque[WindowEntry], ...] = tuple(deque() for _ in range(PRIORITIES))
         self.counts = [0] * STATES
@@ -200,7 +200,7 @@ class QueueWindow:
         self.stale: set[int] = set()
         """The numbers of messages that were settled during the current store read. The read may still return them."""
         self.cursor = 0
-        self.seen = 0
+        self.highest_read = 0
         """The highest message number that a store read has returned."""
         self.caught_up = False
         """Whether every stored message is in memory or has been skipped."""
@@ -211,7 +211,7 @@ class QueueWindow:
         self.skipped_keys: dict[str, int] = {}
         self.rescan_keys: dict[str, None] = {}
         """The ordering keys that the current rescan is looking for."""
-        self.high = 0
+        self.cursor_before_rescan = 0
         """The cursor position from before the rescan, or 0 if there is no rescan."""
 
     # --- loading ------------------------------------------------------------------------------------------------------
@@ -226,7 +226,7 @@ class QueueWindow:
         The result is 0 if enough messages are ready, or if none are left to load.
         """
         ready = self.counts[READY]
-        if self.caught_up or ready * 2 >= self.size or (ready and self.bytes >= self.bytes_max):
+        if self.caught_up or ready * 2 >= self.size or (ready and self.ready_bytes >= self.bytes_max):
             return 0
         return self.size - ready
 
@@ -234,7 +234,7 @@ class QueueWindow:
         """Return whether a newly stored message fits. If ``urgent`` is true, the limits are doubled."""
         factor = 2 if urgent else 1
         return self.counts[READY] < self.size * factor and (
-            self.bytes < self.bytes_max * factor or not self.counts[READY]
+            self.ready_bytes < self.bytes_max * factor or not self.counts[READY]
         )
 
     def offer(self, entry: WindowEntry, now_ms: int) -> bool:
@@ -302,18 +302,18 @@ class QueueWindow:
         counts[state] += 1
 
         if old == OUT:
-            self.total += entry.size
+            self.total_bytes += entry.size
             self.memory.bytes += entry.size
         elif state == OUT:
-            self.total -= entry.size
+            self.total_bytes -= entry.size
             self.memory.bytes -= entry.size
 
         if old == READY:
-            self.bytes -= entry.size
+            self.ready_bytes -= entry.size
         elif old == DELAYED:
             del self.delayed[entry]
         if state == READY:
-            self.bytes += entry.size
+            self.ready_bytes += entry.size
         elif state == DELAYED:
             self.delayed[entry] = None
         entry.state = state
@@ -380,24 +380,24 @@ class QueueWindow:
     def rescan(self, number: int) -> None:
         """Reload the queue from message ``number`` to the end."""
         self.rescan_keys.clear()
-        self.high = 0
+        self.cursor_before_rescan = 0
         self.cursor = min(self.cursor, number - 1)
         self.caught_up = False
 
     def end_rescan_early(self) -> None:
         """End a rescan early if it has found a message for every ordering key that it was looking for.
 
-        Call this after each read. The cursor then skips ahead to ``high``, its position before the rescan.
+        Call this after each read. The cursor then skips ahead to ``cursor_before_rescan``, its position before the rescan.
         """
-        if self.high and not self.caught_up and self.cursor < self.high:
+        if self.cursor_before_rescan and not self.caught_up and self.cursor < self.cursor_before_rescan:
             if any(key not in self.key_queues for key in self.rescan_keys):
                 return
             # Treat any further messages with these keys as skipped, to be loaded when their key's queue empties.
             for key in self.rescan_keys:
                 self.skipped_keys.setdefault(key, self.cursor + 1)
-            self.cursor = self.high
+            self.cursor = self.cursor_before_rescan
         self.rescan_keys.clear()
-        self.high = 0
+        self.cursor_before_rescan = 0
 
     def rescan_delayed(self) -> None:
         """Reload the skipped delayed messages, now that the earliest is due."""
@@ -428,7 +428,7 @@ class QueueWindow:
         if number:
             # Rescan from the first skipped message until one with this key is found.
             self.rescan_keys[key] = None
-            self.high = max(self.high, self.cursor)
+            self.cursor_before_rescan = max(self.cursor_before_rescan, self.cursor)
             self.cursor = min(self.cursor, number - 1)
             self.caught_up = False
         return None

@@ -40,9 +40,9 @@ MATCH_TIMEOUT_FACTOR: Final = 3
 
 It allows for the request to the matchmaker, and for the two requests that the matchmaker sends to other nodes.
 """
-AROUND_BYTES: Final = 240
+FRAME_OVERHEAD_BYTES: Final = 240
 """The bytes that a frame needs in addition to its body, for the message name and the room name."""
-AROUND_PIECE_BYTES: Final = 48
+PIECE_OVERHEAD_BYTES: Final = 48
 PIECE_BYTES_MIN: Final = 100
 
 _decode_input: Final = msgspec.json.Decoder(Input).decode
@@ -79,7 +79,7 @@ class RoomGateway:
 
         Those rooms may still be reserving a seat for the session, and may still send it messages.
         """
-        hub.rechecks.append(self._recheck)
+        hub.on_identity_changed.append(self._recheck)
 
     def _recheck(self, session: Session, before: Identity) -> None:
         """Remove a session from the rooms that its permissions no longer let it join.
@@ -180,12 +180,12 @@ class RoomGateway:
     def _deliver(self, session: Session, message: Message) -> None:
         hub = self._hub
         frame_bytes_max = getattr(session.peer, "fits", 0)  # not every IPeer has it
-        if not frame_bytes_max or len(message.body) <= frame_bytes_max - AROUND_BYTES:
+        if not frame_bytes_max or len(message.body) <= frame_bytes_max - FRAME_OVERHEAD_BYTES:
             hub.deliver(message, (session,))
             return
 
         flags = message.flags & kinds.UNRELIABLE
-        piece_bytes = max(frame_bytes_max - AROUND_PIECE_BYTES, PIECE_BYTES_MIN)
+        piece_bytes = max(frame_bytes_max - PIECE_OVERHEAD_BYTES, PIECE_BYTES_MIN)
         for piece in rooms.pieces(message.body, message.name == rooms.STATE, piece_bytes):
             hub.deliver(Message(kinds.PUSH, rooms.PIECE, piece, kinds.RAW, flags), (session,))
 
@@ -208,8 +208,8 @@ class RoomGateway:
 
         current = session.identity.permissions
         in_room = current.in_rooms((room,))
-        groups = self._channels.groups
-        for name in (*session.subscriptions, *groups.of(session)) if in_room is not current else ():
+        groups = self._channels.shared_subscriptions
+        for name in (*session.subscriptions, *groups.names_of(session)) if in_room is not current else ():
             request = subscription_request(name)
             if is_allowed(in_room, *request) and not (is_allowed(current, *request) or name in (session.grants or ())):
                 self._channels.revoke(session, name, errors.Denied(f"the session is no longer in {room}"))

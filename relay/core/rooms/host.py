@@ -136,7 +136,7 @@ class RoomHost:
             return None
         if occupant is None:
             raise errors.NotFound(f"this session is not in {request.room}")
-        if not runner.kind.answers:
+        if not runner.room_type.handles_requests:
             raise errors.NoProvider(f"{request.room} does not handle requests", temporary=False)
         value = msgspec.json.decode(request.value)
         room = runner.room
@@ -180,7 +180,7 @@ class RoomHost:
         for key, runner in list(self.runners.items()):
             if not self._draining():
                 return
-            node_loads = loads.get(runner.kind.pattern)
+            node_loads = loads.get(runner.room_type.pattern)
             if node_loads is None:
                 find = FindRequest(JoinCriteria(key[1]))
                 responses = await survey(self._environment.nodes, key[0], find, require_all=False)
@@ -189,7 +189,7 @@ class RoomHost:
                     for node, response in responses.items()
                     if node != LOCAL and response.load is not None
                 }
-                loads[runner.kind.pattern] = node_loads
+                loads[runner.room_type.pattern] = node_loads
             if node_loads and self.runners.get(key) is runner and not runner.closing:
                 await self._move(key, runner, node_loads)
 
@@ -197,7 +197,7 @@ class RoomHost:
         """Restore a migrating room without starting it. Raises ``RelayError``."""
         key = realm, transfer.room
         runner = self._new_runner(*key)
-        migration.unpack(runner, transfer)
+        migration.restore_room(runner, transfer)
         self._arrived[key] = runner
         self._expire_later(self._arrived, key)
 
@@ -234,7 +234,7 @@ class RoomHost:
         ``others`` maps nodes to their numbers of rooms. This method increments the entry of the node that accepts, and
         removes the entries of unavailable nodes.
         """
-        transfer = migration.packed(runner)
+        transfer = migration.serialize_room(runner)
         bytes_max = self._environment.hub.config.rooms.move_bytes_max
         if len(runner.call("save", function=lambda: msgspec.msgpack.encode(transfer))) > bytes_max:
             raise errors.LimitExceeded(f"its state exceeds {bytes_max} bytes (rooms.move_bytes_max)")
@@ -312,7 +312,7 @@ class RoomHost:
             if table.get(key) is value:
                 del table[key]
 
-        hub.wheel.after(MIGRATED_TTL_FACTOR * hub.config.rooms.nodes_timeout_s, expire)
+        hub.wheel.call_later(MIGRATED_TTL_FACTOR * hub.config.rooms.nodes_timeout_s, expire)
 
 
 def _listing_of(runner: RoomRunner) -> RoomListing:
@@ -325,7 +325,7 @@ def _listing_of(runner: RoomRunner) -> RoomListing:
 def _matches(runner: RoomRunner, find: FindRequest) -> bool:
     room = runner.room
     criteria = find.wish
-    if runner.kind.pattern != criteria.room or runner.code or runner.closing or find.session in runner.occupants:
+    if runner.room_type.pattern != criteria.room or runner.code or runner.closing or find.session in runner.occupants:
         return False
     if any(
         name not in room.properties or room.properties[name] != value for name, value in criteria.properties.items()

@@ -75,7 +75,7 @@ class RoomManager:
         self.gateway = RoomGateway(hub, channels, nodes)
         self.procedures = RoomProcedures(hub, self.gateway, nodes, classes)
 
-        hub.guards[rooms.PREFIX] = _check_access
+        hub.system_procedure_guards[rooms.PREFIX] = _check_access
         hub.push_handlers[rooms.INPUT] = self.gateway.input
         hub.hooks.add(self.gateway)
 

@@ -33,7 +33,10 @@ async def survey(nodes: RoomTransport, realm: str, find: FindRequest, require_al
     Nodes that do not respond are normally left out. If ``require_all`` is true, a connected node that times out causes
     an error instead, because it may be running the requested room.
     """
-    requests = {node: Deferred.fromCoroutine(nodes.request(node, realm, find, FindResponse)) for node in nodes.all()}
+    requests = {
+        node: Deferred.fromCoroutine(nodes.request(node, realm, find, FindResponse))
+        for node in nodes.node_ids_by_mask()
+    }
     responses = {}
     for node, (_, answer) in zip(requests, await DeferredList(requests.values(), consumeErrors=True), strict=True):
         if not isinstance(answer, Failure):

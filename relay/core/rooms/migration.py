@@ -9,7 +9,7 @@ from relay.core.rooms.runner import RoomRunner
 from relay.rooms import Member
 
 
-def packed(runner: RoomRunner) -> PrepareMigration:
+def serialize_room(runner: RoomRunner) -> PrepareMigration:
     """Serialize a stopped room. Raises ``RelayError`` if the application's code fails."""
     room = runner.room
     now = runner.environment.hub.clock.seconds()
@@ -32,7 +32,7 @@ def packed(runner: RoomRunner) -> PrepareMigration:
     )
 
 
-def unpack(runner: RoomRunner, transfer: PrepareMigration) -> None:
+def restore_room(runner: RoomRunner, transfer: PrepareMigration) -> None:
     """Restore a serialized room into a new runner. Raises ``RelayError`` if the application's code fails."""
     now = runner.environment.hub.clock.seconds()
     runner.code = transfer.code
@@ -51,7 +51,7 @@ def unpack(runner: RoomRunner, transfer: PrepareMigration) -> None:
 
     def restore() -> None:
         state, saved = msgspec.json.decode(transfer.saved)
-        room.state = msgspec.convert(state, runner.kind.state, str_keys=True)
+        room.state = msgspec.convert(state, runner.room_type.state, str_keys=True)
         room.restore(saved)
 
     runner.call("restore", function=restore)

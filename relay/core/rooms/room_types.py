@@ -49,8 +49,8 @@ class RoomType:
             raise errors.ConfigError(f"rooms.classes: {room_class!r} is not a subclass of relay.rooms.Room")
         self.room_class: type[Room] = room_class
         self.pattern = room_class.pattern
-        self.views = room_class.view is not Room.view
-        self.answers = room_class.asked is not Room.asked
+        self.has_views = room_class.view is not Room.view
+        self.handles_requests = room_class.asked is not Room.asked
         problem = _find_problem(room_class)
         if problem:
             raise errors.ConfigError(f"the room {room_class.__name__}: {problem}")

@@ -19,7 +19,7 @@ from twisted.internet.interfaces import IDelayedCall
 from relay import errors
 from relay.core.rooms import messages
 from relay.core.rooms.room_types import RoomType
-from relay.core.rooms.snapshots import MemberState, SnapshotEncoder, plain
+from relay.core.rooms.snapshots import MemberState, SnapshotEncoder, to_json_state
 from relay.core.rooms.transport import RoomTransport
 from relay.rooms import Grid, Member, Room
 from relay.util.call_timing import CallTimer
@@ -72,7 +72,7 @@ class RoomRunner:
     ) -> None:
         """Create the application's room object. Raises ``RelayError`` if its constructor fails."""
         self.environment = environment
-        self.kind = kind
+        self.room_type = kind
         self.realm = realm
         self.name = name
         self.code = ""
@@ -108,17 +108,17 @@ class RoomRunner:
         other exception is logged and raised as ``InternalError``.
         """
         operations = self.environment.operations
-        label = f"{self.kind.room_class.__name__}.{method}"
+        label = f"{self.room_type.room_class.__name__}.{method}"
         started = operations.now()
         try:
             return (function or getattr(self.room, method))(*argument)
         except APPLICATION_EXCEPTIONS as error:
             if isinstance(error, errors.RelayError) and method in ("created", "admit", "asked"):
                 raise
-            operations.failed(label, "the room's")
+            operations.record_failure(label, "the room's")
             raise errors.InternalError("the room failed") from None
         finally:
-            operations.spent(label, operations.now() - started)
+            operations.record_duration(label, operations.now() - started)
 
     def notify(self, method: str, *argument: object, function: Callable[..., Any] | None = None) -> None:
         """Call a method of the room like ``call``, but ignore its result and only log its failure."""
@@ -137,7 +137,7 @@ class RoomRunner:
         """
         criteria = match.wish
         room = self.room
-        room_class = self.kind.room_class
+        room_class = self.room_type.room_class
         if match.session in self.occupants:
             raise errors.Conflict(f"this session is in {self.name} already")
 
@@ -219,7 +219,7 @@ class RoomRunner:
     def start(self) -> None:
         """Schedule the next step, keeping a fixed rate from the room's creation."""
         clock = self.environment.hub.clock
-        rate = self.kind.room_class.rate
+        rate = self.room_type.room_class.rate
         now = clock.seconds() - self.started_at
         self._next_tick = max(self._next_tick + 1, math.floor(now * rate) + 1)
         self._next = clock.callLater(self._next_tick / rate - now, self.step)
@@ -244,7 +244,7 @@ class RoomRunner:
         self.stop()
         self.start()
 
-        room_class = self.kind.room_class
+        room_class = self.room_type.room_class
         now = self.environment.hub.clock.seconds()
         for occupant in list(self.occupants.values()):
             if occupant.session not in self.occupants:
@@ -270,7 +270,7 @@ class RoomRunner:
         """Validate a player's latest input and pass it to the room. The application's exceptions propagate."""
         occupant.applied_seq = occupant.seq
         try:
-            value = msgspec.convert(occupant.value, self.kind.input)
+            value = msgspec.convert(occupant.value, self.room_type.input)
         except msgspec.ValidationError as error:
             self._send_event(occupant, rooms.EVENT, BAD_INPUT, str(error))
         else:
@@ -283,11 +283,11 @@ class RoomRunner:
         The exception is then raised again.
         """
         room = self.room
-        room_class = self.kind.room_class
+        room_class = self.room_type.room_class
         hub = self.environment.hub
         includes_spectators = self.closing or not self.tick % math.ceil(room_class.rate / room_class.spectator_rate)
         snapshots = SnapshotEncoder(self.name, self.tick, now, not room_class.changes)
-        shared_view = None if self.kind.views else plain(room.state)
+        shared_view = None if self.room_type.has_views else to_json_state(room.state)
         self.grids.clear()
 
         repeats: list[tuple[str, Message]] = []
@@ -297,7 +297,9 @@ class RoomRunner:
             if member.away or (member.spectator and not includes_spectators) or occupant.session not in self.occupants:
                 continue
             try:
-                message = snapshots.of(occupant, plain(room.view(member)) if shared_view is None else shared_view)
+                message = snapshots.encode_for(
+                    occupant, to_json_state(room.view(member)) if shared_view is None else shared_view
+                )
                 if message is not None and occupant.session in self.occupants:
                     if self.closing:
                         message.flags = 0  # the final snapshot must be sent reliably

@@ -68,7 +68,7 @@ class MemberState:
             self.sent = {sent_tick: state for sent_tick, state in self.sent.items() if sent_tick >= tick}
 
 
-def plain(state: object) -> State:
+def to_json_state(state: object) -> State:
     """Return a copy of ``state`` made of JSON types. Raises ``TypeError`` if that is not possible."""
     converted = msgspec.to_builtins(state, str_keys=True)
     if type(converted) is not dict:
@@ -89,7 +89,7 @@ class SnapshotEncoder:
         self._whole = whole
         self._cache: dict[tuple[int, int], tuple[msgspec.Raw, list[tuple[str, ...]], object]] = {}
 
-    def of(self, occupant: MemberState, view: State) -> Message | None:
+    def encode_for(self, occupant: MemberState, view: State) -> Message | None:
         """Return the snapshot message for a member, or None if its client is up to date."""
         sent = occupant.sent
         old = sent.get(occupant.base)

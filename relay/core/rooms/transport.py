@@ -53,7 +53,7 @@ class RoomTransport:
         self._hub = hub
         self._components = parts
 
-    def all(self) -> dict[int, int]:
+    def node_ids_by_mask(self) -> dict[int, int]:
         """Return a mapping from node bit to node number, for this node and each reachable node that supports rooms."""
         remote_nodes = self._hub.remote_nodes
         if remote_nodes is None:
@@ -63,7 +63,7 @@ class RoomTransport:
 
     def ranked(self, key: str) -> list[int]:
         """Order the nodes by rendezvous hashing of ``key``. Nodes that see the same cluster get the same order."""
-        node_ids = self.all()
+        node_ids = self.node_ids_by_mask()
         return sorted(node_ids, key=lambda node: blake2b(f"{node_ids[node]} {key}".encode(), digest_size=8).digest())
 
     def to_room(self, node: NodeMask, session: Session, room: str, message: Message) -> None:
@@ -107,7 +107,7 @@ class RoomTransport:
             return result
 
         remote_nodes = self._hub.remote_nodes
-        if remote_nodes is None or node not in self.all():
+        if remote_nodes is None or node not in self.node_ids_by_mask():
             raise errors.NoReceiver("the node of the room cannot be reached", temporary=True)
         message = Message(kinds.PULL, "room", msgspec.msgpack.encode(request), kinds.MSGPACK)
         reply: Deferred[Message | None] = Deferred()
@@ -120,7 +120,7 @@ class RoomTransport:
         timeout_error = errors.DeadlineExceeded(
             f"a node has not answered within {timeout_s:g} s (rooms.nodes_timeout_s)"
         )
-        timer = self._hub.wheel.after(timeout_s, lambda: on_reply(Failure(timeout_error)))
+        timer = self._hub.wheel.call_later(timeout_s, lambda: on_reply(Failure(timeout_error)))
         cancel_call = remote_nodes.pull(node, realm, Target(internode.ROOM, node=node), message, None, on_reply)
         try:
             received = await reply

@@ -29,7 +29,7 @@ SELECTION_FIELDS: Final = frozenset((kinds.PROVIDER, kinds.LABEL, kinds.ORDERING
 """The fields with which a caller can restrict the choice of provider."""
 
 
-def variant(kind: str, value: str, key: str) -> str:
+def subset_key(kind: str, value: str, key: str) -> str:
     """Return the key under which a subset of a procedure's providers is announced to other nodes.
 
     ``key`` identifies the procedure. If ``kind`` is ``BOUND``, the subset is the provider bound to the ordering key
@@ -41,11 +41,11 @@ def variant(kind: str, value: str, key: str) -> str:
 
 
 def plain_key(key: str) -> str:
-    """Return the procedure key from a ``variant``. A plain key is returned unchanged."""
+    """Return the procedure key from a ``subset_key``. A plain key is returned unchanged."""
     return key.rpartition("\0")[2]
 
 
-def choose(
+def choose_provider(
     procedure: Procedure, message: Message, random: Callable[[], float], declined_by: Sequence[Session] = ()
 ) -> Registration | None:
     """Choose an available provider for a call, or return None if there is none.
@@ -61,14 +61,16 @@ def choose(
         only = procedure.providers[0]
         if only.session in declined_by:
             return None
-        reachable = only.session.peer is not None or only.session.awaited
+        reachable = only.session.peer is not None or only.session.is_reconnect_expected
         return only if reachable and only.pending < only.pending_max else None
 
-    key, providers = (procedure.key, procedure.providers) if message.fields is None else narrowed(procedure, message)
+    key, providers = (
+        (procedure.key, procedure.providers) if message.fields is None else eligible_providers(procedure, message)
+    )
     provider_id = message.get(kinds.PROVIDER)
     available = [
         provider
-        for provider in present(providers)
+        for provider in reachable_providers(providers)
         if provider.pending < provider.pending_max
         and (provider_id is None or provider.session.id == provider_id)
         and provider.session not in declined_by
@@ -94,26 +96,26 @@ def choose(
             return _choose_by_hash(available, message.get(kinds.ORDERING_KEY, ""))
 
 
-def narrowed(procedure: Procedure, message: Message) -> tuple[str, Sequence[Registration]]:
+def eligible_providers(procedure: Procedure, message: Message) -> tuple[str, Sequence[Registration]]:
     """Return the providers that may handle ``message``, given its ordering key or label.
 
     Also return the key under which those providers are announced to other nodes.
     """
     key = message.get(kinds.ORDERING_KEY)
     label = message.get(kinds.LABEL)
-    if key in procedure.bound and message.get(kinds.PROVIDER) is None:
-        return variant(BOUND, key, procedure.key), (procedure.bound[key],)
+    if key in procedure.sticky_providers and message.get(kinds.PROVIDER) is None:
+        return subset_key(BOUND, key, procedure.key), (procedure.sticky_providers[key],)
     if label is None:
         return procedure.key, procedure.providers
-    return variant(LABELLED, label, procedure.key), [
+    return subset_key(LABELLED, label, procedure.key), [
         provider for provider in procedure.providers if label in provider.labels
     ]
 
 
-def present(providers: Sequence[Registration]) -> Sequence[Registration]:
+def reachable_providers(providers: Sequence[Registration]) -> Sequence[Registration]:
     """Return the connected providers or, if there are none, those that are about to reconnect."""
     available = [provider for provider in providers if provider.session.peer is not None]
-    return available or [provider for provider in providers if provider.session.awaited]
+    return available or [provider for provider in providers if provider.session.is_reconnect_expected]
 
 
 def _choose_weighted(available: Sequence[Registration]) -> Registration:
@@ -124,11 +126,11 @@ def _choose_weighted(available: Sequence[Registration]) -> Registration:
     best = available[0]
     total = 0
     for provider in available:
-        provider.current += provider.weight
+        provider.current_weight += provider.weight
         total += provider.weight
-        if provider.current > best.current:
+        if provider.current_weight > best.current_weight:
             best = provider
-    best.current -= total
+    best.current_weight -= total
     return best
 
 
@@ -141,7 +143,7 @@ def _choose_by_hash(available: Sequence[Registration], key: str) -> Registration
     return max(available, key=score)
 
 
-def share(policy: str, providers: Sequence[Registration]) -> int:
+def advertised_weight(policy: str, providers: Sequence[Registration]) -> int:
     """Return the number that other nodes use to compare these providers with their own when they route a call.
 
     Its meaning depends on the policy. For ``weighted``, it is the providers' total weight. For ``first`` and ``last``,

@@ -1,7 +1,7 @@
 """Registers procedures and routes calls and replies between callers and providers.
 
 A procedure exists while it has providers. A literal name takes precedence over patterns, and among patterns the one
-with the most literal segments wins. Handlers in this node (``Hub.local``) take precedence over sessions in every realm.
+with the most literal segments wins. Handlers in this node (``Hub.local_providers``) take precedence over sessions in every realm.
 """
 
 from __future__ import annotations
@@ -15,9 +15,17 @@ from msgspec import structs
 
 from relay import errors
 from relay.core.authorization import authorize
-from relay.core.internode.outbound import NOT_CONNECTED, targets
-from relay.core.realm import Procedure, Registration, key_of
-from relay.core.rpc.load_balancing import BOUND, POLICIES, check_policy, choose, narrowed, present, share
+from relay.core.internode.outbound import NOT_CONNECTED, resolve_receivers
+from relay.core.realm import Procedure, Registration, procedure_key
+from relay.core.rpc.load_balancing import (
+    BOUND,
+    POLICIES,
+    advertised_weight,
+    check_policy,
+    choose_provider,
+    eligible_providers,
+    reachable_providers,
+)
 from relay.core.rpc.pending_calls import (
     REQUEST_FLAGS,
     HandlerCall,
@@ -58,37 +66,37 @@ def _try_next_provider(
     """Pass a declined call to another local provider, or failing that to another node."""
     registration = pending.registration
     assert registration is not None
-    pending.passed += (pending.provider,)
+    pending.declined_by += (pending.provider,)
     while True:
-        candidate = choose(registration.procedure, request, random, pending.passed)
+        candidate = choose_provider(registration.procedure, request, random, pending.declined_by)
         if candidate is None:
             break
         try:
             pending.reroute(candidate)
         except errors.RelayError:
-            pending.passed += (candidate.session,)
+            pending.declined_by += (candidate.session,)
         else:
             return
 
     caller = pending.caller
     if caller is not None and hub.remote_nodes is not None:
         message = structs.replace(request, seq=pending.seq)
-        remaining_s = pending.until - hub.clock.seconds()
-        if remote.pull(caller, message, request.name, remaining_s, pending.nodes, include_local=False):
+        remaining_s = pending.deadline - hub.clock.seconds()
+        if remote.try_remote_call(caller, message, request.name, remaining_s, pending.tried_mask, include_local=False):
             pending.finish()
             return
     pending.refuse(errors.NoProvider(f"procedure {request.name}: {ALL_DECLINED}"))
 
 
 class ProcedureRouter:
-    """Handles call (``pull``), reply, error, cancel, register and unregister frames for the router."""
+    """Handles call (``route_call``), reply, error, cancel, register and unregister frames for the router."""
 
     def __init__(self, hub: Hub, random: Callable[[], float]) -> None:
         self.remote = RemoteCallRouter(hub, self)
-        self.routes = StickyRoutes(hub)
+        self.sticky_routes = StickyRoutes(hub)
         self._hub = hub
         self.random = random
-        self.running_handlers: Counter[Session] = Counter()
+        self.pending_registrations: Counter[Session] = Counter()
         """For each session, the number of register requests that are waiting for other nodes."""
         self._registered: Counter[str] = Counter()
         """The number of registrations of each name in all realms. Patterns are counted under ``ANY_PATTERN``."""
@@ -99,15 +107,15 @@ class ProcedureRouter:
 
     # --- callers --------------------------------------------------------------------------------------------------
 
-    def pull(self, session: Session, message: Message) -> None:
+    def route_call(self, session: Session, message: Message) -> None:
         """Route a call to a provider, a user's session or a handler in this node."""
         hub = self._hub
         name = message.name
         fields = message.fields
 
         # Fast path: a local handler and no other call in flight. A known name needs no validation.
-        if fields is None and not session.calls and message.seq and not message.flags:
-            handler = hub.local.get(name)
+        if fields is None and not session.outgoing_calls and message.seq and not message.flags:
+            handler = hub.local_providers.get(name)
             if handler is not None and name[0] != "$":
                 authorize(session, "call", "procedure", name)
                 self.call_local(session, message, handler, hub.config.limits.deadline_s_default)
@@ -115,20 +123,20 @@ class ProcedureRouter:
 
         if not message.seq:
             raise errors.BadBody("a call (pull) needs a seq")
-        if message.seq in session.calls:
+        if message.seq in session.outgoing_calls:
             self.name_chunk(session, message)  # for the after_message hook
-            session.calls[message.seq].further(message)
+            session.outgoing_calls[message.seq].forward_chunk(message)
             return
 
         limits = hub.config.limits
-        if len(session.calls) >= limits.pending_pulls_max:
+        if len(session.outgoing_calls) >= limits.pending_pulls_max:
             raise errors.LimitExceeded(
                 f"at most {limits.pending_pulls_max} unanswered calls per session (limits.pending_pulls_max)",
                 temporary=True,
             )
-        if session.asked_bytes + len(message.body) > limits.pending_bytes_max:
+        if session.pending_call_bytes + len(message.body) > limits.pending_bytes_max:
             raise errors.LimitExceeded(
-                f"unanswered calls hold {session.asked_bytes} bytes; at most {limits.pending_bytes_max} are allowed "
+                f"unanswered calls hold {session.pending_call_bytes} bytes; at most {limits.pending_bytes_max} are allowed "
                 "(limits.pending_bytes_max)",
                 temporary=True,
             )
@@ -136,26 +144,26 @@ class ProcedureRouter:
         if name.startswith("$"):
             self._call_builtin(session, message)
             return
-        hub.rule(name)
+        hub.channel_rule(name)
         deadline_s = limits.deadline_s_default
         if fields is not None:
             if kinds.DEADLINE_MS in fields:
                 deadline_s = min(fields[kinds.DEADLINE_MS] / 1000, limits.deadline_s_max)
             if kinds.USER in fields or kinds.SESSION in fields:
-                self.pull_session(session, message, deadline_s)
+                self.call_session(session, message, deadline_s)
                 return
             name = fields.get(kinds.PROCEDURE, name)
-            hub.rule(name)
+            hub.channel_rule(name)
 
         authorize(session, "call", "procedure", name)
         if name != message.name:
             authorize(session, "call", "procedure", message.name)  # the provider chooses its handler by this name
 
-        if hub.remote_nodes is not None and self.remote.pull(session, message, name, deadline_s):
+        if hub.remote_nodes is not None and self.remote.try_remote_call(session, message, name, deadline_s):
             return
-        handler, registration = self.find(session.realm, name, message)
+        handler, registration = self.find_provider(session.realm, name, message)
         if handler is not None:
-            self.call_local(session, hub.for_handler(message), handler, deadline_s)
+            self.call_local(session, hub.prepare_for_handler(message), handler, deadline_s)
         elif registration is not None:
             self.send_call(session, message, registration.session, registration, deadline_s)
         else:
@@ -163,7 +171,7 @@ class ProcedureRouter:
 
     def _no_provider_error(self, realm: Realm, name: str, message: Message) -> errors.RelayError:
         """Return the error for a call that no provider can take, because all are busy or because there is none."""
-        if kinds.PROVIDER not in (message.fields or ()) and self.offer(realm, name, message) is not None:
+        if kinds.PROVIDER not in (message.fields or ()) and self.summarize_providers(realm, name, message) is not None:
             return errors.LimitExceeded(f"procedure {name}: {ALL_BUSY}", temporary=True)
         label = "" if message.get(kinds.LABEL) is None else f" with the label {message.get(kinds.LABEL)}"
         return errors.NoProvider(f"no provider{label} is registered for procedure {name}")
@@ -175,7 +183,7 @@ class ProcedureRouter:
         messages by name. Overwriting the name stops a client from bypassing a hook by sending a part under another
         name.
         """
-        call = session.calls.get(message.seq)
+        call = session.outgoing_calls.get(message.seq)
         if call is not None:
             message.name = call.stream_name() or message.name
 
@@ -194,11 +202,11 @@ class ProcedureRouter:
         hub = self._hub
         name = message.name
         names.check_name(name)
-        guard = hub.guards.get(name.partition(".")[0])
+        guard = hub.system_procedure_guards.get(name.partition(".")[0])
         if guard is None or any(field in TARGET_FIELDS for field in message.fields or ()):
             raise errors.Denied(names.RESERVED)
         guard(session, name)
-        local = hub.local.get(name)
+        local = hub.local_providers.get(name)
         if local is None:
             raise errors.NoProvider(f"there is no procedure {name}", temporary=False)
 
@@ -207,33 +215,33 @@ class ProcedureRouter:
         deadline_s = limits.deadline_s_default
         if requested_ms is not None:
             deadline_s = min(requested_ms / 1000, limits.deadline_s_max)
-        self.call_local(session, hub.for_handler(message), local, deadline_s)
+        self.call_local(session, hub.prepare_for_handler(message), local, deadline_s)
 
-    def find(
+    def find_provider(
         self, realm: Realm, name: str, message: Message
     ) -> tuple[ILocalProvider, None] | tuple[None, Registration | None]:
         """Return (local handler, None) or (None, registration) for ``name``, or (None, None) if it has no provider."""
-        local = self._hub.local.get(name)
+        local = self._hub.local_providers.get(name)
         if local is not None:
             return local, None
 
         procedure = realm.procedures.get(name)
-        registration = None if procedure is None else choose(procedure, message, self.random)
+        registration = None if procedure is None else choose_provider(procedure, message, self.random)
         if registration is None and len(realm.procedure_patterns):
             for pattern in patterns_for(realm, name):
-                registration = choose(pattern, message, self.random)
+                registration = choose_provider(pattern, message, self.random)
                 if registration is not None:
                     break
-        if registration is None and self._hub.local_unknown is not None:
-            return self._hub.local_unknown, None
+        if registration is None and self._hub.fallback_provider is not None:
+            return self._hub.fallback_provider, None
         return None, registration
 
-    def offer(self, realm: Realm, name: str, message: Message) -> tuple[str, int, int] | None:
+    def summarize_providers(self, realm: Realm, name: str, message: Message) -> tuple[str, int, int] | None:
         """Summarize the local providers eligible for ``message``, for load balancing between nodes.
 
         Returns:
             None if there are no such providers. Otherwise a tuple of three values: the procedure's key, the weight of
-            the connected providers (see ``load_balancing.share``), and their number of pending calls.
+            the connected providers (see ``load_balancing.advertised_weight``), and their number of pending calls.
 
             A provider can reserve ("bind") an ordering key, and then gets all calls with that key (see
             ``sticky_routes``). For such a call, the tuple holds the time of the binding in place of the weight, and 0
@@ -245,19 +253,23 @@ class ProcedureRouter:
             candidates += patterns_for(realm, name)
 
         for procedure in candidates:
-            key, providers = narrowed(procedure, message)
+            key, providers = eligible_providers(procedure, message)
             if key.startswith(f"\n{BOUND}"):
-                return key, providers[0].keys[message.get(kinds.ORDERING_KEY)], 0
-            available = present(providers)
+                return key, providers[0].sticky_keys[message.get(kinds.ORDERING_KEY)], 0
+            available = reachable_providers(providers)
             if available:
-                return key, share(procedure.policy, available), sum(provider.pending for provider in available)
+                return (
+                    key,
+                    advertised_weight(procedure.policy, available),
+                    sum(provider.pending for provider in available),
+                )
         return None
 
-    def pull_session(self, session: Session, message: Message, deadline_s: float) -> None:
+    def call_session(self, session: Session, message: Message, deadline_s: float) -> None:
         """Call the user or session that ``message`` names. Raises ``RelayError``."""
-        if self._hub.remote_nodes is not None and self.remote.pull_session(session, message, deadline_s):
+        if self._hub.remote_nodes is not None and self.remote.try_remote_session_call(session, message, deadline_s):
             return
-        sessions = targets(session, message.fields or {}, "call", message.name)
+        sessions = resolve_receivers(session, message.fields or {}, "call", message.name)
         if not sessions:
             raise errors.NoReceiver(NOT_CONNECTED)
         # Prefer the newest connected session, and use a disconnected one only if there is no other.
@@ -273,25 +285,25 @@ class ProcedureRouter:
         deadline_s: float,
     ) -> RoutedCall:
         """Send a call to ``provider`` and start tracking it. Raises ``RelayError``."""
-        if len(provider.pending) >= self._hub.config.limits.pending_pulls_max:
+        if len(provider.incoming_calls) >= self._hub.config.limits.pending_pulls_max:
             raise errors.LimitExceeded(
-                f"the provider has {len(provider.pending)} unanswered calls, its limit (limits.pending_pulls_max)",
+                f"the provider has {len(provider.incoming_calls)} unanswered calls, its limit (limits.pending_pulls_max)",
                 temporary=True,
             )
 
-        fields = None if message.fields is None else self._hub.forwarded(message.fields, by=session)
+        fields = None if message.fields is None else self._hub.forwarded_fields(message.fields, by=session)
         flags = message.flags & REQUEST_FLAGS
         original = Message(kinds.PULL, message.name, message.body, message.codec, flags, 0, fields, session.sender)
         request = original
         if fields is not None and kinds.FILTERS in fields:
-            request = self._hub.fit(request, provider)
+            request = self._hub.adapt_filters(request, provider)
         if flags & kinds.MORE or (fields is not None and kinds.METADATA in fields):
             check_supported(provider, request)
 
         call_class = RoutedCall if self._hub.on_accepted is None else ObservedCall
         pending = call_class(self._hub, session, message.seq, provider, registration)
         if flags & kinds.MORE:
-            pending.open = message.name
+            pending.open_stream_name = message.name
         elif (
             registration is not None
             and provider.peer is not None
@@ -313,7 +325,7 @@ class ProcedureRouter:
 
     def cancel(self, session: Session, message: Message) -> None:
         """Handle a caller's cancel frame. It is ignored if the call has already finished."""
-        pending = session.calls.get(message.seq)
+        pending = session.outgoing_calls.get(message.seq)
         if pending is None:
             return
         mode = message.get(kinds.BEYOND)
@@ -328,19 +340,23 @@ class ProcedureRouter:
 
     def reply(self, session: Session, message: Message) -> None:
         """Forward a provider's reply or error to the caller."""
-        pending = session.pending.get(message.seq)
+        pending = session.incoming_calls.get(message.seq)
         if pending is None:
-            self._hub.metrics.orphans += 1
+            self._hub.metrics.orphan_replies += 1
             return
         try:
             # Fast path: most replies are final and have no fields.
-            if (message.fields is not None or message.flags) and isinstance(pending, RoutedCall) and pending.asked:
+            if (
+                (message.fields is not None or message.flags)
+                and isinstance(pending, RoutedCall)
+                and pending.kept_request
+            ):
                 if message.get(kinds.BEYOND):
-                    _try_next_provider(self._hub, self.remote, self.random, pending, pending.asked)
+                    _try_next_provider(self._hub, self.remote, self.random, pending, pending.kept_request)
                     return
                 if message.flags & kinds.MORE:
                     pending.release_request()  # the provider has started replying, so it can no longer decline
-            pending.answer(message)
+            pending.forward_reply(message)
         except errors.RelayError as error:
             # The reply is invalid, so fail the call rather than leave the caller waiting.
             pending.refuse(errors.ProviderLost(f"the provider's answer was refused: {error}"))
@@ -368,12 +384,12 @@ class ProcedureRouter:
             raise errors.LimitExceeded(
                 f"at most {limits.registrations_max} procedures per session (limits.registrations_max)"
             )
-        if name in self._hub.local:
+        if name in self._hub.local_providers:
             raise errors.Conflict(f"{name} is a procedure of the node itself")
-        if key_of(name, prefix) in session.registrations:
+        if procedure_key(name, prefix) in session.registrations:
             raise errors.Conflict(f"this session has registered {name} already")
 
-        taken_over = session.realm.procedures.get(key_of(name, prefix)) if message.get(kinds.TAKE_OVER) else None
+        taken_over = session.realm.procedures.get(procedure_key(name, prefix)) if message.get(kinds.TAKE_OVER) else None
         if taken_over is not None:
             for provider in list(taken_over.providers):
                 self.revoke(provider.session, taken_over.key, TAKEN_OVER)
@@ -383,12 +399,12 @@ class ProcedureRouter:
                 f"at most {limits.patterns_max} registered patterns per session (limits.patterns_max)"
             )
 
-        self.provide(session, name, prefix, options)
+        self.add_provider(session, name, prefix, options)
         if self._hub.remote_nodes is None:
-            self._hub.answer(session, message.seq)
+            self._hub.send_reply(session, message.seq)
         else:
-            self.running_handlers[session] += 1
-            confirm = partial(_confirm_registration, self, session, message, key_of(name, prefix))
+            self.pending_registrations[session] += 1
+            confirm = partial(_confirm_registration, self, session, message, procedure_key(name, prefix))
             self._hub.remote_nodes.when_told(confirm)
 
     def revoke(self, session: Session, key: str, reason: str) -> bool:
@@ -396,14 +412,14 @@ class ProcedureRouter:
 
         Return False if the registration does not exist or the client cannot be notified.
         """
-        if session.peer is None or session.peer.machine is None or not self.withdraw(session, key):
+        if session.peer is None or session.peer.machine is None or not self.remove_provider(session, key):
             return False
         name, _, prefix = key.partition("\n")
         fields: Fields = {kinds.BEYOND: prefix}
         session.send(Message(kinds.UNREGISTER, name, reason.encode(), kinds.TEXT, fields=fields))
         return True
 
-    def provide(
+    def add_provider(
         self, session: Session, name: str, prefix: str, options: RegisterOptions, since_ms: int | None = None
     ) -> None:
         """Add ``session`` as a provider, without checking permissions.
@@ -415,64 +431,64 @@ class ProcedureRouter:
             Conflict: If the existing providers' policy does not allow it.
         """
         realm = session.realm
-        key = key_of(name, prefix)
+        key = procedure_key(name, prefix)
         procedure = realm.procedures.get(key)
         if self._hub.remote_nodes is not None and since_ms is None:
             check_policy(name, self._hub.remote_nodes.policy(realm.name, key), options.policy)
         if procedure is None:
             procedure = realm.procedures[key] = Procedure(name, options.policy, prefix)
-            if procedure.pattern:
+            if procedure.is_pattern:
                 realm.procedure_patterns.add(name, procedure)
         else:
             check_policy(name, procedure.policy, options.policy)
 
-        since_ms = int(self._hub.wall() * 1000) if since_ms is None else since_ms
+        since_ms = int(self._hub.unix_time() * 1000) if since_ms is None else since_ms
         registration = Registration(procedure, session, options.weight, since_ms, options.concurrency, options.labels)
         procedure.providers.append(registration)
         session.registrations[key] = registration
-        session.registered_patterns += procedure.pattern
-        self._registered[ANY_PATTERN if procedure.pattern else name] += 1
+        session.registered_patterns += procedure.is_pattern
+        self._registered[ANY_PATTERN if procedure.is_pattern else name] += 1
 
-        self.routes.changed(registration)
+        self.sticky_routes.changed(registration)
         self._announce(realm, procedure)
-        if self._hub.watch is not None:
-            self._hub.watch.interest(session, procedure, prefix, True)
+        if self._hub.realm_observer is not None:
+            self._hub.realm_observer.interest(session, procedure, prefix, True)
 
     def _announce(self, realm: Realm, procedure: Procedure) -> None:
         """Announce a procedure's current weight and policy to the other nodes."""
-        shares = share(procedure.policy, procedure.providers)
+        shares = advertised_weight(procedure.policy, procedure.providers)
         realm.directory.providers_changed(realm.name, procedure.key, shares, procedure.policy)
 
     def unregister(self, session: Session, message: Message) -> None:
         """Handle a request to unregister a procedure. Calls in flight can still be answered."""
-        if not self.withdraw(session, key_of(message.name, message.get(kinds.BEYOND, ""))):
+        if not self.remove_provider(session, procedure_key(message.name, message.get(kinds.BEYOND, ""))):
             raise errors.NotFound(f"this session has not registered {message.name}")
-        self._hub.answer(session, message.seq)
+        self._hub.send_reply(session, message.seq)
 
-    def withdraw(self, session: Session, key: str) -> bool:
+    def remove_provider(self, session: Session, key: str) -> bool:
         """Remove a registration. Return False if there was none."""
         registration = session.registrations.pop(key, None)
         if registration is None:
             return False
 
         procedure = registration.procedure
-        session.registered_patterns -= procedure.pattern
-        counter_key = ANY_PATTERN if procedure.pattern else procedure.name
+        session.registered_patterns -= procedure.is_pattern
+        counter_key = ANY_PATTERN if procedure.is_pattern else procedure.name
         self._registered[counter_key] -= 1
         if not self._registered[counter_key]:
             del self._registered[counter_key]
 
         procedure.providers.remove(registration)
-        self.routes.changed(registration)
+        self.sticky_routes.changed(registration)
         realm = session.realm
         if not procedure.providers:
             del realm.procedures[key]
-            if procedure.pattern:
+            if procedure.is_pattern:
                 realm.procedure_patterns.remove(procedure.name, procedure)
 
         self._announce(realm, procedure)
-        if self._hub.watch is not None:
-            self._hub.watch.interest(session, procedure, procedure.prefix, False)
+        if self._hub.realm_observer is not None:
+            self._hub.realm_observer.interest(session, procedure, procedure.prefix, False)
         return True
 
     # --- disconnects ----------------------------------------------------------------------------------------------
@@ -483,32 +499,32 @@ class ProcedureRouter:
         These are the calls among the last ``unsent`` frames queued for the provider. Each caller receives an error
         which says that its call was not executed.
         """
-        for pending in list(provider.pending.values()):
+        for pending in list(provider.incoming_calls.values()):
             assert isinstance(pending, RoutedCall)
-            if pending.index > provider.sent - unsent:
+            if pending.frame_number > provider.sent - unsent:
                 self._fail_unsent(provider, pending)
 
-    def lost(self, provider: Session) -> None:
+    def fail_calls_to(self, provider: Session) -> None:
         """Fail all calls to a provider that did not reconnect in time.
 
         Calls made while the provider was disconnected were not executed. The outcome of the other calls is unknown.
         """
-        for pending in list(provider.pending.values()):
+        for pending in list(provider.incoming_calls.values()):
             assert isinstance(pending, RoutedCall)
-            if provider.peer is None and pending.index > provider.handed:
+            if provider.peer is None and pending.frame_number > provider.possibly_sent:
                 self._fail_unsent(provider, pending)
             else:
                 pending.refuse(errors.ProviderLost())
 
     def _fail_unsent(self, provider: Session, pending: RoutedCall) -> None:
-        provider.withdraw(pending.index, pending.provider_seq)
+        provider.cancel_unsent_call(pending.frame_number, pending.provider_seq)
         pending.refuse(errors.NoProvider("the provider disconnected before the call was sent", outcome="not_done"))
 
-    def forget(self, caller: Session) -> None:
+    def cancel_calls_from(self, caller: Session) -> None:
         """Cancel the calls of a session that has ended."""
-        calls: list[PendingCall] = list(caller.calls.values())
+        calls: list[PendingCall] = list(caller.outgoing_calls.values())
         for pending in calls:
-            pending.forget()
+            pending.abandon()
 
 
 def _confirm_registration(procedures: ProcedureRouter, session: Session, message: Message, key: str) -> None:
@@ -516,37 +532,37 @@ def _confirm_registration(procedures: ProcedureRouter, session: Session, message
 
     The request fails if the policy is ``single`` and a simultaneous registration on another node takes precedence.
     """
-    procedures.running_handlers[session] -= 1
-    if not procedures.running_handlers[session]:
-        del procedures.running_handlers[session]
+    procedures.pending_registrations[session] -= 1
+    if not procedures.pending_registrations[session]:
+        del procedures.pending_registrations[session]
 
     hub = session.hub
     registration = session.registrations.get(key)
     is_exclusive = registration is not None and registration.procedure.policy == "single"
     if is_exclusive and hub.remote_nodes is not None and hub.remote_nodes.prevails(session.realm.name, key):
-        procedures.withdraw(session, key)
-        hub.refuse(session, message, errors.Conflict(f"{message.name} was just registered on another node"))
+        procedures.remove_provider(session, key)
+        hub.send_error(session, message, errors.Conflict(f"{message.name} was just registered on another node"))
     else:
-        hub.answer(session, message.seq)
+        hub.send_reply(session, message.seq)
 
 
 def patterns_for(realm: Realm, name: str) -> list[Procedure]:
     """Return the pattern procedures that match ``name``, most specific first."""
     matching = (procedure for procedure in realm.procedure_patterns.match(name) if name.startswith(procedure.prefix))
-    return sorted(matching, key=lambda procedure: width(procedure.key))
+    return sorted(matching, key=lambda procedure: specificity_key(procedure.key))
 
 
-def width(key: str) -> tuple[bool, int, tuple[int, bool, int], list[bool]]:
+def specificity_key(key: str) -> tuple[bool, int, tuple[int, bool, int], list[bool]]:
     """Return a sort key that puts more specific procedure keys first.
 
     Exact names sort before patterns. Patterns are sorted by the length of their prefix, longest first, and then by
-    ``breadth``. If two patterns are still equal, the one that has a literal segment earlier comes first.
+    ``pattern_sort_key``. If two patterns are still equal, the one that has a literal segment earlier comes first.
     """
     name, _, prefix = key.partition("\n")
-    return names.is_pattern(name), -len(prefix), breadth(name), [segment == "*" for segment in name.split(".")]
+    return names.is_pattern(name), -len(prefix), pattern_sort_key(name), [segment == "*" for segment in name.split(".")]
 
 
-def breadth(pattern: str) -> tuple[int, bool, int]:
+def pattern_sort_key(pattern: str) -> tuple[int, bool, int]:
     """Return a sort key for patterns: most literal segments first, then those without ``**``, then the longest."""
     segments = pattern.split(".")
     literals = sum(segment not in ("*", "**") for segment in segments)

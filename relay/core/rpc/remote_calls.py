@@ -20,8 +20,14 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 
 from relay import errors
-from relay.core.hub import FORWARDED
-from relay.core.internode.outbound import NOT_CONNECTED, addressed, sessions_of, target_of, targets
+from relay.core.hub import FORWARDED_FIELDS
+from relay.core.internode.outbound import (
+    NOT_CONNECTED,
+    resolve_receivers,
+    resolve_remote_target,
+    sessions_of,
+    target_of,
+)
 from relay.core.rpc.pending_calls import REQUEST_FLAGS, PendingCall, RoutedCall, check_supported, may_decline
 from relay.wire import internode, kinds
 from relay.wire.internode import Target
@@ -39,7 +45,7 @@ CANCEL_S: Final = 5.0
 
 This is a fallback: the caller's node normally cancels the call at the deadline.
 """
-FORWARDED_TO_NODES: Final = FORWARDED | {kinds.PROVIDER}
+FORWARDED_TO_NODES: Final = FORWARDED_FIELDS | {kinds.PROVIDER}
 
 
 class CallPlan(msgspec.Struct, frozen=True, gc=False):
@@ -64,10 +70,10 @@ class OutboundRemoteCall(PendingCall):
 
     Attributes:
         message: The call as the client sent it.
-        tried: A bitmask of the nodes that were asked, or are known to have no provider.
+        tried_mask: A bitmask of the nodes that were asked, or are known to have no provider.
     """
 
-    __slots__ = ("_open", "_started", "_stop", "message", "plan", "tried")
+    __slots__ = ("_open", "_send_or_cancel", "_started", "message", "plan", "tried_mask")
 
     caller: Session
 
@@ -75,11 +81,11 @@ class OutboundRemoteCall(PendingCall):
         super().__init__(session.hub, session, message.seq)
         self.message = message
         self.plan = plan
-        self.tried = tried
+        self.tried_mask = tried
         self._started = False  # the provider has replied in part, or was sent a further chunk
         self._open = bool(message.flags & kinds.MORE)
-        self._stop: Callable[..., None] | None = None
-        session.asked_bytes += len(message.body)
+        self._send_or_cancel: Callable[..., None] | None = None
+        session.pending_call_bytes += len(message.body)
 
     def send_to(self, node_mask: NodeMask) -> None:
         """Send the call to one node. Raises ``RelayError`` if its fields cannot be forwarded."""
@@ -88,28 +94,28 @@ class OutboundRemoteCall(PendingCall):
         message = self.message
         assert remote_nodes is not None
 
-        fields = self.hub.forwarded(message.fields, FORWARDED_TO_NODES, caller)
+        fields = self.hub.forwarded_fields(message.fields, FORWARDED_TO_NODES, caller)
         flags = message.flags & REQUEST_FLAGS
         request = Message(kinds.PULL, message.name, message.body, message.codec, flags, 0, fields, caller.sender)
-        self.tried |= node_mask
-        self._stop = remote_nodes.pull(node_mask, caller.realm.name, self.plan.target, request, caller, self)
+        self.tried_mask |= node_mask
+        self._send_or_cancel = remote_nodes.pull(node_mask, caller.realm.name, self.plan.target, request, caller, self)
 
     def stream_name(self) -> str:
         return self.message.name if self._open else ""
 
-    def further(self, message: Message) -> None:
+    def forward_chunk(self, message: Message) -> None:
         """Forward the next chunk to the same provider."""
         if not self._open:
-            super().further(message)
-        fields = self.hub.forwarded(message.fields, by=self.caller)
+            super().forward_chunk(message)
+        fields = self.hub.forwarded_fields(message.fields, by=self.caller)
         flags = message.flags & REQUEST_FLAGS
         self._open = bool(flags & kinds.MORE)
         self._started = True
-        assert self._stop is not None
+        assert self._send_or_cancel is not None
         chunk = Message(
             kinds.PULL, self.message.name, message.body, message.codec, flags, 0, fields, self.caller.sender
         )
-        self._stop(chunk)
+        self._send_or_cancel(chunk)
 
     def __call__(self, reply: Message | None) -> None:
         """Handle a response from the other node. None means that the node was lost."""
@@ -134,20 +140,20 @@ class OutboundRemoteCall(PendingCall):
 
         self._started = True
         try:
-            self.answer(reply)
+            self.forward_reply(reply)
         except errors.RelayError as error:
             self.refuse(errors.ProviderLost(f"the provider's answer was refused: {error}"))
 
     def finish(self) -> None:
         """Mark the call as done and remove it from the caller's table."""
         if not self.done:
-            self.caller.asked_bytes -= len(self.message.body)
+            self.caller.pending_call_bytes -= len(self.message.body)
         super().finish()
 
     def stop_provider(self) -> None:
         """Cancel the call on the other node."""
-        if self._stop is not None:
-            self._stop()
+        if self._send_or_cancel is not None:
+            self._send_or_cancel()
 
 
 class InboundRemoteCall(RoutedCall):
@@ -161,17 +167,17 @@ class InboundRemoteCall(RoutedCall):
         super().__init__(hub, None, 0, provider, registration)
         self._reply = reply
 
-    def to_caller(self, message: Message) -> None:
+    def send_to_caller(self, message: Message) -> None:
         """Send a response to the caller's node."""
         self._reply(message)
 
     def __call__(self, part: Message | None = None) -> None:
         """Forward the next chunk, or cancel the call if ``part`` is None. An unsendable chunk fails the call."""
         if part is None:
-            self.forget()
+            self.abandon()
             return
         try:
-            self.further(part)
+            self.forward_chunk(part)
         except errors.RelayError as error:
             self.abort(error)
 
@@ -201,7 +207,7 @@ class RemoteCallRouter:
         self._hub = hub
         self._procedures = procedures
 
-    def pull(
+    def try_remote_call(
         self,
         session: Session,
         message: Message,
@@ -219,10 +225,10 @@ class RemoteCallRouter:
         remote_nodes = self._hub.remote_nodes
         realm = session.realm
         assert remote_nodes is not None
-        if name in self._hub.local:
+        if name in self._hub.local_providers:
             return False
 
-        local_offer = self._procedures.offer(realm, name, message) if include_local else None
+        local_offer = self._procedures.summarize_providers(realm, name, message) if include_local else None
         if message.flags & kinds.MORE and local_offer is not None and not remote_nodes.knows(internode.PARTS):
             return False
         node_mask = remote_nodes.choose(realm.name, name, local_offer, message, tried_mask)
@@ -236,7 +242,7 @@ class RemoteCallRouter:
         target = Target(internode.PROCEDURE, procedure, deadline_ms=int(deadline_s * 1000))
         return CallPlan(self, target, deadline_s, include_local)
 
-    def pull_session(self, session: Session, message: Message, deadline_s: float) -> bool:
+    def try_remote_session_call(self, session: Session, message: Message, deadline_s: float) -> bool:
         """Call a user or session on another node. Return False if the target is local or cannot be found."""
         remote_nodes = self._hub.remote_nodes
         fields = message.fields
@@ -244,7 +250,7 @@ class RemoteCallRouter:
         if fields.get(kinds.SESSION, "") in self._hub.sessions:
             return False
         target = target_of(session, message, "call")
-        if target.what == internode.USER and targets(session, fields, "call", message.name):
+        if target.what == internode.USER and resolve_receivers(session, fields, "call", message.name):
             return False
 
         hosts_mask = remote_nodes.find(session.realm.name, target)
@@ -269,15 +275,15 @@ class RemoteCallRouter:
         assert remote_nodes is not None
 
         name = plan.target.name
-        local_offer = self._procedures.offer(realm, name, message) if plan.include_local else None
-        node_mask = remote_nodes.choose(realm.name, name, local_offer, message, call.tried)
+        local_offer = self._procedures.summarize_providers(realm, name, message) if plan.include_local else None
+        node_mask = remote_nodes.choose(realm.name, name, local_offer, message, call.tried_mask)
         if node_mask:
             call.send_to(node_mask)
-        elif local_offer is None and not (plan.include_local and self._hub.local_unknown is not None):
+        elif local_offer is None and not (plan.include_local and self._hub.fallback_provider is not None):
             return False
         else:
             call.finish()
-            self._call_locally(call.caller, message, name, plan.deadline_s, call.tried)
+            self._call_locally(call.caller, message, name, plan.deadline_s, call.tried_mask)
         return True
 
     def _retry_session(self, call: OutboundRemoteCall) -> bool:
@@ -289,12 +295,12 @@ class RemoteCallRouter:
         if self._is_local(session, target):
             call.finish()
             try:
-                self._procedures.pull_session(session, call.message, call.plan.deadline_s)
+                self._procedures.call_session(session, call.message, call.plan.deadline_s)
             except errors.RelayError as error:
-                self._hub.refuse(session, call.message, error)
+                self._hub.send_error(session, call.message, error)
             return True
 
-        hosts_mask = remote_nodes.find(session.realm.name, target, call.tried)
+        hosts_mask = remote_nodes.find(session.realm.name, target, call.tried_mask)
         if hosts_mask:
             first_host_mask = hosts_mask & -hosts_mask
             call.send_to(first_host_mask)
@@ -310,16 +316,16 @@ class RemoteCallRouter:
     ) -> None:
         """Fall back to a local provider after a remote node turned out to have none."""
         try:
-            local, registration = self._procedures.find(session.realm, name, message)
+            local, registration = self._procedures.find_provider(session.realm, name, message)
             if local is not None:
-                self._procedures.call_local(session, self._hub.for_handler(message), local, deadline_s)
+                self._procedures.call_local(session, self._hub.prepare_for_handler(message), local, deadline_s)
             elif registration is not None:
                 call = self._procedures.send_call(session, message, registration.session, registration, deadline_s)
-                call.nodes = tried_mask
+                call.tried_mask = tried_mask
             else:
                 raise errors.NoProvider(f"no provider is registered for procedure {name}")
         except errors.RelayError as error:
-            self._hub.refuse(session, message, error)
+            self._hub.send_error(session, message, error)
 
     def _start_call(
         self, session: Session, message: Message, plan: CallPlan, node_mask: NodeMask, tried_mask: NodeMask = 0
@@ -344,18 +350,18 @@ class RemoteCallRouter:
         hub = self._hub
         registration = None
         if target.what == internode.PROCEDURE:
-            _, registration = self._procedures.find(realm, target.name, message)
+            _, registration = self._procedures.find_provider(realm, target.name, message)
             if registration is None:
                 raise errors.NoProvider(f"no provider is registered for procedure {target.name}")
             provider = registration.session
         else:
-            sessions = addressed(hub, realm, target, "call", message.name)
+            sessions = resolve_remote_target(hub, realm, target, "call", message.name)
             if not sessions:
                 raise errors.NoReceiver(NOT_CONNECTED)
             provider = next((session for session in sessions if session.peer is not None), sessions[0])
-        if len(provider.pending) >= hub.config.limits.pending_pulls_max:
+        if len(provider.incoming_calls) >= hub.config.limits.pending_pulls_max:
             raise errors.LimitExceeded(
-                f"the provider has {len(provider.pending)} unanswered calls, its limit (limits.pending_pulls_max)",
+                f"the provider has {len(provider.incoming_calls)} unanswered calls, its limit (limits.pending_pulls_max)",
                 temporary=True,
             )
 
@@ -364,14 +370,14 @@ class RemoteCallRouter:
         if fields is not None and names_provider:
             fields = {number: value for number, value in fields.items() if number != kinds.PROVIDER} or None
         original = msgspec.structs.replace(message, fields=fields)
-        request = hub.fit(original, provider)
+        request = hub.adapt_filters(original, provider)
         if message.flags & kinds.MORE or (fields is not None and kinds.METADATA in fields):
             check_supported(provider, request)
 
         call_class = InboundRemoteCall if hub.on_accepted is None else ObservedInboundCall
         pending = call_class(hub, provider, registration, reply)
         if message.flags & kinds.MORE:
-            pending.open = message.name
+            pending.open_stream_name = message.name
         elif registration is not None and not names_provider and may_decline(provider):
             pending.keep_request(original, 0.0)
 

@@ -17,7 +17,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Final
 
 from relay import errors
-from relay.core.sessions.rights import notify
+from relay.core.sessions.rights import notify_revoked
 from relay.wire import kinds
 
 if TYPE_CHECKING:
@@ -38,11 +38,11 @@ class RivalProviders:
     def resolve(self) -> None:
         """Start resolving conflicts. Call this when a node has reconnected and announced its providers."""
         if self._remove_losers(is_second_step=False):
-            self._hub.wheel.after(STEP_S, self._run_second_step)
+            self._hub.wheel.call_later(STEP_S, self._run_second_step)
 
     def _run_second_step(self) -> None:
         if self._remove_losers(is_second_step=True):
-            self._hub.wheel.after(STEP_S, self._run_second_step)
+            self._hub.wheel.call_later(STEP_S, self._run_second_step)
 
     def _remove_losers(self, *, is_second_step: bool) -> bool:
         """Remove the local providers that lose a conflict. ``is_second_step`` is False in the first step.
@@ -62,9 +62,9 @@ class RivalProviders:
                 session = procedure.providers[0].session
                 loses = session.peer is None or (is_second_step and remote_nodes.prevails(realm.name, key))
                 if loses and not migrations.in_transit(session):
-                    self._procedures.withdraw(session, key)
+                    self._procedures.remove_provider(session, key)
                     error = errors.Conflict(f"{procedure.name} was also registered on another node during a partition")
-                    notify(session, kinds.UNREGISTER, procedure.name, error, procedure.prefix)
+                    notify_revoked(session, kinds.UNREGISTER, procedure.name, error, procedure.prefix)
                 elif loses or not is_second_step:
                     has_open_conflict = True
         return has_open_conflict

@@ -4,7 +4,7 @@
     register with {"labels": ["canary"]}                ─▶ calls with that label go to providers that have it
 
 Each label and key is announced to other nodes as a separate procedure, under a name built by
-``load_balancing.variant``.
+``load_balancing.subset_key``.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ import msgspec
 from zope.interface import implementer
 
 from relay import errors
-from relay.core.rpc.load_balancing import BOUND, LABELLED, share, variant
+from relay.core.rpc.load_balancing import BOUND, LABELLED, advertised_weight, subset_key
 from relay.interfaces import ILocalProvider, IResponder
 from relay.wire import kinds
 from relay.wire.handshake import read
@@ -43,8 +43,8 @@ class StickyRoutes:
 
     def __init__(self, hub: Hub) -> None:
         self._hub = hub
-        hub.guards[NAMESPACE] = _allow_all
-        hub.local |= {f"{NAMESPACE}.bind": self, f"{NAMESPACE}.unbind": self}
+        hub.system_procedure_guards[NAMESPACE] = _allow_all
+        hub.local_providers |= {f"{NAMESPACE}.bind": self, f"{NAMESPACE}.unbind": self}
 
     def pull(self, session: Session, message: Message, answer: IResponder) -> None:
         """Bind or unbind a key for the calling provider."""
@@ -55,7 +55,7 @@ class StickyRoutes:
                 raise errors.NotFound(f"this session has not registered {route.procedure}")
             if message.name.endswith(".bind"):
                 self._bind(registration, route.key, answer)
-            elif route.key in registration.keys:
+            elif route.key in registration.sticky_keys:
                 self.unbind(registration, route.key)
                 self._when_announced(lambda: answer.reply(b"", kinds.RAW))
             else:
@@ -72,16 +72,18 @@ class StickyRoutes:
         procedure = registration.procedure
         session = registration.session
         realm = session.realm.name
-        name = variant(BOUND, key, procedure.key)
+        name = subset_key(BOUND, key, procedure.key)
 
         conflict = errors.Conflict(f"another provider of {procedure.name} has bound the key {key}")
-        if key not in registration.keys:
-            if key in procedure.bound or (hub.remote_nodes is not None and hub.remote_nodes.policy(realm, name)):
+        if key not in registration.sticky_keys:
+            if key in procedure.sticky_providers or (
+                hub.remote_nodes is not None and hub.remote_nodes.policy(realm, name)
+            ):
                 raise conflict
             limit = hub.config.limits.routes_max
-            if sum(len(registered.keys) for registered in session.registrations.values()) >= limit:
+            if sum(len(registered.sticky_keys) for registered in session.registrations.values()) >= limit:
                 raise errors.LimitExceeded(f"at most {limit} bound keys per session (limits.routes_max)")
-            self.bind(registration, key, int(hub.wall() * 1000))
+            self.bind(registration, key, int(hub.unix_time() * 1000))
 
         def confirm() -> None:
             if hub.remote_nodes is not None and hub.remote_nodes.prevails(realm, name):
@@ -105,27 +107,29 @@ class StickyRoutes:
         """
         procedure = registration.procedure
         realm = registration.session.realm
-        if procedure.bound.setdefault(key, registration) is registration:
-            registration.keys[key] = since_ms
-            realm.directory.providers_changed(realm.name, variant(BOUND, key, procedure.key), since_ms, "last")
+        if procedure.sticky_providers.setdefault(key, registration) is registration:
+            registration.sticky_keys[key] = since_ms
+            realm.directory.providers_changed(realm.name, subset_key(BOUND, key, procedure.key), since_ms, "last")
 
     def unbind(self, registration: Registration, key: str) -> None:
         """Stop routing calls with ``key`` to ``registration``."""
         procedure = registration.procedure
         realm = registration.session.realm
-        if registration.keys.pop(key, None) is not None:
-            del procedure.bound[key]
-            realm.directory.providers_changed(realm.name, variant(BOUND, key, procedure.key), 0, "last")
+        if registration.sticky_keys.pop(key, None) is not None:
+            del procedure.sticky_providers[key]
+            realm.directory.providers_changed(realm.name, subset_key(BOUND, key, procedure.key), 0, "last")
 
     def changed(self, registration: Registration) -> None:
         """Handle a registration that was added or removed. Announce its labels, and release any keys bound to it."""
         procedure = registration.procedure
         realm = registration.session.realm
         for label in registration.labels:
-            shares = share(procedure.policy, [provider for provider in procedure.providers if label in provider.labels])
-            name = variant(LABELLED, label, procedure.key)
+            shares = advertised_weight(
+                procedure.policy, [provider for provider in procedure.providers if label in provider.labels]
+            )
+            name = subset_key(LABELLED, label, procedure.key)
             realm.directory.providers_changed(realm.name, name, shares, procedure.policy)
-        for key in list(registration.keys):
+        for key in list(registration.sticky_keys):
             self.unbind(registration, key)
 
 

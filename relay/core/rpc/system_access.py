@@ -37,13 +37,13 @@ class SystemProcedureGuard:
     """The access check for the procedures whose first segment is ``segment``.
 
     Attributes:
-        local: Whether local clients are allowed without an explicit permission.
-        closed: The reason why the procedures are currently unavailable, or "" if they are available.
+        allows_local: Whether local clients are allowed without an explicit permission.
+        unavailable_reason: The reason why the procedures are currently unavailable, or "" if they are available.
     """
 
     def __init__(self, segment: str, local: bool, closed: str = "") -> None:
-        self.closed = closed
-        self.local = local
+        self.unavailable_reason = closed
+        self.allows_local = local
         self._prefix = f"{segment}."
         self._covers_all_realms = segment in CROSS_REALM_NAMESPACES
 
@@ -54,15 +54,15 @@ class SystemProcedureGuard:
             raise Denied(f"call of {name}: the permission `call` must name it, for example as {self._prefix}**")
         if self._covers_all_realms and session.identity.realm != REALM:
             raise Denied(f"call of {name}: it covers all realms, so the caller must belong to the realm {REALM}")
-        if self.closed:
-            raise Unavailable(self.closed)
+        if self.unavailable_reason:
+            raise Unavailable(self.unavailable_reason)
 
-    def opens_to(self, identity: Identity, peer: IPeer) -> bool:
+    def admits(self, identity: Identity, peer: IPeer) -> bool:
         """Return whether a session with ``identity`` could call any of the procedures."""
         return bool(explicit_patterns(identity.permissions, "call", self._prefix)) or self._is_local(identity, peer)
 
     def _is_local(self, identity: Identity, peer: IPeer | None) -> bool:
-        if not self.local or peer is None or not peer.local or peer.transport not in LOCAL_TRANSPORTS:
+        if not self.allows_local or peer is None or not peer.local or peer.transport not in LOCAL_TRANSPORTS:
             return False
         return identity.realm == REALM and allows_everything(identity.permissions, "call")
 

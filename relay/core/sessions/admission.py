@@ -19,14 +19,14 @@ from zope.interface import implementer
 from relay import errors
 from relay.core.authorization import authorize
 from relay.core.channels.subscription_grants import grant_for
-from relay.core.fastpath.route_cache import lane_of
+from relay.core.fastpath.route_cache import create_fast_path
 from relay.core.identity import Identity
-from relay.core.sessions.connection import CHECKING, CLOSED, OPEN, Connection, LossyConnection
+from relay.core.sessions.connection import AUTHENTICATING, CLOSED, OPEN, Connection, LossyConnection
 from relay.core.sessions.drain import Drain, GradualDisconnect
 from relay.core.sessions.manager import SessionManager
 from relay.interfaces import IAdmission, IConnection, IPeer
 from relay.util.addresses import AddressCounter, NetworkFilter
-from relay.util.log_throttle import LogThrottle, and_others
+from relay.util.log_throttle import LogThrottle, suppressed_suffix
 from relay.wire import kinds
 from relay.wire.handshake import BindOptions, Hello, RefreshOptions, SubscribeOptions, read, write
 from relay.wire.message import Message
@@ -63,7 +63,7 @@ class ConnectionAdmission:
         self.hub = hub
         self.metrics = hub.metrics
         self.router = router
-        self.lane = lane_of(hub, router)
+        self.fast_path = create_fast_path(hub, router)
         self.sessions = sessions
         self.identify = identify
         self.connections: dict[Connection, None] = {}
@@ -76,9 +76,9 @@ class ConnectionAdmission:
         self._is_stopping = False
         self.draining = Drain(self)
         self._log_throttle = LogThrottle(hub.clock)
-        router.table[kinds.BIND] = self._bind
-        router.table[kinds.REFRESH] = self._refresh
-        router.with_token = self._authenticate_token
+        router.handlers[kinds.BIND] = self._bind
+        router.handlers[kinds.REFRESH] = self._refresh
+        router.subscribe_with_token = self._authenticate_token
 
     # --- IAdmission -----------------------------------------------------------------------------------------------
 
@@ -92,7 +92,7 @@ class ConnectionAdmission:
         networks = self._networks.get(listener)
         if networks is not None and not networks.admits(address):
             return self._record_rejection(kinds.UNAUTHORIZED, address, listener)
-        if self.addresses.of(address) >= limits.connections_per_address_max:
+        if self.addresses.count_for(address) >= limits.connections_per_address_max:
             return self._record_rejection(kinds.LIMIT, address, listener)
         return 0
 
@@ -108,10 +108,10 @@ class ConnectionAdmission:
             # It was admitted before shutdown began and was still in protocol detection.
             self.hub.clock.callLater(0, connection.close, kinds.DRAIN, "the node is stopping")
         elif self.hub.remote_nodes is not None and not self.hub.remote_nodes.meeting.over:
-            connection.asked = True
+            connection.is_awaiting_admission = True
             peer.pause("meeting")
             if self.hub.migrations is not None:
-                self.hub.migrations.resumes.holds(connection, self.hub.config.timing.handshake_timeout_s)
+                self.hub.migrations.resumes.record_paused(connection, self.hub.config.timing.handshake_timeout_s)
             self.hub.remote_nodes.meeting.after(partial(self._cluster_ready, connection))
         elif self.hub.hooks.accept is not None:
             self._run_accept_hook(connection, self.hub.hooks.accept)
@@ -123,7 +123,7 @@ class ConnectionAdmission:
             return
         connection.peer.resume("meeting")
         if self.hub.hooks.accept is None:
-            connection.proceed()
+            connection.process_early_frames()
         else:
             self._run_accept_hook(connection, self.hub.hooks.accept)
 
@@ -138,16 +138,16 @@ class ConnectionAdmission:
             connection.refuse(error)
             return
         if result is None:
-            connection.proceed()
+            connection.process_early_frames()
             return
 
-        connection.asked = True
+        connection.is_awaiting_admission = True
         connection.peer.pause("accept")
 
         async def wait() -> None:
             await result
             connection.peer.resume("accept")
-            connection.proceed()
+            connection.process_early_frames()
 
         def refuse(failure: Failure) -> None:
             connection.refuse(failure.value)
@@ -171,10 +171,10 @@ class ConnectionAdmission:
                 address=peer.address or "local",
                 listener=peer.listener,
                 error=str(error),
-                others=and_others(suppressed),
+                others=suppressed_suffix(suppressed),
             )
 
-    def refused(self, peer: IPeer, text: str) -> None:
+    def log_early_close(self, peer: IPeer, text: str) -> None:
         """Log a connection that closed before it had a session."""
         log.debug(
             "connection from {address} on {listener} ends before its session: {text}",
@@ -191,7 +191,7 @@ class ConnectionAdmission:
 
     # --- the listeners --------------------------------------------------------------------------------------------
 
-    def listeners(self, listeners: tuple[Listener, ...]) -> None:
+    def set_listeners(self, listeners: tuple[Listener, ...]) -> None:
         """Load each listener's allowed and denied networks."""
         self._networks = {
             listener.label: NetworkFilter(listener.allow, listener.deny)
@@ -199,10 +199,10 @@ class ConnectionAdmission:
             if listener.allow or listener.deny
         }
 
-    def reconfigured(self) -> None:
+    def apply_rate_limits(self) -> None:
         """Apply the current rate limits to open connections."""
         for connection in self.connections:
-            connection.set_pace()
+            connection.apply_rate_limits()
 
     # --- identity of an open session ------------------------------------------------------------------------------
 
@@ -254,7 +254,7 @@ class ConnectionAdmission:
             if beyond is True and not identity.channel:
                 # The Centrifuge adapter found the claim in a token that an auth webhook or a plugin has verified.
                 identity = attrs.evolve(identity, channel=message.name)
-            grant = grant_for(session, self.sessions.rights.current(identity), message.name)
+            grant = grant_for(session, self.sessions.rights.revalidate(identity), message.name)
             prefix = "" if beyond is True else beyond
             self.router.channels.subscribe(session, message.name, options, message.seq, grant, prefix)
             return
@@ -268,7 +268,7 @@ class ConnectionAdmission:
         if not message.seq:
             return
         expires_at = session.identity.expires_at
-        expires_in_ms = None if expires_at is None else max(0, int((expires_at - self.hub.wall()) * 1000))
+        expires_in_ms = None if expires_at is None else max(0, int((expires_at - self.hub.unix_time()) * 1000))
         reply = write(kinds.REPLY, {"user": session.user, "expires_in_ms": expires_in_ms}, message.seq)
         if self.hub.remote_nodes is None:
             session.send(reply)
@@ -279,7 +279,7 @@ class ConnectionAdmission:
 
     def active_connections(self) -> list[Connection]:
         """Return the connections that have a session or are being authenticated."""
-        return [connection for connection in self.connections if connection.state in (CHECKING, OPEN)]
+        return [connection for connection in self.connections if connection.state in (AUTHENTICATING, OPEN)]
 
     def disconnect(self, connection: Connection, text: str, to: str = "", after_s: float = 0.0) -> None:
         """Disconnect a client and ask it to reconnect within ``after_s`` seconds, preferably to the address ``to``."""

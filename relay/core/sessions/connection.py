@@ -25,7 +25,7 @@ from relay import errors
 from relay.core.channels.presence_grace import away_s_for
 from relay.core.identity import Identity
 from relay.core.sessions import stale_hellos
-from relay.core.sessions.manager import hash_of
+from relay.core.sessions.manager import hash_secret
 from relay.core.sessions.migration.messages import TakeoverRequest
 from relay.core.sessions.outbox import CONTROL
 from relay.core.sessions.rate_limit import ConnectionRateLimiter
@@ -42,8 +42,8 @@ if TYPE_CHECKING:
 
 log = Logger(namespace="relay.core.connection")
 
-WAITING: Final = 0
-CHECKING: Final = 1
+AWAITING_HELLO: Final = 0
+AUTHENTICATING: Final = 1
 OPEN: Final = 2
 CLOSED: Final = 3
 
@@ -82,17 +82,17 @@ class Connection(TimerEntry):
     """One client connection, from handshake to close. ``session`` is None until the client is authenticated."""
 
     __slots__ = (
+        "_admission",
         "_authenticating",
         "_early_frames",
-        "_gate",
-        "_pace",
         "_period_s",
+        "_rate_limiter",
         "_received_at_last_check",
         "_silent_periods",
-        "asked",
         "client",
         "heard",
         "idle_s",
+        "is_awaiting_admission",
         "opened_s",
         "peer",
         "session",
@@ -101,10 +101,10 @@ class Connection(TimerEntry):
 
     def __init__(self, admission: ConnectionAdmission, peer: IPeer) -> None:
         super().__init__()
-        self._gate = admission
+        self._admission = admission
         self.peer = peer
         self.session: Session | None = None
-        self.state = WAITING
+        self.state = AWAITING_HELLO
         self.opened_s = 0.0
         """When the connection was given its session."""
         self._early_frames: list[Message] | None = None
@@ -116,9 +116,9 @@ class Connection(TimerEntry):
         self.idle_s = 0.0
         """How long the client has been sending nothing but heartbeats, accurate to half a heartbeat interval."""
         self._received_at_last_check = 0
-        self._pace: ConnectionRateLimiter | None = None
+        self._rate_limiter: ConnectionRateLimiter | None = None
         self._authenticating: Deferred[None] | None = None
-        self.asked = False
+        self.is_awaiting_admission = False
         """True while waiting for the ``accept`` hook or for node start-up. Incoming frames are buffered meanwhile."""
 
     # --- IConnection ----------------------------------------------------------------------------------------------
@@ -127,7 +127,7 @@ class Connection(TimerEntry):
         """Handle one decoded frame."""
         self.heard = True
         kind = message.kind
-        admission = self._gate
+        admission = self._admission
         size = len(message.body)
         metrics = admission.metrics
         metrics.frames_in[kind] += 1
@@ -136,7 +136,7 @@ class Connection(TimerEntry):
         session = self.session
         # Fast path: a session frame of an open connection.
         if kind >= kinds.SESSION_KIND_MIN and session is not None and self.state == OPEN:
-            if self._pace is not None and not self._pace.charge_message(message):
+            if self._rate_limiter is not None and not self._rate_limiter.charge_message(message):
                 self.close(kinds.RATE, TOO_FAST)  # the frame is neither counted nor handled
                 return
             session.received += 1
@@ -144,8 +144,8 @@ class Connection(TimerEntry):
                 session.count_bytes(size)
             admission.router.route(session, message)
         elif self.state == OPEN:
-            self._connection_frame(message)
-        elif self.state == WAITING and not self.asked:
+            self._handle_control_frame(message)
+        elif self.state == AWAITING_HELLO and not self.is_awaiting_admission:
             self._handle_hello(message)
         elif self.state != CLOSED:
             if self._early_frames is None:
@@ -155,15 +155,15 @@ class Connection(TimerEntry):
             else:
                 self._early_frames.append(message)
 
-    def proceed(self) -> None:
+    def process_early_frames(self) -> None:
         """Process the frames that were buffered during admission or authentication."""
-        self.asked = False
+        self.is_awaiting_admission = False
         frames = self._early_frames
         self._early_frames = None
         for message in frames or ():
             if self.state != CLOSED:
-                self._gate.metrics.frames_in[message.kind] -= 1  # already counted on arrival
-                self._gate.metrics.bytes_in[message.kind] -= len(message.body)
+                self._admission.metrics.frames_in[message.kind] -= 1  # already counted on arrival
+                self._admission.metrics.bytes_in[message.kind] -= len(message.body)
                 self.receive(message)
 
     def failed(self, error: errors.RelayError) -> None:
@@ -174,12 +174,12 @@ class Connection(TimerEntry):
     def lost(self, text: str, clean: bool) -> None:
         """Handle the loss of the transport."""
         if self.state != CLOSED:
-            self._gate.metrics.closes["lost"] += 1
+            self._admission.metrics.closes["lost"] += 1
             session = self.session
             self._shut_down(text, resumable=True)
             if session is not None:
-                self._gate.sessions.cut(session)
-        self._gate.remove(self)
+                self._admission.sessions.on_abrupt_disconnect(session)
+        self._admission.remove(self)
 
     # --- closing --------------------------------------------------------------------------------------------------
 
@@ -194,17 +194,17 @@ class Connection(TimerEntry):
             return
 
         name, reconnect = kinds.CLOSE_REASONS[reason]
-        self._gate.metrics.closes[name] += 1
-        self._gate.metrics.goodbyes += 1
-        if self._gate.on_closed is not None:
-            self._gate.on_closed(self.peer, self.session, reason, text)
+        self._admission.metrics.closes[name] += 1
+        self._admission.metrics.goodbyes += 1
+        if self._admission.on_closed is not None:
+            self._admission.on_closed(self.peer, self.session, reason, text)
 
         goodbye = Goodbye(reason, name, reconnect, to, after_ms, text)
-        self._gate.metrics.frames_out[kinds.GOODBYE] += 1
+        self._admission.metrics.frames_out[kinds.GOODBYE] += 1
         peer = self.peer
         peer.send(peer.encode(write(kinds.GOODBYE, goodbye)), None, CONTROL)
 
-        is_awaited = reason == kinds.DRAIN and self._gate.hub.migrations is not None
+        is_awaited = reason == kinds.DRAIN and self._admission.hub.migrations is not None
         description = f"{name}: {text}" if text else name
         self._shut_down(description, resumable=reconnect, away_s=away_s_for(reason), awaited=is_awaited)
         peer.close(reason, text)
@@ -212,10 +212,10 @@ class Connection(TimerEntry):
     def attach(self, session: Session) -> None:
         """Attach ``session`` and enter the open state."""
         self.session = session
-        self.opened_s = self._gate.hub.clock.seconds()
+        self.opened_s = self._admission.hub.clock.seconds()
         self.state = OPEN
 
-    def taken_over(self) -> None:
+    def close_as_replaced(self) -> None:
         """Close this connection because its session was resumed on another one."""
         self.session = None
         self.close(kinds.REPLACED, "the session was resumed on another connection")
@@ -233,11 +233,11 @@ class Connection(TimerEntry):
         if session is not None:
             self.session = None
             if resumable:
-                self._gate.sessions.detach(session, self.peer, text, awaited)
+                self._admission.sessions.detach(session, self.peer, text, awaited)
             else:
-                self._gate.sessions.end(session, text, away_s)
+                self._admission.sessions.end(session, text, away_s)
         elif text:
-            self._gate.refused(self.peer, text)
+            self._admission.log_early_close(self.peer, text)
 
     def expire(self) -> None:
         """Handle the timer: fail the handshake, or check the heartbeat of an open connection."""
@@ -267,8 +267,8 @@ class Connection(TimerEntry):
         # The pong also acknowledges received frames, which frees the resume buffer.
         is_ping_due = self._silent_periods > 0 and self._silent_periods % PERIODS_TO_PING == 0
         if session.unacked or is_ping_due:
-            session.report(kinds.PING)
-        self._gate.hub.wheel.add(self, self._period_s)
+            session.send_ack(kinds.PING)
+        self._admission.hub.wheel.add(self, self._period_s)
 
     # --- the handshake --------------------------------------------------------------------------------------------
 
@@ -288,12 +288,12 @@ class Connection(TimerEntry):
             self.close(kinds.VERSION_MISMATCH, f"this server speaks protocol version {kinds.VERSION}")
             return
         try:
-            self._gate.draining.check_hello(self, hello)
+            self._admission.draining.check_hello(self, hello)
         except errors.Unavailable as error:
             self.refuse(error)
             return
 
-        self.state = CHECKING
+        self.state = AUTHENTICATING
         self._early_frames = []
         if hello.resume is None:
             self._identify(hello)
@@ -302,21 +302,21 @@ class Connection(TimerEntry):
 
     def _resume_session(self, hello: Hello, resume: Resume) -> None:
         """Resume the requested session, or authenticate the client afresh if that is not possible."""
-        if stale_hellos.is_stale_resume(self._gate.hub, self.peer, resume):
+        if stale_hellos.is_stale_resume(self._admission.hub, self.peer, resume):
             self.refuse(errors.Unavailable(stale_hellos.STALE))
             return
 
-        session = self._gate.sessions.resumable(resume, self.peer)
+        session = self._admission.sessions.find_resumable(resume, self.peer)
         if session is None:
             if not _fetch_session(self, hello, resume):
                 self._identify(hello)
             return
-        if self._gate.draining.rejects(self, session.identity):
+        if self._admission.draining.reject_false_operator(self, session.identity):
             return
 
-        self._gate.sessions.resume(session, self, hello)
-        if self._gate.hub.migrations is not None:
-            self._gate.hub.migrations.resumes.note(session)
+        self._admission.sessions.resume(session, self, hello)
+        if self._admission.hub.migrations is not None:
+            self._admission.hub.migrations.resumes.record_resume(session)
         self._finish_handshake(session, hello)
 
     def _identify(self, hello: Hello) -> None:
@@ -324,7 +324,7 @@ class Connection(TimerEntry):
         machine = self.peer.machine
         adapter_identity: Identity | None = None if machine is None else machine.identity
         try:
-            result = adapter_identity or self._gate.identify(hello, self.peer)
+            result = adapter_identity or self._admission.identify(hello, self.peer)
         except errors.RelayError as error:
             self.refuse(error)
             return
@@ -338,7 +338,7 @@ class Connection(TimerEntry):
             identity = await result
             self._authenticating = None
             self.peer.resume("auth")
-            if self.state == CHECKING:
+            if self.state == AUTHENTICATING:
                 self._start_session(identity, hello)
 
         self._authenticating = Deferred.fromCoroutine(wait())
@@ -356,7 +356,7 @@ class Connection(TimerEntry):
         """Fail the handshake with the close reason that corresponds to ``error``."""
         if not isinstance(error, errors.RelayError):
             error = errors.InternalError()
-        self._gate.handshake_failed(self.peer, error)
+        self._admission.handshake_failed(self.peer, error)
         if self.peer.machine is not None:
             self.peer.machine.refused = error
 
@@ -386,13 +386,13 @@ class Connection(TimerEntry):
             has_tried_fetch: Whether this node has tried to fetch the client's earlier session from another node.
             remote_sessions: The number of the user's sessions on other nodes, if they have been counted.
         """
-        if self._gate.draining.rejects(self, identity):
+        if self._admission.draining.reject_false_operator(self, identity):
             return
-        if stale_hellos.is_stale_device_hello(self._gate.hub, self.peer, identity, hello):
+        if stale_hellos.is_stale_device_hello(self._admission.hub, self.peer, identity, hello):
             self.refuse(errors.Unavailable(stale_hellos.STALE))
             return
 
-        remote_nodes = self._gate.hub.remote_nodes
+        remote_nodes = self._admission.hub.remote_nodes
         if remote_nodes is not None and not is_announced:
             if not has_tried_fetch and _fetch_device_session(self, identity, hello):
                 return
@@ -404,14 +404,14 @@ class Connection(TimerEntry):
                 # The user must be reachable from every node by the time the client gets its welcome.
                 self.peer.pause("cluster")
                 device = identity.device or hello.device
-                refuses_duplicates = self._gate.hub.config.auth.duplicate_device == "refuse"
+                refuses_duplicates = self._admission.hub.config.auth.duplicate_device == "refuse"
                 must_not_replace = refuses_duplicates or bool(device and self.peer.hung_up())
                 on_announced = partial(self._start_session, identity, hello, True, remote_sessions=remote_sessions)
                 remote_nodes.expect(identity.realm, identity.user, device, must_not_replace, on_announced)
                 return
 
         if is_announced:
-            if self.state != CHECKING:
+            if self.state != AUTHENTICATING:
                 return
             self.peer.resume("cluster")
             if error is not None:
@@ -419,7 +419,7 @@ class Connection(TimerEntry):
                 return
 
         try:
-            session = self._gate.sessions.begin(identity, self, hello, remote_sessions or 0)
+            session = self._admission.sessions.begin(identity, self, hello, remote_sessions or 0)
         except errors.RelayError as error:
             self.refuse(error)
             return
@@ -427,12 +427,14 @@ class Connection(TimerEntry):
 
     def _count_sessions_first(self, identity: Identity, hello: Hello) -> bool:
         """Return True if the login continues later, when other nodes have counted the user's sessions."""
-        counting = count_remote_sessions(self._gate.hub, identity.realm, identity.user, identity.device or hello.device)
+        counting = count_remote_sessions(
+            self._admission.hub, identity.realm, identity.user, identity.device or hello.device
+        )
         if counting is None:
             return False
 
         def counted(count: int) -> None:
-            if self.state == CHECKING:
+            if self.state == AUTHENTICATING:
                 self._start_session(identity, hello, has_tried_fetch=True, remote_sessions=count)
 
         self.peer.pause("cluster")
@@ -442,20 +444,20 @@ class Connection(TimerEntry):
     def _finish_handshake(self, session: Session, hello: Hello) -> None:
         """Start rate limits and heartbeats after the welcome, then process buffered frames."""
         self.client = sys.intern(hello.client[:CLIENT_CHARACTERS_MAX])
-        self.set_pace()
+        self.apply_rate_limits()
 
-        self._period_s = self._gate.hub.config.timing.heartbeat_for(hello.heartbeat_ms) / 2
+        self._period_s = self._admission.hub.config.timing.heartbeat_for(hello.heartbeat_ms) / 2
         if isinstance(hello, Login) and hello.silence_s is not None:
             self._period_s = hello.silence_s / PERIODS_TO_CLOSE
         if self._period_s:
-            self._gate.hub.wheel.add(self, self._period_s)
+            self._admission.hub.wheel.add(self, self._period_s)
         else:
             self.cancel()
-        self.proceed()
+        self.process_early_frames()
 
     # --- open -----------------------------------------------------------------------------------------------------
 
-    def _connection_frame(self, message: Message) -> None:
+    def _handle_control_frame(self, message: Message) -> None:
         """Handle a connection-level frame (ping, pong or goodbye) on an open connection."""
         session = self.session
         assert session is not None
@@ -471,35 +473,37 @@ class Connection(TimerEntry):
                 self.close(kinds.PROTOCOL, "the client reports more lost frames than there can be")
                 return
             if kind == kinds.PING:
-                session.report(kinds.PONG, message.seq)
+                session.send_ack(kinds.PONG, message.seq)
         elif kind == kinds.GOODBYE:
             try:
                 goodbye = read(message, Goodbye)
             except errors.BadBody:
                 goodbye = Goodbye(kinds.NORMAL)
             # Handle the client's earlier frames first, including those waiting for a store.
-            self._gate.router.behind.after(session, partial(_handle_goodbye, self, session, goodbye))
+            self._admission.router.sequencer.call_after_backlog(
+                session, partial(_handle_goodbye, self, session, goodbye)
+            )
         elif kind in kinds.KINDS:
             self.close(kinds.PROTOCOL, f"{kinds.KINDS[kind]} is not is_announced now")
         elif message.seq:
             reason = message.get(kinds.REFUSE) or f"kind {kind} is unknown"
-            self._gate.hub.refuse(session, message, errors.Unsupported(reason))
+            self._admission.hub.send_error(session, message, errors.Unsupported(reason))
 
-    def set_pace(self) -> None:
+    def apply_rate_limits(self) -> None:
         """Apply the configured rate limits."""
-        limits = self._gate.hub.config.limits
-        if self._pace is None and (limits.frames_per_s_max or limits.bytes_per_s_max):
-            self._pace = ConnectionRateLimiter(self.peer, self._gate.hub.wheel)
-        if self._pace is not None:
-            self._pace.use(limits)
+        limits = self._admission.hub.config.limits
+        if self._rate_limiter is None and (limits.frames_per_s_max or limits.bytes_per_s_max):
+            self._rate_limiter = ConnectionRateLimiter(self.peer, self._admission.hub.wheel)
+        if self._rate_limiter is not None:
+            self._rate_limiter.set_limits(limits)
 
-    def overflowed(self) -> None:
+    def on_overflow(self) -> None:
         """Close a slow consumer, or a connection that its protocol adapter has asked to close.
 
         The close is deferred because this is called in the middle of a delivery.
         """
         closing = None if self.peer.machine is None else self.peer.machine.pending_close
-        self._gate.hub.clock.callLater(0, self.close, *(closing or (kinds.SLOW_CONSUMER,)))
+        self._admission.hub.clock.callLater(0, self.close, *(closing or (kinds.SLOW_CONSUMER,)))
 
 
 class LossyConnection(Connection):
@@ -516,34 +520,34 @@ class LossyConnection(Connection):
             super().receive(message)
         elif self.session is not None and self.state == OPEN:
             self.heard = True
-            metrics = self._gate.metrics
+            metrics = self._admission.metrics
             metrics.frames_in[message.kind] += 1
             metrics.bytes_in[message.kind] += len(message.body)
-            if self._pace is not None and not self._pace.charge_message(message):
+            if self._rate_limiter is not None and not self._rate_limiter.charge_message(message):
                 self.close(kinds.RATE, TOO_FAST)
                 return
-            self._gate.router.route(self.session, message)
+            self._admission.router.route(self.session, message)
 
 
 def _fetch_session(connection: Connection, hello: Hello, resume: Resume) -> bool:
     """Ask another node for the session that the client wants to resume. Return False if no request was made."""
-    admission = connection._gate
+    admission = connection._admission
     peer = connection.peer
     if admission.hub.migrations is None or peer.machine is not None:
         return False
 
     def done(fetched_session: Session | None) -> None:
-        if connection.state != CHECKING:
+        if connection.state != AUTHENTICATING:
             return  # the session stays here for the client's next connection
         peer.resume("cluster")
-        session = None if fetched_session is None else admission.sessions.resumable(resume, peer)
+        session = None if fetched_session is None else admission.sessions.find_resumable(resume, peer)
         if session is None:
             connection._identify(hello)
-        elif not admission.draining.rejects(connection, session.identity):
+        elif not admission.draining.reject_false_operator(connection, session.identity):
             admission.sessions.resume(session, connection, hello)
             connection._finish_handshake(session, hello)
 
-    request = TakeoverRequest(resume.session, hash_of(resume.secret), resume.received)
+    request = TakeoverRequest(resume.session, hash_secret(resume.secret), resume.received)
     if not admission.hub.migrations.fetch(request, done, connection):
         return False
     peer.pause("cluster")
@@ -555,14 +559,14 @@ def _fetch_device_session(connection: Connection, identity: Identity, hello: Hel
 
     Clients of third-party protocols, such as MQTT, identify their earlier session by device instead of by session ID.
     """
-    admission = connection._gate
+    admission = connection._admission
     peer = connection.peer
     device = identity.device or hello.device
     if admission.hub.migrations is None or not device:
         return False
 
     def done(result: Session | errors.RelayError | None) -> None:
-        if connection.state != CHECKING:
+        if connection.state != AUTHENTICATING:
             return
         peer.resume("cluster")
         if isinstance(result, errors.RelayError):
@@ -572,9 +576,9 @@ def _fetch_device_session(connection: Connection, identity: Identity, hello: Hel
 
     wants_to_continue = isinstance(hello, Login) and hello.go_on
     device_key = (identity.realm, identity.user, device)
-    replicated = admission.sessions.stored.replicated
+    replicated = admission.sessions.persistence.replicated
     if replicated is not None:
-        if not replicated.find(device_key, wants_to_continue, done):
+        if not replicated.fetch_device_session(device_key, wants_to_continue, done):
             return False
     elif not wants_to_continue or not admission.hub.migrations.fetch(
         TakeoverRequest(device=device_key), done, connection
@@ -586,7 +590,7 @@ def _fetch_device_session(connection: Connection, identity: Identity, hello: Hel
 
 def _handle_goodbye(connection: Connection, session: Session, goodbye: Goodbye) -> None:
     """Handle the client's goodbye. The connection may already have closed."""
-    admission = connection._gate
+    admission = connection._admission
     admission.metrics.closes["client"] += 1
     text = f"the client left: {goodbye.text}" if goodbye.text else "the client left"
     if not goodbye.reconnect and goodbye.reason == kinds.NORMAL:

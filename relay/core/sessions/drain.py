@@ -116,7 +116,7 @@ class Drain:
 
         This includes connections that have requested the ``operate`` feature but are not authenticated yet.
         """
-        self.on = False
+        self.is_active = False
         self.total = 0
         self.began_at = self.ends_at = 0.0
 
@@ -127,9 +127,9 @@ class Drain:
         """
         admission = self._admission
         remaining = self._remaining()
-        now = admission.hub.wall()
-        if not self.on:
-            self.on = True
+        now = admission.hub.unix_time()
+        if not self.is_active:
+            self.is_active = True
             self.total = len(remaining)
             self.began_at = now
         self.ends_at = now + (duration_s if remaining else 0.0)
@@ -145,7 +145,7 @@ class Drain:
 
     def disconnect_clients(self, duration_s: float, text: str) -> None:
         """Ask the connected clients to reconnect, but keep admitting new ones. Do nothing during a drain."""
-        if not self.on:
+        if not self.is_active:
             admission = self._admission
             self.cancel()
             self._disconnects = GradualDisconnect(
@@ -160,12 +160,12 @@ class Drain:
         if self._disconnects is not None:
             self._disconnects.cancel()
         self._disconnects = None
-        self.on = False
+        self.is_active = False
         self.total = 0
         self.began_at = self.ends_at = 0.0
 
     @property
-    def left(self) -> int:
+    def remaining_count(self) -> int:
         """The number of clients still to be disconnected."""
         return len(self._remaining())
 
@@ -173,10 +173,10 @@ class Drain:
         """Check a new hello. Raises ``Unavailable`` during a drain, unless the client claims to be an operator."""
         if OPERATE in hello.features:
             self.exempt.add(connection)
-        elif self.on:
+        elif self.is_active:
             raise Unavailable(DRAINING)
 
-    def rejects(self, connection: Connection, identity: Identity) -> bool:
+    def reject_false_operator(self, connection: Connection, identity: Identity) -> bool:
         """Check that a client which requested the ``operate`` feature really has admin access.
 
         If it does not, it is treated as an ordinary client, and is rejected during a drain. Return True if it was
@@ -186,14 +186,14 @@ class Drain:
             return False
 
         for namespace in OPERATOR_NAMESPACES:
-            guard = self._admission.hub.guards.get(namespace)
-            if isinstance(guard, SystemProcedureGuard) and guard.opens_to(identity, connection.peer):
+            guard = self._admission.hub.system_procedure_guards.get(namespace)
+            if isinstance(guard, SystemProcedureGuard) and guard.admits(identity, connection.peer):
                 return False
 
         self.exempt.remove(connection)
-        if self.on:
+        if self.is_active:
             connection.refuse(Unavailable(DRAINING))
-        return self.on
+        return self.is_active
 
     def _remaining(self) -> list[Connection]:
         return [connection for connection in self._admission.active_connections() if connection not in self.exempt]

@@ -23,7 +23,7 @@ from relay.core.authorization import pattern_reaches
 from relay.core.channels.continuity import continue_from
 from relay.core.channels.event_filters import is_from
 from relay.core.channels.histories import event_of
-from relay.core.sessions.positions import is_durable, receives
+from relay.core.sessions.positions import is_durable, is_subscribed_to
 from relay.core.sessions.session import buffered_bytes
 from relay.interfaces.records import HistoryQuery, HistoryResult
 from relay.wire import kinds, names
@@ -90,30 +90,32 @@ class GapFill:
                     gaps[channel] = _Gap(channel, since_ms=since_ms)
 
         # The session may have lost subscriptions since it was stored, because its permissions have changed.
-        self._gaps = {name: gap for name, gap in gaps.items() if is_durable(session, name) and receives(session, name)}
+        self._gaps = {
+            name: gap for name, gap in gaps.items() if is_durable(session, name) and is_subscribed_to(session, name)
+        }
         self._unread = list(self._gaps.values())
 
     def start(self) -> None:
         """Start reading. Call this in the reactor iteration in which the session's subscriptions were restored."""
         if self._gaps:
-            self._session.moving = self
+            self._session.migration = self
             for _ in range(READS_MAX):
                 self._read_next_gap()
 
     # --- MigrationBuffer ------------------------------------------------------------------------------------------
 
-    def sends(self, message: Message) -> bool:
+    def intercept_send(self, message: Message) -> bool:
         """Handle a message sent only to this session. An event is buffered like any live event.
 
         Other messages are left to the session, which buffers them as usual.
         """
-        return message.kind == kinds.EVENT and bool(self.misses(message))
+        return message.kind == kinds.EVENT and bool(self.intercept_delivery(message))
 
-    def closes(self, reason: int, text: str) -> bool:
+    def intercept_close(self, reason: int, text: str) -> bool:
         """Handle a request to close the session. Return False, which lets this node close the session as usual."""
         return False
 
-    def misses(self, message: Message) -> bool | None:
+    def intercept_delivery(self, message: Message) -> bool | None:
         """Buffer a live event if the gap in its channel has not been filled yet."""
         gap = self._gaps.get(message.name)
         if gap is None or not message.get(kinds.OFFSET) or message.get(kinds.GROUP) is not None:
@@ -145,10 +147,10 @@ class GapFill:
         )
 
         try:
-            policy = self._histories.plan(gap.channel)
+            policy = self._histories.policy_for(gap.channel)
             if policy is None:
                 raise errors.Unsupported("the channel no longer has a history")
-            store = self._histories.store(policy)
+            store = self._histories.store_for(policy)
         except errors.RelayError as error:
             self._retry_or_give_up(gap, error)
         else:
@@ -175,7 +177,7 @@ class GapFill:
         if gap.offset is not None and gap.offset < page.last and page.first > gap.offset + 1:
             self._report_loss(gap, errors.Gone("the history no longer has all that the session missed in a takeover"))
 
-        now_ms = int(self._hub.wall() * 1000)
+        now_ms = int(self._hub.unix_time() * 1000)
         for publication in page.publications:
             self._buffer_event(event_of(publication, page.epoch, now_ms))
         # An empty page means that any remaining publications have expired.
@@ -206,7 +208,7 @@ class GapFill:
 
     def _retry_or_give_up(self, gap: _Gap, error: errors.RelayError) -> None:
         if error.temporary and self._hub.clock.seconds() < self._give_up_at_s:
-            self._hub.wheel.after(RETRY_S, partial(self._read, gap))
+            self._hub.wheel.call_later(RETRY_S, partial(self._read, gap))
             return
 
         self._report_loss(gap, errors.Gone(f"what the session missed in a takeover cannot be read: {error}"))
@@ -229,7 +231,7 @@ class GapFill:
 
         self._read_next_gap()
         if not self._gaps:
-            self._session.moving = None
+            self._session.migration = None
             self._done()
 
     def _pop_live_event(self, gap: _Gap) -> Message:
@@ -245,7 +247,7 @@ class GapFill:
         if event.flags & kinds.UNRELIABLE or (event.flags & kinds.NO_ECHO and is_from(event, session)):
             return
         try:
-            session.keep(self._hub.fit(event, session))
+            session.buffer_for_resume(self._hub.adapt_filters(event, session))
         except errors.FilterError as error:  # possible only if the limits were lowered after it was stored
             session.report_drop(error, event.name)
         else:

@@ -29,15 +29,15 @@ SEQ = 1
 
 
 class InternalSession(Session):
-    """Makes requests on behalf of ``identity``, one at a time. ``free`` is true when it can be reused."""
+    """Makes requests on behalf of ``identity``, one at a time. ``is_reusable`` is true when it can be reused."""
 
-    __slots__ = ("_partial_replies", "_reply", "_waiter", "free")
+    __slots__ = ("_partial_replies", "_reply", "_waiter", "is_reusable")
 
     def __init__(self, hub: Hub, identity: Identity) -> None:
         # A realm exists only while it has sessions, so use an empty one if necessary.
         realm = hub.realms.get(identity.realm) or Realm(identity.realm, hub.directory)
         super().__init__(hub, id_="", identity=identity, realm=realm, device="", started_at=0.0, end=_ignore_close)
-        self.free = True
+        self.is_reusable = True
         self._reply: Message | None = None
         self._partial_replies: list[Message] | None = None
         self._waiter: Deferred[Message] | None = None
@@ -60,7 +60,7 @@ class InternalSession(Session):
             RelayError: If the reply is an error.
         """
         self._partial_replies = parts
-        self.free = False
+        self.is_reusable = False
         self._reply = None
         self.hub.check_size(message)
 
@@ -73,7 +73,7 @@ class InternalSession(Session):
         reply = self._reply
         if reply is None:
             return self._wait_for_reply()
-        self.free = True  # answered synchronously, so nothing still refers to this request
+        self.is_reusable = True  # answered synchronously, so nothing still refers to this request
         if reply.kind == kinds.ERROR:
             raise error_of(reply)
         return reply
@@ -83,8 +83,8 @@ class InternalSession(Session):
         try:
             reply = self._reply or await self._waiter
         finally:
-            for pending in list(self.calls.values()):
-                pending.forget()
+            for pending in list(self.outgoing_calls.values()):
+                pending.abandon()
         if reply.kind == kinds.ERROR:
             raise error_of(reply)
         return reply

@@ -33,7 +33,7 @@ from relay.core.sessions.persistence import SessionPersistence
 from relay.core.sessions.rights import SessionRights
 from relay.core.sessions.session import NO_RESUME_BUFFER, Session, buffered_bytes, skip_frame
 from relay.core.sessions.tokens import TokenIndex
-from relay.core.sessions.welcome import filters_of, welcome
+from relay.core.sessions.welcome import build_welcome, filters_of
 from relay.core.sessions.wills import Wills
 from relay.util.young_objects import young_objects
 from relay.wire import kinds
@@ -73,11 +73,11 @@ class SessionManager:
         self.tokens = TokenIndex(hub)
         self.rights = SessionRights(hub, router, self)
         self.memberships = Memberships(hub, router.channels)
-        self.detached = 0
+        self.detached_count = 0
         self.connections: dict[Session, Connection] = {}
         """The open connection of each attached session."""
-        self.wills = Wills(hub, router, lambda session: self.stored.will_changed(session))
-        self.stored = SessionPersistence(hub, self, router, self.wills)
+        self.wills = Wills(hub, router, lambda session: self.persistence.will_changed(session))
+        self.persistence = SessionPersistence(hub, self, router, self.wills)
 
     # --- begin ----------------------------------------------------------------------------------------------------
 
@@ -90,7 +90,7 @@ class SessionManager:
             check_user(device, "device")
         self.wills.check(identity, connection.peer)
 
-        realm = realm_of(hub, identity.realm)
+        realm = get_or_create_realm(hub, identity.realm)
         existing = _continued_session(realm, identity, device, connection.peer, hello)
         if existing is not None:
             self.replace_identity(existing, identity)
@@ -111,20 +111,22 @@ class SessionManager:
         secret = ""
         if "resume" in hello.features and timing.resume_window_s > 0:
             secret = base64.urlsafe_b64encode(self._random_bytes(SECRET_BYTES)).decode().rstrip("=")
-            session.secret_hash = hash_of(secret)
+            session.secret_hash = hash_secret(secret)
             session.unacked = NO_RESUME_BUFFER
         session.filters = filters_of(hello)
-        session.placed = isinstance(hello, Login)
+        session.has_unique_device = isinstance(hello, Login)
 
         hub.sessions[session.id] = session
         _emit_event(hub, "session_started", session)
-        if realm.enter(session):
+        if realm.add_session(session):
             self._router.presence.users.user_connected(realm, session.user)
         hub.metrics.sessions_started += 1
 
         self._attach(session, connection)
         subscriptions = self.server_subscriptions(session)
-        session.control(write(kinds.WELCOME, welcome(hub, self._node, session, hello, secret, tuple(subscriptions))))
+        session.send_control(
+            write(kinds.WELCOME, build_welcome(hub, self._node, session, hello, secret, tuple(subscriptions)))
+        )
         self.tokens.watch(session)
 
         try:
@@ -146,8 +148,8 @@ class SessionManager:
             dialect=peer.dialect,
             address=peer.address or "local",
         )
-        if hub.watch is not None:
-            hub.watch.session(session, True)
+        if hub.realm_observer is not None:
+            hub.realm_observer.session(session, True)
         if hub.hooks.session_started is not None:
             hub.hooks.session_started(session)
         return session
@@ -155,7 +157,7 @@ class SessionManager:
     def _create_session(self, identity: Identity, realm: Realm, device: str) -> Session:
         self._count += 1
         session_id = f"{self._prefix}-{self._count:x}"
-        return Session(self._hub, session_id, identity, realm, device, started_at=self._hub.wall(), end=self.close)
+        return Session(self._hub, session_id, identity, realm, device, started_at=self._hub.unix_time(), end=self.close)
 
     def _enforce_session_limits(
         self, realm: Realm, user: str, device: str, has_unique_device: bool = False, remote_sessions: int = 0
@@ -193,48 +195,48 @@ class SessionManager:
     def _attach(self, session: Session, connection: Connection) -> None:
         connection.attach(session)
         session.peer = connection.peer
-        session.awaited = False
+        session.is_reconnect_expected = False
         self.connections[session] = connection
         peer = connection.peer
         self._hub.has_out_of_band |= bool(peer.apart)
         # A bound method takes 190 bytes less per connection than a partial.
-        peer.watch(connection.overflowed, MethodType(self._skip_frame, peer))
+        peer.watch(connection.on_overflow, MethodType(self._skip_frame, peer))
 
         if peer.machine is not None:
             peer.machine.identity = session.identity
-            session.memory = peer.machine.recall(session.memory)
-            if session.memory is None:
+            session.protocol_state = peer.machine.recall(session.protocol_state)
+            if session.protocol_state is None:
                 session.unacked = None
             elif session.unacked is None:
                 session.unacked = deque()
 
-        if self._hub.migrations is not None and session.memory is not None:
+        if self._hub.migrations is not None and session.protocol_state is not None:
             self._hub.migrations.announce_persistent(session, peer.dialect)
-        self.stored.attached(session)
-        self.stored.track_wills(session)
+        self.persistence.attached(session)
+        self.persistence.track_wills(session)
 
-        if session in self._router.held:
+        if session in self._router.suspended:
             peer.pause("hook")
-        self._router.behind.attached(session)
+        self._router.sequencer.on_session_attached(session)
 
-    def resumable(self, resume: Resume, peer: IPeer) -> Session | None:
+    def find_resumable(self, resume: Resume, peer: IPeer) -> Session | None:
         """Return the session that the resume request ``resume`` may resume, or None.
 
         If the secret is right but frames that the client needs have been dropped, the session is closed. If it stayed
         open, its registrations and subscriptions would conflict with those of the client's new session.
         """
         session = self._hub.sessions.get(resume.session)
-        if session is None or not session.secret_hash or session.moving is not None:
+        if session is None or not session.secret_hash or session.migration is not None:
             return None
-        if not hmac.compare_digest(session.secret_hash, hash_of(resume.secret)):
+        if not hmac.compare_digest(session.secret_hash, hash_secret(resume.secret)):
             return None
 
         received = resume.received
         if peer.machine is not None:
-            if session.memory is None or not peer.machine.knows(session.memory):
+            if session.protocol_state is None or not peer.machine.knows(session.protocol_state):
                 return None
-            received = session.memory.received
-        elif session.memory is not None:
+            received = session.protocol_state.received
+        elif session.protocol_state is not None:
             return None  # the session uses another protocol's acknowledgements
 
         if not self.rights.review(session):
@@ -249,19 +251,19 @@ class SessionManager:
         """Resume ``session`` on a new connection: send the welcome, then the frames that the client missed."""
         self.release_connection(session)
         self.wills.cancel_waiting(session)
-        if session.asleep:
+        if session.is_offline:
             self._router.presence.unhide(session)
 
-        if hello.resume is not None and session.memory is None:
+        if hello.resume is not None and session.protocol_state is None:
             session.acknowledge(hello.resume.received)
-        session.settle()
+        session.release_acknowledged()
         session.filters = filters_of(hello)
         self._attach(session, connection)
         self._hub.metrics.resumed += 1
 
-        response = welcome(self._hub, self._node, session, hello, "", tuple(self.server_subscriptions(session)))
+        response = build_welcome(self._hub, self._node, session, hello, "", tuple(self.server_subscriptions(session)))
         session.received_bytes = 0
-        session.control(write(kinds.WELCOME, msgspec.structs.replace(response, resumed=True)))
+        session.send_control(write(kinds.WELCOME, msgspec.structs.replace(response, resumed=True)))
         session.resend()
 
         self._router.queues.sessions.resumed(session)
@@ -273,25 +275,25 @@ class SessionManager:
         old_connection = self.connections.pop(session, None)
         if old_connection is not None:
             # The old connection is presumably dead but has not timed out yet.
-            self.wills.lost(session, old_connection.peer)
-            old_connection.taken_over()
+            self.wills.on_connection_lost(session, old_connection.peer)
+            old_connection.close_as_replaced()
         else:
-            self.detached -= 1
-        if session.window is not None:
-            session.window.cancel()
-            session.window = None
+            self.detached_count -= 1
+        if session.resume_timer is not None:
+            session.resume_timer.cancel()
+            session.resume_timer = None
 
     def discard_will(self, session: Session) -> None:
         """Discard the will (last-will message) of a client that disconnected normally."""
-        self.wills.left(session)
+        self.wills.discard(session)
 
-    def cut(self, session: Session) -> None:
+    def on_abrupt_disconnect(self, session: Session) -> None:
         """Tell the queues that the session's connection closed without a goodbye frame.
 
         The client may have crashed. This is not called for a connection that timed out.
         """
         if not session.ended:
-            self._router.queues.sessions.cut(session)
+            self._router.queues.sessions.on_abrupt_disconnect(session)
 
     def detach(self, session: Session, peer: IPeer, text: str, awaited: bool = False) -> None:
         """Detach a session from its connection and start its resume window, or end it if it is not resumable.
@@ -301,12 +303,12 @@ class SessionManager:
                 client to return instead of failing at once.
         """
         hub = self._hub
-        self.wills.lost(session, peer)
-        self._router.channels.groups.lost(session, peer)
+        self.wills.on_connection_lost(session, peer)
+        self._router.channels.shared_subscriptions.on_connection_lost(session, peer)
         self.connections.pop(session, None)
         session.peer = None
         unsent = peer.unsent()
-        session.handed = session.sent - unsent
+        session.possibly_sent = session.sent - unsent
 
         window_s = hub.config.timing.resume_window_s
         if peer.machine is not None and peer.machine.window_s is not None:
@@ -315,28 +317,28 @@ class SessionManager:
             self._router.procedures.provider_disconnected(session, unsent)
             self.end(session, text)
             return
-        if self.detached >= hub.config.limits.detached_sessions_max:
+        if self.detached_count >= hub.config.limits.detached_sessions_max:
             self.end(session, f"{text}; too many sessions are waiting to be resumed")
             return
 
-        self.detached += 1
+        self.detached_count += 1
         self._router.queues.sessions.away(session)
-        window = hub.wheel.after(window_s, lambda: self.end(session, f"{text}; not resumed", window_s))
-        session.window = window
-        self.stored.detached(session, window_s)
-        session.awaited = awaited
+        window = hub.wheel.call_later(window_s, lambda: self.end(session, f"{text}; not resumed", window_s))
+        session.resume_timer = window
+        self.persistence.detached(session, window_s)
+        session.is_reconnect_expected = awaited
         if not awaited:
             self._router.procedures.provider_disconnected(session, unsent)
         if hub.hooks.session_lost is not None:
             hub.hooks.session_lost(session, text)
 
-        if not (awaited or session.pending):
+        if not (awaited or session.incoming_calls):
             return
         grace_s = self.grace_s(session)
         if grace_s <= 0:
             self.grace_expired(session, window)
         else:
-            hub.wheel.after(grace_s, lambda: self.grace_expired(session, window))
+            hub.wheel.call_later(grace_s, lambda: self.grace_expired(session, window))
 
     def restore(
         self,
@@ -352,20 +354,20 @@ class SessionManager:
         The session ends unless its client reconnects within ``remaining_s`` seconds.
         """
         hub = self._hub
-        realm = realm_of(hub, identity.realm)
+        realm = get_or_create_realm(hub, identity.realm)
         session = self._create_session(identity, realm, device)
-        session.placed = True
-        session.asleep = True
-        session.memory = protocol_state
+        session.has_unique_device = True
+        session.is_offline = True
+        session.protocol_state = protocol_state
         session.sent = sent
         session.unacked = unacked
-        session.handed = sent
+        session.possibly_sent = sent
         session.unacked_bytes = sum(map(buffered_bytes, unacked))
 
         hub.sessions[session.id] = session
-        realm.enter(session)
-        self.detached += 1
-        session.window = hub.wheel.after(
+        realm.add_session(session)
+        self.detached_count += 1
+        session.resume_timer = hub.wheel.call_later(
             remaining_s, lambda: self.end(session, "its client did not reconnect", remaining_s)
         )
         return session
@@ -373,22 +375,22 @@ class SessionManager:
     def grace_s(self, session: Session) -> float:
         """Return how long callers wait for a disconnected provider."""
         config = self._hub.config
-        return max(config.limits.provider_grace_s, config.timing.handover_s if session.awaited else 0.0)
+        return max(config.limits.provider_grace_s, config.timing.handover_s if session.is_reconnect_expected else 0.0)
 
     def grace_expired(self, session: Session, window: TimerEntry) -> None:
         """Fail the session's pending calls now that the grace period has ended.
 
         This does nothing if the session has reconnected since the period started.
         """
-        if session.window is window:
-            session.awaited = False
-            self._router.procedures.lost(session)
+        if session.resume_timer is window:
+            session.is_reconnect_expected = False
+            self._router.procedures.fail_calls_to(session)
 
     # --- end ------------------------------------------------------------------------------------------------------
 
     def close(self, session: Session, reason: int, text: str = "") -> None:
         """Close a session permanently, for example because it was kicked, replaced, expired or revoked."""
-        if session.moving is not None and session.moving.closes(reason, text):
+        if session.migration is not None and session.migration.intercept_close(reason, text):
             return
         connection = self.connections.get(session)
         if connection is not None:
@@ -402,62 +404,62 @@ class SessionManager:
             return
 
         if session.peer is not None:
-            self.wills.lost(session, session.peer)
-            self._router.channels.groups.lost(session, session.peer)
-        self.wills.ended(session)
+            self.wills.on_connection_lost(session, session.peer)
+            self._router.channels.shared_subscriptions.on_connection_lost(session, session.peer)
+        self.wills.on_session_ended(session)
         session.ended = True
         if session.peer is not None:
-            session.handed = session.sent
+            session.possibly_sent = session.sent
 
         hub = self._hub
-        if self.connections.pop(session, None) is None and session.window is not None:
-            self.detached -= 1
+        if self.connections.pop(session, None) is None and session.resume_timer is not None:
+            self.detached_count -= 1
         session.peer = None
-        for timer in (session.window, session.expiry):
+        for timer in (session.resume_timer, session.expiry_timer):
             if timer is not None:
                 timer.cancel()
-        session.window = session.expiry = None
+        session.resume_timer = session.expiry_timer = None
 
         router = self._router
         for name in list(session.subscriptions):
-            router.channels.part(session, name, away_s)
-        router.channels.groups.ended(session)
+            router.channels.leave(session, name, away_s)
+        router.channels.shared_subscriptions.on_session_ended(session)
         for name in list(session.registrations):
-            router.procedures.withdraw(session, name)
-        router.procedures.lost(session)
-        router.procedures.forget(session)
+            router.procedures.remove_provider(session, name)
+        router.procedures.fail_calls_to(session)
+        router.procedures.cancel_calls_from(session)
         router.queues.sessions.ended(session)
-        router.held.pop(session, None)
-        router.behind.forget(session)
-        self.stored.ended(session)
+        router.suspended.pop(session, None)
+        router.sequencer.discard_session(session)
+        self.persistence.ended(session)
         session.unacked = None
 
-        if session.realm.leave(session):
-            router.presence.users.went(session.realm, session.user)
-        self.forget(session)
+        if session.realm.remove_session(session):
+            router.presence.users.user_disconnected(session.realm, session.user)
+        self.remove_from_indexes(session)
 
         _emit_event(hub, "session_ended", session, text)
-        if hub.watch is not None:
-            hub.watch.session(session, False)
+        if hub.realm_observer is not None:
+            hub.realm_observer.session(session, False)
         hub.metrics.sessions_ended += 1
         young_objects.count_close()
         log.info(
             "session {id} of {user!r} ends after {seconds:.1f} s: {text}",
             id=session.id,
             user=session.user,
-            seconds=hub.wall() - session.started_at,
+            seconds=hub.unix_time() - session.started_at,
             text=text,
         )
         if hub.hooks.session_ended is not None:
             hub.hooks.session_ended(session, text)
 
-    def forget(self, session: Session) -> None:
+    def remove_from_indexes(self, session: Session) -> None:
         """Remove a session that has already left its realm from the node's remaining indexes."""
         _drop_realm_if_empty(self._hub, session.realm)
         del self._hub.sessions[session.id]
         self.tokens.unwatch(session)
         if self._hub.migrations is not None:
-            self._hub.migrations.forgotten(session)
+            self._hub.migrations.on_session_removed(session)
 
     # --- identity -------------------------------------------------------------------------------------------------
 
@@ -484,7 +486,7 @@ class SessionManager:
         The configuration may have been reloaded, or the token revoked, since the client was authenticated.
         """
         check_login(identity)
-        return self.rights.current(identity)
+        return self.rights.revalidate(identity)
 
     def replace_identity(self, session: Session, identity: Identity) -> None:
         """Give a session another identity in the same realm.
@@ -511,26 +513,26 @@ class SessionManager:
         old_channels = self.server_subscriptions(session)
 
         self.tokens.unwatch(session)
-        went_offline = session.realm.leave(session)
+        went_offline = session.realm.remove_session(session)
         if session.identity.permissions.rooms:
             permissions = identity.permissions.in_rooms(session.identity.permissions.rooms)
             identity = attrs.evolve(identity, permissions=permissions)
         session.bind(identity)
-        came_online = session.realm.enter(session)
+        came_online = session.realm.add_session(session)
         self.tokens.watch(session)
 
         if changes_user:
-            presence.bound(session, old_members, old_sender)
+            presence.announce_user_change(session, old_members, old_sender)
             if went_offline:
-                presence.users.went(session.realm, old_user)
+                presence.users.user_disconnected(session.realm, old_user)
             if came_online:
                 presence.users.user_connected(session.realm, identity.user)
 
         new_channels = self.server_subscriptions(session)
         for name in old_channels.keys() - new_channels.keys():
-            self._router.channels.part(session, name)
-        if session.stored is not None:
-            session.stored.names_changed()
+            self._router.channels.leave(session, name)
+        if session.persistent is not None:
+            session.persistent.mark_core_changed()
         self.wills.changed(session)
         self.rights.recheck(session, previous, new_channels)
         for name, role in new_channels.items():
@@ -545,7 +547,7 @@ class SessionManager:
 
     def token_subscriptions(self, realm: str, token_id: str) -> dict[tuple[Session, str], Identity]:
         """Return the subscriptions that were made with a token. See ``SubscriptionGrants.of_token``."""
-        return self._router.channels.permits.of_token(realm, token_id)
+        return self._router.channels.grants.of_token(realm, token_id)
 
     def end_subscription(self, session: Session, name: str, reason: errors.RelayError) -> None:
         """End a subscription, if the session still has it, and notify the client."""
@@ -554,7 +556,7 @@ class SessionManager:
 
 def _emit_event(hub: Hub, event: str, session: Session, reason: str = "") -> None:
     if hub.on_lifecycle_event is not None:
-        at_ms = int(hub.wall() * 1000)
+        at_ms = int(hub.unix_time() * 1000)
         hub.on_lifecycle_event(
             LifecycleEvent(
                 event,
@@ -568,7 +570,7 @@ def _emit_event(hub: Hub, event: str, session: Session, reason: str = "") -> Non
         )
 
 
-def realm_of(hub: Hub, name: str) -> Realm:
+def get_or_create_realm(hub: Hub, name: str) -> Realm:
     """Return the named realm, creating it if necessary."""
     realm = hub.realms.get(name)
     if realm is None:
@@ -589,9 +591,9 @@ def _continued_session(realm: Realm, identity: Identity, device: str, peer: IPee
     if not isinstance(hello, Login) or not hello.go_on or peer.machine is None:
         return None
     existing = realm.devices.get((identity.user, device))
-    if existing is None or existing.memory is None or not peer.machine.knows(existing.memory):
+    if existing is None or existing.protocol_state is None or not peer.machine.knows(existing.protocol_state):
         return None
-    return existing if can_resume(existing, existing.memory.received) else None
+    return existing if can_resume(existing, existing.protocol_state.received) else None
 
 
 def can_resume(session: Session, received: int) -> bool:
@@ -602,6 +604,6 @@ def can_resume(session: Session, received: int) -> bool:
     return session.unacked is not None and session.sent - len(session.unacked) <= received <= session.sent
 
 
-def hash_of(secret: str) -> bytes:
+def hash_secret(secret: str) -> bytes:
     """Hash a resume secret. Only the hash is stored."""
     return hashlib.sha256(secret.encode()).digest()

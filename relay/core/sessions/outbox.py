@@ -63,7 +63,7 @@ DROPPABLE: Final = 0x20
 
 POLICIES: Final = {"disconnect": DISCONNECT, "drop_oldest": DROP_OLDEST, "latest": LATEST}
 
-AHEAD: Final = PACED
+LIMIT_EXEMPT: Final = PACED
 """Marks a frame that does not count towards the slow-consumer limit.
 
 The sender of such a frame waits for the client to keep up (see ``relay.core.sessions.pacing``).
@@ -80,7 +80,7 @@ LOSSY_SHIFT: Final = 7
 LOSSY: Final = UNRELIABLE << LOSSY_SHIFT
 """Marks an unreliable message. It is dropped even if the policy is to disconnect slow consumers."""
 
-UNTIL_SHIFT: Final = 16
+EXPIRY_SHIFT: Final = 16
 """The bit position at which a frame's expiry time is stored in its flags.
 
 The time is in milliseconds on the flusher's clock. A value of 0 means that the frame never expires.
@@ -365,11 +365,11 @@ class Outbox:
             self._merge_skips()
 
         self.queued_bytes += len(frame)
-        if flags & AHEAD:
+        if flags & LIMIT_EXEMPT:
             self._exempt_bytes += len(frame)
         # After an overflow the connection is about to close, so do not scan the long queue for each new frame.
         elif self.queued_bytes - self._exempt_bytes > self.slow.queue_bytes_max and not self._overflowed:
-            self._drop(held)
+            self._drop_oldest(held)
 
     def _policy(self, flags: int) -> int:
         policy = flags & POLICY_MASK or POLICIES[self.slow.policy]
@@ -378,7 +378,7 @@ class Outbox:
     def _skip(self, held: _HeldFrame) -> None:
         """Drop a buffered frame, leaving an entry that reports it as skipped."""
         self.queued_bytes -= len(held.frame)
-        if held.flags & AHEAD:
+        if held.flags & LIMIT_EXEMPT:
             self._exempt_bytes -= len(held.frame)
         if held is self._oversized:
             self._oversized = None
@@ -389,7 +389,7 @@ class Outbox:
         self._unmerged_skips += 1
         self.skipped += 1
 
-    def _drop(self, newest: _HeldFrame) -> None:
+    def _drop_oldest(self, newest: _HeldFrame) -> None:
         """Drop the oldest droppable frames, and overflow if that does not free enough space.
 
         ``newest`` is the frame that was just buffered. If it is a droppable frame that alone exceeds the queue limit,
@@ -418,7 +418,7 @@ class Outbox:
 
         if is_oversized and self._oversized is None:
             self._oversized = newest
-            newest.flags |= AHEAD
+            newest.flags |= LIMIT_EXEMPT
             self._exempt_bytes += len(newest.frame)
         if self.queued_bytes - self._exempt_bytes > target_bytes:
             self.overflow()
@@ -440,7 +440,7 @@ class Outbox:
         assert self._held is not None
         now_ms = int(self._flusher.seconds() * 1000)
         for held in self._held:
-            if 0 < held.flags >> UNTIL_SHIFT <= now_ms:
+            if 0 < held.flags >> EXPIRY_SHIFT <= now_ms:
                 self._skip(held)
         self._merge_skips()
 

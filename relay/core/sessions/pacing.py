@@ -35,7 +35,7 @@ def has_capacity(session: Session, free: int = 0) -> bool:
     limit = max(free, session.hub.config.history.page_bytes_max)
     if session.peer is not None:
         return session.peer.queued_bytes() <= limit
-    return session.memory is None or session.unacked_bytes <= limit
+    return session.protocol_state is None or session.unacked_bytes <= limit
 
 
 def when_ready(session: Session, send: Callable[[], object]) -> None:
@@ -43,20 +43,20 @@ def when_ready(session: Session, send: Callable[[], object]) -> None:
 
     A client that keeps asking for more without reading is disconnected as a slow consumer.
     """
-    if session.paced is not None:
-        session.paced.append(send)
+    if session.paced_senders is not None:
+        session.paced_senders.append(send)
         limits = session.hub.config.limits
-        if len(session.paced) > limits.subscriptions_max + limits.pending_pulls_max:
+        if len(session.paced_senders) > limits.subscriptions_max + limits.pending_pulls_max:
             session.close(kinds.SLOW_CONSUMER, "the client does not read the replies to its requests")
     elif session.ended or has_capacity(session):
         send()
     else:
-        session.paced = deque((send,))
+        session.paced_senders = deque((send,))
         session.hub.clock.callLater(POLL_S_MIN, _poll, session, 0)
 
 
 def _poll(session: Session, polls: int) -> None:
-    waiting = session.paced
+    waiting = session.paced_senders
     assert waiting is not None
     try:
         while waiting and (session.ended or has_capacity(session)):
@@ -67,4 +67,4 @@ def _poll(session: Session, polls: int) -> None:
         if waiting:
             session.hub.clock.callLater(backoff_s(POLL_S_MIN, POLL_S_MAX, polls), _poll, session, polls + 1)
         else:
-            session.paced = None
+            session.paced_senders = None

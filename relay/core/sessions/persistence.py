@@ -11,7 +11,7 @@ whose message was not stored has received no reply, and retries.
 
 If the write fails, the output is released anyway and the session continues in memory. The exception is a cluster in
 which another node could restore the session from the outdated stored copy. The client is then disconnected (see
-``ReplicatedSessions.stored``).
+``ReplicatedSessions.on_batch_written``).
 
 A session is persisted only if its protocol state can be stored (``relay.dialects.base.PersistentSessionState``), and if
 it would be kept for at least ``stored_sessions.away_s_min`` seconds after its client disconnects.
@@ -32,9 +32,9 @@ from relay.config.auth import Permit
 from relay.core.channels.subscription_grants import SubscriptionGrant
 from relay.core.identity import Identity
 from relay.core.sessions.identity_record import IdentityRecord
-from relay.core.sessions.outbox import AHEAD
+from relay.core.sessions.outbox import LIMIT_EXEMPT
 from relay.core.sessions.positions import ChannelPositions
-from relay.core.sessions.session import shorten
+from relay.core.sessions.session import trim_resume_buffer
 from relay.dialects.base import PersistentSessionState
 from relay.dialects.registry import ROWS
 from relay.errors import RelayError
@@ -58,7 +58,7 @@ log = Logger(namespace="relay.core.stored_sessions")
 
 FOREVER_S: Final = 366 * 24 * 3600
 """The expiry interval stored for sessions that never expire."""
-CORE: Final = "core"
+CORE_PART: Final = "core"
 """The name of the part of a stored session that holds ``PersistedState``.
 
 A session is stored as several named parts. The others hold the protocol adapter's state and the channel positions.
@@ -100,28 +100,28 @@ def credential_of(identity: Identity) -> dict[str, Any]:
     return IdentityRecord.of(identity).said | {"extra": None}
 
 
-core_state: Final = msgspec.msgpack.Decoder(PersistedState).decode
+decode_core_state: Final = msgspec.msgpack.Decoder(PersistedState).decode
 
 
 class WriteBarrier:
     """Holds back a connection's output until the state that it depends on has been stored."""
 
-    __slots__ = ("_frames", "_is_releasing", "_persistence", "bytes", "output", "until")
+    __slots__ = ("_frames", "_is_releasing", "_persistence", "awaited_batch", "bytes", "output")
 
     def __init__(self, stored: SessionPersistence, output: Any) -> None:
         self._persistence = stored
         self._frames: deque[tuple[int, tuple[Any, ...]]] = deque()
         self._is_releasing = False
         self.output = output
-        self.until = 0
+        self.awaited_batch = 0
         self.bytes = 0
         """The size of the buffered frames."""
 
-    def holds(self, *frame: Any) -> bool:
+    def buffer_if_blocked(self, *frame: Any) -> bool:
         """If ``frame`` has to wait for the store, buffer it and return True. Otherwise return False."""
-        if self._is_releasing or self.until <= self._persistence.done:
+        if self._is_releasing or self.awaited_batch <= self._persistence.last_stored_batch:
             return False
-        self._frames.append((self.until, frame))
+        self._frames.append((self.awaited_batch, frame))
         self.bytes += len(frame[0]) + len(frame[1])
         return True
 
@@ -130,9 +130,9 @@ class WriteBarrier:
         self._is_releasing = True
         # Waiting for the store has turned these frames into a burst. If the client was keeping up, the burst must not
         # count towards the slow-consumer limit.
-        pacing_flag = 0 if self.output.outbox.paused else AHEAD
+        pacing_flag = 0 if self.output.outbox.paused else LIMIT_EXEMPT
         try:
-            while self._frames and self._frames[0][0] <= self._persistence.done:
+            while self._frames and self._frames[0][0] <= self._persistence.last_stored_batch:
                 header, body, key, flags = self._frames.popleft()[1]
                 self.bytes -= len(header) + len(body)
                 self.output.write(header, body, key, flags | pacing_flag)
@@ -162,7 +162,7 @@ class PersistentSession:
         "away_s",
         "dialect",
         "ends_ms",
-        "known",
+        "is_in_store",
         "number",
         "positions",
         "session",
@@ -176,7 +176,7 @@ class PersistentSession:
         self._has_core_changes = True
         self.away_s = 0.0
         self.ends_ms = 0
-        self.known = False
+        self.is_in_store = False
         """Whether the store already has this session."""
         self.number = number
         self.session = session
@@ -184,17 +184,17 @@ class PersistentSession:
         self.positions = None if owner.replicated is None else ChannelPositions(session)
         self.adoptable = self.adopted = False
 
-    def restored(self, record: StoredSession, away_s: float, ends_ms: int) -> None:
+    def load_record(self, record: StoredSession, away_s: float, ends_ms: int) -> None:
         """Initialize from a stored session. Its client may have been connected when the session was last stored."""
         self.away_s = away_s
         self.ends_ms = ends_ms
-        self.known = True
+        self.is_in_store = True
         self._parts = record.parts
         self._has_core_changes = False
         if self.positions is not None:
             self.positions.load(record.parts, stored=True)
         if not record.ends_ms:
-            self.names_changed()
+            self.mark_core_changed()
 
     def frame_buffered(self) -> None:
         """Record a new frame in the resume buffer, trimming the buffer if it is over its limit."""
@@ -202,22 +202,22 @@ class PersistentSession:
         if self.positions is not None and session.unacked:
             self.positions.received(session.unacked[-1])
         if session.unacked_bytes > self._owner.session_bytes_max:
-            session.settle(1)
-            assert isinstance(session.memory, PersistentSessionState)
-            shorten(session, session.memory)
-        self.changed()
+            session.release_acknowledged(1)
+            assert isinstance(session.protocol_state, PersistentSessionState)
+            trim_resume_buffer(session, session.protocol_state)
+        self.mark_changed()
 
-    def names_changed(self) -> None:
+    def mark_core_changed(self) -> None:
         """Record a change to the core's state, such as the subscriptions."""
         self._has_core_changes = True
-        self.changed()
+        self.mark_changed()
 
-    def changed(self) -> None:
+    def mark_changed(self) -> None:
         """Schedule a write for the end of this reactor iteration.
 
         Output to the client is held back until the write is done.
         """
-        self._owner.changed(self)
+        self._owner.add_to_batch(self)
 
     def dump_positions(self) -> Mapping[str, bytes]:
         """Serialize the session's positions in durable channels, as a mapping from part name to bytes."""
@@ -227,7 +227,7 @@ class PersistentSession:
             self.positions.subscriptions_changed()
         return self.positions.dump()
 
-    def change(self, frames: dict[int, bytes]) -> SessionChange:
+    def collect_changes(self, frames: dict[int, bytes]) -> SessionChange:
         """Return the changes since the last call. ``frames`` caches this batch's encoded messages by ``id()``."""
         session = self.session
         change = SessionChange(self.number, ends_ms=self.ends_ms)
@@ -235,15 +235,15 @@ class PersistentSession:
             change.ended = True
             return change
 
-        session.settle()
-        protocol_state = session.memory
+        session.release_acknowledged()
+        protocol_state = session.protocol_state
         assert isinstance(protocol_state, PersistentSessionState)
         parts = {**protocol_state.dump(), **self.dump_positions()}
-        parts[CORE] = self._encode_core_state() if self._has_core_changes else self._parts[CORE]
+        parts[CORE_PART] = self._encode_core_state() if self._has_core_changes else self._parts[CORE_PART]
         self._has_core_changes = False
 
-        if not self.known:
-            self.known = True
+        if not self.is_in_store:
+            self.is_in_store = True
             self._parts = {}
             self.written = session.sent - len(session.unacked)
             change.owner = self.dialect, session.realm.name, session.user, session.device
@@ -259,7 +259,7 @@ class PersistentSession:
             if message.kind == kinds.EVENT and not message.flags & kinds.UNRELIABLE:
                 frame = frames.get(id(message))
                 if frame is None:
-                    frame = frames[id(message)] = self._owner.frame_of(message)
+                    frame = frames[id(message)] = self._owner.encode_for_storage(message)
                 if frame:
                     change.messages.append((index, frame))
         self.written = session.sent
@@ -277,7 +277,7 @@ class PersistentSession:
             permit=session.identity.permissions.permit,
             away_s=self.away_s,
             subscriptions=subscriptions,
-            groups=self._owner.groups.of(session),
+            groups=self._owner.groups.names_of(session),
             wills=tuple((delay_s, due_at, encode_frame(will)) for delay_s, due_at, will in wills),
             credential=credential_of(session.identity),
             grants={name: IdentityRecord.of(grant.token) for name, grant in (session.grants or {}).items()},
@@ -289,14 +289,14 @@ class SessionPersistence:
     """Writes a node's persistent sessions to the store in batches, and restores them.
 
     Attributes:
-        done: The number of the last batch that was stored.
+        last_stored_batch: The number of the last batch that was stored.
     """
 
     def __init__(self, hub: Hub, sessions: SessionManager, router: Router, wills: Wills) -> None:
         self._hub = hub
         self._sessions = sessions
         self._router = router
-        self.groups = router.channels.groups
+        self.groups = router.channels.shared_subscriptions
         self.histories = router.histories
         self.wills = wills
         self._store: ISessionStore | None = None
@@ -311,7 +311,7 @@ class SessionPersistence:
         self._number = 0
         self._count = 0
         self._log_throttle = LogThrottle(hub.clock, 60.0)
-        self.done = 0
+        self.last_stored_batch = 0
 
     def __len__(self) -> int:
         return self._count
@@ -335,14 +335,16 @@ class SessionPersistence:
         away_s = self._hub.config.timing.resume_window_s if machine.window_s is None else machine.window_s
         dialect = ROWS.get(peer.dialect)
         can_restore = (
-            dialect is not None and dialect.restored is not None and isinstance(session.memory, PersistentSessionState)
+            dialect is not None
+            and dialect.restored is not None
+            and isinstance(session.protocol_state, PersistentSessionState)
         )
         should_persist = can_restore and away_s >= options.away_s_min
 
-        stored = session.stored
-        if stored is not None and session.memory is None:
+        stored = session.persistent
+        if stored is not None and session.protocol_state is None:
             self.ended(session)  # the session now ends with its connection
-            session.stored = None
+            session.persistent = None
             return
         if stored is None:
             if not should_persist:
@@ -356,12 +358,12 @@ class SessionPersistence:
                     )
                 return
             self._count += 1
-            stored = session.stored = PersistentSession(self, session, peer.dialect, self.number())
+            stored = session.persistent = PersistentSession(self, session, peer.dialect, self.allocate_number())
 
         machine.line.session = session
         stored.away_s = min(away_s, FOREVER_S)
         stored.ends_ms = 0
-        stored.names_changed()
+        stored.mark_core_changed()
 
     def detached(self, session: Session, window_s: float) -> None:
         """Record that a disconnected session expires in ``window_s`` seconds.
@@ -370,27 +372,27 @@ class SessionPersistence:
         """
         normal_window_s = self._hub.config.timing.resume_window_s
         if window_s > normal_window_s:
-            window = session.window
+            window = session.resume_timer
 
             def hide_from_presence() -> None:
-                if session.window is window and not session.asleep:
+                if session.resume_timer is window and not session.is_offline:
                     self._router.presence.hide(session, normal_window_s)
 
-            self._hub.wheel.after(normal_window_s, hide_from_presence)
+            self._hub.wheel.call_later(normal_window_s, hide_from_presence)
 
-        if session.stored is not None:
-            session.stored.ends_ms = int((self._hub.wall() + min(window_s, FOREVER_S)) * 1000)
-            session.stored.names_changed()
+        if session.persistent is not None:
+            session.persistent.ends_ms = int((self._hub.unix_time() + min(window_s, FOREVER_S)) * 1000)
+            session.persistent.mark_core_changed()
 
-    def left_s(self, session: Session) -> float:
+    def remaining_s(self, session: Session) -> float:
         """Return how many more seconds ``session`` will wait for its client to reconnect.
 
         If the client is connected, return how long the session would wait after a disconnect.
         """
-        stored = session.stored
+        stored = session.persistent
         if stored is None:
             return self._hub.config.timing.resume_window_s
-        return max(0.0, stored.ends_ms / 1000 - self._hub.wall()) if stored.ends_ms else stored.away_s
+        return max(0.0, stored.ends_ms / 1000 - self._hub.unix_time()) if stored.ends_ms else stored.away_s
 
     def take_over(self, session: Session, dialect: str, away_s: float, parts: Mapping[str, bytes]) -> None:
         """Persist a session that migrated from another node.
@@ -403,12 +405,12 @@ class SessionPersistence:
             return
 
         self._count += 1
-        stored = session.stored = PersistentSession(self, session, dialect, self.number())
+        stored = session.persistent = PersistentSession(self, session, dialect, self.allocate_number())
         stored.away_s = min(away_s, FOREVER_S)
-        stored.ends_ms = int((self._hub.wall() + stored.away_s) * 1000)
+        stored.ends_ms = int((self._hub.unix_time() + stored.away_s) * 1000)
         if stored.positions is not None:
             stored.positions.load(parts)
-        stored.names_changed()
+        stored.mark_core_changed()
 
     def will_changed(self, session: Session) -> None:
         """Report that a session's wills may have changed. A cluster stores the wills of all sessions."""
@@ -426,20 +428,20 @@ class SessionPersistence:
             output.told = partial(self.will_changed, session)
         self.will_changed(session)
 
-    def number(self) -> int:
+    def allocate_number(self) -> int:
         """Allocate an unused session number."""
         self._number += 1
         return self._number
 
     def ended(self, session: Session) -> None:
         """Schedule the removal of an ended session from the store."""
-        if session.stored is not None:
+        if session.persistent is not None:
             self._count -= 1
-            session.stored.changed()
+            session.persistent.mark_changed()
 
     # --- batches --------------------------------------------------------------------------------------------------
 
-    def changed(self, stored: PersistentSession) -> None:
+    def add_to_batch(self, stored: PersistentSession) -> None:
         """Add a session to the next batch and hold back its output."""
         if not self._changed:
             self._hub.flusher.at_turn_end(self.submit)
@@ -453,12 +455,12 @@ class SessionPersistence:
 
     def write_then(self, stored: PersistentSession, then: Callable[[], object]) -> None:
         """Write a session even if it has not changed, and call ``then`` once that has succeeded or failed."""
-        self.changed(stored)
+        self.add_to_batch(stored)
         self._after_write.append(then)
 
     def _hold_reply(self, session: Session, message: Message) -> None:
         """Hold back a reply until the changes made in this reactor iteration are stored."""
-        if message.seq and session.stored is None:
+        if message.seq and session.persistent is None:
             self._hold_output(session)
 
     def _hold_output(self, session: Session) -> None:
@@ -468,7 +470,7 @@ class SessionPersistence:
         output = peer.machine.line
         if output.gate is None:
             output.gate = WriteBarrier(self, output)
-        output.gate.until = self._batch_number
+        output.gate.awaited_batch = self._batch_number
         self._barriers[output.gate] = None
 
     def submit(self) -> None:
@@ -489,17 +491,17 @@ class SessionPersistence:
         batch_number = self._batch_number
         self._batch_number += 1
         frames: dict[int, bytes] = {}
-        batch = [stored.change(frames) for stored in changed]
+        batch = [stored.collect_changes(frames) for stored in changed]
 
         def done(error: RelayError | None) -> None:
-            self.done = batch_number
+            self.last_stored_batch = batch_number
             if error is not None:
                 for stored in changed:
-                    stored.known = False  # rewrite the whole session on its next change
+                    stored.is_in_store = False  # rewrite the whole session on its next change
                 if self._log_throttle.check("store") is not None:
                     log.warn("sessions could not be stored and exist only in memory: {error}", error=error)
             if self.replicated is not None:
-                self.replicated.stored(changed, error)
+                self.replicated.on_batch_written(changed, error)
 
             for barrier in barriers:
                 barrier.release()
@@ -508,7 +510,7 @@ class SessionPersistence:
 
         self._store.change(batch, done)
 
-    def frame_of(self, message: Message) -> bytes:
+    def encode_for_storage(self, message: Message) -> bytes:
         """Encode ``message`` for storage.
 
         Returns b"" if it cannot be encoded, for example because its MQTT properties are too long for relay's fields.
@@ -537,7 +539,7 @@ class SessionPersistence:
         assert self._store is not None
         session = None
         try:
-            session = self._restore(record, int(self._hub.wall() * 1000))
+            session = self._restore(record, int(self._hub.unix_time() * 1000))
         except Exception:  # noqa: BLE001 - one unreadable session must not prevent restoring the others
             log.failure("restoring the session of {device!r} of {user!r}", device=record.device, user=record.user)
         if session is None:
@@ -549,14 +551,14 @@ class SessionPersistence:
         if dialect is None or dialect.restored is None:
             return None
 
-        state = core_state(record.parts[CORE])
+        state = decode_core_state(record.parts[CORE_PART])
         # Cap at the full expiry interval, in case the system clock has gone back since the previous run.
         remaining_s = min((record.ends_ms - now_ms) / 1000, state.away_s) if record.ends_ms else state.away_s
         identity = state.identity(record)
         if remaining_s <= 0 or (identity.expires_at is not None and identity.expires_at * 1000 <= now_ms):
             return None
 
-        protocol_state = dialect.restored({name: value for name, value in record.parts.items() if name != CORE})
+        protocol_state = dialect.restored({name: value for name, value in record.parts.items() if name != CORE_PART})
         received = protocol_state.received
         messages = dict(record.messages)
         sent = max([protocol_state.seen, *messages])
@@ -570,16 +572,16 @@ class SessionPersistence:
         for name, options in state.subscriptions.items():
             self._router.channels.join(session, name, options)  # the review below checks the permissions
         for name, token in state.grants.items():
-            self._router.channels.permits.set(session, name, SubscriptionGrant.of(token.identity(), name))
+            self._router.channels.grants.set(session, name, SubscriptionGrant.of(token.identity(), name))
         for name in state.groups:
             self.groups.join(session, name)
         for delay_s, due_at, will in state.wills:
             self.wills.restore(session, delay_s, due_at, decode_frame(will))
 
         self._count += 1
-        session.stored = PersistentSession(self, session, record.dialect, record.number)
+        session.persistent = PersistentSession(self, session, record.dialect, record.number)
         if self._hub.migrations is not None:
             self._hub.migrations.announce_persistent(session, record.dialect)
-        session.stored.restored(record, state.away_s, int(now_ms + remaining_s * 1000))
+        session.persistent.load_record(record, state.away_s, int(now_ms + remaining_s * 1000))
         self._sessions.tokens.watch(session)
         return session if self._sessions.rights.review(session) else None

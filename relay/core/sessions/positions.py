@@ -98,7 +98,7 @@ class ChannelPositions:
         previous = self._since_ms
         self._since_ms = {}
         for name, subscription in session.subscriptions.items():
-            may_be_durable = has_durable_rules if subscription.channel.pattern else is_durable(session, name)
+            may_be_durable = has_durable_rules if subscription.channel.is_pattern else is_durable(session, name)
             if may_be_durable:
                 self._since_ms[name] = previous.get(name, subscription.since)
         self._encoded.pop(PART, None)
@@ -155,7 +155,7 @@ class ChannelPositions:
                 self._evicted_ms = max(self._evicted_ms, bucket.pop(oldest).at_ms)
                 self._encoded.pop(PART, None)
 
-        bucket[channel] = Position(epoch, offset, int(self._session.hub.wall() * 1000))
+        bucket[channel] = Position(epoch, offset, int(self._session.hub.unix_time() * 1000))
         self._encoded.pop(part, None)
 
 
@@ -174,7 +174,9 @@ def covered_by(parts: Mapping[str, bytes]) -> Callable[[Message], bool]:
     return covered
 
 
-def renewed(parts: Mapping[str, bytes], successor: Callable[[str, str], tuple[str, int] | None]) -> dict[str, bytes]:
+def rebase_positions(
+    parts: Mapping[str, bytes], successor: Callable[[str, str], tuple[str, int] | None]
+) -> dict[str, bytes]:
     """Return a stored session's ``parts``, updated for histories that have been restored from a backup.
 
     A restored history has a new epoch, so each position is moved to that epoch. The session may have received
@@ -200,11 +202,11 @@ def renewed(parts: Mapping[str, bytes], successor: Callable[[str, str], tuple[st
 
 def is_durable(session: Session, channel: str) -> bool:
     """Return whether ``channel`` has a durable history."""
-    history = None if channel.startswith("$") else session.hub.rule(channel).history
+    history = None if channel.startswith("$") else session.hub.channel_rule(channel).history
     return history is not None and history.kind == "durable"
 
 
-def receives(session: Session, name: str) -> bool:
+def is_subscribed_to(session: Session, name: str) -> bool:
     """Return whether ``session`` subscribes to the channel ``name``, directly or by pattern."""
     if name in session.subscriptions:
         return True

@@ -20,7 +20,7 @@ HEAD_BYTES: Final = 16
 
 
 class ConnectionRateLimiter:
-    """Throttles a connection by pausing reads. Call ``use`` before the first message."""
+    """Throttles a connection by pausing reads. Call ``set_limits`` before the first message."""
 
     __slots__ = ("_bytes", "_delay_s_max", "_frames", "_peer", "_resume_timer", "_wheel")
 
@@ -32,7 +32,7 @@ class ConnectionRateLimiter:
         self._resume_timer: TimerCall | None = None
         self._delay_s_max = 0.0
 
-    def use(self, limits: Limits) -> None:
+    def set_limits(self, limits: Limits) -> None:
         """Apply the configured rate limits."""
         now = self._wheel.clock.seconds()
         frame_rate = limits.frames_per_s_max
@@ -65,7 +65,7 @@ class ConnectionRateLimiter:
             if self._resume_timer is not None:
                 self._resume_timer.cancel()
             self._peer.pause("rate")
-            self._resume_timer = self._wheel.after(wait_s, self._resume)
+            self._resume_timer = self._wheel.call_later(wait_s, self._resume)
         return True
 
     def _resume(self) -> None:

@@ -23,8 +23,8 @@ from zope.interface import implementer
 
 from relay.core.sessions.gap_fill import GapFill
 from relay.core.sessions.migration.lookup import FETCH_S
-from relay.core.sessions.migration.messages import TakeoverRequest, name_of
-from relay.core.sessions.persistence import CORE, PersistentSession
+from relay.core.sessions.migration.messages import TakeoverRequest, device_session_name
+from relay.core.sessions.persistence import CORE_PART, PersistentSession
 from relay.core.sessions.stored_wills import create_placeholder, encode_wills
 from relay.errors import RelayError, Unavailable
 from relay.interfaces.records import OwnedSession, SessionChange, StoredSession
@@ -43,7 +43,7 @@ RETRY_S: Final = 2.0
 """The delay before retrying a write that the cluster rejected."""
 POLL_S: Final = 0.05
 """The poll interval while waiting for a session that is migrating between nodes."""
-WILLS: Final = ""
+WILLS_ONLY: Final = ""
 """The protocol name that marks a stored record which contains only wills, rather than a whole session."""
 UNSTORED: Final = "the session cannot be stored, because this node cannot reach a majority of the cluster, or its Redis"
 
@@ -69,20 +69,20 @@ class ReplicatedSessions:
         self._failed: dict[PersistentSession | Session, None] = {}
         self._is_cluster_unreachable = False
         """Whether the most recent batch failed because the cluster was unavailable."""
-        sessions.stored.replicated = self
-        sessions.stored.will_observers.append(self.will_changed)
+        sessions.persistence.replicated = self
+        sessions.persistence.will_observers.append(self.will_changed)
 
     def start(self) -> None:
         """Restore the sessions that this node had stored locally, and write them to the cluster."""
-        self._sessions.stored.load(self._store, self._store.first)
+        self._sessions.persistence.load(self._store, self._store.first)
         for session in self._hub.sessions.values():
-            if session.stored is not None:
-                session.stored.known = False
-                session.stored.changed()
+            if session.persistent is not None:
+                session.persistent.is_in_store = False
+                session.persistent.mark_changed()
 
-    def settled(self) -> Deferred[None]:
+    def when_stored(self) -> Deferred[None]:
         """Return a Deferred that fires when all changes so far have been stored or have failed."""
-        self._sessions.stored.submit()
+        self._sessions.persistence.submit()
         self._submit_wills()
         done: Deferred[None] = Deferred(lambda _: None)
         self._store.change([], lambda error: None if done.called else done.callback(None))
@@ -90,7 +90,7 @@ class ReplicatedSessions:
 
     # --- changes ----------------------------------------------------------------------------------------------------
 
-    def stored(self, batch: Iterable[PersistentSession], error: RelayError | None) -> None:
+    def on_batch_written(self, batch: Iterable[PersistentSession], error: RelayError | None) -> None:
         """Record the result of writing a batch, and schedule a retry if it failed.
 
         If the cluster is unreachable, another node may adopt the stored copy of a session. If the client received
@@ -100,7 +100,7 @@ class ReplicatedSessions:
         may_be_stored = error is None or error.outcome == "unknown"
         for stored in batch:
             session = stored.session
-            if session.ended or session.stored is not stored or session.unacked is None:
+            if session.ended or session.persistent is not stored or session.unacked is None:
                 if self._sessions_by_number.get(stored.number) is session:
                     del self._sessions_by_number[stored.number]
                 continue
@@ -135,13 +135,13 @@ class ReplicatedSessions:
             if state == stored_state and not needs_deletion:
                 continue
 
-            number = number or self._sessions.stored.number()
+            number = number or self._sessions.persistence.allocate_number()
             submitted.append((session, number))
             if state:
                 self._wills[session] = (number, state)
                 self._sessions_by_number[number] = session
-                owner = (WILLS, session.realm.name, session.user, session.device)
-                batch.append(SessionChange(number, owner, {CORE: state}))
+                owner = (WILLS_ONLY, session.realm.name, session.user, session.device)
+                batch.append(SessionChange(number, owner, {CORE_PART: state}))
             else:
                 self._wills.pop(session, None)
                 self._sessions_by_number.pop(number, None)
@@ -164,15 +164,15 @@ class ReplicatedSessions:
             self._failed = {}
             for session in failed:
                 if isinstance(session, PersistentSession):
-                    session.known = False
-                    session.changed()
+                    session.is_in_store = False
+                    session.mark_changed()
                 else:
                     self.will_changed(session)
 
         is_scheduled = bool(self._failed)
         self._failed.update(dict.fromkeys(sessions))
         if self._failed and not is_scheduled:
-            self._hub.wheel.after(RETRY_S, retry)
+            self._hub.wheel.call_later(RETRY_S, retry)
 
     def rewrite(self, number: int) -> None:
         """Store a session again in full, because the store has lost some of its changes."""
@@ -181,7 +181,7 @@ class ReplicatedSessions:
             return
         if session in self._wills:
             self._wills[session] = number, b""
-        self._retry([session.stored or session])
+        self._retry([session.persistent or session])
 
     def release(self, session: Session) -> None:
         """Stop updating the stored copy of a session that has left for another node, but do not delete it.
@@ -192,7 +192,7 @@ class ReplicatedSessions:
         This node keeps checking until the copy has been replaced. If it finds that the session is not running on any
         node, because the migration or the new node has failed, it restores the session from the copy.
         """
-        stored = session.stored
+        stored = session.persistent
         if stored is None or not (stored.adoptable and stored.number and session.device):
             return
 
@@ -205,21 +205,23 @@ class ReplicatedSessions:
         def check() -> None:
             if number in self._released:
                 assert self._hub.remote_nodes is not None
-                alive = self._find_local(device) or self._hub.remote_nodes.find("-", Target(SESSION, name_of(*device)))
+                alive = self._find_local(device) or self._hub.remote_nodes.find(
+                    "-", Target(SESSION, device_session_name(*device))
+                )
                 self._store.claim(device, checked, 0 if alive else number)
 
         def checked(result: OwnedSession | RelayError | None) -> None:
             if isinstance(result, RelayError) or (result is not None and result.number == number):
-                self._hub.wheel.after(RETRY_S, check)
+                self._hub.wheel.call_later(RETRY_S, check)
             elif number in self._released:
                 self._released.remove(number)
                 self._store.change([SessionChange(number, ended=True)], lambda error: None)  # frees the number
 
-        self._hub.wheel.after(RETRY_S, check)
+        self._hub.wheel.call_later(RETRY_S, check)
 
     # --- clients that come back -------------------------------------------------------------------------------------
 
-    def find(self, device: Device, continues: bool, done: LookupCallback) -> bool:
+    def fetch_device_session(self, device: Device, continues: bool, done: LookupCallback) -> bool:
         """Fetch a device's session from another node, if that is necessary.
 
         It is necessary if the client wants to continue the session (``continues``), or if the session's node has
@@ -229,12 +231,12 @@ class ReplicatedSessions:
             True if ``done`` will be called later, or False if no lookup is needed.
         """
         local = self._find_local(device)
-        if local is not None and local.moving is None:
-            if not continues or local.stored is None or not local.stored.adoptable:
+        if local is not None and local.migration is None:
+            if not continues or local.persistent is None or not local.persistent.adoptable:
                 return False
             # Another node may have adopted the session during a partition, and resuming the local copy would end the
             # adopted one. A write to the cluster reveals whether that has happened.
-            self._sessions.stored.write_then(local.stored, partial(self._on_ownership_checked, device, done))
+            self._sessions.persistence.write_then(local.persistent, partial(self._on_ownership_checked, device, done))
             return True
 
         if not continues and not self._store.troubled:
@@ -246,12 +248,12 @@ class ReplicatedSessions:
         return True
 
     def _on_ownership_checked(self, device: Device, done: LookupCallback) -> None:
-        """Finish ``find`` for a device that already has a session on this node.
+        """Finish ``fetch_device_session`` for a device that already has a session on this node.
 
-        ``find`` has just tried to store that session in the cluster, to learn whether another node has adopted it.
+        ``fetch_device_session`` has just tried to store that session in the cluster, to learn whether another node has adopted it.
         """
         local = self._find_local(device)
-        if local is None or local.moving is not None:
+        if local is None or local.migration is not None:
             self._poll(device, done, self._hub.clock.seconds() + FETCH_S)
         else:
             done(Unavailable(UNSTORED) if self._is_cluster_unreachable else None)
@@ -264,12 +266,12 @@ class ReplicatedSessions:
     def _poll(self, device: Device, done: LookupCallback, until_s: float) -> None:
         def claimed(result: OwnedSession | RelayError | None) -> None:
             local = self._find_local(device)
-            has_arrived = local is not None and local.moving is None
-            has_only_wills = isinstance(result, OwnedSession) and result.dialect == WILLS
+            has_arrived = local is not None and local.migration is None
+            has_only_wills = isinstance(result, OwnedSession) and result.dialect == WILLS_ONLY
             if result is None or has_arrived or has_only_wills:
                 done(None)
             elif self._hub.clock.seconds() < until_s:
-                self._hub.wheel.after(POLL_S, partial(self._poll, device, done, until_s))
+                self._hub.wheel.call_later(POLL_S, partial(self._poll, device, done, until_s))
             else:  # fail, because a new session would overwrite the existing one
                 reason = "its node has not handed it over" if isinstance(result, OwnedSession) else result
                 done(Unavailable(f"the device's session is currently unavailable: {reason}"))
@@ -283,7 +285,7 @@ class ReplicatedSessions:
         assert self._hub.migrations is not None
         if not self._hub.migrations.fetch(TakeoverRequest(device=device), fetched):
             local = self._find_local(device)
-            fetched(local if local is not None and local.moving is None else None)
+            fetched(local if local is not None and local.migration is None else None)
 
     # --- ISessionHolder ---------------------------------------------------------------------------------------------
 
@@ -294,20 +296,24 @@ class ReplicatedSessions:
             self._store.change([SessionChange(found.number, ended=True)], lambda error: None)
             return
 
-        session = self._create_placeholder(found) if found.dialect == WILLS else self._sessions.stored.restore(found)
+        session = (
+            self._create_placeholder(found)
+            if found.dialect == WILLS_ONLY
+            else self._sessions.persistence.restore(found)
+        )
         if session is not None:
-            session.started_at = self._hub.wall()  # outranks any copy on a partitioned node
+            session.started_at = self._hub.unix_time()  # outranks any copy on a partitioned node
             self._sessions_by_number[found.number] = session
             review = partial(self._sessions.rights.review, session)
-            stored = session.stored
+            stored = session.persistent
             if review() and stored is not None and stored.positions is not None:
                 stored.adoptable = stored.adopted = True
-                GapFill(session, stored.positions, self._sessions.stored.histories, review).start()
+                GapFill(session, stored.positions, self._sessions.persistence.histories, review).start()
 
     def _create_placeholder(self, record: StoredSession) -> Session:
         """Create a non-resumable placeholder session that publishes the wills when they are due."""
         session = create_placeholder(self._sessions, record)
-        self._wills[session] = record.number, record.parts[CORE]
+        self._wills[session] = record.number, record.parts[CORE_PART]
         return session
 
     def lost(self, number: int) -> None:
@@ -319,14 +325,14 @@ class ReplicatedSessions:
         session = self._sessions_by_number.pop(number, None)
         if session is None or self._hub.sessions.get(session.id) is not session:
             return
-        if session.moving is not None and not isinstance(session.moving, GapFill):
+        if session.migration is not None and not isinstance(session.migration, GapFill):
             return
 
         log.info("session {id} of {user!r} was taken over by another node", id=session.id, user=session.user)
         sessions = self._sessions
         self._wills.pop(session, None)
-        if session.stored is not None:
-            session.stored.number = 0  # so that ending it here does not delete it from the store
+        if session.persistent is not None:
+            session.persistent.number = 0  # so that ending it here does not delete it from the store
 
         connection = sessions.connections.pop(session, None)
         if connection is not None:

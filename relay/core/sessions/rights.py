@@ -69,7 +69,7 @@ class SessionRights:
 
     # --- credentials ----------------------------------------------------------------------------------------------
 
-    def current(self, identity: Identity) -> Identity:
+    def revalidate(self, identity: Identity) -> Identity:
         """Return ``identity`` with the permissions that its credential currently grants.
 
         Raises ``Unauthenticated`` if the credential is no longer valid.
@@ -81,7 +81,7 @@ class SessionRights:
     def review(self, session: Session) -> bool:
         """Check the session's credentials again and update its permissions. Return False if the session was closed."""
         try:
-            identity = self.current(session.identity)
+            identity = self.revalidate(session.identity)
         except errors.Unauthenticated as error:
             warning_s = self._hub.config.auth.expiry_warning_s
             if isinstance(error, KeyReplaced) and session.peer is not None and warning_s:
@@ -92,7 +92,7 @@ class SessionRights:
             self.close(session, str(error))
             return False
 
-        if session.moving is not None:
+        if session.migration is not None:
             return True  # it is reviewed again when it arrives or is resumed
         if identity is session.identity:
             self._recheck_grants(session)
@@ -129,10 +129,10 @@ class SessionRights:
 
         Its permissions are removed first, so that its last will is not published.
         """
-        if session.moving is None:
+        if session.migration is None:
             session.identity = attrs.evolve(session.identity, permissions=NO_PERMISSIONS)
             for name in list(session.grants or ()):
-                self._router.channels.permits.forget(session, name)
+                self._router.channels.grants.forget(session, name)
         self._sessions.close(session, kinds.REVOKED, text)
 
     # --- rights ---------------------------------------------------------------------------------------------------
@@ -152,7 +152,7 @@ class SessionRights:
         self._recheck_registrations(session)
         self._recheck_consumers(session)
         self._recheck_calls(session)
-        for recheck in self._hub.rechecks:
+        for recheck in self._hub.on_identity_changed:
             recheck(session, before)
 
     def discard_undelivered(self, session: Session) -> None:
@@ -162,7 +162,7 @@ class SessionRights:
         """
         permissions = session.identity.permissions
         buffered = session.unacked
-        state = session.memory
+        state = session.protocol_state
         if not buffered or not isinstance(state, PersistentSessionState) or allows_everything(permissions, "subscribe"):
             return
 
@@ -199,7 +199,7 @@ class SessionRights:
         channels = self._router.channels
         for name, grant in list((session.grants or {}).items()):
             try:
-                token = self.current(grant.token)
+                token = self.revalidate(grant.token)
             except errors.Unauthenticated as error:
                 reason = errors.Expired if isinstance(error, KeyReplaced) else errors.Denied  # expiry prompts a renewal
                 channels.revoke(session, name, reason(f"the subscription token is no longer valid: {error}"))
@@ -214,11 +214,11 @@ class SessionRights:
             if action:
                 channels.revoke(session, name, _permission_lost_error(action, name))
             elif renewed is not grant:
-                channels.permits.set(session, name, renewed)
+                channels.grants.set(session, name, renewed)
 
     def _recheck_subscriptions(self, session: Session, before: Identity, server_side: Collection[str]) -> None:
         channels = self._router.channels
-        for name in (*session.subscriptions, *channels.groups.of(session)):
+        for name in (*session.subscriptions, *channels.shared_subscriptions.names_of(session)):
             if name in server_side or name in (session.grants or ()):
                 continue
             action = _missing_action(session, session.identity.permissions, name)
@@ -234,32 +234,32 @@ class SessionRights:
                     raise _permission_lost_error("register", name)
                 check_provider(self._hub.config.auth.procedures, session, name, prefix)
             except errors.Denied as error:
-                self._router.procedures.withdraw(session, key)
-                notify(session, kinds.UNREGISTER, name, error, prefix)
+                self._router.procedures.remove_provider(session, key)
+                notify_revoked(session, kinds.UNREGISTER, name, error, prefix)
 
     def _recheck_consumers(self, session: Session) -> None:
         consumers = self._router.queues.sessions
         for name in list(consumers.sessions.get(session, ())):
             if name != INBOX and not session_may(session, "consume", "queue", name):
-                consumers.left(session, name, "its consumer lost the permission")
-                notify(session, kinds.UNCONSUME, name, _permission_lost_error("consume", name))
+                consumers.remove_consumer(session, name, "its consumer lost the permission")
+                notify_revoked(session, kinds.UNCONSUME, name, _permission_lost_error("consume", name))
 
     def _recheck_calls(self, session: Session) -> None:
         """Recheck the session's open calls to the node's own procedures.
 
         Some of these calls, such as watches and traces, stream indefinitely.
         """
-        for call in list(session.calls.values()):
+        for call in list(session.outgoing_calls.values()):
             if not isinstance(call, HandlerCall) or not call.name.startswith("$"):
                 continue
             namespace = call.name.partition(".")[0]
             try:
-                self._hub.guards[namespace](session, call.name)
+                self._hub.system_procedure_guards[namespace](session, call.name)
             except errors.RelayError as error:
                 call.abort(error)
 
 
-def notify(session: Session, kind: int, name: str, reason: errors.RelayError, prefix: str = "") -> None:
+def notify_revoked(session: Session, kind: int, name: str, reason: errors.RelayError, prefix: str = "") -> None:
     """Tell a client that the server ended one of its subscriptions, registrations or consumers.
 
     ``kind`` is the frame kind with which the client would have ended it, such as ``unsubscribe``.

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Final, Protocol
 
 from relay import errors
 from relay.core.fastpath.extension import release
-from relay.core.sessions.outbox import AHEAD, CONTROL, BufferedPeer
+from relay.core.sessions.outbox import CONTROL, LIMIT_EXEMPT, BufferedPeer
 from relay.core.sessions.stale_messages import PLACEHOLDER, replace_stale
 from relay.dialects.base import PersistentSessionState
 from relay.interfaces import IPeer
@@ -44,7 +44,7 @@ MAP_ENTRY_BYTES = 160
 """The estimated memory overhead of one metadata or tag entry: two string objects and a dict slot."""
 PLACEHOLDER_BYTES = 8
 """The memory cost of the placeholder for a dropped message."""
-THINNED_AFTER = 64
+STALE_SCAN_FRAMES_MIN = 64
 """If a scan for stale messages frees little space, at least this many frames must be sent before the next scan."""
 _SIZED: Final = (str, bytes)
 _JOINABLE_ENCODINGS: Final = (BINARY_STREAM, WS_BINARY)
@@ -83,13 +83,13 @@ def _entry_bytes(message: Message) -> int:
 class MigrationBuffer(Protocol):
     """Intercepts traffic to a session while it migrates to another node (``relay.core.sessions.migration``)."""
 
-    def sends(self, message: Message) -> bool:
+    def intercept_send(self, message: Message) -> bool:
         """Handle a message addressed to this session alone.
 
         Return True if the migration has dealt with it, or False if the session should buffer it as usual.
         """
 
-    def misses(self, message: Message) -> bool | None:
+    def intercept_delivery(self, message: Message) -> bool | None:
         """Handle a message that is being delivered to many sessions.
 
         Returns:
@@ -97,7 +97,7 @@ class MigrationBuffer(Protocol):
             and the result says whether the session counts as reached.
         """
 
-    def closes(self, reason: int, text: str) -> bool:
+    def intercept_close(self, reason: int, text: str) -> bool:
         """Handle a request to close the session. Return True if the session will be closed on its new node instead."""
 
 
@@ -110,52 +110,52 @@ class Session:
     Attributes:
         peer: The connection's peer, or None while detached.
         unacked: The resume buffer, or None if the session cannot be resumed.
-        calls: The pending calls made by this session, by the client's seq.
-        pending: The calls that this session must answer, by the server's seq.
+        outgoing_calls: The pending calls made by this session, by the client's seq.
+        incoming_calls: The calls that this session must answer, by the server's seq.
     """
 
     __slots__ = (
         "__weakref__",
         "_end",
         "acked",
-        "asked_bytes",
-        "asleep",
-        "awaited",
-        "calls",
         "device",
         "ended",
-        "expiry",
+        "expiry_timer",
         "filters",
         "grants",
-        "handed",
+        "has_unique_device",
         "hub",
         "id",
         "identity",
-        "memory",
-        "moving",
+        "incoming_calls",
+        "is_offline",
+        "is_reconnect_expected",
+        "migration",
         "next_seq",
-        "paced",
+        "next_stale_scan",
+        "outgoing_calls",
+        "paced_senders",
         "peer",
-        "pending",
-        "placed",
+        "pending_call_bytes",
+        "persistent",
+        "possibly_sent",
+        "protocol_state",
         "realm",
         "received",
         "received_bytes",
         "registered_patterns",
         "registrations",
+        "resume_timer",
         "secret_hash",
         "sender",
         "sent",
         "started_at",
-        "stored",
         "subscribed_bytes",
         "subscribed_patterns",
         "subscriptions",
-        "thinned",
         "unacked",
         "unacked_bytes",
         "waiting_bytes",
-        "window",
     )
 
     def __init__(
@@ -185,16 +185,16 @@ class Session:
         """The total number of frames that the client has acknowledged, according to its latest report."""
         self.unacked: deque[Message] | None = None
         self.unacked_bytes = 0
-        self.thinned = 0
+        self.next_stale_scan = 0
         """The value that ``sent`` must reach before ``unacked`` is scanned for stale messages again.
 
-        ``shorten`` uses the same threshold to limit how often it reports dropped messages.
+        ``trim_resume_buffer`` uses the same threshold to limit how often it reports dropped messages.
         """
-        self.paced: deque[Callable[[], object]] | None = None
+        self.paced_senders: deque[Callable[[], object]] | None = None
         """The senders that are waiting for the client to have capacity (``relay.core.sessions.pacing``)."""
         self.received = 0
         self.received_bytes = 0
-        self.handed = 0
+        self.possibly_sent = 0
         """How many of the sent frames may have left the server before the connection was lost."""
         self.next_seq = 0
         self.subscriptions: dict[str, Subscription] = {}
@@ -209,33 +209,33 @@ class Session:
         """The size of the subscriptions' options (``relay.core.channels.event_filters.options_bytes``)."""
         self.waiting_bytes = 0
         """The size of the events that the session's subscriptions are holding for later delivery."""
-        self.calls: dict[int, PendingCall] = {}
-        self.asked_bytes = 0
+        self.outgoing_calls: dict[int, PendingCall] = {}
+        self.pending_call_bytes = 0
         """The total body size of the session's pending calls that the server is keeping in memory.
 
         A body is kept while an in-process handler runs, or while a provider may still decline the call.
         """
-        self.pending: dict[int, PendingCall] = {}
-        self.expiry: TimerEntry | None = None
-        self.window: TimerEntry | None = None
-        self.placed = False
+        self.incoming_calls: dict[int, PendingCall] = {}
+        self.expiry_timer: TimerEntry | None = None
+        self.resume_timer: TimerEntry | None = None
+        self.has_unique_device = False
         """Whether the device ID identifies the session even if the session has no user.
 
         This is true for third-party protocols, whose client IDs serve as device IDs.
         """
-        self.memory: SessionState | None = None
+        self.protocol_state: SessionState | None = None
         """Protocol adapter state that survives reconnects, such as the client's acknowledgements."""
-        self.stored: PersistentSession | None = None
+        self.persistent: PersistentSession | None = None
         """The session's persistence state, or None if the session does not survive a restart."""
-        self.asleep = False
+        self.is_offline = False
         """Whether the session has been disconnected for longer than the normal resume window.
 
         Such a session still buffers messages, but no longer appears in presence.
         """
-        self.awaited = False
+        self.is_reconnect_expected = False
         """Whether the client was asked to reconnect immediately. If so, calls to the session wait for it."""
         self.ended = False
-        self.moving: MigrationBuffer | None = None
+        self.migration: MigrationBuffer | None = None
         """Set while the session is migrating to or from another node."""
 
     @property
@@ -272,7 +272,7 @@ class Session:
 
         peer = self.peer
         if peer is None:
-            if self.moving is not None and self.moving.sends(message):
+            if self.migration is not None and self.migration.intercept_send(message):
                 return
             encode_frame(message)  # fail now if it could not be encoded on resume
             frame = b""
@@ -282,7 +282,7 @@ class Session:
             frame = peer.encode(message)
 
         if self.unacked is not None:
-            self.keep(message)
+            self.buffer_for_resume(message)
         self.sent += 1
 
         hub = self.hub
@@ -294,7 +294,7 @@ class Session:
         if peer is not None:
             metrics.bytes_out[message.kind] += len(frame)
             if ahead:
-                peer.send(frame, None, AHEAD)
+                peer.send(frame, None, LIMIT_EXEMPT)
             else:
                 peer.send(frame)
 
@@ -310,7 +310,7 @@ class Session:
             or peer.outbox.paused
             or self.ended
             or hub.on_sent
-            or self.stored is not None
+            or self.persistent is not None
             or unacked is NO_RESUME_BUFFER
             or self.unacked_bytes + cost > hub.config.timing.resume_bytes_max
         ):
@@ -327,7 +327,7 @@ class Session:
         hub.metrics.bytes_out[kinds.REPLY] += len(frames)
         peer.send(frames)
 
-    def missed(self, message: Message, needs_validation: bool) -> bool:
+    def buffer_while_detached(self, message: Message, needs_validation: bool) -> bool:
         """Buffer a message for a disconnected session, and return whether it was accepted.
 
         A message is rejected if the session cannot be resumed. A session of a third-party protocol also rejects
@@ -336,16 +336,16 @@ class Session:
         Pass ``needs_validation`` if the message has not been encoded yet. It is then validated here, which can raise
         the same errors as ``send``.
         """
-        if self.moving is not None:
-            is_reached = self.moving.misses(message)
+        if self.migration is not None:
+            is_reached = self.migration.intercept_delivery(message)
             if is_reached is not None:
                 return is_reached
-        if self.unacked is None or (self.memory is not None and message.flags & kinds.UNRELIABLE):
+        if self.unacked is None or (self.protocol_state is not None and message.flags & kinds.UNRELIABLE):
             return False
 
         if needs_validation:
             encode_frame(message)
-        self.keep(message)
+        self.buffer_for_resume(message)
         self.sent += 1
         return True
 
@@ -354,14 +354,14 @@ class Session:
         if self.hub.on_refused is not None:
             self.hub.on_refused(self, Message(kinds.EVENT, name), error)
 
-    def control(self, message: Message) -> None:
+    def send_control(self, message: Message) -> None:
         """Send a connection-level frame, which is neither counted nor buffered."""
         peer = self.peer
         if peer is not None:
             self.hub.metrics.frames_out[message.kind] += 1
             peer.send(peer.encode(message), None, CONTROL)
 
-    def keep(self, message: Message) -> None:
+    def buffer_for_resume(self, message: Message) -> None:
         """Add a frame to the resume buffer.
 
         If the buffer exceeds ``resume_bytes_max``, stale frames are evicted first, and then the oldest ones.
@@ -373,15 +373,15 @@ class Session:
         unacked.append(message)
         self.unacked_bytes += buffered_bytes(message)
 
-        if self.stored is not None:
-            self.stored.frame_buffered()
+        if self.persistent is not None:
+            self.persistent.frame_buffered()
             return
         if self.unacked_bytes > self.hub.config.timing.resume_bytes_max:
-            self.settle(1)
-            if isinstance(self.memory, PersistentSessionState):
-                shorten(self, self.memory)
+            self.release_acknowledged(1)
+            if isinstance(self.protocol_state, PersistentSessionState):
+                trim_resume_buffer(self, self.protocol_state)
                 return
-            if self.sent >= self.thinned:
+            if self.sent >= self.next_stale_scan:
                 _drop_stale(self)
             while self.unacked_bytes > self.hub.config.timing.resume_bytes_max:
                 oldest = unacked.popleft()
@@ -414,17 +414,17 @@ class Session:
                 self.unacked_bytes -= PLACEHOLDER_BYTES if message is PLACEHOLDER else buffered_bytes(message)
         return True
 
-    def is_past(self, received: int | None) -> bool:
+    def has_acked_beyond(self, received: int | None) -> bool:
         """Return whether the client is connected and has acknowledged more frames than a resume request reports.
 
         If so, the request was sent before the client's current connection was opened.
         """
-        return self.peer is not None and self.memory is None and received is not None and received < self.acked
+        return self.peer is not None and self.protocol_state is None and received is not None and received < self.acked
 
-    def settle(self, uncounted: int = 0) -> None:
+    def release_acknowledged(self, uncounted: int = 0) -> None:
         """Release the frames acknowledged through a third-party protocol. See ``acknowledge`` for ``uncounted``."""
-        if self.memory is not None:
-            self.acknowledge(self.memory.received, uncounted)
+        if self.protocol_state is not None:
+            self.acknowledge(self.protocol_state.received, uncounted)
 
     def resend(self) -> None:
         """Replay the resume buffer to a peer that has just resumed."""
@@ -432,8 +432,8 @@ class Session:
         assert peer is not None and self.unacked is not None
         _drop_stale(self)
         encode = peer.encode
-        if isinstance(self.memory, PersistentSessionState):
-            self.memory.expect(len(self.unacked))
+        if isinstance(self.protocol_state, PersistentSessionState):
+            self.protocol_state.expect(len(self.unacked))
 
         skipped = 0
         for message in self.unacked:
@@ -448,15 +448,15 @@ class Session:
                 continue
 
             if skipped:
-                peer.send(skip_frame(self.hub, peer, skipped), None, AHEAD)
+                peer.send(skip_frame(self.hub, peer, skipped), None, LIMIT_EXEMPT)
                 skipped = 0
             # The replay is bounded by the buffer size, so exempt it from the slow-consumer limit.
-            peer.send(frame, None, AHEAD)
+            peer.send(frame, None, LIMIT_EXEMPT)
 
         if skipped:
-            peer.send(skip_frame(self.hub, peer, skipped), None, AHEAD)
+            peer.send(skip_frame(self.hub, peer, skipped), None, LIMIT_EXEMPT)
 
-    def withdraw(self, index: int, seq: int) -> None:
+    def cancel_unsent_call(self, index: int, seq: int) -> None:
         """Replace a call that was never sent with a cancel frame. ``index`` is its frame number in the resume buffer.
 
         The caller has been told that the call was not executed, so it must not be executed after a resume.
@@ -474,7 +474,7 @@ class Session:
         seq = self.next_seq
         while True:
             seq = seq % 0xFFFF_FFFF + 1
-            if seq not in self.pending:
+            if seq not in self.incoming_calls:
                 self.next_seq = seq
                 return seq
 
@@ -484,22 +484,22 @@ class Session:
         """Count a received frame's size, and send an acknowledgement once ``resume_ack_bytes`` have arrived."""
         self.received_bytes += size + MESSAGE_OVERHEAD_BYTES
         if self.received_bytes >= self.hub.config.timing.resume_ack_bytes:
-            self.report_later()
+            self.schedule_ack()
 
-    def report_later(self) -> None:
+    def schedule_ack(self) -> None:
         """Send one acknowledgement for all the frames of this reactor iteration, at its end."""
         self.received_bytes = 0
         self.hub.flusher.call_before_flush(self._send_ack_unless_ended)
 
     def _send_ack_unless_ended(self) -> None:
         if not self.ended:
-            self.report()
+            self.send_ack()
 
-    def report(self, kind: int = kinds.PONG, seq: int = 0) -> None:
+    def send_ack(self, kind: int = kinds.PONG, seq: int = 0) -> None:
         """Send the client the number of frames received from it."""
         self.received_bytes = 0
-        self.settle()
-        self.control(Message(kind, seq=seq, fields={kinds.RECEIVED: self.received}))
+        self.release_acknowledged()
+        self.send_control(Message(kind, seq=seq, fields={kinds.RECEIVED: self.received}))
 
     def __repr__(self) -> str:
         return f"<Session {self.id} {self.identity.user!r} {'' if self.peer else 'detached '}in {self.realm.name}>"
@@ -511,7 +511,7 @@ def skip_frame(hub: Hub, peer: IPeer, count: int) -> Frame:
     return peer.encode(Message(kinds.PONG, fields={kinds.SKIPPED: count}))
 
 
-def shorten(session: Session, protocol_state: PersistentSessionState) -> None:
+def trim_resume_buffer(session: Session, protocol_state: PersistentSessionState) -> None:
     """Drop the oldest messages until the resume buffer fits in ``stored_sessions.session_bytes_max``.
 
     The session stays resumable. Call this before the newest frame is counted in ``sent``.
@@ -527,8 +527,8 @@ def shorten(session: Session, protocol_state: PersistentSessionState) -> None:
         session.hub.metrics.drops += 1
     protocol_state.skip(session.sent + 1 - len(unacked))
 
-    if session.sent >= session.thinned:
-        session.thinned = session.sent + THINNED_AFTER
+    if session.sent >= session.next_stale_scan:
+        session.next_stale_scan = session.sent + STALE_SCAN_FRAMES_MIN
         text = "the session's oldest messages were dropped to make room (stored_sessions.session_bytes_max)"
         session.report_drop(errors.Full(text))
 
@@ -538,9 +538,9 @@ def _drop_stale(session: Session) -> None:
     buffer = session.unacked
     assert buffer is not None
     resume_bytes_max = session.hub.config.timing.resume_bytes_max
-    if session.memory is None:  # third-party protocols acknowledge every message, so none can be skipped
+    if session.protocol_state is None:  # third-party protocols acknowledge every message, so none can be skipped
         for dropped in replace_stale(buffer, session.hub.clock.seconds()):
             session.unacked_bytes -= buffered_bytes(dropped) - PLACEHOLDER_BYTES
 
     freed_enough = session.unacked_bytes * 4 <= resume_bytes_max * 3
-    session.thinned = 0 if freed_enough else session.sent + max(THINNED_AFTER, len(buffer) // 4)
+    session.next_stale_scan = 0 if freed_enough else session.sent + max(STALE_SCAN_FRAMES_MIN, len(buffer) // 4)

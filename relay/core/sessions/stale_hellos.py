@@ -20,8 +20,8 @@ from __future__ import annotations
 import hmac
 from typing import TYPE_CHECKING, Final
 
-from relay.core.sessions.manager import hash_of
-from relay.core.sessions.migration.messages import name_of
+from relay.core.sessions.manager import hash_secret
+from relay.core.sessions.migration.messages import device_session_name
 from relay.wire.handshake import Hello, Login, Resume
 from relay.wire.internode import SESSION, Target
 
@@ -36,8 +36,8 @@ STALE: Final = "the handshake was delayed, and the client may have connected aga
 def is_stale_resume(hub: Hub, peer: IPeer, resume: Resume) -> bool:
     """Return whether a request to resume a session is stale."""
     session = hub.sessions.get(resume.session)
-    if session is not None and session.is_past(resume.received):
-        return hmac.compare_digest(session.secret_hash, hash_of(resume.secret))
+    if session is not None and session.has_acked_beyond(resume.received):
+        return hmac.compare_digest(session.secret_hash, hash_secret(resume.secret))
     return peer.hung_up() or _was_paused(hub)
 
 
@@ -61,7 +61,7 @@ def is_stale_device_hello(hub: Hub, peer: IPeer, identity: Identity, hello: Hell
 
     if hub.remote_nodes is None or not (isinstance(hello, Login) and hello.go_on):
         return False  # the device claim finds out whether another node has a connected session
-    persistent_session = Target(SESSION, name_of(identity.realm, identity.user, device))
+    persistent_session = Target(SESSION, device_session_name(identity.realm, identity.user, device))
     return bool(hub.remote_nodes.find("-", persistent_session)) and peer.hung_up()
 
 

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
-from relay.core.sessions.persistence import CORE, PersistedState, core_state, credential_of
+from relay.core.sessions.persistence import CORE_PART, PersistedState, credential_of, decode_core_state
 from relay.interfaces.records import StoredSession
 from relay.wire.binary import decode_frame
 
@@ -18,12 +18,12 @@ if TYPE_CHECKING:
 
 def encode_wills(sessions: SessionManager, session: Session) -> bytes:
     """Encode the wills of a non-persistent session, or return b"" if there is nothing to store."""
-    if session.stored is not None or session.hub.sessions.get(session.id) is not session:
+    if session.persistent is not None or session.hub.sessions.get(session.id) is not session:
         return b""
 
     wills = []
     for delay_s, due_at, will in sessions.wills.dump(session):
-        frame = sessions.stored.frame_of(will)
+        frame = sessions.persistence.encode_for_storage(will)
         if frame:
             wills.append((delay_s, due_at, frame))
     if not wills:
@@ -46,9 +46,9 @@ def encode_wills(sessions: SessionManager, session: Session) -> bytes:
 
 def create_placeholder(sessions: SessionManager, record: StoredSession) -> Session:
     """Create a non-resumable session that publishes the wills in ``record`` when they are due."""
-    state = core_state(record.parts[CORE])
+    state = decode_core_state(record.parts[CORE_PART])
     session = sessions.restore(state.identity(record), record.device, None, 0, deque(), state.away_s)
-    now_s = session.hub.wall()
+    now_s = session.hub.unix_time()
     waiting = [(due_at or now_s + delay_s, decode_frame(will)) for delay_s, due_at, will in state.wills]
     sessions.wills.import_wills(session, None, waiting)
     sessions.tokens.watch(session)

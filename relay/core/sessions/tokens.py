@@ -70,8 +70,8 @@ class TokenIndex:
             self._cancel_timer(session)
             session.identity = attrs.evolve(session.identity, expires_at=new_expiry, expires_in=True)
             self._start_timer(session)
-            if session.stored is not None:
-                session.stored.names_changed()
+            if session.persistent is not None:
+                session.persistent.mark_core_changed()
 
     def _start_timer(self, session: Session, remaining_s_min: float = 0.0, paced: bool = False) -> None:
         """Schedule the refresh request and the expiry, leaving the client at least ``remaining_s_min`` seconds.
@@ -89,16 +89,16 @@ class TokenIndex:
 
         deadline = self._hub.wheel.clock.seconds() + remaining_s
         if remaining_s > warning_s:
-            session.expiry = self._hub.wheel.after(
+            session.expiry_timer = self._hub.wheel.call_later(
                 remaining_s - warning_s, lambda: self._request_refresh(session, warning_s, deadline)
             )
         else:
             self._request_refresh(session, remaining_s, deadline)
 
     def _cancel_timer(self, session: Session) -> None:
-        if session.expiry is not None:
-            session.expiry.cancel()
-            session.expiry = None
+        if session.expiry_timer is not None:
+            session.expiry_timer.cancel()
+            session.expiry_timer = None
 
     def _request_refresh(self, session: Session, remaining_s: float, deadline: float) -> None:
         """Ask the client for new credentials, and schedule the session's expiry.
@@ -107,7 +107,9 @@ class TokenIndex:
         """
         session.send(write(kinds.REFRESH, {"expires_in_ms": int(remaining_s * 1000)}))
         wheel = self._hub.wheel
-        session.expiry = wheel.after(max(0.0, deadline - wheel.clock.seconds()), lambda: self._close_expired(session))
+        session.expiry_timer = wheel.call_later(
+            max(0.0, deadline - wheel.clock.seconds()), lambda: self._close_expired(session)
+        )
 
     def _close_expired(self, session: Session) -> None:
         session.close(kinds.EXPIRED, "the credentials have expired")

@@ -16,7 +16,7 @@ if TYPE_CHECKING:
     from relay.interfaces import IPeer
 
 
-def welcome(
+def build_welcome(
     hub: Hub, node: str, session: Session, hello: Hello, secret: str, subscriptions: tuple[str, ...]
 ) -> Welcome:
     """Build the response to ``hello``.
@@ -40,7 +40,7 @@ def welcome(
         resume_window_ms=int(config.timing.resume_window_s * 1000) if session.unacked is not None else 0,
         resume_ack_bytes=config.timing.resume_ack_bytes if session.unacked is not None else 0,
         heartbeat_ms=int(config.timing.heartbeat_for(hello.heartbeat_ms) * 1000),
-        expires_in_ms=None if expires_at is None else max(0, int((expires_at - hub.wall()) * 1000)),
+        expires_in_ms=None if expires_at is None else max(0, int((expires_at - hub.unix_time()) * 1000)),
         features=(*_features(session, hello), *hub.features),
         filters=tuple(filters.known()),
         addresses=config.addresses,

@@ -38,7 +38,7 @@ if TYPE_CHECKING:
 
 log = Logger(namespace="relay.core.wills")
 
-Left = tuple[float, Message]
+TimedWill = tuple[float, Message]
 """A will as a (time, message) pair.
 
 The time is the will's delay in seconds. If the will is already waiting to be published, the time is its due time in
@@ -79,9 +79,9 @@ class Wills:
         self._hub = hub
         self._router = router
         self._waiting: dict[Session, list[Will]] = {}
-        self._left: dict[Session, Left] = {}
+        self._registered: dict[Session, TimedWill] = {}
         self.changed = changed
-        router.table[kinds.WILL] = self.set_will
+        router.handlers[kinds.WILL] = self.set_will
 
     def __len__(self) -> int:
         return len(self._waiting)
@@ -90,11 +90,11 @@ class Wills:
         """Handle a ``will`` frame: set or replace the session's will, or clear it if the frame has no name."""
         self.changed(session)
         if not message.name:
-            self._left.pop(session, None)
-            self._hub.answer(session, message.seq)
+            self._registered.pop(session, None)
+            self._hub.send_reply(session, message.seq)
             return
 
-        self._hub.rule(message.name)
+        self._hub.channel_rule(message.name)
         authorize(session, "publish", "channel", message.name)
         limit = self._hub.config.limits.will_bytes_max
         if buffered_bytes(message) > limit:
@@ -103,12 +103,12 @@ class Wills:
         fields = dict(message.fields or ())
         delay_ms = fields.pop(kinds.DELAY_MS, None)
         will = Message(kinds.PUBLISH, message.name, message.body, message.codec, message.flags, fields=fields or None)
-        self._left[session] = (math.inf if delay_ms is None else delay_ms / 1000, will)
-        self._hub.answer(session, message.seq)
+        self._registered[session] = (math.inf if delay_ms is None else delay_ms / 1000, will)
+        self._hub.send_reply(session, message.seq)
 
-    def left(self, session: Session) -> None:
+    def discard(self, session: Session) -> None:
         """Discard the will of a relay-protocol client that said goodbye."""
-        if self._left.pop(session, None) is not None:
+        if self._registered.pop(session, None) is not None:
             self.cancel_waiting(session)
 
     def check(self, identity: Identity, peer: IPeer) -> None:
@@ -121,7 +121,7 @@ class Wills:
         for _, message in peer.machine.will_messages():
             require(identity.permissions, "publish", "channel", message.name)
 
-    def lost(self, session: Session, peer: IPeer) -> None:
+    def on_connection_lost(self, session: Session, peer: IPeer) -> None:
         """Publish or schedule the session's wills, because its connection was lost or replaced."""
         self.changed(session)
         for delay_s, message in self._wills_of(session, peer):
@@ -133,11 +133,11 @@ class Wills:
     def _wills_of(self, session: Session, peer: IPeer) -> Iterable[tuple[float, Message]]:
         if peer.machine is not None:
             return peer.machine.will_messages()
-        will = self._left.get(session)
+        will = self._registered.get(session)
         return () if will is None else (will,)
 
     def _schedule(self, session: Session, message: Message, delay_s: float) -> None:
-        will = Will(self, session, message, self._hub.wall() + delay_s)
+        will = Will(self, session, message, self._hub.unix_time() + delay_s)
         self._waiting.setdefault(session, []).append(will)
         self.changed(session)
         if delay_s < DELAY_S_MAX:
@@ -156,7 +156,7 @@ class Wills:
         gives the client time to reconnect.
         """
         if due_at:
-            self._schedule(session, message, max(due_at - self._hub.wall(), 0.0))
+            self._schedule(session, message, max(due_at - self._hub.unix_time(), 0.0))
         else:
             self._schedule(session, message, max(delay_s, self._hub.config.timing.resume_window_s))
 
@@ -166,7 +166,7 @@ class Wills:
         for will in self._waiting.pop(session, ()):
             will.cancel()
 
-    def export_wills(self, session: Session) -> tuple[Left | None, list[Left]]:
+    def export_wills(self, session: Session) -> tuple[TimedWill | None, list[TimedWill]]:
         """Remove and return the wills of a migrating session.
 
         Returns:
@@ -177,19 +177,19 @@ class Wills:
         waiting = self._waiting.pop(session, [])
         for will in waiting:
             will.cancel()
-        return self._left.pop(session, None), [(will.due_at, will.message) for will in waiting]
+        return self._registered.pop(session, None), [(will.due_at, will.message) for will in waiting]
 
-    def import_wills(self, session: Session, registered: Left | None, waiting: Iterable[Left]) -> None:
+    def import_wills(self, session: Session, registered: TimedWill | None, waiting: Iterable[TimedWill]) -> None:
         """Install the wills that ``export_wills`` returned on another node."""
         if registered is not None:
-            self._left[session] = registered
+            self._registered[session] = registered
         for due_at, message in waiting:
-            self._schedule(session, message, max(due_at - self._hub.wall(), 0.0))
+            self._schedule(session, message, max(due_at - self._hub.unix_time(), 0.0))
 
-    def ended(self, session: Session) -> None:
+    def on_session_ended(self, session: Session) -> None:
         """Publish all waiting wills, because the session is ending."""
         self.changed(session)
-        self._left.pop(session, None)
+        self._registered.pop(session, None)
         for will in self._waiting.pop(session, ()):
             will.cancel()
             self._publish(session, will.message)
@@ -202,8 +202,8 @@ class Wills:
             del self._waiting[will.session]
 
         self.changed(will.session)
-        if will.session.stored is not None:
-            will.session.stored.names_changed()
+        if will.session.persistent is not None:
+            will.session.persistent.mark_core_changed()
         self._publish(will.session, will.message)
 
     def _publish(self, session: Session, message: Message) -> None:

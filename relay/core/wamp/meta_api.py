@@ -15,7 +15,7 @@ from zope.interface import implementer
 
 from relay import errors
 from relay.core.authorization import authorize, is_explicitly_allowed
-from relay.core.realm import key_of
+from relay.core.realm import procedure_key
 from relay.core.wamp.meta_events import MetaEventPublisher
 from relay.core.wamp.meta_objects import (
     Answer,
@@ -28,8 +28,8 @@ from relay.core.wamp.meta_objects import (
 )
 from relay.dialects.wamp import payload
 from relay.dialects.wamp.errors import ERROR
-from relay.dialects.wamp.match_table import PREFIX, WILDCARD, entry
-from relay.dialects.wamp.uris import EXACT, number, uri_of
+from relay.dialects.wamp.match_table import PREFIX, WILDCARD, build_entry
+from relay.dialects.wamp.uris import EXACT, uri_of, wamp_id_of
 from relay.interfaces import ILocalProvider, IResponder
 from relay.wire import kinds, names
 from relay.wire.audience import authid_of
@@ -95,10 +95,12 @@ class MetaProcedure:
 
 def add_procedures(hub: Hub, router: Router) -> None:
     """Register the meta procedures, their access check and the meta event topics."""
-    hub.guards[NAMESPACE] = check_access
+    hub.system_procedure_guards[NAMESPACE] = check_access
     handlers: dict[str, Callable[..., Answer]] = {
         "session.count": lambda caller, roles=None: len(sessions_of(caller.realm, roles)),
-        "session.list": lambda caller, roles=None: [number(session.id) for session in sessions_of(caller.realm, roles)],
+        "session.list": lambda caller, roles=None: [
+            wamp_id_of(session.id) for session in sessions_of(caller.realm, roles)
+        ],
         "session.get": lambda caller, id_: session_details(session_of(caller.realm, id_)),
         "session.kill": lambda caller, id_, text="": kill(caller, [session_of(caller.realm, id_)], text),
         "session.kill_by_authid": lambda caller, authid, text="": kill(
@@ -111,7 +113,7 @@ def add_procedures(hub: Hub, router: Router) -> None:
     }
 
     def revoke_procedure(session: Session, meta_object: MetaObject, text: str) -> bool:
-        return router.procedures.revoke(session, key_of(meta_object.target.name, meta_object.prefix), text)
+        return router.procedures.revoke(session, procedure_key(meta_object.target.name, meta_object.prefix), text)
 
     def revoke_topic(session: Session, meta_object: MetaObject, text: str) -> bool:
         reason = errors.Denied(text or "the subscription was revoked")
@@ -120,7 +122,7 @@ def add_procedures(hub: Hub, router: Router) -> None:
     handlers |= _object_procedures("registration", registrations, "callee", revoke_procedure)
     handlers |= _object_procedures("subscription", subscriptions, "subscriber", revoke_topic)
     for name, handler in handlers.items():
-        hub.local[f"{NAMESPACE}.{name}"] = MetaProcedure(handler)
+        hub.local_providers[f"{NAMESPACE}.{name}"] = MetaProcedure(handler)
     MetaEventPublisher(hub)
 
 
@@ -144,7 +146,7 @@ def _object_procedures(
         }
 
     def lookup(caller: Session, uri: str, options: dict[str, str] | None = None) -> Answer:
-        id_ = number(f"{(options or {}).get('match', EXACT)} {uri}")
+        id_ = wamp_id_of(f"{(options or {}).get('match', EXACT)} {uri}")
         return id_ if id_ in objects_of(caller.realm) else None
 
     def match(caller: Session, uri: str) -> Answer:
@@ -152,7 +154,7 @@ def _object_procedures(
         matching = [
             candidate
             for candidate in objects_of(caller.realm).values()
-            if entry(candidate.uri, candidate.match).matches(name)
+            if build_entry(candidate.uri, candidate.match).matches(name)
         ]
         # Exact matches come first, then prefixes (longest first), then wildcards.
         matching.sort(key=lambda candidate: (MATCH_POLICIES.index(candidate.match), -len(candidate.uri)))
@@ -163,7 +165,7 @@ def _object_procedures(
 
     def remove(caller: Session, id_: int, session: int, text: str = "") -> Answer:
         meta_object = get_object(caller, id_)
-        member = next((candidate for candidate in meta_object.sessions if number(candidate.id) == session), None)
+        member = next((candidate for candidate in meta_object.sessions if wamp_id_of(candidate.id) == session), None)
         if member is None:
             raise _WampError("no_such_session")
         return revoke(member, meta_object, text)
@@ -174,7 +176,7 @@ def _object_procedures(
         f"{kind}.match": match,
         f"{kind}.get": lambda caller, id_: object_details(get_object(caller, id_)),
         f"{kind}.list_{members_name}s": lambda caller, id_: [
-            number(candidate.id) for candidate in get_object(caller, id_).sessions
+            wamp_id_of(candidate.id) for candidate in get_object(caller, id_).sessions
         ],
         f"{kind}.count_{members_name}s": lambda caller, id_: len(get_object(caller, id_).sessions),
         f"{kind}.remove_{members_name}": remove,
@@ -184,7 +186,7 @@ def _object_procedures(
 def session_of(realm: Realm, id_: int) -> Session:
     """Return the session with this WAMP ID, or raise ``no_such_session``."""
     for session in realm.sessions:
-        if number(session.id) == id_:
+        if wamp_id_of(session.id) == id_:
             return session
     raise _WampError("no_such_session")
 

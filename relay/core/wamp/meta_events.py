@@ -15,10 +15,10 @@ import msgspec
 
 from relay.core.authorization import require
 from relay.core.realm import Channel, Procedure
-from relay.core.sessions.rights import notify
+from relay.core.sessions.rights import notify_revoked
 from relay.core.wamp.meta_objects import meta_object_of, object_details, session_details
 from relay.dialects.wamp import payload
-from relay.dialects.wamp.uris import number
+from relay.dialects.wamp.uris import wamp_id_of
 from relay.errors import Denied
 from relay.wire import kinds
 from relay.wire.audience import authid_of
@@ -55,8 +55,8 @@ class MetaEventPublisher:
         self._subscribers: dict[str, dict[Session, None]] = {topic: {} for topic in TOPICS}
         self._waiting: list[tuple[str, Session, list[Any]]] = []
         for topic in self._subscribers:
-            hub.topics[topic] = partial(self._subscribe, topic)
-        hub.rechecks.append(self._recheck)
+            hub.system_channels[topic] = partial(self._subscribe, topic)
+        hub.on_identity_changed.append(self._recheck)
 
     def _recheck(self, session: Session, before: Identity) -> None:
         """End any of the session's meta topic subscriptions that its new identity does not allow."""
@@ -67,7 +67,7 @@ class MetaEventPublisher:
                 self._subscribe(topic, session, True)
             except Denied as error:
                 del subscribers[session]
-                notify(session, kinds.UNSUBSCRIBE, topic, error)
+                notify_revoked(session, kinds.UNSUBSCRIBE, topic, error)
                 self._update_observer()
 
     def _subscribe(self, topic: str, session: Session, enabled: bool) -> None:
@@ -81,7 +81,7 @@ class MetaEventPublisher:
 
     def _update_observer(self) -> None:
         """Observe the hub only while there are subscribers."""
-        self._hub.watch = self if any(self._subscribers.values()) else None
+        self._hub.realm_observer = self if any(self._subscribers.values()) else None
 
     def session(self, session: Session, started: bool) -> None:
         """Emit ``on_join`` or ``on_leave`` for a session that starts or ends."""
@@ -89,7 +89,7 @@ class MetaEventPublisher:
             self._queue_event(ON_JOIN, session, [session_details(session)])
             return
         authid = authid_of(session.user, session.id)
-        self._queue_event(ON_LEAVE, session, [number(session.id), authid, session.identity.known_as])
+        self._queue_event(ON_LEAVE, session, [wamp_id_of(session.id), authid, session.identity.known_as])
         for subscribers in self._subscribers.values():
             subscribers.pop(session, None)
         self._update_observer()
@@ -98,7 +98,7 @@ class MetaEventPublisher:
         """Emit the events for a subscription or registration that is added or removed."""
         kind = SUBSCRIPTION if isinstance(target, Channel) else REGISTRATION
         meta_object = meta_object_of(target, prefix)
-        id_ = number(session.id)
+        id_ = wamp_id_of(session.id)
         object_event, member_event = EVENT_NAMES[kind, started]
         is_only_member = not _is_shared(session, target, prefix)
 

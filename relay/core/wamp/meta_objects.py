@@ -11,7 +11,7 @@ from relay.core.realm import Channel, Procedure
 from relay.dialects.wamp.dealer import POLICIES
 from relay.dialects.wamp.match_table import PREFIX, WILDCARD
 from relay.dialects.wamp.session_procedures import iso
-from relay.dialects.wamp.uris import EXACT, number, uri_of
+from relay.dialects.wamp.uris import EXACT, uri_of, wamp_id_of
 from relay.wire import names
 from relay.wire.audience import authid_of
 
@@ -55,7 +55,7 @@ class MetaObject(msgspec.Struct):
 def meta_object_of(target: Channel | Procedure, prefix: str = "") -> MetaObject:
     """Return the WAMP subscription or registration for a channel or procedure, with an optional name ``prefix``."""
     match, uri = uri_and_match(target.name, prefix)
-    return MetaObject(number(f"{match} {uri}"), match, uri, target, prefix)
+    return MetaObject(wamp_id_of(f"{match} {uri}"), match, uri, target, prefix)
 
 
 def registrations(realm: Realm) -> dict[int, MetaObject]:
@@ -68,7 +68,7 @@ def subscriptions(realm: Realm) -> dict[int, MetaObject]:
     """Return a realm's subscriptions by ID."""
     by_id = {}
     for channel in realm.channels.values():
-        members = channel.members.values() if channel.pattern else ()
+        members = channel.members.values() if channel.is_pattern else ()
         for prefix in {prefix for subscription in members for prefix in subscription.prefixes} or {""}:
             meta_object = meta_object_of(channel, prefix)
             by_id[meta_object.id] = meta_object
@@ -92,7 +92,7 @@ def object_details(meta_object: MetaObject) -> Answer:
 def session_details(session: Session) -> Answer:
     """Return the details of a session, as ``wamp.session.get`` reports them."""
     return {
-        "session": number(session.id),
+        "session": wamp_id_of(session.id),
         "authid": authid_of(session.user, session.id),
         "authrole": session.identity.known_as,
         "authmethod": session.identity.method,

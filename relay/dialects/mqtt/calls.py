@@ -55,7 +55,7 @@ class RequestResponse:
             fields[kinds.DEADLINE_MS] = fields.pop(kinds.TTL_MS)
         return Message(kinds.PULL, name, payload, codec, 0, seq, fields)
 
-    def answered(self, reply: Message) -> Message | None:
+    def convert_reply(self, reply: Message) -> Message | None:
         """Convert ``reply`` to a publication on the response topic. Return None if it matches no call."""
         pending = self._in_flight.get(reply.seq)
         if pending is None:

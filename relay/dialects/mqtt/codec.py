@@ -30,20 +30,20 @@ ASSIGNED_ID: Final = 0x12
 KEEP_ALIVE: Final = 0x13
 METHOD: Final = 0x15
 DATA: Final = 0x16
-PROBLEMS: Final = 0x17
+REQUEST_PROBLEM_INFO: Final = 0x17
 WILL_DELAY: Final = 0x18
 REQUEST_RESPONSE_INFO: Final = 0x19
-RESPONSES: Final = 0x1A
+RESPONSE_INFO: Final = 0x1A
 OTHER_SERVER: Final = 0x1C
 REASON: Final = 0x1F
 RECEIVE_MAX: Final = 0x21
 ALIAS_MAX: Final = 0x22
 ALIAS: Final = 0x23
-PAIR: Final = 0x26
+USER_PROPERTY: Final = 0x26
 PACKET_MAX: Final = 0x27
 
 Properties = dict[int, Any]
-"""Property values by identifier, which determines their type. ``PAIR`` (user properties) holds a list of pairs."""
+"""Property values by identifier, which determines their type. ``USER_PROPERTY`` (user properties) holds a list of pairs."""
 NONE: Final[Properties] = {}
 
 
@@ -117,8 +117,8 @@ class Reader:
                 raise MqttProtocolError(PROTOCOL, f"property {identifier} is not allowed in this packet")
 
             value = read(inner)
-            if identifier == PAIR:
-                values.setdefault(PAIR, []).append(value)
+            if identifier == USER_PROPERTY:
+                values.setdefault(USER_PROPERTY, []).append(value)
             elif identifier in values:
                 raise MqttProtocolError(PROTOCOL, f"property {identifier} is repeated")
             else:
@@ -179,17 +179,17 @@ PROPERTIES: Final[dict[int, tuple[Callable[[Reader], Any], str]]] = {
     SESSION_EXPIRY: (_integer_reader(4), "CD"),
     METHOD: (Reader.text, "CX"),
     DATA: (Reader.binary, "CX"),
-    PROBLEMS: (_read_flag, "C"),
+    REQUEST_PROBLEM_INFO: (_read_flag, "C"),
     WILL_DELAY: (_integer_reader(4), "W"),
     REQUEST_RESPONSE_INFO: (_read_flag, "C"),
     REASON: (Reader.text, "ADX"),
     RECEIVE_MAX: (_positive_integer_reader(2), "C"),
     ALIAS_MAX: (_integer_reader(2), "C"),
     ALIAS: (_positive_integer_reader(2, BAD_ALIAS), "P"),
-    PAIR: (_read_user_property, "CPWSUADX"),
+    USER_PROPERTY: (_read_user_property, "CPWSUADX"),
     PACKET_MAX: (_positive_integer_reader(4), "C"),
     # Only a server sends these.
-    **dict.fromkeys((ASSIGNED_ID, KEEP_ALIVE, RESPONSES, 28, 36, 37, 40, 41, 42), (Reader.rest, "")),
+    **dict.fromkeys((ASSIGNED_ID, KEEP_ALIVE, RESPONSE_INFO, 28, 36, 37, 40, 41, 42), (Reader.rest, "")),
 }
 """Maps each property to the function that reads it, and to letters for the packets in which a client may send it.
 
@@ -206,7 +206,7 @@ _SIZES: Final = {
     EXPIRY: 4,
     SESSION_EXPIRY: 4,
     KEEP_ALIVE: 2,
-    PROBLEMS: 1,
+    REQUEST_PROBLEM_INFO: 1,
     WILL_DELAY: 4,
     REQUEST_RESPONSE_INFO: 1,
     RECEIVE_MAX: 2,
@@ -260,7 +260,7 @@ def entries(values: Properties) -> bytes:
     """Encode a property list without its length prefix."""
     parts = []
     for identifier, value in values.items():
-        if identifier == PAIR:
+        if identifier == USER_PROPERTY:
             parts += [b"\x26" + text(key) + text(item) for key, item in value]
             continue
 

@@ -28,7 +28,7 @@ UNAVAILABLE: Final = 0x88
 BUSY: Final = 0x89
 STOPPING: Final = 0x8B
 BAD_METHOD: Final = 0x8C
-SILENCE: Final = 0x8D
+KEEP_ALIVE_TIMEOUT: Final = 0x8D
 TAKEN_OVER: Final = 0x8E
 BAD_FILTER: Final = 0x8F
 BAD_TOPIC: Final = 0x90
@@ -63,7 +63,7 @@ OF_CLOSES: Final[dict[int, int]] = {
     kinds.KICKED: ADMINISTRATIVE,
     kinds.REPLACED: TAKEN_OVER,
     kinds.PROTOCOL: PROTOCOL,
-    kinds.IDLE: SILENCE,
+    kinds.IDLE: KEEP_ALIVE_TIMEOUT,
     kinds.TOO_LARGE: TOO_LARGE,
     kinds.RATE: TOO_FAST,
     kinds.UNAUTHORIZED: DENIED,
@@ -96,11 +96,11 @@ class MqttProtocolError(errors.RemoteProtocolError):
         self.reason = reason
 
 
-def refusal(reason: int) -> int:
+def connack_reason(reason: int) -> int:
     """Convert a reason code to one that is valid in CONNACK."""
     return _CONNACK_REPLACEMENTS.get(reason, reason)
 
 
 def v311_refusal(reason: int) -> int | None:
     """Return the MQTT 3.1.1 return code for a rejected CONNECT, or None to close without a CONNACK."""
-    return _V311_RETURN_CODES.get(refusal(reason))
+    return _V311_RETURN_CODES.get(connack_reason(reason))

@@ -6,7 +6,7 @@ import math
 import re
 from typing import TYPE_CHECKING, Any, Final
 
-from relay.dialects.challenge_auth import TO_BE_PROVED, AuthChallenge, is_token
+from relay.dialects.challenge_auth import CHALLENGE_PLACEHOLDER, AuthChallenge, is_token
 from relay.dialects.mqtt import codec as wire
 from relay.dialects.mqtt import scram
 from relay.dialects.mqtt.codec import Properties
@@ -42,10 +42,10 @@ class ConnectResult:
 
     Attributes:
         session_s: The granted session expiry interval.
-        assigned: The client ID that relay assigned, or "" if the client supplied its own.
+        assigned_client_id: The client ID that relay assigned, or "" if the client supplied its own.
     """
 
-    __slots__ = ("_options", "assigned", "challenge", "connect", "keep_alive_s", "method", "session_s")
+    __slots__ = ("_options", "assigned_client_id", "challenge", "connect", "keep_alive_s", "method", "session_s")
 
     def __init__(self, connect: Connect, options: Mqtt, generated_id: str) -> None:
         self.connect = connect
@@ -57,7 +57,7 @@ class ConnectResult:
             )
         if not client_id and connect.level != V5 and not connect.clean:
             raise MqttProtocolError(CLIENT_ID, "a persistent session (Clean Session 0) needs a client id")
-        self.assigned = "" if client_id else generated_id
+        self.assigned_client_id = "" if client_id else generated_id
 
         self.method: str = connect.properties.get(wire.METHOD, "")
         if self.method not in ("", TOKEN, scram.METHOD):
@@ -69,14 +69,14 @@ class ConnectResult:
             requested_s = connect.properties.get(wire.SESSION_EXPIRY, 0)
         elif connect.clean:
             requested_s = 0
-        self.session_s = self.capped(requested_s)
+        self.session_s = self.cap_session_expiry(requested_s)
 
         self.keep_alive_s = connect.keep_alive_s
         keep_alive_s_max = int(options.keep_alive_s_max)
         if connect.level == V5 and keep_alive_s_max and not 0 < self.keep_alive_s <= keep_alive_s_max:
             self.keep_alive_s = keep_alive_s_max
 
-    def capped(self, requested_s: int) -> float:
+    def cap_session_expiry(self, requested_s: int) -> float:
         """Limit a requested session expiry interval to the configured maximum, in seconds."""
         return min(math.inf if requested_s == NEVER_EXPIRES else requested_s, self._options.session_s_max)
 
@@ -88,12 +88,12 @@ class ConnectResult:
         connect = self.connect
         user = connect.user
         info = None
-        password = text_or_none(connect.password or b"")
+        password = decode_credential(connect.password or b"")
         uses_token = is_token(password)
         if self.method:
-            data = text_or_none(connect.properties.get(wire.DATA, b""))
+            data = decode_credential(connect.properties.get(wire.DATA, b""))
             uses_token = self.method == TOKEN
-            password = data if uses_token else TO_BE_PROVED
+            password = data if uses_token else CHALLENGE_PLACEHOLDER
             if not uses_token:
                 user = scram.user_of(data)
                 info = {"wamp": {"method": self.method, "extra": {"first": data}}}
@@ -103,13 +103,13 @@ class ConnectResult:
             password="" if uses_token else password,
             token=password if uses_token else "",
             info=info,
-            device=self.assigned or connect.client,
+            device=self.assigned_client_id or connect.client,
             go_on=not connect.clean,
             silence_s=self.keep_alive_s * KEEP_ALIVE_FACTOR,
             client="MQTT 5" if connect.level == V5 else "MQTT 3.1.1",
         )
 
-    def accepted(self, present: bool, packet_bytes_max: int, response_prefix: str) -> bytes:
+    def encode_connack(self, present: bool, packet_bytes_max: int, response_prefix: str) -> bytes:
         """Encode a successful CONNACK.
 
         Args:
@@ -128,10 +128,10 @@ class ConnectResult:
             properties[wire.SESSION_EXPIRY] = int(self.session_s)
         if self.keep_alive_s != self.connect.keep_alive_s:
             properties[wire.KEEP_ALIVE] = self.keep_alive_s
-        if self.assigned:
-            properties[wire.ASSIGNED_ID] = self.assigned
+        if self.assigned_client_id:
+            properties[wire.ASSIGNED_ID] = self.assigned_client_id
         if response_prefix and self.connect.properties.get(wire.REQUEST_RESPONSE_INFO):
-            properties[wire.RESPONSES] = response_prefix
+            properties[wire.RESPONSE_INFO] = response_prefix
 
         if self.method:
             properties[wire.METHOD] = self.method
@@ -179,12 +179,12 @@ class PreConnackBuffer:
         self._output.rejected(error, kind, name)
 
 
-def text_or_none(data: bytes) -> str:
+def decode_credential(data: bytes) -> str:
     """Decode a credential. If it is not UTF-8, return a placeholder that never authenticates."""
     try:
         return data.decode()
     except UnicodeDecodeError:
-        return TO_BE_PROVED
+        return CHALLENGE_PLACEHOLDER
 
 
 def will_of(will: Will, guess: bool) -> tuple[float, Message]:

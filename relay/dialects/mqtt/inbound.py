@@ -62,10 +62,10 @@ class InboundPublishes:
 
     __slots__ = (
         "_aliases",
-        "_asked",
+        "_can_use_topic_cache",
         "_options",
-        "_quick",
         "_sends_reasons",
+        "_unacknowledged",
         "calls",
         "level",
         "output",
@@ -80,17 +80,17 @@ class InboundPublishes:
         self.level = level
         self._sends_reasons = reasons
         self._options = options
-        self._quick = options.guess_payload and options.levels_max >= QUICK_LEVELS
+        self._can_use_topic_cache = options.guess_payload and options.levels_max >= QUICK_LEVELS
         self.calls = RequestResponse(options.procedures)
         self._aliases: dict[int, str] = {}
-        self._asked: dict[int, tuple[int, int, bytes | None]] = {}
+        self._unacknowledged: dict[int, tuple[int, int, bytes | None]] = {}
         """The publications that have not been acknowledged yet, in order, keyed by sequence number.
 
         Each value holds the QoS, the packet ID and the acknowledgement packet. That packet is None until the core has
         answered. The packet then waits here until all earlier publications have been acknowledged.
         """
 
-    def plain(self, first_byte: int, data: bytes, start: int, end: int) -> Message | None:
+    def convert_simple_publish(self, first_byte: int, data: bytes, start: int, end: int) -> Message | None:
         """Convert a PUBLISH on the fast path.
 
         This handles only packets with QoS 0 or 1, a cached topic and no properties.
@@ -102,7 +102,7 @@ class InboundPublishes:
             return None
         offset = start + 2 + (data[start] << 8 | data[start + 1])
         name = CHANNELS_BY_TOPIC.get(data[start + 2 : offset])
-        if name is None or offset > end or not self._quick:
+        if name is None or offset > end or not self._can_use_topic_cache:
             return None
 
         packet_id = 0
@@ -175,16 +175,18 @@ class InboundPublishes:
     def _start_call(self, name: str, packet: Publish) -> Message:
         """Convert a PUBLISH to a call and acknowledge it immediately. The response reports the outcome."""
         codec = codec_of(packet.payload, packet.properties, self._options.guess_payload)
-        call = self.calls.start_call(self.session_state.asked + 1, name, packet.payload, codec, packet.properties)
-        self.session_state.asked += 1
+        call = self.calls.start_call(
+            self.session_state.last_request_seq + 1, name, packet.payload, codec, packet.properties
+        )
+        self.session_state.last_request_seq += 1
         if packet.qos:
             self._acknowledge_in_order(self._add_pending(packet.qos, packet.id), SUCCESS)
         return call
 
-    def answered(self, reply: Message) -> bool:
+    def handle_reply(self, reply: Message) -> bool:
         """Handle the core's response to a publication. Return False if ``reply`` belongs to another request."""
         seq = reply.seq
-        if seq not in self._asked:
+        if seq not in self._unacknowledged:
             # Sent on an earlier connection. The client will resend it, and gets the acknowledgement then.
             for packet_id, pending_seq in self.session_state.inbound_qos2.items():
                 if pending_seq == seq:
@@ -227,9 +229,9 @@ class InboundPublishes:
         return self._aliases[alias]
 
     def _add_pending(self, qos: int, packet_id: int) -> int:
-        self.session_state.asked += 1
-        seq = self.session_state.asked
-        self._asked[seq] = (qos, packet_id, None)
+        self.session_state.last_request_seq += 1
+        seq = self.session_state.last_request_seq
+        self._unacknowledged[seq] = (qos, packet_id, None)
         if qos == 2:
             self.session_state.inbound_qos2[packet_id] = seq
         return seq
@@ -239,15 +241,19 @@ class InboundPublishes:
         seq = self.session_state.inbound_qos2[packet_id]
         if not seq:
             self.output.write(_encode_ack(PUBREC, packet_id, SUCCESS))
-        elif seq not in self._asked:
-            self._asked[seq] = (2, packet_id, None)  # Sent on an earlier connection, and still pending in the core.
+        elif seq not in self._unacknowledged:
+            self._unacknowledged[seq] = (
+                2,
+                packet_id,
+                None,
+            )  # Sent on an earlier connection, and still pending in the core.
 
     def _force_resend(self, seq: int, error: Message) -> None:
         """Disconnect an MQTT 3 client, so that it resends the message after reconnecting.
 
         The request stays pending. Acknowledgements are sent in order, so later packets are not acknowledged either.
         """
-        qos, packet_id, _ = self._asked[seq]
+        qos, packet_id, _ = self._unacknowledged[seq]
         if qos == 2:
             self._record_qos2_result(packet_id, False)
         reason = kinds.RATE if error.get(kinds.ERROR_CODE) == RateExceeded.code else kinds.UNAVAILABLE
@@ -262,7 +268,7 @@ class InboundPublishes:
 
     def _acknowledge_in_order(self, seq: int, code: int, text: str = "") -> None:
         """Acknowledge request ``seq`` as soon as all earlier requests have been acknowledged."""
-        qos, packet_id, _ = self._asked[seq]
+        qos, packet_id, _ = self._unacknowledged[seq]
         if qos == 2:
             accepted = code < FAILURES_FROM or self.level != V5
             self._record_qos2_result(packet_id, accepted)
@@ -272,18 +278,18 @@ class InboundPublishes:
         if self.level != V5:
             code = SUCCESS  # MQTT 3.1.1 has no rejections, and the client would resend forever.
         ack = _encode_ack(PUBACK if qos == 1 else PUBREC, packet_id, code, text if self._sends_reasons else "")
-        if next(iter(self._asked)) != seq:
-            self._asked[seq] = (qos, packet_id, ack)
+        if next(iter(self._unacknowledged)) != seq:
+            self._unacknowledged[seq] = (qos, packet_id, ack)
             return
 
         # Fast path: usually no other acknowledgement is pending.
-        del self._asked[seq]
+        del self._unacknowledged[seq]
         self.output.write(ack)
-        while self._asked:
-            seq, (_, _, next_ack) = next(iter(self._asked.items()))
+        while self._unacknowledged:
+            seq, (_, _, next_ack) = next(iter(self._unacknowledged.items()))
             if next_ack is None:
                 return
-            del self._asked[seq]
+            del self._unacknowledged[seq]
             self.output.write(next_ack)
 
 

@@ -23,7 +23,7 @@ from relay.dialects.mqtt import codec
 from relay.dialects.mqtt.codes import FAILURES_FROM, NO_SUCH_ID
 from relay.dialects.mqtt.packets import DUP, PUBLISH, PUBREC, PUBREL, RETAIN, V5
 from relay.dialects.mqtt.payload import EncodedPublish
-from relay.dialects.mqtt.session_state import MqttSessionState, Waiting
+from relay.dialects.mqtt.session_state import MqttSessionState, QueuedDelivery
 from relay.dialects.mqtt.subscriptions import DeliveryOptions
 from relay.errors import LimitExceeded
 from relay.wire import kinds
@@ -48,13 +48,13 @@ class OutboundPublishes:
         wall: Returns the Unix time in seconds.
 
     Attributes:
-        counts: Whether the session is resumable. If so, the adapter tracks which messages the client has received, so
+        is_resumable: Whether the session is resumable. If so, the adapter tracks which messages the client has received, so
             that it can resend the others after a reconnect.
         bytes_max: The client's maximum packet size. Larger packets are dropped and count as delivered.
         welcome: The welcome from the core.
     """
 
-    __slots__ = ("_wall", "bytes_max", "counts", "level", "output", "session_state", "welcome")
+    __slots__ = ("_wall", "bytes_max", "is_resumable", "level", "output", "session_state", "welcome")
 
     def __init__(
         self,
@@ -69,21 +69,23 @@ class OutboundPublishes:
         self.output = output
         self.level = level
         self.bytes_max = bytes_max
-        self.counts = False
+        self.is_resumable = False
         self.welcome = Welcome("")
 
-    def event(self, encoded: EncodedPublish, key: str | None, flags: int) -> None:
+    def deliver_event(self, encoded: EncodedPublish, key: str | None, flags: int) -> None:
         """Deliver a publication according to the subscriptions that match it."""
         session_state = self.session_state
         message = encoded.message
         retain = 0
         if message.flags & kinds.RETAINED:
             retain = RETAIN
-            options = session_state.subscriptions.grant_for(message.get(kinds.ASKED_BY, message.name), message.name)
+            options = session_state.subscriptions.options_for_subscription(
+                message.get(kinds.ASKED_BY, message.name), message.name
+            )
         elif message.fields is not None and kinds.GROUP in message.fields:
-            options = session_state.subscriptions.grant_for(message.fields[kinds.GROUP], message.name)
+            options = session_state.subscriptions.options_for_subscription(message.fields[kinds.GROUP], message.name)
         else:
-            options = session_state.subscriptions.grant(message.name)
+            options = session_state.subscriptions.options_for_channel(message.name)
             if options is not None:
                 if options.others and self._is_own(message):
                     options = options.own
@@ -95,27 +97,27 @@ class OutboundPublishes:
         if options is not None:
             qos = min(options.qos, encoded.qos)
             subscription_ids = options.numbers
-        if not qos and self.counts and session_state.window.expected:
+        if not qos and self.is_resumable and session_state.window.is_next_a_replay:
             qos = 1  # It was in flight when the client unsubscribed or switched to QoS 0.
         elif options is None:
-            session_state.window.unnumbered()
+            session_state.window.record_unnumbered()
             return
 
         if qos:
             delivery = (encoded, PUBLISH | qos << 1 | retain, subscription_ids)
-            packet_id, dup = session_state.window.number(delivery, len(message.body), flags & PACED != 0)
+            packet_id, dup = session_state.window.assign_number(delivery, len(message.body), flags & PACED != 0)
             if packet_id:
                 self._send_with_packet_id(packet_id, dup, delivery, flags & PACED)
-            elif session_state.window.full:
+            elif session_state.window.has_overflowed:
                 self.output.disconnect(kinds.SLOW_CONSUMER, BACKLOG_FULL)
-        elif not self.counts or session_state.window.unnumbered():
+        elif not self.is_resumable or session_state.window.record_unnumbered():
             if encoded.name and options is not None and not options.qos and self._can_share_packets(options):
                 session_state.subscriptions.ready[message.name] = self.level  # Later events bypass this method.
             self._send_qos0(encoded, retain, subscription_ids, key, flags)
 
-    def result(self, encoded: EncodedPublish) -> None:
+    def deliver_result(self, encoded: EncodedPublish) -> None:
         """Deliver the result of a call, if the client subscribes to its response topic."""
-        options = self.session_state.subscriptions.grant(encoded.message.name)
+        options = self.session_state.subscriptions.options_for_channel(encoded.message.name)
         if options is not None:
             self._send_qos0(encoded, 0, options.numbers, None, 0)
 
@@ -140,13 +142,13 @@ class OutboundPublishes:
 
         That is possible if messages with these delivery options need no per-client encoding or bookkeeping.
         """
-        return not (self.counts or options.numbers or options.others) and self.bytes_max == PACKET_BYTES_MAX
+        return not (self.is_resumable or options.numbers or options.others) and self.bytes_max == PACKET_BYTES_MAX
 
     def _send_qos0(
         self, encoded: EncodedPublish, retain: int, subscription_ids: bytes, key: str | None, flags: int
     ) -> None:
         """Send with QoS 0."""
-        if retain or subscription_ids or encoded.ends_ms:
+        if retain or subscription_ids or encoded.expires_at_ms:
             remaining_s = self._remaining_s(encoded)
             if remaining_s == 0:
                 return
@@ -165,11 +167,11 @@ class OutboundPublishes:
         error = LimitExceeded(f"a message was dropped, because the client accepts at most {self.bytes_max} bytes")
         self.output.rejected(error, kinds.EVENT, encoded.message.name)
 
-    def _send_with_packet_id(self, packet_id: int, dup: bool, delivery: Waiting, flags: int) -> None:
+    def _send_with_packet_id(self, packet_id: int, dup: bool, delivery: QueuedDelivery, flags: int) -> None:
         """Send with QoS 1 or 2, or resend PUBREL if the client has already sent PUBREC."""
         encoded, first_byte, subscription_ids = delivery
-        has_pubrec = self.session_state.exact
-        remaining_s = self._remaining_s(encoded) if encoded.ends_ms else None
+        has_pubrec = self.session_state.outbound_qos2
+        remaining_s = self._remaining_s(encoded) if encoded.expires_at_ms else None
         if dup:
             if has_pubrec.get(packet_id):
                 self.output.write(PUBREL_HEADER + packet_id.to_bytes(2))
@@ -196,14 +198,14 @@ class OutboundPublishes:
 
     def _remaining_s(self, encoded: EncodedPublish) -> int | None:
         """Return the whole seconds until the message expires: 0 if it has expired, or None if it never does."""
-        return max(0, math.ceil(encoded.ends_ms / 1000 - self._wall())) if encoded.ends_ms else None
+        return max(0, math.ceil(encoded.expires_at_ms / 1000 - self._wall())) if encoded.expires_at_ms else None
 
     def acknowledged(self, kind: int, packet_id: int, code: int = 0) -> None:
         """Handle PUBACK, PUBREC or PUBCOMP."""
         self.output.changed()
         if kind == PUBREC and code < FAILURES_FROM:
-            if packet_id in self.session_state.exact:
-                self.session_state.exact[packet_id] = True
+            if packet_id in self.session_state.outbound_qos2:
+                self.session_state.outbound_qos2[packet_id] = True
                 self.output.write(PUBREL_HEADER + packet_id.to_bytes(2))
             elif self.level == V5:
                 self.output.write(PUBREL_WITH_REASON_HEADER + packet_id.to_bytes(2) + bytes((NO_SUCH_ID,)))
@@ -212,7 +214,7 @@ class OutboundPublishes:
             return
 
         self._release_packet_id(packet_id)
-        for next_id, dup, delivery in self.session_state.window.released():
+        for next_id, dup, delivery in self.session_state.window.release_queued():
             self._send_with_packet_id(next_id, dup, delivery, PACED)
 
     def unfinished(self) -> Iterator[Message]:
@@ -227,5 +229,5 @@ class OutboundPublishes:
 
     def _release_packet_id(self, packet_id: int) -> None:
         self.session_state.shared.pop(packet_id, None)
-        self.session_state.exact.pop(packet_id, None)
+        self.session_state.outbound_qos2.pop(packet_id, None)
         self.session_state.window.acknowledge(packet_id)

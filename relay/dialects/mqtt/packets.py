@@ -285,7 +285,7 @@ def _read_subscribe(first: int, body: Reader, level: int) -> Subscribe:
     if not requests:
         raise MqttProtocolError(PROTOCOL, "SUBSCRIBE without a filter")
 
-    token = next((value for key, value in properties.get(codec.PAIR, ()) if key == "token"), "")
+    token = next((value for key, value in properties.get(codec.USER_PROPERTY, ()) if key == "token"), "")
     return Subscribe(packet_id, requests, properties.get(codec.SUBSCRIPTION, 0), token)
 
 

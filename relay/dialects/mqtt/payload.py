@@ -27,7 +27,7 @@ import msgspec
 
 from relay.dialects.base import SharedEncoding
 from relay.dialects.mqtt import codec
-from relay.dialects.mqtt.codec import PAIR, Properties
+from relay.dialects.mqtt.codec import USER_PROPERTY, Properties
 from relay.dialects.mqtt.packets import V5
 from relay.dialects.mqtt.topics import TOPICS_KNOWN_MAX, topic_of
 from relay.dialects.payloads import is_json, text_or_raw
@@ -82,7 +82,7 @@ def codec_of(payload: bytes, properties: Properties, guess: bool = True) -> int:
 def fields_of(properties: Properties) -> Fields | None:
     """Convert MQTT properties to message fields."""
     metadata: dict[str, str] = {}
-    pairs = properties.get(PAIR)
+    pairs = properties.get(USER_PROPERTY)
     if pairs:
         metadata.update((key, value) for key, value in pairs if not key.startswith(RESERVED))
         if len(metadata) < len(pairs):
@@ -125,7 +125,7 @@ def properties_of(metadata: dict[str, str]) -> Properties:
         with contextlib.suppress(msgspec.DecodeError):
             pairs = _decode_pairs(metadata[PAIRS])
     if pairs:
-        properties[PAIR] = pairs
+        properties[USER_PROPERTY] = pairs
     return properties
 
 
@@ -158,7 +158,7 @@ class EncodedPublish(SharedEncoding):
         return 2 if message.fields is not None and message.fields.get(kinds.LEVEL) == 2 else 1
 
     @property
-    def ends_ms(self) -> int:
+    def expires_at_ms(self) -> int:
         """The expiry as a Unix time in milliseconds, or 0 for never."""
         return int(self.message.get(kinds.ENDS_AT, 0))
 
@@ -197,7 +197,7 @@ class EncodedPublish(SharedEncoding):
         fields = self.message.fields
         properties = properties_of(fields[kinds.METADATA]) if fields and kinds.METADATA in fields else {}
         if fields and kinds.TRACEPARENT in fields:
-            properties[PAIR] = _with_trace_context(properties.get(PAIR, []), fields)
+            properties[USER_PROPERTY] = _with_trace_context(properties.get(USER_PROPERTY, []), fields)
         if remaining_s is not None:
             properties[codec.EXPIRY] = min(remaining_s, EXPIRY_S_MAX)
         return codec.entries(properties)

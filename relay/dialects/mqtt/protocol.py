@@ -24,7 +24,7 @@ from relay.dialects.mqtt.connect import (
     TOKEN,
     ConnectResult,
     PreConnackBuffer,
-    text_or_none,
+    decode_credential,
     will_of,
 )
 from relay.dialects.mqtt.framing import PacketFramer
@@ -54,7 +54,7 @@ from relay.dialects.mqtt.packets import (
 from relay.dialects.mqtt.payload import EncodedPublish
 from relay.dialects.mqtt.requests import SubscribeHandler
 from relay.dialects.mqtt.session_state import MqttSessionState
-from relay.dialects.mqtt.topics import ANSWERS
+from relay.dialects.mqtt.topics import RESPONSE_PREFIX
 from relay.errors import Denied, RelayError, RemoteProtocolError, Unauthenticated
 from relay.wire import kinds
 from relay.wire.handshake import Goodbye, Welcome, write
@@ -114,7 +114,7 @@ class MqttProtocol(DialectProtocol):
                 size = size & 127 | data[2] << 7
                 start = 3
             if start + size == len(data) <= self.frame_bytes_max:
-                message = self._inbound.plain(data[0], data, start, len(data))
+                message = self._inbound.convert_simple_publish(data[0], data, start, len(data))
                 if message is not None:
                     return (message,)
         return self._receive_packets(data)
@@ -133,7 +133,7 @@ class MqttProtocol(DialectProtocol):
                 # Fast path: a plain publication, or PUBACK.
                 if first_byte in FAST_PATH_PACKETS and self.state == OPEN:
                     if first_byte != PUBACK:
-                        message = self._inbound.plain(first_byte, framer.data, start, end)
+                        message = self._inbound.convert_simple_publish(first_byte, framer.data, start, end)
                         if message is not None:
                             yield message
                             continue
@@ -170,7 +170,7 @@ class MqttProtocol(DialectProtocol):
         properties = packet.properties
         bytes_max = properties.get(codec.PACKET_MAX, PACKET_BYTES_MAX)
         self._has_credentials = packet.password is not None or codec.METHOD in properties
-        self._sends_reasons = bool(properties.get(codec.PROBLEMS, 1)) and bytes_max >= REASONS_FIT
+        self._sends_reasons = bool(properties.get(codec.REQUEST_PROBLEM_INFO, 1)) and bytes_max >= REASONS_FIT
 
         generated_id = f"mqtt-{self.setting.random_bytes(ID_BYTES).hex()}"
         negotiated = self._negotiated = ConnectResult(packet, self._options, generated_id)
@@ -189,12 +189,12 @@ class MqttProtocol(DialectProtocol):
         self.window_s = negotiated.session_s
         in_flight_max = min(properties.get(codec.RECEIVE_MAX, self._options.in_flight_max), self._options.in_flight_max)
         window = self._session_state.window
-        window.under_way_max = in_flight_max
+        window.in_flight_max = in_flight_max
         window.waiting_max = self._options.waiting_max
         window.waiting_bytes_max = self._options.waiting_bytes_max
         window.in_flight_bytes_max = self._options.in_flight_bytes_max
         if properties.get(codec.REQUEST_RESPONSE_INFO):
-            self._session_state.response_prefix = f"{ANSWERS}{self.setting.random_bytes(ID_BYTES).hex()}/"
+            self._session_state.response_prefix = f"{RESPONSE_PREFIX}{self.setting.random_bytes(ID_BYTES).hex()}/"
 
         buffer = PreConnackBuffer(self.line)
         self._inbound = InboundPublishes(self._session_state, buffer, self.level, self._options, self._sends_reasons)
@@ -221,7 +221,7 @@ class MqttProtocol(DialectProtocol):
         if expiry_s is not None:
             if expiry_s and not self.window_s:
                 raise MqttProtocolError(PROTOCOL, "DISCONNECT cannot prolong a session that ends with its connection")
-            self.window_s = self._negotiated.capped(expiry_s)
+            self.window_s = self._negotiated.cap_session_expiry(expiry_s)
 
         if packet.code != WITH_WILL:
             self._will = None
@@ -237,7 +237,7 @@ class MqttProtocol(DialectProtocol):
         if not method or packet.properties.get(codec.METHOD) != method:
             raise MqttProtocolError(PROTOCOL, "AUTH must name the method that CONNECT named")
 
-        data = text_or_none(packet.properties.get(codec.DATA, b""))
+        data = decode_credential(packet.properties.get(codec.DATA, b""))
         if self.state == CHECKING:
             if packet.code != codes.CONTINUE or not self.line.answered(data):
                 raise MqttProtocolError(PROTOCOL, "AUTH is not expected now")
@@ -254,15 +254,15 @@ class MqttProtocol(DialectProtocol):
         message = shared.message
         kind = message.kind
         if kind == kinds.EVENT:
-            self._outbound.event(shared, key, flags)
+            self._outbound.deliver_event(shared, key, flags)
         elif kind >= kinds.SESSION_KIND_MIN:
-            if self._session_state.window.unnumbered() and kind in (kinds.REPLY, kinds.ERROR) and message.seq:
+            if self._session_state.window.record_unnumbered() and kind in (kinds.REPLY, kinds.ERROR) and message.seq:
                 calls = self._inbound.calls
-                result = calls.answered(message) if calls else None
+                result = calls.convert_reply(message) if calls else None
                 if result is not None:
-                    self._outbound.result(EncodedPublish(result))
-                elif not self._inbound.answered(message):
-                    self._requests.answered(message)
+                    self._outbound.deliver_result(EncodedPublish(result))
+                elif not self._inbound.handle_reply(message):
+                    self._requests.handle_reply(message)
         elif kind == kinds.WELCOME:
             self._send_connack(read_body(message, Welcome))
         elif kind == kinds.GOODBYE:
@@ -277,7 +277,7 @@ class MqttProtocol(DialectProtocol):
         self.state = OPEN
         self._outbound.welcome = welcome
         self.line.write(
-            self._negotiated.accepted(welcome.resumed, self.frame_bytes_max, self._session_state.response_prefix)
+            self._negotiated.encode_connack(welcome.resumed, self.frame_bytes_max, self._session_state.response_prefix)
         )
 
         buffer = self._inbound.output
@@ -317,7 +317,7 @@ class MqttProtocol(DialectProtocol):
         return_code = codes.v311_refusal(reason)
         if self.level == V5:
             self.line.write(
-                codec.packet(CONNACK, bytes((0, codes.refusal(reason))), self._encode_close_properties(goodbye))
+                codec.packet(CONNACK, bytes((0, codes.connack_reason(reason))), self._encode_close_properties(goodbye))
             )
         elif return_code is not None:
             self.line.write(bytes((CONNACK, 2, 0, return_code)))
@@ -336,7 +336,7 @@ class MqttProtocol(DialectProtocol):
             new_state = self._session_state
             self._session_state = memory
             memory.join(new_state)
-            memory.window.under_way_max = new_state.window.under_way_max
+            memory.window.in_flight_max = new_state.window.in_flight_max
             memory.window.waiting_max = new_state.window.waiting_max
             memory.window.waiting_bytes_max = new_state.window.waiting_bytes_max
             memory.window.in_flight_bytes_max = new_state.window.in_flight_bytes_max
@@ -346,7 +346,7 @@ class MqttProtocol(DialectProtocol):
         elif not self.window_s:
             return None
 
-        self._outbound.counts = True
+        self._outbound.is_resumable = True
         keys = self._session_state.publish_keys
         keys.prefix = keys.prefix or f"mqtt-{self.setting.random_bytes(ID_BYTES).hex()}"
         return self._session_state

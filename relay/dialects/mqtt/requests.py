@@ -18,7 +18,7 @@ from relay.dialects.mqtt.codes import MqttProtocolError
 from relay.dialects.mqtt.connect import TOKEN
 from relay.dialects.mqtt.packets import AUTH, SUBACK, UNSUBACK, V5, Subscribe, SubscriptionRequest, Unsubscribe
 from relay.dialects.mqtt.subscriptions import MqttSubscription
-from relay.dialects.mqtt.topics import ANSWERS, HIDDEN, OWN, TopicFilter, filter_of
+from relay.dialects.mqtt.topics import HIDDEN, RESERVED_PREFIX, RESPONSE_PREFIX, TopicFilter, filter_of
 from relay.errors import BadName, Denied, LimitExceeded, RelayError
 from relay.wire import kinds
 from relay.wire.handshake import RefreshOptions, write
@@ -176,11 +176,11 @@ class SubscribeHandler:
 
     def refresh(self, token: str) -> Iterator[Message]:
         """Yield the request to continue the session with a new token."""
-        self.session_state.asked += 1
-        self._refresh_seq = self.session_state.asked
+        self.session_state.last_request_seq += 1
+        self._refresh_seq = self.session_state.last_request_seq
         yield write(kinds.REFRESH, RefreshOptions(token), self._refresh_seq)
 
-    def answered(self, reply: Message) -> None:
+    def handle_reply(self, reply: Message) -> None:
         """Handle the core's response to one of these requests."""
         if reply.seq == self._refresh_seq:
             self._handle_refresh_reply(reply)
@@ -213,7 +213,7 @@ class SubscribeHandler:
         # The core enforces this limit too, but it counts all $SYS filters as one subscription.
         if len(subscriptions) >= self._subscriptions_max and text not in subscriptions:
             raise LimitExceeded(f"at most {self._subscriptions_max} subscriptions (limits.subscriptions_max)")
-        if text.startswith(ANSWERS) and not (response_prefix and text.startswith(response_prefix)):
+        if text.startswith(RESPONSE_PREFIX) and not (response_prefix and text.startswith(response_prefix)):
             raise Denied("this response topic belongs to another client")
         return filter_of(text)
 
@@ -224,10 +224,12 @@ class SubscribeHandler:
         return not request.handling or request.filter not in self.session_state.subscriptions
 
     def _build_request(self, kind: int, pending: PendingRequest, awaited: bool, body: bytes = b"") -> Message:
-        self.session_state.asked += 1
+        self.session_state.last_request_seq += 1
         if awaited:
-            self._pending[self.session_state.asked] = pending
-        return Message(kind, pending.name, body, kinds.JSON if body else kinds.RAW, 0, self.session_state.asked)
+            self._pending[self.session_state.last_request_seq] = pending
+        return Message(
+            kind, pending.name, body, kinds.JSON if body else kinds.RAW, 0, self.session_state.last_request_seq
+        )
 
     def _send_ack(self, ack: PendingAck) -> None:
         reason_codes = bytes(ack.codes)
@@ -246,11 +248,11 @@ def _readable_part(topic_filter: TopicFilter, identity: Any) -> TopicFilter:
     The core still authorizes each resulting pattern. If the client may read none of the matching channels, the filter
     is returned unchanged, and the core will deny it.
     """
-    if topic_filter.shared or topic_filter.core_names[0].startswith(OWN):
+    if topic_filter.shared or topic_filter.core_names[0].startswith(RESERVED_PREFIX):
         return topic_filter
     readable = identity.permissions.narrow("subscribe", topic_filter.core_names)
     if topic_filter.core_names[0] in readable:
         return topic_filter
     return topic_filter.narrowed_to(
-        tuple(pattern for pattern in readable if not (topic_filter.wild and pattern.startswith(HIDDEN)))
+        tuple(pattern for pattern in readable if not (topic_filter.starts_with_wildcard and pattern.startswith(HIDDEN)))
     )

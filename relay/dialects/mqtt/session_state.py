@@ -21,7 +21,7 @@ from relay.dialects.mqtt.subscriptions import MqttSubscription, Subscriptions
 from relay.dialects.mqtt.topics import filter_of
 from relay.wire.message import Message
 
-Waiting = tuple[EncodedPublish, int, bytes]
+QueuedDelivery = tuple[EncodedPublish, int, bytes]
 """A queued message, the first byte of its packet, and its encoded subscription identifiers."""
 
 SUBSCRIPTIONS: Final = "subscriptions"
@@ -47,18 +47,18 @@ class MqttSessionState:
 
     Attributes:
         window: Outgoing messages that await acknowledgement.
-        exact: For each outgoing QoS 2 packet ID, whether the client has sent PUBREC.
+        outbound_qos2: For each outgoing QoS 2 packet ID, whether the client has sent PUBREC.
         inbound_qos2: The packet IDs of incoming QoS 2 messages that await PUBREL. Each maps to the sequence number of
             the request to the core, or to 0 once the core has answered.
-        asked: The sequence number of the most recent request to the core.
+        last_request_seq: The sequence number of the most recent request to the core.
         shared: In-flight QoS 1 messages of shared subscriptions, by packet ID.
         response_prefix: The prefix of the response topics that only this client may subscribe to, or "".
     """
 
     __slots__ = (
-        "asked",
-        "exact",
         "inbound_qos2",
+        "last_request_seq",
+        "outbound_qos2",
         "publish_keys",
         "response_prefix",
         "shared",
@@ -68,11 +68,11 @@ class MqttSessionState:
 
     def __init__(self) -> None:
         self.subscriptions = Subscriptions()
-        self.window: InflightWindow[Waiting] = InflightWindow()
-        self.exact: dict[int, bool] = {}
+        self.window: InflightWindow[QueuedDelivery] = InflightWindow()
+        self.outbound_qos2: dict[int, bool] = {}
         self.inbound_qos2: dict[int, int] = {}
         self.publish_keys = PublishKeys()
-        self.asked = 0
+        self.last_request_seq = 0
         self.response_prefix = ""
         self.shared: dict[int, Message] = {}
 
@@ -106,7 +106,9 @@ class MqttSessionState:
         """Give up on the session frames up to ``position``, and count them as received."""
         self.window.skip(position)
         is_in_flight = self.window.is_in_flight
-        self.exact = {packet_id: has_pubrec for packet_id, has_pubrec in self.exact.items() if is_in_flight(packet_id)}
+        self.outbound_qos2 = {
+            packet_id: has_pubrec for packet_id, has_pubrec in self.outbound_qos2.items() if is_in_flight(packet_id)
+        }
 
     def dump(self) -> Mapping[str, bytes]:
         """Serialize the state for storage.
@@ -123,7 +125,7 @@ class MqttSessionState:
         parts = {
             **self.window.dump(),
             SUBSCRIPTIONS: msgspec.msgpack.encode(requests),
-            PACKETS: msgspec.msgpack.encode((self.exact, inbound_ids)),
+            PACKETS: msgspec.msgpack.encode((self.outbound_qos2, inbound_ids)),
             KEYS: msgspec.msgpack.encode(self.publish_keys.dump()),
         }
         if narrowed:
@@ -132,7 +134,7 @@ class MqttSessionState:
 
     def hand_over(self) -> Mapping[str, bytes]:
         """Serialize the state for migration, including pending publications."""
-        return {**self.dump(), PENDING: msgspec.msgpack.encode((self.asked, self.inbound_qos2))}
+        return {**self.dump(), PENDING: msgspec.msgpack.encode((self.last_request_seq, self.inbound_qos2))}
 
 
 def restored(parts: Mapping[str, bytes]) -> MqttSessionState:
@@ -146,8 +148,8 @@ def restored(parts: Mapping[str, bytes]) -> MqttSessionState:
 
     if KEYS in parts:
         session_state.publish_keys = PublishKeys(*_decode_keys(parts[KEYS]))
-    session_state.exact, inbound_ids = _decode_packets(parts[PACKETS])
+    session_state.outbound_qos2, inbound_ids = _decode_packets(parts[PACKETS])
     session_state.inbound_qos2 = dict.fromkeys(inbound_ids, 0)
     if PENDING in parts:
-        session_state.asked, session_state.inbound_qos2 = _decode_pending(parts[PENDING])
+        session_state.last_request_seq, session_state.inbound_qos2 = _decode_pending(parts[PENDING])
     return session_state

@@ -65,7 +65,7 @@ def _build_options(
     )
 
 
-def grant_of(subscriptions: list[MqttSubscription]) -> DeliveryOptions | None:
+def combine_options(subscriptions: list[MqttSubscription]) -> DeliveryOptions | None:
     """Combine the options of matching subscriptions. Return None if there are none."""
     if not subscriptions:
         return None
@@ -76,7 +76,7 @@ def grant_of(subscriptions: list[MqttSubscription]) -> DeliveryOptions | None:
         tuple(sorted({subscription.number for subscription in subscriptions if subscription.number})),
         any(subscription.request.as_published for subscription in subscriptions),
         has_no_local,
-        grant_of(accepting_own) if has_no_local else None,
+        combine_options(accepting_own) if has_no_local else None,
     )
 
 
@@ -87,7 +87,7 @@ class Subscriptions:
     ``DialectProtocol.ready``). It is cleared together with the cache of delivery options.
     """
 
-    __slots__ = ("_by_core_name", "_entries", "_exact", "_grants", "_patterns", "_use_counts", "ready")
+    __slots__ = ("_by_core_name", "_entries", "_exact", "_options_cache", "_patterns", "_use_counts", "ready")
 
     def __init__(self) -> None:
         self._entries: dict[str, MqttSubscription] = {}
@@ -97,7 +97,7 @@ class Subscriptions:
         """The number of subscriptions that use each of the core's names and patterns."""
         self._by_core_name: dict[str, MqttSubscription] = {}
         """The most recent subscription for each of the core's names and patterns."""
-        self._grants: dict[str, DeliveryOptions | None] = {}
+        self._options_cache: dict[str, DeliveryOptions | None] = {}
         self.ready: dict[str, int] = {}
 
     def __len__(self) -> int:
@@ -123,7 +123,7 @@ class Subscriptions:
             self._exact[entry.filter.names[0]] = entry
         else:
             if self._patterns is None:
-                self._patterns = PatternTable(0)  # No cache: results are cached in ``_grants``.
+                self._patterns = PatternTable(0)  # No cache: results are cached in ``_options_cache``.
             for name in entry.filter.names:
                 self._patterns.add(name, entry)
         self._clear_cache()
@@ -142,26 +142,26 @@ class Subscriptions:
         for subscription in others:
             self.add(subscription)
 
-    def grant(self, name: str) -> DeliveryOptions | None:
+    def options_for_channel(self, name: str) -> DeliveryOptions | None:
         """Return the delivery options for the channel ``name``, or None if no subscription matches it."""
         try:
-            return self._grants[name]
+            return self._options_cache[name]
         except KeyError:
             pass
 
         matching = list(self._patterns.match(name)) if self._patterns is not None else []
         if name.startswith(HIDDEN):
-            matching = [entry for entry in matching if not entry.filter.wild]
+            matching = [entry for entry in matching if not entry.filter.starts_with_wildcard]
         exact = self._exact.get(name)
         if exact is not None:
             matching.append(exact)
 
-        if len(self._grants) >= GRANTS_KNOWN_MAX:
+        if len(self._options_cache) >= GRANTS_KNOWN_MAX:
             self._clear_cache()
-        options = self._grants[name] = grant_of(matching)
+        options = self._options_cache[name] = combine_options(matching)
         return options
 
-    def grant_for(self, core_name: str, name: str) -> DeliveryOptions | None:
+    def options_for_subscription(self, core_name: str, name: str) -> DeliveryOptions | None:
         """Return the delivery options for a retained message or a message of a shared subscription.
 
         Unlike other messages, such a message belongs to a single subscription.
@@ -171,9 +171,9 @@ class Subscriptions:
             name: The message's channel.
         """
         if core_name == SYSTEM:
-            return self.grant(name)  # One core subscription covers all $SYS filters.
+            return self.options_for_channel(name)  # One core subscription covers all $SYS filters.
         entry = self._by_core_name.get(core_name)
-        if entry is None or (entry.filter.wild and name.startswith(HIDDEN)):
+        if entry is None or (entry.filter.starts_with_wildcard and name.startswith(HIDDEN)):
             return None
 
         core_names = entry.filter.core_names
@@ -181,10 +181,10 @@ class Subscriptions:
             earlier_parts = core_names[: core_names.index(core_name)]
             if any(names.matches(part, name) for part in earlier_parts):
                 return None  # The parts of a narrowed filter may overlap, and an earlier one delivers this message.
-        return grant_of([entry])
+        return combine_options([entry])
 
     def _clear_cache(self) -> None:
-        self._grants.clear()
+        self._options_cache.clear()
         self.ready.clear()
 
     def _drop(self, text: str) -> MqttSubscription | None:

@@ -22,14 +22,14 @@ from relay.errors import BadName, Denied
 from relay.wire import names
 
 WILDCARDS: Final = {"+": "*", "#": "**"}
-NEVER: Final = "+#\0"
+FORBIDDEN_CHARACTERS: Final = "+#\0"
 """Characters that are not allowed in a topic level."""
-OWN: Final = "$"
+RESERVED_PREFIX: Final = "$"
 SYSTEM: Final = "$SYS"
-HIDDEN: Final = ("%24", OWN)
+HIDDEN: Final = ("%24", RESERVED_PREFIX)
 """The prefixes of the relay names of topics that start with ``$``."""
 SHARE: Final = "$share/"
-ANSWERS: Final = "$answer/"
+RESPONSE_PREFIX: Final = "$answer/"
 """The prefix of response topics. Each belongs to one client, and only that client may subscribe to it."""
 TOPICS_KNOWN_MAX: Final = 10_000
 
@@ -37,7 +37,7 @@ TOPICS_KNOWN_MAX: Final = 10_000
 @names.cached_by_name
 def name_of(topic: str) -> str:
     """Convert a topic to a channel name. Raises ``BadName``, or ``Denied`` for a reserved topic."""
-    if topic.startswith(OWN) and not topic.startswith(ANSWERS):
+    if topic.startswith(RESERVED_PREFIX) and not topic.startswith(RESPONSE_PREFIX):
         raise Denied("topics that begin with $ are reserved for the server")
     name = names.to_name(topic, "/")
     names.check_name(name)
@@ -47,7 +47,7 @@ def name_of(topic: str) -> str:
 @names.cached_by_name
 def topic_of(name: str) -> str:
     """Convert a channel name to a topic."""
-    return names.to_text(name, "/", NEVER)
+    return names.to_text(name, "/", FORBIDDEN_CHARACTERS)
 
 
 class TopicFilter(msgspec.Struct, frozen=True):
@@ -72,7 +72,7 @@ class TopicFilter(msgspec.Struct, frozen=True):
         return msgspec.structs.replace(self, core_names=core_names, narrowed=True) if core_names else self
 
     @property
-    def wild(self) -> bool:
+    def starts_with_wildcard(self) -> bool:
         """Whether the filter starts with a wildcard."""
         return self.names[0].startswith("*")
 
@@ -83,8 +83,8 @@ def filter_of(text: str) -> TopicFilter:
     group, topic_filter = _split_share_group(text)
     levels = topic_filter.split("/")
     is_system = levels[0] == SYSTEM and not group
-    is_response = topic_filter.startswith(ANSWERS) and not group
-    if topic_filter.startswith(OWN) and not is_system and not is_response:
+    is_response = topic_filter.startswith(RESPONSE_PREFIX) and not group
+    if topic_filter.startswith(RESERVED_PREFIX) and not is_system and not is_response:
         raise Denied("topics that begin with $ are reserved for the server")
     _check_wildcards(text, levels)
 

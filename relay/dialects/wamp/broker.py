@@ -8,9 +8,9 @@ from typing import TYPE_CHECKING, Any, Final
 import msgspec
 
 from relay.dialects.wamp import codes, errors
-from relay.dialects.wamp.match_table import MatchEntry, MatchTable, entry, prefix_of
+from relay.dialects.wamp.match_table import MatchEntry, MatchTable, build_entry, prefix_of
 from relay.dialects.wamp.messages import ID_MAX, Publish, PublishOptions, Subscribe, Unsubscribe
-from relay.dialects.wamp.uris import EXACT, name_of, number
+from relay.dialects.wamp.uris import EXACT, name_of, wamp_id_of
 from relay.errors import BadName, RelayError
 from relay.wire import kinds
 from relay.wire.audience import KNOWN, ROLE, SESSION, Audience, AudienceList
@@ -115,8 +115,10 @@ class Broker:
         wamp = self.wamp
         options = message.options
         try:
-            subscription = entry(message.topic, options.match if options is not None else None, allow_reserved=True)
-            self.topics.check_room(subscription, wamp.setting.limits.patterns_max)
+            subscription = build_entry(
+                message.topic, options.match if options is not None else None, allow_reserved=True
+            )
+            self.topics.check_pattern_limit(subscription, wamp.setting.limits.patterns_max)
         except RelayError as error:
             wamp.refuse(Subscribe, message.request, errors.uri_for(error.code), str(error))
             return NOTHING
@@ -128,7 +130,7 @@ class Broker:
         if options is not None and options.x_token:
             body = msgspec.json.encode({"retained": bool(options.get_retained), "token": options.x_token})
 
-        self.topics.expect(subscription)
+        self.topics.add_pending(subscription)
         seq = wamp.requests.add(Subscribe, message.request, subscription)
         return (Message(kinds.SUBSCRIBE, subscription.name, body, kinds.JSON, 0, seq, prefix_of(subscription)),)
 
@@ -159,7 +161,7 @@ class Broker:
 
     def revoked(self, message: Message) -> None:
         """Remove a subscription that the core revoked, and notify the client if it supports that."""
-        subscription = self.topics.lose(message)
+        subscription = self.topics.remove_revoked(message)
         if subscription is None:
             return
 
@@ -181,7 +183,7 @@ class Broker:
     def event(self, encoded: EncodedMessage, key: str | None, flags: int) -> None:
         """Send an EVENT for each subscription that matches."""
         wamp = self.wamp
-        if encoded.sealed and not wamp.supports_passthru(encoded.sealed):
+        if encoded.passthru_options and not wamp.supports_passthru(encoded.passthru_options):
             return
         if encoded.message.flags & kinds.RETAINED:
             self._send_retained_event(encoded, key, flags)
@@ -205,8 +207,13 @@ class Broker:
     def _share(self, name: str) -> None:
         """Switch the topic ``name`` to shared, pre-encoded events if possible."""
         wamp = self.wamp
-        if wamp.common and wamp.session_state is None and name not in self._unshared and not name.startswith("$"):
-            wamp.ready[name] = wamp.common
+        if (
+            wamp.shared_event_form
+            and wamp.session_state is None
+            and name not in self._unshared
+            and not name.startswith("$")
+        ):
+            wamp.ready[name] = wamp.shared_event_form
 
     def _share_all(self) -> None:
         self._unshared.clear()
@@ -243,7 +250,7 @@ def history_id_of(message: Message) -> int:
     offset: int = message.get(kinds.OFFSET, 0)
     if not offset:
         return 0
-    epoch_hash = number(message.get(kinds.EPOCH, "")) % EPOCHS
+    epoch_hash = wamp_id_of(message.get(kinds.EPOCH, "")) % EPOCHS
     return epoch_hash * OFFSETS + offset % OFFSETS
 
 

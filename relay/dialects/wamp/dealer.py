@@ -10,10 +10,10 @@ from relay import errors
 from relay.dialects.wamp import codes
 from relay.dialects.wamp import errors as wamp_errors
 from relay.dialects.wamp.broker import NOTHING, Requested
-from relay.dialects.wamp.match_table import MatchEntry, MatchTable, entry, prefix_of
+from relay.dialects.wamp.match_table import MatchEntry, MatchTable, build_entry, prefix_of
 from relay.dialects.wamp.messages import Call, CallOptions, Cancel, Error, Register, Unregister, Yield, YieldOptions
 from relay.dialects.wamp.messages import RegisterOptions as WampRegisterOptions
-from relay.dialects.wamp.uris import EXACT, OWN, name_of
+from relay.dialects.wamp.uris import EXACT, RESERVED_PREFIX, name_of
 from relay.wire import kinds
 from relay.wire.contracts import DISCLOSE
 from relay.wire.handshake import RegisterOptions
@@ -88,7 +88,7 @@ class Dealer:
         if request in self._progressive_requests:
             return self._continue_call(message, options)
 
-        is_meta_procedure = message.procedure.startswith(OWN)
+        is_meta_procedure = message.procedure.startswith(RESERVED_PREFIX)
         if is_meta_procedure:
             handled = wamp.session_procedures.call(message)
             if handled is not None:
@@ -180,7 +180,7 @@ class Dealer:
         options = message.options or WampRegisterOptions()
         invoke = options.invoke or SINGLE
         try:
-            registration = entry(message.procedure, options.match)
+            registration = build_entry(message.procedure, options.match)
             if invoke not in POLICIES:
                 raise errors.BadBody(f"invoke: one of {', '.join(POLICIES)}, not {invoke!r}")
         except errors.RelayError as error:
@@ -192,7 +192,7 @@ class Dealer:
 
         registration_options = RegisterOptions(POLICIES[invoke], concurrency=options.concurrency or 0)
         body = b"" if registration_options == RegisterOptions() else msgspec.json.encode(registration_options)
-        self.procedures.expect(registration)
+        self.procedures.add_pending(registration)
         seq = wamp.requests.add(Register, message.request, registration)
         fields = prefix_of(registration)
         if options.force_reregister:
@@ -208,7 +208,7 @@ class Dealer:
         seq = self.wamp.requests.add(Unregister, message.request)
         return (Message(kinds.UNREGISTER, registration.name, seq=seq, fields=prefix_of(registration)),)
 
-    def result(self, message: Yield) -> Requested:
+    def handle_yield(self, message: Yield) -> Requested:
         """Handle YIELD, which carries a final or progressive result."""
         options = message.options or NO_YIELD_OPTIONS
         body, codec, original = self.wamp.serializer.body(message.args, message.kwargs, options.enc_algo is not None)
@@ -217,7 +217,7 @@ class Dealer:
             fields = self.wamp.with_original(fields, original)
         return (Message(kinds.REPLY, "", body, codec, kinds.MORE if options.progress else 0, message.request, fields),)
 
-    def error(self, message: Error) -> Requested:
+    def handle_error(self, message: Error) -> Requested:
         """Handle an ERROR for a failed invocation."""
         if message.request_type != codes.INVOCATION:
             raise errors.RemoteProtocolError(f"ERROR for a message of type {message.request_type}")
@@ -261,7 +261,7 @@ class Dealer:
 
     def revoked(self, message: Message) -> None:
         """Remove a registration that the core revoked, and notify the client if it supports that."""
-        registration = self.procedures.lose(message)
+        registration = self.procedures.remove_revoked(message)
         if registration is not None and self.revocable:
             self.wamp.write_message(
                 codes.UNREGISTERED,
@@ -269,20 +269,22 @@ class Dealer:
                 {"registration": registration.id, "reason": wamp_errors.reason(message, "registration")},
             )
 
-    def answered(self, request: int, encoded: EncodedMessage, receive_progress: bool | None) -> None:
+    def send_result(self, request: int, encoded: EncodedMessage, receive_progress: bool | None) -> None:
         """Send a final or progressive RESULT."""
         if not encoded.message.flags & kinds.MORE:
             self.calls.pop(request, None)
-            if encoded.sealed and not self.wamp.supports_passthru(encoded.sealed):
+            if encoded.passthru_options and not self.wamp.supports_passthru(encoded.passthru_options):
                 text = "the result uses a payload passthru mode that the client does not support"
                 self.wamp.refuse(Call, request, wamp_errors.URIS[errors.Unsupported.code], text)
-            elif not self.wamp.write_with_payload((codes.RESULT, request, dict(encoded.sealed)), encoded):
+            elif not self.wamp.write_with_payload((codes.RESULT, request, dict(encoded.passthru_options)), encoded):
                 text = "the result exceeds the client's maximum message size"
                 self.wamp.refuse(Call, request, wamp_errors.PAYLOAD_SIZE_EXCEEDED, text)
         elif receive_progress:
-            self.wamp.write_with_payload((codes.RESULT, request, {"progress": True, **encoded.sealed}), encoded)
+            self.wamp.write_with_payload(
+                (codes.RESULT, request, {"progress": True, **encoded.passthru_options}), encoded
+            )
 
-    def invocation(self, encoded: EncodedMessage) -> None:
+    def send_invocation(self, encoded: EncodedMessage) -> None:
         """Send an INVOCATION for a call to one of this client's procedures."""
         message = encoded.message
         registration = self.procedures.exact.get(message.name) or self.procedures.best_for(message.name)

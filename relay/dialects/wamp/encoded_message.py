@@ -9,8 +9,8 @@ from relay.dialects.base import SharedEncoding
 from relay.dialects.wamp import codes, originals, serializers
 from relay.dialects.wamp import messages as m
 from relay.dialects.wamp.broker import history_id_of
-from relay.dialects.wamp.passthru import BARE, NOT_SEALED, seal_of
-from relay.dialects.wamp.uris import EXACT, number, uri_of
+from relay.dialects.wamp.passthru import BARE, NO_PASSTHRU, passthru_options_of
+from relay.dialects.wamp.uris import EXACT, uri_of, wamp_id_of
 from relay.wire import kinds
 from relay.wire.audience import authid_of, number_of
 from relay.wire.contracts import DISCLOSE
@@ -55,7 +55,7 @@ class EncodedMessage(SharedEncoding):
 
     Attributes:
         tail: The serialized args and kwargs.
-        sealed: The passthru options that describe an opaque payload. Empty for an ordinary one.
+        passthru_options: The passthru options that describe an opaque payload. Empty for an ordinary one.
     """
 
     serializer: ClassVar[serializers.Serializer]
@@ -66,8 +66,10 @@ class EncodedMessage(SharedEncoding):
         self.frames = {}
         fields = message.fields
         kind = message.kind
-        self.sealed = NOT_SEALED if fields is None or kinds.METADATA not in fields else seal_of(message)
-        if kind == kinds.EVENT and not self.sealed and not message.flags & kinds.RETAINED:
+        self.passthru_options = (
+            NO_PASSTHRU if fields is None or kinds.METADATA not in fields else passthru_options_of(message)
+        )
+        if kind == kinds.EVENT and not self.passthru_options and not message.flags & kinds.RETAINED:
             self.name = message.name
         self.tail = (
             serializers.NO_TAIL if kind < kinds.PUSH or kind == kinds.ERROR else self._serialize_payload(message)
@@ -94,7 +96,7 @@ class EncodedMessage(SharedEncoding):
 
     def _serialize_payload(self, message: Message) -> serializers.Tail:
         original = None if message.fields is None else originals.tail_of(self.serializer, message)
-        return original or serializers.tail_of(self.serializer, message, BARE in self.sealed)
+        return original or serializers.tail_of(self.serializer, message, BARE in self.passthru_options)
 
     def details(self, role: str) -> dict[str, Any]:
         """Build the details: the sender's identity if it is disclosed, and any passthru options."""
@@ -102,10 +104,10 @@ class EncodedMessage(SharedEncoding):
         if kinds.METADATA not in (self.message.fields or ()):
             return {}
 
-        details: dict[str, Any] = dict(self.sealed)
+        details: dict[str, Any] = dict(self.passthru_options)
         sender = self.message.sender
         authrole = self.message.get(kinds.METADATA, {}).get(DISCLOSE)
         if sender is not None and authrole:
             authid = authid_of(sender.user, sender.session)
-            details |= {role: number(sender.session), f"{role}_authid": authid, f"{role}_authrole": authrole}
+            details |= {role: wamp_id_of(sender.session), f"{role}_authid": authid, f"{role}_authrole": authrole}
         return details

@@ -12,8 +12,8 @@ import msgspec
 from msgspec import Raw
 
 from relay import errors
-from relay.dialects.payloads import checked
-from relay.dialects.wamp.payload import NOTHING, Parts, written
+from relay.dialects.payloads import require_json
+from relay.dialects.wamp.payload import NOTHING, Parts, to_json_value
 from relay.dialects.wamp.uris import is_uri
 from relay.wire import contracts, kinds
 from relay.wire.message import Message
@@ -109,7 +109,7 @@ def unpack(message: Message) -> tuple[str, Parts]:
     data = b""
     if message.codec == kinds.JSON:
         try:
-            body = _decode_body(checked(message.body))
+            body = _decode_body(require_json(message.body))
         except (msgspec.DecodeError, errors.BadBody):
             pass  # Fall back to the body as plain text.
         else:
@@ -132,6 +132,6 @@ def unpack(message: Message) -> tuple[str, Parts]:
     elif code == errors.NoProvider.code and contracts.ALL_DECLINED in text:
         uri = NO_AVAILABLE_CALLEE
 
-    args = msgspec.json.encode([written(text)])
+    args = msgspec.json.encode([to_json_value(text)])
     kwargs = b"" if data in (b"", b"null") else b'{"data":%b}' % data
     return uri, (args, kwargs)

@@ -9,12 +9,12 @@ from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
-from relay.dialects.challenge_auth import CRYPTOSIGN, SCRAM, TO_BE_PROVED, WAMPCRA, AuthChallenge, is_token
+from relay.dialects.challenge_auth import CHALLENGE_PLACEHOLDER, CRYPTOSIGN, SCRAM, WAMPCRA, AuthChallenge, is_token
 from relay.dialects.wamp import errors
 from relay.dialects.wamp.broker import ANONYMOUS
 from relay.dialects.wamp.features import roles
 from relay.dialects.wamp.messages import Authenticate, Hello, HelloDetails
-from relay.dialects.wamp.uris import number
+from relay.dialects.wamp.uris import wamp_id_of
 from relay.wire.audience import authid_of
 from relay.wire.handshake import Login, Resume, Welcome
 
@@ -123,7 +123,7 @@ class Handshake:
         if self.method not in SIGNED:
             return self._build_login()
         info = {"wamp": {"method": self.method, "extra": details.authextra or {}}}
-        return self._build_login(details.authid or "", TO_BE_PROVED, info=info)
+        return self._build_login(details.authid or "", CHALLENGE_PLACEHOLDER, info=info)
 
     def answer(self, message: Authenticate) -> Login:
         """Build the login from the ticket in AUTHENTICATE."""
@@ -170,7 +170,7 @@ class Handshake:
         resume = None
         if details.resume_token:
             session, _, secret = details.resume_token.partition(":")
-            if number(session) == details.resume_session:
+            if wamp_id_of(session) == details.resume_session:
                 resume = Resume(session, secret)
 
         is_default_alias = self.realm == TUTORIAL_REALM and not listener.wamp.realms

@@ -16,7 +16,7 @@ from typing import Final
 
 import msgspec
 
-from relay.dialects.wamp.uris import EXACT, OWN, name_of, number
+from relay.dialects.wamp.uris import EXACT, RESERVED_PREFIX, name_of, wamp_id_of
 from relay.errors import BadBody, BadName, LimitExceeded
 from relay.wire import kinds, names
 from relay.wire.message import Fields, Message
@@ -49,20 +49,22 @@ class MatchEntry(msgspec.Struct, frozen=True):
         return names.matches(self.name, name)
 
 
-def entry(uri: str, match: str | None, allow_reserved: bool = False) -> MatchEntry:
+def build_entry(uri: str, match: str | None, allow_reserved: bool = False) -> MatchEntry:
     """Build an entry for a URI and match policy. Raises ``BadName`` or ``BadBody`` if either is invalid.
 
     Args:
         allow_reserved: Whether to allow the reserved ``wamp.`` URIs.
     """
     match = match or EXACT
-    entry_id = number(f"{match} {uri}")
+    entry_id = wamp_id_of(f"{match} {uri}")
     if match == EXACT:
-        return MatchEntry(entry_id, match, uri, f"${uri}" if allow_reserved and uri.startswith(OWN) else name_of(uri))
+        return MatchEntry(
+            entry_id, match, uri, f"${uri}" if allow_reserved and uri.startswith(RESERVED_PREFIX) else name_of(uri)
+        )
 
     if match not in (PREFIX, WILDCARD):
         raise BadBody(f"match: exact, prefix or wildcard, not {match!r}")
-    if _PARTS.fullmatch(uri) is None or uri.startswith(OWN):
+    if _PARTS.fullmatch(uri) is None or uri.startswith(RESERVED_PREFIX):
         raise BadName(f"{uri!r} is not a valid URI, or is reserved for the router")
     if match == WILDCARD:
         if not uri:
@@ -100,11 +102,11 @@ class MatchTable:
     def __iter__(self) -> Iterator[MatchEntry]:
         return iter(self._ids.values())
 
-    def expect(self, new_entry: MatchEntry) -> None:
+    def add_pending(self, new_entry: MatchEntry) -> None:
         """Record an entry that awaits confirmation from the core."""
         self._expected.append(new_entry)
 
-    def check_room(self, new_entry: MatchEntry, patterns_max: int) -> None:
+    def check_pattern_limit(self, new_entry: MatchEntry, patterns_max: int) -> None:
         """Raise ``LimitExceeded`` if ``new_entry`` would exceed the pattern limit.
 
         The core's check is not enough: several WAMP patterns can map to one relay pattern, which the core counts
@@ -118,7 +120,7 @@ class MatchTable:
         ):
             raise LimitExceeded(f"at most {patterns_max} patterns per session (limits.patterns_max)")
 
-    def refused(self, new_entry: MatchEntry) -> None:
+    def remove_pending(self, new_entry: MatchEntry) -> None:
         """Stop waiting for the confirmation of an entry."""
         self._expected.remove(new_entry)
 
@@ -128,7 +130,7 @@ class MatchTable:
 
     def add(self, new_entry: MatchEntry) -> None:
         """Add an expected entry that the core has confirmed."""
-        self.refused(new_entry)
+        self.remove_pending(new_entry)
         self._ids[new_entry.id] = new_entry
         if new_entry.match == EXACT:
             self.exact[new_entry.name] = new_entry
@@ -146,7 +148,7 @@ class MatchTable:
             del self.patterns[entry_id]
         return removed
 
-    def lose(self, message: Message) -> MatchEntry | None:
+    def remove_revoked(self, message: Message) -> MatchEntry | None:
         """Remove and return the entry that the core revoked with ``message``, or return None."""
         key = message.name, message.get(kinds.BEYOND, "")
         for candidate in self:

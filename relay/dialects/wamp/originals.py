@@ -14,7 +14,7 @@ from typing import Final
 
 from relay.dialects.wamp import payload
 from relay.dialects.wamp.serializers import FAULTS, MsgPackSerializer, Serializer, Tail
-from relay.dialects.wamp.uris import OWN
+from relay.dialects.wamp.uris import RESERVED_PREFIX
 from relay.errors import RelayError
 from relay.wire import kinds
 from relay.wire.message import Fields, Message
@@ -30,7 +30,7 @@ def attached(fields: Fields | None, serializer: Serializer, original: bytes, met
     fields = fields or {}
     if len(original) * 4 // 3 + RESERVED_BYTES > min(metadata_bytes_max, METADATA_BYTES_MAX):
         return fields | {kinds.ORIGINAL: serializer.name.encode() + original}
-    metadata = fields.get(kinds.METADATA, {}) | {OWN + serializer.name: base64.b64encode(original).decode()}
+    metadata = fields.get(kinds.METADATA, {}) | {RESERVED_PREFIX + serializer.name: base64.b64encode(original).decode()}
     return fields | {kinds.METADATA: metadata}
 
 
@@ -48,7 +48,7 @@ def tail_of(serializer: Serializer, message: Message, parts: payload.Parts | Non
 
     name = serializer.name.encode()
     from_field = message.get(kinds.ORIGINAL, b"")
-    from_metadata = message.get(kinds.METADATA, {}).get(OWN + serializer.name)
+    from_metadata = message.get(kinds.METADATA, {}).get(RESERVED_PREFIX + serializer.name)
     if not from_metadata and not from_field.startswith(name):
         return None
 

@@ -18,13 +18,13 @@ from typing import Final
 
 import msgspec
 
-from relay.dialects.wamp.uris import OWN
+from relay.dialects.wamp.uris import RESERVED_PREFIX
 from relay.wire import kinds
 from relay.wire.message import Message
 
 BARE: Final = "enc_algo"
 """The name of the option whose presence means that a message's args is a single value instead of a list."""
-NOT_SEALED: Final[Mapping[str, str]] = {}
+NO_PASSTHRU: Final[Mapping[str, str]] = {}
 
 
 class PassthruOptions(msgspec.Struct, frozen=True):
@@ -46,15 +46,15 @@ class PassthruOptions(msgspec.Struct, frozen=True):
     def metadata(self) -> dict[str, str]:
         """Convert the options that are set to metadata."""
         options = ((key, getattr(self, key)) for key in PassthruOptions.__struct_fields__)
-        return {OWN + key: value for key, value in options if value is not None}
+        return {RESERVED_PREFIX + key: value for key, value in options if value is not None}
 
 
-_KEYS: Final = {OWN + key: key for key in PassthruOptions.__struct_fields__}
+_KEYS: Final = {RESERVED_PREFIX + key: key for key in PassthruOptions.__struct_fields__}
 
 
-def seal_of(message: Message) -> Mapping[str, str]:
+def passthru_options_of(message: Message) -> Mapping[str, str]:
     """Extract the passthru options from a message's metadata."""
     metadata = message.get(kinds.METADATA)
     if not metadata:
-        return NOT_SEALED
-    return {_KEYS[key]: value for key, value in metadata.items() if key in _KEYS} or NOT_SEALED
+        return NO_PASSTHRU
+    return {_KEYS[key]: value for key, value in metadata.items() if key in _KEYS} or NO_PASSTHRU

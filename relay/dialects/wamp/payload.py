@@ -20,7 +20,7 @@ import cbor2
 import msgspec
 from msgspec import Raw
 
-from relay.dialects.payloads import checked
+from relay.dialects.payloads import require_json
 from relay.dialects.wamp.cbor_values import untagged
 from relay.errors import BadBody
 from relay.wire import kinds
@@ -81,11 +81,11 @@ def unpack(message: Message) -> Parts:
     body = message.body
     codec = message.codec
     if codec == kinds.JSON:
-        return (b"[%b]" % checked(body), b"") if body else (b"", b"")
+        return (b"[%b]" % require_json(body), b"") if body else (b"", b"")
 
     if codec == kinds.WAMP:
         try:
-            args_kwargs = _decode_args_kwargs(checked(body))
+            args_kwargs = _decode_args_kwargs(require_json(body))
         except (msgspec.DecodeError, RecursionError) as error:
             raise BadBody(f"wamp body: {error}") from None
         args = bytes(args_kwargs.args)
@@ -96,28 +96,30 @@ def unpack(message: Message) -> Parts:
 
     if codec in (kinds.TEXT, kinds.MSGPACK):
         try:
-            return msgspec.json.encode([written(decode_body(body, codec))]), b""
+            return msgspec.json.encode([to_json_value(decode_body(body, codec))]), b""
         except (TypeError, ValueError, RecursionError) as error:
             raise BadBody(f"the body cannot be converted to JSON: {error}") from None
     return (b"[%b]" % _encode_binary(body), b"") if body else (b"", b"")
 
 
-def written(value: Any) -> Any:
+def to_json_value(value: Any) -> Any:
     """Convert a decoded MessagePack or CBOR ``value`` to one that can be encoded as WAMP's JSON.
 
     A JSON client would take a string that starts with U+0000 for base64 data, and try to decode it. Such a string is
     therefore sent as bytes. Values that have no equivalent become null.
     """
     if isinstance(value, str):
-        return written(value.encode()) if value.startswith("\0") else value
+        return to_json_value(value.encode()) if value.startswith("\0") else value
     if isinstance(value, bytes):
         return "\0" + base64.b64encode(value).decode()
     if isinstance(value, list | tuple):
-        return [item if type(item) in NUMBERS else written(item) for item in value]
+        return [item if type(item) in NUMBERS else to_json_value(item) for item in value]
     if isinstance(value, Mapping):
-        return {_convert_key(key): item if type(item) in NUMBERS else written(item) for key, item in value.items()}
+        return {
+            _convert_key(key): item if type(item) in NUMBERS else to_json_value(item) for key, item in value.items()
+        }
     if isinstance(value, cbor2.CBORTag):
-        return written(untagged(value))
+        return to_json_value(untagged(value))
     if value is cbor2.undefined or isinstance(value, msgspec.msgpack.Ext | cbor2.CBORSimpleValue):
         return None
     return value
@@ -127,14 +129,14 @@ def _convert_key(key: Any) -> Any:
     """Convert a map key of any type to one that msgspec writes as a string."""
     if type(key) in (str, int, bytes):
         return key
-    value = msgspec.to_builtins(written(key))
+    value = msgspec.to_builtins(to_json_value(key))
     if isinstance(value, list | dict):
         # Keys can be nested in keys, and each level would double the escapes. Replace quotes and backslashes.
         return msgspec.json.encode(value).decode().replace('"', "'").replace("\\", "/")
     return value if isinstance(value, str) else msgspec.json.encode(value).decode()
 
 
-def restored(value: Any) -> Any:
+def from_json_value(value: Any) -> Any:
     """Replace the strings that represent bytes in a decoded JSON ``value`` with bytes."""
     if isinstance(value, str):
         if value.startswith("\0"):
@@ -144,9 +146,9 @@ def restored(value: Any) -> Any:
                 pass  # An ordinary string that happens to start with U+0000.
         return value
     if isinstance(value, dict):
-        return {key: item if type(item) in NUMBERS else restored(item) for key, item in value.items()}
+        return {key: item if type(item) in NUMBERS else from_json_value(item) for key, item in value.items()}
     if isinstance(value, list):
-        return [item if type(item) in NUMBERS else restored(item) for item in value]
+        return [item if type(item) in NUMBERS else from_json_value(item) for item in value]
     return value
 
 

@@ -19,11 +19,11 @@ from relay.dialects.wamp.broker import NOTHING, Broker, Requested
 from relay.dialects.wamp.dealer import Dealer
 from relay.dialects.wamp.encoded_message import MESSAGE, EncodedMessage
 from relay.dialects.wamp.handshake import ENCRYPTED, PASSED_THROUGH, Handshake, HandshakeAborted
-from relay.dialects.wamp.passthru import BARE, seal_of
+from relay.dialects.wamp.passthru import BARE, passthru_options_of
 from relay.dialects.wamp.requests import CODES, PendingRequests
 from relay.dialects.wamp.session_procedures import EventHistoryResult, SessionProcedures
 from relay.dialects.wamp.session_state import WampSessionState
-from relay.dialects.wamp.uris import number
+from relay.dialects.wamp.uris import wamp_id_of
 from relay.errors import BadBody, FrameTooLarge, RemoteProtocolError
 from relay.wire import kinds
 from relay.wire.handshake import Goodbye, Login, Welcome, read, write
@@ -53,13 +53,13 @@ class WampProtocol(DialectProtocol):
 
     Attributes:
         session_state: The session state, if the client can resume its session.
-        common: The form in which this client can receive events that were encoded once for all clients (``MESSAGE`` or
+        shared_event_form: The form in which this client can receive events that were encoded once for all clients (``MESSAGE`` or
             ``FRAME``), or 0 if it cannot.
     """
 
     declines = True
     wills_change = True
-    common = MESSAGE
+    shared_event_form = MESSAGE
 
     serializer: ClassVar[serializers.Serializer]
     own_pings: ClassVar[bool] = False
@@ -192,7 +192,7 @@ class WampProtocol(DialectProtocol):
         elif kind == kinds.REPLY or kind == kinds.ERROR:
             self._send_response(shared)
         elif kind == kinds.PULL or kind == kinds.PUSH:
-            self.dealer.invocation(shared)
+            self.dealer.send_invocation(shared)
         elif kind == kinds.CANCEL:
             self.dealer.interrupt(message.seq)
         elif kind == kinds.UNREGISTER:
@@ -218,7 +218,7 @@ class WampProtocol(DialectProtocol):
         if self.session_state is not None:
             self.session_state.token = self.session_state.token or f"{welcome.session}:{welcome.secret}"
             details |= {"resumable": True, "resumed": welcome.resumed, "resume_token": self.session_state.token}
-        self.write_message(codes.WELCOME, number(welcome.session), details)
+        self.write_message(codes.WELCOME, wamp_id_of(welcome.session), details)
 
     def recall(self, memory: SessionState | None) -> SessionState | None:
         if isinstance(memory, WampSessionState):
@@ -266,7 +266,7 @@ class WampProtocol(DialectProtocol):
         if message.kind == kinds.ERROR:
             self._send_error(request_type, request, detail, encoded)
         elif request_type is m.Call:
-            self.dealer.answered(request, encoded, detail)
+            self.dealer.send_result(request, encoded, detail)
         elif request_type is m.Publish:
             self.broker.published(request, detail, message)
         elif request_type is EventHistoryResult:
@@ -284,21 +284,21 @@ class WampProtocol(DialectProtocol):
         if request_type is m.Call:
             self.dealer.calls.pop(request, None)
         elif request_type is m.Subscribe:
-            self.broker.topics.refused(detail)
+            self.broker.topics.remove_pending(detail)
         elif request_type is m.Register:
-            self.dealer.procedures.refused(detail)
+            self.dealer.procedures.remove_pending(detail)
 
         uri, (args, kwargs) = errors.unpack(encoded.message)
         if request_type is EventHistoryResult:
             uri = errors.HISTORY_UNAVAILABLE
         try:
-            parts = (args[1:-1], b"") if BARE in encoded.sealed else (args, kwargs)
+            parts = (args[1:-1], b"") if BARE in encoded.passthru_options else (args, kwargs)
             tail = originals.tail_of(self.serializer, encoded.message, parts) or self.serializer.tail(parts)
         except BadBody as error:
             # The caller must still learn that its request failed.
             tail = self.serializer.tail((msgspec.json.encode([str(error)]), b""))
 
-        elements = (codes.ERROR, CODES[request_type], request, dict(encoded.sealed), uri)
+        elements = (codes.ERROR, CODES[request_type], request, dict(encoded.passthru_options), uri)
         self.write(self.serializer.write(elements, tail))
 
     def suppress_goodbye(self) -> None:
@@ -313,7 +313,11 @@ class WampProtocol(DialectProtocol):
     def unable(self, message: Message) -> str:
         if message.flags & kinds.MORE and not self.dealer.progressive_calls:
             return "takes no streamed calls"
-        return "" if self.supports_passthru(seal_of(message)) else "does not support this payload passthru mode"
+        return (
+            ""
+            if self.supports_passthru(passthru_options_of(message))
+            else "does not support this payload passthru mode"
+        )
 
     def will_messages(self) -> Iterable[tuple[float, Message]]:
         """Return the messages to publish when the session ends, even after a GOODBYE. WAMP calls them testaments."""
@@ -366,7 +370,7 @@ class WampProtocol(DialectProtocol):
 
     def ponged(self) -> None:
         """Handle the reply to a ping. If frames were sent after that ping, send another to confirm them."""
-        if self.session_state is not None and self.session_state.answered():
+        if self.session_state is not None and self.session_state.record_pong():
             self.ping()
 
 
@@ -378,7 +382,7 @@ _HANDLERS: Final[dict[type, Callable[[WampProtocol, Any], Requested]]] = {
     m.Cancel: lambda wamp, message: wamp.dealer.cancel(message),
     m.Register: lambda wamp, message: wamp.dealer.register(message),
     m.Unregister: lambda wamp, message: wamp.dealer.unregister(message),
-    m.Yield: lambda wamp, message: wamp.dealer.result(message),
-    m.Error: lambda wamp, message: wamp.dealer.error(message),
+    m.Yield: lambda wamp, message: wamp.dealer.handle_yield(message),
+    m.Error: lambda wamp, message: wamp.dealer.handle_error(message),
     m.Goodbye: WampProtocol._handle_goodbye,
 }

@@ -13,7 +13,7 @@ import cbor2
 import msgspec
 from msgspec import Raw
 
-from relay.dialects.payloads import KNOWN
+from relay.dialects.payloads import LAST_VALID_JSON
 from relay.dialects.wamp import cbor_values, codes, payload
 from relay.dialects.wamp.messages import ABSENT, ID_MAX, Incoming
 from relay.errors import BadBody, RemoteProtocolError
@@ -106,7 +106,7 @@ class JsonSerializer:
             kwargs_json = bytes(kwargs)
             body, codec = payload.pack(args_json, kwargs_json)
             if codec:
-                KNOWN.body = body
+                LAST_VALID_JSON.body = body
                 if not bare:
                     NEWEST.body = body
                     NEWEST.codec = codec
@@ -316,7 +316,7 @@ CBOR: Final = CborSerializer()
 def _decode_json(data: bytes) -> Any:
     """Decode JSON, restoring the strings that represent bytes."""
     value = msgspec.json.decode(data)
-    return payload.restored(value) if b"\\u0000" in data else value
+    return payload.from_json_value(value) if b"\\u0000" in data else value
 
 
 def _to_json(value: Any, binary: bool) -> tuple[bytes, bool]:
@@ -333,7 +333,7 @@ def _to_json(value: Any, binary: bool) -> tuple[bytes, bool]:
         else:
             if b"\\u0000" not in text and msgspec.json.decode(text) == value:
                 return text, True
-    text = msgspec.json.encode(payload.written(value))
+    text = msgspec.json.encode(payload.to_json_value(value))
     return text, _decode_json(text) == value
 
 

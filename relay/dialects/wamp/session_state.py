@@ -95,7 +95,7 @@ class WampSessionState:
         self._ping_position = self.position
         return True
 
-    def answered(self) -> bool:
+    def record_pong(self) -> bool:
         """Record a pong. Return True if frames were sent after its ping, so that another ping is needed."""
         if self._ping_position is not None:
             self._received = self._ping_position

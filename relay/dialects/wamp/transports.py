@@ -93,7 +93,7 @@ class WampCbor(WampProtocol):
 class Batched(WampProtocol):
     """Batched WebSocket mode, in which a frame holds several length-prefixed messages."""
 
-    common = 0
+    shared_event_form = 0
 
     def receive(self, data: bytes) -> Iterator[Message]:
         """Handle all messages in a frame."""
@@ -163,7 +163,7 @@ class RawSocket(WampProtocol):
 
     serializer_id = 0
     own_pings = True
-    common = 0
+    shared_event_form = 0
 
     def __init__(self, setting: ListenerSettings) -> None:
         super().__init__(setting)
@@ -262,7 +262,7 @@ class RawSocket(WampProtocol):
 
         self._handshake_done = True
         if self._client_bytes_max == LONGEST and self.setting.limits.frame_bytes_max * 2 < LONGEST:
-            self.common = FRAME  # No message can exceed the client's limit.
+            self.shared_event_form = FRAME  # No message can exceed the client's limit.
         size_exponent = min(self.setting.limits.frame_bytes_max, LONGEST).bit_length() - 1
         self.line.write(bytes((MAGIC, (size_exponent - 9) << 4 | self.serializer_id, 0, 0)))
 

@@ -15,10 +15,10 @@ from relay.errors import BadName
 from relay.wire import names
 from relay.wire.audience import number_of
 
-OWN: Final = "wamp."
+RESERVED_PREFIX: Final = "wamp."
 EXACT: Final = "exact"
 
-number: Final = number_of
+wamp_id_of: Final = number_of
 """Computes the ID of a session, subscription or registration."""
 
 _URI: Final = re.compile(r"(?:[^\s.#]+\.)*[^\s.#]+")
@@ -34,8 +34,8 @@ def name_of(uri: str) -> str:
     """Convert a topic or procedure URI to a relay name. Raises ``BadName`` if it is invalid or reserved."""
     if not is_uri(uri):
         raise BadName(f"{uri!r} is not a valid URI: use non-empty components joined by dots, without spaces or #")
-    if uri.startswith(OWN):
-        raise BadName(f"{uri!r}: URIs that begin with {OWN} are reserved for the router")
+    if uri.startswith(RESERVED_PREFIX):
+        raise BadName(f"{uri!r}: URIs that begin with {RESERVED_PREFIX} are reserved for the router")
     return names.to_name(uri)
 
 

@@ -149,13 +149,15 @@ class FileHttpApi:
         await self._approve(identity, recipient)
 
         header = request.all(b"upload-metadata").decode("latin-1")
-        stored = await repository.begin(identity, recipient, name, size, "", _parse_number(keep_s, "keep_s"), header)
+        stored = await repository.start_upload(
+            identity, recipient, name, size, "", _parse_number(keep_s, "keep_s"), header
+        )
 
         headers = []
         if request.media_type == UPLOAD_MEDIA_TYPE:
             headers.append(await self._receive(request, stored, 0))
         elif not size:
-            await repository.finish(stored)
+            await repository.finish_upload(stored)
 
         # The location is relative, so that it works behind a proxy that adds a prefix.
         location = f"{'' if request.path.endswith('/') else 'files/'}{stored.record.id}".encode()
@@ -177,7 +179,7 @@ class FileHttpApi:
         record = stored.record
         offset = record.size if record.whole else await repository.sync_upload(stored)
         if offset == record.size:
-            await repository.finish(stored)  # the request with the last bytes may have been interrupted
+            await repository.finish_upload(stored)  # the request with the last bytes may have been interrupted
 
         headers = [(b"Upload-Offset", b"%d" % offset), (b"Upload-Length", b"%d" % record.size), NO_STORE]
         if record.tus_metadata:
@@ -201,7 +203,7 @@ class FileHttpApi:
             offset += len(data)
 
         if offset == stored.record.size:
-            await repository.finish(stored)
+            await repository.finish_upload(stored)
         else:
             await repository.sync_upload(stored)
         return b"Upload-Offset", b"%d" % offset

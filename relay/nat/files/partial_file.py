@@ -27,7 +27,7 @@ _NO_HASH: Final = bytes(HASH_BYTES)
 
 
 @contextmanager
-def disk() -> Iterator[None]:
+def translate_disk_errors() -> Iterator[None]:
     """Convert ``OSError`` to a ``RelayError`` that reveals no path and can be shown to the sender."""
     try:
         yield
@@ -45,12 +45,12 @@ def _disk_error(error: OSError) -> RelayError:
 
 def check_free_space(directory: Path, size: int) -> None:
     """Raise ``LimitExceeded`` unless ``size`` bytes of disk space are free."""
-    with disk():
+    with translate_disk_errors():
         if shutil.disk_usage(directory).free < size:
             raise LimitExceeded("the receiver's disk has no room for the file", temporary=False)
 
 
-def open_plain(path: Path, flags: int) -> int:
+def open_regular_file(path: Path, flags: int) -> int:
     """Open a regular file without following a symbolic link, and return its descriptor. Raises ``OSError``."""
     descriptor = os.open(path, flags | os.O_NOFOLLOW | os.O_NONBLOCK, 0o666)
     if not stat.S_ISREG(os.fstat(descriptor).st_mode):
@@ -59,12 +59,12 @@ def open_plain(path: Path, flags: int) -> int:
     return descriptor
 
 
-def hashes_of(descriptor: int, size: int) -> bytes:
+def hash_chunks(descriptor: int, size: int) -> bytes:
     """Return the concatenated hashes of all chunks of a file. Raises ``OSError``."""
     return b"".join([_hash_chunk(descriptor, size, chunk) for chunk in range(chunks_of(size))])
 
 
-def root_of(hashes: bytes | bytearray) -> str:
+def compute_root_hash(hashes: bytes | bytearray) -> str:
     """Return a file's root hash, which is the SHA-256 of its concatenated chunk hashes."""
     return hashlib.sha256(hashes).hexdigest()
 
@@ -76,32 +76,32 @@ def _hash_chunk(descriptor: int, size: int, chunk: int) -> bytes:
 class PartialFile:
     """Writes and verifies the chunks of an incoming file, creating or resuming ``path``.
 
-    ``done`` is the number of verified bytes. The methods do blocking I/O and must not run concurrently. They raise
+    ``verified_bytes`` is the number of verified bytes. The methods do blocking I/O and must not run concurrently. They raise
     ``RelayError`` on failure.
     """
 
     def __init__(self, path: Path, size: int) -> None:
         self.path = path
         self.size = size
-        self.done = 0
+        self.verified_bytes = 0
         self._partial_chunks: dict[int, tuple[int, Any]] = {}
         """The byte count and running hash of each partly received chunk."""
-        with disk():
-            self._descriptor = open_plain(path, os.O_RDWR | os.O_CREAT)
+        with translate_disk_errors():
+            self._descriptor = open_regular_file(path, os.O_RDWR | os.O_CREAT)
             try:
                 self._hashes = self._load_verified_hashes()
             except OSError:
                 self.close()
                 raise
 
-    def has(self, chunk: int) -> bool:
+    def has_chunk(self, chunk: int) -> bool:
         """Return whether ``chunk`` has been received and verified."""
         return self._hashes[chunk * HASH_BYTES : (chunk + 1) * HASH_BYTES] != _NO_HASH
 
-    def have(self) -> bytes:
+    def chunk_bitmap(self) -> bytes:
         """Return the bitmap of verified chunks, for ``OfferAccepted.have``."""
         bits = bytearray(-(-chunks_of(self.size) // 8))
-        for chunk in filter(self.has, range(chunks_of(self.size))):
+        for chunk in filter(self.has_chunk, range(chunks_of(self.size))):
             bits[chunk >> 3] |= 1 << (chunk & 7)
         return bytes(bits)
 
@@ -111,7 +111,7 @@ class PartialFile:
         end = piece.offset + len(piece.data)
         if chunk >= chunks_of(self.size) or end > chunk_bytes(self.size, chunk):
             raise BadBody(f"the sender sends more than the {self.size} bytes that it has offered")
-        if self.has(chunk):
+        if self.has_chunk(chunk):
             return
 
         received_bytes, hasher = self._partial_chunks.pop(chunk, (0, None))
@@ -132,12 +132,12 @@ class PartialFile:
             raise BadBody(f"chunk {chunk} does not match its hash; the file may have changed", temporary=True)
         self._write_at(digest, self.size + chunk * HASH_BYTES)
         self._hashes[chunk * HASH_BYTES : (chunk + 1) * HASH_BYTES] = digest
-        self.done += end
+        self.verified_bytes += end
 
     @property
     def offset(self) -> int:
         """The number of bytes received, for a file that is written with ``append``."""
-        return self.done + self._partial_chunks.get(self.done // CHUNK_BYTES, (0,))[0]
+        return self.verified_bytes + self._partial_chunks.get(self.verified_bytes // CHUNK_BYTES, (0,))[0]
 
     def append(self, data: bytes) -> None:
         """Write the next bytes of a sequential upload that has no chunk hashes."""
@@ -149,45 +149,47 @@ class PartialFile:
             self.write(ChunkPart("", chunk, offset, None, rest[: CHUNK_BYTES - offset]))
             rest = rest[CHUNK_BYTES - offset :]
 
-    def continue_at(self, offset: int) -> None:
+    def resume_at(self, offset: int) -> None:
         """Prepare to resume ``append`` at ``offset``, which is the number of bytes received up to the last ``sync``."""
         chunk_count = chunks_of(self.size)
-        first_missing = next((chunk for chunk in range(chunk_count) if not self.has(chunk)), chunk_count)
+        first_missing = next((chunk for chunk in range(chunk_count) if not self.has_chunk(chunk)), chunk_count)
         self._hashes[first_missing * HASH_BYTES :] = bytes(len(self._hashes) - first_missing * HASH_BYTES)
-        self.done = min(self.size, first_missing * CHUNK_BYTES)
-        if self.done < offset < self.done + CHUNK_BYTES:
-            with disk():
-                self.append(os.pread(self._descriptor, offset - self.done, self.done))
+        self.verified_bytes = min(self.size, first_missing * CHUNK_BYTES)
+        if self.verified_bytes < offset < self.verified_bytes + CHUNK_BYTES:
+            with translate_disk_errors():
+                self.append(os.pread(self._descriptor, offset - self.verified_bytes, self.verified_bytes))
 
     def sync(self) -> None:
         """Flush the received data to disk."""
-        with disk():
+        with translate_disk_errors():
             os.fsync(self._descriptor)
 
-    def seal(self, root: str = "") -> str:
+    def verify_and_sync(self, root: str = "") -> str:
         """Sync the complete file and return its root hash, which is computed from the hashes of all chunks.
 
         If ``root`` is given and the hash differs from it, delete the file and raise ``Refused``.
         """
-        if self.done < self.size:
-            raise BadBody(f"only {self.done} of the {self.size} bytes that were offered have come", temporary=True)
-        actual_root = root_of(self._hashes)
+        if self.verified_bytes < self.size:
+            raise BadBody(
+                f"only {self.verified_bytes} of the {self.size} bytes that were offered have come", temporary=True
+            )
+        actual_root = compute_root_hash(self._hashes)
         if root and actual_root != root:
             self.discard()
             raise Refused("the received chunks do not match the root hash of the offered file")
         self.sync()
         return actual_root
 
-    def strip(self) -> None:
-        """Remove the chunk hashes from the end of the file, leaving only its content. Call ``seal`` first."""
-        with disk():
+    def remove_hash_table(self) -> None:
+        """Remove the chunk hashes from the end of the file, leaving only its content. Call ``verify_and_sync`` first."""
+        with translate_disk_errors():
             os.ftruncate(self._descriptor, self.size)
         self.sync()
 
     def discard(self) -> None:
         """Close and delete the file."""
         self.close()
-        with disk():
+        with translate_disk_errors():
             self.path.unlink(missing_ok=True)
 
     def close(self) -> None:
@@ -207,11 +209,11 @@ class PartialFile:
             digest = stored_hashes[chunk * HASH_BYTES : (chunk + 1) * HASH_BYTES]
             if digest != _NO_HASH and digest == _hash_chunk(self._descriptor, self.size, chunk):
                 hashes[chunk * HASH_BYTES : (chunk + 1) * HASH_BYTES] = digest
-                self.done += chunk_bytes(self.size, chunk)
+                self.verified_bytes += chunk_bytes(self.size, chunk)
         return hashes
 
     def _write_at(self, data: bytes | memoryview, offset: int) -> None:
-        with disk():
+        with translate_disk_errors():
             while data:
                 written = os.pwrite(self._descriptor, data, offset)
                 data = data[written:]

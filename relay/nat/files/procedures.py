@@ -34,12 +34,12 @@ class FileProcedures:
     async def offer(self, ctx: app.Context, offer: Offer) -> OfferAccepted:
         """Start or resume uploading a file for a user."""
         await consult_authorizer(ctx.session, "push", "user", offer.to)
-        stored = await self._store.begin(
+        stored = await self._store.start_upload(
             ctx.session.identity, offer.to, offer.name, offer.size, offer.root, offer.keep_s
         )
         if stored.record.whole:
             return OfferAccepted(stored.record.id, b"", WINDOW_BYTES, whole=True)
-        return OfferAccepted(stored.record.id, await self._store.write(stored, PartialFile.have), WINDOW_BYTES)
+        return OfferAccepted(stored.record.id, await self._store.write(stored, PartialFile.chunk_bitmap), WINDOW_BYTES)
 
     @app.pull
     async def data(self, ctx: app.Context, body: bytes) -> int:
@@ -55,7 +55,7 @@ class FileProcedures:
     async def done(self, ctx: app.Context, transfer: str) -> StoredFileInfo:
         """Complete an upload. The reply is sent once the file is on disk."""
         stored = self._store.find(ctx.session.identity, transfer, sending=True)
-        await self._store.finish(stored)
+        await self._store.finish_upload(stored)
         return stored.record.info()
 
     @app.pull
@@ -66,7 +66,7 @@ class FileProcedures:
     @app.pull
     def waiting(self, ctx: app.Context) -> list[StoredFileInfo]:
         """List the files addressed to the calling user."""
-        return self._store.waiting(ctx.session.identity)
+        return self._store.list_for_recipient(ctx.session.identity)
 
     @app.pull
     async def hashes(self, ctx: app.Context, id: str, first: Size) -> bytes:

@@ -18,7 +18,7 @@ import msgspec
 from relay import errors
 from relay.config.file_store import FileStore
 from relay.core.internode.interfaces import PeerRequests
-from relay.nat.files.partial_file import disk
+from relay.nat.files.partial_file import translate_disk_errors
 from relay.nat.files.store import DELETED, FileMetadata, FileRepository, InThread, StoredFile
 from relay.util.atomic_write import TEMPORARY_SUFFIX
 
@@ -98,9 +98,9 @@ class SharedFileRepository(FileRepository):
         record = stored.record
         saved = self._read_metadata(record.id)
         has_changed = saved is None or (saved.offset, saved.whole) != (record.offset, record.whole)
-        if has_changed and stored.part is not None:
-            stored.part.close()
-            stored.part = None
+        if has_changed and stored.partial_file is not None:
+            stored.partial_file.close()
+            stored.partial_file = None
         if saved is None:
             stored.removed = True
             raise errors.NotFound(DELETED)
@@ -114,14 +114,14 @@ class SharedFileRepository(FileRepository):
             self._save_metadata(record)  # Otherwise another process would expire an upload that is making progress.
 
     def _read_metadata(self, file_id: str) -> FileMetadata | None:
-        with disk():
+        with translate_disk_errors():
             try:
                 return msgspec.json.decode((self._directory / f"{file_id}.json").read_bytes(), type=FileMetadata)
             except (FileNotFoundError, msgspec.DecodeError):  # ``load`` reports damaged metadata.
                 return None
 
     def _list_ids(self) -> set[str]:
-        with disk():
+        with translate_disk_errors():
             return {path.stem for path in self._directory.glob("*.json")}
 
     def _remove_temporary_files(self) -> None:

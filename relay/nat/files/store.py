@@ -22,7 +22,7 @@ from relay import errors
 from relay.config.file_store import FileStore
 from relay.core.authorization import require
 from relay.core.identity import Identity
-from relay.nat.files.partial_file import PartialFile, check_free_space, disk, open_plain
+from relay.nat.files.partial_file import PartialFile, check_free_space, open_regular_file, translate_disk_errors
 from relay.util.atomic_write import TEMPORARY_SUFFIX, atomic_write
 from relay.wire.files import StoredFileInfo, check_file_name
 
@@ -83,7 +83,7 @@ class StoredFile:
 
     record: FileMetadata
     lock: DeferredLock = attrs.field(factory=DeferredLock)
-    part: PartialFile | None = None
+    partial_file: PartialFile | None = None
     used_at: float | None = None
     removed: bool = False
     is_on_disk: bool = True
@@ -130,7 +130,7 @@ class FileRepository:
     async def _metadata_changed(self, stored: StoredFile) -> None:
         """Called when a file has been created, completed or removed."""
 
-    async def begin(
+    async def start_upload(
         self, identity: Identity, to: str, name: str, size: int, root: str, keep_s: float, tus_metadata: str = ""
     ) -> StoredFile:
         """Start an upload.
@@ -173,7 +173,8 @@ class FileRepository:
         )
         stored = self.files[id_] = StoredFile(record, is_on_disk=False)
         reserved_bytes = sum(
-            upload.record.size - (upload.part.done if upload.part else 0) for upload in self._open_uploads
+            upload.record.size - (upload.partial_file.verified_bytes if upload.partial_file else 0)
+            for upload in self._open_uploads
         )
 
         def create() -> None:
@@ -205,7 +206,7 @@ class FileRepository:
                 return stored
         raise errors.NotFound(f"there is no stored file {id_!r} for this user; it may have expired")
 
-    def waiting(self, identity: Identity) -> list[StoredFileInfo]:
+    def list_for_recipient(self, identity: Identity) -> list[StoredFileInfo]:
         """List the complete files addressed to ``identity``, in order of expiry."""
         records = []
         for stored in self.files.values():
@@ -235,11 +236,11 @@ class FileRepository:
         def run() -> T:
             if record.whole:
                 raise errors.Conflict(ALREADY_COMPLETE, temporary=True)
-            if stored.part is None:
-                stored.part = PartialFile(self._directory / record.id, record.size)
+            if stored.partial_file is None:
+                stored.partial_file = PartialFile(self._directory / record.id, record.size)
                 if not record.root:
-                    stored.part.continue_at(record.offset)
-            return work(stored.part)
+                    stored.partial_file.resume_at(record.offset)
+            return work(stored.partial_file)
 
         return await self._run_locked(stored, run)
 
@@ -254,12 +255,12 @@ class FileRepository:
 
         return await self.write(stored, save)
 
-    async def finish(self, stored: StoredFile) -> None:
+    async def finish_upload(self, stored: StoredFile) -> None:
         """Verify a fully received file and make it available to its recipient."""
         record = stored.record
 
         def seal(part: PartialFile) -> None:
-            root = part.seal(record.root)
+            root = part.verify_and_sync(record.root)
             expires_at = self._unix_time() + record.keep_s
             self._save_metadata(msgspec.structs.replace(record, root=root, whole=True, expires_at=expires_at))
             record.root = root
@@ -284,8 +285,8 @@ class FileRepository:
         """Read bytes from a complete file, or from the chunk hashes that are stored after its content."""
 
         def read() -> bytes:
-            with disk():
-                descriptor = open_plain(self._directory / stored.record.id, os.O_RDONLY)
+            with translate_disk_errors():
+                descriptor = open_regular_file(self._directory / stored.record.id, os.O_RDONLY)
                 try:
                     return os.pread(descriptor, size, offset)
                 finally:
@@ -301,9 +302,9 @@ class FileRepository:
 
         def delete() -> None:
             stored.removed = True
-            if stored.part is not None:
-                stored.part.close()
-            with disk():
+            if stored.partial_file is not None:
+                stored.partial_file.close()
+            with translate_disk_errors():
                 (self._directory / stored.record.id).unlink(missing_ok=True)
                 (self._directory / f"{stored.record.id}.json").unlink(missing_ok=True)
 
@@ -344,7 +345,7 @@ class FileRepository:
         self._open_uploads.discard(stored)
 
         def close() -> None:
-            part, stored.part = stored.part, None
+            part, stored.partial_file = stored.partial_file, None
             if part is not None:
                 part.close()
                 if not stored.record.whole:
@@ -365,5 +366,5 @@ class FileRepository:
         return await result
 
     def _save_metadata(self, record: FileMetadata) -> None:
-        with disk():
+        with translate_disk_errors():
             atomic_write(self._directory / f"{record.id}.json", msgspec.json.encode(record))

@@ -19,7 +19,7 @@ Scope = Literal["never", "machine", "link", "private", "public"]
 _THIS_NETWORK: Final = ip_network("0.0.0.0/8")
 
 
-def address_of(host: str) -> IPv4Address | IPv6Address:
+def parse_ip_address(host: str) -> IPv4Address | IPv6Address:
     """Parse an IP address, converting an IPv4-mapped one to IPv4. Raises ``ValueError``."""
     address = ip_address(host)
     if isinstance(address, IPv6Address) and address.ipv4_mapped is not None:
@@ -30,7 +30,7 @@ def address_of(host: str) -> IPv4Address | IPv6Address:
 def scope_of(host: str) -> Scope:
     """Return the scope of the IP address ``host``, or ``never`` if it is not a valid address."""
     try:
-        address = address_of(host)
+        address = parse_ip_address(host)
     except ValueError:
         return "never"
     if address.is_loopback:

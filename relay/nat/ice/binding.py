@@ -40,13 +40,15 @@ class BindingResponse(NamedTuple):
     origin: HostPort | None = None
 
 
-def answer(datagram: bytes, source: HostPort) -> bytes | None:
+def answer_binding_request(datagram: bytes, source: HostPort) -> bytes | None:
     """Return the response to ``datagram``, or None to ignore it. Use this if the server has only one address."""
-    response = answer_at(datagram, source, None)
+    response = build_binding_response(datagram, source, None)
     return None if response is None else response.datagram
 
 
-def answer_at(datagram: bytes, source: HostPort, own_addresses: AlternateAddresses | None) -> BindingResponse | None:
+def build_binding_response(
+    datagram: bytes, source: HostPort, own_addresses: AlternateAddresses | None
+) -> BindingResponse | None:
     """Return the response to ``datagram``, or None to ignore it.
 
     ``own_addresses`` contains the server's two addresses, or is None if the server has only one.
@@ -60,7 +62,7 @@ def answer_at(datagram: bytes, source: HostPort, own_addresses: AlternateAddress
 
     requested = request.attributes
     change = requested.get(stun.CHANGE_REQUEST, 0) & (CHANGE_HOST | CHANGE_PORT)
-    unknown = stun.unknown_in(request)
+    unknown = stun.unknown_attributes(request)
     if own_addresses is None:
         if change:
             unknown += (stun.CHANGE_REQUEST,)
@@ -68,12 +70,12 @@ def answer_at(datagram: bytes, source: HostPort, own_addresses: AlternateAddress
             unknown += (stun.RESPONSE_PORT,)
     if unknown:
         refusal = {stun.ERROR_CODE: (stun.UNKNOWN_ATTRIBUTE, ""), stun.UNKNOWN_ATTRIBUTES: unknown}
-        return BindingResponse(stun.reply(request, refusal), source)
+        return BindingResponse(stun.encode_response(request, refusal), source)
 
-    mapped_address = stun.plain(source)
+    mapped_address = stun.normalize_address(source)
     attributes: dict[int, Any] = {stun.XOR_MAPPED_ADDRESS: mapped_address}
     if own_addresses is None:
-        return BindingResponse(stun.reply(request, attributes), source)
+        return BindingResponse(stun.encode_response(request, attributes), source)
 
     own, other = own_addresses
     origin_host = other[0] if change & CHANGE_HOST else own[0]
@@ -86,7 +88,7 @@ def answer_at(datagram: bytes, source: HostPort, own_addresses: AlternateAddress
 
 def _reply_within_limit(request: StunMessage, attributes: dict[int, Any], request_bytes: int) -> bytes:
     while True:
-        response = stun.reply(request, attributes)
+        response = stun.encode_response(request, attributes)
         if len(response) <= AMPLIFICATION_MAX * request_bytes:
             return response
         attributes.popitem()

@@ -8,7 +8,7 @@ Each side sends probe datagrams to the other until a probe is answered. The side
     low-TTL probes ─ send "opened" ─ get "opened" ─ rounds of probes ─ send "done" ─ get "done" ─ send "missed"
                                                     │ birthday method: one side opens many sockets and sends
                                                     │ "many"; the other then probes random ports
-                                                    └─ a probe is answered: ``found``
+                                                    └─ a probe is answered: ``result``
 
 The first probes have a low time-to-live (TTL), so they create a mapping in the local NAT but expire before they reach
 the remote NAT. This matters if the remote NAT has no firewall. If a probe reached that NAT before the peer had sent
@@ -48,16 +48,16 @@ If the peer's NAT does not filter incoming datagrams, the ordinary probes will a
 """
 QUIET_TICKS: Final = 20
 """How many ticks to wait for late replies after both sides have sent all their probes."""
-BACK_TICKS: Final = 4
+PROBE_BACK_TICKS: Final = 4
 """The interval, in ticks, at which probes are sent back to each address from which a peer's probe has arrived."""
-LOCAL_MAX: Final = 4
+LOCAL_CANDIDATES_MAX: Final = 4
 PROBE_SOURCES_MAX: Final = 8
-PREDICTED: Final = 20
-SOCKETS: Final = 384
+PREDICTED_PORTS: Final = 20
+BIRTHDAY_SOCKETS: Final = 384
 PROBES_MAX: Final = 1024
 """The maximum number of probes to guessed ports.
 
-If the peer has opened ``SOCKETS`` of the 64,512 possible ports, the chance that every probe misses is 1 in 470.
+If the peer has opened ``BIRTHDAY_SOCKETS`` of the 64,512 possible ports, the chance that every probe misses is 1 in 470.
 """
 PROBES_PER_TICK: Final = 9
 PORT_MIN: Final = 1024
@@ -100,13 +100,13 @@ class PunchPlan:
     """The parameters of one attempt.
 
     Attributes:
-        seen: The peer's address as the node sees it, or '' to forbid guessing ports.
+        observed_peer_host: The peer's address as the node sees it, or '' to forbid guessing ports.
         ttl: The TTL of the opening probes (see ``NatDetector``).
     """
 
-    calling: bool
+    is_caller: bool
     method: Method
-    seen: str
+    observed_peer_host: str
     ttl: int
 
 
@@ -135,7 +135,11 @@ def candidate_addresses(own: PeerCandidates, other: PeerCandidates) -> list[Host
         allowed_scopes.add("machine")
 
     may_share_network = own_external is None or peer_external is None or own_external[0] == peer_external[0]
-    local = [address for address in other.local[:LOCAL_MAX] if may_share_network or scope_of(address[0]) == "public"]
+    local = [
+        address
+        for address in other.local[:LOCAL_CANDIDATES_MAX]
+        if may_share_network or scope_of(address[0]) == "public"
+    ]
     addresses = dict.fromkeys(local)
     if peer_external is not None:
         addresses[peer_external] = None
@@ -145,7 +149,7 @@ def candidate_addresses(own: PeerCandidates, other: PeerCandidates) -> list[Host
 
 
 class HolePuncher:
-    """Runs one hole punching attempt. ``found`` is set when the first probe is answered."""
+    """Runs one hole punching attempt. ``result`` is set when the first probe is answered."""
 
     def __init__(
         self,
@@ -155,7 +159,7 @@ class HolePuncher:
         io: PunchIO,
         random: Callable[[int], bytes],
     ) -> None:
-        self.found: PunchResult | None = None
+        self.result: PunchResult | None = None
         self._own = own
         self._peer = other
         self._plan = plan
@@ -164,7 +168,7 @@ class HolePuncher:
 
         announced = candidate_addresses(own, other)
         external = other.profile.outside
-        may_guess = external is not None and external in announced and external[0] == plan.seen
+        may_guess = external is not None and external in announced and external[0] == plan.observed_peer_host
         self._guess_base = external if may_guess else None
         """The peer's public address if other ports of that host may be guessed, and otherwise None."""
         # Predicted ports go first, because a local stepping NAT advances its port for each new destination.
@@ -178,7 +182,7 @@ class HolePuncher:
         self._quiet_ticks = 0
 
     @property
-    def missed(self) -> bool:
+    def has_failed(self) -> bool:
         """Whether both sides have sent all their probes without success."""
         return "missed" in self._signals_sent and "missed" in self._signals_received
 
@@ -197,13 +201,13 @@ class HolePuncher:
 
     def tick(self) -> None:
         """Advance the attempt. Call this every ``nat_detection.TICK_S``."""
-        if "opened" not in self._signals_received or self.found is not None:
+        if "opened" not in self._signals_received or self.result is not None:
             return
 
         ticks = self._ticks
         self._ticks += 1
         if self._probe_sources:
-            if not ticks % BACK_TICKS:
+            if not ticks % PROBE_BACK_TICKS:
                 for socket, address in self._probe_sources:
                     self._probe(socket, address)
             return
@@ -234,7 +238,7 @@ class HolePuncher:
             if (socket, source) not in self._probe_sources and len(self._probe_sources) < PROBE_SOURCES_MAX:
                 self._probe_sources[socket, source] = None
                 self._probe(socket, source)
-        elif message.kind == stun.SUCCESS and self.found is None:
+        elif message.kind == stun.SUCCESS and self.result is None:
             if self._socket_by_transaction.get(message.transaction) == socket and stun.is_signed(
                 datagram, message, self._peer.key
             ):
@@ -245,7 +249,7 @@ class HolePuncher:
                     or source[1] in self._guessed_ports
                     or ("many" in self._signals_sent and source == self._guess_base)
                 )
-                self.found = PunchResult(socket, source, "birthday" if is_birthday_hit else method)
+                self.result = PunchResult(socket, source, "birthday" if is_birthday_hit else method)
 
     def _predicted_addresses(self) -> Iterator[HostPort]:
         """Yield the addresses that the peer's NAT is expected to assign next.
@@ -264,8 +268,8 @@ class HolePuncher:
         if self._plan.method != "predict" or self._guess_base is None or not 0 < abs(step) <= STEP_MAX:
             return
         host, last_port = self._guess_base
-        stride = 2 if self._plan.calling and self._own.profile.kind == "stepping" else 1
-        ports = (last_port + step * (1 + index * stride) for index in range(PREDICTED))
+        stride = 2 if self._plan.is_caller and self._own.profile.kind == "stepping" else 1
+        ports = (last_port + step * (1 + index * stride) for index in range(PREDICTED_PORTS))
         yield from ((host, port) for port in ports if PORT_MIN <= port <= PORT_MAX)
 
     def _advance_birthday(self) -> bool:
@@ -276,11 +280,11 @@ class HolePuncher:
         if not self._plan.method.startswith("birthday"):
             return True
 
-        opens_sockets = (self._plan.method == "birthday-caller") == self._plan.calling
+        opens_sockets = (self._plan.method == "birthday-caller") == self._plan.is_caller
         if opens_sockets:
             if "many" not in self._signals_sent:
                 if self._guess_base is not None:
-                    for socket in self._io.more(SOCKETS):
+                    for socket in self._io.more(BIRTHDAY_SOCKETS):
                         self._probe(socket, self._guess_base, self._plan.ttl)
                 self._send_signal("many")
             return True
@@ -299,7 +303,7 @@ class HolePuncher:
     def _probe(self, socket: int, address: HostPort, ttl: int = 0) -> None:
         transaction = self._random(stun.TRANSACTION_BYTES)
         self._socket_by_transaction[transaction] = socket
-        role = stun.ICE_CONTROLLING if self._plan.calling else stun.ICE_CONTROLLED
+        role = stun.ICE_CONTROLLING if self._plan.is_caller else stun.ICE_CONTROLLED
         attributes = {stun.USERNAME: f"{self._peer.name}:{self._own.name}", stun.PRIORITY: PRIORITY, role: 0}
         probe = stun.encode(StunMessage(stun.BINDING, stun.REQUEST, transaction, attributes), self._peer.key)
         self._io.send(socket, probe, address, ttl)

@@ -39,9 +39,9 @@ TTLS: Final = (4, 6, 8, 12)
 TTL_FALLBACK: Final = 7
 """The TTL for hole punching probes if none of the low TTLs in ``TTLS`` is enough to reach the server."""
 RETRY_TICKS: Final = (4, 12, 28, 48)
-SOME_TICKS: Final = 20
+REMAINING_REPLIES_TICKS: Final = 20
 """How many ticks to wait for the remaining STUN servers after the first one has replied."""
-NONE_TICKS: Final = 80
+FIRST_REPLY_TICKS: Final = 80
 
 
 class NatProfile(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -56,7 +56,7 @@ class NatProfile(msgspec.Struct, frozen=True, omit_defaults=True):
     step: int = 0
 
 
-def profile_of(seen: Sequence[HostPort], local: Sequence[HostPort] = ()) -> NatProfile:
+def classify_nat(seen: Sequence[HostPort], local: Sequence[HostPort] = ()) -> NatProfile:
     """Classify a NAT from the addresses that the servers saw, given in query order."""
     if not seen:
         return NatProfile()
@@ -85,7 +85,7 @@ class NatDetector:
         random: Callable[[int], bytes],
     ) -> None:
         self.ttl = TTL_FALLBACK
-        self.other: HostPort | None = None
+        self.alternate_address: HostPort | None = None
         """The first server's second address and port, if it has them (RFC 5780)."""
         distinct_servers = list(dict.fromkeys(servers))
         self._mapped_by_server: dict[HostPort, HostPort | None] = dict.fromkeys(distinct_servers[:SERVERS_MAX])
@@ -93,7 +93,7 @@ class NatDetector:
         self._random = random
         self._pending: dict[bytes, tuple[HostPort, int]] = {}
         self._ticks = 0
-        self._deadline_tick = NONE_TICKS
+        self._deadline_tick = FIRST_REPLY_TICKS
 
     @property
     def done(self) -> bool:
@@ -101,7 +101,7 @@ class NatDetector:
         return self._ticks >= self._deadline_tick or None not in self._mapped_by_server.values()
 
     @property
-    def seen(self) -> list[HostPort]:
+    def mapped_addresses(self) -> list[HostPort]:
         """This socket's public address as reported by each server that has replied so far."""
         return [address for address in self._mapped_by_server.values() if address is not None]
 
@@ -135,11 +135,11 @@ class NatDetector:
         if ttl:
             self.ttl = min(self.ttl, ttl // 2)
         self._mapped_by_server[server] = mapped_address
-        self._deadline_tick = min(self._deadline_tick, self._ticks + SOME_TICKS)
+        self._deadline_tick = min(self._deadline_tick, self._ticks + REMAINING_REPLIES_TICKS)
 
         other = response.attributes.get(stun.OTHER_ADDRESS)
-        if other is not None and self.other is None and scope_of(other[0]) == scope_of(server[0]):
-            self.other = other
+        if other is not None and self.alternate_address is None and scope_of(other[0]) == scope_of(server[0]):
+            self.alternate_address = other
             for alternate in (other, (other[0], server[1])):
                 if alternate not in self._mapped_by_server and len(self._mapped_by_server) < SERVERS_MAX:
                     self._mapped_by_server[alternate] = None

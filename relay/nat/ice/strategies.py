@@ -51,21 +51,21 @@ class StrategyStats:
     """
 
     def __init__(self) -> None:
-        self.tried: Counter[tuple[Kind, Kind, Method]] = Counter()
-        self.opened: Counter[tuple[Kind, Kind, Method]] = Counter()
+        self.attempts: Counter[tuple[Kind, Kind, Method]] = Counter()
+        self.successes: Counter[tuple[Kind, Kind, Method]] = Counter()
 
     def record(self, caller: Kind, callee: Kind, method: Method, opened: bool) -> None:
         """Record the result of an attempt."""
-        self.tried[caller, callee, method] += 1
-        self.opened[caller, callee, method] += opened
+        self.attempts[caller, callee, method] += 1
+        self.successes[caller, callee, method] += opened
 
-    def order(self, caller: Kind, callee: Kind) -> list[Method]:
+    def rank_methods(self, caller: Kind, callee: Kind) -> list[Method]:
         """Return the methods for a pair of NAT types, most promising first."""
         methods = methods_for(caller, callee)
 
         def estimate_success_rate(method: Method) -> float:
             prior_rate = 0.5 ** (methods.index(method) + 1)
             key = caller, callee, method
-            return (self.opened[key] + PRIOR_TRIES * prior_rate) / (self.tried[key] + PRIOR_TRIES)
+            return (self.successes[key] + PRIOR_TRIES * prior_rate) / (self.attempts[key] + PRIOR_TRIES)
 
         return sorted(methods, key=estimate_success_rate, reverse=True)

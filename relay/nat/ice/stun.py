@@ -104,14 +104,14 @@ class StunMessage:
             exception is XOR-PEER-ADDRESS, whose values are collected in a list. Depending on the attribute, a value is
             a (host, port) pair, a str, an int, a tuple of numbers, or a (code, reason) pair for an error. The value of
             a flag is True, and the value of an unknown attribute is bytes.
-        signed: The number of bytes that MESSAGE-INTEGRITY covers, or 0 if it is absent.
+        signed_bytes: The number of bytes that MESSAGE-INTEGRITY covers, or 0 if it is absent.
     """
 
     method: int
     kind: int
     transaction: bytes
     attributes: dict[int, Any] = attrs.field(factory=dict)
-    signed: int = 0
+    signed_bytes: int = 0
 
 
 # --- values of attributes --------------------------------------------------------------------------------------------
@@ -268,14 +268,14 @@ def decode(datagram: bytes, bytes_max: int = MESSAGE_BYTES_MAX) -> StunMessage:
 
 def is_signed(datagram: bytes, message: StunMessage, key: bytes) -> bool:
     """Return whether ``message``, decoded from ``datagram``, was signed with ``key``."""
-    if not message.signed:
+    if not message.signed_bytes:
         return False
-    header = datagram[:2] + (message.signed + ATTRIBUTE.size).to_bytes(2, "big") + datagram[4 : HEADER.size]
-    expected = _integrity(header + datagram[HEADER.size : message.signed], key)
+    header = datagram[:2] + (message.signed_bytes + ATTRIBUTE.size).to_bytes(2, "big") + datagram[4 : HEADER.size]
+    expected = _integrity(header + datagram[HEADER.size : message.signed_bytes], key)
     return hmac.compare_digest(expected, message.attributes[MESSAGE_INTEGRITY])
 
 
-def unknown_in(message: StunMessage) -> tuple[int, ...]:
+def unknown_attributes(message: StunMessage) -> tuple[int, ...]:
     """Return the numbers of the message's attributes that are mandatory but not supported by this module.
 
     A request that contains such an attribute must be rejected.
@@ -283,7 +283,7 @@ def unknown_in(message: StunMessage) -> tuple[int, ...]:
     return tuple(number for number in message.attributes if number < OPTIONAL and number not in CODECS)
 
 
-def reply(request: StunMessage, attributes: dict[int, Any], key: bytes = b"") -> bytes:
+def encode_response(request: StunMessage, attributes: dict[int, Any], key: bytes = b"") -> bytes:
     """Encode a response to a request.
 
     It is an error response if it has an ERROR-CODE attribute. It includes FINGERPRINT if the request did.
@@ -294,7 +294,7 @@ def reply(request: StunMessage, attributes: dict[int, Any], key: bytes = b"") ->
     )
 
 
-def plain(source: tuple[Any, ...]) -> HostPort:
+def normalize_address(source: tuple[Any, ...]) -> HostPort:
     """Normalize a socket address: remove any IPv6 scope ID, and convert an IPv4-mapped address to IPv4."""
     host = source[0].partition("%")[0]
     if "." in host:
@@ -302,7 +302,7 @@ def plain(source: tuple[Any, ...]) -> HostPort:
     return host, source[1]
 
 
-def written(host: str) -> str:
+def canonical_host(host: str) -> str:
     """Return ``host`` in the canonical form that decoded messages use."""
     return str(ip_address(host))
 

@@ -24,21 +24,21 @@ from relay.util.reactor_interface import IReactor
 
 log = Logger(namespace="relay.proxy")
 
-CHALLENGES: Final = "/.well-known/acme-challenge/"
+CHALLENGE_PATH: Final = "/.well-known/acme-challenge/"
 CHALLENGE_BYTES_MAX: Final = 4096
 HOUR_S: Final = 3600.0
 
 _TOKEN: Final = re.compile(r"[A-Za-z0-9_-]{1,200}")
 
 
-def challenge(acme: Acme, path: str) -> Response:
-    """Serve the challenge file for ``path``, which starts with ``CHALLENGES``. Raises ``HttpError``."""
-    token = path.removeprefix(CHALLENGES)
+def serve_challenge(acme: Acme, path: str) -> Response:
+    """Serve the challenge file for ``path``, which starts with ``CHALLENGE_PATH``. Raises ``HttpError``."""
+    token = path.removeprefix(CHALLENGE_PATH)
     missing = HttpError(HTTPStatus.NOT_FOUND, "there is no such challenge")
     if not _TOKEN.fullmatch(token):
         raise missing
     try:
-        with Path(acme.webroot, CHALLENGES[1:], token).open("rb") as file:
+        with Path(acme.webroot, CHALLENGE_PATH[1:], token).open("rb") as file:
             return Response(file.read(CHALLENGE_BYTES_MAX), headers=[TEXT])
     except OSError:
         raise missing from None

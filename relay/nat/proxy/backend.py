@@ -48,11 +48,11 @@ class BackendConnection(protocol.Protocol):
     def __init__(self, backend: Backend) -> None:
         self.backend = backend
         self.user: ConnectionUser | None = None
-        self.since = 0.0
-        self.used = False
+        self.idle_since = 0.0
+        self.is_reused = False
         self.usable = True
 
-    def drop(self) -> None:
+    def abort(self) -> None:
         """Abort the connection without notifying its ``ConnectionUser``."""
         self.user = None
         if self.usable and self.transport is not None:
@@ -79,7 +79,7 @@ class BackendConnection(protocol.Protocol):
         """
         if self.user is None:
             self.backend.remove_idle(self)
-            self.drop()
+            self.abort()
         else:
             self.user.received(data)
 
@@ -97,25 +97,25 @@ class Backend:
     """The runtime state of one backend in a pool.
 
     Attributes:
-        active: The number of requests in flight.
-        share: The weight that load balancing currently uses. It is reduced during slow start.
+        active_requests: The number of requests in flight.
+        effective_weight: The weight that load balancing currently uses. It is reduced during slow start.
         sticky_id: The cookie value that identifies this backend in sticky sessions. It is the same on all nodes and
             does not reveal the address.
-        since: When the backend was added or recovered.
+        available_since: When the backend was added or recovered.
     """
 
     def __init__(self, pool: str, target: DynamicBackend, since: float) -> None:
         self.target = target
         self.sticky_id = blake2b(f"{pool} {target.name}".encode(), digest_size=8).hexdigest().encode()
-        self.since = since
+        self.available_since = since
         self.draining = False
         self.removed = False
         self.down = False
         self.ejected_until = 0.0
-        self.share = 1.0
+        self.effective_weight = 1.0
         self.starting = False
         self.credit = 0.0
-        self.active = 0
+        self.active_requests = 0
         self.requests = 0
         self.failures = 0
         self.consecutive_failures = 0
@@ -142,11 +142,11 @@ class Backend:
     def add_idle(self, connection: BackendConnection, now: float, idle_max: int) -> None:
         """Add a reusable connection to the idle list, or close it if it cannot be kept."""
         connection.user = None
-        if self.removed or not self.target.shared or len(self.idle) >= idle_max:
+        if self.removed or not self.target.reuses_connections or len(self.idle) >= idle_max:
             connection.close()
         else:
-            connection.used = True
-            connection.since = now
+            connection.is_reused = True
+            connection.idle_since = now
             self.idle.append(connection)
 
     def remove_idle(self, connection: BackendConnection) -> None:
@@ -156,7 +156,7 @@ class Backend:
 
     def close_idle(self, before: float = float("inf")) -> None:
         """Close the connections that became idle earlier than the timestamp ``before``."""
-        stale = [connection for connection in self.idle if connection.since < before]
+        stale = [connection for connection in self.idle if connection.idle_since < before]
         del self.idle[: len(stale)]
         for connection in stale:
             connection.close()

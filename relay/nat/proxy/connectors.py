@@ -48,15 +48,15 @@ class DynamicBackend:
 
     ``name`` is unique among the backends registered together.
 
-    ``shared`` tells whether connections to the backend may be reused. It must be False if the backend is told the
+    ``reuses_connections`` tells whether connections to the backend may be reused. It must be False if the backend is told the
     client's address only when a connection opens. Such a backend would attribute every request on a reused connection
     to the first client.
     """
 
     name: str
-    opener: Connector
+    connector: Connector
     weight: int = 1
-    shared: bool = True
+    reuses_connections: bool = True
     on_request: RequestObserver | None = None
 
 

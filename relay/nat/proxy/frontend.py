@@ -16,10 +16,10 @@ from relay.http.head import ParsedHead
 from relay.http.message import HeadCache, HttpError, HttpPeer, Request, Response
 from relay.http.site import Route
 from relay.nat.proxy import headers
-from relay.nat.proxy.acme import CHALLENGES, challenge
+from relay.nat.proxy.acme import CHALLENGE_PATH, serve_challenge
 from relay.nat.proxy.proxy import Proxy
 from relay.nat.proxy.request import RequestForwarder
-from relay.nat.proxy.routes import RouteEntry, RouteIndex, first_for, host_of
+from relay.nat.proxy.routes import RouteEntry, RouteIndex, host_of, match_path
 
 NO_ROUTE: Final = HTTPStatus.NOT_FOUND, "there is no route for this host and path"
 NOT_ADMITTED: Final = HTTPStatus.FORBIDDEN, "this address may not use this route"
@@ -54,7 +54,7 @@ class ProxyConnection(HttpConnection):
         exchange = self.exchange
         if isinstance(exchange, RequestForwarder) and exchange.awaits_response:
             self._half_closed = True
-            self.factory.wheel.after(HALF_CLOSED_S, lambda: self._abandon(exchange))
+            self.factory.wheel.call_later(HALF_CLOSED_S, lambda: self._abandon(exchange))
         elif exchange is None:
             self._transport.loseConnection()
         else:
@@ -88,7 +88,7 @@ class RouteMatch(HeadCache):
         self.routes = routes
         self.address = address
         self.request_headers = request_headers
-        self.entries: list[RouteEntry] = routes.of_host(host_of(request_headers.host))
+        self.entries: list[RouteEntry] = routes.entries_for_host(host_of(request_headers.host))
 
 
 class ProxyFrontend(HttpFactory):
@@ -119,7 +119,7 @@ class ProxyFrontend(HttpFactory):
     def exchange(self, connection: HttpConnection, head: ParsedHead) -> RequestProcessor:
         """Route the request ``head`` and return the object that will handle it."""
         proxy = self._proxy
-        match = connection.known
+        match = connection.head_cache
         try:
             if not (
                 isinstance(match, RouteMatch)
@@ -127,14 +127,14 @@ class ProxyFrontend(HttpFactory):
                 and match.options is self.options
                 and match.headers == head.headers
             ):
-                match = connection.known = self._match_route(connection, head)
+                match = connection.head_cache = self._match_route(connection, head)
 
             if head.path[:1] != "/":
                 raise HttpError(*NO_PATH)
             acme = proxy.options.acme
-            if acme is not None and head.path.startswith(CHALLENGES):
-                return self._respond_locally(connection, head, challenge(acme, head.path))
-            entry = first_for(match.entries, head.path)
+            if acme is not None and head.path.startswith(CHALLENGE_PATH):
+                return self._respond_locally(connection, head, serve_challenge(acme, head.path))
+            entry = match_path(match.entries, head.path)
             if entry is None:
                 raise HttpError(*NO_ROUTE)
             if entry.networks is not None and not entry.networks.admits(match.address):
@@ -148,7 +148,7 @@ class ProxyFrontend(HttpFactory):
             redirect = Response(b"", HTTPStatus.PERMANENT_REDIRECT, [(b"Location", location.encode("latin-1"))])
             return self._respond_locally(connection, head, redirect)
 
-        target = entry.stripped(head.target) if entry.route.strip_prefix else head.target
+        target = entry.strip_prefix(head.target) if entry.route.strip_prefix else head.target
         request_headers = match.request_headers
         if entry.host_header:
             request_headers = headers.with_host(request_headers, entry.host_header)

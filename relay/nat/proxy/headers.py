@@ -15,7 +15,7 @@ from typing import Final
 import msgspec
 
 from relay.http.client_address import X_FORWARDED
-from relay.http.head import CHUNKED, REMEMBERED_BYTES_MAX
+from relay.http.head import CACHED_BYTES_MAX, CHUNKED
 from relay.http.message import Headers
 
 UNTIL_CLOSED: Final = -2
@@ -75,7 +75,7 @@ class RequestHeaders(msgspec.Struct):
     upgrade: bytes
     id: bytes
     secure: bool
-    sized: bool
+    has_content_length: bool
 
 
 def request_headers_of(headers: Headers, address: str, secure: bool, trusted: bool) -> RequestHeaders:
@@ -132,7 +132,7 @@ class ResponseHeaders(msgspec.Struct):
 
 def parse_response(head: bytes) -> ResponseHeaders:
     """Parse response headers, including the final empty line. Raises ``BadBackendResponse``."""
-    return _parse_response_cached(head) if len(head) <= REMEMBERED_BYTES_MAX else _parse_response(head)
+    return _parse_response_cached(head) if len(head) <= CACHED_BYTES_MAX else _parse_response(head)
 
 
 def _parse_response(head: bytes) -> ResponseHeaders:

@@ -71,7 +71,7 @@ class HealthCheck(TimerEntry):
         if opening is not None:
             opening.cancel()
         if connection is not None:
-            connection.drop()
+            connection.abort()
 
     def expire(self) -> None:
         """Start a check, or time out the running one."""
@@ -87,7 +87,7 @@ class HealthCheck(TimerEntry):
         self._received_bytes = 0
         self._wheel.add(self, health.timeout_s)
         request = f"GET {health.path} HTTP/1.1\r\nHost: {health.host or 'localhost'}\r\nUser-Agent: relay\r\n"
-        opening = self._opening = maybeDeferred(self._backend.target.opener.open, connection, HttpPeer())
+        opening = self._opening = maybeDeferred(self._backend.target.connector.open, connection, HttpPeer())
         opening.addBoth(self._opened, connection, request.encode() + b"Connection: close\r\n\r\n")
 
     def received(self, data: bytes) -> None:
@@ -103,7 +103,7 @@ class HealthCheck(TimerEntry):
 
     def _opened(self, result: object, connection: BackendConnection, request: bytes) -> None:
         if connection is not self._connection:
-            connection.drop()  # cancelled
+            connection.abort()  # cancelled
         elif isinstance(result, Failure):
             self._record_result(result.getErrorMessage() or type(result.value).__name__)
         else:
@@ -135,4 +135,4 @@ class HealthCheck(TimerEntry):
         threshold = health.rise if backend.down else health.fall
         if self._contrary_results >= threshold:
             self._contrary_results = 0
-            self._pool.checked(backend, f"its check of {health.path}: {reason}" if has_failed else "")
+            self._pool.record_health(backend, f"its check of {health.path}: {reason}" if has_failed else "")

@@ -32,7 +32,7 @@ SHARE_MIN: Final = 0.1
 class Pool:
     """A group of backends with a balancing policy.
 
-    ``changed()`` is called when a backend's state or effective weight changes. ``answers`` counts responses by status
+    ``changed()`` is called when a backend's state or effective weight changes. ``response_counts`` counts responses by status
     class (2xx, 3xx and so on).
     """
 
@@ -40,21 +40,21 @@ class Pool:
         self.name = name
         self.options = config.Pool(name=name)
         self.backends: list[Backend] = []
-        self.keyed = False
+        self.needs_key = False
         """Whether ``choose`` needs a key."""
-        self.answers = [0] * 6
+        self.response_counts = [0] * 6
         self._now = now
         self._changed = changed
         self._ready: list[Backend] = []
         self._round_robin_index = 0
         self._equal_shares = True
 
-    def use(self, options: config.Pool, backends: list[Backend]) -> None:
+    def configure(self, options: config.Pool, backends: list[Backend]) -> None:
         """Replace the pool's options and backends."""
         self.options = options
         self.backends = backends
-        self.keyed = options.policy in ("hash", "cookie")
-        self.review()
+        self.needs_key = options.policy in ("hash", "cookie")
+        self.update_weights()
 
     def choose(self, key: bytes = b"", tried: Collection[Backend] = ()) -> Backend | None:
         """Choose a backend for a request, skipping those in ``tried``. Return None if none is available.
@@ -67,11 +67,13 @@ class Pool:
             # Fast path: plain round robin.
             self._round_robin_index += 1
             backend = ready[self._round_robin_index % len(ready)]
-            if backend.active < options.requests_max:
+            if backend.active_requests < options.requests_max:
                 return backend
 
         candidates = [
-            backend for backend in self.backends if backend not in tried and backend.active < options.requests_max
+            backend
+            for backend in self.backends
+            if backend not in tried and backend.active_requests < options.requests_max
         ]
         if options.policy == "cookie":
             for backend in candidates:
@@ -97,7 +99,7 @@ class Pool:
             return min(candidates[start:] + candidates[:start], key=_relative_load)
         return _choose_by_weight(candidates)
 
-    def failed(self, backend: Backend, reason: str) -> None:
+    def record_failure(self, backend: Backend, reason: str) -> None:
         """Record a failed request, and suspend the backend after ``fails_max`` consecutive failures."""
         backend.failures += 1
         backend.consecutive_failures += 1
@@ -112,9 +114,9 @@ class Pool:
                 seconds=options.rest_s,
                 why=reason,
             )
-            self.review()
+            self.update_weights()
 
-    def checked(self, backend: Backend, reason: str) -> None:
+    def record_health(self, backend: Backend, reason: str) -> None:
         """Mark ``backend`` as down because of ``reason``, or as up if ``reason`` is ''."""
         backend.down = bool(reason)
         if reason:
@@ -124,46 +126,49 @@ class Pool:
                 "backend {name} of pool {pool} is down: {why}", name=backend.target.name, pool=self.name, why=reason
             )
         else:
-            backend.since = self._now()
+            backend.available_since = self._now()
             backend.ejected_until = 0.0
             backend.consecutive_failures = 0
             log.info("backend {name} of pool {pool} is up again", name=backend.target.name, pool=self.name)
-        self.review()
+        self.update_weights()
 
     def tick(self) -> None:
         """Reactivate backends whose suspension has ended, and raise the weights of backends in slow start."""
         if any(backend.ejected_until or backend.starting for backend in self.backends):
-            self.review()
+            self.update_weights()
 
-    def review(self) -> None:
+    def update_weights(self) -> None:
         """Recompute which backends are available, and their effective weights."""
         now = self._now()
         options = self.options
         for backend in self.backends:
             if backend.ejected_until and backend.ejected_until <= now:
-                backend.since = now
+                backend.available_since = now
                 backend.ejected_until = 0.0
-            backend.starting = now - backend.since < options.slow_start_s
-            ramp_up = max(SHARE_MIN, (now - backend.since) / options.slow_start_s) if backend.starting else 1.0
-            backend.share = ramp_up * (1 if options.policy == "round_robin" else backend.target.weight)
+            backend.starting = now - backend.available_since < options.slow_start_s
+            ramp_up = (
+                max(SHARE_MIN, (now - backend.available_since) / options.slow_start_s) if backend.starting else 1.0
+            )
+            backend.effective_weight = ramp_up * (1 if options.policy == "round_robin" else backend.target.weight)
 
         self._ready = [
             backend for backend in self.backends if not (backend.down or backend.draining or backend.ejected_until)
         ]
         self._equal_shares = (
-            options.policy in ("round_robin", "weighted") and len({backend.share for backend in self._ready}) == 1
+            options.policy in ("round_robin", "weighted")
+            and len({backend.effective_weight for backend in self._ready}) == 1
         )
         self._changed()
 
 
 def _relative_load(backend: Backend) -> float:
-    return (backend.active + 1) / backend.share
+    return (backend.active_requests + 1) / backend.effective_weight
 
 
 def _rendezvous_score(backend: Backend, key: bytes) -> float:
     """Weighted rendezvous hashing (Schindelhauer and Schomaker, 2005)."""
     hash_value = int.from_bytes(blake2b(key, digest_size=6, key=backend.sticky_id).digest(), "big")
-    return -backend.share / math.log((hash_value + 0.5) / 2**48)
+    return -backend.effective_weight / math.log((hash_value + 0.5) / 2**48)
 
 
 def _choose_by_weight(backends: Sequence[Backend]) -> Backend:
@@ -171,8 +176,8 @@ def _choose_by_weight(backends: Sequence[Backend]) -> Backend:
     total = 0.0
     best = backends[0]
     for backend in backends:
-        backend.credit += backend.share
-        total += backend.share
+        backend.credit += backend.effective_weight
+        total += backend.effective_weight
     for backend in backends:
         if backend.credit > best.credit:
             best = backend

@@ -22,10 +22,10 @@ from twisted.logger import Logger
 from relay import errors
 from relay.http.connection import HttpFactory, HttpOptions
 from relay.http.message import JSON, TEXT, HttpError, HttpPeer, Request, Response, RouteLimits
-from relay.http.response_writer import head_of
+from relay.http.response_writer import encode_response_head
 from relay.http.site import Route
 from relay.nat.proxy.headers import HOP_BY_HOP
-from relay.util.log_throttle import LogThrottle, and_others
+from relay.util.log_throttle import LogThrottle, suppressed_suffix
 from relay.util.timer_wheel import TimerWheel
 
 log = Logger(namespace="relay.proxy")
@@ -102,7 +102,7 @@ class ProcedureConnector:
                     "procedure {name} gave no answer for the proxy: {error}{others}",
                     name=self._name,
                     error=str(error),
-                    others=and_others(suppressed),
+                    others=suppressed_suffix(suppressed),
                 )
             status = STATUS_OF.get(type(error), HTTPStatus.BAD_GATEWAY)
             raise HttpError(status, "the service gave no valid answer") from None
@@ -128,7 +128,7 @@ def _build_response(result: Result) -> Response:
     if body and not any(name.lower() == b"content-type" for name, _ in headers):
         headers.append(content_type)
 
-    head_of(result.status, headers, b"")  # Called only to validate the headers.
+    encode_response_head(result.status, headers, b"")  # Called only to validate the headers.
     return Response(body, result.status, headers)
 
 

@@ -29,7 +29,7 @@ LONG_AGO: Final = float("-inf")
 
 @attrs.frozen
 class DynamicRoute:
-    """The backends, route and balancing policy registered with ``Proxy.offer``."""
+    """The backends, route and balancing policy registered with ``Proxy.add_dynamic_route``."""
 
     targets: tuple[DynamicBackend, ...]
     route: config.Route | None
@@ -66,11 +66,11 @@ class Proxy:
         self.now = clock.seconds()
         self.table = config.Table()
         self.routes = RouteIndex()
-        self.own = RouteIndex()
+        self.table_routes = RouteIndex()
         """The routes of the operator's table, without dynamic ones."""
         self.pools: dict[str, Pool] = {}
-        self.offers: dict[str, DynamicRoute] = {}
-        self.leaving: list[tuple[Pool, Backend]] = []
+        self.dynamic_routes: dict[str, DynamicRoute] = {}
+        self.retiring_backends: list[tuple[Pool, Backend]] = []
         """Backends that have been removed but still have requests in flight."""
         self.watchers: list[Callable[[], None]] = []
         self.refused = 0
@@ -82,12 +82,12 @@ class Proxy:
         self._request_id_format = os.urandom(8).hex().encode() + b"%016x"
         self._request_count = 0
 
-    def id(self) -> bytes:
+    def next_request_id(self) -> bytes:
         """Return a new request ID."""
         self._request_count += 1
         return self._request_id_format % self._request_count
 
-    def use(self, table: config.Table) -> None:
+    def activate_table(self, table: config.Table) -> None:
         """Activate ``table``, which must have passed ``validation.problems``."""
         old, self.table = self.table, table
         for name in {pool.name for pool in old.pools} - {pool.name for pool in table.pools}:
@@ -95,10 +95,10 @@ class Proxy:
         for options in table.pools:
             self._update_pool(options)
         self._table_entries = [RouteEntry(route, self.pools[route.pool]) for route in table.routes]
-        self.own = RouteIndex(self._table_entries)
+        self.table_routes = RouteIndex(self._table_entries)
         self._rebuild_index()
 
-    def offer(
+    def add_dynamic_route(
         self,
         name: str,
         targets: Sequence[DynamicBackend],
@@ -122,14 +122,16 @@ class Proxy:
             LimitExceeded: There are too many dynamic routes.
         """
         address = TUNNEL + name
-        previous = self.offers.get(name)
-        if previous is None and len(self.offers) >= self.options.routes_max:
-            raise errors.LimitExceeded(f"the proxy has {len(self.offers)} tunnels, its limit (proxy.routes_max)")
+        previous = self.dynamic_routes.get(name)
+        if previous is None and len(self.dynamic_routes) >= self.options.routes_max:
+            raise errors.LimitExceeded(
+                f"the proxy has {len(self.dynamic_routes)} tunnels, its limit (proxy.routes_max)"
+            )
         is_new_route = previous is None or previous.route != route
         if route is not None and is_new_route:
             self._check_dynamic_route(address, route)
 
-        self.offers[name] = DynamicRoute(tuple(targets), route, policy)
+        self.dynamic_routes[name] = DynamicRoute(tuple(targets), route, policy)
         options = limits or config.Pool(name=address)
         self._update_pool(replace(options, name=address, policy=policy, backends=(config.Backend(address=address),)))
         self._update_pools_using(address)
@@ -142,9 +144,9 @@ class Proxy:
         if route is not None:
             self._dynamic_entries[validation.host_and_path_of(route)].host_header = host_header.encode()
 
-    def withdraw(self, name: str) -> None:
+    def remove_dynamic_route(self, name: str) -> None:
         """Remove the backends and route registered as ``name``. Requests in flight continue."""
-        offer = self.offers.pop(name, None)
+        offer = self.dynamic_routes.pop(name, None)
         if offer is not None:
             self._remove_route(offer)
             self._remove_pool(TUNNEL + name)
@@ -156,18 +158,20 @@ class Proxy:
         for pool in self.pools.values():
             for backend in pool.backends:
                 yield pool, backend
-        for pool, backend in self.leaving:
-            if backend.active:
+        for pool, backend in self.retiring_backends:
+            if backend.active_requests:
                 yield pool, backend
 
     def in_flight(self) -> int:
         """Return the number of requests in flight, excluding upgraded connections."""
-        return sum(backend.active for _, backend in self.backends()) - self.spliced
+        return sum(backend.active_requests for _, backend in self.backends()) - self.spliced
 
     def tick(self, now_s: float) -> None:
         """Update the pools and close stale idle connections. Call this every second."""
         self.now = now_s
-        self.leaving = [(pool, backend) for pool, backend in self.leaving if backend.active]
+        self.retiring_backends = [
+            (pool, backend) for pool, backend in self.retiring_backends if backend.active_requests
+        ]
         for pool in self.pools.values():
             pool.tick()
             for backend in pool.backends:
@@ -183,7 +187,7 @@ class Proxy:
     # --- inside -----------------------------------------------------------------------------------------------------
 
     def _check_dynamic_route(self, pool_name: str, route: config.Route) -> None:
-        for problem in validation.of_route(route):
+        for problem in validation.route_problems(route):
             raise errors.BadName(problem)
         other = self._dynamic_entries.get(validation.host_and_path_of(route))
         if other is not None and other.pool.name != pool_name:
@@ -195,7 +199,8 @@ class Proxy:
         """Return whether one of the operator's routes for the same host already covers the path of ``route``."""
         host, path = validation.host_and_path_of(route)
         return any(
-            entry.route.host == host and (path + "/").startswith(entry.below) for entry in self.own.of_host(host)
+            entry.route.host == host and (path + "/").startswith(entry.prefix_with_slash)
+            for entry in self.table_routes.entries_for_host(host)
         )
 
     def _remove_route(self, offer: DynamicRoute | None) -> None:
@@ -229,12 +234,12 @@ class Proxy:
         for configured in options.backends:
             for target in self._resolve_targets(configured, old_backends):
                 backend = old_backends.get(target.name)
-                if backend is None or backend.target.opener != target.opener:
+                if backend is None or backend.target.connector != target.connector:
                     backend = Backend(pool.name, target, since)
                 else:
                     del old_backends[target.name]
                 if backend.draining and not configured.draining:
-                    backend.since = since
+                    backend.available_since = since
                 backend.target = target
                 backend.draining = configured.draining
                 if options.health is None:
@@ -243,16 +248,16 @@ class Proxy:
 
         for backend in old_backends.values():
             self._retire(pool, backend)
-        pool.use(options, backends)
+        pool.configure(options, backends)
         self._health_checker.watch(pool)
 
     def _resolve_targets(self, configured: config.Backend, old: dict[str, Backend]) -> Iterator[DynamicBackend]:
         address = configured.address
         if not address.startswith(TUNNEL):
-            connector = old[address].target.opener if address in old else self._create_connector(address)
+            connector = old[address].target.connector if address in old else self._create_connector(address)
             yield DynamicBackend(address, connector, configured.weight)
             return
-        offer = self.offers.get(address.removeprefix(TUNNEL))
+        offer = self.dynamic_routes.get(address.removeprefix(TUNNEL))
         if offer is None:
             return
         for target in offer.targets:
@@ -262,11 +267,11 @@ class Proxy:
         pool = self.pools.pop(name)
         for backend in pool.backends:
             self._retire(pool, backend)
-        pool.use(pool.options, [])
+        pool.configure(pool.options, [])
 
     def _retire(self, pool: Pool, backend: Backend) -> None:
         backend.removed = True
         backend.close_idle()
         self._health_checker.unwatch(backend)
-        if backend.active:
-            self.leaving.append((pool, backend))
+        if backend.active_requests:
+            self.retiring_backends.append((pool, backend))

@@ -30,8 +30,8 @@ from relay.http.exchange import SLOW
 from relay.http.framing import BadFraming, ChunkedFraming, ContentLengthFraming, Framing
 from relay.http.head import CHUNKED, ParsedHead
 from relay.http.message import HttpError
-from relay.http.response_writer import LAST_CHUNK, ResponseWriter, chunk, head_of
-from relay.http.site import plain
+from relay.http.response_writer import LAST_CHUNK, ResponseWriter, chunk, encode_response_head
+from relay.http.site import render_plain_error
 from relay.nat.proxy import headers
 from relay.nat.proxy.backend import Backend, BackendConnection
 from relay.nat.proxy.headers import BadBackendResponse, RequestHeaders, ResponseHeaders, cookie_of
@@ -128,14 +128,14 @@ class RequestForwarder:
         self._writer: ResponseWriter | None = None
         self._started_at = 0.0
         if head.length:
-            self.body = RequestBody(head.length, pool.options.body_bytes_max, head.expects, connection)
+            self.body = RequestBody(head.length, pool.options.body_bytes_max, head.expects_continue, connection)
 
     # --- for the connection -----------------------------------------------------------------------------------------
 
     @property
     def awaits_response(self) -> bool:
         """Whether the whole request has arrived and its response has not begun. Always False for an upgrade."""
-        return not self._status and not self._request_headers.upgrade and (self.body is None or self.body.whole)
+        return not self._status and not self._request_headers.upgrade and (self.body is None or self.body.is_complete)
 
     def start(self) -> None:
         """Start forwarding the request."""
@@ -145,7 +145,7 @@ class RequestForwarder:
                 self._refuse(body.failure)
                 return
             self._complete_body = body.read_nowait()
-        if self._pool.keyed:
+        if self._pool.needs_key:
             self._set_balancing_key()
         self._try_backend()
 
@@ -185,12 +185,12 @@ class RequestForwarder:
         if self.body.failure is not None:
             self._refuse(self.body.failure)
         elif self._upstream is not None:
-            self._connection.watch()
+            self._connection.restart_timer()
 
     # --- the request ------------------------------------------------------------------------------------------------
 
     def _waits_for_client(self) -> bool:
-        if self.body is None or self.body.whole:
+        if self.body is None or self.body.is_complete:
             return False
         return self._writer is None or not self._writer.blocked
 
@@ -216,23 +216,23 @@ class RequestForwarder:
             return
 
         self._backend = backend
-        backend.active += 1
+        backend.active_requests += 1
         if backend.target.on_request is not None:
             self._started_at = self._proxy.clock.seconds()
-        if pool.keyed and pool.options.policy == "cookie":
+        if pool.needs_key and pool.options.policy == "cookie":
             self._set_cookie(backend.sticky_id != self._balancing_key)
 
         if backend.idle and not fresh:
             self._send(backend.idle.pop())
             return
         upstream = BackendConnection(backend)
-        self._connection.watch()
-        operation = self._operation = maybeDeferred(backend.target.opener.open, upstream, self._connection.client)
+        self._connection.restart_timer()
+        operation = self._operation = maybeDeferred(backend.target.connector.open, upstream, self._connection.client)
         operation.addBoth(self._opened, operation, upstream)
 
     def _opened(self, result: object, operation: Deferred[Any], upstream: BackendConnection) -> None:
         if operation is not self._operation:
-            upstream.drop()  # cancelled
+            upstream.abort()  # cancelled
             return
         self._operation = None
         if isinstance(result, Failure):
@@ -251,8 +251,8 @@ class RequestForwarder:
         upstream.backend.requests += 1
 
         if not head.length:
-            framing_headers = b"Content-Length: 0\r\n" if request_headers.sized else b""
-            if request_headers.upgrade and not head.old:
+            framing_headers = b"Content-Length: 0\r\n" if request_headers.has_content_length else b""
+            if request_headers.upgrade and not head.is_http_10:
                 self._upgrading = True
                 framing_headers += b"Connection: upgrade\r\nUpgrade: %b\r\n" % request_headers.upgrade
         elif complete_body is None and head.length == CHUNKED:
@@ -261,13 +261,13 @@ class RequestForwarder:
             framing_headers = b"Content-Length: %d\r\n" % (head.length if complete_body is None else len(complete_body))
 
         request_line = f"{head.method} {self._target} HTTP/1.1\r\n".encode("latin-1")
-        self._connection.watch()
+        self._connection.restart_timer()
         upstream.transport.write(
             b"%b%bX-Request-Id: %b\r\n%b\r\n%b"
             % (
                 request_line,
                 request_headers.lines,
-                request_headers.id or self._proxy.id(),
+                request_headers.id or self._proxy.next_request_id(),
                 framing_headers,
                 complete_body or b"",
             )
@@ -279,7 +279,7 @@ class RequestForwarder:
         """Stream the request body to the backend, with backpressure."""
         assert self.body is not None
         connection = self._connection
-        writer = self._writer = ResponseWriter(connection.factory.later, connection.watch)
+        writer = self._writer = ResponseWriter(connection.factory.later, connection.restart_timer)
         upstream.transport.registerProducer(writer, True)
         sending = writer.send(upstream.transport.write, self.body.pieces(), None, self._head.length == CHUNKED)
         operation = self._operation = Deferred.fromCoroutine(sending)
@@ -335,8 +335,8 @@ class RequestForwarder:
     def _can_keep_alive(self) -> bool:
         """Return whether the client's connection can be kept alive for another request."""
         body = self.body
-        if body is not None and (not body.whole or body.failure is not None):
-            body.expected = False
+        if body is not None and (not body.is_complete or body.failure is not None):
+            body.expects_continue = False
             return False
         return self._head.keep_alive and not self._connection.factory.closing
 
@@ -381,12 +381,12 @@ class RequestForwarder:
             self._framing = ContentLengthFraming(length)
         else:
             self._framing = ChunkedFraming() if length == CHUNKED else None
-            self._chunked = not head.old
+            self._chunked = not head.is_http_10
             keep_alive = keep_alive and self._chunked
             framing_headers = b"Transfer-Encoding: chunked\r\n" if self._chunked else b""
 
         self._keep_alive = keep_alive
-        if not keep_alive or head.old:
+        if not keep_alive or head.is_http_10:
             framing_headers += b"Connection: keep-alive\r\n" if keep_alive else b"Connection: close\r\n"
         self._forward_response(b"%b%b%b\r\n" % (response.lines, self._cookie, framing_headers), data)
 
@@ -409,7 +409,7 @@ class RequestForwarder:
 
         if start:
             self._response_started = True
-            self._pool.answers[self._status // 100] += 1
+            self._pool.response_counts[self._status // 100] += 1
         if self._chunked:
             if piece:
                 piece = chunk(piece)
@@ -422,8 +422,8 @@ class RequestForwarder:
             self._release_backend(self._reusable and not rest)
             connection.finished(self._keep_alive)
             return
-        connection.watch()
-        if connection.outlet.blocked and not self._paused:
+        connection.restart_timer()
+        if connection.writer.blocked and not self._paused:
             self._paused = True
             upstream.transport.pauseProducing()
 
@@ -433,18 +433,18 @@ class RequestForwarder:
             raise BadBackendResponse("it switched to a protocol that the client did not request")
 
         self._status = response.status
-        self._pool.answers[1] += 1
+        self._pool.response_counts[1] += 1
         upstream = self._release_backend(reusable=False)
         assert upstream is not None
         backend = upstream.backend
         proxy = self._proxy
         backend.consecutive_failures = 0
-        backend.active += 1
+        backend.active_requests += 1
         proxy.spliced += 1
 
         def take_over(transport: Any, data: bytes, lost: Callable[[], None]) -> None:
             def ended() -> None:
-                backend.active -= 1
+                backend.active_requests -= 1
                 proxy.spliced -= 1
                 lost()
 
@@ -460,7 +460,7 @@ class RequestForwarder:
         upstream = self._upstream
         backend = self._backend
         assert upstream is not None and backend is not None
-        if not (no_response and upstream.used):
+        if not (no_response and upstream.is_reused):
             self._attempt_failed(reason, NO_ANSWER, may_retry=False)
         elif self._complete_body is not None and self._head.method in IDEMPOTENT:
             self._release_backend(reusable=False, report=False)
@@ -471,7 +471,7 @@ class RequestForwarder:
     def _attempt_failed(self, reason: str, refusal: HttpError, may_retry: bool) -> None:
         backend = self._backend
         assert backend is not None
-        self._pool.failed(backend, reason)
+        self._pool.record_failure(backend, reason)
         if may_retry:
             self._tried += (backend,)
             self._release_backend(reusable=False, report=False)
@@ -487,19 +487,19 @@ class RequestForwarder:
             return
 
         self._status = refused.status
-        self._pool.answers[refused.status // 100] += 1
+        self._pool.response_counts[refused.status // 100] += 1
         self._release_backend(reusable=False)
 
         keep_alive = self._can_keep_alive()
-        response = plain(refused)
+        response = render_plain_error(refused)
         assert isinstance(response.body, bytes)
         if not keep_alive:
             connection_header = b"close"
-        elif self._head.old:
+        elif self._head.is_http_10:
             connection_header = b"keep-alive"
         else:
             connection_header = b""
-        response_head = head_of(
+        response_head = encode_response_head(
             response.status, response.headers, b"Content-Length: %d\r\n" % len(response.body), connection_header
         )
         connection.write(response_head if self._head.method == "HEAD" else response_head + response.body)
@@ -512,12 +512,12 @@ class RequestForwarder:
         self._upstream = self._backend = self._operation = None
         if backend is None:
             return None
-        backend.active -= 1
+        backend.active_requests -= 1
         if operation is not None:
             operation.cancel()
 
         if self._writer is not None and upstream is not None:
-            self._writer.forget()
+            self._writer.detach()
             self._writer = None
             if upstream.usable:
                 upstream.transport.unregisterProducer()
@@ -525,7 +525,7 @@ class RequestForwarder:
             if reusable and operation is None:
                 backend.add_idle(upstream, self._proxy.now, self._proxy.options.idle_connections_max)
             else:
-                upstream.drop()
+                upstream.abort()
 
         if report and backend.target.on_request is not None:
             seconds = self._proxy.clock.seconds() - self._started_at

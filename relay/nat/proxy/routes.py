@@ -42,7 +42,7 @@ def rank_of(route: Route) -> Rank:
     return route.priority, host_score, len(path)
 
 
-def patterns_of(host: str) -> Iterator[str]:
+def matching_host_patterns(host: str) -> Iterator[str]:
     """Yield the host patterns that match ``host``, most specific first. ``host`` may itself be a pattern."""
     if host and not host.startswith("*."):
         yield host
@@ -61,7 +61,7 @@ def host_of(header: bytes) -> str:
     return text.partition(":")[0].rstrip(".")
 
 
-def plain_path(path: str) -> str:
+def normalize_path(path: str) -> str:
     """Normalize ``path`` for matching. Raises ``HttpError`` if it has a dot segment."""
     if "%" in path:
         path = unquote(path, "latin-1")
@@ -73,22 +73,22 @@ def plain_path(path: str) -> str:
 class RouteEntry:
     """A route with its pool. If ``host_header`` is set, backends get it instead of the request's host."""
 
-    __slots__ = ("below", "host_header", "networks", "pool", "prefix", "rank", "route")
+    __slots__ = ("host_header", "networks", "pool", "prefix", "prefix_with_slash", "rank", "route")
 
     def __init__(self, route: Route, pool: Pool) -> None:
         self.route = route
         self.pool = pool
         self.host_header = b""
         self.prefix = host_and_path_of(route)[1]
-        self.below = self.prefix + "/"
+        self.prefix_with_slash = self.prefix + "/"
         self.rank = rank_of(route)
         self.networks = NetworkFilter(route.allow, route.deny) if route.allow or route.deny else None
 
-    def stripped(self, target: str) -> str:
+    def strip_prefix(self, target: str) -> str:
         """Remove the route's path prefix from a request target."""
         path, separator, query = target.partition("?")
-        if not (path + "/").startswith(self.below):
-            path = self.prefix + quote(plain_path(path)[len(self.prefix) :], "/~@:+=,;!$&'()*", "latin-1")
+        if not (path + "/").startswith(self.prefix_with_slash):
+            path = self.prefix + quote(normalize_path(path)[len(self.prefix) :], "/~@:+=,;!$&'()*", "latin-1")
         return (path[len(self.prefix) :] or "/") + separator + query
 
 
@@ -104,20 +104,20 @@ class RouteIndex:
         """Return the exact host names that have routes."""
         return [host for host in self._hosts if host[:1] not in ("", "*")]
 
-    def of_host(self, host: str) -> list[RouteEntry]:
+    def entries_for_host(self, host: str) -> list[RouteEntry]:
         """Return the routes that match ``host``, highest rank first."""
-        entries = [entry for pattern in patterns_of(host) for entry in self._hosts.get(pattern, ())]
+        entries = [entry for pattern in matching_host_patterns(host) for entry in self._hosts.get(pattern, ())]
         entries.sort(key=lambda entry: entry.rank, reverse=True)
         return entries
 
 
-def first_for(entries: list[RouteEntry], path: str) -> RouteEntry | None:
+def match_path(entries: list[RouteEntry], path: str) -> RouteEntry | None:
     """Return the first of ``entries`` that matches ``path``. Raises ``HttpError`` for an ambiguous path."""
-    normalized = plain_path(path)
+    normalized = normalize_path(path)
     entry = _first_match(entries, normalized)
     if ";" in normalized:
         # A backend may strip parameters either before or after decoding.
-        stripped_before = plain_path(_PARAMETERS.sub("", path))
+        stripped_before = normalize_path(_PARAMETERS.sub("", path))
         stripped_after = _SLASHES.sub("/", _PARAMETERS.sub("", normalized))
         for variant in (stripped_before, stripped_after):
             if _first_match(entries, variant) is not entry:
@@ -127,6 +127,6 @@ def first_for(entries: list[RouteEntry], path: str) -> RouteEntry | None:
 
 def _first_match(entries: list[RouteEntry], path: str) -> RouteEntry | None:
     for entry in entries:
-        if path.startswith(entry.below) or path == entry.prefix:
+        if path.startswith(entry.prefix_with_slash) or path == entry.prefix:
             return entry
     return None

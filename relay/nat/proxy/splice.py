@@ -47,7 +47,7 @@ class Splice(TimerEntry, protocol.Protocol):
     def expire(self) -> None:
         """Abort both connections after the idle or close timeout."""
         self._is_open = False
-        self._upstream.drop()
+        self._upstream.abort()
         if self.transport is not None:
             self.transport.abortConnection()
 

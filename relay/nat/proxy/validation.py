@@ -26,7 +26,7 @@ _PATH: Final = re.compile(r"/|(?:/(?!\.\.?(?:/|\Z))[A-Za-z0-9_.~@:+=,-]+)+/?")
 _UNIX: Final = re.compile(r"/[A-Za-z0-9_./@+=,-]+")
 
 
-def of_section(options: Proxy) -> Iterator[str]:
+def section_problems(options: Proxy) -> Iterator[str]:
     """Yield an error message for each problem in the ``proxy`` configuration section."""
     yield from problems(options, options)
     outside = options.outside
@@ -34,7 +34,7 @@ def of_section(options: Proxy) -> Iterator[str]:
         if outside != Outside():
             yield "outside: has no effect with the driver builtin"
         return
-    if outside.listen.startswith((UNIX, TUNNEL, PROCEDURE, MAJULA_NODE)) or of_address(outside.listen):
+    if outside.listen.startswith((UNIX, TUNNEL, PROCEDURE, MAJULA_NODE)) or address_problem(outside.listen):
         yield f"outside.listen: expected HOST:PORT, such as 0.0.0.0:80, got {outside.listen!r}"
     if find_executable(outside.program or options.driver) is None:
         yield f"outside.program: there is no program {outside.program or options.driver}; install it, or name its file"
@@ -57,7 +57,7 @@ def problems(table: Table, options: Proxy) -> Iterator[str]:
 
     seen_routes: dict[tuple[str, str, int], int] = {}
     for index, route in enumerate(table.routes):
-        yield from (f"routes[{index}].{problem}" for problem in of_route(route))
+        yield from (f"routes[{index}].{problem}" for problem in route_problems(route))
         if route.pool not in pools:
             yield f"routes[{index}].pool: there is no pool {route.pool!r}"
         first = seen_routes.setdefault((*host_and_path_of(route), route.priority), index)
@@ -70,7 +70,7 @@ def host_and_path_of(route: Route) -> tuple[str, str]:
     return route.host, route.path.rstrip("/")
 
 
-def of_route(route: Route) -> Iterator[str]:
+def route_problems(route: Route) -> Iterator[str]:
     """Yield an error message for each invalid field of ``route``."""
     if route.host and (len(route.host) > HOST_LETTERS_MAX or not _HOST.fullmatch(route.host)):
         yield f"host: expected a lower-case name without a port, optionally after *., got {route.host[:80]!r}"
@@ -89,12 +89,12 @@ def _backend_problems(pool: Pool) -> Iterator[str]:
     for index, backend in enumerate(pool.backends):
         if addresses.setdefault(backend.address, index) != index:
             yield f"backends[{index}].address: {backend.address!r} is in this pool twice"
-        problem = of_address(backend.address)
+        problem = address_problem(backend.address)
         if problem:
             yield f"backends[{index}].address: {problem}"
 
 
-def of_address(address: str) -> str:
+def address_problem(address: str) -> str:
     """Return an error message for an invalid backend address, or '' if it is valid."""
     rest = address.partition(":")[2]
     if address.startswith(UNIX):
@@ -112,14 +112,14 @@ def of_address(address: str) -> str:
         return "procedures that begin with $ are reserved for the node" if rest.startswith("$") else ""
     if address.startswith(MAJULA_NODE):
         node, _, server = address.removeprefix(MAJULA_NODE).rpartition("/")
-        is_valid = node and node.isprintable() and is_server(server)
+        is_valid = node and node.isprintable() and is_host_and_port(server)
         return "" if is_valid else f"expected {MAJULA_NODE}NODE/HOST:PORT, got {address[:80]!r}"
-    if not is_server(address):
+    if not is_host_and_port(address):
         return f"expected HOST:PORT, unix:/PATH, tunnel:NAME or procedure:NAME, got {address[:80]!r}"
     return ""
 
 
-def is_server(address: str) -> bool:
+def is_host_and_port(address: str) -> bool:
     """Return whether ``address`` is a valid ``HOST:PORT``."""
     try:
         host, _ = host_and_port(address)

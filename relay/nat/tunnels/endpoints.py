@@ -14,7 +14,7 @@ from typing import Protocol
 from relay.errors import Denied, Full, RelayError, Unavailable
 from relay.nat.tunnels.metered_stream import MeteredStream
 from relay.nat.tunnels.mux_session import ServerMuxSession
-from relay.nat.tunnels.quotas import Account, buckets
+from relay.nat.tunnels.quotas import Account, create_buckets
 from relay.util.addresses import NetworkFilter
 from relay.util.timer_wheel import TimerWheel
 from relay.wire.tunnels.frames import StreamOpenInfo
@@ -37,7 +37,7 @@ class Ingress(Protocol):
         Return b'' if this ingress does not support that.
         """
 
-    def answer(self, tunnel: Tunnel, flow: int, data: bytes) -> None:
+    def send_datagram(self, tunnel: Tunnel, flow: int, data: bytes) -> None:
         """Send a datagram from the tunnel client to the external client that ``flow`` identifies."""
 
     def close(self) -> None:
@@ -63,7 +63,7 @@ class Tunnel:
         account: Account,
         wheel: TimerWheel,
     ) -> None:
-        self.name = endpoint
+        self.endpoint = endpoint
         self.mux_session = mux_session
         self.number = number
         self.request = request
@@ -72,7 +72,7 @@ class Tunnel:
         self.healthy = True
         self.bytes = [0, 0]
         self.streams = self.opened = self.refused = self.credit = 0
-        self._buckets = buckets(request.bytes_per_s_max, wheel.clock.seconds())
+        self._buckets = create_buckets(request.bytes_per_s_max, wheel.clock.seconds())
 
     @property
     def label(self) -> str:
@@ -85,22 +85,22 @@ class Tunnel:
         try:
             if account.streams >= account.quota.streams_max:
                 raise Full(f"the user has {account.streams} connections, its limit (streams_max of its quota)")
-            if account.spent:
-                raise Full(account.spent)
+            if account.daily_quota_error:
+                raise Full(account.daily_quota_error)
             return MeteredStream(self, StreamOpenInfo(self.number, host, port, to_host, to_port), sink)
         except Full:
             self.refused += 1
             raise
 
-    def count(self, direction: int, size: int) -> float:
+    def charge_bytes(self, direction: int, size: int) -> float:
         """Charge ``size`` bytes against the limits, and return how many seconds to pause.
 
         The result is infinity if the daily quota is exceeded.
         """
         account = self.account
         self.bytes[direction] += size
-        account.today += size
-        if 0 < account.quota.bytes_per_day_max < account.today:
+        account.bytes_today += size
+        if 0 < account.quota.bytes_per_day_max < account.bytes_today:
             return float("inf")
         if self._buckets is None and account.buckets is None:
             return 0.0
@@ -109,10 +109,10 @@ class Tunnel:
 
     def allow_datagram(self, direction: int, size: int) -> bool:
         """Return whether the rate limit and quota allow a datagram of ``size`` bytes, and charge for it if so."""
-        if self.count(direction, 0) or self.account.spent:
+        if self.charge_bytes(direction, 0) or self.account.daily_quota_error:
             self.refused += 1
             return False
-        self.count(direction, size)
+        self.charge_bytes(direction, size)
         return True
 
 
@@ -134,17 +134,17 @@ class TunnelEndpoint:
         self._networks = NetworkFilter(request.allow, request.deny)
         self.ingress = make_ingress(self)
 
-    def usable(self) -> list[Tunnel]:
+    def usable_tunnels(self) -> list[Tunnel]:
         """Return the healthy tunnels whose client is connected. If there are none, return all healthy tunnels."""
         healthy = [tunnel for tunnel in self.tunnels if tunnel.healthy]
         return [tunnel for tunnel in healthy if tunnel.mux_session.attached] or healthy
 
-    def choose(self, host: str) -> Tunnel:
+    def choose_tunnel(self, host: str) -> Tunnel:
         """Choose the tunnel for a new connection from ``host``. Raises ``Denied`` or ``Unavailable``."""
         try:
             if not self._networks.admits(host):
                 raise Denied("this address may not use this tunnel")
-            usable = self.usable()
+            usable = self.usable_tunnels()
             if not usable:
                 raise Unavailable("the service behind this tunnel is not responding")
         except RelayError:

@@ -69,7 +69,7 @@ class RemoteConnector:
 
 def accept_stream(registry: TunnelRegistry, streams: PeerStreams, request: ConnectRequest) -> None:
     """Join another node's stream to a new stream of a local tunnel. Raises ``Full`` or ``NotFound``."""
-    endpoint = registry.names.get(request.name)
+    endpoint = registry.endpoints.get(request.name)
     tunnels = [] if endpoint is None else endpoint.tunnels
     tunnel = next((tunnel for tunnel in tunnels if tunnel.label == request.label), None)
     if tunnel is None:

@@ -33,7 +33,7 @@ class HttpIngress:
     """The public entry point (``Ingress``) of an HTTP tunnel, which is a route in the reverse proxy.
 
     ``url_template`` is formatted with the host, as in ``https://{}:8443``. The constructor raises the same errors as
-    ``Proxy.offer``.
+    ``Proxy.add_dynamic_route``.
     """
 
     port = 0
@@ -50,7 +50,7 @@ class HttpIngress:
 
     def changed(self) -> None:
         """Update the proxy's backends to match the usable tunnels."""
-        usable = self._endpoint.usable()
+        usable = self._endpoint.usable_tunnels()
         if usable != list(self._backends):
             self._backends = {tunnel: self._backends.get(tunnel) or self._backend_for(tunnel) for tunnel in usable}
             self._update_route()
@@ -59,16 +59,18 @@ class HttpIngress:
         """Return b'', since HTTP tunnels carry no datagrams."""
         return b""
 
-    def answer(self, tunnel: Tunnel, flow: int, data: bytes) -> None:
+    def send_datagram(self, tunnel: Tunnel, flow: int, data: bytes) -> None:
         """Ignore the datagram, since HTTP tunnels carry none."""
 
     def close(self) -> None:
         """Remove the route from the proxy."""
-        self._proxy.withdraw(self._endpoint.request.name)
+        self._proxy.remove_dynamic_route(self._endpoint.request.name)
 
     def _backend_for(self, tunnel: Tunnel) -> DynamicBackend:
         connector = _TunnelConnector(tunnel, self._soon)
-        return DynamicBackend(tunnel.label, connector, tunnel.request.weight, shared=not tunnel.request.announced)
+        return DynamicBackend(
+            tunnel.label, connector, tunnel.request.weight, reuses_connections=not tunnel.request.announced
+        )
 
     def _update_route(self) -> None:
         request = self._endpoint.request
@@ -78,11 +80,11 @@ class HttpIngress:
 def offer_route(
     proxy: Proxy, name: str, request: TunnelRequest, backends: list[DynamicBackend], config: Tunnels
 ) -> None:
-    """Add or update the proxy's route for a tunnel. Raises the same errors as ``Proxy.offer``."""
+    """Add or update the proxy's route for a tunnel. Raises the same errors as ``Proxy.add_dynamic_route``."""
     pool = TUNNEL + name
     route = Route(host=request.host, path=request.path or "/", pool=pool, allow=request.allow, deny=request.deny)
     limits = Pool(name=pool, body_bytes_max=config.body_bytes_max, answer_s=config.answer_s, silence_s=config.silence_s)
-    proxy.offer(name, backends, route, POLICIES[request.balance], limits, request.host_header)
+    proxy.add_dynamic_route(name, backends, route, POLICIES[request.balance], limits, request.host_header)
 
 
 class _TunnelConnector:

@@ -37,7 +37,7 @@ class MeteredStream:
     def write(self, data: bytes) -> None:
         """Send data to the tunnel client."""
         if self._tunnel is not None:
-            wait_s = self._tunnel.count(INBOUND, len(data))
+            wait_s = self._tunnel.charge_bytes(INBOUND, len(data))
             if not wait_s or self._throttle(INBOUND, wait_s):
                 self._stream.write(data)
 
@@ -71,7 +71,7 @@ class MeteredStream:
     def data(self, data: bytes) -> None:
         """Deliver data to the external client."""
         if self._tunnel is not None:
-            wait_s = self._tunnel.count(OUTBOUND, len(data))
+            wait_s = self._tunnel.charge_bytes(OUTBOUND, len(data))
             if not wait_s or self._throttle(OUTBOUND, wait_s):
                 self._sink.data(data)
 
@@ -97,14 +97,14 @@ class MeteredStream:
         tunnel = self._tunnel
         assert tunnel is not None
         if wait_s == inf:
-            self.reset(tunnel.account.spent)
-            self._sink.closed(tunnel.account.spent)
+            self.reset(tunnel.account.daily_quota_error)
+            self._sink.closed(tunnel.account.daily_quota_error)
             return False
 
         previous_timer = self._throttle_timers[direction]
         if previous_timer is not None:
             previous_timer.cancel()
-        self._throttle_timers[direction] = tunnel.wheel.after(wait_s, lambda: self._throttle_ended(direction))
+        self._throttle_timers[direction] = tunnel.wheel.call_later(wait_s, lambda: self._throttle_ended(direction))
         if direction == OUTBOUND:
             self._stream.pause()
         else:

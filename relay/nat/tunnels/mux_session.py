@@ -129,7 +129,7 @@ class ServerMuxSession:
 
     def _notify_ingresses(self) -> None:
         for tunnel in self.tunnels.values():
-            tunnel.name.ingress.changed()
+            tunnel.endpoint.ingress.changed()
 
     # --- StreamAcceptor ---------------------------------------------------------------------------------------------
 
@@ -141,7 +141,7 @@ class ServerMuxSession:
         """Forward a datagram to an external client."""
         tunnel = self.tunnels.get(number)
         if tunnel is not None:
-            tunnel.name.ingress.answer(tunnel, flow, data)
+            tunnel.endpoint.ingress.send_datagram(tunnel, flow, data)
 
     def left(self, reason: str) -> None:
         """Close the connection and report that the carrier has ended."""

@@ -152,7 +152,7 @@ class PeerStream:
 
     async def _wait(self) -> None:
         self._idle = Deferred()
-        timer = self._streams.wheel.after(PROBE_S, self._wake)
+        timer = self._streams.wheel.call_later(PROBE_S, self._wake)
         await self._idle
         timer.cancel()
 

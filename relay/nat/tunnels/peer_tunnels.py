@@ -107,7 +107,7 @@ class PeerTunnels:
 
     def _check_host(self, claim: Claim) -> None:
         host, owner = claim
-        held = [(endpoint.request.host, endpoint.owner) for endpoint in self._registry.names.values()]
+        held = [(endpoint.request.host, endpoint.owner) for endpoint in self._registry.endpoints.values()]
         if any(other_host == host and other != owner for other_host, other in held + self._pending_claims):
             raise errors.Conflict(f"the host {host} belongs to another user's tunnel; choose another")
 
@@ -118,9 +118,9 @@ class PeerTunnels:
             return []
         tunnels = [
             RemoteTunnel(self._requests.node, tunnel.label, endpoint.owner, tunnel.request, tunnel.mux_session.attached)
-            for endpoint in self._registry.names.values()
+            for endpoint in self._registry.endpoints.values()
             if endpoint.request.kind == "http"
-            for tunnel in endpoint.usable()
+            for tunnel in endpoint.usable_tunnels()
         ]
         return None if _digest(tunnels) == known_digest else tunnels
 
@@ -145,7 +145,7 @@ class PeerTunnels:
 
     def _choose_routes(self) -> dict[str, list[RemoteTunnel]]:
         """Group the remote tunnels by route. After a partition, tunnels may conflict, and then the first one wins."""
-        endpoints = self._registry.names.values()
+        endpoints = self._registry.endpoints.values()
         local_routes = {_route_name(endpoint.request) for endpoint in endpoints}
         owner_by_host = {endpoint.request.host: endpoint.owner for endpoint in endpoints}
         tunnels = [tunnel for node_tunnels in self._tunnels_by_node.values() for tunnel in node_tunnels]
@@ -166,10 +166,12 @@ class PeerTunnels:
         for tunnel in tunnels:
             request = tunnel.request
             connector = RemoteConnector(self._streams, tunnel.node, request.name, tunnel.label, self._soon)
-            backends.append(DynamicBackend(tunnel.label, connector, request.weight, shared=not request.announced))
+            backends.append(
+                DynamicBackend(tunnel.label, connector, request.weight, reuses_connections=not request.announced)
+            )
 
         self._routes[name] = tunnels
-        self._withdraw_by_route[name] = partial(proxy.withdraw, name)
+        self._withdraw_by_route[name] = partial(proxy.remove_dynamic_route, name)
         try:
             offer_route(proxy, name, tunnels[0].request, backends, self._registry.accounts.config)
         except errors.RelayError as error:

@@ -55,4 +55,4 @@ class TunnelProcedures:
         tunnel = self._registry.mux_session_of(ctx.session).tunnels.get(number)
         if tunnel is not None and tunnel.healthy != healthy:
             tunnel.healthy = healthy
-            tunnel.name.ingress.changed()
+            tunnel.endpoint.ingress.changed()

@@ -18,7 +18,7 @@ Key = tuple[str, str, str]
 """Identifies an account: the realm, the user and the token ID. The token ID is '' unless the quota is per token."""
 
 
-def buckets(bytes_per_s: int, now: float) -> tuple[TokenBucket, TokenBucket] | None:
+def create_buckets(bytes_per_s: int, now: float) -> tuple[TokenBucket, TokenBucket] | None:
     """Return one token bucket per direction, or None if the rate is unlimited."""
     if not bytes_per_s:
         return None
@@ -28,25 +28,25 @@ def buckets(bytes_per_s: int, now: float) -> tuple[TokenBucket, TokenBucket] | N
 class Account:
     """The usage of one user or token.
 
-    ``today`` counts bytes in both directions. ``buckets`` limits the rate to and from the tunnel client.
+    ``bytes_today`` counts bytes in both directions. ``create_buckets`` limits the rate to and from the tunnel client.
     """
 
     def __init__(self, quota: Quota, now: float) -> None:
         self.quota = quota
-        self.buckets = buckets(quota.bytes_per_s_max, now)
-        self.tunnels = self.streams = self.today = 0
+        self.buckets = create_buckets(quota.bytes_per_s_max, now)
+        self.tunnels = self.streams = self.bytes_today = 0
 
-    def use(self, quota: Quota, now: float) -> None:
+    def set_quota(self, quota: Quota, now: float) -> None:
         """Switch to ``quota``."""
         if quota.bytes_per_s_max != self.quota.bytes_per_s_max:
-            self.buckets = buckets(quota.bytes_per_s_max, now)
+            self.buckets = create_buckets(quota.bytes_per_s_max, now)
         self.quota = quota
 
     @property
-    def spent(self) -> str:
+    def daily_quota_error(self) -> str:
         """An error message if the daily quota is exhausted, and otherwise ''."""
         limit = self.quota.bytes_per_day_max
-        if 0 < limit <= self.today:
+        if 0 < limit <= self.bytes_today:
             return f"the daily quota of {limit} bytes is used up (bytes_per_day_max)"
         return ""
 
@@ -62,7 +62,7 @@ class Accounts:
         self._accounts: dict[Key, Account] = {}
         self._day = 0
 
-    def of(self, identity: Identity, now: float) -> Account:
+    def account_for(self, identity: Identity, now: float) -> Account:
         """Return the account for ``identity``. Anonymous sessions in a realm share one."""
         key, quota = self._find_quota(identity.realm, identity.user, identity.token_id)
         account = self._accounts.get(key)
@@ -75,7 +75,7 @@ class Accounts:
         self.config = config
         for key, account in self._accounts.items():
             _, quota = self._find_quota(*key)
-            account.use(quota, now)
+            account.set_quota(quota, now)
 
     def tick(self, unix_s: float) -> None:
         """Reset the daily usage at midnight UTC, and remove unused accounts."""
@@ -83,12 +83,12 @@ class Accounts:
         self._day = int(unix_s // DAY_S)
         for key, account in list(self._accounts.items()):
             if previous_day and previous_day != self._day:
-                account.today = 0
-            has_daily_usage = account.today and account.quota.bytes_per_day_max
+                account.bytes_today = 0
+            has_daily_usage = account.bytes_today and account.quota.bytes_per_day_max
             if not (account.tunnels or account.streams or has_daily_usage):
                 del self._accounts[key]
 
-    def ports(self, quota: Quota) -> Iterator[int]:
+    def allowed_ports(self, quota: Quota) -> Iterator[int]:
         """Yield the public ports that ``quota`` allows."""
         if isinstance(quota, OwnQuota) and quota.ports:
             for ports in quota.ports:
@@ -101,7 +101,7 @@ class Accounts:
                 if not any(port in reserved_range for reserved_range in reserved):
                     yield port
 
-    def has_host(self, quota: Quota, host: str) -> bool | None:
+    def allows_host(self, quota: Quota, host: str) -> bool | None:
         """Check whether tunnels under ``quota`` may use the host name ``host``.
 
         Returns:

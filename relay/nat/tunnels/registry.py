@@ -60,7 +60,7 @@ class TunnelRegistry:
         stopping: Callable[[], bool],
     ) -> None:
         self.accounts = Accounts(config)
-        self.names: dict[str, TunnelEndpoint] = {}
+        self.endpoints: dict[str, TunnelEndpoint] = {}
         self.mux_sessions: dict[str, ServerMuxSession] = {}
         self._node = node
         self._wheel = wheel
@@ -122,7 +122,7 @@ class TunnelRegistry:
         mux_session = self.mux_session_of(session)
         tunnel = mux_session.tunnels.get(number)
         if tunnel is None:
-            account = self.accounts.of(session.identity, self._wheel.clock.seconds())
+            account = self.accounts.account_for(session.identity, self._wheel.clock.seconds())
             request = self.authorize_request(session, request)
             endpoint = self._endpoint_for(mux_session, account, request)
             replaced = list(endpoint.tunnels) if request.balance == "alone" else []
@@ -133,7 +133,7 @@ class TunnelRegistry:
                 self.close(old_tunnel, "another client of this user has taken the name")
             endpoint.ingress.changed()
 
-        ingress = tunnel.name.ingress
+        ingress = tunnel.endpoint.ingress
         return TunnelGrant(tunnel.request.name, ingress.url, ingress.port, ingress.secret_for(tunnel))
 
     def subdomain(self, session: Session, host: str) -> str:
@@ -144,13 +144,13 @@ class TunnelRegistry:
         Return "" if the quotas decide who may use the host instead. A quota is the configured limits for a set of
         users. The quotas decide if one of them lists the host, or if the host is outside the tunnel domain.
         """
-        quota = self.accounts.of(session.identity, self._wheel.clock.seconds()).quota
+        quota = self.accounts.account_for(session.identity, self._wheel.clock.seconds()).quota
         subdomain = host.removesuffix(f".{self.accounts.config.domain}")
-        return subdomain if subdomain != host and self.accounts.has_host(quota, host) is None else ""
+        return subdomain if subdomain != host and self.accounts.allows_host(quota, host) is None else ""
 
     def close(self, tunnel: Tunnel, reason: str = "") -> None:
         """Close a tunnel to new connections. If ``reason`` is given, notify its client."""
-        endpoint = tunnel.name
+        endpoint = tunnel.endpoint
         session = tunnel.mux_session.session
         del tunnel.mux_session.tunnels[tunnel.number]
         tunnel.account.tunnels -= 1
@@ -158,7 +158,7 @@ class TunnelRegistry:
         if endpoint.tunnels:
             endpoint.ingress.changed()
         else:
-            del self.names[endpoint.request.name]
+            del self.endpoints[endpoint.request.name]
             endpoint.ingress.close()
 
         if reason and session is not None and not session.ended:
@@ -200,13 +200,16 @@ class TunnelRegistry:
             raise errors.LimitExceeded(text, temporary=True)
 
         now = self._wheel.clock.seconds()
-        account = self.accounts.of(session.identity, now)
+        account = self.accounts.account_for(session.identity, now)
         same_user = (
             mux_session.identity
             for mux_session in self.mux_sessions.values()
             if mux_session.identity.user == session.user
         )
-        if sum(self.accounts.of(identity, now) is account for identity in same_user) >= account.quota.clients_max:
+        if (
+            sum(self.accounts.account_for(identity, now) is account for identity in same_user)
+            >= account.quota.clients_max
+        ):
             text = f"at most {account.quota.clients_max} clients with tunnels (clients_max of the quota)"
             raise errors.LimitExceeded(text, temporary=True)
 
@@ -231,7 +234,7 @@ class TunnelRegistry:
 
     def authorize_request(self, session: Session, request: TunnelRequest) -> TunnelRequest:
         """Authorize a request and return it with its name and host filled in. Raises ``Denied`` or ``BadBody``."""
-        account = self.accounts.of(session.identity, self._wheel.clock.seconds())
+        account = self.accounts.account_for(session.identity, self._wheel.clock.seconds())
         domain = self.accounts.config.domain
         name = request.name or self._random_bytes(NAME_BYTES).hex()
         authorize(session, "expose", "tunnel", name)
@@ -252,13 +255,13 @@ class TunnelRegistry:
         host = request.host or f"{name}.{domain}"
         subdomain = self.subdomain(session, host)
         may_expose_subdomain = bool(subdomain) and session_may(session, "expose", "tunnel", subdomain)
-        if not (may_expose_subdomain or self.accounts.has_host(account.quota, host)):
+        if not (may_expose_subdomain or self.accounts.allows_host(account.quota, host)):
             raise errors.Denied(f"the host {host} is not among this user's (hosts of its quota, permission `expose`)")
         return msgspec.structs.replace(request, name=name, host=host, path=request.path.rstrip("/"))
 
     def _endpoint_for(self, mux_session: ServerMuxSession, account: Account, request: TunnelRequest) -> TunnelEndpoint:
         """Find or create the endpoint for a request. Raises ``RelayError``."""
-        endpoint = self.names.get(request.name)
+        endpoint = self.endpoints.get(request.name)
         self._check_ownership(request, mux_session.owner)
 
         is_compatible = (
@@ -277,7 +280,7 @@ class TunnelRegistry:
         if endpoint is not None and is_compatible:
             return endpoint
 
-        ports = [port for port in self.accounts.ports(account.quota) if request.port in (0, port)]
+        ports = [port for port in self.accounts.allowed_ports(account.quota) if request.port in (0, port)]
         if request.kind != "http" and not ports:
             raise errors.Denied(f"port {request.port} is not among this user's (ports of its quota)")
         if endpoint is not None:
@@ -289,17 +292,17 @@ class TunnelRegistry:
         # Start at a random port. The lowest free one may still get traffic meant for its previous user.
         start = int.from_bytes(self._random_bytes(4)) % (len(ports) or 1)
         ports = ports[start:] + ports[:start]
-        endpoint = self.names[request.name] = TunnelEndpoint(
+        endpoint = self.endpoints[request.name] = TunnelEndpoint(
             request, mux_session.owner, lambda endpoint: self._make_ingress(endpoint, ports)
         )
         return endpoint
 
     def _check_ownership(self, request: TunnelRequest, owner: tuple[str, str]) -> None:
         """Raise ``Conflict`` if the requested name or host belongs to another user."""
-        endpoint = self.names.get(request.name)
+        endpoint = self.endpoints.get(request.name)
         if endpoint is not None and endpoint.owner != owner:
             raise errors.Conflict(f"the name {request.name} belongs to another user's tunnel; choose another")
-        foreign_hosts = (other.request.host for other in self.names.values() if other.owner != owner)
+        foreign_hosts = (other.request.host for other in self.endpoints.values() if other.owner != owner)
         if request.host and request.host in foreign_hosts:
             raise errors.Conflict(f"the host {request.host} belongs to another user's tunnel; choose another")
 

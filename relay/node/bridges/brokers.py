@@ -20,7 +20,7 @@ from relay.bridges.brokers.exclusive import ExclusiveSource
 from relay.bridges.brokers.feeds import OutboxFeed, QueueFeed
 from relay.bridges.brokers.former_topics import record_topics
 from relay.bridges.brokers.from_broker import RecordImporter
-from relay.bridges.brokers.interfaces import KINDS, BrokerRecord, ConnectionParams, module_of
+from relay.bridges.brokers.interfaces import KINDS, BrokerRecord, ConnectionParams, import_broker_module
 from relay.bridges.brokers.reconnect import ReconnectingService, Wakeup
 from relay.bridges.brokers.sink import Feed, Sink
 from relay.bridges.brokers.source import Source
@@ -28,7 +28,7 @@ from relay.bridges.brokers.to_broker import RecordExporter
 from relay.bridges.outbox.fair_share import client_of, sender_of
 from relay.bridges.outbox.outbox import DurableOutbox
 from relay.config import bridges
-from relay.core.lifecycle_events import LifecycleEvent, in_trace
+from relay.core.lifecycle_events import LifecycleEvent, with_current_trace
 from relay.core.metrics import DeliveryCounts
 from relay.core.queues.registry import SINKS
 from relay.node.bridges.broker_metrics import BrokerCollector
@@ -83,22 +83,24 @@ class BridgeService(NodeService):
         for number, bridge in enumerate(config.bridges):
             kind = KINDS[bridge.kind]
             for source in bridge.sources:
-                import_record = RecordImporter(source, number, kind, core.hub, core.access, core.router.queues).deliver
+                import_record = RecordImporter(
+                    source, number, kind, core.hub, core.node_api, core.router.queues
+                ).deliver
                 params = attrs.evolve(
-                    self._connection_params(bridge, source), former=previous_topics.get(source.name, ())
+                    self._connection_params(bridge, source), former_bindings=previous_topics.get(source.name, ())
                 )
                 if kind.exclusive and params.multi_node:
                     self._sources.append(
-                        ExclusiveSource(source, params, module_of(bridge.kind), import_record, core.hub)
+                        ExclusiveSource(source, params, import_broker_module(bridge.kind), import_record, core.hub)
                     )
                 else:
-                    self._sources.append(Source(source, params, module_of(bridge.kind), import_record))
+                    self._sources.append(Source(source, params, import_broker_module(bridge.kind), import_record))
 
     def _add_sink(self, config: bridges.Sink, bridge: bridges.Bridge, exporter: RecordExporter) -> None:
         node = self._node
         core = self._core
         if config.channel:
-            core.router.channels.groups.tap(partial(self._published, config.name, exporter))
+            core.router.channels.shared_subscriptions.tap(partial(self._published, config.name, exporter))
         elif config.events:
             node[WebhookService].add_observer(partial(self._lifecycle_event, config.name, exporter))
         if not node.owns_data:
@@ -124,16 +126,18 @@ class BridgeService(NodeService):
             )
             feed = self._outboxes[config.name] = OutboxFeed(outbox)
         self._sinks.append(
-            Sink(config, self._connection_params(bridge, config), module_of(bridge.kind), feed, wakeup, counts)
+            Sink(
+                config, self._connection_params(bridge, config), import_broker_module(bridge.kind), feed, wakeup, counts
+            )
         )
 
     def _published(self, sink: str, exporter: RecordExporter, realm: str, event: Message) -> None:
-        record = exporter.published(realm, event)
+        record = exporter.convert_publication(realm, event)
         if record is not None:
             self._enqueue(sink, record, sender_of(event))
 
     def _lifecycle_event(self, sink: str, exporter: RecordExporter, lifecycle_event: LifecycleEvent) -> None:
-        record = exporter.occurred(in_trace(lifecycle_event))
+        record = exporter.convert_lifecycle_event(with_current_trace(lifecycle_event))
         if record is not None:
             self._store_record(sink, record, client_of(lifecycle_event.user, lifecycle_event.session))
 
@@ -146,7 +150,7 @@ class BridgeService(NodeService):
     def _worker_rpc(self) -> Any:
         from relay.node.workers.links import WorkerLinkService
 
-        return self._node[WorkerLinkService].work
+        return self._node[WorkerLinkService].rpc
 
     # --- IService -----------------------------------------------------------------------------------------------------
 
@@ -166,7 +170,7 @@ class BridgeService(NodeService):
             remote_nodes.meeting.after(self._start_sources)
 
     def _start_sources(self) -> None:
-        if self.running and not self._node.draining:
+        if self.running and not self._node.is_draining:
             for source in self._sources:
                 source.startService()
 

@@ -10,7 +10,7 @@ from twisted.internet.defer import Deferred
 
 from relay.admin.schema.cluster import ClusterShown, NodeSeen
 from relay.bridges.brokers.bus import BusConnection
-from relay.bridges.brokers.interfaces import ConnectionParams, module_of
+from relay.bridges.brokers.interfaces import ConnectionParams, import_broker_module
 from relay.cluster.routing.peers import options_for
 from relay.cluster.routing.startup_sync import DISCOVERY_S
 from relay.core.collaborators import HubCollaborators
@@ -48,10 +48,10 @@ class BusService(LeaderlessStatus, NodeService):
 
         number = 1 + int.from_bytes(os.urandom(6), "big")
         params = ConnectionParams(node.reactor, config, "bus", core.node_id)
-        self._bus = BusConnection(config, params, module_of(config.kind), number, options.send_buffer_bytes)
+        self._bus = BusConnection(config, params, import_broker_module(config.kind), number, options.send_buffer_bytes)
         self._connector = NodeConnector(node, number, number, self._bus.links, options, features=(FEATURE,))
         self._exchange = self._connector.exchange
-        self._bus.links.use(self._exchange.peers)
+        self._bus.links.set_receiver(self._exchange.peers)
         self.collectors = (
             MessageCollector(self._exchange, self._connector.migrations),
             BrokerCollector("bus", [self._bus]),
@@ -72,7 +72,7 @@ class BusService(LeaderlessStatus, NodeService):
         super().startService()
         self._exchange.start()
         self._bus.startService()
-        self._exchange.delivery.meeting.begin_with_discovery(
+        self._exchange.remote_nodes.meeting.begin_with_discovery(
             self._bus.links.discovered_nodes, self._is_discovering, self._startup_wait_s
         )
 

@@ -14,9 +14,9 @@ from relay.bridges.logs.exporter import LogExporter, LogRecord
 from relay.bridges.logs.otlp import OtlpSink
 from relay.bridges.logs.syslog import SyslogSink
 from relay.node.core import CoreService
-from relay.node.process.logs import MESSAGES, json_entry
+from relay.node.process.logs import SYSLOG_FORMATS, json_entry
 from relay.node.service import NodeService, NodeServices
-from relay.util.version import release
+from relay.util.version import installed_version
 
 
 class LogExportService(NodeService):
@@ -29,7 +29,7 @@ class LogExportService(NodeService):
         self._exporters: list[LogExporter] = []
         self._otlp: OtlpSink | None = None
         if section.syslog is not None:
-            syslog = SyslogSink(section.syslog, MESSAGES[section.format], reactor)
+            syslog = SyslogSink(section.syslog, SYSLOG_FORMATS[section.format], reactor)
             self._exporters.append(LogExporter("syslog", syslog, section.syslog.records_max, reactor))
         if section.otlp is not None:
             self._otlp = OtlpSink(section.otlp, reactor)
@@ -47,7 +47,7 @@ class LogExportService(NodeService):
             node_id = self._node[CoreService].node_id
             worker = self._node.worker
             process = node_id if worker is None else f"{node_id}.{worker.number}"
-            self._otlp.resource |= {"service.instance.id": process, "service.version": release()}
+            self._otlp.resource |= {"service.instance.id": process, "service.version": installed_version()}
 
     def tick(self, now_s: float) -> None:
         """Send the queued records."""
@@ -62,7 +62,7 @@ class LogExportService(NodeService):
         return gatherResults([Deferred.fromCoroutine(exporter.close()) for exporter in self._exporters])
 
     def _observe(self, event: LogEvent) -> None:
-        if self._node.levels(event) is not PredicateResult.no:
+        if self._node.log_levels(event) is not PredicateResult.no:
             record = LogRecord(event.get("log_time", 0.0), json_entry(event))
             for exporter in self._exporters:
                 exporter.add(record)

@@ -21,7 +21,7 @@ from relay.bridges.redis.transport import RedisTransport, cluster_prefix
 from relay.bridges.redis.users import RedisUserDirectory
 from relay.cluster.routing.exchange import MessageExchange
 from relay.cluster.routing.peers import options_for
-from relay.core.channels.event_filters import receivers
+from relay.core.channels.event_filters import subscribers_of
 from relay.core.collaborators import HubCollaborators
 from relay.interfaces import INodeTransport
 from relay.interfaces.problems import Problem
@@ -99,7 +99,7 @@ class RedisService(LeaderlessStatus, NodeService):
         assert history is not None
         subscriber = self._history_subscriber = RedisHistorySubscriber(
             history,
-            self._core.router.histories.deliver_locally,
+            self._core.router.histories.deliver_shared,
             self._followed_channels,
             node.reactor,
             now_ms,
@@ -165,11 +165,11 @@ class RedisService(LeaderlessStatus, NodeService):
         for realm_name, realm in hub.realms.items():
             for channel in realm.channels:
                 if not is_pattern(channel) and not channel.startswith("$"):
-                    history = hub.rule(channel).history
+                    history = hub.channel_rule(channel).history
                     if history is not None and (self._shares_store or history.kind == "redis"):
                         yield realm_name, channel
         for realm_name, channel in published:
-            if realm_name in hub.realms and receivers(hub.realms[realm_name], channel):
+            if realm_name in hub.realms and subscribers_of(hub.realms[realm_name], channel):
                 yield realm_name, channel
 
     def _create_connector(self, links: RedisTransport, node: NodeServices) -> NodeConnector:
@@ -180,8 +180,8 @@ class RedisService(LeaderlessStatus, NodeService):
             transport = self.worker_transport = RedisWorkerTransport(node.worker.node, links)
         connector = NodeConnector(node, links.node, _random_number(), transport, options, features=(FEATURE,))
         if self._shares_store:
-            connector.migrations.share(self._catch_up)
-        links.use(connector.exchange.peers)
+            connector.migrations.set_catch_up(self._catch_up)
+        links.set_receiver(connector.exchange.peers)
         return connector
 
     def describe_cluster(self) -> ClusterShown:
@@ -231,7 +231,7 @@ class RedisService(LeaderlessStatus, NodeService):
             self._exchange.start()
             self._links.start()
             if not self._shares_store:  # Otherwise ``RedisStateService`` waits for the nodes in its roster.
-                self._exchange.delivery.meeting.begin_with_discovery(
+                self._exchange.remote_nodes.meeting.begin_with_discovery(
                     self._links.discovered_nodes, self._links.is_discovering, self._config.messages.meeting_s
                 )
         if self._shards is not None:

@@ -26,7 +26,7 @@ from relay.compat.registry import BUILTIN_INTEGRATIONS
 from relay.config.registry import ACCOUNT, OutsideService, Registry
 from relay.errors import ConfigError, Unavailable
 from relay.interfaces import IRegistry
-from relay.node.bridges.remote_config import WITH_KEYS, RemoteConfig
+from relay.node.bridges.remote_config import KEY_VALUE_CATALOGS, RemoteConfig
 from relay.node.core import CoreService
 from relay.node.service import NodeService, NodeServices
 from relay.util.reactor_interface import IReactor
@@ -50,22 +50,22 @@ class RegistryService(NodeService):
         self._providers = []
         for service in section.services:
             directory = _directory_for(service, section, catalog)
-            provider = ServiceProvider(service, section, directory, calls_for(service, reactor), reactor)
+            provider = ServiceProvider(service, section, directory, create_service_client(service, reactor), reactor)
             for procedure in service.procedures:
-                if procedure.name in hub.local:
+                if procedure.name in hub.local_providers:
                     raise ConfigError(
                         f"registry.services: {procedure.name} is already provided by a handler or another service"
                     )
-            hub.provide({procedure.name: provider for procedure in service.procedures})
+            hub.add_local_providers({procedure.name: provider for procedure in service.procedures})
             self._providers.append(provider)
         self.collectors = (ServiceCollector(self._providers),)
 
         self._config_poller: Poller | None = None
-        if section.config_key and node.file is not None and node.owns_data:
-            source = RemoteConfig(section, node.config.data, catalog, node.file.reload)  # type: ignore[arg-type]  # checked
-            self._config_poller = Poller(POLLING_DESCRIPTION, source.follow, section.look_s, reactor)
+        if section.config_key and node.config_file is not None and node.owns_data:
+            source = RemoteConfig(section, node.config.data, catalog, node.config_file.reload)  # type: ignore[arg-type]  # checked
+            self._config_poller = Poller(POLLING_DESCRIPTION, source.poll, section.look_s, reactor)
 
-    def nodes(self, name: str) -> IRegistry:
+    def node_discovery(self, name: str) -> IRegistry:
         """Return the discovery backend for the mesh or cluster called ``name``."""
         return CatalogNodeDiscovery(self._section, self._catalog, name, self._reactor)
 
@@ -123,7 +123,7 @@ def catalog_for(section: Registry, reactor: IReactor, account: str = ACCOUNT) ->
         return Kubernetes(section, servers, client.close, Path(account))
     if section.kind == "servicecomb":
         return ServiceComb(section, servers, client.close)
-    return WITH_KEYS[section.kind](section, servers, client.close)
+    return KEY_VALUE_CATALOGS[section.kind](section, servers, client.close)
 
 
 def _directory_for(service: OutsideService, section: Registry, catalog: ServiceCatalog) -> ServiceDirectory:
@@ -134,7 +134,7 @@ def _directory_for(service: OutsideService, section: Registry, catalog: ServiceC
     return catalog
 
 
-def calls_for(service: OutsideService, reactor: IReactor) -> ServiceClient:
+def create_service_client(service: OutsideService, reactor: IReactor) -> ServiceClient:
     """Create the client for an external service. Raise ``ConfigError`` if its CA cannot be loaded."""
     trust = authorities(service.ca, "registry.services.ca")
     if service.protocol == "grpc":
@@ -168,7 +168,7 @@ class ServiceCollector(Collector):
         for provider in self._providers:
             usable = len(provider.instances.usable())
             instances.add_metric([provider.name, "usable"], usable)
-            instances.add_metric([provider.name, "unusable"], len(provider.instances.known) - usable)
+            instances.add_metric([provider.name, "unusable"], len(provider.instances.by_address) - usable)
             for outcome, count in provider.outcomes.items():
                 calls.add_metric([provider.name, outcome], count)
         yield from (instances, calls)

@@ -19,7 +19,7 @@ from twisted.logger import Logger
 from relay.bridges.registries.base import KeyValueCatalog
 from relay.bridges.registries.consul import Consul
 from relay.bridges.registries.etcd import Etcd
-from relay.bridges.registries.http_client import RegistryServers, blocking
+from relay.bridges.registries.http_client import RegistryServers, blocking_sender
 from relay.bridges.registries.nacos import Nacos
 from relay.config import Config
 from relay.config.loader.load import central_copy
@@ -27,11 +27,11 @@ from relay.config.registry import Registry
 from relay.errors import ConfigError, Unavailable
 from relay.node.checks.cluster import check_registry
 from relay.util.atomic_write import PRIVATE_MODE, atomic_write
-from relay.util.coroutines import run
+from relay.util.coroutines import run_eagerly
 
 log = Logger(namespace="relay.registry")
 
-WITH_KEYS: Final[Mapping[str, type[Etcd | Consul | Nacos]]] = {"etcd": Etcd, "consul": Consul, "nacos": Nacos}
+KEY_VALUE_CATALOGS: Final[Mapping[str, type[Etcd | Consul | Nacos]]] = {"etcd": Etcd, "consul": Consul, "nacos": Nacos}
 
 
 class RemoteConfig:
@@ -53,7 +53,7 @@ class RemoteConfig:
         """Whether the key has been fetched before."""
         return self._copy.exists()
 
-    async def follow(self) -> None:
+    async def poll(self) -> None:
         """Fetch the key and apply it, or log an error if it is invalid.
 
         Raise ``Unavailable`` if it cannot be fetched.
@@ -109,12 +109,14 @@ def fetch_at_start(section: Registry, data: str, apply: Callable[[], object]) ->
     for problem in check_registry(Config(registry=section)):
         raise ConfigError(problem)
 
-    catalog = WITH_KEYS[section.kind](section, RegistryServers(section.addresses, blocking(section)), None)
+    catalog = KEY_VALUE_CATALOGS[section.kind](
+        section, RegistryServers(section.addresses, blocking_sender(section)), None
+    )
     remote_config = RemoteConfig(section, data, catalog, apply)
     reason = ""
     for _ in section.addresses:
         try:
-            run(remote_config.refresh())
+            run_eagerly(remote_config.refresh())
         except Unavailable as error:
             reason = f"registry.config_key: {error}"
         except ConfigError as error:

@@ -15,7 +15,7 @@ from relay.config.tracing import Tracing
 from relay.node.bridges.webhooks import WebhookService
 from relay.node.core import CoreService
 from relay.node.service import NodeService, NodeServices
-from relay.util.version import release
+from relay.util.version import installed_version
 
 if TYPE_CHECKING:
     from relay.bridges.otel.exporter import OtlpPipeline
@@ -71,12 +71,12 @@ class TracingService(NodeService):
             self._replace_pipeline(config)
         webhooks = self._node[WebhookService].webhooks
         if webhooks is not None:
-            webhooks.on_post = None if self._recorder is None else self._recorder.posting
+            webhooks.on_post = None if self._recorder is None else self._recorder.start_webhook_span
 
     def _replace_pipeline(self, config: Tracing | None) -> None:
         core = self._node[CoreService]
         if self._recorder is not None:
-            self._recorder.end()
+            self._recorder.uninstall()
             self._closing = [closed for closed in self._closing if not closed.called]
             self._closing.append(self._pipelines[-1].close())
 
@@ -89,9 +89,9 @@ class TracingService(NodeService):
             reactor = self._node.reactor
             worker = self._node.worker
             process = core.node_id if worker is None else f"{core.node_id}.{worker.number}"
-            self._pipelines.append(OtlpPipeline(config, reactor, reactor, process, release()))
+            self._pipelines.append(OtlpPipeline(config, reactor, reactor, process, installed_version()))
             self._recorder = SpanRecorder(config, self._pipelines[-1], core.hub, random.random)
-            self._recorder.begin()
+            self._recorder.install()
 
 
 class SpanCollector(MetricsCollector):

@@ -85,7 +85,7 @@ class WebhookHandoverService(NodeService):
 
     async def _take_over(self, request: tuple[str, str, list[PendingEvent]]) -> None:
         realm, name, events = request
-        if self._node.draining:
+        if self._node.is_draining:
             raise Unavailable("the other nodes are stopping too")
         for sender in self._senders():
             if (sender.config.realm, sender.config.name) == (realm, name):

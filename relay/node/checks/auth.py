@@ -12,7 +12,7 @@ from relay.core.auth.chain import AuthenticatorChain, allows_anonymous, external
 from relay.dialects.registry import PROXY
 from relay.errors import ConfigError
 from relay.node.checks.common import errors_from
-from relay.node.endpoints import endpoint
+from relay.node.endpoints import parse_endpoint
 
 
 def check_anonymous(config: Config) -> Iterator[str]:
@@ -22,12 +22,12 @@ def check_anonymous(config: Config) -> Iterator[str]:
         return
     for index, listener in enumerate(config.listeners):
         try:
-            parsed_address = endpoint(listener.address)
+            parsed_address = parse_endpoint(listener.address)
         except ConfigError:
             continue  # check_listeners reports it
         if listener.anonymous is not None:
             continue  # its own section says who may connect
-        if not parsed_address.local and _may_admit_anonymous(listener):
+        if not parsed_address.is_local and _may_admit_anonymous(listener):
             yield (
                 f"listeners[{index}].address: other machines can reach {listener.address}, and anonymous sessions are "
                 "allowed. Listen on 127.0.0.1, set auth.anonymous.enabled: false, or confirm it with "

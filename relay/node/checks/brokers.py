@@ -10,7 +10,7 @@ from typing import Final
 import msgspec
 
 from relay.bridges.brokers.interfaces import KINDS, BrokerError
-from relay.bridges.brokers.templates import IN_SINKS, IN_SOURCES, Template
+from relay.bridges.brokers.templates import SINK_VARIABLES, SOURCE_VARIABLES, Template
 from relay.config import Config
 from relay.config.addresses import host_and_port
 from relay.config.bridges import Broker, BrokerTls, Route, Sink, Source
@@ -59,7 +59,7 @@ def problems(config: Config) -> Iterator[str]:
 
 def _check_broker(path: str, broker: Broker) -> Iterator[str]:
     kind = KINDS[broker.kind]
-    if find_spec(kind.needs) is None:
+    if find_spec(kind.required_module) is None:
         yield f"{path}: the client for {broker.kind} is not installed; {install_hint(kind.extra)}"
     elif broker.kind == "kafka" and broker.options:
         from relay.bridges.brokers.kafka import options_error
@@ -118,15 +118,15 @@ def _check_route(path: str, route: Route, kind: str) -> Iterator[str]:
     if isinstance(route, Source):
         exclusive_settings = ("channel", "queue", "user")
         checks |= dict.fromkeys(
-            ("channel", "queue", "route"), lambda text: _check_unreserved_name(_expand_example(text, IN_SOURCES))
+            ("channel", "queue", "route"), lambda text: _check_unreserved_name(_expand_example(text, SOURCE_VARIABLES))
         )
-        checks["user"] = lambda text: _expand_example(text, IN_SOURCES)
+        checks["user"] = lambda text: _expand_example(text, SOURCE_VARIABLES)
         yield from _check_source(path, route, kind)
     else:
         assert isinstance(route, Sink)
         exclusive_settings = ("channel", "queue", "events")
         checks |= {"channel": check_pattern, "queue": _check_unreserved_name}
-        checks |= dict.fromkeys(("topic", "key"), lambda text: _expand_example(text, IN_SINKS))
+        checks |= dict.fromkeys(("topic", "key"), lambda text: _expand_example(text, SINK_VARIABLES))
         yield from _check_sink(path, route)
 
     if sum(bool(getattr(route, setting)) for setting in exclusive_settings) != 1:
@@ -154,7 +154,7 @@ def _check_sink(path: str, sink: Sink) -> Iterator[str]:
         yield f"{path}.headers: applies only to a channel or queue, not to events"
     for header, template in sink.headers.items():
         try:
-            _expand_example(template, IN_SINKS)
+            _expand_example(template, SINK_VARIABLES)
         except RelayError as error:
             yield f"{path}.headers.{header}: {error}"
     for event in sink.events.keys() - set(OCCURRENCES):

@@ -16,7 +16,7 @@ from relay.config.listener import EXTERNAL
 from relay.config.mesh import MULTICAST, Mesh
 from relay.config.registry import REGISTRY, SERVICE_PATTERN, Registry
 from relay.errors import BadName, ConfigError
-from relay.node.endpoints import endpoint
+from relay.node.endpoints import parse_endpoint
 from relay.util.extras import install_hint
 from relay.wire.names import check_name
 
@@ -34,14 +34,14 @@ def check_cluster(config: Config) -> Iterator[str]:
 
     listen = cluster.listen or ANY_PORT
     try:
-        is_local = endpoint(listen).local
+        is_local = parse_endpoint(listen).is_local
     except ConfigError as error:
         yield f"cluster.listen: {error}"
         is_local = True
     else:
         if listen == EXTERNAL:
             yield "cluster.listen: only a listener can be external; write an endpoint such as tcp:7400"
-        elif (cluster.is_member or cluster.find) and endpoint(listen).kind not in ("tcp", "tcp6"):
+        elif (cluster.is_member or cluster.find) and parse_endpoint(listen).kind not in ("tcp", "tcp6"):
             yield f"cluster.listen: with cluster.find expected a TCP endpoint such as tcp:7400, got {listen}"
 
     if not is_local and not cluster.secret and not cluster.token:
@@ -122,7 +122,7 @@ def check_mesh(config: Config) -> Iterator[str]:
 
     if mesh.listen:
         try:
-            if endpoint(mesh.listen).kind not in ("tcp", "tcp6"):
+            if parse_endpoint(mesh.listen).kind not in ("tcp", "tcp6"):
                 yield f"mesh.listen: expected a TCP endpoint such as tcp:7400, got {mesh.listen}"
         except ConfigError as error:
             yield f"mesh.listen: {error}"

@@ -12,7 +12,7 @@ from relay.errors import ConfigError
 HTTP_URL: Final = re.compile(r"https?://[A-Za-z0-9._:\[\]-]+([/?][!-~]*)?")
 
 
-def bad_url(url: str) -> str:
+def describe_bad_url(url: str) -> str:
     """Return the error message for an invalid URL.
 
     The message is logged, so it does not quote the URL if the URL may contain a password.

@@ -91,7 +91,7 @@ def _check_proxy(config: Config) -> Iterator[str]:
     if config.proxy != Proxy():
         from relay.nat.proxy import validation
 
-        yield from (f"proxy.{problem}" for problem in validation.of_section(config.proxy))
+        yield from (f"proxy.{problem}" for problem in validation.section_problems(config.proxy))
 
 
 def _check_integrations(config: Config) -> Iterator[str]:

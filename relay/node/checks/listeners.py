@@ -18,7 +18,7 @@ from relay.config.udp import Udp
 from relay.dialects.registry import ADMIN, GRPC, MQTT, PROXY, RELAY, conflicts, on_streams, on_websocket
 from relay.errors import BadName, ConfigError
 from relay.node.checks.common import errors_from, has_duplicates
-from relay.node.endpoints import endpoint
+from relay.node.endpoints import parse_endpoint
 from relay.protocols.tls import context_of
 from relay.util.extras import install_hint
 from relay.wire.names import check_name
@@ -50,7 +50,7 @@ def check_listeners(config: Config) -> Iterator[str]:
             yield f"{path}.name: {label!r} is the name of listeners[{first_index}] too"
 
         try:
-            address = endpoint(listener.address)
+            address = parse_endpoint(listener.address)
         except ConfigError as error:
             yield f"{path}.address: {error}"
             continue

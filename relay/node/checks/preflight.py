@@ -18,7 +18,7 @@ import msgspec
 from relay.config import Config, Listener
 from relay.config.addresses import PORT_MAX
 from relay.errors import ConfigError
-from relay.node.endpoints import endpoint
+from relay.node.endpoints import parse_endpoint
 from relay.protocols.listener import describe_bind_error, endpoint_words
 
 TRIES_MAX: Final = 100
@@ -60,7 +60,7 @@ def _find_listener(config: Config, name: str) -> int | None:
 
 
 def _port(listener: Listener) -> str:
-    return endpoint(listener.address).options.get("port", "")
+    return parse_endpoint(listener.address).options.get("port", "")
 
 
 def _with_port(address: str, port: str) -> str:
@@ -78,7 +78,7 @@ def _with_port(address: str, port: str) -> str:
 # --- ports ----------------------------------------------------------------------------------------------------------
 
 
-def ports(config: Config) -> Iterator[str]:
+def check_ports(config: Config) -> Iterator[str]:
     """Yield a message for each address that this user cannot bind.
 
     Ports that are already in use are reported first, together with free ports to use instead.
@@ -123,7 +123,7 @@ def ports(config: Config) -> Iterator[str]:
 
 def _try_bind(listener: Listener, port: int) -> OSError | None:
     """Try to bind the listener to ``port``, and return the error if that fails."""
-    address = endpoint(listener.address)
+    address = parse_endpoint(listener.address)
     interface = "127.0.0.1" if address.interface == "localhost" else address.interface
     family = socket.AF_INET6 if address.kind == "tcp6" or ":" in interface else socket.AF_INET
     is_udp = address.kind == "udp"

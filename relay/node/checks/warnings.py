@@ -16,19 +16,19 @@ from relay.core.auth.chain import (
     IF_ALONE,
     KINDS,
     allows_anonymous,
-    anonymous_on,
+    anonymous_settings_for,
     credential_settings,
     external_credential_setting,
 )
 from relay.errors import ConfigError
 from relay.node.checks.patterns import foreign_wildcards
 from relay.node.checks.per_node import per_node_warnings
-from relay.node.endpoints import endpoint
+from relay.node.endpoints import parse_endpoint
 
 log = Logger(namespace="relay.node.advice")
 
 
-def advise(config: Config, path: str | None = None) -> None:
+def log_config_notes(config: Config, path: str | None = None) -> None:
     """Log the warnings and hints about ``config``, and about the file at ``path`` from which it was read."""
     try:
         for text in file_notes(path) if path else ():
@@ -56,7 +56,7 @@ def notes(config: Config) -> Iterator[tuple[str, bool]]:
         yield text, True
 
     # If every client must authenticate, only ``/metrics`` is exposed.
-    has_anonymous_access = any(anonymous_on(config, listener).enabled for listener in config.listeners)
+    has_anonymous_access = any(anonymous_settings_for(config, listener).enabled for listener in config.listeners)
     for text in _local_proxy_warnings(config):
         yield text, has_anonymous_access
 
@@ -87,7 +87,7 @@ def anonymous_name_warnings(config: Config, authenticator: str) -> Iterator[str]
 
     There is no warning for a listener on which the ``names`` setting is set explicitly.
     """
-    settings = {listener.label: anonymous_on(config, listener) for listener in config.listeners}
+    settings = {listener.label: anonymous_settings_for(config, listener) for listener in config.listeners}
     affected = [label for label, anonymous in settings.items() if anonymous.enabled and anonymous.names is None]
     if affected:
         yield (
@@ -115,7 +115,7 @@ def _local_proxy_warnings(config: Config) -> Iterator[str]:
     exposed = [
         listener.label
         for listener in config.listeners
-        if _may_be_proxied(listener, anonymous_on(config, listener).enabled)
+        if _may_be_proxied(listener, anonymous_settings_for(config, listener).enabled)
     ]
     if _auth_settings(config) and exposed:
         yield (
@@ -137,4 +137,4 @@ def _may_be_proxied(listener: Listener, anonymous: bool) -> bool:
     serves_http = not {"http", "websocket", "admin"}.isdisjoint(listener.protocols)
     if listener.transport != "stream" or not (anonymous or serves_http):
         return False
-    return endpoint(listener.address).local and not (listener.proxies.trusted or listener.proxy_protocol)
+    return parse_endpoint(listener.address).is_local and not (listener.proxies.trusted or listener.proxy_protocol)

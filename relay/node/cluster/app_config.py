@@ -171,7 +171,7 @@ class AppConfig:
         """Return the current entry, or raise ``NotFound``."""
         name = request.name
         key = await _authorized_key(ctx, name, "subscribe")
-        await self._keys.barrier()
+        await self._keys.read_barrier()
         if not self._revision(key):
             raise errors.NotFound(f"there is no configuration {name}")
         return self._describe(key, name)
@@ -184,7 +184,7 @@ class AppConfig:
         if not self._is_listening:  # all clients share one watcher, because a node has a limited number
             self._keys.listen(KEYS, self._keys_changed)
             self._is_listening = True
-        await self._keys.barrier()
+        await self._keys.read_barrier()
 
         while True:
             await _authorized_key(ctx, name, "subscribe")  # permissions may have changed

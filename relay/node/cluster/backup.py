@@ -28,7 +28,7 @@ from relay.cluster.kv.internal_keys import describes_cluster
 from relay.cluster.kv.state import RESERVED, KeyValueState
 from relay.interfaces.backup_records import KeyRecord, Origin, Record
 from relay.store.backup_file import encode_backup
-from relay.store.sqlite.checkpoint import log_bytes
+from relay.store.sqlite.checkpoint import wal_size
 from relay.store.sqlite.tools.records import StoreRecords
 
 if TYPE_CHECKING:
@@ -65,7 +65,7 @@ def key_records(state: KeyValueState) -> list[KeyRecord]:
     ]
 
 
-def origin_of(keys: Sequence[KeyRecord], stores: Sequence[StoreRecords], cluster: str, now_s: float) -> Origin:
+def create_origin(keys: Sequence[KeyRecord], stores: Sequence[StoreRecords], cluster: str, now_s: float) -> Origin:
     """Describe a new backup of ``keys`` and ``stores``."""
     size = sum(len(record.key) + len(record.value) for record in keys)
     size += sum(store.size() for store in stores)
@@ -73,7 +73,7 @@ def origin_of(keys: Sequence[KeyRecord], stores: Sequence[StoreRecords], cluster
     return Origin(secrets.randbits(62), size, queue_floor, cluster, int(now_s * 1000))
 
 
-def records_of(keys: Sequence[KeyRecord], stores: Sequence[StoreRecords]) -> Iterator[Record]:
+def iter_backup_records(keys: Sequence[KeyRecord], stores: Sequence[StoreRecords]) -> Iterator[Record]:
     """Yield a backup's records.
 
     Keys come first, because they include the revoked tokens, which a restore should apply as early as possible.
@@ -95,11 +95,11 @@ class BackupStream:
     ) -> None:
         with ExitStack() as opened:
             stores = [opened.enter_context(closing(StoreRecords(path))) for path in paths]
-            self.origin = origin_of(keys, stores, cluster, now_s)
+            self.origin = create_origin(keys, stores, cluster, now_s)
             self._resources = opened.pop_all()
         self._paths = paths
         self._log_bytes_max = log_bytes_max
-        self._frames = encode_backup(self.origin, records_of(keys, stores))
+        self._frames = encode_backup(self.origin, iter_backup_records(keys, stores))
         self._buffer = bytearray()
         self._offset = 0
         self._lock = Lock()
@@ -109,7 +109,7 @@ class BackupStream:
         with self._lock:
             if offset != self._offset:
                 raise errors.Conflict(f"the backup continues at byte {self._offset}, not {offset}; start it again")
-            if sum(map(log_bytes, self._paths)) > self._log_bytes_max:
+            if sum(map(wal_size, self._paths)) > self._log_bytes_max:
                 raise errors.LimitExceeded(
                     f"the node's SQLite logs have grown beyond {self._log_bytes_max} bytes during the backup; write "
                     "it to a faster disk, or raise --log-bytes-max"
@@ -176,7 +176,7 @@ class BackupProcedures:
         try:
             paths = await self._get_store_paths(stale)
             if not stale:
-                await self._keys.barrier()
+                await self._keys.read_barrier()
             state = self._keys.state
             local_only = [record for record in self._local_keys() if state.keys.get(record.key) is None]
             keys = key_records(state) + local_only

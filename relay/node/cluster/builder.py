@@ -49,7 +49,7 @@ An entry stays cached for between one and two intervals, which is normally enoug
 EXIT_STATUS_REFUSED: Final = 1
 
 
-def new_member(config: Cluster, data: Path) -> tuple[Cluster, Path]:
+def prepare_member(config: Cluster, data: Path) -> tuple[Cluster, Path]:
     """Prepare a non-voting member for this run.
 
     Returns:

@@ -33,8 +33,8 @@ from relay.cluster.coordination.procedures import as_deferred
 from relay.cluster.feature_level import LEVEL_1, FeatureLevel
 from relay.cluster.kv.commands import Compare, Put, Txn
 from relay.cluster.kv.internal_keys import describes_cluster
-from relay.cluster.slots.batching import PIECE_BYTES, split_by_size
-from relay.cluster.slots.import_plan import PlannedImport, planned, put_plan, unfinished
+from relay.cluster.slots.batching import COMMAND_BYTES_MAX, split_by_size
+from relay.cluster.slots.import_plan import PlannedImport, planned_imports, put_plan, unfinished_imports
 from relay.cluster.slots.manager import SlotGroup, SlotManager
 from relay.core.sessions import positions
 from relay.errors import RelayError
@@ -90,7 +90,7 @@ class DataImport:
         self._slots = slots
         self._clock = clock
         self._in_thread = in_thread
-        self._piece_bytes = min(PIECE_BYTES, command_bytes_max // 2)
+        self._piece_bytes = min(COMMAND_BYTES_MAX, command_bytes_max // 2)
         self._keys: KeyValueClient | None = None
         self._task: Deferred[None] | None = None
         self._stopped = False
@@ -116,14 +116,14 @@ class DataImport:
     def problems(self) -> Iterator[Problem]:
         """Yield a problem while the cluster is waiting for an import, or while this node's own import is unfinished."""
         suffix = f"; {self._blocked_reason}" if self._blocked_reason else ""
-        if self._keys is not None and self._slots.importing:
-            node, state = next(iter(unfinished(self._keys).items()), (0, None))
+        if self._keys is not None and self._slots.is_importing:
+            node, state = next(iter(unfinished_imports(self._keys).items()), (0, None))
             progress = "the import is finishing" if state is None else f"node {node} has imported {state.percent}%"
             message = f"histories and queues are unavailable until the cluster has imported its data: {progress}"
             yield Problem("import", message + suffix, unready=True)
         elif self.staged is not None:
             message = f"{self._percent}% of {self.staged.path} has been imported into the cluster"
-            yield Problem("import", message + suffix, unready=not self._slots.serving)
+            yield Problem("import", message + suffix, unready=not self._slots.is_serving)
 
     async def _run(self, keys: KeyValueClient, level: FeatureLevel, own_keys: Sequence[KeyRecord]) -> None:
         if own_keys:
@@ -133,14 +133,14 @@ class DataImport:
         slots = self._slots
         staged = self.staged
         await self._wait_until(lambda: slots.by_number)
-        if staged is None and node not in unfinished(keys):
+        if staged is None and node not in unfinished_imports(keys):
             return
 
-        await self._retry(keys.barrier)  # after a restart, the local state may not show how far the import got
-        plan = planned(keys).get(node)
+        await self._retry(keys.read_barrier)  # after a restart, the local state may not show how far the import got
+        plan = planned_imports(keys).get(node)
         origin: Origin | None = None if staged is None else await self._in_thread(staged.origin)
         if plan is not None and not plan.finished:
-            await self._wait_until(lambda: next(iter(unfinished(keys)), node) == node)
+            await self._wait_until(lambda: next(iter(unfinished_imports(keys)), node) == node)
             if staged is None or origin is None:
                 log.warn("the data that this node was to import has been removed; the cluster starts without the rest")
             else:
@@ -153,7 +153,7 @@ class DataImport:
                     "a backup can only be restored into a new cluster; delete it and restart the node"
                 )
                 return
-            await self._wait_until(lambda: slots.serving)
+            await self._wait_until(lambda: slots.is_serving)
             await self._import(keys, level, staged, origin, None)
 
         if staged is not None:
@@ -208,7 +208,7 @@ class DataImport:
             if isinstance(record, KeyRecord):
                 key_records.append(record)
                 continue
-            slot = self._slots.owner(*_routing_key(record))
+            slot = self._slots.running_group_for(*_routing_key(record))
             if position > stored[slot.number]:
                 by_slot.setdefault(slot, []).append(((position, record), size))
 
@@ -241,7 +241,7 @@ class DataImport:
                 await keys.execute(Txn(puts, compare=absent))
 
         sized = [(record, 2 * len(encode(record))) for record in records if not describes_cluster(record.key)]
-        await self._retry(keys.barrier)
+        await self._retry(keys.read_barrier)
         for piece in split_by_size(sized, self._piece_bytes):
             await self._retry(partial(put, piece))
 
@@ -319,7 +319,7 @@ def _with_new_epochs(records: Iterable[Record], nonce: int) -> Iterator[Record]:
             histories[record.realm, record.name, record.epoch] = epoch, record.last
             record.epoch = epoch
         elif isinstance(record, SessionRecord) and record.parts:
-            record.parts = positions.renewed(record.parts, partial(successor, record.owner[1]))
+            record.parts = positions.rebase_positions(record.parts, partial(successor, record.owner[1]))
         elif isinstance(record, QueueRecord) and not record.rows:  # only the final record has no rows
             record.last += NUMBERS_SKIPPED
         yield record

@@ -11,7 +11,7 @@ from relay.interfaces import IRegistry
 from relay.node.service import NodeServices
 
 
-def registries(node: NodeServices, section: Mesh | Cluster) -> list[IRegistry]:
+def create_discovery_backends(node: NodeServices, section: Mesh | Cluster) -> list[IRegistry]:
     """Return the multicast, registry and DNS backends through which ``node`` finds peers and announces itself."""
     backends: list[IRegistry] = []
     section_name = type(section).__name__.lower()
@@ -27,7 +27,7 @@ def registries(node: NodeServices, section: Mesh | Cluster) -> list[IRegistry]:
     if REGISTRY in section.find:
         from relay.node.bridges.registry import RegistryService  # only needed with a registry
 
-        backends.append(node[RegistryService].nodes(section.name))
+        backends.append(node[RegistryService].node_discovery(section.name))
 
     dns_names = [host_and_port(source) for source in section.find if source not in (MULTICAST, REGISTRY)]
     if dns_names:

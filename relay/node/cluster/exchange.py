@@ -61,7 +61,7 @@ class NodeConnector:
         )
         self._shared_tables = shared_tables
         self._features = features
-        self._history_gaps = LinkGaps(self.exchange, hub.wall) if has_separate_stores(node.config) else None
+        self._history_gaps = LinkGaps(self.exchange, hub.unix_time) if has_separate_stores(node.config) else None
 
         self._requests = PeerRpc(self.exchange, hub.wheel)
         core.sessions.memberships.serve(self._requests)
@@ -71,8 +71,8 @@ class NodeConnector:
         """Return ``collaborators``, the core's dependencies, extended with the objects that reach the other nodes."""
         return attrs.evolve(
             collaborators,
-            directory=self.exchange.announcements,
-            remote_nodes=self.exchange.delivery,
+            directory=self.exchange.announcer,
+            remote_nodes=self.exchange.remote_nodes,
             migrations=self.migrations,
             shared_tables=self._shared_tables,
             peer_requests=self._requests,

@@ -16,7 +16,7 @@ from collections.abc import Callable, Collection, Iterator
 from functools import partial
 from typing import TYPE_CHECKING
 
-from relay.cluster.slots.membership import FIRST
+from relay.cluster.slots.membership import REFERENCE_GROUP
 from relay.config.cluster import MEMBERS
 from relay.interfaces.problems import Problem
 from relay.util.node_ids import NodeId
@@ -68,12 +68,12 @@ class ClusterHealth:
         groups = self._get_groups()
         now = self._now_s()
         if groups is None:
-            leaderless = [FIRST]
+            leaderless = [REFERENCE_GROUP]
         else:
             leaderless = [group.number for group in groups.groups.values() if not group.leader]
         self._leaderless_since = {number: self._leaderless_since.get(number, now) for number in leaderless}
 
-        if groups is not None and self._is_member(groups.groups[FIRST]):
+        if groups is not None and self._is_member(groups.groups[REFERENCE_GROUP]):
             self._was_member = True
 
         without_majority = self._leaderless_groups()
@@ -91,9 +91,9 @@ class ClusterHealth:
             if self._leaderless_groups():
                 message = "the cluster has not bootstrapped; start all founding voters, and check their links"
                 yield Problem("majority", message, unready=True)
-        elif not self._is_member(groups.groups[FIRST]):
+        elif not self._is_member(groups.groups[REFERENCE_GROUP]):
             yield self._membership_problem()
-        elif groups.groups[FIRST].forked:  # the slot groups report this themselves, and are rebuilt
+        elif groups.groups[REFERENCE_GROUP].forked:  # the slot groups report this themselves, and are rebuilt
             message = (
                 "the key-value store has writes that the leader lacks, which happens if another node was started from "
                 "an old copy of its data; replace this node"
@@ -105,7 +105,7 @@ class ClusterHealth:
                 "rejected; check that the other voters are running and reachable, and that this node was not removed"
             )
             yield Problem("majority", message, unready=True)
-        elif not self._has_caught_up() and self._reaches_majority(groups.groups[FIRST]):
+        elif not self._has_caught_up() and self._reaches_majority(groups.groups[REFERENCE_GROUP]):
             message = "histories and queues are still catching up with the other nodes; wait before you stop any node"
             yield Problem("catching-up", message, unready=True)
 
@@ -140,7 +140,7 @@ class ClusterHealth:
     def _has_caught_up(self) -> bool:
         if self._slots is None:
             return True
-        return bool(self._slots.table) and all(slot.caught_up for slot in self._slots)
+        return bool(self._slots.group_numbers) and all(slot.caught_up for slot in self._slots)
 
     def _reaches_majority(self, group: RaftGroup) -> bool:
         if group.leader:

@@ -19,7 +19,7 @@ from relay.cluster.routing.peers import options_for
 from relay.cluster.routing.startup_sync import DISCOVERY_S
 from relay.core.collaborators import HubCollaborators
 from relay.errors import ConfigError
-from relay.node.cluster.discovery import registries
+from relay.node.cluster.discovery import create_discovery_backends
 from relay.node.cluster.exchange import NodeConnector
 from relay.node.cluster.metrics import MessageCollector, RouteCollector
 from relay.node.cluster.status import MeshStatus
@@ -48,7 +48,7 @@ class MeshService(NodeService):
             section.name,
             str(section.secret).encode(),
             number,
-            registries(node, section),
+            create_discovery_backends(node, section),
             node.reactor,
             random.random,
             os.urandom,
@@ -66,7 +66,7 @@ class MeshService(NodeService):
             address=mesh.links.address_of,
             forwarded_bytes_max=options.queue_bytes_max,
             role=HUB if section.hub else 0,
-            on_paths=mesh.finder.learn,
+            on_paths=mesh.finder.paths_changed,
         )
 
         self._connector = NodeConnector(node, number, number, routes, options)
@@ -88,7 +88,7 @@ class MeshService(NodeService):
 
         finder = self._mesh.finder
         discovery_ends_s = self._reactor.seconds() + DISCOVERY_S
-        self._exchange.delivery.meeting.begin_with_discovery(
+        self._exchange.remote_nodes.meeting.begin_with_discovery(
             finder.discovered_nodes,
             lambda: finder.is_probing or self._reactor.seconds() < discovery_ends_s,
             self._section.messages.meeting_s,

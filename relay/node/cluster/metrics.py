@@ -48,7 +48,7 @@ ByPeer = type[CounterMetricFamily] | type[GaugeMetricFamily]
 BY_PEER: Final[tuple[tuple[ByPeer, str, str, Callable[[PeerNode], int]], ...]] = (
     (CounterMetricFamily, "sent", "Records sent to a peer: events, pushes, requests.", lambda peer: peer.sent),
     (CounterMetricFamily, "dropped", "Messages dropped because the link was full.", lambda peer: peer.dropped),
-    (GaugeMetricFamily, "names", "Channels and users that a peer has.", lambda peer: len(peer.interest.bits)),
+    (GaugeMetricFamily, "names", "Channels and users that a peer has.", lambda peer: len(peer.interest.flags_by_key)),
 )
 
 
@@ -124,7 +124,11 @@ class ClusterCollector(Collector):
         for name, text, value in (
             ("relay_cluster_elections", "Elections that this node started.", counters.elections),
             ("relay_cluster_leader_changes", "Leader changes in this node's Raft groups.", counters.leader_changes),
-            ("relay_cluster_unknown_groups", "Frames for groups that this node lacks.", groups.inbound.unknown),
+            (
+                "relay_cluster_unknown_groups",
+                "Frames for groups that this node lacks.",
+                groups.inbound.unknown_group_count,
+            ),
         ):
             yield CounterMetricFamily(name, text, value=value)
         yield _labelled_counter(
@@ -142,9 +146,9 @@ class ClusterCollector(Collector):
             "Snapshots that failed.",
             "what",
             {
-                "taken": counters.snapshots_untaken,
-                "sent": counters.snapshots_unsent,
-                "received": counters.snapshots_unreceived,
+                "taken": counters.snapshot_take_failures,
+                "sent": counters.snapshot_send_failures,
+                "received": counters.snapshot_receive_failures,
             },
         )
 
@@ -260,10 +264,10 @@ class MessageCollector(Collector):
 
         by_node: dict[str, list[PeerNode]] = {}  # a node's workers are reported as one peer
         for process in sorted(peers.all, key=lambda process: process.node):
-            if node_of(process.node) != node_of(exchange.delivery.node):
+            if node_of(process.node) != node_of(exchange.remote_nodes.node):
                 by_node.setdefault(str(node_of(process.node)), []).append(process)
         for peer, (primary, *_) in by_node.items():
-            up.add_metric([peer], int(bool(primary.interest.bit & peers.usable)))
+            up.add_metric([peer], int(bool(primary.interest.bit & peers.usable_mask)))
             waiting.add_metric([peer], peers.batcher.waiting_bytes(primary))
         yield from (up, waiting)
 
@@ -273,8 +277,8 @@ class MessageCollector(Collector):
                 family.add_metric([peer], sum(map(get_value, processes)))
             yield family
 
-        queries = exchange.delivery.queries
-        arrivals = exchange.arrivals
+        queries = exchange.remote_nodes.queries
+        arrivals = exchange.inbound
         yield GaugeMetricFamily(
             "relay_cluster_messages_unanswered", "Messages whose receivers are being counted.", value=len(queries)
         )
@@ -283,7 +287,7 @@ class MessageCollector(Collector):
             (
                 "paced",
                 "How often a full link paused reading from a client.",
-                exchange.delivery.backpressure.pause_count,
+                exchange.remote_nodes.backpressure.pause_count,
             ),
             ("failed", "Messages of other nodes that could not be delivered.", arrivals.failed),
         ):
@@ -330,7 +334,7 @@ class RouteCollector(Collector):
         yield forwarded
 
 
-def collector(service: ClusterService) -> ClusterCollector:
+def create_cluster_collector(service: ClusterService) -> ClusterCollector:
     """Create the collector for a node's cluster service."""
     from relay.store.wal.log import WriteAheadLog  # imported lazily: nodes without Raft use this module too
 

@@ -21,16 +21,16 @@ from pathlib import Path
 from typing import Any, Final
 
 from relay.cluster import identity
-from relay.cluster.coordination.service import GROUP
+from relay.cluster.coordination.service import KV_GROUP
 from relay.cluster.kv.machine import KeyValueMachine
 from relay.cluster.multiraft.interfaces import RaftStores
-from relay.cluster.multiraft.startup import MARKER, begin, prepare
+from relay.cluster.multiraft.startup import MARKER_GROUP, prepare_log, restore_group
 from relay.cluster.raft.types import ENTRY_NORMAL, Entry
 from relay.cluster.slots.state_machine import SlotMachine
 from relay.config.store import Store
 from relay.errors import ConfigError
 from relay.interfaces.backup_records import Origin
-from relay.node.cluster.backup import key_records, origin_of, records_of
+from relay.node.cluster.backup import create_origin, iter_backup_records, key_records
 from relay.node.cluster.builder import LOG_DIRECTORY, SNAPSHOT_DIRECTORY
 from relay.node.data_layout import (
     CLUSTER_DIRECTORY,
@@ -39,13 +39,13 @@ from relay.node.data_layout import (
     has_replicated_data,
     slots_directory,
 )
-from relay.store.backup_file import Contents, encode_backup, replacing, verify
+from relay.store.backup_file import Contents, encode_backup, open_for_replacement, verify
 from relay.store.filesystem import OsFileSystem
 from relay.store.snapshots import SnapshotStore
 from relay.store.sqlite.replica.store import SqliteReplica
-from relay.store.sqlite.tools.export import RESTORE, StagedData, held_by
+from relay.store.sqlite.tools.export import RESTORE, StagedData, count_histories_and_queues
 from relay.store.sqlite.tools.records import StoreRecords
-from relay.store.sqlite.tools.replace import free_name
+from relay.store.sqlite.tools.replace import unused_path
 from relay.store.wal.log import WriteAheadLog
 from relay.store.wal.writer import GroupWrite
 
@@ -68,7 +68,11 @@ def stage_backup(backup: str, data: str, progress: Progress) -> tuple[Origin, Co
     directory = slots_directory(data)
     size = os.path.getsize(backup)
     store_path = os.path.join(data, Store().file)
-    if (directory.parent / identity.FILE).exists() or has_replicated_data(data) or held_by(store_path) != (0, 0):
+    if (
+        (directory.parent / identity.FILE).exists()
+        or has_replicated_data(data)
+        or count_histories_and_queues(store_path) != (0, 0)
+    ):
         raise ConfigError(
             f"{data} already holds data, and a backup can only be restored into a new cluster; stop all nodes and give "
             "each an empty data directory"
@@ -77,7 +81,7 @@ def stage_backup(backup: str, data: str, progress: Progress) -> tuple[Origin, Co
     verify(backup, lambda done: progress("verifying", done, size))
     Path(data).mkdir(parents=True, exist_ok=True, mode=0o700)
     OsFileSystem().make_directory(str(directory))
-    with open(backup, "rb") as source, replacing(str(directory / RESTORE)) as copy:
+    with open(backup, "rb") as source, open_for_replacement(str(directory / RESTORE)) as copy:
         while chunk := source.read(COPY_BYTES):
             copy.write(chunk)
             progress("copying", copy.tell(), size)
@@ -107,7 +111,7 @@ def recover(data: str, progress: Progress) -> tuple[Contents, Path | None]:
         _, contents = verify(str(staged), lambda done: progress("verifying", done, staged.stat().st_size))
 
         if old_directory.exists():
-            saved_as = Path(free_name(f"{old_directory}{REPLACED_SUFFIX}"))
+            saved_as = Path(unused_path(f"{old_directory}{REPLACED_SUFFIX}"))
             files.rename(str(old_directory), str(saved_as))
         files.rename(str(new_directory), str(old_directory))
         files.sync_directory(data)
@@ -145,7 +149,7 @@ def _write_backup(directory: Path, stores: RaftStores, target: Path, progress: P
     """
     assert isinstance(stores.log, WriteAheadLog)
     machine = KeyValueMachine()
-    for entries in _replay(stores, GROUP, machine):
+    for entries in _replay(stores, KV_GROUP, machine):
         machine.apply(entries)
     keys = key_records(machine.state)
 
@@ -153,7 +157,7 @@ def _write_backup(directory: Path, stores: RaftStores, target: Path, progress: P
     scratch.mkdir(mode=0o700)
     # A damaged replica may have been deleted, so also include the groups that appear only in the Raft log.
     numbers = {int(database.stem) for database in (directory / SLOTS_DIRECTORY).glob("*.db") if database.stem.isdigit()}
-    numbers |= {number for number in stores.log.table.numbers() if GROUP < number < MARKER}
+    numbers |= {number for number in stores.log.table.numbers() if KV_GROUP < number < MARKER_GROUP}
     with ExitStack() as opened:
         copies = []
         for done, number in enumerate(sorted(numbers)):
@@ -162,9 +166,9 @@ def _write_backup(directory: Path, stores: RaftStores, target: Path, progress: P
             copies.append(opened.enter_context(closing(StoreRecords(path))))
 
         name = json.loads((directory / identity.FILE).read_text("utf-8"))["cluster"]
-        origin = origin_of(keys, copies, name, time.time())
-        with replacing(str(target)) as file:
-            for frame in encode_backup(origin, records_of(keys, copies)):
+        origin = create_origin(keys, copies, name, time.time())
+        with open_for_replacement(str(target)) as file:
+            for frame in encode_backup(origin, iter_backup_records(keys, copies)):
                 file.write(frame)
                 progress("exporting", file.tell(), origin.size)
     shutil.rmtree(scratch)
@@ -198,8 +202,8 @@ def _replay(stores: RaftStores, number: int, machine: Any) -> Iterator[list[Entr
 
     Entries that are not known to be committed are included, because the leader may have acknowledged them.
     """
-    superseded = bool(prepare(stores, number, ()))  # the log ends before a snapshot that has just been received
-    index = begin(stores, number, machine).applied + 1
+    superseded = bool(prepare_log(stores, number, ()))  # the log ends before a snapshot that has just been received
+    index = restore_group(stores, number, machine).applied + 1
     log = stores.log.group(number)
     while not superseded and index <= log.last_index():
         entries = log.entries(index, log.last_index() + 1, REPLAY_BYTES)

@@ -18,7 +18,7 @@ from relay.admin.handlers.cluster import Change
 from relay.admin.schema.cluster import ClusterShown, MembersChanged
 from relay.cluster.coordination.procedures import as_deferred
 from relay.cluster.coordination.raft_elections import RaftElections
-from relay.cluster.coordination.service import NOT_YET, CoordinationService
+from relay.cluster.coordination.service import NOT_STARTED, CoordinationService
 from relay.cluster.coordination.shared_tables import ReplicatedTables
 from relay.cluster.feature_level import LevelNegotiation
 from relay.cluster.membership.dynamic_members import has_joined
@@ -43,11 +43,11 @@ from relay.node.auth import AuthService
 from relay.node.cluster.app_config import PREFIX, AppConfig
 from relay.node.cluster.backup import PREFIX as BACKUP_PREFIX
 from relay.node.cluster.backup import BackupProcedures
-from relay.node.cluster.builder import make_cluster, new_member
-from relay.node.cluster.discovery import registries
+from relay.node.cluster.builder import make_cluster, prepare_member
+from relay.node.cluster.discovery import create_discovery_backends
 from relay.node.cluster.exchange import NodeConnector
 from relay.node.cluster.health import ClusterHealth
-from relay.node.cluster.metrics import MessageCollector, RouteCollector, collector
+from relay.node.cluster.metrics import MessageCollector, RouteCollector, create_cluster_collector
 from relay.node.cluster.shared_tables import SharedTableSync
 from relay.node.cluster.slot_stores import SlotStores
 from relay.node.cluster.status import describe_raft_cluster
@@ -90,7 +90,7 @@ class ClusterNodeService(NodeService):
         assert section is not None
         data = Path(config.data)
         if section.is_member:
-            section, data = new_member(section, data)
+            section, data = prepare_member(section, data)
 
         hub = core.hub
         self._core = core
@@ -102,9 +102,10 @@ class ClusterNodeService(NodeService):
         shared = self.shared = ReplicatedTables(reactor, self._tables.tables)
         coordination = self._coordination = CoordinationService(section, hub, shared)
         self._guards = {
-            prefix: SystemProcedureGuard(prefix, section.api == "local", NOT_YET) for prefix in (PREFIX, BACKUP_PREFIX)
+            prefix: SystemProcedureGuard(prefix, section.api == "local", NOT_STARTED)
+            for prefix in (PREFIX, BACKUP_PREFIX)
         }
-        hub.guards |= self._guards
+        hub.system_procedure_guards |= self._guards
         self._backups: BackupProcedures | None = None
 
         options = message_options(config)
@@ -115,7 +116,7 @@ class ClusterNodeService(NodeService):
             coordination.machines,
             self._groups_started,
             options,
-            registries(node, section),
+            create_discovery_backends(node, section),
             core.cluster_clock,
         )
         self.level = self._service.level
@@ -135,7 +136,7 @@ class ClusterNodeService(NodeService):
             reactor,
             address=links.address_of,
             forwarded_bytes_max=options.queue_bytes_max,
-            on_paths=service.dynamic_members.learn,
+            on_paths=service.dynamic_members.paths_changed,
             role=_routing_role(section),
         )
         self.processes = PrimaryWorkerTransport(section.node, routes, reactor, service.boot)
@@ -146,10 +147,10 @@ class ClusterNodeService(NodeService):
         if self.stores is not None:
             self.stores.share_queues(section.node, core, self.exchange)
             assert core.cluster_clock is not None
-            history = partial(node[StorageService].stores.transferable_history, core.cluster_clock.confirmed)
-            self._memory_history = self.stores.share_memory(core, self.exchange, history)
+            history = partial(node[StorageService].stores.transferable_history, core.cluster_clock.confirmed_now)
+            self._memory_history = self.stores.share_memory_history(core, self.exchange, history)
             self._sessions = self.stores.share_sessions(core, self.exchange, node[StorageService].sessions)
-            self.connector.migrations.share(self.stores.catch_up)
+            self.connector.migrations.set_catch_up(self.stores.catch_up)
 
         self._health = ClusterHealth(
             section.node,
@@ -161,7 +162,7 @@ class ClusterNodeService(NodeService):
             section.unready_after_s,
         )
         self.collectors = (
-            collector(service),
+            create_cluster_collector(service),
             MessageCollector(self.exchange, self.connector.migrations),
             RouteCollector(routes),
         )
@@ -172,11 +173,11 @@ class ClusterNodeService(NodeService):
         service = self._service
         histories = core.router.histories
         stores = SlotStores(
-            node.config, node.reactor, service.clock, histories.deliver_locally, service.refuse, str(data)
+            node.config, node.reactor, service.clock, histories.deliver_shared, service.abort, str(data)
         )
         if stores.imports.staged is not None:
             service.features.append(import_plan.FEATURE)
-        stores.slots.on_skipped.append(histories.skipped)
+        stores.slots.on_skipped.append(histories.on_publications_missed)
 
         values = core.router.last_values
         replicated_values = ReplicatedLastValues(core.hub, values)
@@ -186,7 +187,7 @@ class ClusterNodeService(NodeService):
             if local_values is not None:
                 replicated_values.import_local(local_values)
 
-        stores.share_values(replicated_values, import_local_values)
+        stores.replicate_last_values(replicated_values, import_local_values)
         if local_values is not None:
             values.load(stores.last_values, service.config.proposal_bytes_max - ENVELOPE_BYTES, core.is_time_trusted)
         return stores
@@ -208,7 +209,7 @@ class ClusterNodeService(NodeService):
 
         section = self._service.config
         within_s = math.inf if section.is_member else section.messages.meeting_s
-        self.exchange.delivery.meeting.begin(self._expected_nodes, within_s)
+        self.exchange.remote_nodes.meeting.begin(self._expected_nodes, within_s)
 
     def _expected_nodes(self) -> list[int]:
         """Return the nodes that this node must wait for at start-up before it serves clients.
@@ -229,7 +230,7 @@ class ClusterNodeService(NodeService):
                 return []
 
         routed = [node for node, peer in self._routes.peers.items() if len(peer.hops) > 1]
-        dialed = [node for node, dialer in self._service.message_links.dialers.items() if not dialer.absent]
+        dialed = [node for node, dialer in self._service.message_links.dialers.items() if not dialer.is_absent]
         return dialed + routed
 
     def _groups_started(self, groups: MultiRaft) -> None:
@@ -245,12 +246,12 @@ class ClusterNodeService(NodeService):
             self._tables.local_rows,
             self._store_paths,
             in_thread,
-            self._core.hub.wall,
+            self._core.hub.unix_time,
         )
         self._core.application.add(self._backups, own=True)
-        self._core.hub.provide(self._core.application.providers())
+        self._core.hub.add_local_providers(self._core.application.providers())
         for guard in self._guards.values():
-            guard.closed = ""
+            guard.unavailable_reason = ""
 
         if self.stores is not None:
             negotiation = LevelNegotiation(self.level, self._coordination.keys, self._service.announced_levels)
@@ -309,7 +310,7 @@ class ClusterNodeService(NodeService):
     def elections(self) -> RaftElections:
         """Return the node's leader elections. Raise ``Unavailable`` during start-up."""
         if self._coordination.elections is None:
-            raise Unavailable(NOT_YET)
+            raise Unavailable(NOT_STARTED)
         return self._coordination.elections
 
     def describe_cluster(self) -> ClusterShown:
@@ -337,7 +338,7 @@ class ClusterNodeService(NodeService):
         """
         groups = self._service.groups
         if groups is None:
-            raise Unavailable(NOT_YET)
+            raise Unavailable(NOT_STARTED)
         if number not in groups.groups:
             raise NotFound(f"there is no group {number}; cluster.show lists them")
         group = groups.groups[number]
@@ -353,7 +354,7 @@ class ClusterNodeService(NodeService):
 
     def _group(self) -> IRaftGroup:
         if self._coordination.keys is None:
-            raise Unavailable(NOT_YET)
+            raise Unavailable(NOT_STARTED)
         return self._coordination.keys.group
 
     def drain(self) -> Deferred[None]:
@@ -365,7 +366,7 @@ class ClusterNodeService(NodeService):
         steps = [self._coordination.stop]
         if self.stores is not None and self._sessions is not None:
             hand_over = self.stores.hand_over_memory
-            steps = [self._sessions.settled, *steps, lambda: Deferred.fromCoroutine(hand_over())]
+            steps = [self._sessions.when_stored, *steps, lambda: Deferred.fromCoroutine(hand_over())]
         for step in steps:
             await step().addTimeout(LEAVE_S, self._reactor).addErrback(_log_handover_failure)
 

@@ -11,7 +11,7 @@ from twisted.internet.defer import Deferred
 from twisted.logger import Logger
 from twisted.python.failure import Failure
 
-from relay.cluster.coordination.shared_tables import key_of
+from relay.cluster.coordination.shared_tables import row_key
 from relay.core.auth.revocations import TABLE as REVOKED
 from relay.core.auth.revocations import Revocation, Revocations
 from relay.core.channels.memberships import MEMBERS
@@ -48,7 +48,7 @@ class SharedTableSync:
         The cluster does not know about revocations that were made before this node joined it.
         """
         return [
-            KeyRecord(key_of(REVOKED, revocation.row_name), msgspec.json.encode(revocation))
+            KeyRecord(row_key(REVOKED, revocation.row_name), msgspec.json.encode(revocation))
             for revocation in self._revocations
         ]
 
@@ -60,8 +60,8 @@ class SharedTableSync:
         unchecked, self._unchecked_expiries = self._unchecked_expiries, {}
         with suppress(Full):  # the remaining rows are deleted after the next start-up
             for name, until in unchecked.items():
-                if self._revocations.has_expired(until) and self._hub.shared is not None:
-                    self._hub.shared.want(REVOKED, name, None)
+                if self._revocations.has_expired(until) and self._hub.shared_tables is not None:
+                    self._hub.shared_tables.want(REVOKED, name, None)
 
     def _membership_changed(self, value: bytes | None, before: bytes | None) -> None:
         """Add or remove a user's channel membership."""
@@ -71,7 +71,7 @@ class SharedTableSync:
                 memberships.join(*_MEMBERSHIP.decode(value))
             elif before is not None:
                 realm, user, channel, _ = _MEMBERSHIP.decode(before)
-                memberships.part(realm, user, channel)
+                memberships.leave(realm, user, channel)
         except RelayError as error:
             log.warn("applying a membership from another node failed: {error}", error=error)
 
@@ -83,8 +83,8 @@ class SharedTableSync:
         revocation = _REVOCATION.decode(value)
         self._unchecked_expiries.pop(revocation.row_name, None)
         if self._revocations.has_expired(revocation.until):
-            if self._hub.shared is not None:
-                self._hub.shared.want(REVOKED, revocation.row_name, None)
+            if self._hub.shared_tables is not None:
+                self._hub.shared_tables.want(REVOKED, revocation.row_name, None)
             return
 
         count_max = self._hub.config.auth.revocations_max

@@ -20,15 +20,15 @@ from twisted.logger import Logger
 
 from relay.cluster.clock import ClusterClock
 from relay.cluster.coordination.kv_client import KeyValueClient
-from relay.cluster.coordination.service import GROUP
+from relay.cluster.coordination.service import KV_GROUP
 from relay.cluster.multiraft.manager import MultiRaft
-from relay.cluster.multiraft.startup import MARKER
+from relay.cluster.multiraft.startup import MARKER_GROUP
 from relay.cluster.routing.exchange import MessageExchange
 from relay.cluster.service import ClusterService
 from relay.cluster.slots import import_plan
 from relay.cluster.slots.history import SlotHistory
 from relay.cluster.slots.last_values import SlotLastValues
-from relay.cluster.slots.manager import IMPORTING, NOT_YET, SlotGroup, SlotManager, SlotOptions
+from relay.cluster.slots.manager import IMPORTING, NOT_STARTED, SlotGroup, SlotManager, SlotOptions
 from relay.cluster.slots.memory_leader import TransferableStore
 from relay.cluster.slots.memory_node import MemoryNode, SlotLeaders
 from relay.cluster.slots.orphaned_sessions import OrphanAdopter
@@ -154,7 +154,7 @@ class SlotStores:
         self._replicated_values: ReplicatedLastValues | None = None
         self._on_values_loaded: Callable[[], object] = _noop
 
-    def share_values(self, replicated_values: ReplicatedLastValues, on_loaded: Callable[[], object]) -> None:
+    def replicate_last_values(self, replicated_values: ReplicatedLastValues, on_loaded: Callable[[], object]) -> None:
         """Replicate last values. Call this before ``start``.
 
         The callback ``on_loaded`` is called once the stored values have been loaded.
@@ -167,7 +167,7 @@ class SlotStores:
         hub = core.hub
         queues = core.router.queues
         locator = QueueLocator(node, self.slots, exchange)
-        proxy = QueueProxy(hub, locator, queues.hosted, core.router.behind, core.prefix)
+        proxy = QueueProxy(hub, locator, queues.hosted, core.router.sequencer, core.prefix)
         leader = QueueLeader(hub, locator, queues)
         locator.attach(leader, proxy, hub.wheel)
         locator.led_queues = LedQueues(self.slots, QueueFailover(queues, proxy, leader), self._reactor)
@@ -189,7 +189,7 @@ class SlotStores:
         self._orphans = store.serve(replicated)
         return replicated
 
-    def notify_workers(
+    def set_worker_callbacks(
         self,
         on_publication: OnPublication,
         skipped: Callable[[], object],
@@ -208,17 +208,17 @@ class SlotStores:
 
     def _values_replicated(self, values: Sequence[LastValue]) -> None:
         assert self._replicated_values is not None
-        self._replicated_values.learn(values)
+        self._replicated_values.apply_committed(values)
         if self._workers is not None:
             self._workers.on_values("learn", values)
 
     def _stored_values_read(self, values: Sequence[LastValue], done: Callable[[], None]) -> None:
         assert self._replicated_values is not None
-        self._replicated_values.found(values, done)
+        self._replicated_values.merge_stored(values, done)
         if self._workers is not None:
             self._workers.on_values("values", values)
 
-    def share_memory(
+    def share_memory_history(
         self, core: CoreService, exchange: MessageExchange, new_store: Callable[[], TransferableStore]
     ) -> IHistory:
         """Return an in-memory history store that all nodes share.
@@ -227,16 +227,16 @@ class SlotStores:
         """
         memory = MemoryNode(SlotLeaders(self.slots), exchange, core.router.histories, core.hub.wheel, self._reactor)
         self._memory = memory
-        memory.lead(self.slots, new_store)
+        memory.create_leader(self.slots, new_store)
         return memory.history
 
     def catalogs(self) -> Iterator[IHistoryCatalog]:
         """Yield the undamaged replicas of the durable histories, and the in-memory histories that this node serves."""
         yield from (
-            IHistoryCatalog(slot.view.history) for slot in self.slots.by_number.values() if not slot.view.damage
+            IHistoryCatalog(slot.store.history) for slot in self.slots.by_number.values() if not slot.store.damage
         )
         if self._memory is not None and self._memory.leader is not None:
-            yield from (IHistoryCatalog(state.store) for state in self._memory.leader.states.values() if state.open)
+            yield from (IHistoryCatalog(state.store) for state in self._memory.leader.states.values() if state.server)
 
     async def hand_over_memory(self) -> None:
         """Wait until other nodes have taken over this node's Raft leadership and in-memory histories.
@@ -257,7 +257,7 @@ class SlotStores:
         Call ``callback(False)`` instead on an error or a timeout.
         """
         if self._memory is not None and "memory" in self._history_kinds:
-            self._memory.settle(lambda: self._catch_up_replicas(callback))
+            self._memory.when_flushed(lambda: self._catch_up_replicas(callback))
         else:
             self._catch_up_replicas(callback)
 
@@ -308,10 +308,10 @@ class SlotStores:
         """
         storage = service.storage
         assert isinstance(storage.stores.log, WriteAheadLog)
-        stored = [number for number in storage.stores.log.table.numbers() if GROUP < number < MARKER]
+        stored = [number for number in storage.stores.log.table.numbers() if KV_GROUP < number < MARKER_GROUP]
 
         def importers(voters: Sequence[int]) -> list[int]:
-            return import_plan.importers({**service.peer_features, groups.node: service.features}, voters)
+            return import_plan.find_importers({**service.peer_features, groups.node: service.features}, voters)
 
         self.slots.start(groups, storage.stores, keys, lambda: log_bytes(storage), importers, stored)
         self.imports.start(keys, service.level, own_keys)
@@ -321,8 +321,8 @@ class SlotStores:
 
         Unless ``stale`` is true, first wait until the replicas contain every acknowledged write.
         """
-        if not self.slots.serving:
-            raise Unavailable(IMPORTING if self.slots.importing else NOT_YET)
+        if not self.slots.is_serving:
+            raise Unavailable(IMPORTING if self.slots.is_importing else NOT_STARTED)
 
         if not stale:
             for slot in list(self.slots):
@@ -333,8 +333,8 @@ class SlotStores:
                     )
 
         for slot in self.slots:
-            if slot.view.damage:
-                raise Unavailable(f"{slot.view.damage}; use another node")
+            if slot.store.damage:
+                raise Unavailable(f"{slot.store.damage}; use another node")
         return [self._path(slot.number) for slot in self.slots]
 
     def stop(self) -> Deferred[Any]:
@@ -347,7 +347,7 @@ class SlotStores:
 
     def _serving_started(self) -> None:
         if self._replicated_values is not None:
-            self.last_values.begin(self._values_replicated, self._stored_values_read, self._on_values_loaded)
+            self.last_values.start_reporting(self._values_replicated, self._stored_values_read, self._on_values_loaded)
             self._replicated_values.reconcile(partial(self.last_values.reread, self._values_replicated))
         if self._orphans is not None:
             self._orphans.start()

@@ -29,11 +29,11 @@ def describe_peers(exchange: MessageExchange, routes: MultiHopRouter | None = No
     descriptions = [
         NodeSeen(
             node=str(peer.node),
-            up=bool(peer.interest.bit & peers.usable),
+            up=bool(peer.interest.bit & peers.usable_mask),
             sent=peer.sent,
             dropped=peer.dropped,
             waiting_bytes=peers.batcher.waiting_bytes(peer),
-            names=len(peer.interest.bits),
+            names=len(peer.interest.flags_by_key),
         )
         for peer in peers.all
         if not worker_of(peer.node)
@@ -71,7 +71,7 @@ class MeshStatus:
 
     def describe_cluster(self) -> ClusterShown:
         """Describe this node and its peers."""
-        this_node = NodeSeen(node=str(self._exchange.delivery.node), up=True, here=True)
+        this_node = NodeSeen(node=str(self._exchange.remote_nodes.node), up=True, here=True)
         return ClusterShown(
             by=self._kind, name=self._name, nodes=(this_node, *describe_peers(self._exchange, self._routes))
         )
@@ -150,10 +150,10 @@ def _with_raft_status(description: NodeSeen, status: GroupStatus) -> NodeSeen:
 
 
 def _describe_groups(service: ClusterService, coordination: CoordinationService) -> tuple[GroupSeen, ...]:
-    from relay.cluster.slots.manager import KEY, SlotMap  # only needed in a cluster
+    from relay.cluster.slots.manager import SLOT_MAP_KEY, SlotMap  # only needed in a cluster
 
     assert service.groups is not None
-    pair = coordination.machine.state.keys.get(KEY)
+    pair = coordination.machine.state.keys.get(SLOT_MAP_KEY)
     slots = () if pair is None else msgspec.json.decode(pair.value, type=SlotMap).groups
     return tuple(
         _describe_group(group.status(), slots.count(number)) for number, group in sorted(service.groups.groups.items())

@@ -27,7 +27,7 @@ class LocalKeyValueService(NodeService):
         self._node = node
         self._store: LocalKeyValueStore | None = None
         self._guard = SystemProcedureGuard(PREFIX, node.config.store.keys_api == "local")
-        node[CoreService].hub.guards[PREFIX] = self._check_access
+        node[CoreService].hub.system_procedure_guards[PREFIX] = self._check_access
         if node.worker is not None:
             self._share_with_workers()
 
@@ -39,10 +39,10 @@ class LocalKeyValueService(NodeService):
         hub = self._node[CoreService].hub
         links = self._node[WorkerLinkService]
         if self._node.owns_data:
-            server = ProcedureServer(hub, links.work, self._open)
-            links.follow(server.worker_lost, lambda worker: None)
+            server = ProcedureServer(hub, links.rpc, self._open)
+            links.observe_workers(server.worker_lost, lambda worker: None)
         else:
-            ProcedureProxy(hub, links.work, self._guard.local, (KeyValueProcedures, ClusterProcedures))
+            ProcedureProxy(hub, links.rpc, self._guard.allows_local, (KeyValueProcedures, ClusterProcedures))
 
     def _check_access(self, session: Session, name: str) -> None:
         self._guard(session, name)

@@ -28,9 +28,9 @@ from relay.nat.ice.strategies import StrategyStats
 from relay.nat.procedures import DirectProcedures, TurnProcedures
 from relay.nat.signaling import SignalingService
 from relay.node.core import CoreService
-from relay.node.endpoints import endpoint
+from relay.node.endpoints import parse_endpoint
 from relay.node.key_files import load_identity
-from relay.node.process.fd_limit import at_most_half
+from relay.node.process.fd_limit import cap_at_half_fd_limit
 from relay.node.service import NodeService, NodeServices
 from relay.protocols.datagram.demux import DatagramDemuxRegistry
 from relay.protocols.datagram.sockets import datagram_address
@@ -63,7 +63,7 @@ class DirectPathService(NodeService):
         self._node = node
         stats = StrategyStats()
         self._signaling = SignalingService(
-            core.hub, core.access, node.config.direct, self._servers, lambda: secrets.token_urlsafe(ID_BYTES)
+            core.hub, core.node_api, node.config.direct, self._servers, lambda: secrets.token_urlsafe(ID_BYTES)
         )
         self.collectors = (DirectCollector(self._signaling, stats, lambda: self.turn),)
         core.hooks.add(self._signaling)
@@ -107,7 +107,7 @@ class DirectPathService(NodeService):
                     "here and the outside one as public_address"
                 )
 
-        allocations_max = at_most_half(config.allocations_max, "direct.turn.allocations_max")
+        allocations_max = cap_at_half_fd_limit(config.allocations_max, "direct.turn.allocations_max")
         config = structs.replace(config, allocations_max=allocations_max)
         # The default secret derives from the node's key, so any worker can issue credentials that worker 0 accepts.
         secret = str(config.secret).encode() or hmac.digest(load_identity(data), b"turn credentials", "sha256")
@@ -115,7 +115,7 @@ class DirectPathService(NodeService):
             self.turn.reconfigure(config, secret)
             return
 
-        self._port_pool = RelayPortPool(self._node.reactor, self.demuxes.numbers)
+        self._port_pool = RelayPortPool(self._node.reactor, self.demuxes.port_numbers)
         self._port_pool.start()
         on_quota = partial(_log_quota, LogThrottle(self._node.reactor))
         self.turn = TurnServer(config, secret, self._port_pool, self._node.reactor.seconds, time.time, on_quota)
@@ -133,7 +133,7 @@ class DirectPathService(NodeService):
 
         urls: dict[str, None] = {}
         for listener in self._listeners():
-            address = endpoint(listener.address)
+            address = parse_endpoint(listener.address)
             if listener.transport == "stun" and "port" in address.options:
                 scheme = "turn" if listener.tls is None else "turns"
                 transport = "udp" if address.kind == "udp" else "tcp"
@@ -181,16 +181,16 @@ class DirectCollector(Collector):
             "Direct path attempts reported by callers, by NAT type.",
             labels=["caller", "callee", "method", "result"],
         )
-        for key, attempt_count in self._stats.tried.items():
-            attempts.add_metric([*key, "opened"], self._stats.opened[key])
-            attempts.add_metric([*key, "missed"], attempt_count - self._stats.opened[key])
+        for key, attempt_count in self._stats.attempts.items():
+            attempts.add_metric([*key, "opened"], self._stats.successes[key])
+            attempts.add_metric([*key, "missed"], attempt_count - self._stats.successes[key])
         yield attempts
 
         turn = self._turn()
         if turn is None:
             return
         traffic = turn.traffic
-        yield GaugeMetricFamily("relay_turn_allocations", "Relayed ports in use.", len(traffic.by_relayed))
+        yield GaugeMetricFamily("relay_turn_allocations", "Relayed ports in use.", len(traffic.allocations_by_address))
         yield CounterMetricFamily("relay_turn_packets", "Datagrams relayed, in both directions.", traffic.packets)
         yield CounterMetricFamily("relay_turn_bytes", "Bytes relayed, excluding headers.", traffic.bytes)
         dropped = CounterMetricFamily("relay_turn_dropped", "Datagrams not relayed.", labels=["reason"])

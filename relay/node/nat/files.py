@@ -57,7 +57,7 @@ class FileService(NodeService):
         self.repository: FileRepository | None = None
         core = node[CoreService]
         config = node.config
-        core.hub.guards[STORE] = self._check_access
+        core.hub.system_procedure_guards[STORE] = self._check_access
         if config.files is None:
             return
         from relay.nat.files.procedures import FileProcedures
@@ -66,7 +66,7 @@ class FileService(NodeService):
 
         in_thread = partial(deferToThreadPool, node.reactor, self._threads)
         directory = Path(config.files.directory or Path(config.data, DIRECTORY)).absolute()
-        arguments = config.files, directory, in_thread, core.hub.wall, self._notify_recipient
+        arguments = config.files, directory, in_thread, core.hub.unix_time, self._notify_recipient
         requests = node.collaborators().peer_requests
         if requests is not None and (config.files.directory or node.worker is not None):
             self.repository = SharedFileRepository(*arguments, requests)
@@ -82,7 +82,9 @@ class FileService(NodeService):
             return []
         from relay.nat.files.http_api import FileHttpApi
 
-        return FileHttpApi(self.repository, self._node[AuthService].of_token, shared, self._approve_upload).routes()
+        return FileHttpApi(
+            self.repository, self._node[AuthService].identify_token, shared, self._approve_upload
+        ).routes()
 
     async def _approve_upload(self, identity: Identity, to: str) -> None:
         await consult_authorizer(InternalSession(self._node[CoreService].hub, identity), "push", "user", to)
@@ -132,7 +134,7 @@ class FileService(NodeService):
 
     def _notify_recipient(self, record: FileMetadata) -> None:
         message = Message(kinds.PUSH, f"{STORE}.stored", msgspec.json.encode(record.info()), kinds.JSON)
-        self._node[CoreService].access.push_user(record.realm, record.to, "", message)
+        self._node[CoreService].node_api.push_user(record.realm, record.to, "", message)
 
 
 class FileCollector(Collector):

@@ -12,7 +12,7 @@ from relay.admin.site import CONSOLE_PAGES, DEMO, pages_of
 from relay.config import Config, Listener
 from relay.core.auth.chain import allows_anonymous
 from relay.dialects.registry import ADMIN, RELAY, TRANSPORTS
-from relay.node.endpoints import endpoint
+from relay.node.endpoints import parse_endpoint
 
 ADDRESSES_MAX: Final = 12
 DEFAULT_URL: Final = "tcp://127.0.0.1:8000"
@@ -40,7 +40,7 @@ def _listener_lines(config: Config, ticket: str, path: str) -> list[str]:
     for listener in config.listeners:
         address = local_address(listener)
         secure = listener.tls is not None
-        kind = endpoint(listener.address).kind
+        kind = parse_endpoint(listener.address).kind
         http_url = f"{'https' if secure else 'http'}://{address}"
         serves_pages = "http" in listener.protocols or ADMIN in listener.protocols
         pages = pages_of(listener) if serves_pages else ()
@@ -66,7 +66,7 @@ def _listener_lines(config: Config, ticket: str, path: str) -> list[str]:
 
 def local_address(listener: Listener) -> str:
     """Return the ``host:port`` or socket path at which local clients reach a listener."""
-    address = endpoint(listener.address)
+    address = parse_endpoint(listener.address)
     port = address.options.get("port")
     if port is None:
         return address.options.get("address", "")
@@ -94,7 +94,7 @@ def _reachability(config: Config) -> str:
 
     The printed URLs do not show this, and it is easy to overlook when relay runs in a container.
     """
-    public = [listener.label for listener in config.listeners if not endpoint(listener.address).local]
+    public = [listener.label for listener in config.listeners if not parse_endpoint(listener.address).is_local]
     if public:
         return f"from other hosts too: {', '.join(public)}"
     return "from this machine only; in a container, remove :interface=127.0.0.1 from the listeners' addresses"
@@ -115,7 +115,7 @@ def _example_commands(config: Config, path: str) -> list[str]:
     websocket_urls = []
     for listener in config.listeners:
         if RELAY in listener.protocols and listener.transport == "stream" and listener.secure is None:
-            stream_urls.append(_scheme(listener, endpoint(listener.address).kind) + local_address(listener))
+            stream_urls.append(_scheme(listener, parse_endpoint(listener.address).kind) + local_address(listener))
         if "websocket" in listener.protocols:
             scheme = "wss" if listener.tls else "ws"
             websocket_urls.append(f"{scheme}://{local_address(listener)}{listener.websocket.path}")

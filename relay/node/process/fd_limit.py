@@ -10,7 +10,7 @@ from typing import Final
 from twisted.internet.interfaces import IReactorTime
 from twisted.logger import Logger
 
-from relay.util.log_throttle import LogThrottle, and_others
+from relay.util.log_throttle import LogThrottle, suppressed_suffix
 
 log = Logger(namespace="relay.node.descriptors")
 
@@ -29,7 +29,7 @@ def raise_fd_limit(connections_max: int) -> None:
         )
 
 
-def at_most_half(requested: int, setting: str) -> int:
+def cap_at_half_fd_limit(requested: int, setting: str) -> int:
     """Return ``requested``, a number of file descriptors, capped at half of the process's limit.
 
     The other half is left for connections and stores. ``setting`` is the configuration key that ``requested`` was read
@@ -71,5 +71,5 @@ class FdExhaustionMonitor:
                     "open; {cure}{others}",
                     soft=soft,
                     cure=REMEDY,
-                    others=and_others(suppressed),
+                    others=suppressed_suffix(suppressed),
                 )

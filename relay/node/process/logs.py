@@ -26,13 +26,13 @@ from zope.interface import implementer
 
 from relay.config import Log
 from relay.config.types import WHOLE_MAX
-from relay.core.observers import CURRENT
+from relay.core.observers import CURRENT_TRACE
 from relay.errors import ConfigError
-from relay.util.log_text import message_of
+from relay.util.log_text import format_log_message
 from relay.util.redaction import redact
 from relay.wire.trace_context import SPAN_ID, TRACE_ID
 
-NAMES_KNOWN_MAX: Final = 10_000
+CACHED_NAMES_MAX: Final = 10_000
 """How many logger names have their level cached. Each module that logs normally has one logger name."""
 FIELD_CHARACTERS_MAX: Final = 4096
 
@@ -71,9 +71,9 @@ class LogLevelFilter:
         self._level: LogLevelConstant = LogLevel.info
         self.overrides: dict[str, LevelOverride] = {}
         """Run-time overrides of the configured levels, by name prefix. The key "" overrides the default level."""
-        self.set(log)
+        self.configure(log)
 
-    def set(self, log: Log) -> None:
+    def configure(self, log: Log) -> None:
         """Apply the configured levels in ``log``. Run-time overrides still take precedence."""
         self.log = log
         levels = {"": log.level, **log.levels, **{name: override.level for name, override in self.overrides.items()}}
@@ -86,7 +86,7 @@ class LogLevelFilter:
         self.overrides.pop(name, None)
         if level:
             self.overrides[name] = LevelOverride(level, until_s)
-        self.set(self.log)
+        self.configure(self.log)
 
     def expire(self, now_s: float) -> None:
         """Remove the overrides that have expired by reactor time ``now_s``."""
@@ -110,7 +110,7 @@ class LogLevelFilter:
             while prefix and prefix not in self._levels:
                 prefix = prefix.rpartition(".")[0]
             level = self._levels.get(prefix, self._level)
-            if len(self._cache) >= NAMES_KNOWN_MAX:
+            if len(self._cache) >= CACHED_NAMES_MAX:
                 self._cache.clear()
             self._cache[name] = level
         return level
@@ -127,9 +127,9 @@ def text_line(event: LogEvent) -> str:
     """Format an event as a newline-terminated line of text, followed by any traceback."""
     name = event.get("log_namespace") or "-"
     level = _level(event)
-    trace = CURRENT.get()[TRACE_ID]
+    trace = CURRENT_TRACE.get()[TRACE_ID]
     suffix = f" [trace {trace}]" if trace else ""
-    lines = [f"{_format_time(event)} {level:<5} {name}: {_escape_controls(message_of(event))}{suffix}"]
+    lines = [f"{_format_time(event)} {level:<5} {name}: {_escape_controls(format_log_message(event))}{suffix}"]
     traceback = _format_traceback(event)
     if traceback:
         lines += [f"    {line.translate(_ESCAPES)}" for line in traceback.splitlines()]
@@ -147,9 +147,9 @@ def json_entry(event: LogEvent) -> dict[str, Any]:
         "time": _format_time(event),
         "level": _level(event),
         "logger": event.get("log_namespace") or "",
-        "message": message_of(event),
+        "message": format_log_message(event),
     }
-    trace = CURRENT.get()
+    trace = CURRENT_TRACE.get()
     if trace:
         entry["trace_id"] = trace[TRACE_ID]
         entry["span_id"] = trace[SPAN_ID]
@@ -177,7 +177,7 @@ def _entry_as_text(entry: dict[str, Any]) -> str:
 
 
 FORMATS: Final[dict[str, Callable[[LogEvent], str]]] = {"text": text_line, "json": json_line}
-MESSAGES: Final[dict[str, Callable[[dict[str, Any]], str]]] = {"text": _entry_as_text, "json": _entry_as_json}
+SYSLOG_FORMATS: Final[dict[str, Callable[[dict[str, Any]], str]]] = {"text": _entry_as_text, "json": _entry_as_json}
 """The functions that format an entry as the one-line message of a syslog record.
 
 The record's header already carries the time and the level.
@@ -278,7 +278,7 @@ class LogWriter:
             self._out.close()
 
 
-def observer(log: Log, levels: LogLevelFilter, default_file: str = "") -> LogWriter:
+def create_log_observer(log: Log, levels: LogLevelFilter, default_file: str = "") -> LogWriter:
     """Create the log observer. It writes to ``log.file``, or else ``default_file``, or else standard output.
 
     The standard streams are captured now, because twistd later redirects them into the log.

@@ -24,14 +24,14 @@ from relay.core.fastpath.check import WITHOUT_EXTENSION
 from relay.core.fastpath.route_cache import COMPILED
 from relay.errors import ConfigError
 from relay.node.admin import AdminService
-from relay.node.checks.warnings import advise
+from relay.node.checks.warnings import log_config_notes
 from relay.node.core import CoreService
 from relay.node.embedded import RelayService
 from relay.node.plugins import add_config_directory_to_path
 from relay.node.process.banner import banner
 from relay.node.process.fd_limit import raise_fd_limit
 from relay.node.process.garbage_collection import CollectionScheduler
-from relay.node.process.logs import LogWriter, observer
+from relay.node.process.logs import LogWriter, create_log_observer
 from relay.node.process.malloc_trim import tune_malloc
 from relay.node.process.privileges import DaemonStartupTerminal, chown_files, unreadable_certificates
 from relay.node.process.signals import Signals, exit_with_error
@@ -93,7 +93,7 @@ class Node(RelayService):
         """Install relay's log observer on twistd's application. A logger named on the command line overrides it."""
         MultiService.setServiceParent(self, parent)
         if hasattr(parent, "setComponent"):
-            self._writer = observer(self.config.log, self._levels, self._logfile)
+            self._writer = create_log_observer(self.config.log, self._levels, self._logfile)
             parent.setComponent(ILogObserver, self._writer)
             # Log rotation or a reload may send these signals during start-up or shutdown. By default, they would kill
             # the process.
@@ -140,9 +140,9 @@ class Node(RelayService):
         """Return the identity of the primary worker, or None if the node has a single process."""
         if self.config.workers == 1:
             return None
-        from relay.node.workers.identity import first
+        from relay.node.workers.identity import primary_identity
 
-        return first(self.config, self.path, self._log_path)
+        return primary_identity(self.config, self.path, self._log_path)
 
     def startService(self) -> None:
         """Start the services, the periodic tick and signal handling."""
@@ -186,7 +186,7 @@ class Node(RelayService):
         """Finish start-up once the reactor runs: log warnings, print the banner and tune garbage collection."""
         assert self.parts is not None
         log.info("node {node} is running (pid {pid})", node=self.parts[CoreService].node_id, pid=os.getpid())
-        advise(self.config, self.path)
+        log_config_notes(self.config, self.path)
         if not COMPILED:
             log.info(WITHOUT_EXTENSION)
         for file in unreadable_certificates(self.config):
@@ -206,7 +206,7 @@ class Node(RelayService):
         if output is not None and output.isatty():
             # Never write the ticket to a file, where anyone who read it later could sign in.
             keys = parts[AdminService].api.keys
-            ticket = "#" + keys.issue(Caller(name="the start-up link"), CONSOLE_LINK_S, once=True)
+            ticket = "#" + keys.issue_key(Caller(name="the start-up link"), CONSOLE_LINK_S, once=True)
 
         text = banner(self.config, ticket, self.path or "")
         if isinstance(output, DaemonStartupTerminal):

@@ -13,7 +13,7 @@ from typing import Final
 
 from relay.admin.metrics import resident_bytes
 
-HEAPS: Final = 2
+ARENAS_MAX: Final = 2
 """The maximum number of arenas. glibc's default is eight per core.
 
 Two are enough, because the node's threads mostly wait for the disk or the GIL.
@@ -42,7 +42,7 @@ of its memory has been freed.
 
 
 def tune_malloc() -> None:
-    """Make threads that start from now on share at most ``HEAPS`` arenas, and set glibc's thresholds.
+    """Make threads that start from now on share at most ``ARENAS_MAX`` arenas, and set glibc's thresholds.
 
     Trimming cannot release the free space at the top of a thread's arena. Each additional arena therefore holds on to
     some unused memory, which is why their number is limited.
@@ -51,7 +51,7 @@ def tune_malloc() -> None:
     if not hasattr(library, "malloc_trim"):
         return
     for variable, parameter, value in (
-        ("MALLOC_ARENA_MAX", M_ARENA_MAX, HEAPS),
+        ("MALLOC_ARENA_MAX", M_ARENA_MAX, ARENAS_MAX),
         ("MALLOC_MMAP_THRESHOLD_", M_MMAP_THRESHOLD, MAPPED_BYTES_MIN),
         ("MALLOC_TRIM_THRESHOLD_", M_TRIM_THRESHOLD, SPARE_BYTES_MAX),
     ):
@@ -59,7 +59,7 @@ def tune_malloc() -> None:
             library.mallopt(parameter, value)
 
 
-def trimmer() -> Callable[[], object]:
+def load_trim_function() -> Callable[[], object]:
     """Return a function that releases free memory pages.
 
     Without glibc, the function does nothing, because other C libraries do not need trimming.

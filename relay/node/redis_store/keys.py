@@ -12,7 +12,7 @@ from relay.bridges.redis.state.roster import Roster
 from relay.cluster.coordination.kv_client import KeyValueClient
 from relay.cluster.coordination.lease_clock import LeaseClock
 from relay.cluster.coordination.procedures import PREFIX, ClusterProcedures, KeyValueProcedures
-from relay.cluster.coordination.shared_tables import ReplicatedTables, key_of
+from relay.cluster.coordination.shared_tables import ReplicatedTables, row_key
 from relay.cluster.kv.machine import KeyValueMachine
 from relay.core.auth.revocations import TABLE as REVOKED
 from relay.core.rpc.system_access import SystemProcedureGuard
@@ -54,7 +54,7 @@ class RedisKeyValueStore:
         self.tables = ReplicatedTables(reactor, SharedTableSync(core.hub, core.sessions, self._revocations).tables)
 
         for prefix in (PREFIX, CONFIG_PREFIX):
-            core.hub.guards[prefix] = SystemProcedureGuard(prefix, config.api == "local")
+            core.hub.system_procedure_guards[prefix] = SystemProcedureGuard(prefix, config.api == "local")
         core.provide(KeyValueProcedures(self.client))
         core.provide(ClusterProcedures(self.client, self._describe))
         core.provide(AppConfig(self.client, partial(deferToThreadPool, reactor, reactor.getThreadPool())))
@@ -75,7 +75,7 @@ class RedisKeyValueStore:
         try:
             for revocation in self._revocations:
                 value = msgspec.json.encode(revocation)
-                stored = self.client.state.keys.get(key_of(REVOKED, revocation.row_name))
+                stored = self.client.state.keys.get(row_key(REVOKED, revocation.row_name))
                 is_missing = stored is None or stored.value != value
                 if is_missing and not self._revocations.has_expired(revocation.until):
                     self.tables.want(REVOKED, revocation.row_name, value)

@@ -26,7 +26,7 @@ from relay.bridges.redis.state.retaining_history import RetainingHistory
 from relay.bridges.redis.state.roster import Roster
 from relay.bridges.redis.state.sessions import RedisSessions
 from relay.cluster.coordination.kv_client import KeyValueClient
-from relay.cluster.coordination.shared_tables import key_of
+from relay.cluster.coordination.shared_tables import row_key
 from relay.cluster.kv.commands import Put, SetLimits, Txn
 from relay.cluster.kv.machine import KeyValueMachine
 from relay.config import Config
@@ -113,10 +113,10 @@ class DataMove:
         keys = KeyValueClient(machine, log, self._reactor)
         log.poller.start()
         try:
-            await keys.barrier()
+            await keys.read_barrier()
             await keys.execute(SetLimits(self._limits))
             for revocation in self._data.revocations:
-                key = key_of(REVOKED, revocation.row_name)
+                key = row_key(REVOKED, revocation.row_name)
                 stored = keys.state.keys.get(key)
                 if stored is None or _extent(msgspec.json.decode(stored.value, type=Revocation)) < _extent(revocation):
                     await keys.execute(Txn((Put(key, msgspec.json.encode(revocation)),)))

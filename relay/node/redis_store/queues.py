@@ -31,7 +31,7 @@ class RedisQueueRouting(QueueTransport):
 
         hub = core.hub
         queues = core.router.queues
-        self._queue_proxy = QueueProxy(hub, self, queues.hosted, core.router.behind, core.prefix)
+        self._queue_proxy = QueueProxy(hub, self, queues.hosted, core.router.sequencer, core.prefix)
         leader = QueueLeader(hub, self, queues, self._describe_outage)
         self.attach(leader, self._queue_proxy, hub.wheel)
         queues.join(self._queue_proxy)

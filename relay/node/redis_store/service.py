@@ -63,14 +63,14 @@ class RedisStateService(NodeService):
         self._is_loaded = False
         self._logged_risks: set[str] = set()
 
-        self._roster = roster.Roster(client, names, core.prefix, self._exchange.delivery.node, reactor)
+        self._roster = roster.Roster(client, names, core.prefix, self._exchange.remote_nodes.node, reactor)
         self.keys = RedisKeyValueStore(node, self._roster)
         self.outboxes = RedisOutboxes(client, names, self._roster, reactor, now_ms)
         self.queues = RedisQueues(client, names, node.config.store, now_ms)
         routing = RedisQueueRouting(self.queues, self._roster, core, self._exchange)
 
         self._cached_values = ReplicatedLastValues(core.hub, core.router.last_values)
-        self._values = last_values.RedisLastValues(client, names, self._cached_values.learn, reactor, now_ms)
+        self._values = last_values.RedisLastValues(client, names, self._cached_values.apply_committed, reactor, now_ms)
         core.router.last_values.load(self._values, WHOLE_MAX)
         self.history = RetainingHistory(storage.history, self._values)
 
@@ -97,7 +97,7 @@ class RedisStateService(NodeService):
             self._followers[tag].wake()
 
     def _is_linked(self, holder: str) -> bool:
-        return bool(self._exchange.peers.owner(f"{holder}-"))
+        return bool(self._exchange.peers.find_session_issuer(f"{holder}-"))
 
     # --- SessionObserver ----------------------------------------------------------------------------------------------
 
@@ -124,7 +124,7 @@ class RedisStateService(NodeService):
         super().startService()
         self._sessions.start()
         self._cached_values.reconcile(self._values.reread)
-        self._exchange.delivery.meeting.begin(self._awaited_nodes, math.inf)
+        self._exchange.remote_nodes.meeting.begin(self._awaited_nodes, math.inf)
         self._starting = Deferred.fromCoroutine(self._start())
         self._starting.addErrback(Failure.trap, CancelledError)
         self._starting.addErrback(lambda failure: log.failure("loading the state from Redis failed", failure))
@@ -205,7 +205,7 @@ class RedisStateService(NodeService):
         router.histories.submit()
         router.last_values.submit()
         router.queues.registry.flush()
-        await self._sessions.settled()
+        await self._sessions.when_stored()
         await self.outboxes.flush()
-        await self.keys.client.barrier()
+        await self.keys.client.read_barrier()
         await self._roster.leave()

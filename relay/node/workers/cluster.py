@@ -22,14 +22,14 @@ from twisted.internet.defer import Deferred, fail
 from zope.interface import implementer
 
 from relay.admin.schema.cluster import ClusterShown
-from relay.cluster.routing.codec import Error, error_of, error_row
+from relay.cluster.routing.codec import EncodedError, decode_error, encode_error
 from relay.cluster.routing.exchange import MessageExchange
 from relay.cluster.routing.history_fanout import HistoryFanout
 from relay.cluster.routing.internal_rpc import Answer, InternalRpc
 from relay.cluster.routing.queue_transport import QueueTransport
 from relay.cluster.routing.remote_history import PIECE_BYTES
 from relay.cluster.slots.manager import slot_number
-from relay.core.channels.replicated_last_values import STEP
+from relay.core.channels.replicated_last_values import VALUES_PER_ITERATION
 from relay.errors import RelayError, Unavailable
 from relay.interfaces import IQueueRouting
 from relay.interfaces.records import LastValue, OwnedSession, SessionChange, StoredSession
@@ -76,13 +76,13 @@ class ClusterServer:
         self._rpc = rpc
         self._worker_count = count
         self._state = ClusterSnapshot()
-        member.exchange.follow(lambda node: call_soon(self.poll), lambda node: call_soon(self.poll))
+        member.exchange.add_peer_callbacks(lambda node: call_soon(self.poll), lambda node: call_soon(self.poll))
         stores = member.stores
         if stores is None:
             return
 
         stores.slots.on_leader.append(lambda group: call_soon(self.poll))
-        stores.notify_workers(
+        stores.set_worker_callbacks(
             fanout.forward, partial(rpc.notify_all, count, "missed", None), self._broadcast_last_values
         )
         sessions = stores.sessions
@@ -95,7 +95,7 @@ class ClusterServer:
         def claim(worker: int, request: tuple[Device, int], answer: Answer) -> None:
             def claimed(result: OwnedSession | RelayError | None) -> None:
                 if isinstance(result, RelayError):
-                    answer((None, error_row(result)), None)
+                    answer((None, encode_error(result)), None)
                 else:
                     answer((result, None), None)
 
@@ -111,7 +111,7 @@ class ClusterServer:
         for value in values:
             piece.append(value)
             size += len(value.frame)
-            if len(piece) >= STEP or size >= PIECE_BYTES:
+            if len(piece) >= VALUES_PER_ITERATION or size >= PIECE_BYTES:
                 self._rpc.notify_all(self._worker_count, method, piece)
                 piece = []
                 size = 0
@@ -130,7 +130,9 @@ class ClusterServer:
         state = ClusterSnapshot(leader=member.leader(), members=tuple(member.members()))
         if stores is not None:
             leaders = {shard.number: (shard.group.leader, shard.group.term) for shard in stores.slots}
-            state = ClusterSnapshot(stores.slots.table, leaders, state.leader, state.members, stores.sessions.troubled)
+            state = ClusterSnapshot(
+                stores.slots.group_numbers, leaders, state.leader, state.members, stores.sessions.troubled
+            )
         if state != self._state:
             self._state = state
             self._rpc.notify_all(self._worker_count, "state", state)
@@ -192,7 +194,7 @@ class RemoteQueues(QueueTransport):
     """Routes a secondary worker's queue requests to the cluster's leaders."""
 
     def __init__(self, exchange: MessageExchange, view: ClusterView) -> None:
-        super().__init__(exchange.delivery.node, exchange)
+        super().__init__(exchange.remote_nodes.node, exchange)
         self._view = view
 
     def leader(self, realm: str, queue: str) -> int:
@@ -233,14 +235,14 @@ class RemoteSessions:
     ) -> None:
         """Claim a device's stored session through worker 0."""
 
-        def claimed(reply: tuple[OwnedSession | None, Error | None] | None, error: RelayError | None) -> None:
+        def claimed(reply: tuple[OwnedSession | None, EncodedError | None] | None, error: RelayError | None) -> None:
             if reply is None:
                 done(error)
                 return
             session, claim_error = reply
-            done(session or error_of(claim_error))
+            done(session or decode_error(claim_error))
 
-        self._rpc.request(0, "claim", (device, abandoned), tuple[OwnedSession | None, Error | None], claimed)
+        self._rpc.request(0, "claim", (device, abandoned), tuple[OwnedSession | None, EncodedError | None], claimed)
 
     def take(self) -> Sequence[StoredSession]:
         """Return no sessions, because a secondary worker has no local store."""

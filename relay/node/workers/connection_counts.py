@@ -31,15 +31,15 @@ class ConnectionCountService(NodeService):
         links = node[WorkerLinkService]
         self._reactor = node.reactor
         self._workers = [number for number in range(node.worker.count) if number != node.worker.number]
-        self._addresses = node[AdmissionService].gate.addresses
-        self._rpc = links.work
+        self._addresses = node[AdmissionService].admission.addresses
+        self._rpc = links.rpc
         self._changed: set[str] = set()
         self._send_scheduled = False
         self._worker_counts: dict[int, dict[str, int]] = {}
         self._totals: dict[int, int] = {}
         self._rpc.register("connections", tuple[int, dict[str, int]], self._counts_received)
-        links.follow(self._worker_lost, self._worker_ready)
-        self._addresses.follow(self._count_changed)
+        links.observe_workers(self._worker_lost, self._worker_ready)
+        self._addresses.set_change_callback(self._count_changed)
 
     def _count_changed(self, address: str) -> None:
         self._changed.add(address)
@@ -80,4 +80,4 @@ class ConnectionCountService(NodeService):
 
     def _update_totals(self) -> None:
         self._addresses.in_other_workers = sum(self._totals.values())
-        self._addresses.others = tuple(self._worker_counts.values())
+        self._addresses.other_worker_counts = tuple(self._worker_counts.values())

@@ -48,7 +48,7 @@ _encode: Final = msgspec.msgpack.Encoder(enc_hook=str).encode
 _decode: Final = msgspec.msgpack.Decoder(ControlMessage).decode
 
 
-def pair() -> tuple[socket.socket, socket.socket]:
+def create_socket_pair() -> tuple[socket.socket, socket.socket]:
     """Create both ends of a control channel."""
     return socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
 
@@ -74,7 +74,7 @@ def config_to_fd(config: Config) -> int:
         return os.dup(file.fileno())
 
 
-def read(file: int) -> Config:
+def config_from_fd(file: int) -> Config:
     """Read the configuration from a descriptor created by ``config_to_fd``, and close it."""
     with os.fdopen(file, "rb") as opened:
         return follow_secrets(msgspec.msgpack.decode(opened.read(), type=Config), {})

@@ -25,7 +25,7 @@ class DatagramHandoff:
         self.number = node.worker.number
         self.count = node.worker.count
         self._method = f"datagrams {listener}"
-        self._rpc = node[WorkerLinkService].work
+        self._rpc = node[WorkerLinkService].rpc
 
     def open(self, deliver: Callable[[Batch], object]) -> None:
         """Register ``deliver`` to receive the datagrams that other workers forward."""
@@ -36,7 +36,7 @@ class DatagramHandoff:
 
         self._rpc.register(self._method, tuple[bytes, list[Any]], received)
 
-    def pass_on(self, worker: int, datagram: bytes, address: Address) -> None:
+    def forward(self, worker: int, datagram: bytes, address: Address) -> None:
         """Forward a datagram and its source address to ``worker``."""
         self._rpc.notify(worker, self._method, (datagram, address))
 

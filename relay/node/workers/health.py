@@ -38,11 +38,11 @@ class WorkerHealthService(NodeService):
         links = node[WorkerLinkService]
         self.reports: dict[int, WorkerReport] = {}
         self._node = node
-        self._rpc = links.work
+        self._rpc = links.rpc
         self._received: list[Problem] = []
         self._in_flight = False
         self._rpc.register("health", WorkerReport, self._report_received)
-        links.follow(lambda worker: self.reports.pop(worker, None), lambda worker: None)
+        links.observe_workers(lambda worker: self.reports.pop(worker, None), lambda worker: None)
 
     def other_workers_problems(self) -> Iterator[Problem]:
         """Yield the problems of the other workers."""

@@ -29,9 +29,9 @@ from zope.interface import implementer
 from relay.dialects.mqtt.peek import needs_persistent_session
 from relay.http.connection import HEAD_END
 from relay.protocols.detection import ProtocolDetector
-from relay.protocols.listener_context import ListenerContext, PendingConnection, pass_on
+from relay.protocols.listener_context import ListenerContext, PendingConnection, switch_protocol
 from relay.protocols.sniff import HTTP
-from relay.util.log_throttle import LogThrottle, and_others
+from relay.util.log_throttle import LogThrottle, suppressed_suffix
 from relay.util.reactor_interface import IReactor
 
 if TYPE_CHECKING:
@@ -85,8 +85,8 @@ class HttpHandoff:
 
     def serve_connection(self, arrival: PendingConnection, transport: Any, data: bytes) -> None:
         """Hand off a gRPC connection. This implements ``relay.protocols.listener_context.GrpcAcceptor``."""
-        arrival.arrived()
-        pass_on(transport, self.serve(arrival), data)
+        arrival.cancel_handshake_timeout()
+        switch_protocol(transport, self.serve(arrival), data)
 
     def should_hand_off(self, protocol: str, data: bytes) -> bool | None:
         """Return whether an MQTT connection must be handed to worker 0, judging by its first bytes, ``data``.
@@ -114,13 +114,13 @@ class HttpHandoff:
             arrival.secure,
             arrival.certificate,
             arrival.unix,
-            arrival.channel,
+            arrival.uses_secure_channel,
             arrival.key,
         )
         client = ClientEnd(_encode(header), self._listener_context)
 
         # Worker 0 counts it from now on.
-        self._listener_context.leave(arrival.host)
+        self._listener_context.remove_connection(arrival.host)
         factory = Factory.forProtocol(lambda: client.primary_end)
         factory.noisy = False
         connecting = clientFromString(self._reactor, ADDRESS.format(self._directory)).connect(factory)
@@ -135,7 +135,7 @@ class HttpHandoff:
                 "a connection to {listener} is closed, as worker 0 cannot be reached: {error}{others}",
                 listener=self._listener_context.name,
                 error=failure.getErrorMessage(),
-                others=and_others(others),
+                others=suppressed_suffix(others),
             )
 
 
@@ -210,7 +210,7 @@ class ClientEnd(SpliceEnd):
 
         The timeout is needed because the connection no longer counts towards any connection limit.
         """
-        self._deadline = self._listener_context.wheel.after(DRAIN_TIMEOUT_S, transport.abortConnection)
+        self._deadline = self._listener_context.wheel.call_later(DRAIN_TIMEOUT_S, transport.abortConnection)
         super().close(transport)
 
     def connectionLost(self, reason: Failure = connectionDone) -> None:
@@ -266,15 +266,15 @@ class HandoffReceiver(Protocol):
             unix=True,
             secure=header.secure,
             certificate=header.certificate,
-            channel=header.channel,
+            uses_secure_channel=header.channel,
             key=header.key,
         )
         arrival.local = header.local
 
         # As in the accepting worker, a trusted proxy's connection is not counted until it names the client.
-        listener_context.arrive("" if listener_context.locality.trusts(header.host) else header.host)
+        listener_context.add_connection("" if listener_context.address_resolver.trusts(header.host) else header.host)
         detector = ProtocolDetector(arrival)
-        pass_on(self.transport, detector)
+        switch_protocol(self.transport, detector)
         arrival.unix = header.unix  # it was True so that no TCP options were set on the handoff socket
         detector.dataReceived(self._data[end:])
 

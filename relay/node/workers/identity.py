@@ -38,13 +38,13 @@ class WorkerIdentity:
     node: int = 0
 
 
-def first(config: Config, path: str | None, logfile: str) -> WorkerIdentity | None:
+def primary_identity(config: Config, path: str | None, logfile: str) -> WorkerIdentity | None:
     """Return the identity of worker 0, or None if the node has a single process."""
-    count = count_of(config)
+    count = worker_count(config)
     return WorkerIdentity(0, count, SharedSockets(count), path, logfile, complete=False) if count > 1 else None
 
 
-def count_of(config: Config) -> int:
+def worker_count(config: Config) -> int:
     """Return the number of worker processes, resolving ``auto`` from the available cores."""
     if config.workers != "auto":
         return config.workers
@@ -60,8 +60,8 @@ def problems(config: Config) -> Iterator[str]:
     """Yield a message for each setting that is incompatible with multiple workers."""
     if not can_share() and config.workers != "auto":
         yield "workers: this system does not spread the connections of a port over processes (Linux does); set it to 1"
-    if config.redis is not None and config.store.kind != "redis" and count_of(config) > 1:
+    if config.redis is not None and config.store.kind != "redis" and worker_count(config) > 1:
         yield "workers: cannot be combined with the redis section unless store.kind is redis"
     for name in ("mesh", "bus"):
-        if getattr(config, name) is not None and count_of(config) > 1:
+        if getattr(config, name) is not None and worker_count(config) > 1:
             yield f"workers: cannot be combined with the {name} section; run a separate node on each core"

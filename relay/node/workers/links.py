@@ -23,7 +23,7 @@ from relay.cluster.routing.internal_rpc import InternalRpc
 from relay.cluster.routing.peers import options_for
 from relay.config.cluster import ClusterMessages
 from relay.core.collaborators import HubCollaborators
-from relay.core.lifecycle_events import LifecycleEvent, in_trace
+from relay.core.lifecycle_events import LifecycleEvent, with_current_trace
 from relay.node.auth import AuthService
 from relay.node.cluster.exchange import NodeConnector
 from relay.node.cluster.metrics import MessageCollector
@@ -80,7 +80,7 @@ class WorkerLinkService(NodeService):
         )
 
         table_sync = SharedTableSync(node[CoreService].hub, node[CoreService].sessions, node[AuthService].revocations)
-        self.tables = WorkerTables(node.worker.number, node.worker.count, table_sync.tables, lambda: self.work)
+        self.tables = WorkerTables(node.worker.number, node.worker.count, table_sync.tables, lambda: self.rpc)
         self._owns_exchange = node.config.redis is None and (section is None or not node.owns_data)
         """Whether this service created the message exchange.
 
@@ -92,16 +92,16 @@ class WorkerLinkService(NodeService):
         elif section is None:
             self.connector = NodeConnector(node, self._node, self._boot, links, options, self.tables)
             self.exchange = self.connector.exchange
-            self.work = InternalRpc(self.exchange)
-            self.tables.serve(self.work)
+            self.rpc = InternalRpc(self.exchange)
+            self.tables.serve(self.rpc)
             links.set_receiver(self.exchange.peers)
         else:
             self._join_cluster(node)
 
-        self._on_lost: list[Callable[[int], object]] = [self.work.process_lost]
-        self._on_ready: list[Callable[[int], object]] = [self.work.process_ready, self.tables.send_all_rows]
-        self.exchange.follow(
-            partial(_notify_listeners, self.work, self._on_lost), partial(_notify_listeners, self.work, self._on_ready)
+        self._on_lost: list[Callable[[int], object]] = [self.rpc.process_lost]
+        self._on_ready: list[Callable[[int], object]] = [self.rpc.process_ready, self.tables.send_all_rows]
+        self.exchange.add_peer_callbacks(
+            partial(_notify_listeners, self.rpc, self._on_lost), partial(_notify_listeners, self.rpc, self._on_ready)
         )
         self.member = MeshStatus("workers", "", self.exchange)
         if self._owns_exchange:
@@ -119,7 +119,7 @@ class WorkerLinkService(NodeService):
         self.connector = redis.connector
         self.exchange = self.connector.exchange
         self._links.set_receiver(redis.worker_transport.join(self._links, self.exchange.peers))
-        self.work = self._create_node_rpc()
+        self.rpc = self._create_node_rpc()
 
     def _create_node_rpc(self) -> InternalRpc:
         """Create the RPC between this node's workers, on an exchange that includes other nodes."""
@@ -146,22 +146,22 @@ class WorkerLinkService(NodeService):
             self.exchange = self.connector.exchange
             processes.start(self.exchange.peers)
             self._begin_sync = partial(
-                self.exchange.delivery.meeting.begin, processes.expected, section.messages.meeting_s
+                self.exchange.remote_nodes.meeting.begin, processes.expected, section.messages.meeting_s
             )
             self._links.set_receiver(processes.workers)
         else:
             self.connector = node[ClusterNodeService].connector
             self.exchange = self.connector.exchange
-            worker.node = self.exchange.delivery.node
+            worker.node = self.exchange.remote_nodes.node
             self._links.set_receiver(node[ClusterNodeService].processes.join(self._links))
 
-        self.work = self._create_node_rpc()
+        self.rpc = self._create_node_rpc()
         if self._owns_exchange:
-            self.tables.serve(self.work)
+            self.tables.serve(self.rpc)
         else:
-            self.tables.serve_cluster(self.work, node[ClusterNodeService].shared)
+            self.tables.serve_cluster(self.rpc, node[ClusterNodeService].shared)
 
-    def follow(self, lost: Callable[[int], object], on_ready: Callable[[int], object]) -> None:
+    def observe_workers(self, lost: Callable[[int], object], on_ready: Callable[[int], object]) -> None:
         """Register callbacks for changes in the other workers.
 
         ``lost(worker)`` is called when a worker exits or stops responding, and ``on_ready(worker)`` when one connects.
@@ -207,7 +207,7 @@ class WorkerLinkService(NodeService):
     @staticmethod
     def forward_event(node: NodeServices, lifecycle_event: LifecycleEvent) -> None:
         """Forward a lifecycle event to worker 0, which sends the webhooks."""
-        node[WorkerLinkService].work.notify(0, "occurred", in_trace(lifecycle_event))
+        node[WorkerLinkService].rpc.notify(0, "occurred", with_current_trace(lifecycle_event))
 
     def _remove_socket_directory(self, _: object) -> None:
         shutil.rmtree(self._worker.socket_directory, ignore_errors=True)

@@ -24,12 +24,12 @@ from relay.node.assembly import service_classes
 from relay.node.plugins import add_config_directory_to_path
 from relay.node.process.fd_limit import raise_fd_limit
 from relay.node.process.garbage_collection import CollectionScheduler
-from relay.node.process.logs import LogLevelFilter, LogWriter, observer
+from relay.node.process.logs import LogLevelFilter, LogWriter, create_log_observer
 from relay.node.process.malloc_trim import tune_malloc
 from relay.node.process.reactor import choose_reactor
 from relay.node.process.signals import exit_with_error
 from relay.node.service import TICK_S, NodeServices
-from relay.node.workers.control_channel import ControlChannel, ControlMessage, read, receive, send
+from relay.node.workers.control_channel import ControlChannel, ControlMessage, config_from_fd, receive, send
 from relay.node.workers.identity import WorkerIdentity
 from relay.node.workers.shared_state import SharedStateService
 from relay.node.workers.sockets import SharedSockets
@@ -63,7 +63,7 @@ class WorkerProcess:
         # Start without listeners. Connections wait in the kernel until this worker has the shared state.
         config = msgspec.structs.replace(config, listeners=())
         register_protocols(self._config)
-        self.parts = NodeServices(
+        self.services = NodeServices(
             config,
             reactor,
             service_classes(config, worker),
@@ -74,7 +74,7 @@ class WorkerProcess:
 
     def start(self) -> None:
         """Start the services. May raise ``ConfigError``."""
-        parts = self.parts
+        parts = self.services
         reactor = self._reactor
         globalLogPublisher.addObserver(parts[AdminService].log_buffer)
         parts.privilegedStartService()  # type: ignore[no-untyped-call]  # twisted's is untyped
@@ -89,7 +89,7 @@ class WorkerProcess:
     def _finish_startup(self) -> None:
         for number in (signal.SIGTERM, signal.SIGINT):
             signal.signal(number, lambda *_: self._reactor.callFromThread(self._drain))
-        self.parts[SharedStateService].ready.addCallback(self._serve)
+        self.services[SharedStateService].ready.addCallback(self._serve)
         CollectionScheduler(self._reactor).start()
 
     def _serve(self, _: None) -> None:
@@ -100,7 +100,7 @@ class WorkerProcess:
     def _configure(self) -> None:
         try:
             register_protocols(self._config)
-            self.parts.reconfigure(self._config)
+            self.services.reconfigure(self._config)
         except ConfigError as error:
             log.error(
                 "worker {number} keeps the old configuration: {error}", number=self._worker.number, error=str(error)
@@ -120,7 +120,7 @@ class WorkerProcess:
         if self._draining:
             return
         self._draining = True
-        self.parts.drain().addBoth(lambda _: self._stop())
+        self.services.drain().addBoth(lambda _: self._stop())
 
     def _primary_lost(self) -> None:
         """Stop, because worker 0 has exited and this worker depends on it."""
@@ -136,7 +136,7 @@ class WorkerProcess:
 def unpack_config(message: ControlMessage, files: list[int], sockets: SharedSockets) -> Config:
     """Unpack a ``configure`` message: pass its sockets to ``sockets`` and return this worker's configuration."""
     sockets.replace({key: socket.socket(fileno=file) for key, file in zip(message.listeners, files[1:], strict=True)})
-    config = read(files[0])
+    config = config_from_fd(files[0])
     sockets.listeners = config.listeners
     # Suppress the informational messages that worker 0 has already logged.
     levels = dict.fromkeys(QUIET_LOGGERS, "warn") | config.log.levels
@@ -166,7 +166,7 @@ def main() -> None:
     from twisted.internet import reactor
 
     levels = LogLevelFilter(config.log)
-    writer = observer(config.log, levels)
+    writer = create_log_observer(config.log, levels)
     globalLogBeginner.beginLoggingTo([writer])
     make_steady(reactor)
     raise_fd_limit(0)

@@ -46,7 +46,7 @@ class MetricsAggregator:
         self._links = node[WorkerLinkService]
         self._hub = node[CoreService].hub
         self._families = families
-        self._links.work.register("metrics", None, self._handle_request)
+        self._links.rpc.register("metrics", None, self._handle_request)
 
     def _handle_request(self, worker: int, _: None, answer: Callable[..., object]) -> None:
         rows = [
@@ -83,7 +83,7 @@ class MetricsAggregator:
             if not pending.called:
                 pending.callback(result)
 
-        self._links.work.request(worker, "metrics", None, list[Row], done)
+        self._links.rpc.request(worker, "metrics", None, list[Row], done)
         return pending.addTimeout(WAIT_S, self._reactor).addErrback(_ignore_timeout)
 
     # Users and channels that exist in several workers are counted once.
@@ -105,14 +105,14 @@ class MetricsAggregator:
             local = _realm_table(self._hub, name, "channels")
             count = len(local)
             if name in realms:
-                remote = realms[name].members
+                remote = realms[name].subscribers
                 count += sum(channel not in local for channel, mask in remote.names.items() if mask & workers_mask)
                 count += len(remote.patterns)
             yield name, count
 
     def _workers_mask(self) -> int:
         """Return a bitmask that selects this node's workers from among all connected peers."""
-        work = self._links.work
+        work = self._links.rpc
         return sum(peer.interest.bit for peer in self._links.exchange.peers.all if work.process_id(peer.node) >= 0)
 
 

@@ -49,8 +49,8 @@ class ProcedureProxy:
             routes = routes_of(object.__new__(procedures_class), "", True)  # for the names only
             names = [name for route in routes for name in route.names]
             prefix = names[0].partition(".")[0]
-            hub.guards.setdefault(prefix, SystemProcedureGuard(prefix, local))
-            hub.provide(dict.fromkeys(names, self))
+            hub.system_procedure_guards.setdefault(prefix, SystemProcedureGuard(prefix, local))
+            hub.add_local_providers(dict.fromkeys(names, self))
         rpc.register("raft goes on", tuple[int, ReplyBody], self._partial_reply)
 
     def pull(self, session: Session, message: Message, answer: IResponder) -> None:
@@ -136,9 +136,9 @@ class ProcedureServer:
 
     def _handle_call(self, worker: int, request: ForwardedCall, answer: Answer) -> None:
         number, name, body, codec, realm, user, permit = request
-        guard = self._hub.guards[name.partition(".")[0]]
-        if isinstance(guard, SystemProcedureGuard) and guard.closed:
-            raise errors.Unavailable(guard.closed)
+        guard = self._hub.system_procedure_guards[name.partition(".")[0]]
+        if isinstance(guard, SystemProcedureGuard) and guard.unavailable_reason:
+            raise errors.Unavailable(guard.unavailable_reason)
         self._prepare()
 
         def end(body: ReplyBody | None, error: errors.RelayError | None) -> None:
@@ -149,4 +149,4 @@ class ProcedureServer:
         self._pending_calls[worker, number] = responder
         identity = Identity(user, realm, permissions_for(permit, user), "worker")
         caller = Session(self._hub, "worker", identity, Realm(realm, LocalDirectory()), "", 0.0, lambda *_: None)
-        self._hub.local[name].pull(caller, Message(kinds.PULL, name, body, codec, 0, 1), responder)
+        self._hub.local_providers[name].pull(caller, Message(kinds.PULL, name, body, codec, 0, 1), responder)

@@ -24,7 +24,7 @@ from relay.cluster.routing.history_fanout import HistoryFanout
 from relay.cluster.routing.internal_rpc import Answer, InternalRpc
 from relay.cluster.routing.queue_transport import QueueTransport
 from relay.cluster.routing.remote_history import HistoryServer, RemoteHistory, StoredPublication
-from relay.core.channels.replicated_last_values import STEP, ReplicatedLastValues
+from relay.core.channels.replicated_last_values import VALUES_PER_ITERATION, ReplicatedLastValues
 from relay.core.lifecycle_events import LifecycleEvent
 from relay.core.queues.cluster.leader import QueueLeader
 from relay.core.queues.cluster.proxy import QueueProxy
@@ -56,7 +56,7 @@ class PrimaryQueueRouting(QueueTransport):
     """
 
     def __init__(self, first: int, exchange: MessageExchange, is_open: Callable[[], bool]) -> None:
-        super().__init__(exchange.delivery.node, exchange)
+        super().__init__(exchange.remote_nodes.node, exchange)
         self._first = first
         self._is_open = is_open
 
@@ -87,9 +87,9 @@ class SharedStateService(NodeService):
         self._exchange = links.exchange
         self._links = links
         self._histories: dict[str, ISharedHistory] = {}
-        work = self._rpc = links.work
+        work = self._rpc = links.rpc
         self._replicated_values = ReplicatedLastValues(core.hub, core.router.last_values)
-        self._fanout = HistoryFanout(links.exchange, work, core.hub.wheel, core.router.histories.deliver_locally)
+        self._fanout = HistoryFanout(links.exchange, work, core.hub.wheel, core.router.histories.deliver_shared)
         section = node.config.cluster
         self._replicated = is_replicated(node.config)
         """Whether histories and queues are replicated across a cluster."""
@@ -103,12 +103,12 @@ class SharedStateService(NodeService):
             return
         if self._number:
             self._follow_primary(work)
-            links.follow(self._fanout.worker_lost, _noop)
+            links.observe_workers(self._fanout.worker_lost, _noop)
             if section is not None:
                 self._follow_cluster(work)
         else:
             self._serve_workers(work)
-            links.follow(self._fanout.worker_lost, self._fanout.worker_ready)
+            links.observe_workers(self._fanout.worker_lost, self._fanout.worker_ready)
             if section is not None:
                 self._serve_cluster(work)
 
@@ -116,7 +116,9 @@ class SharedStateService(NodeService):
             registry = core.router.queues.registry
             self._share_queues(PrimaryQueueRouting(work.node_of(0), links.exchange, lambda: registry.is_open))
         if self._number or not self._replicated:
-            links.connector.migrations.share(lambda callback: self._flush_histories(partial(self._catch_up, callback)))
+            links.connector.migrations.set_catch_up(
+                lambda callback: self._flush_histories(partial(self._catch_up, callback))
+            )
 
     def tick(self, now_s: float) -> None:
         """Send any change in the cluster's state to the other workers."""
@@ -142,7 +144,7 @@ class SharedStateService(NodeService):
         hub = self._core.hub
         router = self._core.router
         queues = router.queues
-        proxy = QueueProxy(hub, routing, queues.hosted, router.behind, self._core.prefix)
+        proxy = QueueProxy(hub, routing, queues.hosted, router.sequencer, self._core.prefix)
         routing.attach(QueueLeader(hub, routing, queues), proxy, hub.wheel)
         queues.join(proxy)
         return proxy
@@ -159,7 +161,7 @@ class SharedStateService(NodeService):
         hub = self._core.hub
         workers = ClusterServer(member, work, self._node.worker.count, self._fanout, partial(hub.clock.callLater, 0))
         self._poll = workers.poll
-        self._links.follow(ProcedureServer(hub, work).worker_lost, workers.send_state)
+        self._links.observe_workers(ProcedureServer(hub, work).worker_lost, workers.send_state)
         stores = member.stores
         if stores is not None:
             # Each node's worker 0 notifies its own workers when it applies the entry.
@@ -193,14 +195,16 @@ class SharedStateService(NodeService):
         queue_proxy = self._share_queues(RemoteQueues(self._exchange, view))
         memory = MemoryNode(view, self._exchange, core.router.histories, hub.wheel, hub.clock)
         self._histories["memory"] = memory.history
-        self._flush_histories = memory.settle
-        work.register("learn", list[LastValue], lambda worker, values, answer: self._replicated_values.learn(values))
+        self._flush_histories = memory.when_flushed
+        work.register(
+            "learn", list[LastValue], lambda worker, values, answer: self._replicated_values.apply_committed(values)
+        )
 
         sessions = RemoteSessions(work, view, core.prefix, secrets.randbits(NUMBER_BITS))
         replicated = ReplicatedSessions(hub, core.sessions, sessions)
         sessions.serve(replicated)
         self._on_started = replicated.start
-        self._flush_sessions = replicated.settled
+        self._flush_sessions = replicated.when_stored
 
     def drain(self) -> Deferred[None] | None:
         """Wait until this worker's session changes have reached the cluster."""
@@ -250,7 +254,7 @@ class SharedStateService(NodeService):
 
         Worker 0 may still be waiting for its cluster and for the list of revoked tokens.
         """
-        startup_sync = self._exchange.delivery.meeting
+        startup_sync = self._exchange.remote_nodes.meeting
         if startup_sync.over:
             self._send_values(worker, None, answer)
         else:
@@ -260,9 +264,9 @@ class SharedStateService(NodeService):
         """Send all last values to ``worker``, one batch per reactor iteration."""
         if unsent is None:
             unsent = list(self._core.router.last_values.records())
-        self._rpc.notify(worker, "values", unsent[:STEP])
-        if len(unsent) > STEP:
-            self._core.hub.clock.callLater(0, self._send_values, worker, unsent[STEP:], answer)
+        self._rpc.notify(worker, "values", unsent[:VALUES_PER_ITERATION])
+        if len(unsent) > VALUES_PER_ITERATION:
+            self._core.hub.clock.callLater(0, self._send_values, worker, unsent[VALUES_PER_ITERATION:], answer)
         else:
             answer(None, None)
 
@@ -271,14 +275,14 @@ class SharedStateService(NodeService):
     def _follow_primary(self, work: InternalRpc) -> None:
         for kind in HISTORIES:
             self._histories[kind] = RemoteHistory(kind, work, lambda: self._exchange.interest.version)
-        deliver = self._core.router.histories.deliver_locally
+        deliver = self._core.router.histories.deliver_shared
 
         def stored(worker: int, rows: list[StoredPublication], answer: Answer) -> None:
             for row in rows:
                 deliver(*row)
 
         def values(worker: int, batch: list[LastValue], answer: Answer) -> None:
-            self._replicated_values.found(batch, _noop)
+            self._replicated_values.merge_stored(batch, _noop)
 
         def missed(worker: int, content: None, answer: Answer) -> None:
             """Handle a notice that this worker has missed some publications.
@@ -292,7 +296,7 @@ class SharedStateService(NodeService):
                 channels = [
                     channel
                     for channel in realm.channels.values()
-                    if not channel.pattern and histories.plan(channel.name)
+                    if not channel.is_pattern and histories.policy_for(channel.name)
                 ]
                 for session in dict.fromkeys(session for channel in channels for session in channel.members):
                     session.close(kinds.UNAVAILABLE, "this worker was unresponsive and missed messages; reconnect")
@@ -306,7 +310,7 @@ class SharedStateService(NodeService):
         super().startService()
         self._on_started()
         if self._node.config.store.kind == "redis":
-            self._exchange.delivery.meeting.after(partial(self.ready.callback, None))
+            self._exchange.remote_nodes.meeting.after(partial(self.ready.callback, None))
         elif self._number:
             self._request_initial_state()
 
@@ -315,7 +319,7 @@ class SharedStateService(NodeService):
             if error is None:
                 self.ready.callback(None)
             else:
-                self._core.hub.wheel.after(
+                self._core.hub.wheel.call_later(
                     RETRY_S, self._request_initial_state
                 )  # the link was lost before all values arrived
 

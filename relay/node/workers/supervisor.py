@@ -19,7 +19,7 @@ from twisted.logger import Logger
 from relay.config import Config
 from relay.errors import ConfigError
 from relay.node.service import NodeService, NodeServices
-from relay.node.workers.control_channel import ControlChannel, ControlMessage, config_to_fd, pair
+from relay.node.workers.control_channel import ControlChannel, ControlMessage, config_to_fd, create_socket_pair
 from relay.node.workers.identity import WorkerIdentity
 from relay.node.workers.wills import WorkerWillService
 from relay.util.backoff import Backoff
@@ -70,7 +70,7 @@ class Worker:
     def _spawn(self) -> None:
         supervisor = self._supervisor
         self._started_at_s = supervisor.reactor.seconds()
-        parent_end, child_end = pair()
+        parent_end, child_end = create_socket_pair()
         environment = os.environ | {"PYTHONPATH": os.pathsep.join(path or os.getcwd() for path in sys.path)}
         try:
             self.process = subprocess.Popen(

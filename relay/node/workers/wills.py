@@ -6,8 +6,8 @@ from collections import defaultdict
 from typing import Final
 
 from relay.cluster.routing.internal_rpc import Answer
-from relay.core.sessions.persistence import CORE
-from relay.core.sessions.replication import WILLS
+from relay.core.sessions.persistence import CORE_PART
+from relay.core.sessions.replication import WILLS_ONLY
 from relay.core.sessions.session import Session
 from relay.core.sessions.stored_wills import create_placeholder, encode_wills
 from relay.interfaces.records import StoredSession
@@ -27,14 +27,14 @@ class WorkerWillService(NodeService):
     def __init__(self, node: NodeServices) -> None:
         self._hub = node[CoreService].hub
         self._sessions = node[CoreService].sessions
-        self._rpc = node[WorkerLinkService].work
+        self._rpc = node[WorkerLinkService].rpc
         self._changed: dict[Session, None] = {}
         self._copied: set[Session] = set()
         self._copies_by_worker: defaultdict[int, dict[str, WillCopy]] = defaultdict(dict)
         if node.owns_data:
             self._rpc.register(COPY_WILLS, tuple[str, WillCopy | None], self._copy_received)
         else:
-            self._sessions.stored.will_observers.append(self._will_changed)
+            self._sessions.persistence.will_observers.append(self._will_changed)
 
     def _will_changed(self, session: Session) -> None:
         if not self._changed:
@@ -67,5 +67,7 @@ class WorkerWillService(NodeService):
             realm = self._hub.realms.get(realm_name)
             if realm is not None and (user, device) in realm.devices:
                 continue
-            record = StoredSession(0, WILLS, realm_name, user, device, ends_ms=0, parts={CORE: wills}, messages=[])
+            record = StoredSession(
+                0, WILLS_ONLY, realm_name, user, device, ends_ms=0, parts={CORE_PART: wills}, messages=[]
+            )
             self._sessions.rights.review(create_placeholder(self._sessions, record))

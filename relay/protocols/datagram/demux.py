@@ -111,6 +111,6 @@ class DatagramDemuxRegistry:
         """Return all ports of one transport."""
         return [demux.members[transport][0] for demux in self._demuxes.values() if transport in demux.members]
 
-    def numbers(self) -> set[int]:
+    def port_numbers(self) -> set[int]:
         """Return the UDP port numbers in use."""
         return {address[1] for address in self._demuxes}

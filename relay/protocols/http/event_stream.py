@@ -18,9 +18,9 @@ from relay import errors
 from relay.core.rpc.pending_calls import error_of
 from relay.dialects.base import ListenerSettings, SharedEncoding
 from relay.dialects.http_streaming import HttpStreamProtocol
-from relay.dialects.payloads import checked
+from relay.dialects.payloads import require_json
 from relay.http.message import Response
-from relay.http.response_writer import head_of
+from relay.http.response_writer import encode_response_head
 from relay.http.sse import HEARTBEAT, ServerSentEvent, encode
 from relay.wire import kinds, names
 from relay.wire.handshake import Goodbye, Login, Position, Subscribed, SubscribeOptions, read, write
@@ -103,7 +103,7 @@ def json_line_of(message: Message) -> bytes:
     try:
         if codec in (kinds.JSON, kinds.WAMP) and body:
             # Newlines separate events. Valid JSON has them only between tokens, so they can be replaced.
-            payload.body = Raw(checked(body).replace(b"\n", b" ").replace(b"\r", b" "))
+            payload.body = Raw(require_json(body).replace(b"\n", b" ").replace(b"\r", b" "))
         elif codec == kinds.TEXT:
             payload.text = body.decode()
         elif body:
@@ -295,7 +295,7 @@ class EventStreamProtocol(HttpStreamProtocol):
         elif kind == kinds.GOODBYE:
             self._send_end_notice(read(message, Goodbye))
 
-    def last(self, reason: int, text: str) -> bytes:
+    def closing_bytes(self, reason: int, text: str) -> bytes:
         """Return an HTTP error response if the stream never started."""
         if self._buffered is None or not self._response_head:
             return b""
@@ -304,7 +304,7 @@ class EventStreamProtocol(HttpStreamProtocol):
         response = self.refusal(error)
         assert isinstance(response.body, bytes)
         framing = b"Content-Length: %d\r\n" % len(response.body)
-        return head_of(response.status, response.headers, framing, b"close") + response.body
+        return encode_response_head(response.status, response.headers, framing, b"close") + response.body
 
     def _framed(self, shared: EncodedEvent) -> bytes:
         number = self._format.number

@@ -39,7 +39,14 @@ from relay.protocols.http.event_stream import (
     EventStreamRequest,
     Refusal,
 )
-from relay.protocols.http.streaming import arrival_of, head, long_poll, preflight, shared, streaming_response
+from relay.protocols.http.streaming import (
+    arrival_of,
+    encode_stream_head,
+    long_poll,
+    preflight,
+    shared,
+    streaming_response,
+)
 from relay.wire.handshake import EPOCH_MAX, WHOLE_MAX, Position
 
 PATH: Final = "/events"
@@ -111,7 +118,7 @@ class EventsEndpoint:
             response.headers = [*response.headers, *headers]
             return response
 
-        start = b"" if options.format == POLL else head(content_type, headers)
+        start = b"" if options.format == POLL else encode_stream_head(content_type, headers)
         adapter = EventStreamProtocol(listener_context, options, token, identity, start, refusal)
         if options.format == POLL:
             return await self._poll(request, adapter, options, headers)

@@ -21,11 +21,13 @@ from relay.http import client_address
 from relay.http.connection import HEAD_END, HttpConnection, HttpFactory, HttpOptions, RequestProcessor
 from relay.http.head import ParsedHead
 from relay.http.message import TAKEN_OVER, Headers, HttpError, HttpPeer, Request, Response
-from relay.http.site import NOT_FOUND_ROUTE, Route, RouteFinder, refusing
+from relay.http.site import NOT_FOUND_ROUTE, Route, RouteFinder, rejecting_route
 from relay.protocols.disabled_protocols import report_upgrade
-from relay.protocols.listener_context import ListenerContext, PendingConnection, SetupProtocol, pass_on
+from relay.protocols.listener_context import ListenerContext, PendingConnection, SetupProtocol, switch_protocol
 
-NOT_ADMITTED: Final = refusing(HTTPStatus.FORBIDDEN, "this address may not connect (allow and deny of the listener)")
+NOT_ADMITTED: Final = rejecting_route(
+    HTTPStatus.FORBIDDEN, "this address may not connect (allow and deny of the listener)"
+)
 UPGRADE: Final = re.compile(rb"\r\nupgrade[ \t]*:[^\r\n]*\bwebsocket\b", re.IGNORECASE)
 
 
@@ -49,7 +51,7 @@ class RequestHead(SetupProtocol):
 
     __slots__ = ()
 
-    def step(self) -> None:
+    def process_buffer(self) -> None:
         """Hand the connection over once the headers are complete. Reject the request if they are too large."""
         listener_context = self.arrival.listener_context
         end = self.data.find(HEAD_END)
@@ -68,8 +70,8 @@ class RequestHead(SetupProtocol):
             if refusal:
                 self.refuse(refusal)
         elif listener_context.http is not None:
-            self.arrival.arrived()
-            pass_on(self.transport, listener_context.http.serve(self.arrival), data)
+            self.arrival.cancel_handshake_timeout()
+            switch_protocol(self.transport, listener_context.http.serve(self.arrival), data)
         else:
             self.drop()
 
@@ -79,7 +81,7 @@ def _is_routed(listener_context: ListenerContext, head: bytes) -> bool:
     if listener_context.websockets is None or OWN_UPGRADES.isdisjoint(listener_context.listener.protocols):
         return False
     path = head.partition(b" ")[2].partition(b" ")[0].partition(b"?")[0]
-    return path.decode("latin-1") not in listener_context.websockets.offers.paths
+    return path.decode("latin-1") not in listener_context.websockets.selector.paths
 
 
 class ListenerHttpPeer(HttpPeer, frozen=True, kw_only=True):
@@ -90,7 +92,7 @@ class ListenerHttpPeer(HttpPeer, frozen=True, kw_only=True):
     def caller(self, headers: Headers) -> client_address.ClientAddress:
         """Resolve the client's address using the listener's trusted proxies and allowed origins."""
         arrival = self.arrival
-        return arrival.listener_context.locality.client(arrival.host, headers, arrival.local)
+        return arrival.listener_context.address_resolver.client(arrival.host, headers, arrival.local)
 
 
 class AdmittedRoutes:
@@ -160,20 +162,20 @@ class HttpServer:
         client = ListenerHttpPeer(
             arrival.remote, arrival.host, arrival.secure, listener_context.name, arrival.certificate, arrival=arrival
         )
-        return self._factory.connection(client, lambda: listener_context.leave(arrival.host))
+        return self._factory.connection(client, lambda: listener_context.remove_connection(arrival.host))
 
     def find(self, request: Request) -> Route:
         """Return the request's route.
 
         If the request came through a trusted proxy, first check that the client may connect.
         """
-        cache = request.known
+        cache = request.head_cache
         if cache.route is not None:
             request.rest = cache.rest
             return cache.route
 
         listener_context = self._listener_context
-        if listener_context.locality.trusts(request.client.host):
+        if listener_context.address_resolver.trusts(request.client.host):
             if not _is_admitted(listener_context, request):
                 return NOT_ADMITTED
             return self._find_uncached(request)  # not cached, because admission must be checked for each request
@@ -184,7 +186,7 @@ class HttpServer:
 
     def _find_uncached(self, request: Request) -> Route:
         listener_context = self._listener_context
-        if listener_context.websockets is not None and request.path in listener_context.websockets.offers.paths:
+        if listener_context.websockets is not None and request.path in listener_context.websockets.selector.paths:
             return self._upgrade
 
         route = self._site.find(request)
@@ -220,7 +222,7 @@ class HttpServer:
             # The WebSocket releases the connection count itself, so ``lost`` is not called.
             assert isinstance(request.client, ListenerHttpPeer) and self._listener_context.websockets is not None
             arrival = request.client.arrival
-            arrival.expect(transport)
-            pass_on(transport, self._listener_context.websockets.opening(arrival), head + data)
+            arrival.start_handshake_timeout(transport)
+            switch_protocol(transport, self._listener_context.websockets.build_handshake_protocol(arrival), head + data)
 
         return Response(status=TAKEN_OVER, tunnel=take_over)

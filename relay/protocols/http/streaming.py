@@ -5,7 +5,7 @@ therefore limited, monitored and shown to operators in the same way as any other
 Content-Length and ends when the connection closes, which also works with HTTP/1.0 clients and proxies.
 
 ``streaming_response`` starts a streaming response. ``long_poll`` buffers the output and returns it as an ordinary
-response, so the HTTP server can reuse the connection. ``upgraded`` turns a request into a WebSocket after its route has
+response, so the HTTP server can reuse the connection. ``upgrade_to_websocket`` turns a request into a WebSocket after its route has
 checked it.
 """
 
@@ -24,13 +24,13 @@ from relay.core.sessions.outbox import CONTROL
 from relay.dialects.registry import DialectSpec
 from relay.http import origin
 from relay.http.message import TAKEN_OVER, Headers, HttpError, Request, Response
-from relay.http.response_writer import head_of
+from relay.http.response_writer import encode_response_head
 from relay.protocols.dialect_output import StreamOutput
 from relay.protocols.http.server import ListenerHttpPeer
-from relay.protocols.listener_context import PendingConnection, pass_on
+from relay.protocols.listener_context import PendingConnection, switch_protocol
 from relay.protocols.peer import Peer
 from relay.protocols.stream import DialectStreamProtocol
-from relay.protocols.websocket import connection_of, resolve_client_address
+from relay.protocols.websocket import build_websocket, resolve_client_address
 from relay.wire import kinds, upgrade
 from relay.wire.handshake import Goodbye, write
 
@@ -48,7 +48,7 @@ class HttpStreamWriter(StreamOutput):
 
     __slots__ = ("later", "protocol")
 
-    machine: HttpStreamProtocol
+    adapter: HttpStreamProtocol
 
     def __init__(
         self, adapter: DialectProtocol, outbox: Outbox, later: Callable[[Callable[[], object]], object]
@@ -58,16 +58,16 @@ class HttpStreamWriter(StreamOutput):
         self.later = later
 
     def framed(self, frame: bytes) -> bytes:
-        adapter = self.machine
-        return adapter.before + frame + adapter.after if frame else b""
+        adapter = self.adapter
+        return adapter.frame_prefix + frame + adapter.frame_suffix if frame else b""
 
     def write(self, head: bytes, body: bytes = b"", key: str | None = None, flags: int = 0) -> None:
         self.outbox.send(self.framed(head + body), key, flags)
 
     def ping(self) -> None:
         """Send a keepalive. The client cannot reply, so it is considered alive as long as writes succeed."""
-        if self.machine.heartbeat:
-            self.outbox.send(self.machine.heartbeat, None, CONTROL)
+        if self.adapter.heartbeat:
+            self.outbox.send(self.adapter.heartbeat, None, CONTROL)
         if self.protocol is not None and self.protocol.connection is not None:
             self.protocol.connection.heard = True
 
@@ -98,7 +98,7 @@ class HttpStreamPeer(Peer):
 
     def last_frame(self, reason: int, text: str) -> bytes:
         """Return the bytes with which the protocol adapter ends the response."""
-        return self.machine.last(reason, text)
+        return self.machine.closing_bytes(reason, text)
 
 
 class HttpStreamConnection(DialectStreamProtocol):
@@ -130,10 +130,10 @@ class HttpStreamConnection(DialectStreamProtocol):
         self.peer.discard(data)
 
 
-def head(content_type: bytes, headers: Headers) -> bytes:
+def encode_stream_head(content_type: bytes, headers: Headers) -> bytes:
     """Encode the headers of a streaming response, telling proxies not to cache or buffer it."""
     fields = [(b"Content-Type", content_type), (b"Cache-Control", b"no-store"), (b"X-Accel-Buffering", b"no")]
-    return head_of(200, [*fields, *headers], b"", b"close")
+    return encode_response_head(200, [*fields, *headers], b"", b"close")
 
 
 def arrival_of(request: Request) -> PendingConnection:
@@ -156,13 +156,13 @@ def streaming_response(request: Request, adapter: HttpStreamProtocol, data: byte
     def take_over(transport: Any, unread: bytes, lost: Callable[[], None]) -> None:
         # The stream releases the connection count itself, so ``lost`` is not called.
         protocol = HttpStreamConnection(arrival, transport, adapter)
-        pass_on(transport, protocol)
+        switch_protocol(transport, protocol)
         protocol.client_sent(data)
 
     return Response(status=TAKEN_OVER, tunnel=take_over)
 
 
-def upgraded(request: Request, adapter: DialectProtocol) -> Response:
+def upgrade_to_websocket(request: Request, adapter: DialectProtocol) -> Response:
     """Upgrade the request to a WebSocket (RFC 6455 section 4.2) that ``adapter`` serves.
 
     No subprotocol or extension is negotiated.
@@ -189,7 +189,7 @@ def upgraded(request: Request, adapter: DialectProtocol) -> Response:
         # The WebSocket releases the connection count itself, so ``lost`` is not called.
         transport.write(upgrade.response(upgrade.Request(request.path, "", "", [], key, False), ""))
         spec = DialectSpec(name=adapter.name, protocol=adapter.name, text=adapter.text, messages=lambda _: adapter)
-        pass_on(transport, connection_of(arrival, transport, spec), unread)
+        switch_protocol(transport, build_websocket(arrival, transport, spec), unread)
 
     return Response(status=TAKEN_OVER, tunnel=take_over)
 
@@ -247,7 +247,7 @@ async def long_poll(request: Request, adapter: HttpStreamProtocol, wait_s: float
         listener_context, client.address, caller.address, secure=client.secure, certificate=client.certificate
     )
     arrival.local = caller.local
-    listener_context.arrive(arrival.host)
+    listener_context.add_connection(arrival.host)
     ready: Deferred[None] = Deferred()
 
     def fire() -> None:
@@ -260,7 +260,7 @@ async def long_poll(request: Request, adapter: HttpStreamProtocol, wait_s: float
 
     transport = BufferingTransport(done)
     protocol = HttpStreamConnection(arrival, transport, adapter)
-    timeout = listener_context.wheel.after(wait_s, done)
+    timeout = listener_context.wheel.call_later(wait_s, done)
     try:
         protocol.makeConnection(transport)
         protocol.client_sent(b"")

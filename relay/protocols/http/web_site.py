@@ -112,5 +112,5 @@ class _ListenerChannel(HTTPChannel):
         self.totalHeadersSize = settings.request_bytes_max
 
     def connectionLost(self, reason: Failure) -> None:  # type: ignore[override]  # HTTPChannel has no default either
-        self.arrival.listener_context.leave(self.arrival.host)
+        self.arrival.listener_context.remove_connection(self.arrival.host)
         super().connectionLost(reason)  # type: ignore[no-untyped-call]  # Twisted's is untyped

@@ -67,7 +67,7 @@ class KcpPort(ConnectionPort[KcpTransport]):
         random_bytes: Returns the given number of random bytes, for nonces.
 
     Attributes:
-        undecided: The number of datagrams that belonged to no session.
+        unmatched_datagrams: The number of datagrams that belonged to no session.
     """
 
     sweeps = True
@@ -84,7 +84,7 @@ class KcpPort(ConnectionPort[KcpTransport]):
     ) -> None:
         super().__init__(factory, reactor, clock, GRAIN_S)
         self.sessions: dict[Address, KcpTransport] = {}
-        self.undecided = 0
+        self.unmatched_datagrams = 0
         self.high_bytes = options.send_window * options.mtu
         self.low_bytes = self.high_bytes // 2
         self._settings = settings
@@ -93,7 +93,7 @@ class KcpPort(ConnectionPort[KcpTransport]):
         self._random_bytes = random_bytes
         self._clock_origin_ms = int.from_bytes(random_bytes(4), "little")
         self._convs: dict[int, KcpTransport] = {}
-        self._unproven = 0
+        self._unvalidated_count = 0
 
     def now(self) -> int:
         """Return the KCP time in milliseconds, counted from a random origin."""
@@ -131,21 +131,21 @@ class KcpPort(ConnectionPort[KcpTransport]):
                     continue
 
             transport.last_received_at = now
-            if transport.unproven:
+            if transport.needs_validation:
                 transport.budget += len(datagram) * AMPLIFICATION_MAX
             transport.session.input(payload, now)
             touched[transport] = None
 
-        self.undecided += unmatched
+        self.unmatched_datagrams += unmatched
         self.factory.listener_context.unknown += unmatched
 
         for transport in touched:
-            transport.marked = True
+            transport.is_flush_scheduled = True
         for transport in touched:
-            if transport.unproven and transport.session.kcp.proven:
+            if transport.needs_validation and transport.session.kcp.proven:
                 self._mark_validated(transport)
             transport.deliver()
-        self._marked += touched
+        self._to_flush += touched
         if touched:
             # The deliveries above may have scheduled outbox flushes. Schedule this last, so that it sends their output.
             self._at_turn_end(self._flush)
@@ -191,16 +191,16 @@ class KcpPort(ConnectionPort[KcpTransport]):
         self.sessions.pop(migrating.peer_address, None)
         migrating.peer_address = address
         self.sessions[address] = migrating
-        self.moved += 1
-        if not migrating.unproven:
-            migrating.unproven = True
+        self.migration_count += 1
+        if not migrating.needs_validation:
+            migrating.needs_validation = True
             migrating.budget = 0
-            self._unproven += 1
+            self._unvalidated_count += 1
         migrating.session.kcp.proven = False
         return migrating
 
     def _create_session(self, conv: int, first_byte: int, peer_address: Address, now: int) -> KcpTransport | None:
-        if self.closing or self._unproven >= self._settings.unproven_max or conv in self._convs:
+        if self.closing or self._unvalidated_count >= self._settings.unproven_max or conv in self._convs:
             return None
 
         address = address_of(peer_address)
@@ -219,7 +219,7 @@ class KcpPort(ConnectionPort[KcpTransport]):
         self.sessions[peer_address] = transport
         if self._cipher.authenticated:
             self._convs[conv] = transport
-        self._unproven += 1
+        self._unvalidated_count += 1
         transport.protocol = protocol
         protocol.makeConnection(transport)  # type: ignore[arg-type]  # It implements the part of ITransport in use.
         return transport
@@ -230,14 +230,14 @@ class KcpPort(ConnectionPort[KcpTransport]):
         if not self.factory.admits(host):
             listener_context.refused += 1
             return None
-        listener_context.arrive(host)
+        listener_context.add_connection(host)
         session = SmuxSession(version, address, self.factory.buildProtocol)
-        session.on_end(lambda: listener_context.leave(host))
+        session.on_end(lambda: listener_context.remove_connection(host))
         return session
 
     def _mark_validated(self, transport: KcpTransport) -> None:
-        transport.unproven = False
-        self._unproven -= 1
+        transport.needs_validation = False
+        self._unvalidated_count -= 1
 
     # --- out ------------------------------------------------------------------------------------------------------
 
@@ -245,31 +245,31 @@ class KcpPort(ConnectionPort[KcpTransport]):
         """Send a session's pending segments now, and set its retransmission deadline."""
         now = self.now()
         session = transport.session
-        datagrams = session.flush(now, transport.budget if transport.unproven else None)
+        datagrams = session.flush(now, transport.budget if transport.needs_validation else None)
         if datagrams:
-            if transport.unproven:
+            if transport.needs_validation:
                 datagrams = transport.within_budget(datagrams)
             if datagrams and self._socket is not None:
                 self._socket.send(datagrams, transport.peer_address)
 
         if session.kcp.dead:
-            self.soon(lambda: transport.lost(DEAD))
+            self.call_soon(lambda: transport.lost(DEAD))
             return
         timer = session.kcp.next_timer()
         if timer is not None:
             self._deadlines.add(transport, (max(timer, now + 1) - self._clock_origin_ms) / 1000)
 
-    def _service(self, transport: KcpTransport) -> None:
+    def _flush_connection(self, transport: KcpTransport) -> None:
         if transport.protocol is None:
             return
         try:
             self.transmit(transport)
-            transport.settle()
+            transport.check_drained()
         except Exception:  # noqa: BLE001 - A bug in one session must not affect the others.
             log.failure("unexpected error in a KCP session")
             transport.abortConnection()
 
-    _expired = _service  # Flushing a session also retransmits whatever is overdue.
+    _handle_deadline = _flush_connection  # Flushing a session also retransmits whatever is overdue.
 
     def _sweep(self) -> None:
         """Close sessions that have been silent for too long, and run the smux keepalives."""
@@ -287,10 +287,10 @@ class KcpPort(ConnectionPort[KcpTransport]):
         conv = transport.session.kcp.conv
         if self._convs.get(conv) is transport:
             del self._convs[conv]
-        if transport.unproven:
+        if transport.needs_validation:
             self._mark_validated(transport)
         if self.closing and not self.sessions:
             self._close()
 
-    def _busy(self) -> bool:
+    def _has_connections(self) -> bool:
         return bool(self.sessions)

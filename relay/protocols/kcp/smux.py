@@ -38,13 +38,13 @@ STREAM_WAITING_BYTES_MAX: Final = 262_144
 class SmuxSession:
     """Splits a KCP session into streams. ``build(address)`` returns a stream's protocol, or None to reject it."""
 
-    __slots__ = ("_address", "_build_protocol", "_on_end", "mux", "silent", "streams", "transport")
+    __slots__ = ("_address", "_build_protocol", "_on_end", "mux", "silent_sweeps", "streams", "transport")
 
     def __init__(self, version: int, address: IAddress, build: Callable[[IAddress], IProtocol | None]) -> None:
         self.mux = smux.Smux(False, version)
         self.streams: dict[int, SmuxTransport] = {}
         self.transport: Any = None
-        self.silent = 0
+        self.silent_sweeps = 0
         self._address = address
         self._build_protocol = build
         self._on_end: Callable[[], object] | None = None
@@ -62,11 +62,11 @@ class SmuxSession:
             alive_every: The number of sweeps between keepalives.
             silent_max: The session is aborted after this many sweeps without input.
         """
-        self.silent = 0 if self.mux.heard else self.silent + 1
+        self.silent_sweeps = 0 if self.mux.heard else self.silent_sweeps + 1
         self.mux.heard = False
-        if self.silent >= silent_max:
+        if self.silent_sweeps >= silent_max:
             self.transport.abortConnection()
-        elif self.silent % alive_every == 0:
+        elif self.silent_sweeps % alive_every == 0:
             self.mux.keep_alive()
             self.flush()
 
@@ -279,7 +279,7 @@ class SmuxTransport:
         self._closing = True
         session = self._session.transport
         if session is not None:
-            session.soon(self._abort)
+            session.call_soon(self._abort)
 
     def _abort(self) -> None:
         self._session.mux.reset(self._stream_id)
@@ -303,7 +303,7 @@ class SmuxTransport:
             self._paused = False
             session = self._session.transport
             if session is not None:
-                session.soon(self._resume)
+                session.call_soon(self._resume)
 
     def _resume(self) -> None:
         while self._buffered and not self._paused:

@@ -36,11 +36,11 @@ class KcpTransport(DatagramTransport):
 
     Attributes:
         peer_address: The peer's current address.
-        unproven: True until the peer proves that it can receive at that address. Meanwhile, ``budget`` limits how many
+        needs_validation: True until the peer proves that it can receive at that address. Meanwhile, ``budget`` limits how many
             bytes are sent to it.
     """
 
-    __slots__ = ("_paused", "last_received_at", "peer_address", "session", "unproven")
+    __slots__ = ("_paused", "last_received_at", "needs_validation", "peer_address", "session")
     _port: KcpPort
 
     def __init__(self, port: KcpPort, session: KcpSession, address: IAddress, peer_address: Any, now: int) -> None:
@@ -48,7 +48,7 @@ class KcpTransport(DatagramTransport):
         self.session = session
         self.peer_address = peer_address
         self.last_received_at = now
-        self.unproven = True
+        self.needs_validation = True
         self._paused = False  # Whether reading is paused.
 
     # --- the port -------------------------------------------------------------------------------------------------
@@ -66,7 +66,7 @@ class KcpTransport(DatagramTransport):
             log.failure("unexpected error in a KCP session")
             self.abortConnection()
 
-    def settle(self) -> None:
+    def check_drained(self) -> None:
         """Resume the producer if the send buffer has drained. Finish a pending close once all data is acknowledged."""
         queued = self.session.kcp.queued_bytes
         if self._closing:
@@ -74,7 +74,7 @@ class KcpTransport(DatagramTransport):
                 # Acknowledge the peer's last segment now. Nothing will do it later, and the peer would keep waiting.
                 self._port.transmit(self)
                 self.lost(DONE)
-        elif self._full and queued <= self._port.low_bytes:
+        elif self._is_send_buffer_full and queued <= self._port.low_bytes:
             self._buffer_drained()
 
     def lost(self, reason: Failure) -> None:
@@ -99,9 +99,9 @@ class KcpTransport(DatagramTransport):
         session = self.session
         session.send(data)
         port = self._port
-        if not self.marked:
+        if not self.is_flush_scheduled:
             port.transmit(self)
-        if self._producer is not None and session.kcp.queued_bytes > port.high_bytes and not self._full:
+        if self._producer is not None and session.kcp.queued_bytes > port.high_bytes and not self._is_send_buffer_full:
             self._buffer_filled()
 
     def writeSequence(self, pieces: list[bytes]) -> None:
@@ -113,14 +113,14 @@ class KcpTransport(DatagramTransport):
         if self._closing or self.protocol is None:
             return
         self._closing = True
-        self._full = False
+        self._is_send_buffer_full = False
         if not self.session.kcp.queued_bytes:
             # Deferred, so that connectionLost is not called from inside the protocol's own call.
-            self._port.soon(self.settle)
+            self._port.call_soon(self.check_drained)
 
     def unregisterProducer(self) -> None:
         super().unregisterProducer()
-        self._full = False
+        self._is_send_buffer_full = False
 
     def pauseProducing(self) -> None:
         """Stop delivering data. The receive window then fills up, which stops the peer from sending."""
@@ -130,7 +130,7 @@ class KcpTransport(DatagramTransport):
         """Resume delivering data."""
         if self._paused and self.protocol is not None:
             self._paused = False
-            self._port.soon(self._resume)
+            self._port.call_soon(self._resume)
 
     def _resume(self) -> None:
         if not self._paused:
@@ -138,9 +138,9 @@ class KcpTransport(DatagramTransport):
             if self.protocol is not None:
                 self._port.transmit(self)  # Announce the reopened window.
 
-    def soon(self, function: Callable[[], object]) -> None:
+    def call_soon(self, function: Callable[[], object]) -> None:
         """Call ``function`` after the current call stack has returned."""
-        self._port.soon(function)
+        self._port.call_soon(function)
 
     def getHost(self) -> IAddress:
         """Return the port's local address."""

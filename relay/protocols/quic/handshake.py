@@ -42,7 +42,7 @@ CONNECTION_ID_BYTES_MIN: Final = 8
 """The minimum length of the connection ID that a client chooses for its first datagram (RFC 9000 section 7.2)."""
 VERSIONS: Final = [int(QuicProtocolVersion.VERSION_1), int(QuicProtocolVersion.VERSION_2)]
 LONG_HEADER: Final = 0x80
-WASTED_S: Final = 1.0
+INVALID_COUNT_PERIOD_S: Final = 1.0
 """The interval at which the count of invalid Initial packets is reset.
 
 With ``retry: load``, that count helps to decide whether the port is under load.
@@ -89,7 +89,7 @@ class QuicAcceptor:
             return None
         if header.packet_type is not QuicPacketType.INITIAL or len(header.destination_cid) < CONNECTION_ID_BYTES_MIN:
             return None
-        if self._port.opening >= self._settings.opening_max:
+        if self._port.handshake_count >= self._settings.opening_max:
             return None
 
         # Check the token even without load, because a client that was sent a Retry needs its original ID.
@@ -105,10 +105,10 @@ class QuicAcceptor:
         if settings.retry != "load":
             return settings.retry == "always"
         # Failing to decrypt a datagram costs twenty times as much as sending a Retry.
-        if now - self._counting_since > WASTED_S:
+        if now - self._counting_since > INVALID_COUNT_PERIOD_S:
             self._invalid_initials = 0
             self._counting_since = now
-        return self._port.opening + self._invalid_initials >= settings.retry_from
+        return self._port.handshake_count + self._invalid_initials >= settings.retry_from
 
     def _validate_retry_token(self, header: QuicHeader, address: Address, now: float) -> bytes | None:
         """Return the original connection ID from a Retry token, or None if the token is missing or invalid."""
@@ -173,7 +173,7 @@ class QuicAcceptor:
             protocol.arrival.secure = True
 
         port.transports.add(transport)
-        port.opening += 1
+        port.handshake_count += 1
         port.set_connection_id(transport, header.destination_cid, True)
         port.set_connection_id(transport, connection.host_cid, True)
         transport.protocol = protocol

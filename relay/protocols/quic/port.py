@@ -66,13 +66,13 @@ class QuicPort(ConnectionPort[QuicTransport]):
         self.connections: dict[bytes, QuicTransport] = {}
         """Maps each connection ID to its transport. One transport can have several IDs."""
         self.transports: set[QuicTransport] = set()
-        self.opening = 0
+        self.handshake_count = 0
         self.ignored = self.retries = self.resumed = self.early = self.dropped = 0
         self.queue_bytes_max = settings.queue_bytes_max
         # erpc's clients send nothing while they are idle, and expect the server to keep the connection alive.
         self._sends_keepalives = "teleport" in factory.listener_context.listener.protocols
         self.tickets = Tickets(settings.tickets_max)
-        self._openings = QuicAcceptor(self, settings, configuration, random_bytes)
+        self._acceptor = QuicAcceptor(self, settings, configuration, random_bytes)
 
     # --- in ---------------------------------------------------------------------------------------------------------
 
@@ -94,7 +94,7 @@ class QuicPort(ConnectionPort[QuicTransport]):
                 has_short_header = not datagram[0] & LONG_HEADER and len(datagram) > 1
                 if has_short_header and self.forward_to_worker(datagram[1], datagram, address):
                     continue
-                transport = None if self.closing else self._openings.begin(datagram, address, now)
+                transport = None if self.closing else self._acceptor.begin(datagram, address, now)
                 if transport is None:
                     self.ignored += 1
                     continue
@@ -105,7 +105,7 @@ class QuicPort(ConnectionPort[QuicTransport]):
         for transport in touched:
             transport.link.connection.acknowledge_now()
             self._process_events(transport)
-            self.mark(transport)
+            self.schedule_flush(transport)
 
     def claims(self, datagram: bytes, address: Address) -> bool:
         if datagram[0] & LONG_HEADER:
@@ -115,7 +115,7 @@ class QuicPort(ConnectionPort[QuicTransport]):
     def deliver(self, transport: QuicTransport, datagram: bytes, address: Address, now: float) -> bool:
         """Pass a datagram to a connection. If aioquic raises an exception, close the connection and return False."""
         connection = transport.link.connection
-        if transport.opening:
+        if transport.is_in_handshake:
             transport.budget += len(datagram) * AMPLIFICATION_MAX
 
         previous_address = connection.get_peer_address()
@@ -126,7 +126,7 @@ class QuicPort(ConnectionPort[QuicTransport]):
             transport.lost(ABORTED)
             return False
         if address != previous_address and previous_address is not None and connection.get_peer_address() == address:
-            self.moved += 1
+            self.migration_count += 1
         return True
 
     def _process_events(self, transport: QuicTransport) -> None:
@@ -152,7 +152,7 @@ class QuicPort(ConnectionPort[QuicTransport]):
     def confirmed(self, transport: QuicTransport, resumed: bool, early: bool) -> None:
         """Record that a connection's handshake is complete."""
         if transport in self.transports:
-            self.opening -= 1
+            self.handshake_count -= 1
         self.resumed += resumed
         self.early += early
 
@@ -163,12 +163,12 @@ class QuicPort(ConnectionPort[QuicTransport]):
 
         connection = transport.link.connection
         # A client with an unvalidated address gets only what aioquic sends by itself, and nothing after a timeout.
-        if not transport.opening:
+        if not transport.is_in_handshake:
             transport.link.close()
         if connection.over:
             self._send_due(transport, self.now_s())
 
-        self.opening -= transport.opening
+        self.handshake_count -= transport.is_in_handshake
         self.transports.remove(transport)
         for connection_id in transport.ids:
             if self.connections.get(connection_id) is transport:
@@ -176,20 +176,20 @@ class QuicPort(ConnectionPort[QuicTransport]):
         transport.ids.clear()
 
         connection.paused = True
-        self.soon(lambda: release(connection))
+        self.call_soon(lambda: release(connection))
         if self.closing and not self.transports:
-            self.soon(self._close)
+            self.call_soon(self._close)
         return True
 
     # --- out --------------------------------------------------------------------------------------------------------
 
-    def _service(self, transport: QuicTransport) -> None:
+    def _flush_connection(self, transport: QuicTransport) -> None:
         if transport not in self.transports:
             return
         now = self.now_s()
         self._send_due(transport, now)
         self._process_events(transport)
-        transport.settle()
+        transport.check_drained()
 
         if transport in self.transports:
             timer = transport.link.connection.get_timer()
@@ -204,7 +204,7 @@ class QuicPort(ConnectionPort[QuicTransport]):
 
         address = outgoing[0][1]
         datagrams = [datagram for datagram, destination in outgoing if destination == address]
-        if transport.opening and not transport.link.connection.proven:
+        if transport.is_in_handshake and not transport.link.connection.proven:
             # aioquic applies the same limit. We enforce it too, rather than depend on that.
             datagrams = transport.within_budget(datagrams)
         self.send(datagrams, address)
@@ -216,10 +216,10 @@ class QuicPort(ConnectionPort[QuicTransport]):
 
     # --- time -------------------------------------------------------------------------------------------------------
 
-    def _expired(self, transport: QuicTransport) -> None:
+    def _handle_deadline(self, transport: QuicTransport) -> None:
         if transport in self.transports:
             transport.link.connection.handle_timer(self.now_s())
-            self._service(transport)
+            self._flush_connection(transport)
 
     def _sweep(self) -> None:
         """Set timers for the connections whose deadlines fall before the next periodic sweep.
@@ -228,12 +228,12 @@ class QuicPort(ConnectionPort[QuicTransport]):
         """
         now = self.now_s()
         for transport in list(self.transports):
-            if self._sends_keepalives and not transport.opening:
+            if self._sends_keepalives and not transport.is_in_handshake:
                 transport.link.connection.send_ping(0)
-                self.mark(transport)
+                self.schedule_flush(transport)
             timer = transport.link.connection.get_timer()
             if timer is not None and timer - now < SWEEP_S:
                 self._deadlines.add(transport, max(timer, now))
 
-    def _busy(self) -> bool:
+    def _has_connections(self) -> bool:
         return bool(self.transports)

@@ -47,7 +47,7 @@ class QuicTransport(DatagramTransport):
         ids: The connection IDs under which the port has registered this transport.
     """
 
-    __slots__ = ("_buffered", "_certificate", "_early_data", "_paused", "ids", "link", "opening")
+    __slots__ = ("_buffered", "_certificate", "_early_data", "_paused", "ids", "is_in_handshake", "link")
     _port: QuicPort
     joins_writes = False  # One write per reactor iteration is cheaper, so let the outbox join them.
     unsent = property(lambda self: self.link.connection.queued_bytes(), doc="The number of unacknowledged bytes.")
@@ -56,7 +56,7 @@ class QuicTransport(DatagramTransport):
         super().__init__(port, address)
         self.link = QuicLink(connection, self)
         self.ids: set[bytes] = set()
-        self.opening = True
+        self.is_in_handshake = True
         """Whether the QUIC handshake is still in progress."""
         self._paused = False
         self._buffered: list[bytes | Message] = []
@@ -73,7 +73,7 @@ class QuicTransport(DatagramTransport):
         mark a message for out-of-band delivery. The result is ``(None, 0)`` if the client does not accept DATAGRAM
         frames.
         """
-        return (self.loosely, APART) if self.link.connection.datagram_bytes_max else (None, 0)
+        return (self.send_out_of_band, APART) if self.link.connection.datagram_bytes_max else (None, 0)
 
     def getPeerCertificate(self) -> Any:  # noqa: N802 - The name that TLS transports use.
         """Return the client's verified certificate as an OpenSSL X509 object, or None."""
@@ -83,14 +83,14 @@ class QuicTransport(DatagramTransport):
 
     def received(self, data: bytes) -> None:
         """Handle data from the session's stream."""
-        if not self.opening and not self._paused and not self._buffered:
+        if not self.is_in_handshake and not self._paused and not self._buffered:
             # Fast path.
             if self.protocol is not None and not self.link.connection.over:
                 self.protocol.dataReceived(data)
             return
 
         self._buffered.append(data)
-        if self.opening and self._early_data is not None:
+        if self.is_in_handshake and self._early_data is not None:
             self._early_data += data
             size = first_frame_bytes(self._early_data)
             if 0 < size <= len(self._early_data):
@@ -103,7 +103,7 @@ class QuicTransport(DatagramTransport):
 
     def apart(self, message: Message) -> None:
         """Handle an out-of-band message. It is ignored during the handshake, because it could be a replay."""
-        if self.opening:
+        if self.is_in_handshake:
             return
         if self._paused or self._buffered:
             if len(self._buffered) < BUFFERED_MESSAGES_MAX:
@@ -115,7 +115,7 @@ class QuicTransport(DatagramTransport):
 
     def confirmed(self, resumed: bool, early: bool) -> None:
         """Finish the handshake and deliver the buffered data, which is now known not to be a replay."""
-        self.opening = False
+        self.is_in_handshake = False
         self._early_data = None
         try:
             self._certificate = client_certificate(self.link.connection)
@@ -138,12 +138,12 @@ class QuicTransport(DatagramTransport):
 
     # --- the port ---------------------------------------------------------------------------------------------------
 
-    def settle(self) -> None:
+    def check_drained(self) -> None:
         """Resume the producer if the send buffer has drained. Finish a pending close once all data is acknowledged."""
-        if not self._full and not self._closing:
+        if not self._is_send_buffer_full and not self._closing:
             return
         queued = self.link.connection.queued_bytes()
-        if self._full and queued * 2 <= self._port.queue_bytes_max:
+        if self._is_send_buffer_full and queued * 2 <= self._port.queue_bytes_max:
             self._buffer_drained()
         if self._closing and not queued:
             self.lost(DONE)
@@ -164,26 +164,26 @@ class QuicTransport(DatagramTransport):
         if self._closing or self.protocol is None:
             return
         self.link.write(data)
-        self._port.mark(self)
-        if not self._full and self.link.connection.queued_bytes() > self._port.queue_bytes_max:
+        self._port.schedule_flush(self)
+        if not self._is_send_buffer_full and self.link.connection.queued_bytes() > self._port.queue_bytes_max:
             self._buffer_filled()
 
-    def loosely(self, frame: bytes, key: str | None) -> None:
+    def send_out_of_band(self, frame: bytes, key: str | None) -> None:
         """Send a frame out of band, or drop it if the send buffer is full."""
         if self._closing or self.protocol is None:
             return
-        if self._full or self.link.connection.queued_bytes() > self._port.queue_bytes_max:
+        if self._is_send_buffer_full or self.link.connection.queued_bytes() > self._port.queue_bytes_max:
             self._port.dropped += 1
             return
         self.link.send_apart(frame, key)
-        self._port.mark(self)
+        self._port.schedule_flush(self)
 
     def loseConnection(self) -> None:
         """Close the connection once everything written has been acknowledged."""
         if not self._closing:
             self._closing = True
             self.link.finish()
-            self._port.mark(self)
+            self._port.schedule_flush(self)
 
     def pauseProducing(self) -> None:
         """Stop delivering data. It is buffered, and the client's flow control window stops growing."""
@@ -192,13 +192,13 @@ class QuicTransport(DatagramTransport):
     def resumeProducing(self) -> None:
         """Resume delivery, starting with the buffered data."""
         if self._paused and self.protocol is not None:
-            self._port.soon(self._resume)
+            self._port.call_soon(self._resume)
 
     # --- inside -----------------------------------------------------------------------------------------------------
 
     def _resume(self) -> None:
         self._paused = False
-        if self.opening:
+        if self.is_in_handshake:
             return
 
         while self._buffered and not self._paused and self.protocol is not None:
@@ -210,4 +210,4 @@ class QuicTransport(DatagramTransport):
 
         if not self._paused and self.protocol is not None:
             self.link.connection.paused = False
-            self._port.mark(self)
+            self._port.schedule_flush(self)

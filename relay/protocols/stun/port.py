@@ -14,10 +14,10 @@ from twisted.internet.defer import Deferred
 from twisted.internet.interfaces import IListeningPort, IProtocolFactory, IStreamServerEndpoint
 from zope.interface import implementer
 
-from relay.compat.majula.protocol.address_echo import reflected
+from relay.compat.majula.protocol.address_echo import build_address_response
 from relay.dialects.registry import SIGNALING
-from relay.nat.ice.binding import AMPLIFICATION_MAX, AlternateAddresses, answer_at
-from relay.nat.ice.stun import HostPort, is_stun, plain
+from relay.nat.ice.binding import AMPLIFICATION_MAX, AlternateAddresses, build_binding_response
+from relay.nat.ice.stun import HostPort, is_stun, normalize_address
 from relay.protocols.datagram.port import DatagramPort
 from relay.protocols.datagram.sockets import Address, Batch
 from relay.protocols.detection import ProtocolDetectorFactory
@@ -63,7 +63,7 @@ class StunPort(DatagramPort):
                 self.ignored += 1
 
         for allocation, datagrams in channel_data.items():
-            allocation.channel_data(datagrams)
+            allocation.forward_channel_data(datagrams)
 
     def claims(self, datagram: bytes, address: Address) -> bool:
         """Return whether a datagram is a STUN message or TURN channel data.
@@ -83,11 +83,13 @@ class StunPort(DatagramPort):
     def released(self) -> None:
         """Close the port if it is stopping and its last TURN allocation has been released."""
         if self.closing and not self.allocations:
-            self.soon(self._close)
+            self.call_soon(self._close)
 
     def _admits(self, address: Address) -> bool:
         listener_context = self.factory.listener_context
-        return not self.closing and not listener_context.gate.admit(plain(address)[0], listener_context.name)
+        return not self.closing and not listener_context.gate.admit(
+            normalize_address(address)[0], listener_context.name
+        )
 
     def _answer_binding_request(self, datagram: bytes, address: Address) -> None:
         ports = {
@@ -96,7 +98,7 @@ class StunPort(DatagramPort):
             if isinstance(port, StunPort)
         }
         alternates = _alternate_addresses(self.local_address, ports) if len(ports) >= 4 else None
-        reply = answer_at(datagram, address[:2], alternates)
+        reply = build_binding_response(datagram, address[:2], alternates)
         if reply is None:
             self.ignored += 1
         else:
@@ -109,15 +111,15 @@ class StunPort(DatagramPort):
         The source address may be forged in order to direct large responses at a victim. The size of the response is
         therefore limited, unless the address is a loopback address or already has a connection to this node.
         """
-        host, port = plain(address)
-        is_verified = is_loopback(host) or self.factory.listener_context.addresses.of(host)
-        reply = reflected(datagram, host, port, None if is_verified else AMPLIFICATION_MAX * len(datagram))
+        host, port = normalize_address(address)
+        is_verified = is_loopback(host) or self.factory.listener_context.addresses.count_for(host)
+        reply = build_address_response(datagram, host, port, None if is_verified else AMPLIFICATION_MAX * len(datagram))
         if reply is None or not self._admits(address):
             self.ignored += 1
         else:
             self.send([reply], address)
 
-    def _busy(self) -> bool:
+    def _has_connections(self) -> bool:
         return bool(self.allocations)
 
     def _stop_timers(self) -> None:

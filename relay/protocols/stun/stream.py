@@ -14,7 +14,7 @@ from twisted.python.failure import Failure
 from zope.interface import implementer
 
 from relay.nat.ice import stun
-from relay.nat.ice.binding import answer
+from relay.nat.ice.binding import answer_binding_request
 from relay.protocols.listener_context import PendingConnection, SetupProtocol
 
 if TYPE_CHECKING:
@@ -34,7 +34,7 @@ class StunStream(SetupProtocol):
         self._client = arrival.host or "127.0.0.1", int(getattr(arrival.remote, "port", 0))
         self._full = False
 
-    def step(self) -> None:
+    def process_buffer(self) -> None:
         """Handle all complete messages."""
         data = self.data
         offset = 0
@@ -60,23 +60,23 @@ class StunStream(SetupProtocol):
     def released(self) -> None:
         """Restart the handshake timeout, within which the client must create another allocation."""
         if self.transport is not None:
-            self.arrival.arrived()
-            self.arrival.expect(self.transport)
+            self.arrival.cancel_handshake_timeout()
+            self.arrival.start_handshake_timeout(self.transport)
 
     def _handle_message(self, message: bytes, is_channel_data: bool) -> None:
         allocation = self.allocations.get(self._client)
         turn = self.arrival.listener_context.turn()
         if is_channel_data and allocation is not None:
-            allocation.channel_data([message])
+            allocation.forward_channel_data([message])
         elif not stun.is_stun(message):
             self.transport.unregisterProducer()
             self.drop()
-        elif (reply := answer(message, self._client)) is not None:
+        elif (reply := answer_binding_request(message, self._client)) is not None:
             self.send([reply], self._client)
         elif turn is not None:
             turn.receive(self, message, self._client)
             if self.allocations:
-                self.arrival.arrived()
+                self.arrival.cancel_handshake_timeout()
 
     # --- IProtocol, IPushProducer -----------------------------------------------------------------------------------
 

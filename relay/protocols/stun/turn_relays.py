@@ -126,7 +126,7 @@ class RelayPortPool:
         try:
             for allocation, batch in batches.items():
                 is_ipv6 = batch and len(batch[0][1]) > 2
-                allocation.from_peers([(data, address[:2]) for data, address in batch] if is_ipv6 else batch)
+                allocation.forward_to_client([(data, address[:2]) for data, address in batch] if is_ipv6 else batch)
         except Exception:  # noqa: BLE001 - otherwise the reactor would stop reading all ports
             log.failure("unexpected error while relaying datagrams")
 

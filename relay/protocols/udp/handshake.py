@@ -61,12 +61,12 @@ class UdpAcceptor:
 
     def remove(self, transport: UdpTransport) -> None:
         """Remove a closed connection."""
-        del self._transports_by_hello[transport.opening]
+        del self._transports_by_hello[transport.hello_key]
         if transport.handshake is not None:
             self.in_handshake -= 1
-            self._port.factory.listener_context.leave(host_of(transport.address))
+            self._port.factory.listener_context.remove_connection(host_of(transport.address))
             if transport.arrival is not None:
-                transport.arrival.arrived()
+                transport.arrival.cancel_handshake_timeout()
 
     def _handle_hello(self, datagram: bytes, address: Address, now: float) -> bool:
         try:
@@ -77,7 +77,7 @@ class UdpAcceptor:
         send = self._port.send
         existing = self._transports_by_hello.get((address, hello.nonce))
         if existing is not None:
-            send([existing.accepted], address)
+            send([existing.accept_packet], address)
             return True
 
         client_address = repr(address[:2]).encode()
@@ -89,7 +89,7 @@ class UdpAcceptor:
     def _accept(self, hello: packets.Hello, peer_address: Address) -> bool:
         port = self._port
         listener_context = port.factory.listener_context
-        lacks_encryption = listener_context.identity and not hello.secure and not listener_context.plain
+        lacks_encryption = listener_context.identity and not hello.secure and not listener_context.allows_unencrypted
         if port.closing or lacks_encryption:
             return False
 
@@ -110,13 +110,13 @@ class UdpAcceptor:
             except RemoteProtocolError:
                 return False
 
-        listener_context.arrive(host)
+        listener_context.add_connection(host)
         overhead = packets.HEAD_BYTES + (OVERHEAD_BYTES if hello.secure else 0)
         link = UdpLink(self._settings.mtu_bytes - overhead, self._settings.window_max)
         connection_id = port.with_worker_number(self._random_bytes(packets.CONNECTION_BYTES))
         hello_key = (peer_address, hello.nonce)
         transport = UdpTransport(port, connection_id, link, address, peer_address, hello_key)
-        transport.accepted = packets.encode_accept(packets.Accept(hello.nonce, connection_id, secure_reply))
+        transport.accept_packet = packets.encode_accept(packets.Accept(hello.nonce, connection_id, secure_reply))
         port.connections[connection_id] = self._transports_by_hello[hello_key] = transport
 
         arrival = PendingConnection(listener_context, address, host)
@@ -126,8 +126,8 @@ class UdpAcceptor:
             transport.handshake = handshake
             transport.arrival = arrival
             self.in_handshake += 1
-            arrival.expect(transport)
-        port.send([transport.accepted], peer_address)
+            arrival.start_handshake_timeout(transport)
+        port.send([transport.accept_packet], peer_address)
         return True
 
     def _handle_finish(self, datagram: bytes, address: Address, now: float) -> bool:
@@ -149,21 +149,21 @@ class UdpAcceptor:
             self.in_handshake -= 1
             transport.secure(keys, now)
             transport.arrival = None
-            arrival.arrived()
-            arrival.secure = arrival.channel = True
+            arrival.cancel_handshake_timeout()
+            arrival.secure = arrival.uses_secure_channel = True
             arrival.key = b64encode(keys.peer).decode()
             _connect_to_core(transport, arrival)
 
         # Acknowledge a repeated finish too, because it means that our acknowledgement was lost.
         transport.link.acknowledge_now(now)
-        port.mark(transport)
+        port.schedule_flush(transport)
         return True
 
 
 def _connect_to_core(transport: UdpTransport, arrival: PendingConnection) -> None:
     dialect = DatagramFrames()
     peer = Peer(arrival, transport, "udp", dialect)
-    peer.loose = transport.loosely
+    peer.loose = transport.send_unreliably
     peer.apart = kinds.UNRELIABLE
     peer.fits = transport.link.frame_bytes_max
     transport.protocol = stream = StreamProtocol(arrival.listener_context, peer, dialect)

@@ -17,7 +17,7 @@ from twisted.python.failure import Failure
 
 from relay.config.udp import Udp
 from relay.errors import RemoteProtocolError
-from relay.nat.ice.binding import answer
+from relay.nat.ice.binding import answer_binding_request
 from relay.nat.ice.stun import is_stun
 from relay.protocols.datagram.port import ConnectionPort
 from relay.protocols.datagram.sockets import Address, Batch
@@ -58,7 +58,7 @@ class UdpPort(ConnectionPort[UdpTransport]):
         self.queue_bytes_max = settings.queue_bytes_max
         self._settings = settings
         self._random_bytes = random_bytes
-        self._openings = UdpAcceptor(self, settings, random_bytes)
+        self._acceptor = UdpAcceptor(self, settings, random_bytes)
 
     # --- in -----------------------------------------------------------------------------------------------------------
 
@@ -75,12 +75,12 @@ class UdpPort(ConnectionPort[UdpTransport]):
                     self.send_unknown_connection(datagram, address)
             elif is_stun(datagram):
                 # A STUN response starts like a hello, so STUN must be checked first.
-                reply = answer(datagram, address[:2])
+                reply = answer_binding_request(datagram, address[:2])
                 if reply is None:
                     self.ignored += 1
                 else:
                     self.send([reply], address)
-            elif not datagram or not self._openings.receive(datagram, address, now):
+            elif not datagram or not self._acceptor.receive(datagram, address, now):
                 self.ignored += 1
 
     def claims(self, datagram: bytes, address: Address) -> bool:
@@ -99,7 +99,7 @@ class UdpPort(ConnectionPort[UdpTransport]):
                 self.ignored += 1
                 return
             self._migrate_connection(transport, address, now)
-        if transport.unproven:
+        if transport.needs_validation:
             transport.budget += len(datagram) * AMPLIFICATION_MAX
             if now - transport.challenged_at > transport.link.round_trip.rto_s:
                 # The challenge or its response was lost.
@@ -114,17 +114,17 @@ class UdpPort(ConnectionPort[UdpTransport]):
             return
 
         link = transport.link
-        if transport.unproven and link.proved and link.proved == transport.token:
-            transport.unproven = False
+        if transport.needs_validation and link.proved and link.proved == transport.token:
+            transport.needs_validation = False
         if link.ended:
             transport.lost(DONE)
         else:
-            self.mark(transport)
+            self.schedule_flush(transport)
 
     def _migrate_connection(self, transport: UdpTransport, address: Address, now: float) -> None:
-        self.moved += 1
+        self.migration_count += 1
         transport.peer_address = address
-        transport.unproven = True
+        transport.needs_validation = True
         transport.budget = 0
         transport.token = self._random_bytes(TOKEN_BYTES)
         transport.challenged_at = now
@@ -137,7 +137,7 @@ class UdpPort(ConnectionPort[UdpTransport]):
 
     # --- out ----------------------------------------------------------------------------------------------------------
 
-    def _service(self, transport: UdpTransport) -> None:
+    def _flush_connection(self, transport: UdpTransport) -> None:
         now = self.now_s()
         link = transport.link
         if self.connections.get(transport.connection) is not transport:
@@ -148,33 +148,33 @@ class UdpPort(ConnectionPort[UdpTransport]):
 
         datagrams = transport.datagrams(now)
         if datagrams:
-            if transport.unproven:
+            if transport.needs_validation:
                 datagrams = transport.within_budget(datagrams)
             self.send(datagrams, transport.peer_address)
-        transport.settle()
+        transport.check_drained()
 
         timer = link.next_timer()
         if timer is not None:
             self._deadlines.add(transport, max(timer, now))
 
-    def _expired(self, transport: UdpTransport) -> None:
+    def _handle_deadline(self, transport: UdpTransport) -> None:
         now = self.now_s()
         transport.link.timer(now)
         # Everything in flight has a timer, so this is the only place that must check for a dead peer.
         if is_lost(transport.link, now, self._settings.give_up_s):
             transport.lost(NO_RESPONSE)
         else:
-            self._service(transport)
+            self._flush_connection(transport)
 
     def remove(self, transport: UdpTransport) -> bool:
         """Remove a connection and notify the client. Return False if it was already removed."""
         if self.connections.pop(transport.connection, None) is None:
             return False
-        self._openings.remove(transport)
+        self._acceptor.remove(transport)
         self.send(transport.end(), transport.peer_address)
         if self.closing and not self.connections:
             self._close()
         return True
 
-    def _busy(self) -> bool:
+    def _has_connections(self) -> bool:
         return bool(self.connections)

@@ -61,7 +61,7 @@ class UdpTransport(DatagramTransport):
 
     Attributes:
         peer_address: The client's current address.
-        unproven: True until the client answers a challenge sent to that address. Meanwhile, ``budget`` limits how many
+        needs_validation: True until the client answers a challenge sent to that address. Meanwhile, ``budget`` limits how many
             bytes are sent to it.
     """
 
@@ -72,18 +72,18 @@ class UdpTransport(DatagramTransport):
         "_paused_bytes",
         "_rekey_at",
         "_sealer",
-        "accepted",
+        "accept_packet",
         "arrival",
         "bufferSize",
         "challenged_at",
         "connection",
         "handshake",
+        "hello_key",
         "joins_writes",
         "link",
-        "opening",
+        "needs_validation",
         "peer_address",
         "token",
-        "unproven",
     )
     _port: UdpPort
 
@@ -100,16 +100,16 @@ class UdpTransport(DatagramTransport):
         self.connection = connection
         self.link = link
         self.peer_address = peer_address
-        self.opening = opening
+        self.hello_key = opening
         """The address and nonce of the client's handshake request (hello).
 
-        If the client repeats that request, the response stored in ``accepted`` is sent again.
+        If the client repeats that request, the response stored in ``accept_packet`` is sent again.
         """
-        self.accepted = b""
+        self.accept_packet = b""
         self.handshake: ServerHandshake | None = None
         self.arrival: PendingConnection | None = None
         """The ``PendingConnection`` while the secure channel's handshake is in progress, and otherwise None."""
-        self.unproven = False
+        self.needs_validation = False
         self.challenged_at = 0.0
         self.token = b""
         self.bufferSize = port.queue_bytes_max
@@ -146,7 +146,7 @@ class UdpTransport(DatagramTransport):
         return self.link.waiting_bytes
 
     @property
-    def full(self) -> bool:
+    def is_receive_buffer_full(self) -> bool:
         """Whether reading is paused and the receive buffer is full."""
         return self._paused is not None and (
             len(self._paused) >= BUFFERED_FRAMES_MAX or self._paused_bytes >= BUFFERED_BYTES_MAX
@@ -154,7 +154,7 @@ class UdpTransport(DatagramTransport):
 
     def deliver(self, content: bytes, now: float) -> None:
         """Pass the frames in ``content`` to the protocol. Raises ``RemoteProtocolError``."""
-        if self.full:
+        if self.is_receive_buffer_full:
             # Ignore the frames, which the client will retransmit. The packet's acknowledgements must still be
             # processed, or the client would appear to be dead.
             self.link.acknowledged(content, now)
@@ -180,10 +180,10 @@ class UdpTransport(DatagramTransport):
             sealer.rekey()
         return [head + sealer.seal(content, head) for content in self.link.transmit(now)]
 
-    def settle(self) -> None:
+    def check_drained(self) -> None:
         """Resume the producer if the send buffer has drained. Finish a pending close once all data is acknowledged."""
         link = self.link
-        if self._full and link.waiting_bytes * 2 <= self.bufferSize:
+        if self._is_send_buffer_full and link.waiting_bytes * 2 <= self.bufferSize:
             self._buffer_drained()
         if self._closing and not link.waiting and not link.in_flight:
             self.lost(DONE)
@@ -214,13 +214,15 @@ class UdpTransport(DatagramTransport):
             try:
                 link.send(data[start:offset])
             except FrameTooLarge as too_large:
-                self._port.dropped += not is_loose_frame(data[start:offset])  # ``loosely`` counts unreliable frames.
+                self._port.dropped += not is_loose_frame(
+                    data[start:offset]
+                )  # ``send_unreliably`` counts unreliable frames.
                 replacement = replacement_for(data[start:offset], too_large)
                 if replacement:
                     link.send(replacement)
-        self._port.mark(self)
+        self._port.schedule_flush(self)
 
-        if self._full:
+        if self._is_send_buffer_full:
             return
         if self.bufferSize:
             is_over_limit = link.waiting_bytes > self.bufferSize
@@ -229,7 +231,7 @@ class UdpTransport(DatagramTransport):
         if is_over_limit:
             self._buffer_filled()
 
-    def loosely(self, frame: bytes, key: str | None) -> bool:
+    def send_unreliably(self, frame: bytes, key: str | None) -> bool:
         """Send a frame unreliably, or drop it if the send buffer is full. Return False if it is too large."""
         if self._closing or self.protocol is None:
             return True
@@ -244,14 +246,14 @@ class UdpTransport(DatagramTransport):
             self.link.send_once(frame[LENGTH_BYTES:])
         else:
             self.link.send_latest(frame[LENGTH_BYTES:], zlib.crc32(key.encode()) & 0xFFFF)
-        self._port.mark(self)
+        self._port.schedule_flush(self)
         return True
 
     def loseConnection(self) -> None:
         """Close the connection once everything written has been acknowledged."""
         if not self._closing:
             self._closing = True
-            self._port.mark(self)
+            self._port.schedule_flush(self)
 
     def pauseProducing(self) -> None:
         """Stop delivering frames.
@@ -264,7 +266,7 @@ class UdpTransport(DatagramTransport):
     def resumeProducing(self) -> None:
         """Resume delivery, starting with the buffered frames."""
         if self._paused is not None and self.protocol is not None:
-            self._port.soon(self._resume)
+            self._port.call_soon(self._resume)
 
     def _resume(self) -> None:
         buffered = self._paused or []

@@ -28,9 +28,9 @@ from relay.interfaces import IEventHistory
 from relay.interfaces.records import HistoryAppend, HistoryQuery, HistoryResult, Publication, Retention
 from relay.interfaces.storage import IHistoryCatalog
 from relay.store.age_clock import AgeClock
-from relay.store.idempotency import is_known
+from relay.store.idempotency import resolve_duplicate
 from relay.store.memory.idempotency import IdempotencyCache
-from relay.store.purge_counters import SLOTS, slot
+from relay.store.purge_counters import PURGE_COUNTERS, counter_index
 from relay.store.quota import OVERHEAD_BYTES, READ_BYTES_MAX, StorageQuota
 from relay.wire import kinds
 from relay.wire.binary import FIELD_SECTION_BYTES_MAX, HEADER_BYTES, NAME_BYTES_MAX, encode_frame, join_frame
@@ -41,7 +41,7 @@ EPOCH_BYTES: Final = 8
 
 It is large enough that a channel never gets the same epoch twice by chance.
 """
-CUT_MIN: Final = 64
+COMPACT_SLOTS_MIN: Final = 64
 """The minimum number of trimmed slots at the start of a list before they are deleted from it."""
 SWEEP_CHANNELS: Final = 2000
 """The number of channels that one sweep checks.
@@ -51,7 +51,7 @@ Checking them takes under a millisecond when there is nothing to trim.
 SWEEP_MESSAGES: Final = 50_000
 """The number of publications that one sweep may scan for expiry. Any remaining channels wait for the next sweep."""
 
-SLACK_SHARE: Final = 8
+SLACK_DIVISOR: Final = 8
 SLACK_MAX: Final = 64
 SLACK_BYTES_MAX: Final = 65_536
 """The most bytes by which a channel may exceed its retention limit.
@@ -86,7 +86,7 @@ class UnencodedPublication(msgspec.Struct, frozen=True, gc=False):
     body: bytes
     expires_ms: ClassVar[int] = 0
 
-    def encoded(self, name: bytes) -> Publication:
+    def to_publication(self, name: bytes) -> Publication:
         """Encode the frame for the channel called ``name``, and return it as a ``Publication``."""
         frame = join_frame(kinds.EVENT, name, self.body, self.codec, self.flags, self.section)
         return Publication(self.offset, self.at_ms, 0, frame)
@@ -100,19 +100,19 @@ class ChannelLog:
     """
 
     __slots__ = (
+        "appends_until_trim",
         "bytes",
-        "bytes_most",
+        "bytes_max_with_slack",
         "epoch",
-        "expires_next_ms",
-        "head_bytes",
-        "last",
+        "header_bytes",
+        "last_offset",
         "name",
+        "next_expiry_ms",
         "number",
         "publications",
         "realm",
         "retained",
         "retention",
-        "room",
         "slack",
         "start",
         "used_ms",
@@ -123,17 +123,17 @@ class ChannelLog:
         self.name = name
         self.number = number
         self.epoch = epoch
-        self.last = 0
+        self.last_offset = 0
         self.publications: list[Any] = []
         self.start = 0
         self.bytes = 0
-        self.head_bytes = HEADER_BYTES + len(name.encode())
+        self.header_bytes = HEADER_BYTES + len(name.encode())
         self.retention = Retention()
         self.slack = SLACK_MAX  # publications allowed beyond the retention limit
-        self.bytes_most = UNLIMITED  # the retention's byte limit, including slack
-        self.room = 0  # publications that can be added before the next retention check
+        self.bytes_max_with_slack = UNLIMITED  # the retention's byte limit, including slack
+        self.appends_until_trim = 0  # publications that can be added before the next retention check
         self.retained: Publication | None = None
-        self.expires_next_ms = 0  # earliest expiry time, or 0 if nothing expires
+        self.next_expiry_ms = 0  # earliest expiry time, or 0 if nothing expires
         self.used_ms = 0
 
     @property
@@ -146,21 +146,21 @@ class ChannelLog:
         """The bytes charged to the quota, excluding the last value."""
         return self.bytes + self.count * OVERHEAD_BYTES
 
-    def limit(self, retention: Retention) -> None:
+    def set_retention(self, retention: Retention) -> None:
         """Set the retention limits."""
         self.retention = retention
         messages_max = retention.messages_max
         if messages_max:
-            self.slack = min(messages_max // SLACK_SHARE, SLACK_MAX)
+            self.slack = min(messages_max // SLACK_DIVISOR, SLACK_MAX)
         else:
             self.slack = SLACK_MAX
 
         bytes_max = retention.bytes_max
         if bytes_max:
-            self.bytes_most = bytes_max + min(bytes_max // SLACK_SHARE, SLACK_BYTES_MAX)
+            self.bytes_max_with_slack = bytes_max + min(bytes_max // SLACK_DIVISOR, SLACK_BYTES_MAX)
         else:
-            self.bytes_most = UNLIMITED
-        self.room = 0
+            self.bytes_max_with_slack = UNLIMITED
+        self.appends_until_trim = 0
 
     def drop_first(self) -> int:
         """Remove the oldest publication and return the quota bytes freed."""
@@ -170,7 +170,7 @@ class ChannelLog:
         publications[start] = None
         start += 1
         self.start = start
-        if start >= CUT_MIN and start * 2 >= len(publications):
+        if start >= COMPACT_SLOTS_MIN and start * 2 >= len(publications):
             del publications[:start]
             self.start = 0
         self.bytes -= size
@@ -191,7 +191,7 @@ class ChannelLog:
             while self.count and self.bytes + incoming_bytes > retention.bytes_max:
                 freed += self.drop_first()
         if retention.age_ms_max:
-            oldest_ms = age_clock.before_ms(retention.age_ms_max)
+            oldest_ms = age_clock.cutoff_ms(retention.age_ms_max)
             while self.count and self.publications[self.start].at_ms < oldest_ms:
                 freed += self.drop_first()
         return freed
@@ -219,7 +219,7 @@ class ChannelLog:
         self.bytes = sum(publication.size for publication in self.publications)
 
         expiry_times = (publication.expires_ms for publication in self.publications if publication.expires_ms)
-        self.expires_next_ms = min(expiry_times, default=0)
+        self.next_expiry_ms = min(expiry_times, default=0)
         return size_before - self.size
 
     def iter_unexpired(self, now_ms: int) -> Iterator[Publication | UnencodedPublication]:
@@ -250,7 +250,7 @@ class ChannelLog:
                 continue
             bytes_left -= publication.size
             if type(publication) is not Publication:
-                publication = publication.encoded(name)
+                publication = publication.to_publication(name)
             page.append(publication)
         return tuple(page)
 
@@ -292,7 +292,7 @@ class MemoryHistory:
         self._next_number = 1
         self._keys = IdempotencyCache(options.keys_max, age_clock)
         self._sweep_cursor: Iterator[ChannelLog] = iter(())
-        self._purge_counters = [0] * SLOTS
+        self._purge_counters = [0] * PURGE_COUNTERS
 
     # --- IHistoryCatalog ------------------------------------------------------------------------------------------
 
@@ -331,11 +331,11 @@ class MemoryHistory:
                 if not self._check_quota(channel, append, size):
                     continue
 
-            offset = channel.last + 1
+            offset = channel.last_offset + 1
             publications = channel.publications
             publication = Publication(offset, append.at_ms, append.expires_ms, frame)
             publications.append(publication)
-            channel.last = offset
+            channel.last_offset = offset
             channel.used_ms = append.at_ms
             channel.bytes += size - OVERHEAD_BYTES
             append.offset = offset
@@ -344,7 +344,7 @@ class MemoryHistory:
                 self._record_extras(channel, append, publication)
 
             if retention is not channel.retention:
-                channel.limit(retention)
+                channel.set_retention(retention)
             if retention.messages_max and len(publications) - channel.start > retention.messages_max:
                 size -= channel.drop_first()
             if (
@@ -370,10 +370,10 @@ class MemoryHistory:
 
         sender = event.sender
         section = b"" if sender is None else sender.binary
-        size = channel.head_bytes + len(section) + len(body)
-        offset = channel.last + 1
+        size = channel.header_bytes + len(section) + len(body)
+        offset = channel.last_offset + 1
         channel.publications.append(UnencodedPublication(offset, at_ms, size, event.codec, event.flags, section, body))
-        channel.last = offset
+        channel.last_offset = offset
         channel.used_ms = at_ms
         channel_bytes = channel.bytes + size
         channel.bytes = channel_bytes
@@ -386,11 +386,11 @@ class MemoryHistory:
             quota.realms[realm] = charged_bytes
         event.fields = {_OFFSET_FIELD: offset, _EPOCH_FIELD: channel.epoch}
 
-        appends_left = channel.room
-        if appends_left and channel_bytes <= channel.bytes_most:
-            channel.room = appends_left - 1
+        appends_left = channel.appends_until_trim
+        if appends_left and channel_bytes <= channel.bytes_max_with_slack:
+            channel.appends_until_trim = appends_left - 1
         else:
-            channel.room = channel.slack
+            channel.appends_until_trim = channel.slack
             quota.add(realm, -channel.trim(retention, 0, 0, self._age_clock))
 
     def has_room(self, realm: str, channel: str, retention: Retention, count: int, size: int) -> bool:
@@ -398,7 +398,7 @@ class MemoryHistory:
         return (
             log is not None
             and log.retention is retention
-            and self._quota.bytes + size + count * (log.head_bytes + OVERHEAD_BYTES) <= self._fast_path_bytes_max
+            and self._quota.bytes + size + count * (log.header_bytes + OVERHEAD_BYTES) <= self._fast_path_bytes_max
         )
 
     def keep_all(
@@ -407,8 +407,8 @@ class MemoryHistory:
         log = self._realms[realm][channel]
         count = len(bodies)
         section = sender.binary
-        first = log.last + 1
-        head_bytes = log.head_bytes + len(section)
+        first = log.last_offset + 1
+        head_bytes = log.header_bytes + len(section)
 
         sizes = [head_bytes + len(body) for body in bodies]
         log.publications += map(
@@ -422,38 +422,38 @@ class MemoryHistory:
             bodies,
         )
 
-        log.last += count
+        log.last_offset += count
         log.used_ms = at_ms
         size = sum(sizes)
         log.bytes += size
         self._quota.add(realm, size + count * OVERHEAD_BYTES)
 
-        log.room -= count
-        if log.room < 0 or log.bytes > log.bytes_most:
-            log.room = log.slack
+        log.appends_until_trim -= count
+        if log.appends_until_trim < 0 or log.bytes > log.bytes_max_with_slack:
+            log.appends_until_trim = log.slack
             self._quota.add(realm, -log.trim(log.retention, 0, 0, self._age_clock))
         return first, log.epoch
 
     def read(self, wanted: HistoryQuery, done: Callable[[HistoryResult], None]) -> None:
         channel = self._realms.get(wanted.realm, {}).get(wanted.channel)
         if channel is None:
-            done(HistoryResult("", 1, 0, forgotten=self._purge_counters[slot(wanted.realm, wanted.channel)]))
+            done(HistoryResult("", 1, 0, forgotten=self._purge_counters[counter_index(wanted.realm, wanted.channel)]))
             return
 
         now_ms = self._now_ms()
         self._quota.add(wanted.realm, -channel.trim(channel.retention, 0, 0, self._age_clock))
         oldest = next(channel.iter_unexpired(now_ms), None)
-        first = channel.last + 1 if oldest is None else oldest.offset
+        first = channel.last_offset + 1 if oldest is None else oldest.offset
         retained = channel.retained
         if retained is not None and 0 < retained.expires_ms <= now_ms:
             retained = None
 
         purge_count = 0
         if self.always_reports_purges or not wanted.after:
-            purge_count = self._purge_counters[slot(wanted.realm, wanted.channel)]
+            purge_count = self._purge_counters[counter_index(wanted.realm, wanted.channel)]
 
         page = channel.read_page(wanted, now_ms)
-        done(HistoryResult(channel.epoch, first, channel.last, page, retained, forgotten=purge_count))
+        done(HistoryResult(channel.epoch, first, channel.last_offset, page, retained, forgotten=purge_count))
 
     def purge(self, realm: str, channel: str, done: Callable[[RelayError | None], None]) -> None:
         log = self._realms.get(realm, {}).get(channel)
@@ -468,7 +468,7 @@ class MemoryHistory:
         now_ms = self._now_ms()
         self._keys.sweep(self._options.trim_rows)
         scan_budget = SWEEP_MESSAGES
-        idle_ms = self._age_clock.before_ms(int(self._options.channel_idle_s * 1000))
+        idle_ms = self._age_clock.cutoff_ms(int(self._options.channel_idle_s * 1000))
 
         for _ in range(SWEEP_CHANNELS):
             channel = next(self._sweep_cursor, None)
@@ -476,7 +476,7 @@ class MemoryHistory:
                 self._sweep_cursor = iter(self._list_channels())
                 return
 
-            if channel.expires_next_ms and channel.expires_next_ms <= now_ms:
+            if channel.next_expiry_ms and channel.next_expiry_ms <= now_ms:
                 scan_budget -= channel.count
                 self._quota.add(channel.realm, -channel.drop_expired(now_ms))
             self._quota.add(channel.realm, -channel.trim(channel.retention, 0, 0, self._age_clock))
@@ -499,7 +499,7 @@ class MemoryHistory:
         if self._channel_count >= self._options.channels_max:
             append.error = Full(f"the store has {self._channel_count} channels, the maximum (store.channels_max)")
             return None
-        refusal = self._quota.refuses(append.realm, len(append.frame) + OVERHEAD_BYTES)
+        refusal = self._quota.refusal_for(append.realm, len(append.frame) + OVERHEAD_BYTES)
         if refusal:
             append.error = Full(refusal)
             return None
@@ -527,7 +527,7 @@ class MemoryHistory:
         if not channels:
             del self._realms[channel.realm]
         self._channel_count -= 1
-        self._purge_counters[slot(channel.realm, channel.name)] += 1
+        self._purge_counters[counter_index(channel.realm, channel.name)] += 1
         self._set_last_value(channel, None)
         self._quota.add(channel.realm, -channel.size)
 
@@ -538,7 +538,7 @@ class MemoryHistory:
 
     def _detect_duplicate(self, channel: ChannelLog, append: HistoryAppend) -> bool:
         window_ms = append.key_until_ms - append.at_ms
-        append.offset = is_known(append, self._keys.find(channel.number, append.key, window_ms))
+        append.offset = resolve_duplicate(append, self._keys.find(channel.number, append.key, window_ms))
         append.epoch = channel.epoch
         return append.offset > 0
 
@@ -552,11 +552,11 @@ class MemoryHistory:
             if channel.retained is not None:
                 size -= len(channel.retained.frame) + OVERHEAD_BYTES
 
-        refusal = self._quota.refuses(append.realm, size)
+        refusal = self._quota.refusal_for(append.realm, size)
         if refusal:
             freed = channel.trim(append.retention, 1, len(append.frame), self._age_clock)
             self._quota.add(append.realm, -freed)
-            refusal = self._quota.refuses(append.realm, size)
+            refusal = self._quota.refusal_for(append.realm, size)
         if refusal:
             append.error = Full(refusal)
         return not refusal
@@ -564,8 +564,8 @@ class MemoryHistory:
     def _record_extras(self, channel: ChannelLog, append: HistoryAppend, publication: Publication) -> None:
         """Record the publication's expiry, idempotency key and last value, if it has any."""
         expires_ms = append.expires_ms
-        if expires_ms and (not channel.expires_next_ms or expires_ms < channel.expires_next_ms):
-            channel.expires_next_ms = expires_ms
+        if expires_ms and (not channel.next_expiry_ms or expires_ms < channel.next_expiry_ms):
+            channel.next_expiry_ms = expires_ms
         if append.key:
             self._keys.add(channel.number, append.key, publication.offset, append.key_until_ms, append.digest)
         if append.retained:

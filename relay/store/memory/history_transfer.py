@@ -1,7 +1,7 @@
 """An in-memory history that can be moved to another process.
 
-The move preserves its epochs, offsets and idempotency keys. ``pieces()`` yields MessagePack chunks of about
-``PIECE_BYTES`` each. Pass them, in order, to ``take`` on an empty history.
+The move preserves its epochs, offsets and idempotency keys. ``export_chunks()`` yields MessagePack chunks of about
+``CHUNK_BYTES`` each. Pass them, in order, to ``import_chunk`` on an empty history.
 """
 
 from __future__ import annotations
@@ -13,10 +13,10 @@ import msgspec
 
 from relay.interfaces.records import Publication, Retention
 from relay.store.memory.history import ChannelLog, MemoryHistory
-from relay.store.purge_counters import SLOTS
+from relay.store.purge_counters import PURGE_COUNTERS
 from relay.store.quota import OVERHEAD_BYTES
 
-PIECE_BYTES: Final = 262_144
+CHUNK_BYTES: Final = 262_144
 COUNTER_SEED_BYTES: Final = 4
 
 
@@ -77,15 +77,15 @@ class TransferableHistory(MemoryHistory):
     always_reports_purges = True
     _importing: ChannelLog | None = None
 
-    def begin(self) -> TransferableHistory:
+    def seed_purge_counters(self) -> TransferableHistory:
         """Randomize the purge counters and return self. Call this before first use."""
-        self._purge_counters = [1 + int.from_bytes(self._random_bytes(COUNTER_SEED_BYTES))] * SLOTS
+        self._purge_counters = [1 + int.from_bytes(self._random_bytes(COUNTER_SEED_BYTES))] * PURGE_COUNTERS
         return self
 
     def __len__(self) -> int:
         return self._channel_count
 
-    def pieces(self) -> Iterator[bytes]:
+    def export_chunks(self) -> Iterator[bytes]:
         """Yield the whole history in serialized chunks. Do not append or sweep during iteration."""
         chunk: list[object] = []
         chunk_bytes = 0
@@ -94,7 +94,7 @@ class TransferableHistory(MemoryHistory):
             if type(record) is PublicationRecord:
                 record_bytes += len(record.frame)
 
-            if chunk and chunk_bytes + record_bytes > PIECE_BYTES:
+            if chunk and chunk_bytes + record_bytes > CHUNK_BYTES:
                 yield _encode(chunk)
                 chunk = []
                 chunk_bytes = 0
@@ -108,10 +108,16 @@ class TransferableHistory(MemoryHistory):
         for channel in self._list_channels():
             name = channel.name
             yield ChannelRecord(
-                channel.realm, name, channel.number, channel.epoch, channel.last, channel.retention, channel.used_ms
+                channel.realm,
+                name,
+                channel.number,
+                channel.epoch,
+                channel.last_offset,
+                channel.retention,
+                channel.used_ms,
             )
             for stored in channel.publications[channel.start :]:
-                publication = stored if type(stored) is Publication else stored.encoded(name.encode())
+                publication = stored if type(stored) is Publication else stored.to_publication(name.encode())
                 yield PublicationRecord(
                     publication.offset, publication.at_ms, publication.expires_ms, publication.frame
                 )
@@ -122,8 +128,8 @@ class TransferableHistory(MemoryHistory):
         for key in self._keys:
             yield KeyRecord(*key)
 
-    def take(self, piece: bytes) -> None:
-        """Import the next chunk from ``pieces``, ignoring limits. Raises ``msgspec.DecodeError``."""
+    def import_chunk(self, piece: bytes) -> None:
+        """Import the next chunk from ``export_chunks``, ignoring limits. Raises ``msgspec.DecodeError``."""
         for record in _decode(piece):
             if type(record) is PublicationRecord and self._importing is not None:
                 self._import_publication(self._importing, record)
@@ -137,9 +143,9 @@ class TransferableHistory(MemoryHistory):
 
     def _import_channel(self, record: ChannelRecord) -> ChannelLog:
         channel = ChannelLog(record.realm, record.name, record.number, record.epoch)
-        channel.last = record.last
+        channel.last_offset = record.last
         channel.used_ms = record.used_ms
-        channel.limit(record.retention)
+        channel.set_retention(record.retention)
         self._realms.setdefault(record.realm, {})[record.name] = channel
         self._channel_count += 1
         return channel
@@ -154,7 +160,7 @@ class TransferableHistory(MemoryHistory):
         channel.bytes += len(record.frame)
         self._quota.add(channel.realm, len(record.frame) + OVERHEAD_BYTES)
         if record.expires_ms:
-            channel.expires_next_ms = min(channel.expires_next_ms or record.expires_ms, record.expires_ms)
+            channel.next_expiry_ms = min(channel.next_expiry_ms or record.expires_ms, record.expires_ms)
 
     def clear(self) -> None:
         """Delete all channels and release their quota."""

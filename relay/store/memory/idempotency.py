@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Iterator
 
-from relay.store.age_clock import KEYS_MS, AgeClock
+from relay.store.age_clock import KEY_GRACE_MS, AgeClock
 
 
 class IdempotencyCache:
@@ -40,7 +40,7 @@ class IdempotencyCache:
         each key's expiry time but not its window, so the expiry check assumes that the window has not changed.
         """
         position, until_ms, digest = self._entries.get((owner, key), (0, 0, 0))
-        if until_ms and until_ms > self._age_clock.end_ms(window_ms):
+        if until_ms and until_ms > self._age_clock.safe_now_ms(window_ms):
             return position, digest
         return None
 
@@ -58,7 +58,7 @@ class IdempotencyCache:
         of newer keys until it expires or the cache fills up.
         """
         order = self._order
-        now_ms = self._age_clock.end_ms(KEYS_MS)
+        now_ms = self._age_clock.safe_now_ms(KEY_GRACE_MS)
         for _ in range(min(keys_max, len(order))):
             _, _, until_ms = order[0]
             if until_ms > now_ms:

@@ -24,11 +24,11 @@ from relay.interfaces.records import (
     QueueState,
 )
 from relay.store.age_clock import AgeClock
-from relay.store.idempotency import is_known
+from relay.store.idempotency import resolve_duplicate
 from relay.store.memory.idempotency import IdempotencyCache
-from relay.store.quota import FORGET_SHARE, OVERHEAD_BYTES, READ_BYTES_MAX, StorageQuota
+from relay.store.quota import OVERHEAD_BYTES, QUEUE_CLEANUP_FRACTION, READ_BYTES_MAX, StorageQuota
 
-CUT_MIN: Final = 64
+COMPACT_SLACK: Final = 64
 """The slack in a queue's list of message numbers, which also holds the numbers of removed messages.
 
 The list is compacted when its length exceeds twice the number of remaining messages plus this slack.
@@ -76,7 +76,7 @@ class MessagesByNumber:
         """Remove and return the message with this number."""
         item = self._by_number.pop(number)
         self.bytes -= len(item.frame) + OVERHEAD_BYTES
-        if len(self._numbers) > 2 * len(self._by_number) + CUT_MIN:
+        if len(self._numbers) > 2 * len(self._by_number) + COMPACT_SLACK:
             self._numbers = [candidate for candidate in self._numbers if candidate in self._by_number]
         return item
 
@@ -88,7 +88,7 @@ class MessagesByNumber:
         """Return the message with this number. Raises KeyError."""
         return self._by_number[number]
 
-    def after(self, number: int) -> Iterator[QueueItem]:
+    def iter_after(self, number: int) -> Iterator[QueueItem]:
         """Yield the messages with higher numbers, in ascending order."""
         for index in range(bisect_right(self._numbers, number), len(self._numbers)):
             item = self._by_number.get(self._numbers[index])
@@ -99,16 +99,26 @@ class MessagesByNumber:
 class MemoryQueue:
     """The contents of one queue. ``id`` is unique within the store."""
 
-    __slots__ = ("dead", "expires", "id", "keys_until_ms", "last", "name", "paused", "realm", "waiting")
+    __slots__ = (
+        "dead",
+        "has_expiring_messages",
+        "id",
+        "keys_until_ms",
+        "last_number",
+        "name",
+        "paused",
+        "realm",
+        "waiting",
+    )
 
     def __init__(self, realm: str, name: str, number: int, last: int) -> None:
         self.realm = realm
         self.name = name
         self.id = number
-        self.last = last
+        self.last_number = last
         self.keys_until_ms = 0  # when its last idempotency key expires
         self.paused = False
-        self.expires = False  # whether any waiting message has an expiry time
+        self.has_expiring_messages = False  # whether any waiting message has an expiry time
         self.waiting = MessagesByNumber()
         self.dead = MessagesByNumber()
 
@@ -124,9 +134,9 @@ class MemoryQueue:
 
     def get_state(self) -> QueueState:
         """Return the queue's counters."""
-        first = next((item.number for item in self.waiting.after(0)), 0)
+        first = next((item.number for item in self.waiting.iter_after(0)), 0)
         return QueueState(
-            self.realm, self.name, len(self.waiting), len(self.dead), self.bytes, first, self.last, self.paused
+            self.realm, self.name, len(self.waiting), len(self.dead), self.bytes, first, self.last_number, self.paused
         )
 
 
@@ -157,11 +167,11 @@ class MemoryQueues:
             size = len(put.frame) + OVERHEAD_BYTES
             queue = self._get_queue(put.realm, put.queue)
             if queue is not None and put.key:
-                put.number = is_known(put, self._keys.find(queue.id, put.key, put.key_until_ms - put.at_ms))
+                put.number = resolve_duplicate(put, self._keys.find(queue.id, put.key, put.key_until_ms - put.at_ms))
                 if put.number:
                     continue
 
-            refusal = quota.refuses(put.realm, size)
+            refusal = quota.refusal_for(put.realm, size)
             if put.queue_bytes_max and (queue.bytes if queue is not None else 0) + size > put.queue_bytes_max:
                 refusal = f"the queue is full: its limit is {put.queue_bytes_max} bytes"
             if not refusal and queue is None:
@@ -172,15 +182,15 @@ class MemoryQueues:
                 put.error = Full(refusal)
                 continue
 
-            number = queue.last + 1
-            queue.last = number
+            number = queue.last_number + 1
+            queue.last_number = number
             put.number = number
             queue.waiting.add(
                 QueueItem(number, put.at_ms, put.due_ms, put.expires_ms, put.priority, 0, put.ordering_key, put.frame)
             )
             quota.add(put.realm, size)
             if put.expires_ms:
-                queue.expires = True
+                queue.has_expiring_messages = True
             if put.key:
                 self._keys.add(queue.id, put.key, number, put.key_until_ms, put.digest)
                 queue.keys_until_ms = max(queue.keys_until_ms, put.key_until_ms)
@@ -214,7 +224,7 @@ class MemoryQueues:
             now_ms = self._now_ms()
             bytes_left = READ_BYTES_MAX
             messages = stored_queue.dead if dead else stored_queue.waiting
-            for item in messages.after(after):
+            for item in messages.iter_after(after):
                 if not dead and 0 < item.expires_ms <= now_ms:
                     continue
                 items.append(item)
@@ -259,7 +269,7 @@ class MemoryQueues:
         now_ms = self._now_ms()
         self._keys.sweep(self._options.trim_rows)
         scan_budget = SWEEP_MESSAGES
-        is_nearly_full = self._queue_count >= self._options.queues_max * FORGET_SHARE
+        is_nearly_full = self._queue_count >= self._options.queues_max * QUEUE_CLEANUP_FRACTION
 
         for _ in range(SWEEP_QUEUES):
             queue = next(self._sweep_cursor, None)
@@ -269,12 +279,12 @@ class MemoryQueues:
 
             if is_nearly_full and not queue.is_in_use and queue.keys_until_ms <= now_ms:
                 self._delete_queue(queue)
-            if not queue.expires:
+            if not queue.has_expiring_messages:
                 continue
 
             scan_budget -= len(queue.waiting)
-            expiring = [item for item in queue.waiting.after(0) if item.expires_ms]
-            queue.expires = bool(expiring)
+            expiring = [item for item in queue.waiting.iter_after(0) if item.expires_ms]
+            queue.has_expiring_messages = bool(expiring)
             for item in expiring:
                 if item.expires_ms + EXPIRED_GRACE_MS <= now_ms:
                     queue.waiting.pop(item.number)
@@ -301,7 +311,7 @@ class MemoryQueues:
         return queue
 
     def _delete_queue(self, queue: MemoryQueue) -> None:
-        self._number_floor = max(self._number_floor, queue.last)
+        self._number_floor = max(self._number_floor, queue.last_number)
         queues = self._realms[queue.realm]
         del queues[queue.name]
         if not queues:

@@ -63,9 +63,9 @@ class MemoryStore:
         age_clock: AgeClock | None = None,
     ) -> None:
         age_clock = age_clock or AgeClock(now_ms, now_ms)
-        self.budget = StorageQuota(options.memory_bytes_max, options.realm_bytes_max)
-        self.history = MemoryHistory(options, self.budget, now_ms, random_bytes, age_clock)
-        self.queues = MemoryQueues(options, self.budget, now_ms, age_clock)
+        self.quota = StorageQuota(options.memory_bytes_max, options.realm_bytes_max)
+        self.history = MemoryHistory(options, self.quota, now_ms, random_bytes, age_clock)
+        self.queues = MemoryQueues(options, self.quota, now_ms, age_clock)
         self.presence = MemoryPresence(options.users_max)
 
     def sweep(self) -> None:

@@ -65,7 +65,7 @@ class BulkStatement:
             start += count
             rows_left -= count
 
-    def texts(self, connection: sqlite3.Connection, rows: Sequence[tuple[Any, ...]]) -> list[str]:
+    def query_items(self, connection: sqlite3.Connection, rows: Sequence[tuple[Any, ...]]) -> list[str]:
         """Run a query that returns one comma-separated string (or '' or NULL), and return all the items."""
         items: list[str] = []
         start = 0

@@ -35,13 +35,13 @@ WAL_RESET_FIXED_BRANCHES: Final = {(3, 50): 7, (3, 44): 6}
 """For each older release branch, the first patch level with the fix."""
 
 
-def loses_pages(version: tuple[int, ...]) -> bool:
+def has_wal_reset_bug(version: tuple[int, ...]) -> bool:
     """Return whether this version of SQLite has the WAL-reset bug."""
     fixed_in = WAL_RESET_FIXED_BRANCHES.get((version[0], version[1]))
     return version < WAL_RESET_FIXED and (fixed_in is None or version[2] < fixed_in)
 
 
-def log_bytes(path: str) -> int:
+def wal_size(path: str) -> int:
     """Return the size of the WAL file of the database at ``path``, including checkpointed frames."""
     try:
         return os.stat(path + "-wal").st_size
@@ -63,25 +63,25 @@ class Checkpointer:
         self._started_counter = counter
         self._committed_counter = counter
         self._checkpointed_counter = counter
-        self.synced = counter
+        self.synced_counter = counter
         """A value of the commit counter at which the file was fully checkpointed and synced."""
-        self.steps = 0
+        self.commit_sequence = 0
         """A counter that the writer increments before and after each COMMIT. It is therefore odd during a COMMIT."""
 
     @property
-    def idle(self) -> bool:
-        """Whether the log is fully checkpointed. If so, the next transaction must call ``begin`` and ``end``."""
+    def is_idle(self) -> bool:
+        """Whether the log is fully checkpointed. If so, the next transaction must call ``before_commit`` and ``after_commit``."""
         return self._committed_counter <= self._checkpointed_counter
 
-    def begin(self, counter: int) -> None:
+    def before_commit(self, counter: int) -> None:
         """Record that a transaction is about to commit. The transaction must write to the log."""
         self._started_counter = counter
 
-    def end(self) -> None:
-        """Record that the transaction announced by ``begin`` has committed."""
+    def after_commit(self) -> None:
+        """Record that the transaction announced by ``before_commit`` has committed."""
         self._committed_counter = self._started_counter
 
-    def copy(self, connection: sqlite3.Connection, *, by_writer: bool) -> int:
+    def run_checkpoint(self, connection: sqlite3.Connection, *, by_writer: bool) -> int:
         """Run a passive checkpoint. If the disk is full, the checkpoint is postponed.
 
         Args:
@@ -94,10 +94,10 @@ class Checkpointer:
             StoreFailed: For any error other than a full disk or a locked file.
         """
         with self._lock:
-            if self.idle and not by_writer:
+            if self.is_idle and not by_writer:
                 return 0
 
-            steps_before = self.steps
+            steps_before = self.commit_sequence
             committed_before = self._committed_counter
             try:
                 _, pages, copied = connection.execute("PRAGMA wal_checkpoint(PASSIVE)").fetchone()
@@ -109,7 +109,7 @@ class Checkpointer:
 
             if pages == copied:
                 self._checkpointed_counter = self._started_counter
-                overlapped_commit = steps_before != self.steps or steps_before % 2 == 1
+                overlapped_commit = steps_before != self.commit_sequence or steps_before % 2 == 1
                 if not overlapped_commit:  # otherwise SQLite has not synced the file
-                    self.synced = committed_before
+                    self.synced_counter = committed_before
             return max(0, int(pages)) * page_bytes

@@ -5,7 +5,7 @@ Every row with a message has a ``checksum`` column::
     checksum = (CRC-32C of the message + its numeric columns + CRC-32C of its text column) mod (2^31 - 1)
 
 The numeric columns are added, not hashed. That keeps the write path cheap, and lets SQL adjust the checksum when it
-changes a column, without reading the message (see ``adjusted``). Flipping a bit in a numeric column changes the sum by
+changes a column, without reading the message (see ``adjusted_checksum_sql``). Flipping a bit in a numeric column changes the sum by
 a power of two. No power of two is a multiple of the modulus, so the checksum changes too.
 
 Rows that were written before schema version 5 have the checksum ``MISSING``, until ``ChecksumBackfill`` reaches them.
@@ -25,9 +25,9 @@ from relay.store.sqlite.bulk_statements import BulkStatement
 MODULUS: Final = (1 << 31) - 1
 MISSING: Final = -1
 PAGE_ROWS: Final = 2000
-"""The maximum number of rows that ``scan`` reads at a time."""
+"""The maximum number of rows that ``scan_page`` reads at a time."""
 PAGE_BYTES: Final = 4 << 20
-"""The approximate maximum size of the messages that ``scan`` reads at a time."""
+"""The approximate maximum size of the messages that ``scan_page`` reads at a time."""
 BACKFILL: Final = "unsummed."
 """The prefix of the rows in the ``counters`` table that mark unfinished backfills.
 
@@ -84,7 +84,7 @@ def is_intact(stored: object, message: object, numbers: int, text: str = "") -> 
     return stored == MISSING or (isinstance(message, bytes) and stored == checksum(message, numbers, text))
 
 
-def adjusted(stored: str, before: Sequence[str], after: Sequence[str]) -> str:
+def adjusted_checksum_sql(stored: str, before: Sequence[str], after: Sequence[str]) -> str:
     """Return an SQL expression for a row's new checksum when some of its numeric columns change.
 
     ``stored`` is the column with the old checksum. ``before`` and ``after`` are SQL expressions for the old and new
@@ -96,7 +96,7 @@ def adjusted(stored: str, before: Sequence[str], after: Sequence[str]) -> str:
     return f"CASE {stored} WHEN {MISSING} THEN {MISSING} ELSE {total} END"
 
 
-def scan(connection: sqlite3.Connection, table: CheckedTable, after: Sequence[Any]) -> list[ScannedRow]:
+def scan_page(connection: sqlite3.Connection, table: CheckedTable, after: Sequence[Any]) -> list[ScannedRow]:
     """Read the next page of rows whose primary key is greater than ``after``.
 
     Pass an empty ``after`` to start at the beginning. The result is [] at the end of the table.
@@ -129,11 +129,11 @@ def scan(connection: sqlite3.Connection, table: CheckedTable, after: Sequence[An
     return rows
 
 
-def mismatches(connection: sqlite3.Connection) -> Iterator[tuple[CheckedTable, list[Any]]]:
+def find_mismatches(connection: sqlite3.Connection) -> Iterator[tuple[CheckedTable, list[Any]]]:
     """Yield the table and key of every row that fails its checksum. Raises ``sqlite3.Error``."""
     for table in TABLES:
         after: Sequence[Any] = ()
-        while rows := scan(connection, table, after):
+        while rows := scan_page(connection, table, after):
             yield from ((table, row.key) for row in rows if row.stored not in (row.actual, MISSING))
             after = rows[-1].key
 
@@ -159,7 +159,7 @@ class ChecksumBackfill:
                 continue
 
             has_integer_key = table.key == ("id",)
-            rows = scan(self._connection, table, position if has_integer_key else self._after)
+            rows = scan_page(self._connection, table, position if has_integer_key else self._after)
             if not rows:
                 self._after = ()
                 execute("DELETE FROM counters WHERE name = ?", counter)

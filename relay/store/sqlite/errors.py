@@ -21,7 +21,7 @@ import os
 import sqlite3
 from typing import Final
 
-from relay.store.rollback_markers import NO_ROOM
+from relay.store.rollback_markers import NO_SPACE_ERRNOS
 from relay.store.sqlite.checksums import ChecksumMismatch
 
 PROBE_SUFFIX: Final = ".room"
@@ -41,7 +41,7 @@ class StoreFailed(Exception):
 def is_full(error: BaseException, path: str) -> bool:
     """Return whether ``error`` means a full disk, a quota or a file size limit. This may write a probe file."""
     if isinstance(error, OSError):
-        return error.errno in NO_ROOM
+        return error.errno in NO_SPACE_ERRNOS
     if not isinstance(error, sqlite3.Error):
         return False
     if primary_code(error) == sqlite3.SQLITE_FULL:
@@ -66,7 +66,7 @@ def is_interrupted(error: BaseException) -> bool:
     return isinstance(error, sqlite3.Error) and primary_code(error) == sqlite3.SQLITE_INTERRUPT
 
 
-def left_in_log(error: sqlite3.Error) -> bool:
+def may_have_reached_wal(error: sqlite3.Error) -> bool:
     """Return whether a failed COMMIT may have written its whole transaction to the WAL.
 
     This happens when only the last step, growing the shared memory file, runs out of space.
@@ -88,7 +88,7 @@ def can_grow(path: str) -> bool:
         finally:
             os.close(descriptor)
     except OSError as error:
-        return error.errno not in NO_ROOM
+        return error.errno not in NO_SPACE_ERRNOS
     finally:
         with contextlib.suppress(FileNotFoundError):
             os.unlink(probe_path)

@@ -13,7 +13,7 @@ from relay.store.filesystem import File, OsFileSystem
 from relay.store.rollback_markers import FileGeneration, RollbackMarkers
 from relay.store.sqlite.connection import connect
 from relay.store.sqlite.errors import is_busy, is_corrupt, is_full
-from relay.store.sqlite.rollback_markers import advance_counter, generation_of, refuse_foreign_log
+from relay.store.sqlite.rollback_markers import advance_counter, check_wal_matches, generation_of
 from relay.store.sqlite.schema import APPLICATION_ID, MIGRATIONS, SCHEMA, TABLES, VERSION
 
 EXIT_STATUS_FATAL: Final = 70
@@ -56,7 +56,7 @@ class StoreFile:
         self.path = path
         self._cache_bytes = cache_bytes
         self._lock: File | None = None
-        self.marks = RollbackMarkers(path)
+        self.markers = RollbackMarkers(path)
         self.rollback_reason = ""
         """The reason to suspect that the file was replaced or rolled back, or "".
 
@@ -77,7 +77,7 @@ class StoreFile:
             raise ConfigError(f"{self.path}: {error.strerror}") from None
 
         try:
-            refuse_foreign_log(self.marks)
+            check_wal_matches(self.markers)
             connection = self._connect()
         except BaseException:
             self.close()
@@ -89,7 +89,7 @@ class StoreFile:
             connection.close()
             self.close()
             if isinstance(error, sqlite3.Error):
-                raise self.refusal(error) from None
+                raise self.to_config_error(error) from None
             if isinstance(error, OSError):
                 raise ConfigError(f"{error.filename or self.path}: {error.strerror}") from None
             raise
@@ -98,28 +98,28 @@ class StoreFile:
     def _mark_in_use(self, connection: sqlite3.Connection) -> None:
         """Mark the file as in use, and check whether it has been replaced by an older copy or another file."""
         stored_generation = generation_of(connection)
-        self.rollback_reason = self.marks.rollback_reason(stored_generation)
+        self.rollback_reason = self.markers.rollback_reason(stored_generation)
         generation = stored_generation
         if generation is None or self.rollback_reason:
             lineage = int.from_bytes(os.urandom(LINEAGE_BYTES), "big") + 1
             generation = FileGeneration(lineage, generation.counter if generation else 0)
 
         try:
-            self.marks.begin(generation)
+            self.markers.create_marker(generation)
             counter = advance_counter(connection, generation.lineage, in_use=True, reset=bool(self.rollback_reason))
             copied = counter if _checkpoint_wal(connection, self.path) else 0
         except (sqlite3.Error, OSError) as error:
             if self.rollback_reason or not is_full(error, self.path):
                 raise
             if stored_generation is None:
-                self.marks.forget()
+                self.markers.delete_all()
             return  # a node may start on a full disk
-        self.marks.write(counter, copied)
+        self.markers.write(counter, copied)
 
-    def end(self, connection: sqlite3.Connection) -> None:
+    def mark_clean_shutdown(self, connection: sqlite3.Connection) -> None:
         """Mark the file as cleanly shut down. Call this just before closing the connections."""
         with contextlib.suppress(sqlite3.Error):  # on failure, the next start treats it as a crash
-            self.marks.write(advance_counter(connection, self.marks.lineage, in_use=False), 0)
+            self.markers.write(advance_counter(connection, self.markers.lineage, in_use=False), 0)
 
     def replace(self, source: str) -> sqlite3.Connection:
         """Replace the file with the database at ``source``, and return a new connection for the writer.
@@ -139,7 +139,7 @@ class StoreFile:
         self._mark_in_use(connection)
         return connection
 
-    def reader(self) -> sqlite3.Connection:
+    def connect_reader(self) -> sqlite3.Connection:
         """Open a read-only connection."""
         connection = connect(self.path, self._cache_bytes // 2)
         connection.execute(NO_TEMPORARY_FILES)
@@ -152,7 +152,7 @@ class StoreFile:
 
     def close(self) -> None:
         """Release the lock. Close the connections first."""
-        self.marks.close()
+        self.markers.close()
         if self._lock is not None:
             self._lock.close()
             self._lock = None
@@ -162,12 +162,12 @@ class StoreFile:
         try:
             connection = connect(self.path, self._cache_bytes, create=True)
         except sqlite3.Error as error:
-            raise self.refusal(error) from None
+            raise self.to_config_error(error) from None
         finally:
             os.umask(old_mask)
 
         try:
-            prepare(connection, self.path)
+            prepare_schema(connection, self.path)
             connection.close()  # SQLite refuses to checkpoint on a connection that has just changed the schema
             connection = connect(self.path, self._cache_bytes)
             connection.execute(NO_TEMPORARY_FILES)
@@ -175,23 +175,23 @@ class StoreFile:
             if os.path.getsize(self.path) <= CHECK_BYTES_MAX:
                 problem = quick_check(connection)
                 if problem:
-                    raise ConfigError(damaged(self.path, problem))
+                    raise ConfigError(describe_damage(self.path, problem))
         except sqlite3.Error as error:
             connection.close()
-            raise self.refusal(error) from None
+            raise self.to_config_error(error) from None
         except BaseException:
             connection.close()
             raise
         return connection
 
-    def refusal(self, error: sqlite3.Error) -> ConfigError:
+    def to_config_error(self, error: sqlite3.Error) -> ConfigError:
         """Convert a SQLite error at start-up into a ``ConfigError`` for the operator."""
         if is_full(error, self.path):
             return ConfigError(f"{self.path}: the disk is full")
         if is_busy(error):
             return ConfigError(f"{self.path} is in use by another program")
         if is_corrupt(error):
-            return ConfigError(damaged(self.path, str(error)))
+            return ConfigError(describe_damage(self.path, str(error)))
         return ConfigError(f"{self.path}: {error}")
 
 
@@ -211,7 +211,7 @@ def _checkpoint_wal(connection: sqlite3.Connection, path: str) -> bool:
     return not busy
 
 
-def damaged(path: str, description: str) -> str:
+def describe_damage(path: str, description: str) -> str:
     """Return the error message for a corrupt file."""
     return f"{path} is damaged ({description}): see `relay store check` and `relay store repair`"
 
@@ -222,7 +222,7 @@ def quick_check(connection: sqlite3.Connection) -> str:
     return "" if text == "ok" else " ".join(text.split())
 
 
-def prepare(connection: sqlite3.Connection, path: str) -> None:
+def prepare_schema(connection: sqlite3.Connection, path: str) -> None:
     """Create the schema in an empty file, or migrate an older one. Raises ``ConfigError`` or ``sqlite3.Error``."""
     application = connection.execute("PRAGMA application_id").fetchone()[0]
     version = connection.execute("PRAGMA user_version").fetchone()[0]
@@ -243,7 +243,7 @@ def prepare(connection: sqlite3.Connection, path: str) -> None:
 
     missing = [table for table in TABLES if table not in tables]
     if missing:
-        raise ConfigError(damaged(path, f"table {missing[0]} is missing"))
+        raise ConfigError(describe_damage(path, f"table {missing[0]} is missing"))
 
     mode = connection.execute("PRAGMA journal_mode = WAL").fetchone()[0]
     if mode != "wal":

@@ -13,7 +13,7 @@ import sqlite3
 from typing import Final
 
 RESERVE_BYTES: Final = 4_194_304
-RESERVE_SHARE: Final = 20
+RESERVE_DIVISOR: Final = 20
 """The divisor in the size of the reserve, which is ``RESERVE_BYTES + file_bytes_max // RESERVE_SHARE``.
 
 The reserve is the amount by which SQLite's hard limit exceeds the configured limit. It is for operations that free
@@ -30,7 +30,7 @@ class FreeSpace:
 
     Attributes:
         bytes: The estimated free space.
-        refusing: The error message with which all new data is rejected while the disk is full, or "".
+        disk_full_error: The error message with which all new data is rejected while the disk is full, or "".
     """
 
     def __init__(self, connection: sqlite3.Connection, path: str, file_bytes_max: int) -> None:
@@ -40,9 +40,9 @@ class FreeSpace:
         self._page_bytes: int = connection.execute("PRAGMA page_size").fetchone()[0]
         self._transactions_since_measured = 0
         self.bytes = 0
-        self.refusing = ""
+        self.disk_full_error = ""
 
-        page_max = (file_bytes_max + file_bytes_max // RESERVE_SHARE + RESERVE_BYTES) // self._page_bytes
+        page_max = (file_bytes_max + file_bytes_max // RESERVE_DIVISOR + RESERVE_BYTES) // self._page_bytes
         connection.execute(f"PRAGMA max_page_count = {page_max}")
         self.measure()
 
@@ -59,9 +59,9 @@ class FreeSpace:
         self.bytes = self._file_bytes_max - self.used_bytes
         self._transactions_since_measured = 0
 
-    def begin(self, refusing: str = "") -> None:
+    def begin_transaction(self, refusing: str = "") -> None:
         """Start a transaction. If ``refusing`` is not empty, reject all new data with that error message."""
-        self.refusing = refusing
+        self.disk_full_error = refusing
         if refusing:
             self.bytes = 0
             return
@@ -70,10 +70,10 @@ class FreeSpace:
         if self._transactions_since_measured >= MEASURE_EVERY or self.bytes < NEARLY_FULL_BYTES:
             self.measure()
 
-    def refuses(self, size: int) -> str:
+    def refusal_for(self, size: int) -> str:
         """Return an error message if ``size`` more bytes do not fit, otherwise ""."""
-        if self.refusing:
-            return self.refusing
+        if self.disk_full_error:
+            return self.disk_full_error
         if self.bytes < size:
             return f"the store is full: {self._path} is at its limit of {self._file_bytes_max} bytes"
         return ""

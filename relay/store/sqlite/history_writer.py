@@ -10,7 +10,7 @@ from relay.config.store import Store
 from relay.errors import Full, RelayError
 from relay.interfaces.records import HistoryAppend
 from relay.store.age_clock import AgeClock
-from relay.store.idempotency import is_known
+from relay.store.idempotency import resolve_duplicate
 from relay.store.quota import OVERHEAD_BYTES
 from relay.store.sqlite.bulk_statements import INSERT, BulkStatement
 from relay.store.sqlite.checksums import checksum
@@ -38,7 +38,7 @@ class _Run:
         self.channel = channel
         self.at_ms = at_ms
         self.expires_ms = expires_ms
-        self.last = channel.last
+        self.last = channel.last_offset
         self.frames = frames
         self.size = size
 
@@ -67,17 +67,17 @@ class ChannelWriter:
         self.saved_rows = 0
         """The number of rows saved by packing several publications into one row.
 
-        ``Trimmer.keep_pace`` reads this counter and resets it.
+        ``Trimmer.trim_before_writes`` reads this counter and resets it.
         """
         self.over_limit: dict[ChannelRow, None] = {}
         """Channels that exceed their retention limits and need trimming."""
 
     def keys_of(self, batch: Iterable[HistoryAppend]) -> list[tuple[int, int, str]]:
-        """Return the idempotency keys in ``batch``, for ``IdempotencyKeys.look_up`` to load."""
+        """Return the idempotency keys in ``batch``, for ``IdempotencyKeys.prefetch`` to load."""
         keys = []
         for append in batch:
             if append.key:
-                channel = self._row_cache.channel(append.realm, append.channel)
+                channel = self._row_cache.get_channel(append.realm, append.channel)
                 if channel is not None:
                     keys.append((channel.realm.number, channel.number, append.key))
         return keys
@@ -85,7 +85,7 @@ class ChannelWriter:
     def append(self, batch: Iterable[HistoryAppend]) -> None:
         """Append publications. Each item without an error is stored when the transaction commits."""
         realms = self._row_cache.realms
-        quota = self._row_cache.budget
+        quota = self._row_cache.quota
         free_space = self._free_space
         rows = self._rows
         for append in batch:
@@ -96,7 +96,9 @@ class ChannelWriter:
             size = frame_bytes + OVERHEAD_BYTES * len(frames)
 
             # Most publications are far from any limit, and skip the detailed checks below.
-            is_short_of_space = free_space.bytes < size or (quota.realm_bytes_max and quota.refuses(append.realm, size))
+            is_short_of_space = free_space.bytes < size or (
+                quota.realm_bytes_max and quota.refusal_for(append.realm, size)
+            )
             if is_short_of_space and append.more:
                 self._append_singly(append)
                 continue
@@ -109,11 +111,11 @@ class ChannelWriter:
             if (is_short_of_space or append.retained) and not self._check_space(channel, append, size):
                 continue
 
-            if not channel.changed:
-                self._row_cache.touch_channel(channel)
-            append.offset = channel.last + 1
+            if not channel.is_dirty:
+                self._row_cache.mark_channel_dirty(channel)
+            append.offset = channel.last_offset + 1
             append.epoch = channel.epoch
-            channel.last += len(frames)
+            channel.last_offset += len(frames)
             channel.count += len(frames)
             channel.bytes += frame_bytes
             channel.used_ms = append.at_ms
@@ -212,28 +214,28 @@ class ChannelWriter:
         have this ``epoch``. Offsets that the channel already has are skipped, and new publications continue after
         ``last``.
         """
-        channel = self._row_cache.channel(realm, name, self._options.channels_max)
+        channel = self._row_cache.get_channel(realm, name, self._options.channels_max)
         if channel is None:
             return
-        if not channel.last:
+        if not channel.last_offset:
             channel.epoch = epoch
-        if not channel.changed:
-            self._row_cache.touch_channel(channel)
+        if not channel.is_dirty:
+            self._row_cache.mark_channel_dirty(channel)
 
         for publication in publications:
-            if publication.offset > channel.last:
-                channel.last = publication.offset - 1
+            if publication.offset > channel.last_offset:
+                channel.last_offset = publication.offset - 1
                 self.append((publication,))
         if retained is not None:
             self._set_last_value(channel, retained)
-        channel.last = max(channel.last, last)
+        channel.last_offset = max(channel.last_offset, last)
 
     def purge(self, realm: str, name: str) -> RelayError | None:
         """Delete a channel and its history."""
         self.flush()
-        channel = self._row_cache.channel(realm, name)
+        channel = self._row_cache.get_channel(realm, name)
         if channel is not None:
-            self._row_cache.forget_channel(channel, name)
+            self._row_cache.delete_channel(channel, name)
             self.over_limit.pop(channel, None)
         return None
 
@@ -258,16 +260,16 @@ class ChannelWriter:
     def _find_or_create_channel(self, append: HistoryAppend, size: int) -> ChannelRow | None:
         """Find or create the publication's channel. If a limit prevents that, set ``append.error`` and return None."""
         row_cache = self._row_cache
-        channel = row_cache.channel(append.realm, append.channel)
+        channel = row_cache.get_channel(append.realm, append.channel)
         if channel is not None:
             return channel
 
-        refusal = self._free_space.refuses(size) or row_cache.budget.refuses(append.realm, size)
+        refusal = self._free_space.refusal_for(size) or row_cache.quota.refusal_for(append.realm, size)
         if not refusal:
-            channel = row_cache.channel(append.realm, append.channel, self._options.channels_max)
+            channel = row_cache.get_channel(append.realm, append.channel, self._options.channels_max)
             if channel is not None:
                 return channel
-            refusal = f"the store has {row_cache.channels} channels, the maximum (store.channels_max)"
+            refusal = f"the store has {row_cache.channel_count} channels, the maximum (store.channels_max)"
         append.error = Full(refusal)
         return None
 
@@ -279,28 +281,28 @@ class ChannelWriter:
         if append.retained:
             size = 2 * size - channel.retained_bytes  # once in the history, once as the last value
 
-        refusal = self._free_space.refuses(size)
+        refusal = self._free_space.refusal_for(size)
         if not refusal:
-            refusal = self._row_cache.budget.refuses(append.realm, size)
+            refusal = self._row_cache.quota.refusal_for(append.realm, size)
             if refusal:
                 self.flush()
-                now_ms = self._age_clock.end_ms(append.retention.age_ms_max)
+                now_ms = self._age_clock.safe_now_ms(append.retention.age_ms_max)
                 target = PruneTarget(append.retention, incoming=1, incoming_bytes=len(append.frame), now_ms=now_ms)
                 prune(self._connection, self._row_cache, channel, target, ROWS_MAX)
-                refusal = self._row_cache.budget.refuses(append.realm, size)
+                refusal = self._row_cache.quota.refusal_for(append.realm, size)
         if refusal:
             append.error = Full(refusal)
         return not refusal
 
     def _detect_duplicate(self, channel: ChannelRow, append: HistoryAppend) -> bool:
         window_ms = append.key_until_ms - append.at_ms
-        append.offset = is_known(append, self._keys.find(channel.number, append.key, window_ms))
+        append.offset = resolve_duplicate(append, self._keys.find(channel.number, append.key, window_ms))
         append.epoch = channel.epoch
         return append.offset > 0
 
     def _set_last_value(self, channel: ChannelRow, append: HistoryAppend) -> None:
         size = len(append.frame) + OVERHEAD_BYTES
-        self._row_cache.budget.add(channel.realm.name, size - channel.retained_bytes)
+        self._row_cache.quota.add(channel.realm.name, size - channel.retained_bytes)
         self._free_space.bytes -= size
         channel.retained_bytes = size
         numbers = channel.number, append.offset, append.at_ms, append.expires_ms

@@ -1,6 +1,6 @@
 """Stores idempotency keys in SQLite, in the same transaction as the messages that they identify.
 
-At the start of a transaction, the writer passes all the keys that it will need to ``look_up``, which loads them with
+At the start of a transaction, the writer passes all the keys that it will need to ``prefetch``, which loads them with
 one query. It then calls ``find`` and ``add`` for each message, and ``flush`` before it commits. ``find`` also sees the
 keys that were added earlier in the same transaction.
 """
@@ -11,7 +11,7 @@ import sqlite3
 from collections.abc import Sequence
 from typing import Final
 
-from relay.store.age_clock import KEYS_MS, AgeClock
+from relay.store.age_clock import KEY_GRACE_MS, AgeClock
 from relay.store.sqlite.bulk_statements import BulkStatement
 
 _FIND: Final = BulkStatement(
@@ -45,10 +45,10 @@ class IdempotencyKeys:
         """Count the stored keys. This runs when the file is opened and after a rollback."""
         self._count = self._connection.execute("SELECT count(*) FROM keys").fetchone()[0]
 
-    def look_up(self, keys: Sequence[tuple[int, int, str]]) -> None:
+    def prefetch(self, keys: Sequence[tuple[int, int, str]]) -> None:
         """Load the given (realm, owner, key) entries for ``find``. The owner identifies a channel or queue."""
         rows = [(index, *scoped_key) for index, scoped_key in enumerate(keys)]
-        numbers = [int(text) for text in _FIND.texts(self._connection, rows)]
+        numbers = [int(text) for text in _FIND.query_items(self._connection, rows)]
         for start in range(0, len(numbers), 4):
             index, position, until_ms, digest = numbers[start : start + 4]
             _, owner, key = keys[index]
@@ -61,7 +61,7 @@ class IdempotencyKeys:
         time is stored, so the key's age is inferred by assuming that the window has not changed.
         """
         position, until_ms, digest = self._entries.get((owner, key), (0, 0, 0))
-        if until_ms and until_ms > self._age_clock.end_ms(window_ms):
+        if until_ms and until_ms > self._age_clock.safe_now_ms(window_ms):
             return position, digest
         return None
 
@@ -81,7 +81,7 @@ class IdempotencyKeys:
         _WRITE.run(self._connection, list(latest_rows.values()))
         added.clear()
 
-    def ended(self, *, committed: bool) -> None:
+    def end_transaction(self, *, committed: bool) -> None:
         """Clear the per-transaction state after a commit or rollback."""
         self._entries.clear()
         self._added.clear()
@@ -93,7 +93,7 @@ class IdempotencyKeys:
 
         Expired keys are deleted first. If there are still too many keys, those closest to expiry are deleted next.
         """
-        removed = self._remove(self._age_clock.end_ms(KEYS_MS), rows_max)
+        removed = self._remove(self._age_clock.safe_now_ms(KEY_GRACE_MS), rows_max)
         surplus = min(self._count - self._keys_max, rows_max - removed)
         if surplus > 0:
             removed += self._remove(_FOREVER_MS, surplus)

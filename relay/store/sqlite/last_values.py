@@ -70,7 +70,7 @@ class SqliteLastValues:
         """Store or delete a batch of last values, then call ``done`` with None or an error."""
         op = CallOp(lambda writer: write(writer, batch), done)
         op.size = sum(len(value.frame) + OVERHEAD_BYTES for value in batch)
-        op.messages = len(batch)
+        op.message_count = len(batch)
         self._store.submit(op)
 
 
@@ -113,13 +113,13 @@ def read_all(connection: sqlite3.Connection) -> list[LastValue]:
 def write(writer: SqliteWriter, batch: Sequence[LastValue]) -> RelayError | None:
     """Apply a batch in the current transaction: deletions first, then new values if there is space."""
     connection = writer.connection
-    row_cache = writer.names
+    row_cache = writer.row_cache
     rows = []
     deleted = []
     expired = []
     size = 0
     for value in batch:
-        realm = row_cache.realm(value.realm, create=bool(value.frame))
+        realm = row_cache.get_realm(value.realm, create=bool(value.frame))
         if realm is None:
             continue
         if value.frame:
@@ -134,9 +134,9 @@ def write(writer: SqliteWriter, batch: Sequence[LastValue]) -> RelayError | None
     _REMOVE.run(connection, deleted)
     _REMOVE_EXPIRED.run(connection, expired)
 
-    refusal = writer.room.refuses(size) if rows else ""
+    refusal = writer.free_space.refusal_for(size) if rows else ""
     if refusal:
         return Full(refusal)
-    writer.room.bytes -= size
+    writer.free_space.bytes -= size
     _REPLACE.run(connection, rows)
     return None

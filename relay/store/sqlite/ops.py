@@ -27,19 +27,19 @@ class Op:
 
     Attributes:
         size: The number of bytes that the operation counts towards the limit on pending writes.
-        messages: The number of messages that it counts towards the limit on messages per transaction.
-        refused: Whether it was rejected on submission. If so, it is completed without being written.
+        message_count: The number of messages that it counts towards the limit on messages per transaction.
+        is_refused: Whether it was rejected on submission. If so, it is completed without being written.
     """
 
-    __slots__ = ("keyed", "messages", "refused", "size")
+    __slots__ = ("has_keys", "is_refused", "message_count", "size")
 
     def __init__(self, size: int, messages: int, *, keyed: bool = False) -> None:
         self.size = size
-        self.messages = messages
-        self.keyed = keyed  # whether it has idempotency keys
-        self.refused = False
+        self.message_count = messages
+        self.has_keys = keyed  # whether it has idempotency keys
+        self.is_refused = False
 
-    def keys(self, writer: SqliteWriter) -> list[tuple[int, int, str]]:
+    def idempotency_keys(self, writer: SqliteWriter) -> list[tuple[int, int, str]]:
         """Return the idempotency keys to look up before writing."""
         return []
 
@@ -85,10 +85,10 @@ class AppendOp(_StoreOp[HistoryAppend]):
     def __init__(self, batch: Sequence[HistoryAppend], done: Callable[[Sequence[HistoryAppend]], None]) -> None:
         super().__init__(batch, done)
         extra_frames = [frame for append in batch for frame in append.more]
-        self.messages += len(extra_frames)
+        self.message_count += len(extra_frames)
         self.size += OVERHEAD_BYTES * len(extra_frames) + sum(map(len, extra_frames))
 
-    def keys(self, writer: SqliteWriter) -> list[tuple[int, int, str]]:
+    def idempotency_keys(self, writer: SqliteWriter) -> list[tuple[int, int, str]]:
         return writer.channels.keys_of(self.batch)
 
     def write(self, writer: SqliteWriter) -> None:
@@ -114,7 +114,7 @@ class PutOp(_StoreOp[QueuePut]):
 
     __slots__ = ()
 
-    def keys(self, writer: SqliteWriter) -> list[tuple[int, int, str]]:
+    def idempotency_keys(self, writer: SqliteWriter) -> list[tuple[int, int, str]]:
         return writer.queues.keys_of(self.batch)
 
     def write(self, writer: SqliteWriter) -> None:

@@ -9,10 +9,10 @@ from typing import Any, Final
 from relay.config.store import Store
 from relay.errors import Full, NotFound, RelayError
 from relay.interfaces.records import ACKED, DEAD, REMOVED, RETRY, REVIVED, QueuePut, QueueSettlement
-from relay.store.idempotency import is_known
+from relay.store.idempotency import resolve_duplicate
 from relay.store.quota import OVERHEAD_BYTES
 from relay.store.sqlite.bulk_statements import INSERT, BulkStatement
-from relay.store.sqlite.checksums import adjusted, checksum
+from relay.store.sqlite.checksums import adjusted_checksum_sql, checksum
 from relay.store.sqlite.free_space import FreeSpace
 from relay.store.sqlite.idempotency import IdempotencyKeys
 from relay.store.sqlite.row_cache import QueueRow, RowCache
@@ -43,14 +43,14 @@ _EXPIRED: Final = f"SELECT 1 FROM messages WHERE ({_KEY}) = (?, ?, ?, ?) AND exp
 _POSTPONE: Final = BulkStatement(
     "WITH w (id, deliveries, due_ms) AS (VALUES {rows}) UPDATE messages"
     " SET deliveries = w.deliveries, due_ms = w.due_ms, checksum = "
-    + adjusted("checksum", ("messages.deliveries", "messages.due_ms"), ("w.deliveries", "w.due_ms"))
+    + adjusted_checksum_sql("checksum", ("messages.deliveries", "messages.due_ms"), ("w.deliveries", "w.due_ms"))
     + " FROM w WHERE messages.id = w.id",
     3,
 )
 _DEAD_LETTER: Final = BulkStatement(
     f"WITH w (id, deliveries, generation, reason) AS (VALUES {{rows}}) INSERT INTO dead ({_COLUMNS}, reason)"
     " SELECT m.realm, m.queue, w.generation, m.number, m.at_ms, m.due_ms, m.expires_ms, m.priority,"
-    f" w.deliveries, m.ordering_key, m.frame, {adjusted('m.checksum', ('m.deliveries',), ('w.deliveries',))},"
+    f" w.deliveries, m.ordering_key, m.frame, {adjusted_checksum_sql('m.checksum', ('m.deliveries',), ('w.deliveries',))},"
     " w.reason FROM w CROSS JOIN messages m ON m.id = w.id",
     4,
 )
@@ -58,7 +58,7 @@ _REVIVE: Final = BulkStatement(
     f"WITH w (id, due_ms, generation) AS (VALUES {{rows}}) INSERT INTO messages ({_COLUMNS})"
     " SELECT d.realm, d.queue, w.generation, d.number, d.at_ms, w.due_ms, 0, d.priority,"
     " 0, d.ordering_key, d.frame, "
-    + adjusted("d.checksum", ("d.due_ms", "d.expires_ms", "d.deliveries"), ("w.due_ms",))
+    + adjusted_checksum_sql("d.checksum", ("d.due_ms", "d.expires_ms", "d.deliveries"), ("w.due_ms",))
     + " FROM w CROSS JOIN dead d ON d.id = w.id",
     3,
 )
@@ -90,11 +90,11 @@ class QueueWriter:
         self._settlements: dict[tuple[int, int], tuple[QueueRow, QueueSettlement]] = {}  # by queue and number
 
     def keys_of(self, batch: Iterable[QueuePut]) -> list[tuple[int, int, str]]:
-        """Return the idempotency keys in ``batch``, for ``IdempotencyKeys.look_up`` to load."""
+        """Return the idempotency keys in ``batch``, for ``IdempotencyKeys.prefetch`` to load."""
         keys = []
         for put in batch:
             if put.key:
-                queue = self._row_cache.queue(put.realm, put.queue)
+                queue = self._row_cache.get_queue(put.realm, put.queue)
                 if queue is not None:
                     keys.append((queue.realm.number, queue.number, put.key))
         return keys
@@ -107,7 +107,7 @@ class QueueWriter:
             self._flush_settlements()
 
         realms = self._row_cache.realms
-        quota = self._row_cache.budget
+        quota = self._row_cache.quota
         free_space = self._free_space
         rows = self._rows
         for put in batch:
@@ -129,10 +129,10 @@ class QueueWriter:
                     put.error = Full(refusal)
                     continue
 
-            if not queue.changed:
-                self._row_cache.touch_queue(queue)
-            number = queue.last + 1
-            queue.last = number
+            if not queue.is_dirty:
+                self._row_cache.mark_queue_dirty(queue)
+            number = queue.last_number + 1
+            queue.last_number = number
             put.number = number
             queue.waiting += 1
             queue.waiting_bytes += size
@@ -171,7 +171,7 @@ class QueueWriter:
         self._flush_puts()
         row_cache = self._row_cache
         for settlement in batch:
-            queue = row_cache.queue(settlement.realm, settlement.queue)
+            queue = row_cache.get_queue(settlement.realm, settlement.queue)
             if queue is None or (settlement.action == DEAD and self._has_expired(queue, settlement.number, expired_ms)):
                 settlement.error = NotFound(_describe_missing(settlement))
                 continue
@@ -188,15 +188,15 @@ class QueueWriter:
         This only advances the queue's generation number. Rows of older generations are deleted later.
         """
         self.flush()
-        queue = self._row_cache.queue(realm, name)
+        queue = self._row_cache.get_queue(realm, name)
         if queue is None:
             return 0
         count = queue.dead if dead else queue.waiting
         if not count:
             return 0
 
-        if not queue.changed:
-            self._row_cache.touch_queue(queue)
+        if not queue.is_dirty:
+            self._row_cache.mark_queue_dirty(queue)
         kind = DEAD_MESSAGES if dead else MESSAGES
         generation = queue.dead_generation if dead else queue.generation
         self._connection.execute(
@@ -204,25 +204,25 @@ class QueueWriter:
         )
 
         if dead:
-            self._row_cache.budget.add(realm, -queue.dead_bytes)
+            self._row_cache.quota.add(realm, -queue.dead_bytes)
             queue.dead = queue.dead_bytes = 0
             queue.dead_generation += 1
         else:
-            self._row_cache.budget.add(realm, -queue.waiting_bytes)
+            self._row_cache.quota.add(realm, -queue.waiting_bytes)
             queue.waiting = queue.waiting_bytes = 0
             queue.generation += 1
         return count
 
     def pause(self, realm: str, name: str, *, paused: bool) -> RelayError | None:
         """Pause or resume a queue. Return ``Full`` if creating the queue would exceed ``queues_max``."""
-        queue = self._row_cache.queue(realm, name, self._options.queues_max if paused else 0)
+        queue = self._row_cache.get_queue(realm, name, self._options.queues_max if paused else 0)
         if queue is None:
             if paused:
-                return Full(f"the store has {self._row_cache.queues} queues, the limit (store.queues_max)")
+                return Full(f"the store has {self._row_cache.queue_count} queues, the limit (store.queues_max)")
             return None
 
-        if not queue.changed:
-            self._row_cache.touch_queue(queue)
+        if not queue.is_dirty:
+            self._row_cache.mark_queue_dirty(queue)
         queue.paused = int(paused)
         return None
 
@@ -242,30 +242,30 @@ class QueueWriter:
 
     def _find_or_create_queue(self, put: QueuePut, size: int) -> QueueRow | None:
         """Find or create the message's queue. If a limit prevents that, set ``put.error`` and return None."""
-        queue = self._row_cache.queue(put.realm, put.queue)
+        queue = self._row_cache.get_queue(put.realm, put.queue)
         if queue is not None:
             return queue
 
         refusal = self._refusal_reason(put, size, size)
         if not refusal:
-            queue = self._row_cache.queue(put.realm, put.queue, self._options.queues_max)
+            queue = self._row_cache.get_queue(put.realm, put.queue, self._options.queues_max)
             if queue is not None:
                 return queue
-            refusal = f"the store has {self._row_cache.queues} queues, the limit (store.queues_max)"
+            refusal = f"the store has {self._row_cache.queue_count} queues, the limit (store.queues_max)"
         put.error = Full(refusal)
         return None
 
     def _refusal_reason(self, put: QueuePut, size: int, queue_bytes: int) -> str:
         if 0 < put.queue_bytes_max < queue_bytes:
             return f"the queue is at its limit of {put.queue_bytes_max} bytes (bytes_max in its rule)"
-        return self._free_space.refuses(size) or self._row_cache.budget.refuses(put.realm, size)
+        return self._free_space.refusal_for(size) or self._row_cache.quota.refusal_for(put.realm, size)
 
     def _has_expired(self, queue: QueueRow, number: int, by_ms: int) -> bool:
         key = queue.realm.number, queue.number, queue.generation, number
         return by_ms > 0 and self._connection.execute(_EXPIRED, (*key, by_ms)).fetchone() is not None
 
     def _detect_duplicate(self, queue: QueueRow, put: QueuePut) -> bool:
-        put.number = is_known(put, self._keys.find(queue.number, put.key, put.key_until_ms - put.at_ms))
+        put.number = resolve_duplicate(put, self._keys.find(queue.number, put.key, put.key_until_ms - put.at_ms))
         return put.number > 0
 
     def _flush_puts(self) -> None:
@@ -283,7 +283,7 @@ class QueueWriter:
         for queue, settlement in self._settlements.values():
             generation = queue.dead_generation if table is DEAD_MESSAGES else queue.generation
             keys.append((queue.realm.number, queue.number, generation, settlement.number))
-        ids_and_lengths = [int(text) for text in _FIND[table].texts(self._connection, keys)]
+        ids_and_lengths = [int(text) for text in _FIND[table].query_items(self._connection, keys)]
 
         matches = []
         for index, (queue, settlement) in enumerate(self._settlements.values()):
@@ -304,10 +304,10 @@ class QueueWriter:
         if action == RETRY:
             return
 
-        if not queue.changed:
-            self._row_cache.touch_queue(queue)
+        if not queue.is_dirty:
+            self._row_cache.mark_queue_dirty(queue)
         if action in (ACKED, REMOVED):
-            self._row_cache.budget.add(queue.realm.name, -size)
+            self._row_cache.quota.add(queue.realm.name, -size)
 
         waiting_change = {ACKED: -1, DEAD: -1, REVIVED: 1, REMOVED: 0}[action]
         dead_change = {ACKED: 0, DEAD: 1, REVIVED: -1, REMOVED: -1}[action]

@@ -15,13 +15,13 @@ import msgspec
 
 from relay.errors import NotFound, RelayError, Unavailable
 from relay.interfaces.records import HistoryQuery, HistoryResult, Publication, QueueItem, QueueState
-from relay.store.purge_counters import slot
+from relay.store.purge_counters import counter_index
 from relay.store.quota import READ_BYTES_MAX
 from relay.store.sqlite.bulk_statements import parse_integer_rows
 from relay.store.sqlite.checksums import ChecksumMismatch, is_intact
 from relay.store.sqlite.errors import is_busy
-from relay.store.sqlite.packing import BYTES, unpack
-from relay.store.sqlite.schema import FORGOTTEN
+from relay.store.sqlite.packing import FRAME_BYTES_SQL, unpack
+from relay.store.sqlite.schema import PURGE_COUNTER
 
 _CHANNEL: Final = (
     "SELECT c.realm, c.channel, c.epoch, c.last, c.retained_bytes FROM realms r JOIN channel_names n ON n.realm = r.id"
@@ -39,7 +39,7 @@ _PAGE: Final = (
     "SELECT group_concat(offset || ',' || at_ms || ',' || expires_ms || ',' || length(frame) || ',' || checksum"
     " || ',' || more), CAST(group_concat(frame, '') AS BLOB) FROM (SELECT p.* FROM (SELECT id, offset,"
     " sum(size * whole) OVER earlier - size * whole AS bytes, sum(count * whole) OVER earlier - count * whole AS count"
-    f" FROM (SELECT id, offset, {BYTES} AS size, more + 1 AS count, offset - more > ?4 AND offset < ?5 AS whole"
+    f" FROM (SELECT id, offset, {FRAME_BYTES_SQL} AS size, more + 1 AS count, offset - more > ?4 AND offset < ?5 AS whole"
     f" FROM publications WHERE {_LIVE} AND offset > ?4 AND offset - more < ?5 AND offset <= ifnull("
     "(SELECT min(offset) FROM publications WHERE realm = ?1 AND channel = ?2 AND offset >= ?5), ?5)"
     " ORDER BY offset {order} LIMIT ?6) WINDOW earlier AS (ORDER BY offset {order} ROWS UNBOUNDED PRECEDING)) w"
@@ -131,8 +131,10 @@ class SqliteReader:
             execute("COMMIT")
 
     def _read_purge_count(self, query: HistoryQuery) -> int:
-        slot_name = str(slot(query.realm, query.channel))
-        number: int = self._connection.execute(_PURGE_COUNT, (FORGOTTEN, f"{FORGOTTEN}.{slot_name}")).fetchone()[0]
+        slot_name = str(counter_index(query.realm, query.channel))
+        number: int = self._connection.execute(
+            _PURGE_COUNT, (PURGE_COUNTER, f"{PURGE_COUNTER}.{slot_name}")
+        ).fetchone()[0]
         return number
 
     def load(self, realm: str, queue: str, after: int, limit: int, *, dead: bool) -> Sequence[QueueItem]:
@@ -178,7 +180,7 @@ class SqliteReader:
         (text,) = self._connection.execute(_COUNTS, (realm, msgspec.json.encode(names).decode())).fetchone()
         return msgspec.json.decode(text, type=dict[str, int])
 
-    def idle(self, before_ms: int, limit: int) -> list[tuple[str, str, int]]:
+    def find_idle_channels(self, before_ms: int, limit: int) -> list[tuple[str, str, int]]:
         """Return (realm, name, last offset) for empty channels that have been idle since ``before_ms``."""
         return self._connection.execute(_IDLE, (before_ms, limit)).fetchall()
 

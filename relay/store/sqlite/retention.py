@@ -24,11 +24,11 @@ from relay.config.store import Store
 from relay.interfaces.records import Retention
 from relay.store.age_clock import AgeClock
 from relay.store.memory.queues import EXPIRED_GRACE_MS
-from relay.store.quota import FORGET_SHARE, OVERHEAD_BYTES
+from relay.store.quota import OVERHEAD_BYTES, QUEUE_CLEANUP_FRACTION
 from relay.store.sqlite.bulk_statements import BulkStatement, parse_integer_rows
 from relay.store.sqlite.checksums import MODULUS, checksum
 from relay.store.sqlite.idempotency import IdempotencyKeys
-from relay.store.sqlite.packing import BYTES, COUNT, SIZE_BYTES, pack, unpack
+from relay.store.sqlite.packing import FRAME_BYTES_SQL, FRAME_COUNT_SQL, SIZE_BYTES, pack, unpack
 from relay.store.sqlite.row_cache import ChannelRow, RowCache
 from relay.store.sqlite.schema import MESSAGES, PUBLICATIONS
 
@@ -37,7 +37,7 @@ if TYPE_CHECKING:
 
 ROWS_MAX: Final = 500
 """The maximum number of rows to delete in order to make space for one append."""
-SLACK_SHARE: Final = 8
+SLACK_DIVISOR: Final = 8
 SLACK_MIN: Final = 16
 SLACK_MAX: Final = 1000
 SLACK_BYTES_MIN: Final = 16_384
@@ -80,14 +80,14 @@ _EMPTY: Final = (
 # length of a frame without reading it.
 _OLDEST: Final = (
     "SELECT group_concat(offset || ',' || at_ms || ',' || count || ',' || size) FROM (SELECT offset, at_ms,"
-    f" {COUNT} AS count, {BYTES} AS size FROM publications WHERE realm = ? AND channel = ? ORDER BY offset LIMIT ?)"
+    f" {FRAME_COUNT_SQL} AS count, {FRAME_BYTES_SQL} AS size FROM publications WHERE realm = ? AND channel = ? ORDER BY offset LIMIT ?)"
 )
 _ONE_ROW: Final = "WHERE realm = ? AND channel = ? AND offset = ?"
 _REMOVE: Final = "DELETE FROM publications WHERE realm = ? AND channel = ? AND offset <= ?"
 # A LIMIT cannot differ from row to row, so these take a range of offsets.
 _MEASURE: Final = BulkStatement(
     "WITH w (realm, channel, count) AS (VALUES {rows}) SELECT group_concat(channel || ',' || ("
-    f"SELECT count(*) || ',' || ifnull(sum({COUNT}) || ',' || sum({BYTES}) || ',' || max(offset), '0,0,0')"
+    f"SELECT count(*) || ',' || ifnull(sum({FRAME_COUNT_SQL}) || ',' || sum({FRAME_BYTES_SQL}) || ',' || max(offset), '0,0,0')"
     " FROM publications p WHERE p.realm = w.realm AND p.channel = w.channel AND offset < w.count"
     " + (SELECT offset - more FROM publications q WHERE q.realm = w.realm AND q.channel = w.channel"
     " ORDER BY offset LIMIT 1))) FROM w",
@@ -137,7 +137,7 @@ class Trimmer:
         """Total rows deleted since start-up."""
 
     @property
-    def busy(self) -> bool:
+    def has_work(self) -> bool:
         """Whether there is enough work to justify a transaction of its own."""
         return bool(self._to_trim_exactly or self._tasks)
 
@@ -160,12 +160,12 @@ class Trimmer:
         if self._ticks % USERS_EVERY == 1:
             self._tasks.append(self._evict_users)
 
-    def give_up(self) -> None:
+    def cancel_tasks(self) -> None:
         """Drop the scheduled work until the next tick, after a transaction has failed."""
         self._tasks.clear()
         self._to_trim_exactly.clear()
 
-    def keep_pace(self) -> None:
+    def trim_before_writes(self) -> None:
         """Do extra trimming at the start of a transaction if the previous transaction stored packed rows.
 
         A packed row is one row that holds many publications. With such rows, one transaction can add far more
@@ -197,7 +197,7 @@ class Trimmer:
     # --- channels -------------------------------------------------------------------------------------------------
 
     def _prune(self, channel: ChannelRow, rows_max: int) -> int:
-        now_ms = self._age_clock.end_ms(channel.retention.age_ms_max)
+        now_ms = self._age_clock.safe_now_ms(channel.retention.age_ms_max)
         target = PruneTarget(channel.retention, incoming=0, incoming_bytes=0, now_ms=now_ms)
         return prune(self._connection, self._row_cache, channel, target, rows_max)
 
@@ -212,7 +212,7 @@ class Trimmer:
         rows_left = rows_max
         for channel in channels:
             del over_limit[channel]
-            if channel.deleted:
+            if channel.is_deleted:
                 continue
 
             surplus = _count_surplus(channel)
@@ -243,7 +243,7 @@ class Trimmer:
     def _delete_shares(self, shares: dict[ChannelRow, int], *, exact: bool) -> int:
         """Delete about ``shares[channel]`` publications from each channel, and return by how many that fell short."""
         shortfall = 0
-        for channel, (rows, count) in cut(self._connection, self._row_cache, shares).items():
+        for channel, (rows, count) in delete_oldest(self._connection, self._row_cache, shares).items():
             missing = shares[channel] - count
             if not missing:
                 continue
@@ -261,7 +261,7 @@ class Trimmer:
             return 0
         self._is_sweep_due = False
 
-        idle_ms = self._age_clock.before_ms(int(self._options.channel_idle_s * 1000))
+        idle_ms = self._age_clock.cutoff_ms(int(self._options.channel_idle_s * 1000))
         last_key, text = self._connection.execute(
             _SWEEP, (*self._channel_cursor, SWEEP_CHANNELS, now_ms, idle_ms)
         ).fetchone()
@@ -277,7 +277,7 @@ class Trimmer:
                 continue
             if not channel.count and not channel.retained_bytes:
                 if channel.used_ms < idle_ms:
-                    self._row_cache.forget_channel(channel, self._row_cache.channel_name(channel))
+                    self._row_cache.delete_channel(channel, self._row_cache.channel_name(channel))
                 continue
             pruned = self._prune(channel, max(1, rows_max - removed))
             removed += pruned
@@ -304,9 +304,9 @@ class Trimmer:
         for realm, number, _, _ in expired:
             channel = self._row_cache.channel_by_number(self._row_cache.realm_by_number(realm), number)
             if channel is not None:
-                if not channel.changed:
-                    self._row_cache.touch_channel(channel)
-                self._row_cache.budget.add(channel.realm.name, -channel.retained_bytes)
+                if not channel.is_dirty:
+                    self._row_cache.mark_channel_dirty(channel)
+                self._row_cache.quota.add(channel.realm.name, -channel.retained_bytes)
                 channel.retained_bytes = 0
         return len(expired)
 
@@ -316,11 +316,11 @@ class Trimmer:
         for realm, number, generation, size in expired:
             queue = self._row_cache.queue_by_number(self._row_cache.realm_by_number(realm), number)
             if queue.generation == generation:
-                if not queue.changed:
-                    self._row_cache.touch_queue(queue)
+                if not queue.is_dirty:
+                    self._row_cache.mark_queue_dirty(queue)
                 queue.waiting -= 1
                 queue.waiting_bytes -= size + OVERHEAD_BYTES
-                self._row_cache.budget.add(queue.realm.name, -size - OVERHEAD_BYTES)
+                self._row_cache.quota.add(queue.realm.name, -size - OVERHEAD_BYTES)
         return len(expired)
 
     def _delete_expired(
@@ -375,7 +375,7 @@ class Trimmer:
         This runs once per tick, and only when the number of queues is close to its limit.
         """
         row_cache = self._row_cache
-        if row_cache.queues < self._options.queues_max * FORGET_SHARE:
+        if row_cache.queue_count < self._options.queues_max * QUEUE_CLEANUP_FRACTION:
             return 0
 
         rows = self._connection.execute(_EMPTY, (*self._queue_cursor, rows_max, now_ms)).fetchall()
@@ -384,8 +384,8 @@ class Trimmer:
             if not is_empty:
                 continue
             queue = row_cache.queue_by_number(row_cache.realm_by_number(realm), number)
-            if not queue.changed:
-                row_cache.forget_queue(queue, name)
+            if not queue.is_dirty:
+                row_cache.delete_queue(queue, name)
         return 0
 
     def _evict_users(self, now_ms: int, rows_max: int) -> int:
@@ -470,7 +470,7 @@ def _shorten_packed_row(
     return removed, removed_bytes
 
 
-def cut(
+def delete_oldest(
     connection: sqlite3.Connection, row_cache: RowCache, counts: dict[ChannelRow, int]
 ) -> dict[ChannelRow, tuple[int, int]]:
     """Delete the oldest ``counts[channel]`` publications of each channel, using two statements in total.
@@ -483,7 +483,7 @@ def cut(
     """
     channels = {channel.number: channel for channel in counts}
     limits = [(channel.realm.number, channel.number, count) for channel, count in counts.items()]
-    measurements = parse_integer_rows(",".join(_MEASURE.texts(connection, limits)), columns=5)
+    measurements = parse_integer_rows(",".join(_MEASURE.query_items(connection, limits)), columns=5)
 
     removed = {}
     ends = []
@@ -498,11 +498,11 @@ def cut(
 
 
 def _subtract_from_totals(row_cache: RowCache, channel: ChannelRow, count: int, size: int) -> None:
-    if not channel.changed:
-        row_cache.touch_channel(channel)
+    if not channel.is_dirty:
+        row_cache.mark_channel_dirty(channel)
     channel.count -= count
     channel.bytes -= size
-    row_cache.budget.add(channel.realm.name, -size - count * OVERHEAD_BYTES)
+    row_cache.quota.add(channel.realm.name, -size - count * OVERHEAD_BYTES)
 
 
 def _exceeds_retention(channel: ChannelRow, retention: Retention) -> bool:
@@ -521,8 +521,8 @@ def _count_surplus(channel: ChannelRow) -> int:
 def _is_within_slack(channel: ChannelRow) -> bool:
     """Return whether the channel is so close to its limit that trimming it is not worthwhile yet."""
     retention = channel.retention
-    slack = min(max(retention.messages_max // SLACK_SHARE, SLACK_MIN), SLACK_MAX)
-    slack_bytes = max(retention.bytes_max // SLACK_SHARE, SLACK_BYTES_MIN)
+    slack = min(max(retention.messages_max // SLACK_DIVISOR, SLACK_MIN), SLACK_MAX)
+    slack_bytes = max(retention.bytes_max // SLACK_DIVISOR, SLACK_BYTES_MIN)
     return not (
         (retention.messages_max and channel.count > retention.messages_max + slack)
         or (retention.bytes_max and channel.bytes > retention.bytes_max + slack_bytes)

@@ -25,10 +25,10 @@ import sqlite3
 from typing import Final
 
 from relay.errors import ConfigError
-from relay.store.rollback_markers import MARK_SUFFIX, FileGeneration, RollbackMarkers
-from relay.store.sqlite.checkpoint import log_bytes
+from relay.store.rollback_markers import MARKER_SUFFIX, FileGeneration, RollbackMarkers
+from relay.store.sqlite.checkpoint import wal_size
 from relay.store.sqlite.connection import connect
-from relay.store.sqlite.schema import ADVANCE, FORGOTTEN
+from relay.store.sqlite.schema import ADVANCE_COUNTER, PURGE_COUNTER
 
 NUMBERS_SKIPPED: Final = 100_000_000_000
 """How far message numbers jump after a rollback.
@@ -45,7 +45,7 @@ _RESET_EPOCHS: Final = (
     # Queues missing from the copy start above this number when they are created again.
     f"INSERT INTO counters VALUES ('floor', {NUMBERS_SKIPPED})"
     f" ON CONFLICT (name) DO UPDATE SET value = value + {NUMBERS_SKIPPED}",
-    f"INSERT INTO counters VALUES ('{FORGOTTEN}', 1) ON CONFLICT (name) DO UPDATE SET value = value + 1",
+    f"INSERT INTO counters VALUES ('{PURGE_COUNTER}', 1) ON CONFLICT (name) DO UPDATE SET value = value + 1",
 )
 
 
@@ -57,26 +57,26 @@ def generation_of(connection: sqlite3.Connection) -> FileGeneration | None:
     return FileGeneration(counters["lineage"], counters["moment"])
 
 
-def refuse_foreign_log(markers: RollbackMarkers) -> None:
+def check_wal_matches(markers: RollbackMarkers) -> None:
     """Raise ``ConfigError`` if the database file is older than its WAL.
 
     Call this before opening the database, or SQLite will apply the WAL to the wrong file.
     """
     existing = [marker for _, marker in markers.read()]
-    if not existing or not log_bytes(markers.path) or not os.path.exists(markers.path):
+    if not existing or not wal_size(markers.path) or not os.path.exists(markers.path):
         return
 
-    latest = max(existing, key=lambda marker: marker.copied)
+    latest = max(existing, key=lambda marker: marker.checkpointed_counter)
     with contextlib.suppress(sqlite3.Error):  # a healthy file may be unreadable without its WAL
         generation = _generation_without_log(markers.path) or FileGeneration()
-        if generation.lineage != latest.generation.lineage or generation.counter < latest.copied:
+        if generation.lineage != latest.generation.lineage or generation.counter < latest.checkpointed_counter:
             raise ConfigError(
                 f"{markers.path} does not match its write-ahead log, {markers.path}-wal: restore copies with"
-                f" `relay store restore`. If both come from the same copy, remove {markers.path}{MARK_SUFFIX}*"
+                f" `relay store restore`. If both come from the same copy, remove {markers.path}{MARKER_SUFFIX}*"
             )
 
 
-def missing_log(connection: sqlite3.Connection, path: str) -> str:
+def describe_missing_wal(connection: sqlite3.Connection, path: str) -> str:
     """Check whether a file that has no WAL was copied from a running node, and so lacks recent commits.
 
     Return a description of the problem, or "". Raises ``sqlite3.Error``.
@@ -108,7 +108,7 @@ def advance_counter(connection: sqlite3.Connection, lineage: int, *, in_use: boo
         if reset:
             reset_epochs(connection)
         execute("REPLACE INTO counters VALUES ('lineage', ?), ('in use', ?)", (lineage, int(in_use)))
-        counter: int = execute(ADVANCE).fetchone()[0]
+        counter: int = execute(ADVANCE_COUNTER).fetchone()[0]
         execute("COMMIT")
     except BaseException:
         if connection.in_transaction:

@@ -11,10 +11,10 @@ from collections.abc import Callable
 from typing import Any, Final
 
 from relay.interfaces.records import Retention
-from relay.store.purge_counters import slot
+from relay.store.purge_counters import counter_index
 from relay.store.quota import OVERHEAD_BYTES, StorageQuota
 from relay.store.sqlite.bulk_statements import BulkStatement
-from relay.store.sqlite.schema import FORGOTTEN, PUBLICATIONS
+from relay.store.sqlite.schema import PUBLICATIONS, PURGE_COUNTER
 
 CACHED_MAX: Final = 100_000
 """Maximum number of cached channels and queues (about 50 MB).
@@ -36,20 +36,20 @@ _WRITE_QUEUES: Final = BulkStatement("REPLACE INTO queues VALUES {rows}", 10)
 
 
 class ChannelRow:
-    """A row of the ``channels`` table.
+    """A row of the ``channel_count`` table.
 
     ``bytes`` counts only the stored frames. ``retained_bytes``, the size of the last value, also includes the
     per-message overhead.
     """
 
     __slots__ = (
-        "before",
         "bytes",
-        "changed",
+        "committed_size",
         "count",
-        "deleted",
         "epoch",
-        "last",
+        "is_deleted",
+        "is_dirty",
+        "last_offset",
         "number",
         "realm",
         "retained_bytes",
@@ -61,15 +61,15 @@ class ChannelRow:
         self.realm = realm
         self.number = number
         self.epoch = epoch
-        self.last = 0
+        self.last_offset = 0
         self.count = 0
         self.bytes = 0
         self.retained_bytes = 0
         self.used_ms = 0
         self.retention = Retention()
-        self.deleted = False
-        self.changed = False  # in this transaction; if so, ``before`` is the size at its start
-        self.before = 0
+        self.is_deleted = False
+        self.is_dirty = False  # in this transaction; if so, ``committed_size`` is the size at its start
+        self.committed_size = 0
 
     @property
     def size(self) -> int:
@@ -78,16 +78,16 @@ class ChannelRow:
 
 
 class QueueRow:
-    """A row of ``queues``. Its byte counts include the per-message overhead."""
+    """A row of ``queue_count``. Its byte counts include the per-message overhead."""
 
     __slots__ = (
-        "before",
-        "changed",
+        "committed_size",
         "dead",
         "dead_bytes",
         "dead_generation",
         "generation",
-        "last",
+        "is_dirty",
+        "last_number",
         "number",
         "paused",
         "realm",
@@ -98,7 +98,7 @@ class QueueRow:
     def __init__(self, realm: RealmRow, number: int) -> None:
         self.realm = realm
         self.number = number
-        self.last = 0
+        self.last_number = 0
         self.waiting = 0
         self.waiting_bytes = 0
         self.dead = 0
@@ -106,8 +106,8 @@ class QueueRow:
         self.generation = 1
         self.dead_generation = 1
         self.paused = 0
-        self.changed = False
-        self.before = 0
+        self.is_dirty = False
+        self.committed_size = 0
 
     @property
     def size(self) -> int:
@@ -137,20 +137,20 @@ class RowCache:
     ) -> None:
         self._connection = connection
         self._random_bytes = random_bytes
-        self.budget = quota
+        self.quota = quota
         self.realms: dict[str, RealmRow] = {}
         self.realm_names: dict[int, str] = {}
         self._changed_channels: list[ChannelRow] = []
         self._changed_queues: list[QueueRow] = []
         self._cached_count = 0
-        self.channels = 0
-        self.queues = 0
+        self.channel_count = 0
+        self.queue_count = 0
         self._channels_added = 0  # the net change in this transaction, which a rollback undoes
         self._queues_added = 0
         self._number_floor = 0  # the highest message number used by any deleted queue
-        self.count()
+        self.load_totals()
 
-    def count(self) -> None:
+    def load_totals(self) -> None:
         """Load the totals and quota usage from the file, after opening or restoring it."""
         execute = self._connection.execute
         self.realm_names = dict(execute("SELECT id, name FROM realms"))
@@ -159,19 +159,19 @@ class RowCache:
             " UNION ALL SELECT realm, sum(waiting_bytes + dead_bytes) FROM queues GROUP BY realm"
         )
         for realm, size in execute(usage_query):
-            self.budget.add(self.realm_names[realm], size)
+            self.quota.add(self.realm_names[realm], size)
 
         row = execute("SELECT value FROM counters WHERE name = 'floor'").fetchone()
         self._number_floor = row[0] if row is not None else 0
-        self.channels = execute("SELECT count(*) FROM channel_names").fetchone()[0]
-        self.queues = execute("SELECT count(*) FROM queue_names").fetchone()[0]
+        self.channel_count = execute("SELECT count(*) FROM channel_names").fetchone()[0]
+        self.queue_count = execute("SELECT count(*) FROM queue_names").fetchone()[0]
 
     # --- the end of a transaction ---------------------------------------------------------------------------------
 
     def flush(self) -> int:
         """Write back the changed rows before COMMIT, and return their count."""
         if self._changed_channels:
-            rows = [_channel_values(channel) for channel in self._changed_channels if not channel.deleted]
+            rows = [_channel_values(channel) for channel in self._changed_channels if not channel.is_deleted]
             _WRITE_CHANNELS.run(self._connection, rows)
         if self._changed_queues:
             _WRITE_QUEUES.run(self._connection, [_queue_values(queue) for queue in self._changed_queues])
@@ -180,9 +180,9 @@ class RowCache:
     def committed(self) -> None:
         """Mark all rows as clean after a commit."""
         for channel in self._changed_channels:
-            channel.changed = False
+            channel.is_dirty = False
         for queue in self._changed_queues:
-            queue.changed = False
+            queue.is_dirty = False
         self._changed_channels.clear()
         self._changed_queues.clear()
         self._channels_added = 0
@@ -193,14 +193,14 @@ class RowCache:
     def rolled_back(self) -> None:
         """Undo the transaction's effect on the counters, and clear the cache."""
         for channel in self._changed_channels:
-            self.budget.add(channel.realm.name, channel.before - channel.size)
+            self.quota.add(channel.realm.name, channel.committed_size - channel.size)
         for queue in self._changed_queues:
-            self.budget.add(queue.realm.name, queue.before - queue.size)
+            self.quota.add(queue.realm.name, queue.committed_size - queue.size)
         self._changed_channels.clear()
         self._changed_queues.clear()
 
-        self.channels -= self._channels_added
-        self.queues -= self._queues_added
+        self.channel_count -= self._channels_added
+        self.queue_count -= self._queues_added
         self._channels_added = 0
         self._queues_added = 0
 
@@ -211,21 +211,21 @@ class RowCache:
         self.realms.clear()
         self._cached_count = 0
 
-    def touch_channel(self, channel: ChannelRow) -> None:
+    def mark_channel_dirty(self, channel: ChannelRow) -> None:
         """Mark ``channel`` as dirty before modifying it. Call this only if ``channel.changed`` is false."""
-        channel.changed = True
-        channel.before = channel.size
+        channel.is_dirty = True
+        channel.committed_size = channel.size
         self._changed_channels.append(channel)
 
-    def touch_queue(self, queue: QueueRow) -> None:
+    def mark_queue_dirty(self, queue: QueueRow) -> None:
         """Mark ``queue`` as dirty before modifying it. Call this only if ``queue.changed`` is false."""
-        queue.changed = True
-        queue.before = queue.size
+        queue.is_dirty = True
+        queue.committed_size = queue.size
         self._changed_queues.append(queue)
 
     # --- by name --------------------------------------------------------------------------------------------------
 
-    def realm(self, name: str, *, create: bool) -> RealmRow | None:
+    def get_realm(self, name: str, *, create: bool) -> RealmRow | None:
         """Find a realm. If it does not exist, create it if ``create`` is true, or else return None."""
         realm = self.realms.get(name)
         if realm is not None:
@@ -245,12 +245,12 @@ class RowCache:
         self.realms[name] = realm
         return realm
 
-    def channel(self, realm: str, name: str, channels_max: int = 0) -> ChannelRow | None:
+    def get_channel(self, realm: str, name: str, channels_max: int = 0) -> ChannelRow | None:
         """Find or create a channel.
 
         Return None if creating it would exceed ``channels_max``. Omit it to look up a channel without creating it.
         """
-        realm_row = self.realm(realm, create=channels_max > self.channels)
+        realm_row = self.get_realm(realm, create=channels_max > self.channel_count)
         if realm_row is None:
             return None
         channel = realm_row.channels.get(name)
@@ -263,17 +263,17 @@ class RowCache:
         if row is not None:
             channel = self.channel_by_number(realm_row, row[0])
             assert channel is not None
-        elif self.channels >= channels_max:
+        elif self.channel_count >= channels_max:
             return None
         else:
             number = self._allocate_number()
             execute("INSERT INTO channel_names VALUES (?, ?, ?)", (*key, number))
-            self.channels += 1
+            self.channel_count += 1
             self._channels_added += 1
             channel = ChannelRow(realm_row, number, self._random_bytes(EPOCH_BYTES).hex())
             realm_row.channels_by_number[number] = channel
             self._cached_count += 1
-            self.touch_channel(channel)
+            self.mark_channel_dirty(channel)
 
         realm_row.channels[name] = channel
         return channel
@@ -286,14 +286,22 @@ class RowCache:
             if row is None:
                 return None
             channel = realm.channels_by_number[number] = ChannelRow(realm, number, row[0])
-            _, channel.last, channel.count, channel.bytes, channel.retained_bytes, channel.used_ms, *retention = row
+            (
+                _,
+                channel.last_offset,
+                channel.count,
+                channel.bytes,
+                channel.retained_bytes,
+                channel.used_ms,
+                *retention,
+            ) = row
             channel.retention = Retention(*retention)
             self._cached_count += 1
         return channel
 
     def realm_by_number(self, number: int) -> RealmRow:
         """Return an existing realm."""
-        realm = self.realm(self.realm_names[number], create=False)
+        realm = self.get_realm(self.realm_names[number], create=False)
         assert realm is not None
         return realm
 
@@ -304,20 +312,20 @@ class RowCache:
         name: str = self._connection.execute(sql, key).fetchone()[0]
         return name
 
-    def forget_channel(self, channel: ChannelRow, name: str) -> None:
+    def delete_channel(self, channel: ChannelRow, name: str) -> None:
         """Delete a channel. The next publication under its name creates a new channel with a new epoch.
 
         The old channel's publications are recorded as garbage and deleted incrementally.
         """
         realm = channel.realm
-        if not channel.changed:
-            self.touch_channel(channel)
-        self.budget.add(realm.name, -channel.size)
-        channel.deleted = True
+        if not channel.is_dirty:
+            self.mark_channel_dirty(channel)
+        self.quota.add(realm.name, -channel.size)
+        channel.is_deleted = True
         channel.count = channel.bytes = channel.retained_bytes = 0
         realm.channels.pop(name, None)
         realm.channels_by_number.pop(channel.number, None)
-        self.channels -= 1
+        self.channel_count -= 1
         self._channels_added -= 1
 
         execute = self._connection.execute
@@ -328,15 +336,15 @@ class RowCache:
         execute("INSERT INTO garbage VALUES (?, ?, ?, 0)", (realm.number, PUBLICATIONS, channel.number))
         execute(
             "INSERT INTO counters VALUES (?, 1) ON CONFLICT (name) DO UPDATE SET value = value + 1",
-            (f"{FORGOTTEN}.{slot(realm.name, name)}",),
+            (f"{PURGE_COUNTER}.{counter_index(realm.name, name)}",),
         )
 
-    def queue(self, realm: str, name: str, queues_max: int = 0) -> QueueRow | None:
+    def get_queue(self, realm: str, name: str, queues_max: int = 0) -> QueueRow | None:
         """Find or create a queue.
 
         Return None if creating it would exceed ``queues_max``. Omit it to look up a queue without creating it.
         """
-        realm_row = self.realm(realm, create=queues_max > self.queues)
+        realm_row = self.get_realm(realm, create=queues_max > self.queue_count)
         if realm_row is None:
             return None
         queue = realm_row.queues.get(name)
@@ -348,17 +356,17 @@ class RowCache:
         row = execute("SELECT queue FROM queue_names WHERE realm = ? AND name = ?", key).fetchone()
         if row is not None:
             queue = self.queue_by_number(realm_row, row[0])
-        elif self.queues >= queues_max:
+        elif self.queue_count >= queues_max:
             return None
         else:
             number = self._allocate_number()
             execute("INSERT INTO queue_names VALUES (?, ?, ?)", (*key, number))
-            self.queues += 1
+            self.queue_count += 1
             self._queues_added += 1
             queue = realm_row.queues_by_number[number] = QueueRow(realm_row, number)
-            queue.last = self._number_floor
+            queue.last_number = self._number_floor
             self._cached_count += 1
-            self.touch_queue(queue)
+            self.mark_queue_dirty(queue)
 
         realm_row.queues[name] = queue
         return queue
@@ -370,7 +378,7 @@ class RowCache:
             row = self._connection.execute(_QUEUE, (realm.number, number)).fetchone()
             queue = realm.queues_by_number[number] = QueueRow(realm, number)
             (
-                queue.last,
+                queue.last_number,
                 queue.waiting,
                 queue.waiting_bytes,
                 queue.dead,
@@ -382,14 +390,14 @@ class RowCache:
             self._cached_count += 1
         return queue
 
-    def forget_queue(self, queue: QueueRow, name: str) -> None:
+    def delete_queue(self, queue: QueueRow, name: str) -> None:
         """Delete an empty queue that has not changed in this transaction."""
         realm = queue.realm
         realm.queues.pop(name, None)
         realm.queues_by_number.pop(queue.number, None)
-        self.queues -= 1
+        self.queue_count -= 1
         self._queues_added -= 1
-        self.raise_floor(queue.last)
+        self.raise_floor(queue.last_number)
 
         execute = self._connection.execute
         execute("DELETE FROM queue_names WHERE realm = ? AND name = ?", (realm.number, name))
@@ -413,7 +421,7 @@ def _channel_values(channel: ChannelRow) -> tuple[Any, ...]:
         channel.realm.number,
         channel.number,
         channel.epoch,
-        channel.last,
+        channel.last_offset,
         channel.count,
         channel.bytes,
         channel.retained_bytes,
@@ -428,7 +436,7 @@ def _queue_values(queue: QueueRow) -> tuple[Any, ...]:
     return (
         queue.realm.number,
         queue.number,
-        queue.last,
+        queue.last_number,
         queue.waiting,
         queue.waiting_bytes,
         queue.dead,

@@ -53,7 +53,7 @@ VERSION: Final = 6
 PUBLICATIONS: Final = "publications"
 MESSAGES: Final = "messages"
 DEAD_MESSAGES: Final = "dead"
-FORGOTTEN: Final = "forgotten"
+PURGE_COUNTER: Final = "forgotten"
 """The name of the base value for the counts of deleted channels (see ``relay.store.purge_counters``).
 
 Deleting a channel increments the counter ``forgotten.N``, where N is a hash of the channel's realm and name. The count
@@ -62,7 +62,7 @@ that is reported for a channel is that counter plus the base value, which all ch
 The base value is initially random, so that clients can tell if the file is lost and replaced by a new one.
 """
 
-ADVANCE: Final = (
+ADVANCE_COUNTER: Final = (
     "INSERT INTO counters VALUES ('moment', 1) ON CONFLICT (name) DO UPDATE SET value = value + 1 RETURNING value"
 )
 """Increments the file's generation counter (``moment``). See ``relay.store.sqlite.rollback_markers``."""
@@ -174,7 +174,7 @@ CREATE TABLE IF NOT EXISTS session_messages (
 CREATE TABLE IF NOT EXISTS session_frames (id INTEGER PRIMARY KEY, refs INTEGER NOT NULL, frame BLOB NOT NULL);
 CREATE INDEX IF NOT EXISTS session_frames_unwanted ON session_frames (refs) WHERE refs <= 0;
 """
-_INIT_FORGOTTEN: Final = f"INSERT INTO counters VALUES ('{FORGOTTEN}', 1 + abs(random() % 4294967296));"
+_INIT_FORGOTTEN: Final = f"INSERT INTO counters VALUES ('{PURGE_COUNTER}', 1 + abs(random() % 4294967296));"
 _CHECKSUMS: Final = "".join(
     f"ALTER TABLE {table.name} ADD COLUMN checksum INTEGER NOT NULL DEFAULT {checksums.MISSING};"
     for table in checksums.TABLES

@@ -52,10 +52,10 @@ class SqliteSessions:
         parts: defaultdict[int, dict[str, bytes]] = defaultdict(dict)
         query = "SELECT session, part, value, checksum FROM session_parts"
         for number, part, value, stored in connection.execute(query):
-            parts[number][part] = verified(stored, value, number, part)
+            parts[number][part] = require_intact(stored, value, number, part)
 
         query = "SELECT id, frame, checksum FROM session_frames"
-        frames = {number: verified(stored, frame, number) for number, frame, stored in connection.execute(query)}
+        frames = {number: require_intact(stored, frame, number) for number, frame, stored in connection.execute(query)}
         messages: defaultdict[int, list[tuple[int, bytes]]] = defaultdict(list)
         rows = connection.execute("SELECT session, place, frame FROM session_messages ORDER BY session, place")
         for number, position, frame in rows:
@@ -85,11 +85,11 @@ class SqliteSessions:
 
         op = CallOp(lambda writer: write(writer, batch, frames), done)
         op.size = sum(len(frame) + OVERHEAD_BYTES for _, frame in frames.values()) + OVERHEAD_BYTES * len(batch)
-        op.messages = max(1, len(batch))
+        op.message_count = max(1, len(batch))
         self._store.submit(op)
 
 
-def verified(stored: int, data: bytes, number: int, part: str = "") -> bytes:
+def require_intact(stored: int, data: bytes, number: int, part: str = "") -> bytes:
     """Return a session's part or frame if it matches its ``stored`` checksum. Raises ``ChecksumMismatch``."""
     if not is_intact(stored, data, number, part):
         raise ChecksumMismatch("a stored session")
@@ -109,9 +109,9 @@ def write(
     execute = connection.execute
     size = sum(len(frame) + OVERHEAD_BYTES for _, frame in frames.values())
     size += sum(len(value) for change in batch for value in change.parts.values())
-    refusal = writer.room.refuses(size) if size else ""
+    refusal = writer.free_space.refusal_for(size) if size else ""
     if not refusal:
-        writer.room.bytes -= size
+        writer.free_space.bytes -= size
 
     references: defaultdict[int, int] = defaultdict(int)
     parts: list[tuple[int, str, bytes, int]] = []

@@ -35,10 +35,10 @@ from relay.interfaces.records import (
 )
 from relay.interfaces.storage import IHistoryCatalog
 from relay.store.age_clock import AgeClock
-from relay.store.sqlite.checkpoint import log_bytes, loses_pages
+from relay.store.sqlite.checkpoint import has_wal_reset_bug, wal_size
 from relay.store.sqlite.checksums import ChecksumMismatch
 from relay.store.sqlite.errors import StoreFailed, is_corrupt
-from relay.store.sqlite.file import StoreFile, damaged, end_process
+from relay.store.sqlite.file import StoreFile, describe_damage, end_process
 from relay.store.sqlite.last_values import SqliteLastValues
 from relay.store.sqlite.ops import AppendOp, CallOp, Op, PutOp, SettleOp
 from relay.store.sqlite.reader import ReadOp, SqliteReader
@@ -65,7 +65,7 @@ class SqliteStore:
 
     file_class: type[StoreFile] = StoreFile
     writer_class: type[SqliteWriter] = SqliteWriter
-    long_readers = "another program has been reading the store"
+    wal_growth_cause = "another program has been reading the store"
     """The likely cause that is given in the warning about a WAL that has grown too large."""
 
     def __init__(
@@ -86,9 +86,9 @@ class SqliteStore:
         self.last_values = SqliteLastValues(self)
         self.sessions = SqliteSessions(self)
 
-        self.waiting: deque[Op] = deque()
+        self.pending_writes: deque[Op] = deque()
         self.pending_reads: deque[ReadOp] = deque()
-        self.failed: BaseException | None = None
+        self.fatal_error: BaseException | None = None
         self.damage = ""
         """A message that names the file once damage has been found in it, otherwise ""."""
 
@@ -119,7 +119,7 @@ class SqliteStore:
             self._load(connection)
         except sqlite3.Error as error:
             self._close()
-            raise self._file.refusal(error) from None
+            raise self._file.to_config_error(error) from None
 
         if self._file.rollback_reason:
             log.warn(
@@ -130,7 +130,7 @@ class SqliteStore:
                 skipped=NUMBERS_SKIPPED,
             )
 
-        if self.file_class is StoreFile and loses_pages(sqlite3.sqlite_version_info):
+        if self.file_class is StoreFile and has_wal_reset_bug(sqlite3.sqlite_version_info):
             # Not a warning: relay avoids the bug, and most systems have one of these versions.
             log.debug(
                 "SQLite {version} has the WAL-reset bug, so no other program may write to {path} while the node runs",
@@ -147,9 +147,9 @@ class SqliteStore:
         """Create the writer on ``connection``, and open the connections of the reader and the checkpointer."""
         self._connections.append(connection)
         self._writer = self.writer_class(
-            connection, self.path, self.options, self._now_ms, self._random_bytes, self._file.marks, self._age_clock
+            connection, self.path, self.options, self._now_ms, self._random_bytes, self._file.markers, self._age_clock
         )
-        self._connections.append(self._file.reader())
+        self._connections.append(self._file.connect_reader())
         self._reader = SqliteReader(self._connections[-1], self._now_ms)
         self._connections.append(self._file.checkpoint_connection())
 
@@ -196,11 +196,11 @@ class SqliteStore:
         return {
             "commits": counters.commits,
             "messages": counters.messages,
-            "refusals": counters.full,
-            "full": int(bool(writer.full)),
+            "refusals": counters.disk_full_errors,
+            "full": int(bool(writer.disk_full_error)),
             "waiting_bytes": self.waiting_bytes,
-            "room_bytes": max(0, writer.room.bytes),
-            "log_bytes": log_bytes(self.path),
+            "room_bytes": max(0, writer.free_space.bytes),
+            "log_bytes": wal_size(self.path),
         }
 
     def tick(self) -> None:
@@ -215,11 +215,11 @@ class SqliteStore:
         while self.has_work():
             ops = self.next_batch()
             self.run_writes(ops)
-            self.complete(ops)
+            self.complete_writes(ops)
         while self.pending_reads:
             op = self.pending_reads.popleft()
             self.run_read(op)
-            self.answered([op])
+            self.complete_reads([op])
 
     # --- the loop's side ------------------------------------------------------------------------------------------
 
@@ -230,14 +230,14 @@ class SqliteStore:
         never executed, but it passes through the queue so that its error is reported after the earlier results. If the
         rejected operations in the queue exceed that limit too, further rejections are reported immediately.
         """
-        if self._stopped is not None or self.failed is not None:
+        if self._stopped is not None or self.fatal_error is not None:
             op.fail(Unavailable("the store is closed"))
             op.complete()
             return
 
         limit = self.options.waiting_bytes_max
         if self.waiting_bytes + op.size > limit and self.waiting_bytes:
-            op.refused = True
+            op.is_refused = True
             op.fail(Full(f"the store is slow: {self.waiting_bytes} bytes are waiting for the disk; try again later"))
             if self._refused_bytes + op.size > limit:
                 op.complete()
@@ -246,13 +246,13 @@ class SqliteStore:
         else:
             self.waiting_bytes += op.size
 
-        self.waiting.append(op)
+        self.pending_writes.append(op)
         if self._threads is not None:
             self._threads.wake_writer()
 
     def submit_read(self, op: ReadOp) -> None:
         """Queue a read operation."""
-        if self._stopped is not None or self.failed is not None:
+        if self._stopped is not None or self.fatal_error is not None:
             op.fail(Unavailable("the store is closed"))
             op.complete()
             return
@@ -260,10 +260,10 @@ class SqliteStore:
         if self._threads is not None:
             self._threads.wake_reader()
 
-    def complete(self, ops: Sequence[Op]) -> None:
+    def complete_writes(self, ops: Sequence[Op]) -> None:
         """Report the results of finished write operations to their submitters."""
         for op in ops:
-            if op.refused:
+            if op.is_refused:
                 self._refused_bytes -= op.size
             else:
                 self.waiting_bytes -= op.size
@@ -274,12 +274,12 @@ class SqliteStore:
             except Exception:  # noqa: BLE001 - one failing callback must not block the others
                 log.failure("error in the callback of a store write")
 
-        full = self.writer.full
+        full = self.writer.disk_full_error
         if full and not self._full_logged:
             self._full_logged = True
             log.error("{full}; new data is rejected until space is freed", full=full)
 
-    def answered(self, reads: Sequence[ReadOp]) -> None:
+    def complete_reads(self, reads: Sequence[ReadOp]) -> None:
         """Report the results of finished read operations to their callers."""
         for op in reads:
             try:
@@ -287,20 +287,20 @@ class SqliteStore:
             except Exception:  # noqa: BLE001 - one failing callback must not block the others
                 log.failure("error in the callback of a store read")
 
-    def closed(self) -> None:
+    def on_threads_stopped(self) -> None:
         """Close the file after the threads have exited, failing any operations left over from a fatal error."""
-        writes = [*self.waiting]
-        self.waiting.clear()
+        writes = [*self.pending_writes]
+        self.pending_writes.clear()
         for op in writes:
-            if not op.refused:
+            if not op.is_refused:
                 op.fail(Unavailable("the store has failed"))
-        self.complete(writes)
+        self.complete_writes(writes)
 
         reads = [*self.pending_reads]
         self.pending_reads.clear()
         for read in reads:
             read.fail(Unavailable("the store has failed"))
-        self.answered(reads)
+        self.complete_reads(reads)
 
         self._close()
         if self._stopped is not None:
@@ -310,17 +310,17 @@ class SqliteStore:
 
     def has_work(self) -> bool:
         """Return whether there are pending writes or enough trimming to justify a transaction."""
-        if self.waiting:
+        if self.pending_writes:
             return True
-        return self._writer is not None and self._writer.trimmer.busy and self._stopped is None
+        return self._writer is not None and self._writer.trimmer.has_work and self._stopped is None
 
     def next_batch(self) -> list[Op]:
         """Dequeue the operations for the next transaction. If there are none, the transaction only trims old data."""
         ops: list[Op] = []
         messages_left = self.options.commit_messages_max
-        waiting = self.waiting
+        waiting = self.pending_writes
         while waiting:
-            messages = waiting[0].messages
+            messages = waiting[0].message_count
             if ops and messages > messages_left:
                 break
             messages_left -= messages
@@ -340,26 +340,26 @@ class SqliteStore:
             op.run(self.reader)
         except ChecksumMismatch as error:
             if not self.damage:
-                self.damage = damaged(self.path, str(error))
+                self.damage = describe_damage(self.path, str(error))
                 log.error("{damage}", damage=self.damage)
             op.fail(InternalError("a stored message is damaged; see the node's log", outcome="not_done"))
 
     def run_checkpoint(self) -> int:
         """Checkpoint the WAL while the writer continues, and return the WAL's size in bytes."""
-        return self.writer.copier.copy(self._connections[-1], by_writer=False)
+        return self.writer.checkpointer.run_checkpoint(self._connections[-1], by_writer=False)
 
     def fail(self, error: BaseException) -> None:
         """Mark the file as unusable and call ``on_fatal``."""
         cause = error.__cause__ or error
         if is_corrupt(cause):
-            error = StoreFailed(damaged(self.path, str(cause)))
-        if self.failed is None:
-            self.failed = error
+            error = StoreFailed(describe_damage(self.path, str(cause)))
+        if self.fatal_error is None:
+            self.fatal_error = error
         self._on_fatal(error)
 
     def _close(self) -> None:
-        if self._connections and self._writer is not None and self.failed is None:
-            self._file.end(self._connections[0])
+        if self._connections and self._writer is not None and self.fatal_error is None:
+            self._file.mark_clean_shutdown(self._connections[0])
         for connection in self._connections:
             connection.close()
         self._connections.clear()
@@ -373,15 +373,15 @@ class SqliteStore:
         """
         if self._writer is None:
             return
-        full_count = self._writer.counters.full
-        if self._full_logged and full_count == self._full_count_at_last_tick and not self._writer.full:
+        full_count = self._writer.counters.disk_full_errors
+        if self._full_logged and full_count == self._full_count_at_last_tick and not self._writer.disk_full_error:
             self._full_logged = False
             log.info("the disk of {path} has free space again", path=self.path)
         self._full_count_at_last_tick = full_count
 
     def _warn_if_wal_large(self) -> None:
         """Log a warning each time the WAL becomes too large, which means that SQLite is not resetting it."""
-        size = log_bytes(self.path)
+        size = wal_size(self.path)
         is_oversized = size > self.options.wal_bytes * WAL_WARNING_FACTOR
         if is_oversized and not self._wal_warned:
             log.warn(
@@ -389,7 +389,7 @@ class SqliteStore:
                 " finishes",
                 path=self.path,
                 size=size,
-                readers=self.long_readers,
+                readers=self.wal_growth_cause,
             )
         self._wal_warned = is_oversized
 
@@ -498,7 +498,7 @@ class SqlitePresence:
         def done(_: object) -> None:
             self._writing.remove(writing)
 
-        self._store.submit(CallOp(lambda writer: writer.seen(rows), done))
+        self._store.submit(CallOp(lambda writer: writer.record_last_seen(rows), done))
 
 
 def _identity(error: Any) -> Any:

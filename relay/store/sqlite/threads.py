@@ -86,15 +86,15 @@ class SqliteThreads:
                 ops = store.next_batch()
                 store.run_writes(ops)
                 if ops:
-                    self._call_in_loop(store.complete, ops)
+                    self._call_in_loop(store.complete_writes, ops)
                     ops = []
                 self._checkpoint_if_due()
         except Exception as error:  # noqa: BLE001 - even a bug must not leave callers waiting
             store.fail(error)
             for op in ops:
-                if not op.refused:
+                if not op.is_refused:
                     op.fail(Unavailable("the store has failed", outcome="unknown"))
-            self._call_in_loop(store.complete, ops)
+            self._call_in_loop(store.complete_writes, ops)
 
         self._has_writer_exited = True
         with self._read_submitted:
@@ -102,7 +102,7 @@ class SqliteThreads:
         self._checkpoint_requested.set()
         self._reader.join()
         self._checkpointer.join()
-        self._call_in_loop(store.closed)
+        self._call_in_loop(store.on_threads_stopped)
 
     def _wait_for_work(self) -> bool:
         """Wait for work. Return False when the store is stopping and none is left."""
@@ -148,7 +148,7 @@ class SqliteThreads:
                     op = reads.popleft()
                     store.run_read(op)
                     answered.append(op)
-                self._call_in_loop(store.answered, answered)
+                self._call_in_loop(store.complete_reads, answered)
         except Exception as error:  # noqa: BLE001 - even a bug must not leave callers waiting
             store.fail(error)
 

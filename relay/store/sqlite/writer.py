@@ -27,7 +27,7 @@ from relay.store.rollback_markers import RollbackMarkers
 from relay.store.sqlite.bulk_statements import BulkStatement
 from relay.store.sqlite.checkpoint import WRITER_CHECKPOINT_FACTOR, Checkpointer
 from relay.store.sqlite.checksums import PAGE_BYTES, ChecksumBackfill
-from relay.store.sqlite.errors import StoreFailed, is_busy, is_full, left_in_log
+from relay.store.sqlite.errors import StoreFailed, is_busy, is_full, may_have_reached_wal
 from relay.store.sqlite.free_space import FreeSpace
 from relay.store.sqlite.history_writer import ChannelWriter
 from relay.store.sqlite.idempotency import IdempotencyKeys
@@ -35,7 +35,7 @@ from relay.store.sqlite.ops import AppendOp, Op, PutOp
 from relay.store.sqlite.queue_writer import QueueWriter
 from relay.store.sqlite.retention import Trimmer
 from relay.store.sqlite.row_cache import RowCache
-from relay.store.sqlite.schema import ADVANCE
+from relay.store.sqlite.schema import ADVANCE_COUNTER
 
 WAL_BYTES_PER_ROW: Final = 4096
 """Estimated WAL bytes per changed row: one whole page."""
@@ -55,19 +55,19 @@ _UPSERT_LAST_SEEN: Final = BulkStatement(
 class SqliteCounters:
     """The writer's statistics, which are read when metrics are collected."""
 
-    __slots__ = ("commits", "full", "messages")
+    __slots__ = ("commits", "disk_full_errors", "messages")
 
     def __init__(self) -> None:
         self.commits = 0
         self.messages = 0  # appended, put and settled, including rejected ones
-        self.full = 0  # transactions that hit a full disk
+        self.disk_full_errors = 0  # transactions that hit a full disk
 
 
 class SqliteWriter:
     """Owns the write connection and the components that use it. Use it from one thread at a time."""
 
     keys_class: type[IdempotencyKeys] = IdempotencyKeys
-    room_class: type[FreeSpace] = FreeSpace
+    free_space_class: type[FreeSpace] = FreeSpace
 
     def __init__(
         self,
@@ -86,19 +86,19 @@ class SqliteWriter:
         self._markers = markers
         self._is_counter_due = False
 
-        self.copier = Checkpointer(path, markers.counter)
-        self.budget = StorageQuota(0, options.realm_bytes_max)
-        self.names = RowCache(connection, self.budget, random_bytes)
+        self.checkpointer = Checkpointer(path, markers.counter)
+        self.quota = StorageQuota(0, options.realm_bytes_max)
+        self.row_cache = RowCache(connection, self.quota, random_bytes)
         self.keys = self.keys_class(connection, options.keys_max, age_clock)
-        self.room = self.room_class(connection, path, options.file_bytes_max)
-        self.channels = ChannelWriter(connection, self.names, self.keys, self.room, options, age_clock)
-        self.queues = QueueWriter(connection, self.names, self.keys, self.room, options)
-        self.trimmer = Trimmer(connection, self.names, self.channels, self.keys, options, age_clock)
+        self.free_space = self.free_space_class(connection, path, options.file_bytes_max)
+        self.channels = ChannelWriter(connection, self.row_cache, self.keys, self.free_space, options, age_clock)
+        self.queues = QueueWriter(connection, self.row_cache, self.keys, self.free_space, options)
+        self.trimmer = Trimmer(connection, self.row_cache, self.channels, self.keys, options, age_clock)
         self._backfill = ChecksumBackfill(connection)
 
         self.logged_bytes = 0
         """Estimated bytes written to the WAL. Reset when a checkpoint is requested."""
-        self.full = ""
+        self.disk_full_error = ""
         """An error message while the disk is full, otherwise ""."""
         connection.execute(f"PRAGMA journal_size_limit = {options.wal_bytes * WRITER_CHECKPOINT_FACTOR}")
 
@@ -110,7 +110,7 @@ class SqliteWriter:
         Raises:
             StoreFailed: The outcome of all the operations is unknown.
         """
-        ops = [op for op in ops if not op.refused]
+        ops = [op for op in ops if not op.is_refused]
         try:
             error = self._try_transaction(ops, "")
         except UNSTORABLE_ERRORS as cause:
@@ -118,7 +118,7 @@ class SqliteWriter:
             return
 
         if error is None:
-            self.full = ""
+            self.disk_full_error = ""
         elif is_full(error, self._path):
             error = self._retry_on_full_disk(ops)
 
@@ -133,20 +133,20 @@ class SqliteWriter:
 
         Return the error if the transaction fails for any reason other than the full disk.
         """
-        self.counters.full += 1
-        self.full = f"the store is full: the disk of {self._path} is full"
-        self.trimmer.give_up()
+        self.counters.disk_full_errors += 1
+        self.disk_full_error = f"the store is full: the disk of {self._path} is full"
+        self.trimmer.cancel_tasks()
         if not ops:
             return None
 
         for op in ops:
             op.reset()
-        error = self._try_transaction(ops, self.full)
+        error = self._try_transaction(ops, self.disk_full_error)
         if error is None or not is_full(error, self._path):
             return error
 
         for op in ops:
-            op.fail(Full(self.full))
+            op.fail(Full(self.disk_full_error))
         return None
 
     def _run_separately(self, ops: Sequence[Op], error: Exception) -> None:
@@ -159,14 +159,14 @@ class SqliteWriter:
         for op in ops:
             op.fail(InternalError(f"a value cannot be stored: {error}", outcome="not_done"))
 
-    def seen(self, batch: Sequence[tuple[str, str, int]]) -> None:
+    def record_last_seen(self, batch: Sequence[tuple[str, str, int]]) -> None:
         """Record last-seen times in the current transaction."""
         rows = []
         for name, user, at_ms in batch:
-            realm = self.names.realm(name, create=True)
+            realm = self.row_cache.get_realm(name, create=True)
             assert realm is not None
             rows.append((realm.number, user, at_ms))
-        if not self.room.refusing:
+        if not self.free_space.disk_full_error:
             _UPSERT_LAST_SEEN.run(self._connection, rows)
 
     def tick(self) -> None:
@@ -176,13 +176,13 @@ class SqliteWriter:
         ``relay.store.sqlite.rollback_markers`` uses to detect that the file was replaced by an older copy.
         """
         self.trimmer.tick()
-        if self.room.bytes > PAGE_BYTES and not self.room.refusing and self._backfill.step():
+        if self.free_space.bytes > PAGE_BYTES and not self.free_space.disk_full_error and self._backfill.step():
             self.logged_bytes += PAGE_BYTES
         self._is_counter_due = True
 
     def checkpoint(self) -> None:
         """Checkpoint as much of the WAL as readers allow. Raises ``StoreFailed``."""
-        self.copier.copy(self._connection, by_writer=True)
+        self.checkpointer.run_checkpoint(self._connection, by_writer=True)
 
     def _try_transaction(self, ops: Sequence[Op], refusal: str) -> sqlite3.Error | None:
         """Run one transaction. Return None if it committed, or the error that rolled it back."""
@@ -190,8 +190,8 @@ class SqliteWriter:
         changes_before = connection.total_changes
         try:
             connection.execute("BEGIN IMMEDIATE")
-            self.room.begin(refusal)
-            self.trimmer.keep_pace()
+            self.free_space.begin_transaction(refusal)
+            self.trimmer.trim_before_writes()
 
             self._look_up_keys(ops)
             self._write(ops)
@@ -200,23 +200,23 @@ class SqliteWriter:
             self.keys.flush()
 
             self.trimmer.step(self._now_ms())
-            rows = self.names.flush()
+            rows = self.row_cache.flush()
             self._before_commit()
             has_changes = connection.total_changes != changes_before
-            self._commit(advancing=has_changes and (self._is_counter_due or self.copier.idle))
+            self._commit(advancing=has_changes and (self._is_counter_due or self.checkpointer.is_idle))
         except sqlite3.Error as error:
             self._roll_back()
-            if left_in_log(error):
+            if may_have_reached_wal(error):
                 self._overwrite_failed()
             return error
 
-        self.names.committed()
-        self.keys.ended(committed=True)
+        self.row_cache.committed()
+        self.keys.end_transaction(committed=True)
         self.counters.commits += 1
         if has_changes:
             self.logged_bytes += (rows + 1) * WAL_BYTES_PER_ROW
         for op in ops:
-            self.counters.messages += op.messages
+            self.counters.messages += op.message_count
             self.logged_bytes += op.size
         return None
 
@@ -233,7 +233,7 @@ class SqliteWriter:
             self._connection.execute("BEGIN IMMEDIATE")
             self._commit(advancing=True)
         except sqlite3.Error as error:
-            if not left_in_log(error):
+            if not may_have_reached_wal(error):
                 raise StoreFailed(f"{self._path}: {error}") from error
 
     def _commit(self, *, advancing: bool) -> None:
@@ -243,22 +243,22 @@ class SqliteWriter:
         commit writes to the WAL. SQLite writes nothing if no row has changed.
         """
         execute = self._connection.execute
-        checkpointer = self.copier
+        checkpointer = self.checkpointer
         counter = 0
         if advancing:
-            counter = execute(ADVANCE).fetchone()[0]
-            checkpointer.begin(counter)
+            counter = execute(ADVANCE_COUNTER).fetchone()[0]
+            checkpointer.before_commit(counter)
 
-        checkpointer.steps += 1
+        checkpointer.commit_sequence += 1
         try:
             execute("COMMIT")
         finally:
-            checkpointer.steps += 1
+            checkpointer.commit_sequence += 1
 
         if advancing:
             self._is_counter_due = False
-            checkpointer.end()
-            self._markers.write(counter, checkpointer.synced)
+            checkpointer.after_commit()
+            self._markers.write(counter, checkpointer.synced_counter)
 
     def _write(self, ops: Sequence[Op]) -> None:
         """Execute ``ops`` in order.
@@ -289,10 +289,10 @@ class SqliteWriter:
     def _look_up_keys(self, ops: Sequence[Op]) -> None:
         keys: list[tuple[int, int, str]] = []
         for op in ops:
-            if op.keyed:
-                keys += op.keys(self)
+            if op.has_keys:
+                keys += op.idempotency_keys(self)
         if keys:
-            self.keys.look_up(keys)
+            self.keys.prefetch(keys)
 
     def _roll_back(self) -> None:
         try:
@@ -300,7 +300,7 @@ class SqliteWriter:
                 self._connection.execute("ROLLBACK")
             self.channels.rolled_back()
             self.queues.rolled_back()
-            self.names.rolled_back()
-            self.keys.ended(committed=False)
+            self.row_cache.rolled_back()
+            self.keys.end_transaction(committed=False)
         except sqlite3.Error as error:
             raise StoreFailed(f"{self._path}: {error}") from error

@@ -21,7 +21,7 @@ NON_ENTRY_RECORDS_BYTES = 4 * RECORD_HEAD_BYTES + 8  # restore, hard state with 
 class GroupTable:
     """The ``GroupLog`` of each Raft group, by group number. It is used only in the reactor thread.
 
-    ``GroupLog.pin`` is the oldest segment that holds one of the group's entries. Segments older than every pin can be
+    ``GroupLog.pinned_segment`` is the oldest segment that holds one of the group's entries. Segments older than every pin can be
     deleted.
     """
 
@@ -55,9 +55,9 @@ class GroupTable:
 
     def age_cache(self) -> None:
         """Evict from the entry cache everything that was already there when this method was last called."""
-        self._cache.age()
+        self._cache.evict_stale()
 
-    def recovered(self, group: int) -> GroupLog:
+    def get_for_recovery(self, group: int) -> GroupLog:
         """Return the log of ``group`` during recovery, creating it if needed.
 
         The limit ``groups_max`` is not enforced here, because it may have been higher when the log was written.
@@ -71,17 +71,17 @@ class GroupTable:
         """Remove ``group``, because recovery has reached a record that says that it was removed."""
         log = self._logs.pop(group, None)
         if log is not None:
-            log.forget()
+            log.clear()
 
-    def settle(self) -> None:
+    def finish_recovery(self) -> None:
         """After recovery, set each group's ``tail`` (its last index) and ``pin`` (the oldest segment that it needs)."""
         for log in self._logs.values():
-            log.tail = log.last_index()
+            log.submitted_index = log.last_index()
             self._update_pin(log)
 
     # --- submitting -----------------------------------------------------------------------------------------------
 
-    def check(self, write: GroupWrite) -> int:
+    def validate_write(self, write: GroupWrite) -> int:
         """Validate ``write`` and return its maximum encoded size.
 
         Raises ValueError if recovery would not be able to replay the write.
@@ -104,7 +104,7 @@ class GroupTable:
     def _check_entries(self, log: GroupLog, write: GroupWrite) -> int:
         entries = write.entries
         first = entries[0].index
-        tail = log.tail if write.restore is None else write.restore.index
+        tail = log.submitted_index if write.restore is None else write.restore.index
         if not 0 < first <= tail + 1:
             raise ValueError(f"group {write.group}: entry {first} does not follow entry {tail}")
 
@@ -128,28 +128,28 @@ class GroupTable:
             raise ValueError(f"group {write.group}: compact to {write.compact}, after the last durable entry")
         return log.term(write.compact)
 
-    def submitted(self, write: GroupWrite) -> None:
+    def record_submitted(self, write: GroupWrite) -> None:
         """Record that ``write`` has been queued."""
         log = self._logs[write.group]
-        log.pending += 1
+        log.pending_writes += 1
         if write.remove:
-            log.tail = 0
+            log.submitted_index = 0
             return
         if write.restore is not None:
-            log.tail = write.restore.index
-        if write.entries and not write.copies:
-            log.tail = write.entries[-1].index
+            log.submitted_index = write.restore.index
+        if write.entries and not write.is_relocation:
+            log.submitted_index = write.entries[-1].index
 
     # --- completing -----------------------------------------------------------------------------------------------
 
     def apply(self, write: GroupWrite) -> None:
         """Make a durable ``write`` visible to readers."""
         log = self._logs[write.group]
-        log.pending -= 1
+        log.pending_writes -= 1
         if write.remove:
-            log.forget()
+            log.clear()
             self._update_pin(log)
-            if not log.pending:
+            if not log.pending_writes:
                 del self._logs[write.group]
             return
 
@@ -157,7 +157,7 @@ class GroupTable:
             log.restore(write.restore)
         entries = write.entries
         if entries:
-            if write.copies:
+            if write.is_relocation:
                 for entry, position in zip(entries, write.positions, strict=True):
                     log.copy(entry, position)
             else:
@@ -169,31 +169,33 @@ class GroupTable:
         if write.compact:
             log.compact(write.compact, write.compact_term)
 
-        may_have_moved = write.restore is not None or write.compact or write.copies or (entries and log.overwritten)
+        may_have_moved = (
+            write.restore is not None or write.compact or write.is_relocation or (entries and log.was_truncated)
+        )
         if may_have_moved:
             self._update_pin(log)
-        elif entries and log.pin is None:
-            log.pin = write.positions[0] >> SEQUENCE_SHIFT
-            self._pin_counts[log.pin] += 1
+        elif entries and log.pinned_segment is None:
+            log.pinned_segment = write.positions[0] >> SEQUENCE_SHIFT
+            self._pin_counts[log.pinned_segment] += 1
 
     def oldest_needed(self) -> int | None:
         """Return the oldest segment that holds a live entry, or None if there are no entries."""
         return min(self._pin_counts, default=None)
 
-    def holding(self, sequence: int) -> list[GroupLog]:
+    def logs_pinning(self, sequence: int) -> list[GroupLog]:
         """Return the groups whose oldest entry is in segment ``sequence``."""
-        return [log for log in self._logs.values() if log.pin == sequence]
+        return [log for log in self._logs.values() if log.pinned_segment == sequence]
 
     def _update_pin(self, log: GroupLog) -> None:
         oldest = log.oldest_segment()
-        log.overwritten = False
-        if oldest == log.pin:
+        log.was_truncated = False
+        if oldest == log.pinned_segment:
             return
 
-        if log.pin is not None:
-            self._pin_counts[log.pin] -= 1
-            if not self._pin_counts[log.pin]:
-                del self._pin_counts[log.pin]
-        log.pin = oldest
+        if log.pinned_segment is not None:
+            self._pin_counts[log.pinned_segment] -= 1
+            if not self._pin_counts[log.pinned_segment]:
+                del self._pin_counts[log.pinned_segment]
+        log.pinned_segment = oldest
         if oldest is not None:
             self._pin_counts[oldest] += 1

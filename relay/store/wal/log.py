@@ -39,8 +39,8 @@ from relay.store.wal.sync_histogram import SyncHistogram
 from relay.store.wal.writer import Batch, GroupWrite, LogOptions, LogWriter
 
 EXIT_STATUS_FATAL = 70  # EX_SOFTWARE of sysexits.h
-COPY_SHARE = 8  # entries copied from the oldest segment fill at most 1/n of a new one
-RESERVE_SHARE = 4  # when no new segment can be created, the last 1/n is reserved for compaction records
+COPY_DIVISOR = 8  # entries copied from the oldest segment fill at most 1/n of a new one
+RESERVE_DIVISOR = 4  # when no new segment can be created, the last 1/n is reserved for compaction records
 
 T = TypeVar("T")
 
@@ -231,9 +231,9 @@ class WriteAheadLog:
 
         size = 0
         for write in writes:
-            size += self.table.check(write)
+            size += self.table.validate_write(write)
         try:
-            self.queue.check_room(size)
+            self.queue.check_capacity(size)
             if self.disk_full is not None and any(write.entries for write in writes):
                 self._check_reserve(size)
         except LogFull:
@@ -241,7 +241,7 @@ class WriteAheadLog:
             raise
 
         for write in writes:
-            self.table.submitted(write)
+            self.table.record_submitted(write)
         if self.queue.put(writes, done, size, must_sync=must_sync):
             self.on_work()
 
@@ -261,7 +261,7 @@ class WriteAheadLog:
         assert self._writer is not None
         active = self._writer.segment
         bytes_left = active.size - active.end - self.queue.pending_bytes - size
-        if bytes_left < active.size // RESERVE_SHARE:
+        if bytes_left < active.size // RESERVE_DIVISOR:
             raise LogFull(self.disk_full or "")
 
     def complete(self, batch: Batch) -> None:
@@ -305,7 +305,7 @@ class WriteAheadLog:
     def holding_oldest(self) -> list[int]:
         """Return the groups that still have entries in the oldest segment. Compact these first."""
         oldest = self.table.oldest_needed()
-        return [] if oldest is None else sorted(log.group for log in self.table.holding(oldest))
+        return [] if oldest is None else sorted(log.group for log in self.table.logs_pinning(oldest))
 
     def _retire_segments(self, bound: int) -> None:
         """Hand the segments before ``bound`` to ``maintain`` for deletion, oldest first."""
@@ -335,14 +335,14 @@ class WriteAheadLog:
         if len(self._segments) < self.options.segments_kept:
             return
 
-        budget = self.options.segment_bytes // COPY_SHARE
-        for log in self.table.holding(next(iter(self._segments))):
+        budget = self.options.segment_bytes // COPY_DIVISOR
+        for log in self.table.logs_pinning(next(iter(self._segments))):
             size = log.live_bytes()
-            if log.pending or size > min(budget, self.options.copy_bytes_max):
+            if log.pending_writes or size > min(budget, self.options.copy_bytes_max):
                 continue
 
             write = GroupWrite(log.group, log.entries(log.first_index(), log.last_index() + 1))
-            write.copies = True
+            write.is_relocation = True
             try:
                 self.submit([write], must_sync=False)
             except LogFull:

@@ -16,7 +16,7 @@ class LogFull(Full):
 class SubmissionQueue:
     """A queue bounded by bytes and by length. A submission counts towards both limits until it is durable.
 
-    The reactor calls ``check_room``, ``put`` and ``completed``; the writer calls ``has_work``, ``take`` and
+    The reactor calls ``check_capacity``, ``put`` and ``completed``; the writer calls ``has_work``, ``take`` and
     ``put_back``. No counter is modified by both threads, so no lock is needed.
     """
 
@@ -30,7 +30,7 @@ class SubmissionQueue:
         self._urgent_put = 0
         self._urgent_taken = 0
 
-    def check_room(self, size: int) -> None:
+    def check_capacity(self, size: int) -> None:
         """Raise ValueError if a submission of ``size`` bytes is too large, or LogFull if it does not fit now."""
         options = self._options
         if size > options.submission_bytes_max:

@@ -14,7 +14,7 @@ Records have these effects, where ``base`` is the index up to which entries have
     hard state  Replaces the current term, the vote and the commit index.
 
 Once old segments have been deleted, replay starts in the middle of the log. The first entries that it finds for a group
-may then follow a gap, in which case ``GroupLog.hole`` is set. The flag is cleared when a later compact record covers
+may then follow a gap, in which case ``GroupLog.has_gap`` is set. The flag is cleared when a later compact record covers
 the gap, or when copy records fill it. A gap that remains at the end of replay means that the log is corrupt.
 """
 
@@ -69,24 +69,24 @@ class EntryCache:
         self.group_bytes_max = group_bytes_max
         self.holders: dict[CachedEntries, None] = {}  # in the order of their last append
 
-    def age(self) -> None:
+    def evict_stale(self) -> None:
         """Evict the entries that were already cached when this method was last called.
 
         Such old entries are needed only by nodes that lag behind, and can be read from disk in that case.
         """
         for holder in list(self.holders):
-            holder.trim(holder.fresh)
-            holder.fresh = 0
+            holder.trim(holder.recent_count)
+            holder.recent_count = 0
 
 
 class CachedEntries:
     """A contiguous cache of one group's newest entries. Callers must not modify ``entries``."""
 
-    __slots__ = ("_bytes", "_shared", "entries", "fresh")
+    __slots__ = ("_bytes", "_shared", "entries", "recent_count")
 
     def __init__(self, shared: EntryCache) -> None:
         self.entries: deque[Entry] = deque()
-        self.fresh = 0  # entries added since the last EntryCache.age
+        self.recent_count = 0  # entries added since the last EntryCache.age
         self._bytes = 0
         self._shared = shared
 
@@ -98,7 +98,7 @@ class CachedEntries:
         """
         shared = self._shared
         self.entries.extend(entries)
-        self.fresh += len(entries)
+        self.recent_count += len(entries)
         self._bytes += size
         shared.bytes += size
         while self._bytes > shared.group_bytes_max:
@@ -114,7 +114,7 @@ class CachedEntries:
             else:
                 least_recent.trim(0)
 
-    def drop(self, count: int) -> None:
+    def drop_newest(self, count: int) -> None:
         """Evict the newest ``count`` entries, or all of them if there are fewer."""
         for _ in range(min(count, len(self.entries))):
             self._release_bytes(self.entries.pop())
@@ -151,25 +151,25 @@ class GroupLog:
         "_terms",
         "group",
         "hard_state",
-        "hole",
+        "has_gap",
         "known_snapshot",
-        "overwritten",
-        "pending",
-        "pin",
+        "pending_writes",
+        "pinned_segment",
         "snapshot_source",
-        "tail",
+        "submitted_index",
+        "was_truncated",
     )
 
     def __init__(self, group: int, cache: EntryCache, read: ReadRecord) -> None:
         self.group = group
         self.hard_state = HardState()
         self.snapshot_source: SnapshotSource | None = None
-        self.hole = False
-        self.overwritten = False  # set where entries are dropped from the end, cleared by GroupTable
+        self.has_gap = False
+        self.was_truncated = False  # set where entries are dropped from the end, cleared by GroupTable
         # Maintained by GroupTable: writes in flight, the last index after them, and the oldest segment needed.
-        self.pending = 0
-        self.tail = 0
-        self.pin: int | None = None
+        self.pending_writes = 0
+        self.submitted_index = 0
+        self.pinned_segment: int | None = None
         self._read = read
         self.known_snapshot = Snapshot()  # index, term and configuration of the newest snapshot
         self._base = 0
@@ -253,15 +253,15 @@ class GroupLog:
         index = entry.index
         array_index = index - self._base - 1
         if array_index != len(self._terms):
-            if array_index < 0 and not self.hole:
+            if array_index < 0 and not self.has_gap:
                 return
             if array_index < 0:
                 self._start_after(index - 1)
                 if index - 1 == self._compacted:
                     self._base_term = self._compacted_term
-                    self.hole = False
+                    self.has_gap = False
             elif array_index > len(self._terms):
-                self.hole = True
+                self.has_gap = True
                 self._start_after(index - 1)
             else:
                 self._truncate(array_index)
@@ -286,7 +286,7 @@ class GroupLog:
     def copy(self, entry: Entry, position: int) -> None:
         """Apply a copy record. Raises ValueError if the log has a different entry at that index."""
         array_index = entry.index - self._base - 1
-        if array_index >= len(self._terms) or (array_index < 0 and self.hole):
+        if array_index >= len(self._terms) or (array_index < 0 and self.has_gap):
             self.append(entry, position)
         elif array_index >= 0:
             if self._terms[array_index] != entry.term:
@@ -310,14 +310,14 @@ class GroupLog:
             self._base = index
             self._cached.trim(len(self._terms))
         self._base_term = term
-        self.hole = False
+        self.has_gap = False
 
     def restore(self, snapshot: Snapshot) -> None:
         """Apply a restore record, replacing the whole log with ``snapshot``."""
         self._start_after(snapshot.index)
         self._base_term = self._compacted_term = snapshot.term
         self._compacted = snapshot.index
-        self.hole = False
+        self.has_gap = False
         self.known_snapshot = without_data(snapshot)
 
     def note_snapshot(self, snapshot: Snapshot) -> None:
@@ -339,11 +339,11 @@ class GroupLog:
         """Return the approximate number of bytes needed to copy all entries."""
         return sum(self._sizes) + ENTRY_OVERHEAD_BYTES * len(self._sizes)
 
-    def forget(self) -> None:
+    def clear(self) -> None:
         """Clear all state after the group has been removed."""
         self._start_after(0)
         self._compacted = self._compacted_term = 0
-        self.hole = False
+        self.has_gap = False
         self.hard_state = HardState()
         self.known_snapshot = Snapshot()
 
@@ -358,11 +358,11 @@ class GroupLog:
     def _truncate(self, array_index: int) -> None:
         """Drop the entries from ``array_index`` on, which is not a Raft log index."""
         removed = len(self._terms) - array_index
-        self.overwritten = True
+        self.was_truncated = True
         del self._terms[array_index:]
         del self._positions[array_index:]
         del self._sizes[array_index:]
-        self._cached.drop(removed)
+        self._cached.drop_newest(removed)
 
     def _start_after(self, index: int) -> None:
         """Drop all entries, so that the next index is ``index + 1``."""

@@ -80,10 +80,10 @@ class SegmentScan:
     Attributes:
         end: The offset just after the last valid record.
         reason: Why the bytes at ``end`` are invalid, or None.
-        ended: Whether the segment finished with an end record.
+        has_end_record: Whether the segment finished with an end record.
     """
 
-    __slots__ = ("data", "end", "ended", "last_write", "path", "reason", "records", "segment")
+    __slots__ = ("data", "end", "has_end_record", "last_write", "path", "reason", "records", "segment")
 
     def __init__(self, segment: Segment) -> None:
         self.segment = segment
@@ -91,7 +91,7 @@ class SegmentScan:
         self.end = HEADER_BYTES
         self.last_write = HEADER_BYTES  # offset of the last mark
         self.reason: str | None = None
-        self.ended = False
+        self.has_end_record = False
         self.records = 0
 
     def __iter__(self) -> Iterator[Record]:
@@ -108,7 +108,7 @@ class SegmentScan:
             if record.kind == RecordType.MARK:
                 self.last_write = record.offset
             elif record.kind == RecordType.END:
-                self.ended = True
+                self.has_end_record = True
                 return
             yield record
 
@@ -123,7 +123,7 @@ class SegmentScan:
         first_record = decode_record(self.data, HEADER_BYTES, salt)
         return isinstance(first_record, Record) or find_mark(self.data, HEADER_BYTES, salt) is not None
 
-    def used_to(self) -> int:
+    def find_used_end(self) -> int:
         """Return the offset at which the trailing zeros start."""
         data = self.data
         stop = len(data)
@@ -200,10 +200,10 @@ def scan(files: FileSystem, directory: str, visit: Visit, *, repair: bool) -> Re
             segment = Segment.open(files, directory, sequence, writable=repair)
             result.spares.append(segment)
             segment_scan = SegmentScan(segment)
-            if last_scan is not None and not last_scan.ended:
+            if last_scan is not None and not last_scan.has_end_record:
                 if segment_scan.holds_records():
                     raise _truncation_error(last_scan, sequence)
-                dirty_tails.append((segment, segment_scan.used_to()))
+                dirty_tails.append((segment, segment_scan.find_used_end()))
                 continue
 
             result.segments.append(result.spares.pop())
@@ -221,7 +221,7 @@ def scan(files: FileSystem, directory: str, visit: Visit, *, repair: bool) -> Re
             if hint is not None and hint.sequence > last_scan.segment.sequence:
                 raise _truncation_error(last_scan, hint.sequence)
             _check_end(last_scan)
-            dirty_tails.append((last_scan.segment, last_scan.used_to()))
+            dirty_tails.append((last_scan.segment, last_scan.find_used_end()))
             _discard_torn_tails(result, dirty_tails, repair)
             if repair:
                 _rewrite_last_batch(result.segments, last_writes)
@@ -270,7 +270,7 @@ def _check_hint(segment_scan: SegmentScan, hint: SyncPosition | None) -> None:
 def _check_end(last_scan: SegmentScan) -> None:
     """Raise ``LogDamaged`` if the last segment has an end record, or has a valid mark after its last valid record."""
     segment = last_scan.segment
-    if last_scan.ended:
+    if last_scan.has_end_record:
         raise LogDamaged(
             segment.path, last_scan.end, f"segment {segment.sequence + 1} is missing: the log continues there"
         )
@@ -346,13 +346,13 @@ class Replay:
             return
 
         try:
-            apply_record(self._table.recovered(record.group), record, position)
+            apply_record(self._table.get_for_recovery(record.group), record, position)
         except ValueError as error:
             raise LogDamaged(segment.path, record.offset, f"group {record.group}: {error}") from None
 
     def _flush_run(self) -> None:
         if self._run:
-            self._table.recovered(self._run_group).extend(self._run, self._positions)
+            self._table.get_for_recovery(self._run_group).extend(self._run, self._positions)
             self._run = []
             self._positions = array("Q")
         self._run_next_index = 0
@@ -368,10 +368,10 @@ class Replay:
         if first.sequence > self._oldest_needed:
             raise LogDamaged(first.path, 0, f"segment {self._oldest_needed} is missing before it: it is still needed")
         for log in self._table.logs():
-            if log.hole:
+            if log.has_gap:
                 reason = f"group {log.group}: the entries before {log.first_index()} are missing"
                 raise LogDamaged(last.path, last.end, reason)
-        self._table.settle()
+        self._table.finish_recovery()
 
 
 def apply_record(log: GroupLog, record: Record, position: int) -> None:

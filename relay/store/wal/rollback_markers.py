@@ -19,7 +19,7 @@ from twisted.logger import Logger
 
 from relay.errors import ConfigError
 from relay.store.filesystem import OsFileSystem
-from relay.store.rollback_markers import NO_ROOM, FileGeneration, RollbackMarkers
+from relay.store.rollback_markers import NO_SPACE_ERRNOS, FileGeneration, RollbackMarkers
 from relay.store.wal.format import SEQUENCE_SHIFT
 from relay.store.wal.recovery import read_hint
 
@@ -61,7 +61,7 @@ class LogRollbackMarkers:
                 f"{self._log_directory} was restored from an older copy. This node may have lost votes and"
                 " entries that it acknowledged, and cannot rejoin; see docs/deployment/backup.md"
             )
-        if not all(marker.own for marker in markers):
+        if not all(marker.is_original for marker in markers):
             log.warn(
                 "{directory} was copied here: if the node kept running after the copy was made, stop it at once;"
                 " see docs/deployment/backup.md",
@@ -69,9 +69,9 @@ class LogRollbackMarkers:
             )
 
         try:
-            self._markers.begin(FileGeneration(self._lineage, counter))
+            self._markers.create_marker(FileGeneration(self._lineage, counter))
         except OSError as error:
-            if error.errno not in NO_ROOM:  # a member may start on a full disk
+            if error.errno not in NO_SPACE_ERRNOS:  # a member may start on a full disk
                 raise
 
     def start(self) -> None:

@@ -25,7 +25,7 @@ from relay.store.wal.format import (
 )
 
 TEMPORARY_SUFFIX = ".tmp"
-NO_ROOM = frozenset((errno.ENOSPC, errno.EDQUOT))
+NO_SPACE_ERRNOS = frozenset((errno.ENOSPC, errno.EDQUOT))
 ZERO_BYTES_MAX = 1 << 20  # size of each write when zeroing a torn tail
 
 
@@ -56,7 +56,7 @@ class Segment:
             files.sync_directory(directory)
         except OSError as error:
             file.close()
-            if error.errno in NO_ROOM:
+            if error.errno in NO_SPACE_ERRNOS:
                 files.unlink(temporary)
             raise
         return cls(path, file, header)
@@ -138,7 +138,7 @@ class SegmentPreallocator:
         try:
             segment = Segment.create(self._files, self._directory, header)
         except OSError as error:
-            if error.errno not in NO_ROOM:
+            if error.errno not in NO_SPACE_ERRNOS:
                 raise
             self.disk_full = f"no disk space for segment {header.sequence} of {self._size} bytes: {error.strerror}"
             return False

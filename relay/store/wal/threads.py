@@ -16,7 +16,7 @@ from collections.abc import Callable
 from relay.store.wal.log import LogStopped, WriteAheadLog
 from relay.store.wal.writer import Batch
 
-ROOM_RETRY_S = 1.0  # delay between retries on a full disk
+DISK_FULL_RETRY_S = 1.0  # delay between retries on a full disk
 
 
 class LogThreads:
@@ -118,7 +118,7 @@ class LogThreads:
         while not self._log.write(batch):
             self._segment_ready.clear()
             self._maintenance_requested.set()
-            self._segment_ready.wait(ROOM_RETRY_S)
+            self._segment_ready.wait(DISK_FULL_RETRY_S)
             if self._stopping and self._log.disk_full is not None:
                 return False
         return True
@@ -129,7 +129,7 @@ class LogThreads:
             while not self._has_writer_exited:
                 log.maintain()
                 self._segment_ready.set()
-                self._maintenance_requested.wait(ROOM_RETRY_S if log.disk_full is not None else None)
+                self._maintenance_requested.wait(DISK_FULL_RETRY_S if log.disk_full is not None else None)
                 self._maintenance_requested.clear()
         except LogStopped:
             pass

@@ -93,7 +93,7 @@ class GroupWrite:
     compact: int = 0  # drop the entries up to this index, when greater than 0
     remove: bool = False  # remove the group from this node; the other fields are ignored
     compact_term: int = attrs.field(default=0, init=False)  # this and the fields below are internal
-    copies: bool = attrs.field(default=False, init=False)
+    is_relocation: bool = attrs.field(default=False, init=False)
     positions: array[int] = attrs.field(factory=lambda: array("Q"), init=False)
 
 
@@ -226,7 +226,7 @@ class LogWriter:
 
         if write.entries:
             segment = self.segment
-            shift = RecordType.ENTRY + (COPY_OF_ENTRY if write.copies else 0)
+            shift = RecordType.ENTRY + (COPY_OF_ENTRY if write.is_relocation else 0)
             position = segment.sequence << SEQUENCE_SHIFT | offset
             end_position = encode_entries(out, write.positions, segment.salt, position, group, write.entries, shift)
             offset += end_position - position

@@ -294,7 +294,7 @@ class ClusterWalk(Walk):
         super().prepare()
         self.nodes = {side: Linked(side, side is self.twins.sides[0]) for side in self.twins.sides}
         self.guests = {
-            side: [harness.eve, harness.cluster.guest(2, "bob"), harness.cluster.guest(3, "eve")]
+            side: [harness.eve, harness.cluster.connect(2, "bob"), harness.cluster.connect(3, "eve")]
             for side, harness in self.nodes.items()
         }
         self.asked: list[list[int]] = [[], [], []]
@@ -311,10 +311,10 @@ class ClusterWalk(Walk):
         else:
             node = self.rng.choice((2, 3))
             for harness in self.nodes.values():
-                harness.cluster.part(node)
+                harness.cluster.partition(node)
             self.twins.both(lambda side: self.nodes[side].cluster.join(node))
         self.twins.agree()
-        received = [[guest.take() for guest in guests] for guests in self.guests.values()]
+        received = [[guest.receive() for guest in guests] for guests in self.guests.values()]
         assert received[0] == received[-1], "the other nodes' clients received different messages"
         for call_seqs, messages in zip(self.asked, received[0], strict=True):
             call_seqs += [message.seq for message in messages if message.kind == kinds.PULL]
@@ -356,7 +356,7 @@ class ClusterWalk(Walk):
         for side, linked in self.nodes.items():
             with side.running():
                 try:
-                    linked.exchange.peers.received(2, codec.frame_of(records))
+                    linked.exchange.peers.received(2, codec.join_records(records))
                 except RemoteProtocolError as error:
                     failures.append(str(error))
         assert failures in ([], failures[:1] * len(self.nodes)), f"only one node rejected a record: {failures}"
@@ -391,10 +391,10 @@ def mutate(seed: int, reads: int = 10_000) -> int:
             anew = clients[number % len(clients)] = walk.twins.client(client.form, rng.choice(USERS))
             anew.feed(anew.written(*(walk.interest() for _ in range(6))))
             continue
-        answers = [Message(kinds.REPLY, seq=seq) for seq in itertools.islice(connection.session.pending, 4)]
+        answers = [Message(kinds.REPLY, seq=seq) for seq in itertools.islice(connection.session.incoming_calls, 4)]
         frames = [_changed(client, frame, rng) for frame in (*answers, *rng.choices(good, k=rng.choice((1, 2, 12))))]
         while frames and not connection.peer.ended:
-            at = extension.run(side.core.gate.lane, connection, b"".join(frames), 100_000, client.masks)
+            at = extension.run(side.core.gate.fast_path, connection, b"".join(frames), 100_000, client.masks)
             taken = 1 + bisect.bisect_right(list(itertools.accumulate(map(len, frames))), at)
             seen += min(taken, len(frames))
             del frames[:taken]

@@ -10,7 +10,7 @@ from relay.dialects.mqtt import codec
 from relay.dialects.mqtt.codec import Reader
 from relay.dialects.mqtt.packets import PUBACK
 from relay.dialects.mqtt.protocol import MqttProtocol
-from relay.test.support.fixtures.mqtt import V3, V5, ack, connect, packet_in, publish, subscribe, unsubscribe
+from relay.test.support.fixtures.mqtt import V3, V5, ack, connect, decode_server_packet, publish, subscribe, unsubscribe
 from relay.test.support.models.fastpath_twins import Client, Side, Twins, slots_of
 from relay.wire import kinds
 from relay.wire.message import Message
@@ -46,7 +46,15 @@ def adapter_state(side: Side) -> list[Any]:
         if isinstance(mqtt, MqttProtocol) and mqtt.level:
             state = mqtt._session_state
             window = {name: getattr(state.window, name) for name in slots_of(type(state.window)) if name != "_waiting"}
-            packets.append((window, state.asked, mqtt._inbound._asked, state.subscriptions.ready, mqtt.framer.pieces))
+            packets.append(
+                (
+                    window,
+                    state.last_request_seq,
+                    mqtt._inbound._unacknowledged,
+                    state.subscriptions.ready,
+                    mqtt.framer.pieces,
+                )
+            )
     return packets
 
 
@@ -84,7 +92,7 @@ class Device(Client):
         reader = Reader(data)
         while reader.at < reader.end:
             first = reader.number(1)
-            self.packets.append(packet_in(first, Reader(reader.read_bytes(reader.length())), self.level))
+            self.packets.append(decode_server_packet(first, Reader(reader.read_bytes(reader.length())), self.level))
 
 
 def run_randomly(twins: Twins, ann: Client, random: Random) -> None:

@@ -27,7 +27,7 @@ from relay.cluster.raft.types import MSG_APP, Entry
 from relay.cluster.raft.types import Message as RaftMessage
 from relay.cluster.routing import codec as routing
 from relay.compat.due.protocol import link as due_link
-from relay.compat.fabrica.protocol.keys import sealed
+from relay.compat.fabrica.protocol.keys import encrypt
 from relay.compat.fabrica.protocol.packets import Packet, to_protobuf
 from relay.compat.majula.protocol import frames as majula
 from relay.compat.teleport.protocol import frames as teleport
@@ -49,8 +49,8 @@ from relay.test.support.fixtures import majula as majula_fixtures
 from relay.test.support.fixtures import majula_signaling
 from relay.test.support.fixtures.core import Core
 from relay.test.support.fixtures.http import mirror
-from relay.test.support.fixtures.links import hello_of, side
-from relay.test.support.fixtures.listener import MASK, Door, request_head, websocket_frames
+from relay.test.support.fixtures.links import handshake_side, hello_factory
+from relay.test.support.fixtures.listener import MASK, ListenerHarness, request_head, websocket_frames
 from relay.test.support.samples import (
     cable_packets,
     centrifuge_commands,
@@ -152,9 +152,9 @@ class RecordedRandomness(ListenerContext):
 
 
 def new_door(core, protocol, **options):
-    door = Door(protocol, "websocket", **options)
+    door = ListenerHarness(protocol, "websocket", **options)
     door.listener_context.gate = core.gate
-    door.listener_context.wall = core.hub.wall
+    door.listener_context.wall = core.hub.unix_time
     return door
 
 
@@ -169,7 +169,7 @@ def new_node(protocol):
     if protocol != "janus":
         return core, new_door(core, protocol)
     # The recorded handshake is valid only at its own time.
-    core.ahead = fabrica_packets.NOW - core.hub.wall()
+    core.wall_offset_s = fabrica_packets.NOW - core.hub.unix_time()
     door = new_door(core, protocol, janus=fabrica_packets.KEYS)
     door.listener_context.__class__ = RecordedRandomness
     return core, door
@@ -269,7 +269,7 @@ def janus_clients():
     packets = [to_protobuf(Packet(mod, 2, 42, 1, data)) for mod, data in ((1, b"\x08\x01"), (3, bytes(11_000)))]
 
     def encrypted(unit):
-        return sized(unit if unit == login[0] else sealed(fabrica_packets.SHARED, bytes(12), unit))
+        return sized(unit if unit == login[0] else encrypt(fabrica_packets.SHARED, bytes(12), unit))
 
     login = [fabrica_packets.HANDSHAKE[4:]]
     plain = on_both_transports("janus", login, [fabrica_packets.HEARTBEAT[4:]], sized)
@@ -287,7 +287,7 @@ def majula_client():
         return bytes((majula.LAST,)) + len(unit).to_bytes(3) + unit
 
     nonces = iter(range(1, 2**62))
-    register = partial(majula.register, "n1", majula_fixtures.TOKEN, 10**9)
+    register = partial(majula.build_registration, "n1", majula_fixtures.TOKEN, 10**9)
     login = unit(register(0))
     data = json.dumps({"Fun": "whoami", "Params": {"a": 1}, "Result": 1, "topics": ["g.room"], "seq": 1})
     frames = [majula.Frame(majula.HEARTBEAT, majula_frames.HEARTBEAT, source="n1")]
@@ -349,7 +349,9 @@ DUE_FRAMES: Final = [
     frame[4:] for frame in (due_frames.HELLO, due_frames.EMPTY, due_frames.SHORT, due_frames.HEARTBEAT)
 ]
 FABRICA_PACKS: Final = [fabrica_packets.example(mod, 0, b"Hi! 100")[4:] for mod in (1, 2)]
-TELEPORT_PACKED: Final = teleport.write(teleport.V6, teleport.Frame(teleport.CALL, b"2", "/a", 106, b"[]", pipe=b"mg"))
+TELEPORT_PACKED: Final = teleport.write(
+    teleport.V6, teleport.Frame(teleport.CALL, b"2", "/a", 106, b"[]", filters=b"mg")
+)
 
 
 # Transports
@@ -364,7 +366,7 @@ def feed_and_close(transport, clock, data):
 
 def start_listener(opening=b""):
     """Start a listener for HTTP and WebSocket. Each connection begins with ``opening``."""
-    door = Door("relay", "websocket", "http", site=Site([Route("", "/echo", mirror)]))
+    door = ListenerHarness("relay", "websocket", "http", site=Site([Route("", "/echo", mirror)]))
 
     def parse(data):
         transport = door.connect()
@@ -452,11 +454,11 @@ def stun_seeds():
 def stun_attributes(data):
     """Decode ``data`` as the attributes of a request whose header is valid."""
     data += bytes(-len(data) % 4)
-    binding.answer(stun.HEADER.pack(1, len(data), stun.COOKIE, bytes(12)) + data, ("192.0.2.1", 1))
+    binding.answer_binding_request(stun.HEADER.pack(1, len(data), stun.COOKIE, bytes(12)) + data, ("192.0.2.1", 1))
 
 
 def read_records(frame):
-    for _, _, at, end in routing.records_of(frame):
+    for _, _, at, end in routing.iter_records(frame):
         for read in READERS:
             with suppress(RemoteProtocolError):
                 read(frame, at, end)
@@ -464,11 +466,11 @@ def read_records(frame):
 
 def link_target():
     raft = encode_message(RaftMessage(MSG_APP, 1, 2, 3, 3, 4, (Entry(0, 3, 5, b"entry"),)))
-    hello = side(b"secret", hello_of(1), dialled=2).begin()
+    hello = handshake_side(b"secret", hello_factory(1), dialled=2).begin()
     records = [routing.message_record(b"r", seed, b"", 1) for seed in garbage_inputs.SEEDS[:9]]
     f = link_frames
     return function_target(
-        (lambda data: side(b"secret", hello_of(2)).receive(data), [hello]),
+        (lambda data: handshake_side(b"secret", hello_factory(2)).receive(data), [hello]),
         (lambda data: Deframer(100_000).add(data), [sized(hello), len(hello).to_bytes(4, "little") + hello]),
         (lambda data: list(f.decode_raft(data)), [f.encode_raft([f.raft_part(1, raft)] * 2)]),
         (f.decode_heartbeats, [f.encode_heartbeats([f.Heartbeat(1, 2, 3, b"c", False)])]),
@@ -477,7 +479,7 @@ def link_target():
         (f.decode_propose_response, [f.encode_propose_response(f.ProposeResponse(1, 2, 3, 4, 5, 6))]),
         (f.decode_chunk, [f.encode_chunk(f.SnapshotChunk(1, 2, 3, 4, True, raft, b"data"))]),
         (f.decode_chunk_response, [f.encode_chunk_response(f.SnapshotChunkResponse(1, 2, 3, 4, True))]),
-        (read_records, [routing.frame_of([record]) for record in records]),
+        (read_records, [routing.join_records([record]) for record in records]),
     )
 
 

@@ -125,7 +125,7 @@ class Run:
         if self.dead:
             self.restart()
         for pair in list(self.cluster.cuts):
-            self.cluster.mend(*pair)
+            self.cluster.restore_link(*pair)
 
     def begin(self, worker: int) -> None:
         """Start a random operation for ``worker`` on a random node."""
@@ -154,7 +154,7 @@ class Run:
 
     async def read(self, keys: KeyValueClient) -> str:
         """Read the register linearizably."""
-        await keys.barrier()
+        await keys.read_barrier()
         pair = keys.state.keys.get(KEY)
         return "" if pair is None else pair.value.decode()
 

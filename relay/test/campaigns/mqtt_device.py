@@ -10,7 +10,7 @@ from typing import Any, Final
 from relay.dialects.mqtt import codec
 from relay.dialects.mqtt.codec import Reader
 from relay.dialects.mqtt.framing import PacketFramer
-from relay.test.support.fixtures.mqtt import V3, ack, connect, packet_in, publish, subscribe
+from relay.test.support.fixtures.mqtt import V3, ack, connect, decode_server_packet, publish, subscribe
 
 PUBLISH, PUBACK, PUBREC, PUBREL, PUBCOMP, SUBACK = 0x30, 0x40, 0x50, 0x62, 0x70, 0x90
 SERVER_UNAVAILABLE: Final = 3
@@ -99,7 +99,7 @@ class Device:
                 frames.feed(data)
                 while (packet := frames.next(codec.LENGTH_MAX)) is not None:
                     first, start, end = packet
-                    self._handle(first, packet_in(first, Reader(frames.data, start, end), V3))
+                    self._handle(first, decode_server_packet(first, Reader(frames.data, start, end), V3))
         finally:
             self._writer = None
 

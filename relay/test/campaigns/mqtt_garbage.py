@@ -22,7 +22,7 @@ def seeds(level: int) -> tuple[bytes, ...]:
         codec.RESPONSE_TOPIC: "r",
         codec.CORRELATION: b"c",
         codec.ALIAS: 3,
-        codec.PAIR: [("k", "v"), ("k", "w")],
+        codec.USER_PROPERTY: [("k", "v"), ("k", "w")],
     }
     few = {codec.ALIAS: 3}
     return (

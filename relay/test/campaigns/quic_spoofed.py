@@ -17,7 +17,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
-from relay.test.support.fixtures.quic import Client, World
+from relay.test.support.fixtures.quic import Client, QuicHarness
 from relay.test.support.servers.node_process import report
 
 BATCH = 64
@@ -30,7 +30,7 @@ def resident() -> int:
     return int(Path("/proc/self/statm").read_text().split()[1]) * os.sysconf("SC_PAGE_SIZE")
 
 
-def initials(world: World) -> list[bytes]:
+def initials(world: QuicHarness) -> list[bytes]:
     """Return the first datagram of each of ``REAL`` clients."""
     results = []
     for _ in range(REAL):
@@ -56,7 +56,7 @@ def datagrams(rng: random.Random, real: list[bytes]) -> Iterator[bytes]:
 def campaign(count: int, retry: str, seed: int = 1) -> dict[str, Any]:
     """Deliver ``count`` spoofed datagrams to a simulated port, and return the results."""
     rng = random.Random(seed)
-    world = World(retry=retry)
+    world = QuicHarness(retry=retry)
     source = datagrams(rng, initials(world))
     came = went = before = most = 0
     worst = 0.0

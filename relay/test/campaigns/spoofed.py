@@ -24,8 +24,8 @@ from typing import Any, Final, Protocol
 
 from relay.test.campaigns import quic_spoofed
 from relay.test.support.fixtures import quic
-from relay.test.support.fixtures.kcp import KEY, World
-from relay.test.support.fixtures.udp import Post
+from relay.test.support.fixtures.kcp import KEY, KcpHarness
+from relay.test.support.fixtures.udp import UdpHarness
 from relay.wire import udp_packets as packets
 from relay.wire.kcp import segment
 from relay.wire.kcp.ciphers import KEYLESS, cipher_of, key_of
@@ -59,7 +59,7 @@ class KcpTarget:
 
     def __init__(self, cipher: str) -> None:
         self.cipher = cipher
-        self.world = World(cipher=cipher, idle_timeout_s=10_000)
+        self.world = KcpHarness(cipher=cipher, idle_timeout_s=10_000)
         self.allowed = 0 if cipher not in KEYLESS else self.world.settings.unproven_max
 
     def datagrams(self, rng: random.Random) -> Iterator[bytes]:
@@ -94,14 +94,14 @@ class UdpTarget:
 
     def __init__(self, secure: bool) -> None:
         self.secure = secure
-        self.post = Post(secure=secure)
+        self.post = UdpHarness(secure=secure)
 
     def datagrams(self, rng: random.Random) -> Iterator[bytes]:
         """Yield noise, hellos with a missing, forged or another address's cookie, and packets without a connection."""
         secure = ClientHandshake(rng.randbytes(32), lambda _: True).hello if self.secure else b""
         while True:
             nonce = rng.randbytes(packets.NONCE_BYTES)
-            cookie = self.post.port._openings._cookies.make(b"elsewhere", nonce, self.post.clock.seconds())
+            cookie = self.post.port._acceptor._cookies.make(b"elsewhere", nonce, self.post.clock.seconds())
             yield rng.randbytes(rng.randrange(1, 300))
             yield packets.encode_hello(packets.Hello(nonce, secure=secure), packets.HELLO_BYTES_MIN)
             yield packets.encode_hello(packets.Hello(nonce, rng.randbytes(packets.COOKIE_BYTES), secure))
@@ -119,7 +119,7 @@ class UdpTarget:
         return sent
 
     def sessions(self) -> int:
-        return len(self.post.port.connections) + len(self.post.port._openings)
+        return len(self.post.port.connections) + len(self.post.port._acceptor)
 
 
 class QuicTarget:
@@ -128,7 +128,7 @@ class QuicTarget:
     allowed = 0
 
     def __init__(self) -> None:
-        self.world = quic.World(retry="load")
+        self.world = quic.QuicHarness(retry="load")
 
     def datagrams(self, rng: random.Random) -> Iterator[bytes]:
         """Yield noise, intact and corrupted Initial packets, and unknown QUIC versions."""

@@ -203,8 +203,8 @@ class Stores(RuleBasedStateMachine):
     def budgets(self) -> None:
         """Check that both stores count the same bytes after trimming, also if the file has been reopened."""
         self.advance_clock(0)
-        assert self.memory.budget.realms == self.sqlite.writer.budget.realms
-        assert self.memory.budget.bytes == self.sqlite.writer.budget.bytes
+        assert self.memory.quota.realms == self.sqlite.writer.quota.realms
+        assert self.memory.quota.bytes == self.sqlite.writer.quota.bytes
 
     @invariant()
     def queues(self) -> None:

@@ -29,7 +29,7 @@ from relay.client.api import Client
 from relay.client.files.receiving import Receiver
 from relay.cluster.kv.internal_keys import is_internal
 from relay.errors import Conflict, Unauthenticated
-from relay.store.rollback_markers import MARK_SUFFIX, _inode
+from relay.store.rollback_markers import MARKER_SUFFIX, _inode
 from relay.test.support.fixtures.mqtt import ack, publish, subscribe
 from relay.test.support.fixtures.mqtt_socket import PUBACK, PUBCOMP, PUBREC, PUBREL, SUBACK
 from relay.test.support.paths import DATA
@@ -76,7 +76,7 @@ def adopt_rollback_markers(directory: Path) -> None:
     A rollback marker records its own inode, and a node that finds a different one treats the data as a restored backup
     and starts new epochs. An upgrade leaves the inodes alone, so only that part of each marker is replaced.
     """
-    for marker in directory.rglob(f"*{MARK_SUFFIX}*"):
+    for marker in directory.rglob(f"*{MARKER_SUFFIX}*"):
         words = marker.read_text().split()[:3] + [f"{number:020}" for number in _inode(str(marker))]
         marker.write_text(" ".join(words) + "\n")
 

@@ -17,8 +17,8 @@ from relay.config import ChannelRule, Config, Handlers
 from relay.config.history import ChannelHistory
 from relay.errors import Unsupported
 from relay.hooks import HOOKS, Hooks
-from relay.test.support.fixtures.client import Bench
-from relay.test.support.fixtures.core import Core, Guest
+from relay.test.support.fixtures.client import ClientHarness
+from relay.test.support.fixtures.core import Core, FakeClient
 from relay.test.support.paths import DOCS
 from relay.wire import kinds
 from relay.wire.message import Message
@@ -42,30 +42,30 @@ class Page(SynchronousTestCase):
             setattr(self.core.hooks, name, getattr(self.hooks, name))
         application = Application(self.core.node, Handlers(), self.core.clock, self.core.hub.metrics)
         application.use((self.arena,))
-        self.core.hub.local.update(application.providers())
+        self.core.hub.local_providers.update(application.providers())
         self.successResultOf(Deferred.fromCoroutine(self.hooks.start(self.core.node)))
         self.addCleanup(lambda: self.successResultOf(Deferred.fromCoroutine(self.hooks.stop())))
 
-    def latest_state(self, guest: Guest) -> Any:
-        return json.loads(guest.take(kinds.EVENT)[-1].body)
+    def latest_state(self, guest: FakeClient) -> Any:
+        return json.loads(guest.receive(kinds.EVENT)[-1].body)
 
     def test_arena_sample_works(self) -> None:
-        ann = self.core.guest("ann", features=["resume"])
-        bob = self.core.guest("bob")
+        ann = self.core.connect("ann", features=["resume"])
+        bob = self.core.connect("bob")
         ann.send(kinds.SUBSCRIBE, "arena.state")
-        ann.take()
+        ann.receive()
         self.core.pass_time(1)
-        self.assertEqual(len(ann.take(kinds.EVENT)), 20)
-        bench = Bench().start()
+        self.assertEqual(len(ann.receive(kinds.EVENT)), 20)
+        bench = ClientHarness().start()
         playing = Deferred.fromCoroutine(self.module.play(Client(bench)))
         self.successResultOf(playing)
-        (push,) = (effect.message for effect in bench.of(Send) if effect.message.kind == kinds.PUSH)
+        (push,) = (effect.message for effect in bench.effects_of(Send) if effect.message.kind == kinds.PUSH)
         bob.connection.receive(push)
         self.core.pass_time(0.1)
         id_ = bob.connection.session.id
         self.assertEqual(self.latest_state(ann)[id_], [1, 0])
-        self.assertEqual([message for message in bob.got if message.kind != kinds.WELCOME], [])
-        bob.vanish()
+        self.assertEqual([message for message in bob.inbox if message.kind != kinds.WELCOME], [])
+        bob.disconnect()
         self.core.pass_time(0.1)
         self.assertNotIn(id_, self.latest_state(ann))
 
@@ -73,27 +73,27 @@ class Page(SynchronousTestCase):
         hooks_called: list[str] = []
         for name in ("session_lost", "session_resumed", "session_ended"):
             setattr(self.core.hooks, name, lambda session, *_, name=name: hooks_called.append(name))
-        ann = self.core.guest("ann", features=["resume"])
-        ann.vanish()
+        ann = self.core.connect("ann", features=["resume"])
+        ann.disconnect()
         self.assertEqual(hooks_called, ["session_lost"])
         self.core.pass_time(31)
         self.assertEqual(hooks_called, ["session_lost", "session_ended"])
 
     def test_history_sample_works(self) -> None:
-        ann = self.core.guest("ann")
+        ann = self.core.connect("ann")
         ann.send(kinds.SUBSCRIBE, "chat.1")
         for number in range(12):
             ann.send(kinds.PUBLISH, "chat.1", b"%d" % number, codec=kinds.TEXT)
-        ann.take()
+        ann.receive()
         lines = self.successResultOf(Deferred.fromCoroutine(self.module.look_back(self.core.node)))
         self.assertEqual(lines, [str(number) for number in range(11, 1, -1)])
-        self.assertEqual([event.body for event in ann.take(kinds.EVENT)], [b"12 lines so far"])
+        self.assertEqual([event.body for event in ann.receive(kinds.EVENT)], [b"12 lines so far"])
         self.failureResultOf(self.core.node.history("arena.state"), Unsupported)
 
     def test_messaging_sample_works(self) -> None:
-        ann = self.core.guest("ann")
+        ann = self.core.connect("ann")
         asking = Deferred.fromCoroutine(self.module.ask_name(self.core.node, ann.connection.session))
-        hint, call = ann.take()
+        hint, call = ann.receive()
         self.assertEqual(hint.kind, kinds.PUSH)
         self.assertEqual(hint.body, b"say your name")
         self.assertEqual(hint.get(kinds.TTL_MS), 5000)
@@ -102,9 +102,9 @@ class Page(SynchronousTestCase):
 
     def test_both_forms_of_publish(self) -> None:
         """``publish`` takes a channel and a value or, as in version 0.1, a realm and a message."""
-        ann = self.core.guest("ann")
+        ann = self.core.connect("ann")
         ann.send(kinds.SUBSCRIBE, "c")
-        ann.take()
+        ann.receive()
         node = self.core.node
         message = Message(kinds.PUBLISH, "c", b"1")
         for reached in (
@@ -114,13 +114,13 @@ class Page(SynchronousTestCase):
             self.successResultOf(node.publish("c", b"1", realm="default")),
         ):
             self.assertEqual(reached, 1)
-        self.assertEqual([event.body for event in ann.take()], [b"1"] * 4)
+        self.assertEqual([event.body for event in ann.receive()], [b"1"] * 4)
 
 
 class Client:
     """The part of the client API that the sample's player uses."""
 
-    def __init__(self, bench: Bench) -> None:
+    def __init__(self, bench: ClientHarness) -> None:
         self._bench = bench
 
     async def subscribe(self, channel: str, callback: Any) -> None:

@@ -23,7 +23,7 @@ from typing import TYPE_CHECKING, Any, Final
 from twisted.internet.defer import Deferred
 from twisted.internet.task import deferLater
 
-from relay.cluster.coordination.kv_client import KeyValueClient, check
+from relay.cluster.coordination.kv_client import KeyValueClient, raise_for_error
 from relay.cluster.kv.commands import Compare, Get, Grant, KeepAlive, OpenSession, Pair, Put, Result, Txn
 from relay.errors import NotFound, RelayError, Unavailable
 from relay.test.sim.faults import DRIFT
@@ -231,7 +231,7 @@ class Clients:
             self._world.schedule.later(POLL_S, None, self.poll, seconds - POLL_S)
 
     def _poll(self, keys: KeyValueClient) -> None:
-        keys.barrier().addErrback(lambda failure: failure.trap(RelayError))
+        keys.read_barrier().addErrback(lambda failure: failure.trap(RelayError))
 
     def must_succeed(self, number: int) -> None:
         """Write to each group through a node once the faults are over: once with a session and three times without."""
@@ -285,7 +285,7 @@ class Clients:
 
     async def _get(self, keys: KeyValueClient, call: _Call) -> None:
         try:
-            await keys.barrier()
+            await keys.read_barrier()
         except RelayError:
             self._failed(call)
             return
@@ -309,7 +309,7 @@ class Clients:
                 keys = self._keys_of(number, client.group)
                 if not client.session:
                     client.session = (await self._at(number, keys.execute(OpenSession()))).ids[0]
-                command = keys.execute_for(operation, client.session, seq, seq - 1)
+                command = keys.execute_in_session(operation, client.session, seq, seq - 1)
                 result = await self._at(number, command)
             except RelayError as error:
                 unknown = unknown or error.outcome == "unknown"
@@ -362,7 +362,7 @@ class Clients:
 
         keys.propose_unnumbered(operation, done)
         try:
-            result = check(await waiting)
+            result = raise_for_error(await waiting)
         except RelayError as error:
             self._unknown(call) if error.outcome == "unknown" else self._failed(call)
             return
@@ -383,7 +383,7 @@ class Clients:
                 since_s = since_s if gone else renewed_s
             if not gone:
                 await deferLater(clock, 0.7 * ttl_ms / 1000 * self._world.nodes[number].rate)
-                await keys.barrier()
+                await keys.read_barrier()
                 gone = keys.state.keys.get(f"lease/{lease}") is None
         except NotFound:
             gone = True

@@ -52,24 +52,24 @@ class LinkInvariants:
         """Record the current interest of ``node`` when it sends a frame."""
         interest = self._cluster.messages[node].interest
         if (interest.boot, interest.version) not in self._had:
-            self._had[interest.boot, interest.version] = dict(interest.bits)
+            self._had[interest.boot, interest.version] = dict(interest.flags_by_key)
 
     def dies(self, node: int) -> None:
         """Record the links and sessions of ``node`` just before it dies."""
         exchange = self._cluster.messages[node]
         for each in exchange.peers.all:
-            self._links[node, each.node] = max(self._links[node, each.node], each.link)
+            self._links[node, each.node] = max(self._links[node, each.node], each.link_number)
         for name, session in self._cluster.cores[node].hub.sessions.items():
-            if session.moving is None:
+            if session.migration is None:
                 self._dead[node][name] = exchange.interest.boot
 
     @contextmanager
     def losing(self, node: int, other: int) -> Iterator[None]:
         """Check that ``node`` keeps waiting for replies from other peers when it loses its link to ``other``."""
         exchange = self._cluster.messages[node]
-        asked = exchange.delivery.queries._pending
+        asked = exchange.remote_nodes.queries._pending
         others = sum(each.interest.bit for each in exchange.peers.all if each.node != other)
-        waiting = [number for number, each in asked.items() if each.waiting & others]
+        waiting = [number for number, each in asked.items() if each.waiting_mask & others]
         yield
         if not all(number in asked for number in waiting):
             self._violated(f"node {node} has lost {other}, and does not wait for the answers of others")
@@ -93,27 +93,31 @@ class LinkInvariants:
             self._violated(f"node {node}, behind a frame of {source}: {wrong}")
 
     def _link(self, node: int, exchange: MessageExchange, peer: PeerNode) -> str:
-        if not exchange.peers.usable & peer.interest.bit:
+        if not exchange.peers.usable_mask & peer.interest.bit:
             return "" if peer.was_unusable else "it is not used, and nothing will be compared when it is back"
         if peer.lost_at is not None:
             return "it is used, and will be given up"
         boot, other = exchange.interest.boot, peer.node
-        if peer.link > max(self._links[node, other], self._met[other, boot]):
-            return f"link {peer.link} is used, of which the other end knows nothing"
+        if peer.link_number > max(self._links[node, other], self._met[other, boot]):
+            return f"link {peer.link_number} is used, of which the other end knows nothing"
         if peer.acked_version > self._known[other, boot]:
             return f"it is taken to know version {peer.acked_version}, and knows {self._known[other, boot]}"
         return ""
 
     def _knowledge(self, exchange: MessageExchange, peer: PeerNode) -> str:
         known = peer.interest
-        bits = {key: each for key, each in known.bits.items() if key not in known.stale} if known.stale else known.bits
+        bits = (
+            {key: each for key, each in known.flags_by_key.items() if key not in known.stale}
+            if known.stale
+            else known.flags_by_key
+        )
         if known.version and bits != self._had.get((known.boot, known.version)):
             return f"that is not what it had at version {known.version}: {bits}"
         place = exchange.directory.realms.get(REALM)
         if place is None:
             return ""
-        for table, bit in ((place.members, HERE), (place.watchers, WATCHED)):
-            told = {name for (what, _, name), each in known.bits.items() if what == CHANNEL and each & bit}
+        for table, bit in ((place.subscribers, HERE), (place.watchers, WATCHED)):
+            told = {name for (what, _, name), each in known.flags_by_key.items() if what == CHANNEL and each & bit}
             for name in told ^ _names(table, known.bit):
                 if not (is_pattern(name) or name.startswith(GROUP_PREFIX)):
                     return f"the table and what it told differ in {name}"
@@ -121,16 +125,16 @@ class LinkInvariants:
 
     def _members(self, exchange: MessageExchange, peer: PeerNode) -> str:
         dead, known = self._dead[peer.node], peer.interest
-        for realm, name in exchange.mirror.channels_on(known.bit) if dead and peer.was_unusable else ():
-            found = exchange.mirror.cached_members(realm, name, ~known.bit).get(known.bit)
+        for realm, name in exchange.remote_presence.channels_to_resync(known.bit) if dead and peer.was_unusable else ():
+            found = exchange.remote_presence.cached_members(realm, name, ~known.bit).get(known.bit)
             if found is not None and any(dead.get(each.session, known.boot) < known.boot for each in found.members):
                 return f"it has begun another life, and members of the last are still in {name}"
         return ""
 
     def _interest(self, node: int, exchange: MessageExchange) -> str:
         users = [each.user for each in self._cluster.cores[node].hub.sessions.values()]
-        for user in (*users, *(user for _, user, _ in exchange.delivery.claims)):
-            if (USER, REALM, user) not in exchange.interest.bits:
+        for user in (*users, *(user for _, user, _ in exchange.remote_nodes.claims)):
+            if (USER, REALM, user) not in exchange.interest.flags_by_key:
                 return f"{user} is here, or about to be, and is not announced"
         return ""
 
@@ -147,16 +151,16 @@ def at_rest(cluster: SlowCluster, channels: tuple[str, ...]) -> list[str]:
     """
     wrong = []
     for node, exchange in cluster.messages.items():
-        watched = [name for name in channels if exchange.interest.bits.get((CHANNEL, REALM, name), 0) & WATCHED]
+        watched = [name for name in channels if exchange.interest.flags_by_key.get((CHANNEL, REALM, name), 0) & WATCHED]
         for peer in exchange.peers.all:
             other, bit = peer.node, peer.interest.bit
-            if not exchange.peers.usable & bit or peer.was_unusable:
+            if not exchange.peers.usable_mask & bit or peer.was_unusable:
                 wrong.append(f"node {node} does not use {other}")
-            if peer.interest.bits != cluster.messages[other].interest.bits:
+            if peer.interest.flags_by_key != cluster.messages[other].interest.flags_by_key:
                 wrong.append(f"node {node} knows {other} wrongly")
             for name in watched:
                 there = {key for key, each in cluster.cores[other].hub.sessions.items() if name in each.subscriptions}
-                found = exchange.mirror.cached_members(REALM, name, 0).get(bit)
+                found = exchange.remote_presence.cached_members(REALM, name, 0).get(bit)
                 known = {each.session for each in (() if found is None else found.members)}
                 if known != there:
                     wrong.append(f"node {node} knows {sorted(known)} in {name} on {other}, {sorted(there)} are there")

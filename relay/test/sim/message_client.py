@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any, Final
 import msgspec
 
 from relay import errors
-from relay.test.support.fixtures.core import Guest
+from relay.test.support.fixtures.core import FakeClient
 from relay.wire import kinds
 from relay.wire.handshake import Resume, Welcome, read
 from relay.wire.message import Message
@@ -29,7 +29,7 @@ class Client:
         self.world = world
         self.node = node
         self.user = user
-        self.guest = Guest(world.cluster.cores[node])
+        self.guest = FakeClient(world.cluster.cores[node])
         self.wanted: set[str] = set()  # Active and pending subscriptions.
         self.open: dict[int, str] = {}  # Requests that await a reply.
         self.watched: dict[str, set[str]] = {}  # Members by channel: the initial list plus later changes.
@@ -53,9 +53,9 @@ class Client:
         """Break the connection, and resume the session on ``node``."""
         assert self.welcome is not None
         self.take()
-        self.guest.vanish()
+        self.guest.disconnect()
         seq = self.guest.seq
-        self.guest, self.node = Guest(self.world.cluster.cores[node]), node
+        self.guest, self.node = FakeClient(self.world.cluster.cores[node]), node
         self.guest.seq = seq
         self.hello(Resume(self.welcome.session, self.welcome.secret, self.received))
 
@@ -94,19 +94,19 @@ class Client:
         self.ask(kinds.PULL, "hi", [], user=user, deadline_ms=3000)
         seq, sessions = guest.seq, guest.core.hub.sessions
         for _ in range(LOOKS):
-            if seq not in self.open or guest.got or guest is not self.guest:
+            if seq not in self.open or guest.inbox or guest is not self.guest:
                 return
-            there = [each for each in sessions.values() if each.user == user and each.moving is None]
+            there = [each for each in sessions.values() if each.user == user and each.migration is None]
             tick()
             if self.absent == seq and guest is self.guest:
                 self.world.check(not any(each.id in sessions for each in there), f"{user} is here, and called absent")
 
     def take(self) -> None:
         """Check the frames that have arrived, and reply to the calls that are due."""
-        if not (self.guest.got or self.owed):
+        if not (self.guest.inbox or self.owed):
             return
-        got, now_s = self.guest.got[:], self.world.cluster.clock.seconds()
-        self.guest.got.clear()
+        got, now_s = self.guest.inbox[:], self.world.cluster.clock.seconds()
+        self.guest.inbox.clear()
         for message in got:
             if message.kind == kinds.WELCOME:
                 self.welcomed(message)

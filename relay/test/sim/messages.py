@@ -174,7 +174,7 @@ class World:
         """Break a client's connection for good."""
         client = self.anybody()
         if client is not None:
-            client.guest.vanish()
+            client.guest.disconnect()
             self.clients.remove(client)
 
     def move(self, client: Client | None = None) -> None:
@@ -252,7 +252,7 @@ class World:
         """Send an admin request from one node to another, which replies immediately."""
         source, target = self.link()
         self.cluster.cores[target].add_collaborators(remote_admin=_Operators())
-        delivery = self.cluster.messages[source].delivery
+        delivery = self.cluster.messages[source].remote_nodes
         for other in delivery.others():
             if other.node == target and other.bit:
                 delivery.pull(other.bit, "-", Target(OPERATE), Message(kinds.PULL), None, lambda reply: None)
@@ -322,7 +322,7 @@ class World:
 
     def cut_off(self) -> None:
         """Break all links of a node."""
-        self.cluster.part(self.link()[0])
+        self.cluster.partition(self.link()[0])
 
     def kill(self, node: int = 0) -> None:
         """Kill a node and restart it."""
@@ -393,18 +393,18 @@ class _Operators:
 
 def _reaches(world: World, node: int, truth: dict[str, set[str]]) -> None:
     """Check that publications from ``node`` reach every subscriber, and that its presence lists are complete."""
-    asker = world.cluster.guest(node, "judge")
+    asker = world.cluster.connect(node, "judge")
     for name in CHANNELS:
         members = set().union(*(found for wanted, found in truth.items() if matches(wanted, name)))
         body = [f"judge{node} {world.cluster.clock.seconds()}", 1]
         seqs = [asker.send(kinds.PUBLISH, name, body), asker.send(kinds.PRESENCE, name)]
         world.pass_time(TICK_S)
-        if not all(any(each.seq == seq for each in asker.got) for seq in seqs):
+        if not all(any(each.seq == seq for each in asker.inbox) for seq in seqs):
             world.check(False, f"{name} from {node}: no answer")
             return
-        reached = asker.answer(seqs[0]).get(kinds.REACHED)
+        reached = asker.reply_to(seqs[0]).get(kinds.REACHED)
         world.check(reached == len(members), f"{name} from {node}: {reached} reached, {len(members)} subscribed")
-        listed = {each["session"] for each in msgspec.json.decode(asker.answer(seqs[1]).body)["members"]}
+        listed = {each["session"] for each in msgspec.json.decode(asker.reply_to(seqs[1]).body)["members"]}
         world.check(listed == truth[name], f"{name} from {node}: {listed} there, {truth[name]} subscribed")
     asker.send(kinds.GOODBYE, "", {"reason": kinds.NORMAL, "name": "normal"}, seq=0)
 

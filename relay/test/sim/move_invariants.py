@@ -109,7 +109,7 @@ class MoveInvariants:
     def dies(self, node: int) -> None:
         """Record the sessions that die with ``node``, and check that it did not stop before they could migrate."""
         sessions = self._cluster.cores[node].hub.sessions
-        self.dead.update(name for name, each in sessions.items() if not isinstance(each.moving, IncomingMigration))
+        self.dead.update(name for name, each in sessions.items() if not isinstance(each.migration, IncomingMigration))
         self.dead.update(_migrations(self._cluster, node).departed)
         for move in list(self._open.values()):
             if move.node == node:
@@ -135,7 +135,7 @@ class MoveInvariants:
         if not _in_flight(move):
             del self._open[arriving]
             first = [each.name for each in move.before or () if _departs(each)]
-            return f"it has overtaken {first}" if first and strict and arriving._whole else ""
+            return f"it has overtaken {first}" if first and strict and arriving._is_completing else ""
         if strict and self._cluster.clock.seconds() - move.since_s > MARKER_TIMEOUT_S:
             return "it waits for a deadline"
         leaving = move.leaving or self._find(move)
@@ -150,7 +150,7 @@ class MoveInvariants:
             return "it is taken for arrived"
         session = arriving._session
         if session is not None and arriving._mark is not None:
-            for _, name in move.migrations.listing:
+            for _, name in move.migrations.member_list_waiters:
                 if name in session.subscriptions and session.subscriptions[name].options.presence:
                     return f"nodes mark the moment before the members of {name} are known"
         return self._marks(move, leaving) if strict else ""
@@ -159,22 +159,25 @@ class MoveInvariants:
         name = move.arriving.name
         for node, core in self._cluster.cores.items():
             for session in core.hub.sessions.values():
-                if isinstance(session.moving, OutgoingMigration) and session.moving.name == name:
-                    move.old, move.leaving = node, session.moving
+                if isinstance(session.migration, OutgoingMigration) and session.migration.name == name:
+                    move.old, move.leaving = node, session.migration
         return move.leaving
 
     def _marks(self, move: Move, leaving: OutgoingMigration) -> str:
         messages, session = self._cluster.messages, leaving.session
         marked = {
             each.node
-            for node, bits in ((move.node, move.arriving._marked), (move.old, leaving._marked))
+            for node, bits in ((move.node, move.arriving._marked_mask), (move.old, leaving._marked_mask))
             for each in messages[node].peers.in_mask(bits)
         }
         for node in sorted(marked - move.marks - {move.old, move.node}):
             if (node, move.arriving.name) not in self._asked:
                 return f"the mark of {node} counts, which was not asked"
             new = messages[node].peers.by_node.get(move.node)
-            if new is None or not messages[node].directory.users(session.realm.name, session.user) & new.interest.bit:
+            if (
+                new is None
+                or not messages[node].directory.nodes_with_user(session.realm.name, session.user) & new.interest.bit
+            ):
                 return f"the mark of {node} counts, which does not know the session's new place"
         move.marks = marked
         return ""
@@ -189,18 +192,18 @@ def at_rest(cluster: SlowCluster) -> list[str]:
         if who not in there
     ]
     for node, core in cluster.cores.items():
-        moves, delivery = _migrations(cluster, node), cluster.messages[node].delivery
+        moves, delivery = _migrations(cluster, node), cluster.messages[node].remote_nodes
         left = {
             "gone": moves.departed,
             "arriving": moves.arriving,
-            "listing": moves.listing,
+            "listing": moves.member_list_waiters,
             "queries": delivery.queries,
             "calls": delivery.calls,
             "claims": delivery.claims,
             "arrivals": not moves.arrivals.when_finished().called,
             "departures": not moves.departures.when_finished().called,
-            "pulls": any(each.calls or each.pending for each in core.hub.sessions.values()),
-            "sessions without a client": core.sessions.detached,
+            "pulls": any(each.outgoing_calls or each.incoming_calls for each in core.hub.sessions.values()),
+            "sessions without a client": core.sessions.detached_count,
         }
         wrong += [f"node {node} still has {what}" for what, some in left.items() if some]
     return wrong

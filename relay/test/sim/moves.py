@@ -32,8 +32,8 @@ from relay.core.sessions.migration.incoming import IncomingMigration
 from relay.test.sim import link_invariants, move_invariants
 from relay.test.sim.seeds import main
 from relay.test.sim.slow_links import SlowCluster
-from relay.test.sim.travellers import Traveller
-from relay.test.support.fixtures.core import Core, Guest
+from relay.test.sim.travellers import ReconnectingClient
+from relay.test.support.fixtures.core import Core, FakeClient
 from relay.wire import kinds
 from relay.wire.message import Message
 
@@ -82,7 +82,7 @@ class Said:
         return f"{self.what} {self.number} of {self.sender.user} at {self.at_s:.3f} s"
 
 
-class Client(Traveller):
+class Client(ReconnectingClient):
     """A client that tracks which messages it should receive, and checks those that arrive."""
 
     def __init__(self, world: World, user: str) -> None:
@@ -102,7 +102,7 @@ class Client(Traveller):
 
     def steady(self, since_s: float) -> bool:
         """Return whether the client has stayed on its node since ``since_s``, and all nodes knew its location."""
-        return self.here and self.absent_s + NEWS_S < since_s
+        return self.is_connected and self.absent_s + NEWS_S < since_s
 
     def come_back(self) -> None:
         """Reconnect, unless the session has died with a node in the meantime."""
@@ -115,7 +115,7 @@ class Client(Traveller):
 
     def take(self) -> None:
         """Check the frames that have arrived, and reply to calls."""
-        world, was_here = self.world, self.here
+        world, was_here = self.world, self.is_connected
         if not was_here:
             self.absent_s = world.now_s
         for message in self.read():
@@ -130,11 +130,11 @@ class Client(Traveller):
                 self._member(message)
             elif message.kind in (kinds.EVENT, kinds.PUSH, kinds.PULL):
                 self._message(message)
-        if self.here and self.away_until_s == math.inf:
+        if self.is_connected and self.away_until_s == math.inf:
             self.away_until_s = world.now_s
-        elif not self.here and self.guest is not None and world.dice.random() < world.restless * IMPATIENCE:
+        elif not self.is_connected and self.client is not None and world.dice.random() < world.restless * IMPATIENCE:
             world.give_up(self)
-        if self.here and not was_here and world.dice.random() < world.restless:
+        if self.is_connected and not was_here and world.dice.random() < world.restless:
             world.move(self)
 
     def _message(self, message: Message) -> None:
@@ -343,28 +343,28 @@ class World:
 
     def move(self, client: Client) -> None:
         """Break the client's connection, sometimes even during the handshake."""
-        if client.here or self.dice.random() < 0.2:
+        if client.is_connected or self.dice.random() < 0.2:
             self.give_up(client)
 
     def give_up(self, client: Client) -> None:
         """Break the client's connection and reconnect, provided that it has a connection and a session."""
-        if client.guest is not None and client.welcome is not None:
+        if client.client is not None and client.welcome is not None:
             client.away_until_s = math.inf
             self.reconnect(client, noticed=self.dice.random() < 0.5)
 
     def reconnect(self, client: Client, *, noticed: bool) -> None:
         """Reconnect the client shortly. Unless ``noticed``, its node sees the old connection close only later."""
         # While both connections appear to be open, the nodes cannot order two hellos sent in quick succession.
-        pauses_s = (0, 0, 0.02, 0.2, 0.9) if noticed or client.here else (0.2, 0.9)
-        client.welcomed = client.here
+        pauses_s = (0, 0, 0.02, 0.2, 0.9) if noticed or client.is_connected else (0.2, 0.9)
+        client.welcomed = client.is_connected
         guest, later = client.drop(), self.cluster.clock.callLater
         later(0 if noticed else self.dice.choice((0.1, 1.0)), self._vanish, guest)
         later(self.dice.choice(pauses_s), client.come_back)
 
-    def _vanish(self, guest: Guest) -> None:
+    def _vanish(self, guest: FakeClient) -> None:
         alive = [core for node, core in self.cluster.cores.items() if node not in self.cluster.down]
         if guest.core in alive:
-            guest.vanish()
+            guest.disconnect()
 
     # --- nodes ----------------------------------------------------------------------------------------------------
 
@@ -393,9 +393,9 @@ class World:
     def kill(self, client: Client) -> None:
         """Kill a node while some client is waiting for its session, preferring one that takes part in a migration."""
         cores = self.cluster.cores
-        if not (self.kills and self.cluster.whole and any(not each.here for each in self.clients)):
+        if not (self.kills and self.cluster.whole and any(not each.is_connected for each in self.clients)):
             return
-        taking = [node for node, core in cores.items() if any(each.moving for each in core.hub.sessions.values())]
+        taking = [node for node, core in cores.items() if any(each.migration for each in core.hub.sessions.values())]
         node = self.dice.choice([*cores, *taking, *taking])
         self.counts["killed"] += 1
         self.killed_s = self.now_s
@@ -404,9 +404,9 @@ class World:
         for each in list(self.clients):
             # The old node hands the session over, so it survives only if a node has a complete copy.
             whole = [core.hub.sessions.get(each.session) for core in cores.values()]
-            if not any(found is not None and not isinstance(found.moving, IncomingMigration) for found in whole):
+            if not any(found is not None and not isinstance(found.migration, IncomingMigration) for found in whole):
                 self._retire(each)
-            elif each.guest is not None and each.guest.core is cores[node]:
+            elif each.client is not None and each.client.core is cores[node]:
                 self.counts["outlived its new node"] += 1
                 each.away_until_s = math.inf
                 self.reconnect(each, noticed=True)
@@ -417,7 +417,7 @@ class World:
     def _retire(self, client: Client) -> None:
         client.retired = True
         self.clients.remove(client)
-        if client.guest is not None:
+        if client.client is not None:
             self._vanish(client.drop())
 
 
@@ -447,7 +447,7 @@ def judge(world: World) -> None:
     """Check what must hold once the cluster is idle."""
     check, cluster = world.check, world.cluster
     for client in world.clients:
-        check(client.here, f"{client.user} has {'lost its session' if client.lost else 'no welcome'}")
+        check(client.is_connected, f"{client.user} has {'lost its session' if client.lost else 'no welcome'}")
         check(not client.open, f"{client.user} waits for {list(client.open.values())}")
         for name, seen in client.watched.items():
             there = {each.session for each in world.clients if name in each.sure}

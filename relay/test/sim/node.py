@@ -22,7 +22,7 @@ from relay.cluster.kv.machine import KeyValueMachine
 from relay.cluster.multiraft.group import RaftGroup
 from relay.cluster.multiraft.interfaces import RaftStores
 from relay.cluster.multiraft.manager import MultiRaft
-from relay.cluster.multiraft.startup import mark_log, prepare
+from relay.cluster.multiraft.startup import mark_log, prepare_log
 from relay.errors import ConfigError
 from relay.interfaces import IStateMachine
 from relay.store.snapshots import SnapshotStore
@@ -166,10 +166,10 @@ class Node:
             log.open()
             snapshots.open()
             stores = RaftStores(log, snapshots, GroupWrite, Background(self.later))
-            self._write(log, mark_log(stores, self.number, self.identity.number, used=self.identity.used))
+            self._write(log, mark_log(stores, self.number, self.identity.incarnation_number, used=self.identity.used))
             self.identity.mark_used()
             for number in world.group_numbers:
-                self._write(log, prepare(stores, number, self.founders))
+                self._write(log, prepare_log(stores, number, self.founders))
             groups = self._groups(stores)
             world.invariants.started(self, log)
             self.log = log

@@ -39,10 +39,10 @@ from relay.core.channels.replicated_last_values import ReplicatedLastValues
 from relay.errors import Unavailable
 from relay.node.cluster.shared_tables import SharedTableSync
 from relay.test.sim.seeds import main
-from relay.test.sim.travellers import Traveller
+from relay.test.sim.travellers import ReconnectingClient
 from relay.test.support.clusters.slot_cluster import COMMAND_BYTES_MAX
 from relay.test.support.clusters.whole_cluster import WholeCluster
-from relay.test.support.fixtures.core import Guest
+from relay.test.support.fixtures.core import FakeClient
 from relay.wire import kinds
 from relay.wire.handshake import Goodbye, Resume, read
 from relay.wire.message import Message
@@ -64,7 +64,7 @@ CONFIG: Final = Config(
 )
 
 
-class Client(Traveller):
+class Client(ReconnectingClient):
     """Subscribes to every channel and checks what arrives. It starts again if it loses its session."""
 
     def __init__(self, world: World, user: str) -> None:
@@ -87,9 +87,9 @@ class Client(Traveller):
         guest = self.drop()
         guest.peer.abandoned = True
         if guest.peer.pauses:  # a node notices the close only when it reads again
-            self.world.cluster.messages.clock.callLater(6, guest.vanish)
+            self.world.cluster.messages.clock.callLater(6, guest.disconnect)
         else:
-            guest.vanish()
+            guest.disconnect()
         self.connect()
 
     def take(self) -> None:
@@ -97,7 +97,9 @@ class Client(Traveller):
         for message in self.read():
             if message.kind == kinds.GOODBYE:
                 goodbye = read(message, Goodbye)
-                self.world.check(goodbye.reconnect or not self.here, f"{self.user} is sent away: {goodbye.text}")
+                self.world.check(
+                    goodbye.reconnect or not self.is_connected, f"{self.user} is sent away: {goodbye.text}"
+                )
                 self.reconnect()
             elif message.kind == kinds.EVENT:
                 self._event(message)
@@ -152,9 +154,9 @@ class World:
         values = SlotLastValues(member.slots, COMMAND_BYTES_MAX)
         core.router.last_values.load(values, COMMAND_BYTES_MAX)
         replicated = ReplicatedLastValues(core.hub, core.router.last_values)
-        values.begin(replicated.learn, replicated.found, lambda: None)
-        replicated.reconcile(partial(values.reread, replicated.learn))
-        self.revocations[node] = Revocations(Path(self.directory), core.hub.wall, maybeDeferred, writes=False)
+        values.start_reporting(replicated.apply_committed, replicated.merge_stored, lambda: None)
+        replicated.reconcile(partial(values.reread, replicated.apply_committed))
+        self.revocations[node] = Revocations(Path(self.directory), core.hub.unix_time, maybeDeferred, writes=False)
         sync = SharedTableSync(core.hub, core.sessions, self.revocations[node])
         self.shared[node] = ReplicatedTables(core.clock, sync.tables)
         self.shared[node].start(member.keys)
@@ -192,8 +194,8 @@ class World:
                     self.clients[at] = self._replace(client)
 
     def _replace(self, client: Client) -> Client:
-        if client.guest is not None:
-            client.drop().vanish()
+        if client.client is not None:
+            client.drop().disconnect()
         self.number += 1
         return Client(self, f"u{CLIENTS + self.number}")
 
@@ -233,20 +235,20 @@ class World:
     def leave(self) -> None:
         """Replace a client with a new one."""
         client = self.dice.choice(self.clients)
-        if client.here and client.guest is not None and client.guest.peer.closed is None:
-            client.guest.send(kinds.GOODBYE, "", {"reason": kinds.NORMAL}, seq=0)
+        if client.is_connected and client.client is not None and client.client.peer.closed is None:
+            client.client.send(kinds.GOODBYE, "", {"reason": kinds.NORMAL}, seq=0)
             self.clients[self.clients.index(client)] = self._replace(client)
 
     def stale_hello(self) -> None:
         """Let a node read a hello whose connection the client closed long ago."""
         client = self.dice.choice(self.clients)
-        if client.here and client.welcome is not None:
+        if client.is_connected and client.welcome is not None:
             resume = Resume(client.welcome.session, client.welcome.secret, 0)
-            guest = Guest(self.cluster.cores[self.dice.choice(NODES)])
+            guest = FakeClient(self.cluster.cores[self.dice.choice(NODES)])
             guest.peer.abandoned = True
             hello = {"user": client.user, "device": "phone", "features": ["resume"], "resume": resume}
             guest.send(kinds.HELLO, "", hello, seq=0)
-            self.cluster.messages.clock.callLater(1, guest.vanish)
+            self.cluster.messages.clock.callLater(1, guest.disconnect)
 
     # --- faults -----------------------------------------------------------------------------------------------------
 
@@ -265,7 +267,7 @@ class World:
 
     def isolate(self) -> None:
         """Break all links of a node, losing what is in flight."""
-        self.cluster.part(self.dice.choice(NODES))
+        self.cluster.partition(self.dice.choice(NODES))
 
     def transfer(self) -> None:
         """Hand over the leadership of a node's groups."""
@@ -295,10 +297,10 @@ class World:
         cores = self.cluster.cores.values()
         sessions = {each.session for each in self.clients}
         for name in HISTORIES:
-            publisher = self.cluster.messages.guest(self.dice.choice(NODES))
+            publisher = self.cluster.messages.connect(self.dice.choice(NODES))
             seq = publisher.send(kinds.PUBLISH, name, b"0")
             self.pass_time(1.0)
-            last = publisher.answer(seq).get(kinds.EPOCH), publisher.answer(seq).get(kinds.OFFSET)
+            last = publisher.reply_to(seq).get(kinds.EPOCH), publisher.reply_to(seq).get(kinds.OFFSET)
             for client in self.clients:
                 at = client.positions.get(name)
                 self.check(at == last, f"{client.user} is at {at} instead of {last} in {name}")

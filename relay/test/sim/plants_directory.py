@@ -10,8 +10,8 @@ PLANTS = (
     (
         "journal-skips-one",
         "cluster.routing.interest",
-        "start = version - self.oldest\n",
-        "start = version - self.oldest + (version % 16 == 0)\n",
+        "start = version - self.oldest_version\n",
+        "start = version - self.oldest_version + (version % 16 == 0)\n",
     ),
     (
         "nothing-new-not-told",
@@ -54,13 +54,13 @@ PLANTS = (
     (
         "claims-not-repeated",
         "cluster.routing.exchange",
-        "for realm, user, device in self.delivery.claims:",
+        "for realm, user, device in self.remote_nodes.claims:",
         "for realm, user, device in ():",
     ),
     (
         "push-to-one-place",
         "cluster.routing.outbound",
-        "            node_mask = self._directory.sessions.get(target.name) & self._peers.usable\n",
+        "            node_mask = self._directory.migrated_sessions.get(target.name) & self._peers.usable_mask\n",
         "            node_mask = self.find(realm, target)\n",
     ),
     (

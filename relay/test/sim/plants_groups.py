@@ -218,7 +218,7 @@ PLANTS = (
     (
         "sending-is-never-given-up",
         "multiraft.snapshots.manager",
-        "        if self.sending.busy:\n",
+        "        if self.sender.busy:\n",
         "        if False:\n",
     ),
     (
@@ -240,7 +240,7 @@ PLANTS = (
         # A partitioned leader rejoins and is sent a snapshot, while it has proposals with unknown outcomes.
         "proposals-survive-a-snapshot",
         "multiraft.applier",
-        "        self._proposals.skipped(snapshot.index)\n",
+        "        self._proposals.snapshot_restored(snapshot.index)\n",
         "",
     ),
     (
@@ -451,8 +451,8 @@ PLANTS = (
     (
         "snapshot-restores-up-to-the-log",
         "multiraft.applier",
-        "        self._proposals.skipped(snapshot.index)\n",
-        "        self._proposals.skipped(self._raw.raft.log.applied)\n",
+        "        self._proposals.snapshot_restored(snapshot.index)\n",
+        "        self._proposals.snapshot_restored(self._raw.raft.log.applied)\n",
     ),
     (
         "snapshot-without-those-who-learn",

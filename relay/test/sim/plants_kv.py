@@ -5,24 +5,24 @@ PLANTS = (
         "dedup-late-in-snapshot",
         "kv.snapshot",
         "    sessions = [\n"
-        "        _Session(session.id, session.used, session.floor, sorted(session.results.items()))\n"
+        "        _Session(session.id, session.last_used_index, session.acknowledged_seq, sorted(session.results.items()))\n"
         "        for session in state.sessions.all()\n"
         "    ]\n",
         "    sessions = (\n"
-        "        _Session(session.id, session.used, session.floor, sorted(session.results.items()))\n"
+        "        _Session(session.id, session.last_used_index, session.acknowledged_seq, sorted(session.results.items()))\n"
         "        for session in state.sessions.all()\n"
         "    )\n",
     ),
     (
         "session-use-is-not-kept",
         "kv.sessions",
-        "            session.used = index\n",
+        "            session.last_used_index = index\n",
         "",
     ),
     (
         "session-order-after-restore",
         "kv.sessions",
-        "key=lambda session: (session.used, session.id)",
+        "key=lambda session: (session.last_used_index, session.id)",
         "key=lambda session: session.id",
     ),
     (

@@ -1,7 +1,12 @@
 """Mutants of the links between nodes, as ``(name, module, old, new)``."""
 
 PLANTS = (
-    ("heard-of-any-link", "cluster.routing.peers", "if not peer.up or ack.link != peer.link:", "if not peer.up:"),
+    (
+        "heard-of-any-link",
+        "cluster.routing.peers",
+        "if not peer.is_linked or ack.link != peer.link_number:",
+        "if not peer.is_linked:",
+    ),
     (
         "new-life-not-forgotten",
         "cluster.routing.peers",
@@ -29,7 +34,7 @@ PLANTS = (
     (
         "changes-of-given-up-taken",
         "cluster.routing.peers",
-        "if not (reset or interest.version or interest.syncing):",
+        "if not (reset or interest.version or interest.is_syncing):",
         "if False:",
     ),
     (
@@ -65,7 +70,7 @@ PLANTS = (
     (
         "loss-ends-all-questions",
         "cluster.routing.queries",
-        "        self.waiting &= ~node\n        self.unsure += 1\n        return not self.waiting",
+        "        self.waiting_mask &= ~node\n        self.unsure += 1\n        return not self.waiting_mask",
         "        self.unanswered += 1\n        return True",
     ),
 )

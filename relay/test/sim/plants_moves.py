@@ -7,7 +7,12 @@ PLANTS = (
         "session.received = final_state.received",
         "session.received = 0",
     ),
-    ("not-awaited-here", "core.sessions.migration.incoming", "        session.awaited = initial_state.awaited\n", ""),
+    (
+        "not-awaited-here",
+        "core.sessions.migration.incoming",
+        "        session.is_reconnect_expected = initial_state.awaited\n",
+        "",
+    ),
     (
         "arrival-never-over",
         "core.sessions.migration.incoming",
@@ -36,20 +41,20 @@ PLANTS = (
     (
         "any-mark-is-arrival",
         "core.sessions.migration.outgoing",
-        "elif self.departed and node & self._node and not self.arrived:",
+        "elif self.departed and node & self._new_node_mask and not self.arrived:",
         "elif self.departed and not self.arrived:",
     ),
     (
         "own-calls-not-waited-for",
         "core.sessions.migration.outgoing",
-        "return bool(session.calls or session.pending)",
-        "return bool(session.pending)",
+        "return bool(session.outgoing_calls or session.incoming_calls)",
+        "return bool(session.incoming_calls)",
     ),
     ("marks-of-any-move", "core.sessions.migration.manager", "and moving.name == target.move:", ":"),
     (
         "taken-while-it-moves",
         "core.sessions.migration.manager",
-        "        if session.moving is not None:\n"
+        "        if session.migration is not None:\n"
         '            raise errors.Unavailable("the session is already migrating")\n',
         "",
     ),
@@ -59,12 +64,12 @@ PLANTS = (
         "        by_name.pop(leaving.name, None)\n",
         "        by_name.clear()\n",
     ),
-    ("earlier-hello-wins-here", "core.sessions.migration.lookup", " or resumes.overtaken(session, waited_s):", ":"),
+    ("earlier-hello-wins-here", "core.sessions.migration.lookup", " or resumes.is_overtaken(session, waited_s):", ":"),
     (
         "hello-as-old-as-welcome",
         "core.sessions.migration.lookup",
-        "resumes.note(session, waited_s)",
-        "resumes.note(session)",
+        "resumes.record_resume(session, waited_s)",
+        "resumes.record_resume(session)",
     ),
     ("stops-before-arrival", "core.sessions.migration.handover", "move.busy or not move.arrived for", "move.busy for"),
     (
@@ -95,13 +100,13 @@ PLANTS = (
     (
         "calls-of-a-lost-origin-stay",
         "core.sessions.migration.pending_calls",
-        "        if self.lost:\n            self.forget()\n",
+        "        if self.lost:\n            self.fail_forwarded_calls()\n",
         "",
     ),
     (
         "lost-nodes-are-no-difference",
         "core.sessions.migration.outgoing",
-        "presence.seen(migrations, session, self._missed),",
+        "presence.seen_members(migrations, session, self._missed),",
         "{},",
     ),
     (

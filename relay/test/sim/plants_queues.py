@@ -16,7 +16,7 @@ PLANTS = (
     (
         "forgotten-requests-wait",
         "core.queues.cluster.requests",
-        "if pending.consuming is consuming and not pending.request.anew:",
+        "if pending.consumer is consuming and not pending.request.anew:",
         "if False:",
     ),
     (
@@ -28,7 +28,7 @@ PLANTS = (
     (
         "leaderless-consumer-gives-up",
         "core.queues.cluster.proxy",
-        "            self._hub.wheel.after(LEADER_POLL_S, self.schedule_check)  # retry until the queue has a leader\n",
+        "            self._hub.wheel.call_later(LEADER_POLL_S, self.schedule_check)  # retry until the queue has a leader\n",
         "",
     ),
     (
@@ -46,7 +46,7 @@ PLANTS = (
     (
         "stand-ins-of-the-dead-stay",
         "core.queues.cluster.leader",
-        "                proxy.ending = self._hub.wheel.after(PROXY_GRACE_S, end)\n",
+        "                proxy.end_timer = self._hub.wheel.call_later(PROXY_GRACE_S, end)\n",
         "",
     ),
     (

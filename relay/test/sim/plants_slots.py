@@ -4,8 +4,8 @@ PLANTS = (
     (
         "behind-a-gap-is-done",
         "cluster.slots.proposer",
-        "        if entry.taken:\n",
-        "        if entry.taken or command.number in self._sent:\n",
+        "        if entry.was_executed:\n",
+        "        if entry.was_executed or command.number in self._sent:\n",
     ),
     (
         "gap-not-proposed-again",

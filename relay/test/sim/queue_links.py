@@ -134,7 +134,7 @@ class LinkedCluster(Cluster):
             self.nodes[before].leadership.hand_over(lambda realm, name: True)
             self._flush()
         for each in self.living:
-            self.nodes[each].leadership.look()
+            self.nodes[each].leadership.check_leaders()
 
     def open(self) -> None:
         """Let the elected node take over the queues, as it does once it has caught up."""
@@ -142,7 +142,7 @@ class LinkedCluster(Cluster):
         if node in self.living:
             self.believed, self.leader = {}, node
             self.store.states(partial(take_over, self.nodes[node]))
-            self.nodes[node].leadership.look()
+            self.nodes[node].leadership.check_leaders()
 
     def write(self, node: int, write: Callable[[], object]) -> None:
         """Run a store write in order, after ``write_s``."""

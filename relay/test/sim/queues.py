@@ -32,7 +32,7 @@ import attrs
 from relay.config.queues import QueueRule
 from relay.test.sim.queue_links import DELAYS_S, LinkedCluster
 from relay.test.sim.seeds import main
-from relay.test.support.fixtures.core import Guest
+from relay.test.support.fixtures.core import FakeClient
 from relay.wire import kinds
 from relay.wire.message import Message
 
@@ -79,7 +79,7 @@ class Client:
         held: The messages that it has received but not settled, with their delivery times.
     """
 
-    def __init__(self, node: int, guest: Guest) -> None:
+    def __init__(self, node: int, guest: FakeClient) -> None:
         self.node = node
         self.guest = guest
         self.credits: dict[str, int] = {}
@@ -151,7 +151,7 @@ class World:
                 self.take(client)
         for node in cluster.living:
             joins = Counter(
-                each.consuming for each in cluster.nodes[node].clients.requests._pending.values() if each.request.anew
+                each.consumer for each in cluster.nodes[node].clients.requests._pending.values() if each.request.anew
             )
             self.check(max(joins.values(), default=0) < 2, f"node {node} asks twice at once for one consumer")
 
@@ -163,7 +163,7 @@ class World:
 
     def take(self, client: Client) -> None:
         """Handle the frames that a client has received."""
-        for message in client.guest.take() if client.guest.got else ():
+        for message in client.guest.receive() if client.guest.inbox else ():
             if message.kind == kinds.PUSH:
                 self._delivered(client, message)
             elif message.kind == kinds.PING:
@@ -222,7 +222,7 @@ class World:
     def come(self, share: float = 0.6) -> None:
         """Add a client on a running node. It consumes from each queue with probability ``share``."""
         node = self.dice.choice(self.cluster.living)
-        client = Client(node, self.cluster.nodes[node].core.guest(f"u{self.counts['come']}"))
+        client = Client(node, self.cluster.nodes[node].core.connect(f"u{self.counts['come']}"))
         self.clients.append(client)
         for queue in QUEUES:
             if self.dice.random() < share:
@@ -259,7 +259,7 @@ class World:
         if self.clients:
             client = self.dice.choice([each for each in self.clients if each.open] or self.clients)
             self.clients.remove(client)
-            client.guest.vanish()
+            client.guest.disconnect()
 
     # --- faults -----------------------------------------------------------------------------------------------------
 

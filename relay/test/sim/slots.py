@@ -134,7 +134,7 @@ class World:
     def read(self) -> None:
         """Let a random node catch up, and check that it has a channel's last acknowledged offset."""
         node, channel = self.dice.choice([*self.cluster.nodes]), self.dice.choice(CHANNELS)
-        if not self.cluster.nodes[node].slots.table:
+        if not self.cluster.nodes[node].slots.group_numbers:
             return  # The node has not received the table of Raft groups yet.
         slot, least = self.cluster.slot(node, channel), self.last[channel]
 
@@ -143,7 +143,7 @@ class World:
 
         def caught_up(error: RelayError | None) -> None:
             if error is None:
-                slot.view.history.read(HistoryQuery("r", channel, 0, limit=0), found)
+                slot.store.history.read(HistoryQuery("r", channel, 0, limit=0), found)
 
         slot.catch_up(caught_up)
 

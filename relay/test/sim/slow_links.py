@@ -11,7 +11,7 @@ from collections.abc import Callable
 from random import Random
 from typing import Final
 
-from relay.cluster.routing.peers import ALIVE
+from relay.cluster.routing.peers import HEARTBEAT_FRAME
 from relay.config import Config
 from relay.test.sim.clock import QuickClock
 from relay.test.sim.link_invariants import LinkInvariants
@@ -57,7 +57,7 @@ class SlowTransport(MemoryTransport):
             due_s.popleft()
             frame = self.links[node].pop(0)
             cluster.transports[node].receiver.received(self.node, frame)
-            if frame != ALIVE:
+            if frame != HEARTBEAT_FRAME:
                 cluster.links.received(node, self.node)
                 cluster.moves.look()
 
@@ -115,14 +115,14 @@ class SlowCluster(MessageCluster):
     @property
     def whole(self) -> bool:
         """Whether all nodes are running and have finished their start-up synchronization."""
-        met = all(each.delivery.meeting.over for each in self.messages.values())
+        met = all(each.remote_nodes.meeting.over for each in self.messages.values())
         return met and len(self.running) == len(self.cores)
 
     def begin(self, node: int) -> None:
         """Start a new incarnation of ``node``, with no links and a random clock offset."""
         super().begin(node)
         self.moves.begins(node)
-        self.cores[node].ahead = self.dice.choice(AHEAD_S)
+        self.cores[node].wall_offset_s = self.dice.choice(AHEAD_S)
 
     def transport(self, node: int) -> MemoryTransport:
         """Create a node's ``SlowTransport``."""
@@ -175,7 +175,7 @@ class SlowCluster(MessageCluster):
         self.begin(node)
         self.down.remove(node)
         others = [each for each in self.cores if each != node]
-        meeting = self.messages[node].delivery.meeting
+        meeting = self.messages[node].remote_nodes.meeting
         meeting.begin(lambda: others, MEETING_S)
         meeting.after(lambda: self.moves.serves(node))
         for other in others:

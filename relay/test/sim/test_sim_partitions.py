@@ -36,11 +36,11 @@ class ConvergenceTests(SynchronousTestCase):
         world = World(1)
         self.addCleanup(shutil.rmtree, world.directory)
         self.addCleanup(world.cluster.close)
-        ann = world.cluster.messages.guest(3)
+        ann = world.cluster.messages.connect(3)
         ann.send(kinds.PUBLISH, "state", b"agreed", flags=kinds.RETAINED)
         world.pass_time(0.5)
 
-        world.cluster.part(3)
+        world.cluster.partition(3)
         world.pass_time(8.0)
         for name in ("state", "new"):
             ann.send(kinds.PUBLISH, name, b"rejected", flags=kinds.RETAINED)

@@ -5,13 +5,13 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from typing import Any
 
-from relay.test.support.fixtures.core import Core, Guest
+from relay.test.support.fixtures.core import Core, FakeClient
 from relay.wire import kinds
 from relay.wire.handshake import Resume, Welcome, read
 from relay.wire.message import Message
 
 
-class Traveller:
+class ReconnectingClient:
     """A client that reconnects to whichever node ``core()`` returns, and resumes its session there.
 
     Attributes:
@@ -24,9 +24,9 @@ class Traveller:
         self.welcome: Welcome | None = None
         self.lost = False
         self.resumed = 0
-        self.here = False
+        self.is_connected = False
         """Whether the current connection works and has completed its handshake."""
-        self.guest: Guest | None = None
+        self.client: FakeClient | None = None
         self.cores: list[Core] = []
         """The nodes that it has connected to, in order."""
         self._core = core
@@ -44,23 +44,23 @@ class Traveller:
         if self.welcome is not None:
             hello["resume"] = Resume(self.welcome.session, self.welcome.secret, self._received)
         self.cores.append(self._core())
-        self.guest = Guest(self.cores[-1])
-        self.guest.send(kinds.HELLO, "", hello, seq=0)
+        self.client = FakeClient(self.cores[-1])
+        self.client.send(kinds.HELLO, "", hello, seq=0)
 
-    def drop(self) -> Guest:
+    def drop(self) -> FakeClient:
         """Break the connection without notifying the node, and return it. The frames in flight are lost."""
-        guest = self.guest
+        guest = self.client
         assert guest is not None
         guest.peer.broken = True
-        self.guest = None
-        self.here = False
+        self.client = None
+        self.is_connected = False
         return guest
 
     def send(self, kind: int, name: str = "", body: object = None, **more: Any) -> None:
         """Send a session frame now, or after resuming if the client is disconnected."""
         self._sent.append((kind, name, body, {"seq": 0, **more}))
-        if self.here and self.guest is not None and self.guest.peer.closed is None:
-            self.guest.send(kind, name, body, **self._sent[-1][3])
+        if self.is_connected and self.client is not None and self.client.peer.closed is None:
+            self.client.send(kind, name, body, **self._sent[-1][3])
 
     def ask(self, kind: int, name: str = "", body: object = None, **more: Any) -> int:
         """Send a request, and return its sequence number."""
@@ -70,9 +70,9 @@ class Traveller:
 
     def read(self) -> Iterator[Message]:
         """Yield the session frames and any goodbye that have arrived. Welcomes and pings are handled here."""
-        guest = self.guest
-        while guest is not None and guest is self.guest and guest.got and not self.lost:
-            message = guest.got.pop(0)
+        guest = self.client
+        while guest is not None and guest is self.client and guest.inbox and not self.lost:
+            message = guest.inbox.pop(0)
             if message.kind >= kinds.SESSION_KIND_MIN:
                 self._received += 1
             else:
@@ -85,14 +85,14 @@ class Traveller:
             else:
                 yield message
 
-    def _handle_welcome(self, guest: Guest, welcome: Welcome) -> None:
+    def _handle_welcome(self, guest: FakeClient, welcome: Welcome) -> None:
         if self.welcome is not None and not welcome.resumed:
             self.lost = True
             return
 
         self.resumed += welcome.resumed
         self.welcome = self.welcome or welcome
-        self.here = True
+        self.is_connected = True
         for kind, name, body, more in self._sent[welcome.received :]:
             if guest.peer.closed is None:
                 guest.send(kind, name, body, **more)

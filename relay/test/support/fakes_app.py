@@ -90,7 +90,7 @@ class FakeSession:
 
 
 @implementer(IResponder)
-class FakeAnswer:
+class FakeResponder:
     """Records a call's replies as ``(body, codec, more)``, or its error."""
 
     def __init__(self) -> None:
@@ -125,9 +125,9 @@ class FakeNode:
     def __init__(self) -> None:
         self.pushed: list[tuple[Any, Message]] = []
         self.pulled: list[tuple[Any, Message, float | None, Deferred[Message]]] = []
-        self.taken_back: list[Any] = []
+        self.cancelled_calls: list[Any] = []
         self.published: list[tuple[str, Message]] = []
-        self.told: list[tuple[str, str, str, Message]] = []
+        self.pushed_to_users: list[tuple[str, str, str, Message]] = []
         self.bound: list[tuple[Any, str]] = []
         self.operated: list[tuple[str, dict[str, Any], str]] = []
         self.members: dict[Any, tuple[str, str]] = {}
@@ -137,14 +137,14 @@ class FakeNode:
         self.pushed.append((session, message))
 
     def call_session(self, session: Any, message: Message, deadline_s: float | None) -> Deferred[Message]:
-        waiting: Deferred[Message] = Deferred(self.taken_back.append)
+        waiting: Deferred[Message] = Deferred(self.cancelled_calls.append)
         self.pulled.append((session, message, deadline_s, waiting))
         return waiting
 
     pull_session = call_session
 
     def push_user(self, realm: str, user: str, device: str, message: Message) -> tuple[int, int]:
-        self.told.append((realm, user, device, message))
+        self.pushed_to_users.append((realm, user, device, message))
         return 2, 1
 
     def publish(self, realm: str, message: Message) -> Any:

@@ -9,7 +9,7 @@ from zope.interface import implementer
 from relay.errors import RelayError
 from relay.interfaces import IRunHistory
 from relay.interfaces.records import HistoryAppend, HistoryQuery, HistoryResult, Publication
-from relay.store.idempotency import is_known
+from relay.store.idempotency import resolve_duplicate
 
 
 class Log:
@@ -137,7 +137,7 @@ class FakeHistory:
         if earlier is not None:
             offset, key_until_ms, digest = earlier
             if key_until_ms > self.now_ms():
-                append.offset = is_known(append, (offset, digest))
+                append.offset = resolve_duplicate(append, (offset, digest))
                 return
 
         log.last += 1

@@ -40,7 +40,7 @@ def broken(recorded: dict[str, str], now: dict[str, str]) -> list[str]:
 
 def main() -> None:
     """Write the schema and the record, unless a recorded entry has changed."""
-    file = schema.file()
+    file = schema.build_proto_file()
     now = dict(declared(file))
     recorded = json.loads(RECORD.read_text()) if RECORD.exists() else {}
     if wrong := broken(recorded, now):

@@ -24,7 +24,7 @@ from relay.cluster.raft.errors import BadConfChange, RaftInvariantError
 from relay.cluster.raft.quorum import committed_index, joint_committed_index, joint_vote_result, vote_result
 from relay.test.support.clusters import raft_interaction
 from relay.test.support.clusters.raft_datadriven import Argument, Directive, ScenarioError, parse_scenario
-from relay.test.support.clusters.raft_harness import Bench
+from relay.test.support.clusters.raft_harness import RaftHarness
 from relay.test.support.clusters.raft_text import (
     VOTE_NAMES,
     describe_acknowledged,
@@ -121,7 +121,7 @@ _RUNNERS: dict[str, Callable[[], Runner]] = {
 
 def interaction_runner() -> Runner:
     """Return a runner for interaction scenarios, which starts without any nodes."""
-    bench = Bench()
+    bench = RaftHarness()
     return lambda directive: raft_interaction.run(bench, directive)
 
 

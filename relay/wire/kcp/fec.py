@@ -66,12 +66,12 @@ def is_fec(payload: bytes) -> bool:
 class FecEncoder:
     """Adds an FEC header to each payload, and emits m parity packets after every k payloads."""
 
-    __slots__ = ("_code", "_last_packet_at", "_next", "_number_limit", "_shards")
+    __slots__ = ("_code", "_last_packet_at", "_next_number", "_number_limit", "_shards")
 
     def __init__(self, data: int, parity: int) -> None:
         self._code = ReedSolomon(data, parity)
         self._number_limit = NUMBER_MAX // (data + parity) * (data + parity)
-        self._next = 0
+        self._next_number = 0
         self._shards: list[bytes] = []
         self._last_packet_at = 0
 
@@ -79,7 +79,7 @@ class FecEncoder:
         """Return the packets to send for ``payload``."""
         code = self._code
         shards = self._shards
-        number = self._next
+        number = self._next_number
         packet = _HEADER.pack(number, DATA, len(payload) + _SIZE_BYTES) + payload
         if shards and now - self._last_packet_at > GAP_MS_MAX:
             shards[0] = b""  # An empty first shard means that this group gets no parity.
@@ -95,7 +95,7 @@ class FecEncoder:
                     packets.append(header + parity)
             number += code.parity
             self._shards = []
-        self._next = number if number < self._number_limit else 0
+        self._next_number = number if number < self._number_limit else 0
         return packets
 
 

@@ -105,7 +105,7 @@ class SnapshotBuilder:
         """The index of this node's newest snapshot, or 0 if it has none."""
         return self.available.index if self.available is not None else 0
 
-    def offer(self, snapshot: Snapshot) -> bool:
+    def record_snapshot(self, snapshot: Snapshot) -> bool:
         """Record a complete snapshot as the newest. Return False if a later one already exists."""
         if snapshot.index < self.newest_index:
             return False
@@ -155,7 +155,7 @@ class SnapshotBuilder:
         replica = self._replica
         peers = replica.raw.raft.peers if replica.can_append() else ()
         return any(
-            progress.match < self.newest_index and self._host.outbound.linked_to(node) for node, progress in peers
+            progress.match < self.newest_index and self._host.outbound.is_linked_to(node) for node, progress in peers
         )
 
     def take(self, done: Done | None = None) -> None:
@@ -173,7 +173,7 @@ class SnapshotBuilder:
             self._finish(index, None)
             return
 
-        replica.applier.bytes_since = self._grown_bytes = 0
+        replica.applier.bytes_since_snapshot = self._grown_bytes = 0
         term = raft.log.term(index)
         state = raft.configuration.conf_state()
         file_machine = self._file_machine
@@ -234,7 +234,7 @@ class SnapshotBuilder:
 
             info, oldest = result
             snapshot = info.as_raft()
-            if not self.offer(snapshot):
+            if not self.record_snapshot(snapshot):
                 self._finish(self.newest_index, None)  # the leader sent a later one meanwhile
                 return
             write = self._stores.write(number, snapshot=snapshot, compact=oldest)
@@ -255,7 +255,7 @@ class SnapshotBuilder:
         self._waiters = None
         reported_error: RelayError | None = None
         if error is not None:
-            self._host.counters.snapshots_untaken += 1
+            self._host.counters.snapshot_take_failures += 1
             self._host.warn(
                 "group {group}: taking a snapshot failed: {error}", group=self._replica.number, error=str(error)
             )

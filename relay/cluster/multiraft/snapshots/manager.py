@@ -14,27 +14,27 @@ from relay.util.node_ids import NodeId
 class GroupSnapshots:
     """Holds the objects that take, send and receive one group's snapshots, and that rebuild a damaged replica."""
 
-    __slots__ = ("builder", "rebuilding", "receiving", "sending")
+    __slots__ = ("builder", "rebuilder", "receiver", "sender")
 
     def __init__(
         self, replica: Replica, host: SnapshotHost, storage: ReplicaStorage, available: Snapshot | None
     ) -> None:
         self.builder = SnapshotBuilder(replica, host, available)
-        self.sending = SnapshotSender(replica, host)
-        self.receiving = SnapshotReceiver(replica, host, self.builder.offer)
-        self.rebuilding = Rebuilder(replica, host, self.sending, self.receiving)
+        self.sender = SnapshotSender(replica, host)
+        self.receiver = SnapshotReceiver(replica, host, self.builder.record_snapshot)
+        self.rebuilder = Rebuilder(replica, host, self.sender, self.receiver)
         storage.snapshot_source = self.builder.newest_for_sending
-        replica.on_snapshot_needed = self.sending.send
+        replica.on_snapshot_needed = self.sender.send
         replica.on_log_grown = self.builder.log_grown
 
     def unlinked(self, node: NodeId) -> None:
         """Abort the transfers to and from ``node``, whose link was lost."""
-        self.sending.unlinked(node)
-        self.receiving.unlinked(node)
+        self.sender.unlinked(node)
+        self.receiver.unlinked(node)
 
     def tick(self) -> None:
         """Abort stalled transfers."""
-        if self.sending.busy:
-            self.sending.tick()
-        if self.receiving.busy:
-            self.receiving.tick()
+        if self.sender.busy:
+            self.sender.tick()
+        if self.receiver.busy:
+            self.receiver.tick()

@@ -49,7 +49,7 @@ class Rebuilder:
 
         raft = replica.raw.raft
         voters = [node for node in sorted(raft.configuration.incoming) if node != host.node]
-        voters = [node for node in voters if host.outbound.linked_to(node)]
+        voters = [node for node in voters if host.outbound.is_linked_to(node)]
         if not voters or self._receiver.busy:
             return
 
@@ -67,7 +67,7 @@ class Rebuilder:
                 index = raft.log.last_index + 1
             host.outbound.send_rebuild(node, RebuildRequest(replica.number, index, replica.forked))
 
-    def requested(self, node: NodeId, request: RebuildRequest) -> None:
+    def request_received(self, node: NodeId, request: RebuildRequest) -> None:
         """Send ``node`` a copy of the state, if this replica is healthy and has applied enough of the log.
 
         Otherwise no response is sent, and ``node`` will repeat its request.

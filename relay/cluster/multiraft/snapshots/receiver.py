@@ -145,7 +145,7 @@ class SnapshotReceiver:
                     writer.commit()
                 return [reference]
             transfer.writer.commit()
-            identity = stores.find(number, snapshot.index, snapshot.term)
+            identity = stores.find_snapshot(number, snapshot.index, snapshot.term)
             return list(_read_chunks(stores.snapshots, identity))
 
         def stored(chunks: Any, error: BaseException | None) -> None:
@@ -187,7 +187,7 @@ class SnapshotReceiver:
         self._abort(transfer)
 
     def _abort(self, transfer: _IncomingTransfer) -> None:
-        self._host.counters.snapshots_unreceived += 1
+        self._host.counters.snapshot_receive_failures += 1
         self._stop_receiving(transfer)
 
     def _stop_receiving(self, transfer: _IncomingTransfer) -> None:

@@ -95,7 +95,9 @@ class SnapshotSender:
 
         file_machine = self._replica.file_machine
         if file_machine is None:
-            stores.background(lambda: stores.snapshots.read(stores.find(number, snapshot.index, snapshot.term)), opened)
+            stores.background(
+                lambda: stores.snapshots.read(stores.find_snapshot(number, snapshot.index, snapshot.term)), opened
+            )
         else:
             file_machine.settle(lambda: opened(file_machine.export(snapshot.index, self._host.level.active), None))
 
@@ -179,7 +181,7 @@ class SnapshotSender:
             self._send_next_chunk(transfer)
 
     def _fail_transfer(self, transfer: _OutgoingTransfer, reason: str) -> None:
-        self._host.counters.snapshots_unsent += 1
+        self._host.counters.snapshot_send_failures += 1
         self._host.warn(
             "group {group}: sending a snapshot to node {node} failed: {why}",
             group=self._replica.number,

@@ -24,7 +24,7 @@ from typing import Annotated, Final, NamedTuple, TypeVar
 import msgspec
 from msgspec import Meta
 
-from relay.cluster.routing.codec import BATCH, frame_of, plain_record
+from relay.cluster.routing.codec import BATCH, join_records, plain_record
 from relay.errors import RemoteProtocolError
 
 PROBE: Final = 64
@@ -104,7 +104,7 @@ PATH_LISTS: Final = msgspec.msgpack.Decoder(Annotated[list[PathAdvertisement], M
 
 def control_frame(op: int, content: object) -> bytes:
     """Encode a PROBE, ECHO or PATHS frame."""
-    return frame_of([plain_record(op, content)])
+    return join_records([plain_record(op, content)])
 
 
 def read(decoder: msgspec.msgpack.Decoder[T], frame: bytes) -> T:

@@ -36,8 +36,8 @@ from relay.cluster.routing.multihop.shortest_paths import (
     HopPeer,
     HopRoute,
     choose_path,
-    differ,
-    routes,
+    find_indirect_routes,
+    paths_differ,
 )
 from relay.errors import RemoteProtocolError
 from relay.interfaces import INodeTransport, IRaftReceiver
@@ -128,10 +128,10 @@ class MultiHopRouter:
         if hops[0] == node:
             return self._links.send(node, lane, frame)
 
-        frame = codec.forwarded_frame(self._boot, peer.circuit_id, peer.sent, (self._node, *hops), frame)
+        frame = codec.forwarded_frame(self._boot, peer.circuit_id, peer.sent_frames, (self._node, *hops), frame)
         accepted = self._links.send(hops[0], lane, frame)
         if accepted:
-            peer.sent += 1
+            peer.sent_frames += 1
         return accepted
 
     def waiting_bytes(self, node: NodeId, lane: int) -> int:
@@ -149,8 +149,8 @@ class MultiHopRouter:
         """Switch to the direct link to ``node``, which has come up."""
         peer = self.peers.setdefault(node, HopPeer())
         peer.direct_up = True
-        peer.silent_polls = peer.unheard_polls = peer.down = peer.sent_version = 0
-        peer.samples.clear()
+        peer.silent_polls = peer.unheard_polls = peer.indirect_polls = peer.sent_version = 0
+        peer.round_trips_us.clear()
         self._switch_path(node, peer, (node,))
         self._schedule_recompute()
 
@@ -184,9 +184,9 @@ class MultiHopRouter:
         elif op == codec.ECHO:
             round_trip_s = self._clock.seconds() - codec.read(codec.ECHOES, frame)
             if 0 <= round_trip_s < FORGET_POLLS * POLL_INTERVAL_S:  # otherwise the clock was changed in the meantime
-                if not peer.samples:
+                if not peer.round_trips_us:
                     self._schedule_recompute()
-                peer.samples.append(max(1, round(round_trip_s * 1e6)))
+                peer.round_trips_us.append(max(1, round(round_trip_s * 1e6)))
         else:
             peer.paths = {path.node: path for path in codec.read(codec.PATH_LISTS, frame)}
             self._schedule_recompute()
@@ -195,7 +195,7 @@ class MultiHopRouter:
 
     def _probe_received(self, node: NodeId, peer: HopPeer, probe: LinkProbe) -> None:
         self._links.send(node, LANE, codec.control_frame(codec.ECHO, probe.at_s))
-        if peer.direct_up and not peer.samples and probe.begins:
+        if peer.direct_up and not peer.round_trips_us and probe.begins:
             self._send_probe(node, peer, begins=False)  # the first probe may have arrived before the link back was up
 
         if probe.receiving:
@@ -213,7 +213,7 @@ class MultiHopRouter:
             peer.boot = probe.boot
             peer.peer_circuit_id = probe.way
             peer.accepts_direct = True
-            peer.next = -1
+            peer.expected_frame_number = -1
         else:  # a delayed frame from the peer's previous process has displaced this circuit
             self._report_broken_circuit(node, probe.boot, probe.way, (self._node, node))
 
@@ -249,10 +249,14 @@ class MultiHopRouter:
             peer.boot = header.boot
             peer.peer_circuit_id = header.circuit_id
             peer.accepts_direct = False
-            peer.next = 0
+            peer.expected_frame_number = 0
 
-        if (header.boot, header.circuit_id, header.number) == (peer.boot, peer.peer_circuit_id, peer.next):
-            peer.next += 1
+        if (header.boot, header.circuit_id, header.number) == (
+            peer.boot,
+            peer.peer_circuit_id,
+            peer.expected_frame_number,
+        ):
+            peer.expected_frame_number += 1
             if header.payload_offset < len(frame):
                 self._upper.received(origin, frame[header.payload_offset :])
         elif not peer.gap_reported:
@@ -267,12 +271,12 @@ class MultiHopRouter:
             if peer.unheard_polls:
                 peer.unheard_polls += 1
             is_only_reachable_indirectly = node in self._routes and not peer.direct_up
-            peer.down = peer.down + 1 if is_only_reachable_indirectly else 0
+            peer.indirect_polls = peer.indirect_polls + 1 if is_only_reachable_indirectly else 0
             peer.received_data = peer.gap_reported = False
 
             if peer.direct_up:
                 self._send_probe(node, peer, begins=False)
-            elif not peer.hops and not peer.down and peer.silent_polls > FORGET_POLLS:
+            elif not peer.hops and not peer.indirect_polls and peer.silent_polls > FORGET_POLLS:
                 del self.peers[node]
                 if not peer.circuit_id:  # it was seen but never reached, so its loss has not been reported yet
                     self._upper.unlinked(node)
@@ -301,12 +305,12 @@ class MultiHopRouter:
         direct = {
             node: PathAdvertisement(node, 0, peer.cost_us, peer.role, self.address(node))
             for node, peer in linked.items()
-            if peer.samples
+            if peer.round_trips_us
         }
         peers_of_peers = {path.node: path for path in advertised if not path.via and path.node != self._node}
         self._on_paths(peers_of_peers | direct)
 
-        self._routes = routes(self._node, self.peers)
+        self._routes = find_indirect_routes(self._node, self.peers)
         for node in self._routes.keys() - self.peers.keys():
             self.peers[node] = HopPeer()
 
@@ -326,13 +330,13 @@ class MultiHopRouter:
 
     def _choose_hops(self, node: NodeId, peer: HopPeer) -> tuple[NodeId, ...]:
         is_unreachable = not peer.direct_up and not peer.hops
-        awaits_direct_link = is_unreachable and peer.down < DIRECT_WAIT_POLLS and self.address(node)
+        awaits_direct_link = is_unreachable and peer.indirect_polls < DIRECT_WAIT_POLLS and self.address(node)
         if node in self._routes and not awaits_direct_link and not peer.is_working(SILENT_POLLS):
             return choose_path(peer.hops, self._routes[node])
         return (node,) if peer.direct_up else ()
 
     def _advertise(self, paths: list[PathAdvertisement]) -> None:
-        if differ(self._advertised_paths, paths):
+        if paths_differ(self._advertised_paths, paths):
             self._advertised_paths = paths
             self._paths_version += 1
 
@@ -355,7 +359,7 @@ class MultiHopRouter:
             self._last_circuit_id += 1
             peer.hops = hops
             peer.circuit_id = self._last_circuit_id
-            peer.sent = 0
+            peer.sent_frames = 0
             if len(hops) == 1:
                 self._send_probe(node, peer, begins=True)
             self._upper.linked(node)

@@ -34,7 +34,7 @@ HOP_US: Final = 100
 
 Within one network, round-trip times are almost equal, and this cost makes the path with fewer hops win.
 """
-BETTER_US: Final = 20_000
+SWITCH_SAVING_US_MIN: Final = 20_000
 """The time, in microseconds, that a new path must save before it replaces the current path.
 
 The new path must also cost less than half as much as the current path. These thresholds are high because switching
@@ -57,16 +57,16 @@ class HopPeer:
         "boot",
         "circuit_id",
         "direct_up",
-        "down",
+        "expected_frame_number",
         "gap_reported",
         "hops",
-        "next",
+        "indirect_polls",
         "paths",
         "peer_circuit_id",
         "received_data",
         "role",
-        "samples",
-        "sent",
+        "round_trips_us",
+        "sent_frames",
         "sent_version",
         "silent_polls",
         "unheard_polls",
@@ -78,36 +78,36 @@ class HopPeer:
         self.received_data = False  # data has arrived since the last poll
         self.silent_polls = 0  # polls since data last arrived
         self.unheard_polls = 0  # polls for which it has reported receiving nothing from this node
-        self.down = 0  # polls for which other nodes have a link to it and this one does not
-        self.samples: deque[int] = deque(maxlen=SAMPLES)  # round trips; empty if it never echoed a probe
+        self.indirect_polls = 0  # polls for which other nodes have a link to it and this one does not
+        self.round_trips_us: deque[int] = deque(maxlen=SAMPLES)  # round trips; empty if it never echoed a probe
         self.role = 0
         self.paths: dict[int, PathAdvertisement] = {}  # the paths that it advertises
         self.sent_version = 0  # the version of this node's paths last sent to it
         # The outgoing circuit.
         self.hops: tuple[int, ...] = ()  # empty if it is unreachable
         self.circuit_id = 0
-        self.sent = 0
+        self.sent_frames = 0
         # The incoming circuit.
         self.boot = 0
         self.peer_circuit_id = 0
         self.accepts_direct = True  # frames on the direct link are accepted
-        self.next = -1  # the number of the next forwarded frame expected, or -1 to accept none
+        self.expected_frame_number = -1  # the number of the next forwarded frame expected, or -1 to accept none
         self.gap_reported = False  # a gap was reported since the last poll
 
     @property
     def cost_us(self) -> int:
         """The shortest recent round-trip time to the peer over the direct link, or 0 if it is unknown."""
-        return min(self.samples, default=0)
+        return min(self.round_trips_us, default=0)
 
     def is_working(self, polls_max: int) -> bool:
         """Return whether the direct link is working.
 
         A link is working if it is up and data has arrived in both directions within the last ``polls_max`` polls.
         """
-        return self.direct_up and (not self.samples or max(self.silent_polls, self.unheard_polls) < polls_max)
+        return self.direct_up and (not self.round_trips_us or max(self.silent_polls, self.unheard_polls) < polls_max)
 
 
-def routes(local_node: NodeId, peers: Mapping[int, HopPeer]) -> dict[int, list[HopRoute]]:
+def find_indirect_routes(local_node: NodeId, peers: Mapping[int, HopPeer]) -> dict[int, list[HopRoute]]:
     """Return all paths through other nodes, grouped by destination."""
     routes_by_node: dict[int, list[HopRoute]] = {}
     for first_hop, peer in peers.items():
@@ -132,11 +132,11 @@ def choose_path(current: tuple[int, ...], offered: list[HopRoute]) -> tuple[int,
     if current_cost_us is None:
         return best.hops
 
-    is_much_cheaper = best.cost_us * 2 < current_cost_us and current_cost_us - best.cost_us > BETTER_US
+    is_much_cheaper = best.cost_us * 2 < current_cost_us and current_cost_us - best.cost_us > SWITCH_SAVING_US_MIN
     return best.hops if is_much_cheaper else current
 
 
-def differ(advertised: list[PathAdvertisement], current: list[PathAdvertisement]) -> bool:
+def paths_differ(advertised: list[PathAdvertisement], current: list[PathAdvertisement]) -> bool:
     """Return whether the paths have changed enough to advertise again, ignoring small changes in round-trip time."""
     if len(advertised) != len(current):
         return True
@@ -144,7 +144,7 @@ def differ(advertised: list[PathAdvertisement], current: list[PathAdvertisement]
     for old, new in zip(advertised, current, strict=True):
         if (old.node, old.via, old.role, old.address) != (new.node, new.via, new.role, new.address):
             return True
-        tolerance_us = max(old.cost_us, BETTER_US) // 4
+        tolerance_us = max(old.cost_us, SWITCH_SAVING_US_MIN) // 4
         if abs(old.cost_us - new.cost_us) > tolerance_us:
             return True
     return False

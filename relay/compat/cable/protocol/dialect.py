@@ -18,13 +18,20 @@ from typing import Final
 
 from relay import errors
 from relay.compat.cable.protocol import mapping, packets
-from relay.compat.cable.protocol.mapping import NAMES, codec_of, metadata_of, properties_of
-from relay.compat.cable.protocol.packets import CHANNEL, CLIENT, NO_PROPERTIES, USER, Properties, Reader, packet
+from relay.compat.cable.protocol.mapping import NAMES, guess_codec, metadata_of, properties_of
+from relay.compat.cable.protocol.packets import CHANNEL, CLIENT, NO_PROPERTIES, USER, Properties, Reader, encode_packet
 from relay.config.cable import Cable as Options
 from relay.config.cable import To
 from relay.dialects.base import ListenerSettings, SharedEncoding
 from relay.dialects.challenge_auth import is_token
-from relay.dialects.length_prefixed import ANSWERS, NOTHING, ONE_WAY_KINDS, LengthPrefixedProtocol, error_text, hello
+from relay.dialects.length_prefixed import (
+    NO_MESSAGES,
+    ONE_WAY_KINDS,
+    RESPONSE_KINDS,
+    LengthPrefixedProtocol,
+    error_text,
+    hello,
+)
 from relay.wire import kinds, names
 from relay.wire.handshake import Goodbye, Login, read, write
 from relay.wire.message import Fields, Message
@@ -35,7 +42,7 @@ WRONG_PASSWORD: Final = "the password is not the listener's cable.shared_passwor
 
 
 class EncodedMessage(SharedEncoding):
-    """An outgoing message. ``packet`` caches the encoded packet if all recipients get the same bytes."""
+    """An outgoing message. ``encode_packet`` caches the encoded packet if all recipients get the same bytes."""
 
     packet = b""
 
@@ -59,42 +66,44 @@ class CableProtocol(LengthPrefixedProtocol[bytes]):
         self._cached_properties = NO_PROPERTIES
         """The encoded properties of a message that is addressed to ``_cached_user``."""
 
-    def size_of(self, data: bytes, at: int) -> int:
-        return packets.size_of(data, at)
+    def frame_size(self, data: bytes, at: int) -> int:
+        return packets.packet_size(data, at)
 
     def handle_frame(self, frame: bytes) -> Iterable[Message]:
         # Fast path: from one user to another.
         if self._hello_sent and not self._copy_channel_by_kind:
-            direct_message = packets.to_user(frame)
+            direct_message = packets.decode_direct_message(frame)
             if direct_message is not None:
                 kind, user, payload = direct_message
                 if not self._destination_by_kind or self._destination_by_kind.get(kind) == "user":
-                    return (Message(kinds.PUSH, NAMES[kind], payload, codec_of(payload), 0, 0, {kinds.USER: user}),)
+                    return (Message(kinds.PUSH, NAMES[kind], payload, guess_codec(payload), 0, 0, {kinds.USER: user}),)
 
         body = Reader(frame)
         if not self._hello_sent:
             return (self._handle_connect(body),)
         match body.type:
             case packets.MESSAGE:
-                return self._handle_message(body.byte(), _forwarded_properties(body), body.rest())
+                return self._handle_message(body.read_byte(), _forwarded_properties(body), body.read_payload())
             case packets.REQUEST:
-                request_id = body.data(2)
-                name = names.to_name(body.text())
+                request_id = body.read_bytes(2)
+                name = names.to_name(body.read_text())
                 properties = _forwarded_properties(body)
-                return (_build_message(kinds.PULL, name, properties, body.rest(), self.add_pending(request_id)),)
+                return (
+                    _build_message(kinds.PULL, name, properties, body.read_payload(), self.add_pending(request_id)),
+                )
             case packets.RESPONSE:
-                seq = self._seq_by_request_id.pop(body.data(2), 0)
-                status = body.byte()
-                return self._handle_response(seq, status, _forwarded_properties(body), body.rest())
+                seq = self._seq_by_request_id.pop(body.read_bytes(2), 0)
+                status = body.read_byte()
+                return self._handle_response(seq, status, _forwarded_properties(body), body.read_payload())
             case packets.PING:
-                self.line.write(packet(packets.PONG))
+                self.line.write(encode_packet(packets.PONG))
             case packets.CLOSE:
                 return (write(kinds.GOODBYE, Goodbye(kinds.NORMAL)),)
             case packets.PONG | packets.CONNECT | packets.CONNACK:
                 pass
             case _:
                 raise errors.RemoteProtocolError(f"the type {body.type} of a packet is unknown")
-        return NOTHING
+        return NO_MESSAGES
 
     def send(self, shared: SharedEncoding, key: str | None = None, flags: int = 0) -> None:
         assert isinstance(shared, EncodedMessage)
@@ -105,18 +114,18 @@ class CableProtocol(LengthPrefixedProtocol[bytes]):
             if self._cached_user != user:
                 self._cached_user = user
                 self._cached_properties = packets.encode_properties({USER: user} if user else {})
-            body = mapping.BYTES.get(message.name, b"\0") + self._cached_properties + message.body
-            self.line.write(packets.head(packets.MESSAGE, len(body)), body, key, flags)
+            body = mapping.KIND_BYTE_BY_NAME.get(message.name, b"\0") + self._cached_properties + message.body
+            self.line.write(packets.encode_header(packets.MESSAGE, len(body)), body, key, flags)
         elif message.kind in ONE_WAY_KINDS:
             self.line.write(b"", shared.packet or self._encode_message(shared), key, flags)
-        elif message.kind in ANSWERS:
+        elif message.kind in RESPONSE_KINDS:
             self._send_response(message)
         elif message.kind == kinds.PULL:
             self._send_request(message)
         elif message.kind == kinds.CANCEL:
             self._seq_by_request_id.pop(_request_id_of(message), None)
         elif message.kind == kinds.PING:
-            self.line.write(packet(packets.PING))
+            self.line.write(encode_packet(packets.PING))
         elif message.kind == kinds.WELCOME:
             self._welcomed = True
             self._write_code(packets.CONNACK, mapping.ACCEPTED)
@@ -135,10 +144,10 @@ class CableProtocol(LengthPrefixedProtocol[bytes]):
         if body.type != packets.CONNECT:
             raise errors.RemoteProtocolError("CONNECT is expected first")
         self._hello_sent = True
-        body.byte()  # the protocol version
-        user = body.text()
-        client = body.text()
-        password = body.text()
+        body.read_byte()  # the protocol version
+        user = body.read_text()
+        client = body.read_text()
+        password = body.read_text()
         self._client_id = client
 
         options = self.setting.listener.cable
@@ -172,7 +181,7 @@ class CableProtocol(LengthPrefixedProtocol[bytes]):
         routed = self._route_message(destination, kind, properties, payload)
         if routed or destination == "none":
             return (*routed, copy)
-        return NOTHING
+        return NO_MESSAGES
 
     def _route_message(
         self, destination: To | None, kind: int, properties: Properties, payload: bytes
@@ -196,15 +205,15 @@ class CableProtocol(LengthPrefixedProtocol[bytes]):
         if destination != "none":
             reason = "is not in cable.kinds" if destination is None else f"names no {destination}"
             self.setting.warn("cable kind", f"cable: dropped a message of kind {kind} that {reason}")
-        return NOTHING
+        return NO_MESSAGES
 
     def _handle_response(self, seq: int, status: int, properties: Properties, payload: bytes) -> Iterable[Message]:
         if not seq:
-            return NOTHING
+            return NO_MESSAGES
         if status == mapping.OK:
             return (_build_message(kinds.REPLY, "", properties, payload, seq),)
 
-        code = mapping.ERRORS.get(status, errors.APPLICATION_CODE_MIN)
+        code = mapping.ERROR_BY_STATUS.get(status, errors.APPLICATION_CODE_MIN)
         error_message = payload.decode(errors="replace") or f"the client answered with the status {status}"
         fields: Fields = {kinds.ERROR_CODE: code, kinds.OUTCOME: "unknown"}
         return (Message(kinds.ERROR, "", error_message.encode(), kinds.TEXT, 0, seq, fields),)
@@ -223,14 +232,14 @@ class CableProtocol(LengthPrefixedProtocol[bytes]):
             properties = _prepend_property(USER, user, properties)
 
         body = b"%c%b%b" % (mapping.kind_of(message), packets.encode_properties(properties), message.body)
-        data = packet(packets.MESSAGE, body)
+        data = encode_packet(packets.MESSAGE, body)
         if is_shared:
             encoded.packet = data
         return data
 
     def _send_response(self, message: Message) -> None:
         """Send the response to a request. Only the last part of a streamed reply is sent."""
-        request_id = self.answered(message)
+        request_id = self.take_pending(message)
         if request_id is None:
             if message.kind == kinds.ERROR and message.get(kinds.ERROR_CODE) != errors.NoReceiver.code:
                 self.log_error(message, f"a message to {message.name} is refused")
@@ -238,26 +247,28 @@ class CableProtocol(LengthPrefixedProtocol[bytes]):
             status = mapping.OK
             payload = message.body
             if message.kind == kinds.ERROR:
-                status = mapping.STATUSES.get(message.get(kinds.ERROR_CODE), mapping.FAILED)
+                status = mapping.STATUS_BY_ERROR.get(message.get(kinds.ERROR_CODE), mapping.FAILED)
                 payload = error_text(message).encode()
             body = b"%b%c%b%b" % (request_id, status, packets.encode_properties(properties_of(message)), payload)
-            self.line.write(packets.head(packets.RESPONSE, len(body)), body)
+            self.line.write(packets.encode_header(packets.RESPONSE, len(body)), body)
 
     def _send_request(self, message: Message) -> None:
         request_id = _request_id_of(message)
         if request_id in self._seq_by_request_id:
-            self.refuse(message, errors.Full("the client has not answered an earlier call with this id"))
+            self.reject_call(message, errors.Full("the client has not answered an earlier call with this id"))
             return
 
         self._seq_by_request_id[request_id] = message.seq
         header = (
-            request_id + packets.text(names.to_text(message.name)) + packets.encode_properties(properties_of(message))
+            request_id
+            + packets.encode_text(names.to_text(message.name))
+            + packets.encode_properties(properties_of(message))
         )
         body = header + message.body
-        self.line.write(packets.head(packets.REQUEST, len(body)), body)
+        self.line.write(packets.encode_header(packets.REQUEST, len(body)), body)
 
     def _write_code(self, type_: int, code: int) -> None:
-        self.line.write(packet(type_, bytes((code,)) + NO_PROPERTIES))
+        self.line.write(encode_packet(type_, bytes((code,)) + NO_PROPERTIES))
 
 
 def _forwarded_properties(body: Reader) -> Properties:
@@ -265,7 +276,7 @@ def _forwarded_properties(body: Reader) -> Properties:
 
     The client ID is omitted, because it serves only to identify the sender of a datagram.
     """
-    properties = body.properties()
+    properties = body.read_properties()
     properties.pop(CLIENT, None)
     return properties
 
@@ -282,7 +293,7 @@ def _build_message(
     """Build a message whose metadata combines ``properties`` and ``extra_metadata``."""
     if properties or extra_metadata:
         fields = {**(fields or {}), kinds.METADATA: metadata_of(properties) | (extra_metadata or {})}
-    return Message(kind, name, payload, codec_of(payload), 0, seq, fields)
+    return Message(kind, name, payload, guess_codec(payload), 0, seq, fields)
 
 
 def _prepend_property(key: int, value: str, properties: Properties) -> Properties:

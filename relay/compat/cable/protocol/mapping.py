@@ -25,8 +25,8 @@ KIND: Final = "cable.kind"
 TO_ALL: Final = {"cable.to": "all"}
 NAMES: Final = tuple(f"{PREFIX}{number}" for number in range(256))
 """relay's name for each Cable message kind or property key, indexed by its number."""
-NUMBERS: Final = {name: number for number, name in enumerate(NAMES)}
-BYTES: Final = {name: bytes((number,)) for name, number in NUMBERS.items()}
+NUMBER_BY_NAME: Final = {name: number for number, name in enumerate(NAMES)}
+KIND_BYTE_BY_NAME: Final = {name: bytes((number,)) for name, number in NUMBER_BY_NAME.items()}
 
 ACCEPTED, AUTH_FAILED, SERVER_ERROR = 0, 1, 3
 """CONNACK result codes."""
@@ -51,7 +51,7 @@ CLOSE_CODES: Final = {
 
 OK: Final = 200
 FAILED: Final = 102
-STATUSES: Final = {
+STATUS_BY_ERROR: Final = {
     errors.NotFound.code: 100,
     errors.NoProvider.code: 100,
     errors.NoReceiver.code: 100,
@@ -63,11 +63,11 @@ STATUSES: Final = {
     errors.BadName.code: 255,
     errors.Unsupported.code: 255,
 }
-ERRORS: Final = {status: code for code, status in reversed(STATUSES.items())}
-"""Maps each Cable status to a relay error. If several errors in ``STATUSES`` share a status, the first is used."""
+ERROR_BY_STATUS: Final = {status: code for code, status in reversed(STATUS_BY_ERROR.items())}
+"""Maps each Cable status to a relay error. If several errors in ``STATUS_BY_ERROR`` share a status, the first is used."""
 
 
-def codec_of(payload: bytes) -> int:
+def guess_codec(payload: bytes) -> int:
     """Guess a payload's codec: JSON for a JSON object or array, text for other UTF-8, and otherwise raw."""
     if not payload:
         return kinds.RAW
@@ -84,7 +84,7 @@ def metadata_of(properties: Properties) -> dict[str, str]:
 def properties_of(message: Message) -> Properties:
     """Convert a message's metadata to Cable properties."""
     metadata = message.get(kinds.METADATA) or {}
-    return {NUMBERS[key]: value for key, value in metadata.items() if key in NUMBERS}
+    return {NUMBER_BY_NAME[key]: value for key, value in metadata.items() if key in NUMBER_BY_NAME}
 
 
 def kind_of(message: Message) -> int:
@@ -94,5 +94,5 @@ def kind_of(message: Message) -> int:
     if declared is not None and 0 <= declared < len(NAMES):
         return declared
     if message.kind == kinds.PUSH:
-        return NUMBERS.get(message.name, 0)
+        return NUMBER_BY_NAME.get(message.name, 0)
     return 0

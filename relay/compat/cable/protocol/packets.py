@@ -33,7 +33,7 @@ NO_PROPERTIES: Final = b"\0"
 Properties = dict[int, str]
 
 
-def size_of(data: bytes, at: int) -> int:
+def packet_size(data: bytes, at: int) -> int:
     """Return the size of the packet at offset ``at``, or 0 if its header is incomplete."""
     first = data[at]
     # Fast path: a body of less than 1 KiB.
@@ -48,7 +48,7 @@ def size_of(data: bytes, at: int) -> int:
     return 1 + length_bytes + body_bytes
 
 
-def head(type_: int, body_bytes: int) -> bytes:
+def encode_header(type_: int, body_bytes: int) -> bytes:
     """Encode a packet header."""
     if not body_bytes >> LENGTH_BITS:
         return (type_ << 12 | body_bytes).to_bytes(2)
@@ -57,12 +57,12 @@ def head(type_: int, body_bytes: int) -> bytes:
     return ((type_ << 2 | extra_bytes) << length_bits | body_bytes).to_bytes(2 + extra_bytes)
 
 
-def packet(type_: int, body: bytes = NO_PROPERTIES) -> bytes:
+def encode_packet(type_: int, body: bytes = NO_PROPERTIES) -> bytes:
     """Encode a complete packet."""
-    return head(type_, len(body)) + body
+    return encode_header(type_, len(body)) + body
 
 
-def text(value: str) -> bytes:
+def encode_text(value: str) -> bytes:
     """Encode a length-prefixed string."""
     return sized(value.encode())
 
@@ -70,13 +70,13 @@ def text(value: str) -> bytes:
 def encode_properties(values: Properties) -> bytes:
     """Encode properties, dropping any after the first ``PROPERTIES_MAX``."""
     limited = list(values.items())[:PROPERTIES_MAX]
-    return b"%c%b" % (len(limited), b"".join([b"%c%b" % (key, text(value)) for key, value in limited]))
+    return b"%c%b" % (len(limited), b"".join([b"%c%b" % (key, encode_text(value)) for key, value in limited]))
 
 
-properties = renamed_parameters(found="values")(encode_properties)
+encode_properties = renamed_parameters(found="values")(encode_properties)
 
 
-def to_user(data: bytes) -> tuple[int, str, bytes] | None:
+def decode_direct_message(data: bytes) -> tuple[int, str, bytes] | None:
     """Decode a MESSAGE packet addressed to a user. This is a faster alternative to ``Reader``.
 
     The packet's only property must be a user name shorter than 128 bytes.
@@ -110,7 +110,7 @@ class Reader:
         self._offset = 2 + (data[0] >> 2 & 3)
         self.type = data[0] >> 4
 
-    def data(self, size: int) -> bytes:
+    def read_bytes(self, size: int) -> bytes:
         """Read ``size`` bytes."""
         start = self._offset
         self._offset += size
@@ -118,22 +118,22 @@ class Reader:
             raise RemoteProtocolError("a field extends past the end of the packet")
         return self._data[start : self._offset]
 
-    def byte(self) -> int:
+    def read_byte(self) -> int:
         """Read a u8."""
-        return self.data(1)[0]
+        return self.read_bytes(1)[0]
 
-    def text(self) -> str:
+    def read_text(self) -> str:
         """Read a length-prefixed string."""
         size, self._offset = read_varint(self._data, self._offset)
         try:
-            return self.data(size).decode()
+            return self.read_bytes(size).decode()
         except UnicodeDecodeError:
             raise RemoteProtocolError("a string in a packet is not valid UTF-8") from None
 
-    def properties(self) -> Properties:
+    def read_properties(self) -> Properties:
         """Read a list of properties."""
-        return {self.byte(): self.text() for _ in range(self.byte())}
+        return {self.read_byte(): self.read_text() for _ in range(self.read_byte())}
 
-    def rest(self) -> bytes:
+    def read_payload(self) -> bytes:
         """Return the rest of the packet, which is its payload."""
         return self._data[self._offset :]

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from typing import Any, Final
 
-from relay.compat.centrifuge.protocol.filters import Test
+from relay.compat.centrifuge.protocol.filters import TagPredicate
 from relay.wire import names
 
 SEPARATOR: Final = ":"
@@ -37,20 +37,20 @@ class Subscription:
     """A client's subscription to one channel.
 
     Attributes:
-        live: Whether the core has confirmed it.
+        is_confirmed: Whether the core has confirmed it.
         join_leave: Whether the client receives join and leave events.
         info: The information shown to other subscribers, in the format of ``client_info``.
-        delta: Whether publications are sent as deltas against ``base``.
-        base: The previous payload, or None if the client has none.
+        uses_delta: Whether publications are sent as deltas against ``delta_base``.
+        delta_base: The previous payload, or None if the client has none.
         tag_filter: The filter on publication tags, or None to receive everything.
     """
 
-    __slots__ = ("base", "delta", "info", "join_leave", "live", "tag_filter")
+    __slots__ = ("delta_base", "info", "is_confirmed", "join_leave", "tag_filter", "uses_delta")
 
     def __init__(self, join_leave: bool = False, live: bool = False, info: Any = None) -> None:
         self.info = info
         self.join_leave = join_leave
-        self.live = live
-        self.delta = False
-        self.tag_filter: Test | None = None
-        self.base: bytes | None = None
+        self.is_confirmed = live
+        self.uses_delta = False
+        self.tag_filter: TagPredicate | None = None
+        self.delta_base: bytes | None = None

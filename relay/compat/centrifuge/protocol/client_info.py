@@ -19,7 +19,7 @@ CONNECTION: Final = "conn_info"
 CHANNEL: Final = "chan_info"
 
 
-def info_of(connection: Any, channel: Any) -> Any:
+def combine_info(connection: Any, channel: Any) -> Any:
     """Combine connection and channel info into one value. Connection info on its own is returned unchanged."""
     if channel is None:
         return connection

@@ -11,7 +11,7 @@ from typing import Any, Final
 import msgspec
 
 from relay import errors
-from relay.dialects.payloads import checked
+from relay.dialects.payloads import require_json
 from relay.errors import RemoteProtocolError
 from relay.wire import kinds
 from relay.wire.message import Message
@@ -42,7 +42,7 @@ TEXTS: Final = {
     UNRECOVERABLE: "unrecoverable position",
 }
 """Error messages by code, as listed in Centrifugo's documentation."""
-OF_ERRORS: Final[dict[int, int]] = {
+CODE_BY_RELAY_ERROR: Final[dict[int, int]] = {
     errors.Unsupported.code: NOT_AVAILABLE,
     errors.BadName.code: BAD_REQUEST,
     errors.BadBody.code: BAD_REQUEST,
@@ -70,8 +70,8 @@ PERMANENT: Final = (
 INVALID_TOKEN: Final = 3500
 BAD_COMMAND: Final = 3501
 EXPIRED: Final = 3005
-INSUFFICIENT: Final = 3010
-CLOSES: Final[dict[int, int]] = {
+INSUFFICIENT_STATE: Final = 3010
+CLOSE_CODE_BY_REASON: Final[dict[int, int]] = {
     kinds.NORMAL: 1000,
     kinds.DRAIN: 3001,
     kinds.SLOW_CONSUMER: 3008,
@@ -92,7 +92,7 @@ CLOSES: Final[dict[int, int]] = {
 }
 """Maps relay's close reasons to Centrifuge close codes."""
 
-BY_THE_SERVER: Final = 2000
+UNSUBSCRIBED_BY_SERVER: Final = 2000
 SUBSCRIPTION_EXPIRED: Final = 2501
 """Codes for an unsubscribe push. For 2500 and above, the SDK subscribes again."""
 
@@ -102,7 +102,7 @@ class CentrifugeProtocolError(RemoteProtocolError):
 
     def __init__(self, close: int, text: str) -> None:
         super().__init__(text)
-        self.close = close
+        self.close_code = close
 
 
 def error(code: int, text: str = "", temporary: bool = False) -> dict[str, Any]:
@@ -119,7 +119,7 @@ def error_of(message: Message) -> dict[str, Any]:
     text = text_of(message)
     if number >= errors.APPLICATION_CODE_MIN:
         return error(number, text or "error")
-    code = OF_ERRORS.get(number, INTERNAL)
+    code = CODE_BY_RELAY_ERROR.get(number, INTERNAL)
     is_temporary = code not in PERMANENT and bool(message.get(kinds.TEMPORARY))
     return error(code, text, is_temporary)
 
@@ -128,7 +128,7 @@ def text_of(message: Message) -> str:
     """Return the human-readable text of an error message."""
     if message.codec == kinds.JSON:
         try:
-            return _decode_detail(checked(message.body)).message
+            return _decode_detail(require_json(message.body)).message
         except (msgspec.DecodeError, errors.BadBody):
             pass  # Fall back to the body as plain text.
     return message.body.decode("utf-8", "replace")

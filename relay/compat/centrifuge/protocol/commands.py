@@ -170,7 +170,7 @@ def read(data: bytes, commands_max: int) -> Iterator[tuple[int, object]]:
     """
     lines = data.split(b"\n", commands_max)
     if len(lines) > commands_max:
-        raise too_many(commands_max)
+        raise too_many_commands_error(commands_max)
 
     for line in lines:
         if not line or line.isspace():
@@ -182,10 +182,10 @@ def read(data: bytes, commands_max: int) -> Iterator[tuple[int, object]]:
                 command = _decode_command(repaired(line))
         except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
             raise CentrifugeProtocolError(BAD_COMMAND, f"invalid command: {error}") from None
-        yield checked(command, line.strip() == b"{}")
+        yield unpack_command(command, line.strip() == b"{}")
 
 
-def checked(command: Command, empty: bool) -> tuple[int, object]:
+def unpack_command(command: Command, empty: bool) -> tuple[int, object]:
     """Return a command's ID and request.
 
     Raises ``CentrifugeProtocolError`` if the command lacks a request, or lacks an ID that it needs. Pass ``empty=True``
@@ -199,7 +199,7 @@ def checked(command: Command, empty: bool) -> tuple[int, object]:
     return command.id, request
 
 
-def too_many(commands_max: int) -> CentrifugeProtocolError:
+def too_many_commands_error(commands_max: int) -> CentrifugeProtocolError:
     """Build the error for a frame that has too many commands."""
     return CentrifugeProtocolError(
         BAD_COMMAND, f"more than {commands_max} commands in a frame (centrifuge.commands_max)"

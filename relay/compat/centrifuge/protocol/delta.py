@@ -30,7 +30,7 @@ Piece = tuple[int, int, int]
 """A range of the new payload: its start, its end, and the offset of the same bytes in the old payload (or -1)."""
 
 
-def delta(old: bytes, new: bytes, text: bool = False) -> bytes:
+def compute_delta(old: bytes, new: bytes, text: bool = False) -> bytes:
     """Return the delta that turns ``old`` into ``new``.
 
     If ``text`` is true and both inputs are valid UTF-8, then the delta is valid UTF-8 too.

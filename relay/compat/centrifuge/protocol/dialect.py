@@ -23,7 +23,7 @@ from relay.compat.centrifuge.protocol.encodings import JSON, PROTOBUF, Encoding,
 from relay.compat.centrifuge.protocol.pushes import EncodedPush, JsonPush, ProtobufPush, publication, push
 from relay.compat.centrifuge.protocol.replies import PendingCommand, PendingSubscription
 from relay.compat.centrifuge.protocol.requests import CommandHandler
-from relay.compat.centrifuge.protocol.tokens import ServerSideSubscription, claims_of
+from relay.compat.centrifuge.protocol.tokens import ServerSideSubscription, read_unverified_claims
 from relay.dialects.base import DialectProtocol, ListenerSettings, SharedEncoding
 from relay.errors import BadBody, Expired, FrameTooLarge, LimitExceeded, RemoteProtocolError
 from relay.wire import kinds, names
@@ -104,27 +104,27 @@ class CentrifugeProtocol(DialectProtocol):
                 elif type(request) is commands.Send:
                     self._handle_send()
                 else:
-                    yield from self._requests.of(id_, request)
+                    yield from self._requests.translate_command(id_, request)
         except RemoteProtocolError as error:
             self.failed = error
 
     def closed(self) -> None:
         """Release the client's channel names at once, instead of at the next garbage collection."""
         self._requests.pending.clear()
-        self._requests.channels.clear()
-        self._requests.claims = claims_of("")
+        self._requests.subscriptions.clear()
+        self._requests.claims = read_unverified_claims("")
 
     def _connect(self, id_: int, request: commands.Connect) -> Iterator[Message]:
         self.state = CONNECTING
         self._connect_id = id_
-        claims = self._requests.claims = claims_of(request.token)
+        claims = self._requests.claims = read_unverified_claims(request.token)
         client = f"{request.name}/{request.version}".strip("/") or "Centrifuge"
         client_data = request.data if bytes(request.data) else None
         self._requests.user = claims.sub
 
         subscriptions = dict.fromkeys([*claims.channels, *claims.subs], commands.Subscribe())
         for channel, command in request.subs.items():
-            if self._requests.may(channel) and (channel in subscriptions or not is_private(channel)):
+            if self._requests.may_use_channel(channel) and (channel in subscriptions or not is_private(channel)):
                 subscriptions[channel] = command
         self._unanswered_subscriptions = len(subscriptions)
 
@@ -132,7 +132,9 @@ class CentrifugeProtocol(DialectProtocol):
         for channel, command in subscriptions.items():
             options = claims.subs.get(channel) or ServerSideSubscription()
             try:
-                message = self._requests.join(0, msgspec.structs.replace(command, channel=channel, token=""), options)
+                message = self._requests.add_subscription(
+                    0, msgspec.structs.replace(command, channel=channel, token=""), options
+                )
             except (BadBody, LimitExceeded) as error:
                 raise CentrifugeProtocolError(BAD_COMMAND, f"{channel}: {error}") from None
             yield message
@@ -156,13 +158,13 @@ class CentrifugeProtocol(DialectProtocol):
         kind = message.kind
         # Fast path: a publication. One that has a history offset is never dropped for a slow client.
         if kind == kinds.EVENT:
-            subscription = self._requests.channels.get(message.name)
-            if subscription is not None and subscription.live:
+            subscription = self._requests.subscriptions.get(message.name)
+            if subscription is not None and subscription.is_confirmed:
                 if subscription.tag_filter is not None and not subscription.tag_filter(message.get(kinds.TAGS) or {}):
                     return
-                if subscription.delta:
-                    data = shared.after(subscription.base)
-                    subscription.base = shared.payload
+                if subscription.uses_delta:
+                    data = shared.encode_against(subscription.delta_base)
+                    subscription.delta_base = shared.payload
                     self._write(data)  # Must not be dropped: the next delta depends on it.
                 elif message.get(kinds.OFFSET):
                     self._write(shared.data)
@@ -183,7 +185,7 @@ class CentrifugeProtocol(DialectProtocol):
         elif kind == kinds.GOODBYE:
             self._handle_goodbye()
         elif shared.data:
-            if kind == kinds.UNSUBSCRIBE and not self._requests.drop(message.name):
+            if kind == kinds.UNSUBSCRIBE and not self._requests.remove_subscription(message.name):
                 return
             self._write(shared.data)
 
@@ -226,36 +228,36 @@ class CentrifugeProtocol(DialectProtocol):
         claims = pending.detail
         self._requests.claims = claims
         if {*claims.channels, *claims.subs} != {*old_claims.channels, *old_claims.subs}:
-            self._close_code = self._close_code or codes.INSUFFICIENT
+            self._close_code = self._close_code or codes.INSUFFICIENT_STATE
             self.line.disconnect(kinds.NORMAL, "the refreshed token lists different channels")
 
         expires_in_ms = msgspec.json.decode(message.body)["expires_in_ms"]
-        return self._client_fields() | replies.lifetime(None if expires_in_ms is None else expires_in_ms / 1000)
+        return self._client_fields() | replies.expiry_fields(None if expires_in_ms is None else expires_in_ms / 1000)
 
     def _handle_subscribe_response(self, pending: PendingCommand, message: Message) -> None:
         """Handle the core's response to a subscribe request."""
         pending_subscription: PendingSubscription = pending.detail
         subscription = pending_subscription.subscription
         command = pending_subscription.command
-        is_current = self._requests.channels.get(pending.name) is subscription
+        is_current = self._requests.subscriptions.get(pending.name) is subscription
 
         error = None
         result: Json = {}
         if message.kind == kinds.ERROR:
             error = codes.error_of(message)
         else:
-            result = replies.subscribed(message, pending_subscription)
+            result = replies.subscribe_result(message, pending_subscription)
         if command.flag & REJECT_UNRECOVERED and result.get("was_recovering") and not result.get("recovered"):
             error = codes.error(codes.UNRECOVERABLE)
             if is_current:
                 self._to_unsubscribe.append(pending.name)
 
         if error is None:
-            subscription.live = True
+            subscription.is_confirmed = True
             if command.delta == FOSSIL and any(names.matches(pattern, pending.name) for pattern in self._options.delta):
-                subscription.delta = result["delta"] = True
+                subscription.uses_delta = result["delta"] = True
         elif is_current:
-            del self._requests.channels[pending.name]
+            del self._requests.subscriptions[pending.name]
 
         if pending_subscription.server_side:
             self._finish_server_subscription(command.channel, result if error is None else None)
@@ -282,7 +284,7 @@ class CentrifugeProtocol(DialectProtocol):
         subscription = pending_subscription.subscription
         self._reply(pending.id, "subscribe", result)
 
-        can_share_frames = not subscription.delta and subscription.tag_filter is None
+        can_share_frames = not subscription.uses_delta and subscription.tag_filter is None
         if is_current and self.state == OPEN and can_share_frames:
             self.ready[pending.name] = FRAME_VARIANT  # Events with a history offset still go through ``send``.
         if subscription.join_leave:
@@ -298,13 +300,15 @@ class CentrifugeProtocol(DialectProtocol):
         self.state = OPEN
         self._welcome = None
         for name in welcome.subscriptions:
-            if not names.is_pattern(name) and name not in self._requests.channels:
-                self._requests.channels[name] = Subscription(live=True)
+            if not names.is_pattern(name) and name not in self._requests.subscriptions:
+                self._requests.subscriptions[name] = Subscription(live=True)
                 self._server_subscriptions[channel_of(name)] = {}
 
         heartbeat_s = welcome.heartbeat_ms / 1000
         expires_in_ms = welcome.expires_in_ms
-        document = self._client_fields() | replies.lifetime(None if expires_in_ms is None else expires_in_ms / 1000)
+        document = self._client_fields() | replies.expiry_fields(
+            None if expires_in_ms is None else expires_in_ms / 1000
+        )
         document |= {"ping": max(1, round(heartbeat_s * HEARTBEATS_TO_PING)), "node": welcome.node}
         if self.answers_pings:
             document["pong"] = True
@@ -342,13 +346,13 @@ class CentrifugeProtocol(DialectProtocol):
         self.line.disconnect(reason, f"the token could not be refreshed: {codes.text_of(error)}")
 
     def joined(self, name: str) -> None:
-        if not names.is_pattern(name) and name not in self._requests.channels:
-            self._requests.channels[name] = Subscription(live=True)
+        if not names.is_pattern(name) and name not in self._requests.subscriptions:
+            self._requests.subscriptions[name] = Subscription(live=True)
             self._write_reply(push(channel_of(name), "subscribe", {}))
 
     def parted(self, name: str) -> None:
-        if self._requests.drop(name):
-            document = {"code": codes.BY_THE_SERVER, "reason": "unsubscribed by the server"}
+        if self._requests.remove_subscription(name):
+            document = {"code": codes.UNSUBSCRIBED_BY_SERVER, "reason": "unsubscribed by the server"}
             self._write_reply(push(channel_of(name), "unsubscribe", document))
 
     def dismiss(self, code: int) -> None:
@@ -356,8 +360,8 @@ class CentrifugeProtocol(DialectProtocol):
 
     def close_code(self, reason: int) -> int:
         if isinstance(self.failed, CentrifugeProtocolError):
-            return self.failed.close
-        return self._close_code or codes.CLOSES[reason]
+            return self.failed.close_code
+        return self._close_code or codes.CLOSE_CODE_BY_REASON[reason]
 
     def _ping(self, now: float) -> None:
         self._pinged_at = now
@@ -401,7 +405,7 @@ _RESULT_BUILDERS: Final[dict[type, tuple[str, Callable[[CentrifugeProtocol, Pend
     commands.Unsubscribe: ("unsubscribe", lambda protocol, pending, message: {}),
     commands.Presence: ("presence", lambda protocol, pending, message: replies.presence(message)),
     commands.PresenceStats: ("presence_stats", lambda protocol, pending, message: replies.presence_stats(message)),
-    commands.Rpc: ("rpc", lambda protocol, pending, message: {"data": protocol.serializer.data(message)}),
+    commands.Rpc: ("rpc", lambda protocol, pending, message: {"data": protocol.serializer.encode_data(message)}),
     commands.Refresh: ("refresh", CentrifugeProtocol._apply_refresh),
-    commands.SubRefresh: ("sub_refresh", lambda protocol, pending, message: replies.lifetime(pending.detail)),
+    commands.SubRefresh: ("sub_refresh", lambda protocol, pending, message: replies.expiry_fields(pending.detail)),
 }

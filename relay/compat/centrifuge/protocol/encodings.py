@@ -19,7 +19,7 @@ import msgspec
 from msgspec import Raw
 
 from relay.compat.centrifuge.protocol import commands, protobuf
-from relay.dialects.payloads import checked, is_json, text_or_raw
+from relay.dialects.payloads import is_json, require_json, text_or_raw
 from relay.wire import kinds
 from relay.wire.bodies import decode_body, encode_body
 from relay.wire.message import Message
@@ -41,13 +41,13 @@ class Encoding(Protocol):
     def write(self, document: Json) -> bytes:
         """Encode a reply or push."""
 
-    def data(self, message: Message) -> Raw:
+    def encode_data(self, message: Message) -> Raw:
         """Convert a message body to a ``data`` field. Raises ``BadBody`` if it is malformed."""
 
-    def chained(self, payload: bytes) -> Raw:
+    def encode_delta_data(self, payload: bytes) -> Raw:
         """Convert a full payload or a delta to a ``data`` field, for a client that has enabled delta compression."""
 
-    def codec(self, data: bytes) -> int:
+    def detect_codec(self, data: bytes) -> int:
         """Return the relay codec of ``data`` received from the client."""
 
 
@@ -60,22 +60,22 @@ class JsonEncoding:
     def write(self, document: Json) -> bytes:
         return msgspec.json.encode(document)
 
-    def data(self, message: Message) -> Raw:
+    def encode_data(self, message: Message) -> Raw:
         """Convert a message body to JSON on a single line."""
         body = message.body
         codec = message.codec
         if codec in (kinds.JSON, kinds.WAMP):
             # Newlines separate messages. In JSON they occur only between tokens, so replacing them is safe.
-            return Raw(checked(body).replace(b"\n", b" ") if body else NULL)
+            return Raw(require_json(body).replace(b"\n", b" ") if body else NULL)
         if codec in (kinds.TEXT, kinds.MSGPACK):
             return Raw(encode_body(decode_body(body, codec), kinds.JSON))
         return Raw(b'"%b"' % base64.b64encode(body) if body else NULL)
 
-    def chained(self, payload: bytes) -> Raw:
+    def encode_delta_data(self, payload: bytes) -> Raw:
         """Encode as a JSON string, which can hold either a payload or a delta."""
         return Raw(msgspec.json.encode(payload.decode()))
 
-    def codec(self, data: bytes) -> int:
+    def detect_codec(self, data: bytes) -> int:
         return kinds.JSON if data else kinds.RAW
 
 
@@ -86,13 +86,13 @@ class ProtobufEncoding:
     read = staticmethod(protobuf.read)
     write = staticmethod(protobuf.write)
 
-    def data(self, message: Message) -> Raw:
+    def encode_data(self, message: Message) -> Raw:
         return Raw(message.body)
 
-    def chained(self, payload: bytes) -> Raw:
+    def encode_delta_data(self, payload: bytes) -> Raw:
         return Raw(payload)
 
-    def codec(self, data: bytes) -> int:
+    def detect_codec(self, data: bytes) -> int:
         """Detect the codec from the content. Most applications send JSON."""
         if not data:
             return kinds.RAW

@@ -18,7 +18,7 @@ import msgspec
 
 from relay.errors import BadBody, LimitExceeded
 
-Test = Callable[[Mapping[str, str]], bool]
+TagPredicate = Callable[[Mapping[str, str]], bool]
 """A predicate on a publication's tags."""
 
 
@@ -55,7 +55,7 @@ CHARACTERS_MAX: Final = 4096
 """Limits the total length of a filter's strings, because a client may keep one filter per subscription."""
 
 
-def test_of(tree: Filter, nodes_max: int) -> Test:
+def compile_filter(tree: Filter, nodes_max: int) -> TagPredicate:
     """Compile a filter into a predicate. Raises ``BadBody`` if it is invalid, or ``LimitExceeded`` if too large."""
     count = 0
     characters = 0
@@ -75,7 +75,7 @@ def test_of(tree: Filter, nodes_max: int) -> Test:
     return _compile_node(tree)
 
 
-def _compile_node(node: Filter) -> Test:
+def _compile_node(node: Filter) -> TagPredicate:
     if not node.op:
         return _compile_comparison(node)
     predicates = [_compile_node(child) for child in node.nodes]
@@ -90,7 +90,7 @@ def _compile_node(node: Filter) -> Test:
     return lambda tags: combine(predicate(tags) for predicate in predicates)
 
 
-def _compile_comparison(node: Filter) -> Test:
+def _compile_comparison(node: Filter) -> TagPredicate:
     key = node.key
     value = node.val
     values = frozenset(node.vals)

@@ -37,7 +37,7 @@ SEPARATOR: Final = "/"
 _decode_connect: Final = msgspec.json.Decoder(commands.Connect).decode
 
 
-def target_of(address: str) -> tuple[str, Target]:
+def parse_session_address(address: str) -> tuple[str, Target]:
     """Parse a client's session address. Return the realm, and a ``Target`` that routes commands to the session."""
     secret, _, location = address.partition(SEPARATOR)
     session, _, realm = location.partition(SEPARATOR)
@@ -64,20 +64,20 @@ class HttpStreamCentrifuge(CentrifugeProtocol, HttpStreamProtocol):
             self.address = SEPARATOR.join((self._secret, welcome.session, welcome.realm))
         super().send(shared, key, flags)
 
-    def last(self, reason: int, text: str) -> bytes:
+    def closing_bytes(self, reason: int, text: str) -> bytes:
         """Return the disconnect push that takes the place of a WebSocket close code."""
         code = self.close_code(reason)
-        if code == codes.CLOSES[kinds.NORMAL]:
+        if code == codes.CLOSE_CODE_BY_REASON[kinds.NORMAL]:
             return b""
         document = {"push": {"disconnect": {"code": code, "reason": text}}}
-        return self.before + self.serializer.write(document) + self.after
+        return self.frame_prefix + self.serializer.write(document) + self.frame_suffix
 
 
 class JsonLines(HttpStreamCentrifuge, CentrifugeJson):
     """HTTP streaming with newline-delimited JSON."""
 
     name = "centrifuge.http_stream"
-    after = b"\n"
+    frame_suffix = b"\n"
 
 
 class ProtobufStream(HttpStreamCentrifuge, CentrifugeProtobuf):
@@ -90,8 +90,8 @@ class ServerSent(HttpStreamCentrifuge, CentrifugeJson):
     """Server-sent events."""
 
     name = "centrifuge.sse"
-    before = b"data: "
-    after = b"\n\n"
+    frame_prefix = b"data: "
+    frame_suffix = b"\n\n"
 
 
 # --- one way --------------------------------------------------------------------------------------------------------
@@ -100,7 +100,7 @@ class ServerSent(HttpStreamCentrifuge, CentrifugeJson):
 class UnidirectionalPush(JsonPush):
     """A push without its envelope."""
 
-    def wrapped(self, document: Json) -> Json:
+    def apply_envelope(self, document: Json) -> Json:
         return strip_envelope(document)
 
 
@@ -146,22 +146,26 @@ class UnidirectionalLines(Unidirectional, HttpStreamProtocol):
     """A receive-only client on a streaming HTTP response of newline-delimited JSON."""
 
     name = "centrifuge.uni_http_stream"
-    after = b"\n"
+    frame_suffix = b"\n"
 
     def __init__(self, setting: ListenerSettings, head: bytes) -> None:
         super().__init__(setting)
         self.head = head
 
-    def last(self, reason: int, text: str) -> bytes:
+    def closing_bytes(self, reason: int, text: str) -> bytes:
         code = self.close_code(reason)
-        if code == codes.CLOSES[kinds.NORMAL]:
+        if code == codes.CLOSE_CODE_BY_REASON[kinds.NORMAL]:
             return b""
-        return self.before + self.serializer.write({"disconnect": {"code": code, "reason": text}}) + self.after
+        return (
+            self.frame_prefix
+            + self.serializer.write({"disconnect": {"code": code, "reason": text}})
+            + self.frame_suffix
+        )
 
 
 class UnidirectionalEvents(UnidirectionalLines):
     """A receive-only client on server-sent events."""
 
     name = "centrifuge.uni_sse"
-    before = b"data: "
-    after = b"\n\n"
+    frame_prefix = b"data: "
+    frame_suffix = b"\n\n"

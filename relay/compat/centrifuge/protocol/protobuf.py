@@ -190,7 +190,7 @@ def read(data: bytes, commands_max: int) -> Iterator[tuple[int, object]]:
     while offset < len(data):
         command_count += 1
         if command_count > commands_max:
-            raise commands.too_many(commands_max)
+            raise commands.too_many_commands_error(commands_max)
 
         try:
             size, start = read_varint(data, offset)
@@ -202,10 +202,10 @@ def read(data: bytes, commands_max: int) -> Iterator[tuple[int, object]]:
             raise CentrifugeProtocolError(BAD_COMMAND, str(error)) from None
         except RecursionError:
             raise CentrifugeProtocolError(BAD_COMMAND, "invalid command: the filter is nested too deeply") from None
-        yield commands.checked(command, not size)
+        yield commands.unpack_command(command, not size)
 
 
-def emulation(data: bytes) -> commands.Emulation:
+def decode_emulation(data: bytes) -> commands.Emulation:
     """Decode the body of a request to ``/emulation``. Raises ``CentrifugeProtocolError`` if it is malformed.
 
     A client posts its commands there if its transport, such as server-sent events, can only receive.

@@ -12,7 +12,7 @@ from typing import ClassVar
 from relay.compat.centrifuge.protocol import codes
 from relay.compat.centrifuge.protocol.channels import channel_of
 from relay.compat.centrifuge.protocol.client_info import client_info_of
-from relay.compat.centrifuge.protocol.delta import delta
+from relay.compat.centrifuge.protocol.delta import compute_delta
 from relay.compat.centrifuge.protocol.encodings import JSON, PROTOBUF, Encoding, Json
 from relay.dialects.base import SharedEncoding
 from relay.wire import kinds
@@ -27,7 +27,7 @@ def member_of(member: Member) -> Json:
 
 def publication(message: Message, serializer: Encoding) -> Json:
     """Convert a live or historical event to a publication. Raises ``BadBody`` if its body is malformed."""
-    document: Json = {"data": serializer.data(message)}
+    document: Json = {"data": serializer.encode_data(message)}
     sender = message.sender
     if sender is not None:
         document["info"] = client_info_of(sender.user, sender.session)
@@ -55,7 +55,7 @@ class EncodedPush(SharedEncoding):
 
     serializer: ClassVar[Encoding]
     payload = b""
-    """The base for the next delta. Set by ``after``."""
+    """The base for the next delta. Set by ``encode_against``."""
 
     def __init__(self, message: Message) -> None:
         super().__init__(message)
@@ -63,12 +63,12 @@ class EncodedPush(SharedEncoding):
         if message.kind == kinds.EVENT and not message.get(kinds.OFFSET):
             self.name = message.name
         document = self._build_push()
-        self.data = b"" if document is None else self.serializer.write(self.wrapped(document))
+        self.data = b"" if document is None else self.serializer.write(self.apply_envelope(document))
 
     def frame(self, number: int) -> bytes:
         return self.data
 
-    def after(self, base: bytes | None) -> bytes:
+    def encode_against(self, base: bytes | None) -> bytes:
         """Encode the event for a client whose previous payload was ``base``.
 
         A delta against ``base`` is used if it is shorter than the payload. The result is cached for all clients that
@@ -84,17 +84,17 @@ class EncodedPush(SharedEncoding):
             self.payload = bytes(document["data"])
         data = self.payload
         if base is not None:
-            difference = delta(base, data, self.serializer.text)
+            difference = compute_delta(base, data, self.serializer.text)
             if len(difference) < len(data):
                 document["delta"] = True
                 data = difference
-        document["data"] = self.serializer.chained(data)
+        document["data"] = self.serializer.encode_delta_data(data)
 
-        frame = self.serializer.write(self.wrapped(push(channel_of(self.message.name), "pub", document)))
+        frame = self.serializer.write(self.apply_envelope(push(channel_of(self.message.name), "pub", document)))
         self._frame_by_base[id(base)] = base, frame  # Holding ``base`` prevents reuse of its id.
         return frame
 
-    def wrapped(self, document: Json) -> Json:
+    def apply_envelope(self, document: Json) -> Json:
         """Return the push in the envelope that these clients expect."""
         return document
 
@@ -107,12 +107,12 @@ class EncodedPush(SharedEncoding):
             push_key = "join" if kind == kinds.JOINED else "leave"
             return push(channel_of(message.name), push_key, {"info": member_of(read(message, Member))})
         if kind == kinds.UNSUBSCRIBE:
-            expired = codes.OF_ERRORS.get(message.get(kinds.ERROR_CODE, 0)) == codes.TOKEN_EXPIRED
-            code = codes.SUBSCRIPTION_EXPIRED if expired else codes.BY_THE_SERVER
+            expired = codes.CODE_BY_RELAY_ERROR.get(message.get(kinds.ERROR_CODE, 0)) == codes.TOKEN_EXPIRED
+            code = codes.SUBSCRIPTION_EXPIRED if expired else codes.UNSUBSCRIBED_BY_SERVER
             reason = codes.text_of(message)
             return push(channel_of(message.name), "unsubscribe", {"code": code, "reason": reason})
         if kind == kinds.PUSH:
-            return {"push": {"message": {"data": self.serializer.data(message)}}}
+            return {"push": {"message": {"data": self.serializer.encode_data(message)}}}
         return None
 
 

@@ -56,7 +56,7 @@ class PendingSubscription(msgspec.Struct, frozen=True):
     data: Any = None
 
 
-def lifetime(remaining_s: float | None) -> Json:
+def expiry_fields(remaining_s: float | None) -> Json:
     """Return the ``expires`` and ``ttl`` fields for a lifetime of ``remaining_s`` seconds (None if unlimited)."""
     if remaining_s is None:
         return {}
@@ -64,14 +64,14 @@ def lifetime(remaining_s: float | None) -> Json:
     return {"expires": True, "ttl": max(1, math.floor(remaining_s - margin_s))}
 
 
-def subscribed(message: Message, pending_subscription: PendingSubscription) -> Json:
+def subscribe_result(message: Message, pending_subscription: PendingSubscription) -> Json:
     """Build the result of a subscribe command.
 
     Missed publications follow as separate pushes. The SDKs expect the offsets of those pushes to continue from the
     result's ``offset``.
     """
     reply = read(message, Subscribed)
-    document = lifetime(pending_subscription.ttl_s)
+    document = expiry_fields(pending_subscription.ttl_s)
     if pending_subscription.data is not None:
         document["data"] = pending_subscription.data
     if reply.offset is not None:

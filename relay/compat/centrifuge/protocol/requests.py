@@ -13,12 +13,12 @@ from typing import Any, Final
 
 from relay.compat.centrifuge.protocol import codes, commands
 from relay.compat.centrifuge.protocol.channels import Subscription, is_private, name_of
-from relay.compat.centrifuge.protocol.client_info import info_of
+from relay.compat.centrifuge.protocol.client_info import combine_info
 from relay.compat.centrifuge.protocol.codes import INVALID_TOKEN, CentrifugeProtocolError
 from relay.compat.centrifuge.protocol.encodings import Encoding, Json
-from relay.compat.centrifuge.protocol.filters import test_of
+from relay.compat.centrifuge.protocol.filters import compile_filter
 from relay.compat.centrifuge.protocol.replies import PendingCommand, PendingSubscription
-from relay.compat.centrifuge.protocol.tokens import NOTHING, Claims, ServerSideSubscription, claims_of
+from relay.compat.centrifuge.protocol.tokens import NO_CLAIMS, Claims, ServerSideSubscription, read_unverified_claims
 from relay.dialects.base import ListenerSettings
 from relay.errors import BadBody, LimitExceeded
 from relay.wire import kinds
@@ -42,7 +42,7 @@ class CommandHandler:
 
     Attributes:
         pending: Commands that the core has not answered yet, by sequence number.
-        channels: Subscriptions, by relay channel name.
+        subscriptions: Subscriptions, by relay channel name.
         ready: The channels whose events the core may write directly to the connection (``DialectProtocol.ready``).
         claims: The claims of the connection token.
     """
@@ -53,13 +53,13 @@ class CommandHandler:
         self._write_reply = write_reply
         self._seq = count(1)
         self.pending: dict[int, PendingCommand] = {}
-        self.channels: dict[str, Subscription] = {}
+        self.subscriptions: dict[str, Subscription] = {}
         self.ready: dict[str, int] = {}
-        self.claims: Claims = NOTHING
+        self.claims: Claims = NO_CLAIMS
         self.user: object = ""
         """The user name. It is read from the unverified token at first, and later confirmed by the core."""
 
-    def may(self, channel: str) -> bool:
+    def may_use_channel(self, channel: str) -> bool:
         """Return whether this client may use ``channel``.
 
         If ``user_channels`` is enabled, a channel named like ``name#a,b`` is limited to the listed users. Any other
@@ -70,9 +70,9 @@ class CommandHandler:
         allowed_users = channel.rpartition("#")[2].split(",")
         return self.user != "" and self.user in allowed_users
 
-    def of(self, id_: int, request: object) -> Iterable[Message]:
+    def translate_command(self, id_: int, request: object) -> Iterable[Message]:
         """Translate a command into messages for the core. Raises ``CentrifugeProtocolError``."""
-        if not self.may(getattr(request, "channel", "")):
+        if not self.may_use_channel(getattr(request, "channel", "")):
             return self.refuse(id_, codes.DENIED, "the channel is for other users (centrifuge.user_channels)")
         if self._lacks_token(request):
             return self.refuse(id_, codes.DENIED, "a channel that starts with $ needs a subscription token")
@@ -88,16 +88,16 @@ class CommandHandler:
         if isinstance(
             request, commands.Publish | commands.History | commands.Presence | commands.PresenceStats
         ) and is_private(request.channel):
-            subscription = self.channels.get(name_of(request.channel))
-            return subscription is None or not subscription.live
+            subscription = self.subscriptions.get(name_of(request.channel))
+            return subscription is None or not subscription.is_confirmed
         return False
 
-    def join(
+    def add_subscription(
         self,
         id_: int,
         command: commands.Subscribe,
         server_side: ServerSideSubscription | None = None,
-        claims: Claims = NOTHING,
+        claims: Claims = NO_CLAIMS,
     ) -> Message:
         """Record a subscription and build its request. Raises ``BadBody`` or ``LimitExceeded`` for a bad filter.
 
@@ -106,10 +106,10 @@ class CommandHandler:
             claims: The claims of the subscription token.
         """
         limit = self._setting.listener.centrifuge.filter_nodes_max
-        tag_filter = None if command.tf is None else test_of(command.tf, limit)
+        tag_filter = None if command.tf is None else compile_filter(command.tf, limit)
         name = name_of(command.channel)
-        info = info_of(self.claims.info, claims.info if server_side is None else server_side.info)
-        subscription = self.channels[name] = Subscription(command.join_leave, info=info)
+        info = combine_info(self.claims.info, claims.info if server_side is None else server_side.info)
+        subscription = self.subscriptions[name] = Subscription(command.join_leave, info=info)
         subscription.tag_filter = tag_filter
 
         pending_subscription = PendingSubscription(
@@ -122,10 +122,10 @@ class CommandHandler:
         seq = self._add_pending(id_, command, name, pending_subscription)
         return self._subscribe_request(seq, name, subscription, command.token, command)
 
-    def drop(self, name: str) -> bool:
+    def remove_subscription(self, name: str) -> bool:
         """Remove a subscription. Return False if there was none."""
         self.ready.pop(name, None)
-        return self.channels.pop(name, None) is not None
+        return self.subscriptions.pop(name, None) is not None
 
     def refuse(self, id_: int, code: int, text: str = "") -> tuple[Message, ...]:
         """Send an error reply."""
@@ -133,38 +133,38 @@ class CommandHandler:
         return NO_MESSAGES
 
     def _subscribe(self, id_: int, request: commands.Subscribe) -> Iterable[Message]:
-        if name_of(request.channel) in self.channels:
+        if name_of(request.channel) in self.subscriptions:
             return self.refuse(id_, codes.ALREADY_SUBSCRIBED)
 
-        claims = NOTHING
+        claims = NO_CLAIMS
         if request.token:
-            claims = claims_of(request.token)
+            claims = read_unverified_claims(request.token)
             if not claims.channel:
                 return self.refuse(id_, codes.DENIED, "the token is not a subscription token: it has no channel claim")
             _check_channel(request.channel, claims)
 
         try:
-            return (self.join(id_, request, None, claims),)
+            return (self.add_subscription(id_, request, None, claims),)
         except (BadBody, LimitExceeded) as error:
-            return self.refuse(id_, codes.OF_ERRORS[error.code], str(error))
+            return self.refuse(id_, codes.CODE_BY_RELAY_ERROR[error.code], str(error))
 
     def _sub_refresh(self, id_: int, request: commands.SubRefresh) -> Iterable[Message]:
         name = name_of(request.channel)
-        subscription = self.channels.get(name)
+        subscription = self.subscriptions.get(name)
         if subscription is None:
             return self.refuse(id_, codes.DENIED, "not subscribed")
 
-        claims = claims_of(request.token)
+        claims = read_unverified_claims(request.token)
         _check_channel(request.channel, claims)
-        subscription.info = info_of(self.claims.info, claims.info)
+        subscription.info = combine_info(self.claims.info, claims.info)
         seq = self._add_pending(id_, request, name, self._ttl_s(claims))
         return (self._subscribe_request(seq, name, subscription, request.token),)
 
     def _ttl_s(self, claims: Claims) -> float | None:
         """Return the token's remaining lifetime in seconds, or None if it is unlimited."""
-        if claims.ends is None:
+        if claims.expiry_time is None:
             return None
-        return max(0.0, claims.ends - self._setting.wall())
+        return max(0.0, claims.expiry_time - self._setting.wall())
 
     def _subscribe_request(
         self, seq: int, name: str, subscription: Subscription, token: str, command: commands.Subscribe = NO_RECOVERY
@@ -184,7 +184,7 @@ class CommandHandler:
 
     def _unsubscribe(self, id_: int, request: commands.Unsubscribe) -> Iterable[Message]:
         name = name_of(request.channel)
-        if not self.drop(name):
+        if not self.remove_subscription(name):
             self._write_reply({"id": id_, "unsubscribe": {}})
             return NO_MESSAGES
         return (Message(kinds.UNSUBSCRIBE, name, seq=self._add_pending(id_, request)),)
@@ -193,7 +193,7 @@ class CommandHandler:
         data = bytes(request.data)
         if not data:
             return self.refuse(id_, codes.BAD_REQUEST, "a publication needs data")
-        codec = self._serializer.codec(data)
+        codec = self._serializer.detect_codec(data)
         return (Message(kinds.PUBLISH, name_of(request.channel), data, codec, 0, self._add_pending(id_, request)),)
 
     def _presence(self, id_: int, request: commands.Presence | commands.PresenceStats) -> Iterable[Message]:
@@ -218,11 +218,11 @@ class CommandHandler:
 
     def _rpc(self, id_: int, request: commands.Rpc) -> Iterable[Message]:
         data = bytes(request.data)
-        codec = self._serializer.codec(data)
+        codec = self._serializer.detect_codec(data)
         return (Message(kinds.PULL, name_of(request.method), data, codec, 0, self._add_pending(id_, request)),)
 
     def _refresh(self, id_: int, request: commands.Refresh) -> Iterable[Message]:
-        seq = self._add_pending(id_, request, detail=claims_of(request.token))
+        seq = self._add_pending(id_, request, detail=read_unverified_claims(request.token))
         return (write(kinds.REFRESH, RefreshOptions(request.token), seq),)
 
     def _add_pending(self, id_: int, request: object, name: str = "", detail: Any = None) -> int:

@@ -52,22 +52,22 @@ class Claims(msgspec.Struct, frozen=True):
     expire_at: float | None = None
 
     @property
-    def ends(self) -> float | None:
+    def expiry_time(self) -> float | None:
         """The Unix time at which the connection or subscription expires, or None for never."""
         if self.expire_at is None:
             return self.exp
         return self.expire_at or None
 
 
-NOTHING: Final = Claims()
+NO_CLAIMS: Final = Claims()
 _decode_claims: Final = msgspec.json.Decoder(Claims).decode
 
 
-def claims_of(token: str) -> Claims:
+def read_unverified_claims(token: str) -> Claims:
     """Decode a token's claims. A malformed token yields empty claims, and the core will reject it."""
     parts = token.split(".")
     if len(parts) != 3 or len(token) > TOKEN_BYTES_MAX:
-        return NOTHING
+        return NO_CLAIMS
 
     payload = parts[1]
     padding = "=" * (-len(payload) % 4)
@@ -76,7 +76,7 @@ def claims_of(token: str) -> Claims:
         subs = {name: _decode_subscription(options) for name, options in claims.subs.items()}
         return msgspec.structs.replace(claims, info=_plain_or_base64(claims.info, claims.b64info), subs=subs)
     except (ValueError, RecursionError):  # Invalid base64, UTF-8 or JSON.
-        return NOTHING
+        return NO_CLAIMS
 
 
 def _decode_subscription(options: ServerSideSubscription | None) -> ServerSideSubscription:

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Final
 
 from relay.compat.due.protocol.frames import HEARTBEAT, SIZE_BYTES, VERBATIM, layout_of
 from relay.dialects.base import DialectScheduler, ListenerSettings, SharedEncoding
-from relay.dialects.length_prefixed import NOTHING, ONE_WAY_KINDS, LengthPrefixedProtocol, hello
+from relay.dialects.length_prefixed import NO_MESSAGES, ONE_WAY_KINDS, LengthPrefixedProtocol, hello
 from relay.errors import Unsupported
 from relay.wire import kinds
 from relay.wire.handshake import Login
@@ -47,10 +47,10 @@ class DueProtocol(LengthPrefixedProtocol[tuple[int, int]]):
             turns.after(self._options.heartbeat_s, self._tick)
         return (hello(Login(client=self.name, silence_s=self._options.heartbeat_s * SILENT_INTERVALS_MAX)),)
 
-    def size_of(self, data: bytes, at: int) -> int:
+    def frame_size(self, data: bytes, at: int) -> int:
         if len(data) < at + SIZE_BYTES:
             return 0
-        size: int = self.layout.size.unpack_from(data, at)[0]
+        size: int = self.layout.size_struct.unpack_from(data, at)[0]
         return SIZE_BYTES + size
 
     def handle_frame(self, frame: bytes) -> Iterable[Message]:
@@ -59,23 +59,23 @@ class DueProtocol(LengthPrefixedProtocol[tuple[int, int]]):
         if len(frame) > SIZE_BYTES and frame[SIZE_BYTES] & HEARTBEAT:
             if self._options.heartbeat == "resp":
                 self._send_heartbeat()
-            return NOTHING
-        if len(frame) < layout.head.size:
+            return NO_MESSAGES
+        if len(frame) < layout.header_struct.size:
             if len(frame) > SIZE_BYTES:
                 self.setting.warn("due short", "due: a frame is too short for due.route_bytes and due.seq_bytes")
-            return NOTHING
+            return NO_MESSAGES
 
-        head = layout.head.unpack_from(frame)
+        head = layout.header_struct.unpack_from(frame)
         route = head[2]
-        kind, name = layout.meaning(route)
+        kind, name = layout.kind_and_name_of(route)
         fields = None
-        if route in layout.stateful:
+        if route in layout.stateful_routes:
             if self.identity is None or not self.identity.user:
                 self.setting.warn("due unbound", f"due: {name} is stateful, and the session is not bound to a user")
-                return NOTHING
+                return NO_MESSAGES
             fields = {kinds.ORDERING_KEY: self.identity.user}
 
-        body = frame[layout.head.size :]
+        body = frame[layout.header_struct.size :]
         if self.encryptor is not None:
             body = self.encryptor.decrypt(body)
 
@@ -89,13 +89,13 @@ class DueProtocol(LengthPrefixedProtocol[tuple[int, int]]):
         message = shared.message
         layout = self.layout
         if message.kind == kinds.REPLY:
-            route_and_seq = self.answered(message)
+            route_and_seq = self.take_pending(message)
             if route_and_seq is not None and message.fields is not None:
                 route_and_seq = layout.route_and_seq_of(message, *route_and_seq)
             if route_and_seq is not None:
                 body = message.body if self.encryptor is None else self._encrypt_body(self.encryptor, message)
                 route, seq = route_and_seq
-                self.line.write(layout.head_of(route, seq, len(body)), body)
+                self.line.write(layout.encode_header(route, seq, len(body)), body)
         elif message.kind in ONE_WAY_KINDS:
             route_and_seq = layout.route_and_seq_of(message)
             if route_and_seq is None:
@@ -103,20 +103,20 @@ class DueProtocol(LengthPrefixedProtocol[tuple[int, int]]):
                 self.setting.warn("due route", text)
             else:
                 body = message.body if self.encryptor is None else self._encrypt_body(self.encryptor, message)
-                self.line.write(layout.head_of(*route_and_seq, len(body)), body, key, flags)
+                self.line.write(layout.encode_header(*route_and_seq, len(body)), body, key, flags)
         elif message.kind == kinds.ERROR:
-            route_and_seq = self.answered(message)
+            route_and_seq = self.take_pending(message)
             name = message.name
             if route_and_seq is not None:
-                _, name = layout.meaning(route_and_seq[0])
+                _, name = layout.kind_and_name_of(route_and_seq[0])
             self.log_error(message, f"{name} is not answered")
         elif message.kind == kinds.PULL:
-            self.refuse(message, Unsupported("due clients cannot answer calls"))
+            self.reject_call(message, Unsupported("due clients cannot answer calls"))
 
     def _encrypt_body(self, encryptor: Encryptor, message: Message) -> bytes:
         if VERBATIM in (message.get(kinds.METADATA) or ()):
             return message.body
-        return encryptor.for_client(message, self.setting.random_bytes)
+        return encryptor.encrypt_for_client(message, self.setting.random_bytes)
 
     def _tick(self) -> None:
         self._send_heartbeat()
@@ -124,4 +124,4 @@ class DueProtocol(LengthPrefixedProtocol[tuple[int, int]]):
 
     def _send_heartbeat(self) -> None:
         now_s = self.setting.wall() if self._options.heartbeat_time else None
-        self.line.write(self.layout.heartbeat(now_s))
+        self.line.write(self.layout.encode_heartbeat(now_s))

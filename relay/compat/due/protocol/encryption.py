@@ -78,7 +78,7 @@ class Encryptor:
         except ValueError:
             raise RemoteProtocolError("a payload cannot be decrypted; the client must match due.encryptor") from None
 
-    def for_client(self, message: Message, random_bytes: RandomBytes) -> bytes:
+    def encrypt_for_client(self, message: Message, random_bytes: RandomBytes) -> bytes:
         """Encrypt a message's body for a client. A broadcast is encrypted once, because all clients share a key."""
         if message is not self._last_message:
             body = bytes(message.body)
@@ -86,7 +86,7 @@ class Encryptor:
             self._last_message = message
         return self._last_ciphertext
 
-    def for_node(self, body: bytes, random_bytes: RandomBytes) -> bytes:
+    def encrypt_for_node(self, body: bytes, random_bytes: RandomBytes) -> bytes:
         """Encrypt a body as a client would, so that a due node with the same private key can read it."""
         return self._scheme.encrypt(self._own_public_key, body, random_bytes) if body else b""
 

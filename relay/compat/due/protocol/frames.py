@@ -31,41 +31,41 @@ CACHED_LAYOUTS_MAX: Final = 64
 
 
 class FrameLayout:
-    """The frame format of one configuration. ``head`` packs the size, header, route and optional seq."""
+    """The frame format of one configuration. ``header_struct`` packs the size, header, route and optional seq."""
 
     def __init__(self, options: Due) -> None:
         order = ">" if options.byte_order == "big" else "<"
-        self.size = Struct(f"{order}I")
-        self.head = Struct(f"{order}IB{STRUCT_CODES[options.route_bytes]}{STRUCT_CODES[options.seq_bytes]}")
+        self.size_struct = Struct(f"{order}I")
+        self.header_struct = Struct(f"{order}IB{STRUCT_CODES[options.route_bytes]}{STRUCT_CODES[options.seq_bytes]}")
         self.codec = kinds.CODEC_NUMBERS[options.codec]
         self.has_seq = bool(options.seq_bytes)
-        self.stateful = frozenset(rule.route for rule in options.routes if rule.stateful)
+        self.stateful_routes = frozenset(rule.route for rule in options.routes if rule.stateful)
         self._timed_heartbeat = Struct(f"{order}IBq")
         self._route_range = _signed_range(options.route_bytes)
         self._seq_range = _signed_range(options.seq_bytes)
         self._kind_and_name_by_route = {rule.route: (KINDS[rule.kind], rule.name) for rule in options.routes}
         self._route_by_name = {rule.name: rule.route for rule in options.routes}
 
-    def head_of(self, route: int, seq: int, payload_bytes: int) -> bytes:
+    def encode_header(self, route: int, seq: int, payload_bytes: int) -> bytes:
         """Encode the header that precedes a payload."""
-        size = self.head.size - SIZE_BYTES + payload_bytes
+        size = self.header_struct.size - SIZE_BYTES + payload_bytes
         if self.has_seq:
-            return self.head.pack(size, 0, route, seq)
-        return self.head.pack(size, 0, route)
+            return self.header_struct.pack(size, 0, route, seq)
+        return self.header_struct.pack(size, 0, route)
 
     def is_data(self, frame: bytes) -> bool:
         """Return whether ``frame`` is exactly one complete frame and not a heartbeat."""
-        if len(frame) < self.head.size or frame[SIZE_BYTES] & HEARTBEAT:
+        if len(frame) < self.header_struct.size or frame[SIZE_BYTES] & HEARTBEAT:
             return False
-        return bool(self.size.unpack_from(frame)[0] == len(frame) - SIZE_BYTES)
+        return bool(self.size_struct.unpack_from(frame)[0] == len(frame) - SIZE_BYTES)
 
-    def heartbeat(self, now_s: float | None) -> bytes:
+    def encode_heartbeat(self, now_s: float | None) -> bytes:
         """Encode a heartbeat, including the Unix time ``now_s`` unless it is None."""
         if now_s is None:
-            return self.size.pack(1) + bytes((HEARTBEAT,))
+            return self.size_struct.pack(1) + bytes((HEARTBEAT,))
         return self._timed_heartbeat.pack(self._timed_heartbeat.size - SIZE_BYTES, HEARTBEAT, int(now_s * 1e9))
 
-    def meaning(self, route: int) -> tuple[int, str]:
+    def kind_and_name_of(self, route: int) -> tuple[int, str]:
         """Return the relay message kind and name for a route."""
         return self._kind_and_name_by_route.get(route) or (kinds.PULL, f"{PREFIX}{route}")
 

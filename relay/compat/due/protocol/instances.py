@@ -82,7 +82,7 @@ class RouteTable:
                 self.routes.setdefault(route.number, route)
                 self._nodes_by_route.setdefault(route.number, []).append(instance)
 
-    def choose(self, number: int, uid: int, bound: Mapping[str, str] | None) -> Instance:
+    def select_node(self, number: int, uid: int, bound: Mapping[str, str] | None) -> Instance:
         """Select the node for a client's frame. Raises ``Denied`` or ``NoProvider`` if it cannot be routed.
 
         Args:
@@ -132,7 +132,7 @@ def endpoint_of(host: str, port: int) -> str:
     return f"drpc://{written(host, port)}?is_secure=false"
 
 
-def instance_in(value: bytes) -> Instance | None:
+def parse_instance(value: bytes) -> Instance | None:
     """Parse a registry value. Return None if it is malformed."""
     try:
         instance = msgspec.json.decode(value, type=Instance)

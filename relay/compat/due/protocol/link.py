@@ -18,7 +18,7 @@ from typing import Final
 
 import msgspec
 
-from relay.dialects.length_prefixed import text_of
+from relay.dialects.length_prefixed import decode_utf8
 from relay.errors import FrameTooLarge, RemoteProtocolError
 
 HANDSHAKE, BIND, UNBIND, GET_IP, STAT, IS_ONLINE, DISCONNECT, PUSH, MULTICAST = range(1, 10)
@@ -74,7 +74,7 @@ class Request(msgspec.Struct, gc=False):
 
     Attributes:
         frame: A client frame, including its size prefix.
-        last: Whether to disconnect the recipients after delivery.
+        disconnect_after: Whether to disconnect the recipients after delivery.
     """
 
     route: int
@@ -86,7 +86,7 @@ class Request(msgspec.Struct, gc=False):
     targets: tuple[int, ...] = ()
     text: str = ""
     force: int = 0
-    last: bool = False
+    disconnect_after: bool = False
 
 
 class LinkFrameDecoder:
@@ -137,7 +137,7 @@ class LinkFrameDecoder:
 def read(frame: bytes) -> Request:
     """Decode a request, or only its header if the route is unknown. Raises ``RemoteProtocolError``."""
     _, header, route, seq = HEAD.unpack_from(frame)
-    request = Request(route, seq, last=bool(header & DISCONNECT_BIT))
+    request = Request(route, seq, disconnect_after=bool(header & DISCONNECT_BIT))
     offset = HEAD.size
     try:
         for field in LAYOUTS.get(route, ()):
@@ -152,15 +152,15 @@ def read(frame: bytes) -> Request:
 def write(request: Request) -> bytes:
     """Encode a request."""
     body = b"".join([_encode_field(request, field) for field in LAYOUTS[request.route]])
-    return _encode_frame(DISCONNECT_BIT if request.last else 0, request, body)
+    return _encode_frame(DISCONNECT_BIT if request.disconnect_after else 0, request, body)
 
 
-def reply(request: Request, code: int, result: bytes = b"") -> bytes:
+def encode_reply(request: Request, code: int, result: bytes = b"") -> bytes:
     """Encode the reply to ``request``."""
     return _encode_frame(0, request, CODE.pack(code) + result)
 
 
-def total(count: int) -> bytes:
+def encode_count(count: int) -> bytes:
     """Encode a count as a result. Zero is encoded as an empty result."""
     return ID.pack(count) if count else b""
 
@@ -186,10 +186,10 @@ def _read_field(request: Request, field: str, frame: bytes, offset: int) -> int:
     if field == "short text":
         (length,) = BYTE.unpack_from(frame, offset)
         text = Struct(f"x{length}s")
-        request.text = text_of(text.unpack_from(frame, offset)[0], "a channel")
+        request.text = decode_utf8(text.unpack_from(frame, offset)[0], "a channel")
         return offset + text.size
     if field == "text":
-        request.text = text_of(frame[offset:], "an id or a channel")
+        request.text = decode_utf8(frame[offset:], "an id or a channel")
     else:
         request.frame = frame[offset:]
     return len(frame)

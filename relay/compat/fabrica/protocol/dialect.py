@@ -40,7 +40,7 @@ without being parsed, there is no packet, so this one is kept instead.
 
 
 class PackProtocol(LengthPrefixedProtocol[Packet]):
-    """Base class for the Fabrica and Janus protocols. Subclasses implement ``pack_of``.
+    """Base class for the Fabrica and Janus protocols. Subclasses implement ``encode_pack``.
 
     For each pending request, the request's packet is kept with its data removed.
     """
@@ -49,7 +49,7 @@ class PackProtocol(LengthPrefixedProtocol[Packet]):
         super().__init__(setting)
         self.options = options
 
-    def size_of(self, data: bytes, at: int) -> int:
+    def frame_size(self, data: bytes, at: int) -> int:
         if len(data) < at + LENGTH_BYTES:
             return 0
         length = int.from_bytes(data[at : at + LENGTH_BYTES])
@@ -65,15 +65,15 @@ class PackProtocol(LengthPrefixedProtocol[Packet]):
     def send(self, shared: SharedEncoding, key: str | None = None, flags: int = 0) -> None:
         message = shared.message
         if message.kind in ONE_WAY_KINDS:
-            self.write(self.pack_of(message, None), key, flags)
+            self.write(self.encode_pack(message, None), key, flags)
         elif message.kind == kinds.REPLY:
-            request = self.answered(message)
+            request = self.take_pending(message)
             if request is not None:
-                self.write(self.pack_of(message, request))
+                self.write(self.encode_pack(message, request))
         elif message.kind == kinds.PULL:
-            self.refuse(message, Unsupported(f"{self.name} clients cannot answer calls"))
+            self.reject_call(message, Unsupported(f"{self.name} clients cannot answer calls"))
 
-    def pack_of(self, message: Message, request: Packet | None) -> bytes:
+    def encode_pack(self, message: Message, request: Packet | None) -> bytes:
         """Encode ``message``, or return b"" to send nothing. ``request`` is the request that it answers, if any."""
         raise NotImplementedError
 
@@ -85,7 +85,7 @@ class PackProtocol(LengthPrefixedProtocol[Packet]):
             self.setting.warn(f"{self.name} name", f"{self.name}: {reason}")
         return packet
 
-    def call(self, packet: Packet) -> Message:
+    def to_call(self, packet: Packet) -> Message:
         """Convert a packet to a call.
 
         All calls for the same game object have the same ordering key, so that they reach the same provider.
@@ -131,7 +131,7 @@ class FabricaProtocol(PackProtocol):
         if self._seq and not self._is_logged_in:
             raise RemoteProtocolError("a pack arrived before the first one was answered")
         if not self._is_raw:
-            return (self.call(packets.from_json(frame[LENGTH_BYTES:])),)
+            return (self.to_call(packets.from_json(frame[LENGTH_BYTES:])),)
         name = PACK_PROCEDURE if self._is_logged_in else AUTH_PROCEDURE
         codec = kinds.CODEC_NUMBERS[self.options.codec]
         return (Message(kinds.PULL, name, frame[LENGTH_BYTES:], codec, 0, self.add_pending(UNPARSED_PACKET)),)
@@ -140,7 +140,7 @@ class FabricaProtocol(PackProtocol):
         """Write a message to the client. Pushes and events are dropped until the client's login has been answered."""
         message = shared.message
         if message.kind == kinds.ERROR:
-            self.answered(message)
+            self.take_pending(message)
             self.log_error(message, "a pack is not answered" if self._is_logged_in else "a login is refused")
             if not self._is_logged_in:
                 self.scheduler.tell(write(kinds.GOODBYE, Goodbye(kinds.NORMAL, text="as its login was refused")))
@@ -154,7 +154,7 @@ class FabricaProtocol(PackProtocol):
             error = Unauthenticated("a message was dropped, because the client's login has not been answered")
             self.line.rejected(error, message.kind, message.name)
 
-    def pack_of(self, message: Message, request: Packet | None) -> bytes:
+    def encode_pack(self, message: Message, request: Packet | None) -> bytes:
         if self._is_raw:
             return message.body
         packet = self.packet_of(message, request)

@@ -22,10 +22,10 @@ from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 from relay import errors
 from relay.compat.fabrica.protocol import packets
 from relay.compat.fabrica.protocol.dialect import LENGTH_BYTES, PackProtocol
-from relay.compat.fabrica.protocol.keys import NONCE_BYTES, keys_of, sealed, unsealed
-from relay.compat.fabrica.protocol.packets import SIGNED, Packet
+from relay.compat.fabrica.protocol.keys import NONCE_BYTES, decrypt, encrypt, load_keys
+from relay.compat.fabrica.protocol.packets import INT64_RANGE, Packet
 from relay.dialects.base import ListenerSettings, SharedEncoding
-from relay.dialects.length_prefixed import hello, parse_integer, text_of
+from relay.dialects.length_prefixed import decode_utf8, hello, parse_integer
 from relay.errors import RemoteProtocolError
 from relay.wire import kinds
 from relay.wire.handshake import Goodbye, Login, read
@@ -58,23 +58,23 @@ class JanusProtocol(PackProtocol):
     def handle_frame(self, frame: bytes) -> Iterable[Message]:
         pack = frame[LENGTH_BYTES:]
         if not self._handshake_response:
-            return (self._handle_handshake(packets.from_protobuf(pack, self.unpacked_max(pack))),)
+            return (self._handle_handshake(packets.from_protobuf(pack, self.decompressed_bytes_max(pack))),)
         if not self._welcomed:
             raise RemoteProtocolError("a pack arrived before the handshake was answered")
 
-        plaintext = pack if self._cipher is None else unsealed(self._cipher, pack)
+        plaintext = pack if self._cipher is None else decrypt(self._cipher, pack)
         if plaintext is None:
             raise RemoteProtocolError("a pack is not encrypted with the handshake's key")
-        packet = packets.from_protobuf(plaintext, self.unpacked_max(pack))
+        packet = packets.from_protobuf(plaintext, self.decompressed_bytes_max(pack))
         if self._cipher is not None and packet.index != self._expected_index:
             raise RemoteProtocolError(f"a packet has the index {packet.index}, not {self._expected_index}")
         self._expected_index += 1
 
         if not packet.obj:
             account = parse_integer(self.identity.user)
-            if account is not None and account in SIGNED:
+            if account is not None and account in INT64_RANGE:
                 packet.obj = account
-        return (self.call(packet),)
+        return (self.to_call(packet),)
 
     def send(self, shared: SharedEncoding, key: str | None = None, flags: int = 0) -> None:
         message = shared.message
@@ -82,14 +82,14 @@ class JanusProtocol(PackProtocol):
             self._welcomed = True
             self.write(self._handshake_response)
         elif message.kind == kinds.ERROR:
-            self._report_failure(message, self.answered(message) or Packet())
+            self._report_failure(message, self.take_pending(message) or Packet())
         elif message.kind == kinds.GOODBYE and self._welcomed:
             code = LOGOUT_CODES.get(read(message, Goodbye).reason, 0)
             self.write(self._encode_and_encrypt(Packet(SYSTEM, LOGOUT, data=flat((1, code)))))
         else:
             super().send(shared, key, flags)
 
-    def pack_of(self, message: Message, request: Packet | None) -> bytes:
+    def encode_pack(self, message: Message, request: Packet | None) -> bytes:
         packet = self.packet_of(message, request)
         return b"" if packet is None else self._encode_and_encrypt(packet)
 
@@ -109,13 +109,13 @@ class JanusProtocol(PackProtocol):
         answer = flat((1, key), (2, signature), (3, int(now_s)), (5, FIRST_INDEX))
         self._handshake_response = packets.to_protobuf(Packet(packet.mod, packet.seq, data=answer))
 
-        token = text_of(request.data(3), "the token")
+        token = decode_utf8(request.data(3), "the token")
         return hello(Login(token=token, client=self.name, silence_s=self._janus.idle_timeout_s))
 
     def _exchange_keys(self, key: bytes, signature: bytes, now_s: float) -> tuple[bytes, bytes]:
         """Verify the client's key and set up the cipher. Return the server's public key and its signature."""
-        keys = keys_of(self._janus)
-        not_before, not_after = keys.valid
+        keys = load_keys(self._janus)
+        not_before, not_after = keys.validity_period
         if not not_before <= now_s <= not_after:
             raise RemoteProtocolError("the certificate in janus.client_key is not valid now")
 
@@ -145,4 +145,4 @@ class JanusProtocol(PackProtocol):
         pack = packets.to_protobuf(packet)
         if self._cipher is None:
             return pack
-        return sealed(self._cipher, self.setting.random_bytes(NONCE_BYTES), pack)
+        return encrypt(self._cipher, self.setting.random_bytes(NONCE_BYTES), pack)

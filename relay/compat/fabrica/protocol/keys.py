@@ -25,15 +25,15 @@ KEY_ERRORS: Final = (ValueError, TypeError, UnsupportedAlgorithm)
 
 
 class Keys(msgspec.Struct, frozen=True):
-    """The handshake keys. ``valid`` is the validity period of the client certificate, in Unix time."""
+    """The handshake keys. ``validity_period`` is the validity period of the client certificate, in Unix time."""
 
     client: Ed25519PublicKey
     server: Ed25519PrivateKey
-    valid: tuple[float, float]
+    validity_period: tuple[float, float]
 
 
 @lru_cache(CACHED_KEYS_MAX)
-def keys_of(options: Janus) -> Keys:
+def load_keys(options: Janus) -> Keys:
     """Load the configured keys. Raises ``ConfigError`` if one is missing or invalid."""
     if not isinstance(options.client_key, str) or not isinstance(options.server_key, str):
         raise ConfigError("client_key and server_key are needed, or `encrypted: false`")
@@ -54,12 +54,12 @@ def keys_of(options: Janus) -> Keys:
     return Keys(client, server, valid)
 
 
-def sealed(cipher: AESGCM, nonce: bytes, text: bytes) -> bytes:
+def encrypt(cipher: AESGCM, nonce: bytes, text: bytes) -> bytes:
     """Encrypt ``text`` and prefix it with the nonce."""
     return nonce + cipher.encrypt(nonce, text, None)
 
 
-def unsealed(cipher: AESGCM, data: bytes) -> bytes | None:
+def decrypt(cipher: AESGCM, data: bytes) -> bytes | None:
     """Decrypt ``data``. Return None if it fails authentication."""
     try:
         return cipher.decrypt(data[:NONCE_BYTES], data[NONCE_BYTES:], None)

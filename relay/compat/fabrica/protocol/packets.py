@@ -24,7 +24,7 @@ from relay.wire.protobuf_fields import FlatMessage, flat
 
 DATA: Final = 1
 COMPRESS: Final = 20
-NUMBERS: Final = {
+FIELD_NUMBERS: Final = {
     "data_version": 2,
     "obj": 3,
     "mod": 4,
@@ -39,7 +39,7 @@ NUMBERS: Final = {
 """The protobuf field numbers of Janus's ``Packet``."""
 NAME_FIELDS: Final = ("mod", "seq")
 COMPRESSED_BYTES_MIN: Final = 10_240
-SIGNED: Final = range(-(2**63), 2**63)
+INT64_RANGE: Final = range(-(2**63), 2**63)
 
 
 class Packet(msgspec.Struct, gc=False):
@@ -60,7 +60,7 @@ class Packet(msgspec.Struct, gc=False):
     def metadata(self) -> dict[str, str]:
         """Return the non-zero numeric fields as metadata, except those that form the name."""
         metadata = {}
-        for key in NUMBERS:
+        for key in FIELD_NUMBERS:
             if key not in NAME_FIELDS:
                 value = getattr(self, key)
                 if value:
@@ -93,7 +93,7 @@ def from_protobuf(pack: bytes, bytes_max: int) -> Packet:
             raise FrameTooLarge(f"a packet unpacks to more than {bytes_max} bytes ({UNPACK_LIMITS})")
         if not decompressor.eof:
             raise RemoteProtocolError("the compressed data of a packet is truncated")
-    return Packet(data=data, **{key: fields.number(number) for key, number in NUMBERS.items()})
+    return Packet(data=data, **{key: fields.number(number) for key, number in FIELD_NUMBERS.items()})
 
 
 def to_protobuf(packet: Packet) -> bytes:
@@ -102,7 +102,7 @@ def to_protobuf(packet: Packet) -> bytes:
     is_compressed = len(data) >= COMPRESSED_BYTES_MIN
     if is_compressed:
         data = zlib.compress(data, 1)
-    numbers = [(number, getattr(packet, key) or 0) for key, number in NUMBERS.items()]
+    numbers = [(number, getattr(packet, key) or 0) for key, number in FIELD_NUMBERS.items()]
     return flat((DATA, data), *numbers, (COMPRESS, is_compressed))
 
 
@@ -117,7 +117,7 @@ def mod_and_seq_of(prefix: str, name: str) -> tuple[int, int] | None:
     if first != prefix or len(numbers) != 2:
         return None
     mod, seq = map(parse_integer, numbers)
-    if mod is None or seq is None or mod not in SIGNED or seq not in SIGNED:
+    if mod is None or seq is None or mod not in INT64_RANGE or seq not in INT64_RANGE:
         return None
     return (mod, seq)
 
@@ -137,9 +137,9 @@ def packet_of(prefix: str, message: Message, request: Packet | None) -> Packet |
             numbers["mod"], numbers["seq"] = mod_and_seq
 
     for key, text in (message.get(kinds.METADATA) or {}).items():
-        if key in NUMBERS:
+        if key in FIELD_NUMBERS:
             value = parse_integer(text)
-            if value is not None and value in SIGNED:
+            if value is not None and value in INT64_RANGE:
                 numbers[key] = value
 
     if "mod" in numbers:

@@ -18,17 +18,31 @@ from urllib.parse import parse_qs
 
 from relay import errors
 from relay.admin.dispatcher import Caller
-from relay.compat.majula.http.auth import SECRETS, ApiAccess, admit, guarded, json_response, refusal, refused_for
-from relay.compat.majula.http.operations import BY_PATH, MajulaOperations, WebSocketBackend
+from relay.compat.majula.http.auth import (
+    SECRETS,
+    ApiAccess,
+    admit,
+    error_response,
+    json_response,
+    to_http_error,
+    with_origin_check,
+)
+from relay.compat.majula.http.operations import NODE_PATHS, MajulaOperations, WebSocketBackend
 from relay.compat.majula.protocol import names, packages
 from relay.compat.majula.protocol.client import MajulaClientProtocol
 from relay.compat.majula.protocol.login import check_id
-from relay.compat.majula.protocol.packages import Args, texts
+from relay.compat.majula.protocol.packages import Args, require_strings
 from relay.compat.majula.protocol.sse import MajulaSseProtocol
 from relay.http.message import Headers, HttpError, Request, Response, RouteLimits
-from relay.http.response_writer import head_of
+from relay.http.response_writer import encode_response_head
 from relay.http.site import Route
-from relay.protocols.http.streaming import arrival_of, head, preflight, streaming_response, upgraded
+from relay.protocols.http.streaming import (
+    arrival_of,
+    encode_stream_head,
+    preflight,
+    streaming_response,
+    upgrade_to_websocket,
+)
 
 PARAMETERS_MAX: Final = 100
 FORM: Final = b"application/x-www-form-urlencoded"
@@ -48,21 +62,21 @@ class MajulaApi:
     def routes(self, request_bytes_max: int) -> list[Route]:
         """Return the API's HTTP routes."""
         limits = RouteLimits(request_bytes_max, 60.0, None)
-        serve = guarded(self._serve)
+        serve = with_origin_check(self._serve)
         handlers = {"GET": serve, "POST": serve, "OPTIONS": _handle_preflight}
-        return [Route(method, "/majula/*", handler, limits, refusal) for method, handler in handlers.items()]
+        return [Route(method, "/majula/*", handler, limits, error_response) for method, handler in handlers.items()]
 
     async def _serve(self, request: Request, headers: Headers) -> Response:
         path, _, client = request.rest.removesuffix("/").partition("/")
         if path not in PATHS_WITH_CLIENT_ID:
             path = request.rest.removesuffix("/")
             client = ""
-        if (path not in PATHS_WITH_CLIENT_ID and path not in BY_PATH) or "/" in client:
+        if (path not in PATHS_WITH_CLIENT_ID and path not in NODE_PATHS) or "/" in client:
             return Response(b"404 page not found", HTTPStatus.NOT_FOUND, [(b"Content-Type", b"text/plain"), *headers])
         if request.method == "HEAD":
             raise HttpError(HTTPStatus.METHOD_NOT_ALLOWED, "GET or POST expected", [(b"Allow", b"GET, OPTIONS, POST")])
 
-        caller = await self._access.caller(request)
+        caller = await self._access.authenticate(request)
         args = parameters(request, await request.read())
         client = client or f"client-{secrets.randbits(ID_BITS)}"
         check_id(client, "the client id")
@@ -72,21 +86,21 @@ class MajulaApi:
         if path == "ws":
             backend = WebSocketBackend(self._operations, caller)
             context = arrival_of(request).listener_context
-            return upgraded(request, MajulaClientProtocol(context, backend, client, partial(admit, caller)))
+            return upgrade_to_websocket(request, MajulaClientProtocol(context, backend, client, partial(admit, caller)))
         if path in ("h", "sub"):
-            topic = texts(args, "topic")[0] if path == "sub" else ""
+            topic = require_strings(args, "topic")[0] if path == "sub" else ""
             protocol = MajulaSseProtocol(
                 arrival_of(request).listener_context,
                 node_id=self._operations.config.node,
                 client=client,
                 topic=topic,
                 admit=partial(admit, caller),
-                start=head(b"text/event-stream", headers),
+                start=encode_stream_head(b"text/event-stream", headers),
                 refusal=partial(_raw_error_response, headers),
             )
             return streaming_response(request, protocol)
 
-        if path in BY_PATH:
+        if path in NODE_PATHS:
             result = await _with_majula_errors(self._operations.execute(path, caller, args))
         else:
             handlers = {"pub": self._publish, "send": self._send, "rpc": self._call, "list_rpc": self._list_functions}
@@ -94,13 +108,13 @@ class MajulaApi:
         return json_response(result, headers=headers)
 
     async def _publish(self, caller: Caller, client: str, args: Args) -> Args:
-        topic, text = texts(args, "topic", "msg", missing="missing topic or msg")
+        topic, text = require_strings(args, "topic", "msg", missing="missing topic or msg")
         await self._operations.publish(caller, topic, text)
         return {"status": "published", "topic": topic, "client": client, "message": text}
 
     async def _send(self, caller: Caller, client: str, args: Args) -> Args:
         missing = "missing required fields: to_node, to_client, msg"
-        node, target, text = texts(args, "target_node", "target_client", "msg", missing=missing)
+        node, target, text = require_strings(args, "target_node", "target_client", "msg", missing=missing)
         await self._operations.send(caller, node, target, text)
         return {
             "status": "sent",
@@ -111,12 +125,12 @@ class MajulaApi:
         }
 
     async def _call(self, caller: Caller, client: str, args: Args) -> Args:
-        function, node, provider = texts(
+        function, node, provider = require_strings(
             args, *CALL_PARAMETERS, missing="missing required fields: fun, targetNode, provider"
         )
         raw_args = args.get("args")
         if isinstance(raw_args, str):
-            call_args = packages.object_in(raw_args)
+            call_args = packages.parse_object(raw_args)
         else:
             call_args = {key: args[key] for key in args if key not in CALL_PARAMETERS}
         if call_args is None:
@@ -126,12 +140,12 @@ class MajulaApi:
         try:
             result = await self._operations.call(caller, node, provider, function, call_args)
         except errors.RelayError as error:
-            error_fields = {"error": packages.failure(node, provider), "detail": str(error)}
+            error_fields = {"error": packages.rpc_failure_text(node, provider), "detail": str(error)}
             return call_fields | {"result": None, "success": False} | error_fields
         return call_fields | {"result": result, "success": True}
 
     async def _list_functions(self, caller: Caller, client: str, args: Args) -> Args:
-        node, provider = texts(args, "target_node", "provider", missing="missing to_node or provider")
+        node, provider = require_strings(args, "target_node", "provider", missing="missing to_node or provider")
         try:
             result = await self._operations.call(caller, node, names.INIT, "allrpcs", {"rpc_provider": provider})
         except errors.Denied:
@@ -151,7 +165,7 @@ def parameters(request: Request, body: bytes) -> Args:
 
     JSON is accepted whatever the content type, because ``curl -d`` labels it as a form.
     """
-    json_args = packages.object_in(body or b"{}")
+    json_args = packages.parse_object(body or b"{}")
     if json_args is None and request.media_type != FORM:
         raise errors.BadBody("the body must be a JSON object or a form")
 
@@ -186,7 +200,7 @@ async def _handle_preflight(request: Request) -> Response:
 
 
 def _raw_error_response(headers: Headers, error: errors.RelayError) -> bytes:
-    response = refusal(refused_for(error, headers))
+    response = error_response(to_http_error(error, headers))
     assert isinstance(response.body, bytes)
     length = b"Content-Length: %d\r\n" % len(response.body)
-    return head_of(response.status, response.headers, length, b"close") + response.body
+    return encode_response_head(response.status, response.headers, length, b"close") + response.body

@@ -35,7 +35,7 @@ from relay.admin.rest import problems
 from relay.admin.rest.csrf import has_fetch_metadata, is_cross_origin
 from relay.config import Config
 from relay.config.auth import Permit
-from relay.core.auth.chain import anonymous_on
+from relay.core.auth.chain import anonymous_settings_for
 from relay.core.auth.dynamic import authorizer_for
 from relay.core.authorization import explicit_patterns, is_allowed
 from relay.core.identity import Identity
@@ -58,14 +58,14 @@ class ApiAccess:
         self._keys = keys
         self._config = config
 
-    async def caller(self, request: Request) -> Caller:
+    async def authenticate(self, request: Request) -> Caller:
         """Return the request's authenticated caller, or raise ``HttpError``."""
         caller: Caller | Awaitable[Caller]
         authorization = request.get(b"authorization") or b""
         if authorization.lower().startswith(b"bearer "):
-            caller = self._keys.caller(request, client=True)
+            caller = self._keys.identify_caller(request, client=True)
         elif authorization or request.get(b"x-api-key") or request.client.certificate or _SECRET.search(request.query):
-            caller = self._keys.backend_caller(request)
+            caller = self._keys.identify_backend_caller(request)
         else:
             caller = self._identify_without_key(request)
         if not isinstance(caller, Caller):
@@ -81,9 +81,9 @@ class ApiAccess:
             raise HttpError(HTTPStatus.UNAUTHORIZED, KEY_NEEDED, CHALLENGE)
 
         listener = arrival_of(request).listener_context.listener
-        anonymous = anonymous_on(config, listener)
+        anonymous = anonymous_settings_for(config, listener)
         if config.api.this_machine != "auto" or not anonymous.enabled:
-            return self._keys.caller(request)
+            return self._keys.identify_caller(request)
 
         # Requests without a session would bypass an external authorizer, so they get no permissions if there is one.
         permit = Permit() if authorizer_for(config.auth, "anonymous") else anonymous.permissions
@@ -101,7 +101,7 @@ def _has_key(caller: Caller) -> bool:
     return caller.source not in (ANONYMOUS, THIS_MACHINE)
 
 
-def reader(caller: Caller) -> Caller:
+def with_read_access(caller: Caller) -> Caller:
     """Grant read access to an anonymous caller. Use this only for the lists that Majula shows to everyone."""
     if caller.source == ANONYMOUS:
         return attrs.evolve(caller, permissions=PERMISSIONS["read"])
@@ -135,12 +135,12 @@ def json_response(value: object, status: int = HTTPStatus.OK, headers: Headers |
     return Response(msgspec.json.encode(value), status, [JSON, NO_STORE, *(headers or ())])
 
 
-def refusal(refused: HttpError) -> Response:
+def error_response(refused: HttpError) -> Response:
     """Build an error response in Majula's format."""
     return json_response({"error": refused.message}, refused.status, refused.headers)
 
 
-def refused_for(error: errors.RelayError, headers: Headers) -> HttpError:
+def to_http_error(error: errors.RelayError, headers: Headers) -> HttpError:
     """Convert an error to an ``HttpError`` with relay's usual status, except that 422 becomes 400."""
     status = problems.problem_of(error).status
     if status == HTTPStatus.UNPROCESSABLE_ENTITY:
@@ -148,7 +148,7 @@ def refused_for(error: errors.RelayError, headers: Headers) -> HttpError:
     return HttpError(status, str(error), headers)
 
 
-def guarded(serve: Callable[[Request, Headers], Awaitable[Response]]) -> Handler:
+def with_origin_check(serve: Callable[[Request, Headers], Awaitable[Response]]) -> Handler:
     """Wrap a handler with the origin check and error conversion. ``serve`` receives the CORS headers to send."""
 
     async def handler(request: Request) -> Response:
@@ -161,6 +161,6 @@ def guarded(serve: Callable[[Request, Headers], Awaitable[Response]]) -> Handler
         except HttpError as refused:
             raise HttpError(refused.status, refused.message, [*refused.headers, *headers]) from None
         except errors.RelayError as error:
-            raise refused_for(error, headers) from None
+            raise to_http_error(error, headers) from None
 
     return handler

@@ -16,9 +16,9 @@ import msgspec
 
 from relay import errors
 from relay.admin.dispatcher import Caller
-from relay.compat.majula.protocol.frames import UNREADABLE
+from relay.compat.majula.protocol.frames import DECODE_ERRORS
 from relay.compat.majula.protocol.learner import NO_KEY
-from relay.compat.majula.protocol.packages import Args, texts
+from relay.compat.majula.protocol.packages import Args, require_strings
 from relay.config.auth import Permit
 from relay.core.permissions import Permissions
 from relay.core.sessions.internal_session import SEQ
@@ -61,9 +61,9 @@ class RaftGroupApi:
         self._joined: dict[str, _JoinedElection] = {}
         """The elections that the node has joined. Their number is bounded by the node's limit on candidacies."""
 
-    async def keys(self, action: str, caller: Caller, args: Args) -> Args:
+    async def run_key_action(self, action: str, caller: Caller, args: Args) -> Args:
         """Run the key action ``put``, ``delete`` or ``get``."""
-        group, key = texts(args, "group", "key")
+        group, key = require_strings(args, "group", "key")
         request = {"key": f"majula/{quote(group, safe='')}/{key}"}
         if action == "put":
             request["value"] = msgspec.json.encode(args.get("value")).decode()
@@ -80,13 +80,13 @@ class RaftGroupApi:
             result = {"message": f"{action} committed"}
         return key_response(group, key, result)
 
-    async def elect(self, action: str, caller: Caller, args: Args) -> Args:
+    async def run_election_action(self, action: str, caller: Caller, args: Args) -> Args:
         """Run the election action ``join``, ``giveup``, ``leave`` or ``status``."""
         elections = self._elections()
         if action == "status" and not args.get("group"):
             return {"status": "ok", "stats": {group: self._stats(group) for group in self._joined}}
 
-        (group,) = texts(args, "group")
+        (group,) = require_strings(args, "group")
         if action == "join":
             if group in self._joined:
                 raise errors.Conflict(f"candidate for group {group} already exists")
@@ -141,5 +141,5 @@ def _decode_value(pair: bytes) -> object:
     text = entry.get("value", entry.get("data", ""))
     try:
         return shallow(msgspec.json.decode(text))
-    except UNREADABLE:
+    except DECODE_ERRORS:
         return text

@@ -23,9 +23,9 @@ from relay.admin.schema import messages, procedures
 from relay.admin.schema.base import PAGE_MAX
 from relay.compat.majula.http.groups import RaftGroupApi, key_response
 from relay.compat.majula.protocol import names, packages
-from relay.compat.majula.protocol.builtin_functions import ALL_FUNCTIONS, OWN, list_functions
+from relay.compat.majula.protocol.builtin_functions import ALL_FUNCTIONS, BUILTIN_FUNCTIONS, list_functions
 from relay.compat.majula.protocol.client import Done
-from relay.compat.majula.protocol.packages import Args, texts
+from relay.compat.majula.protocol.packages import Args, require_strings
 from relay.config.majula import Majula
 from relay.core.authorization import allows_everything, is_allowed
 from relay.core.rpc.system_access import SystemProcedureGuard
@@ -72,7 +72,7 @@ METHODS: Final = {
     "START_FRP_LISTENER_WITH_LOCAL_ADDR": "frp/start",
 }
 """Maps the method of each WebSocket message (a "package" in Majula) to the equivalent HTTP path."""
-BY_PATH: Final = frozenset((*METHODS.values(), "map", "map/list")) - {"frp/register", "frp/start"}
+NODE_PATHS: Final = frozenset((*METHODS.values(), "map", "map/list")) - {"frp/register", "frp/start"}
 ADMIN_PATHS: Final = ("frp", "upload", "download", "map")
 """The API paths that give access to other hosts or to files.
 
@@ -130,7 +130,7 @@ class MajulaOperations:
         config = self.config
         is_builtin = (node, provider) == (config.node, names.INIT)
         if is_builtin and function == ALL_FUNCTIONS:
-            return await self.built_in(caller, function, args)
+            return await self.call_builtin(caller, function, args)
 
         message = packages.build_call(config, node, provider, function, args, SEQ)
         request = messages.Call(
@@ -139,8 +139,8 @@ class MajulaOperations:
         try:
             reply = await self._dispatcher.execute(messages.CALL, request, caller)
         except errors.NoProvider:
-            if is_builtin and function in OWN:
-                return await self.built_in(caller, function, args)
+            if is_builtin and function in BUILTIN_FUNCTIONS:
+                return await self.call_builtin(caller, function, args)
             raise
 
         result = next((value for value in (reply.body, reply.text, reply.data) if value is not UNSET), None)
@@ -152,27 +152,27 @@ class MajulaOperations:
             raise errors.Refused(failure)
         return result
 
-    async def built_in(self, caller: Caller, function: str, args: Args) -> object:
+    async def call_builtin(self, caller: Caller, function: str, args: Args) -> object:
         """Call one of ``relay.compat.majula.protocol.builtin_functions``."""
         params = msgspec.json.encode(args)
         if function == ALL_FUNCTIONS:
             provider = str(args.get("rpc_provider", names.INIT))
             return msgspec.json.decode(list_functions(params, await self._callable_functions(caller, provider)))
-        return msgspec.json.decode(OWN[function](params, self.config.node, self))
+        return msgspec.json.decode(BUILTIN_FUNCTIONS[function](params, self.config.node, self))
 
     def wall(self) -> float:
         """Return the Unix time, for the built-in functions."""
-        return self.hub.wall()
+        return self.hub.unix_time()
 
     def random_bytes(self, size: int) -> bytes:
         """Return random bytes, for the built-in functions."""
         return os.urandom(size)
 
     async def execute(self, path: str, caller: Caller, args: Args) -> object:
-        """Run one of the node-wide operations in ``BY_PATH``, and return the body of its HTTP response."""
+        """Run one of the node-wide operations in ``NODE_PATHS``, and return the body of its HTTP response."""
         part, _, action = path.partition("/")
         if part == CONNECT:
-            (node,) = texts(args, "target_node_id")
+            (node,) = require_strings(args, "target_node_id")
             self._require_signaling(caller).connect_soon(node)
             return {"status": "connecting", "target_node": node, "message": "the request was sent; see the log"}
 
@@ -185,26 +185,26 @@ class MajulaOperations:
         service = self._service()
         group = args.get("group")
         if part == "raft" and service is not None and isinstance(group, str) and group in service.learners.joined:
-            (key,) = texts(args, "key")
+            (key,) = require_strings(args, "key")
             return key_response(group, key, await service.learners.execute(action, group, key, args.get("value")))
 
         # Majula's groups span nodes. Only a replicated store has this guard; that of a single node has a function.
-        if not isinstance(self.hub.guards.get("$raft"), SystemProcedureGuard):
+        if not isinstance(self.hub.system_procedure_guards.get("$raft"), SystemProcedureGuard):
             remedy = "or join the group of linked nodes as a learner" if part == "raft" else "even of one node"
             raise errors.Unsupported(f"/majula/{path} needs a cluster section (docs/guides/key-value.md), {remedy}")
         if part == "raft":
-            return await self._groups.keys(action, caller, args)
-        return await self._groups.elect(action, caller, args)
+            return await self._groups.run_key_action(action, caller, args)
+        return await self._groups.run_election_action(action, caller, args)
 
     async def _run_admin_operation(self, path: str, caller: Caller, args: Args) -> object:
         """Run an operation on tunnels, files or the dynamic proxy, and log who requested it."""
         part, _, action = path.partition("/")
         service = self._require_links(path)
         if part == "map":
-            result = service.make_maps().execute(action, args)
+            result = service.ensure_path_maps().execute(action, args)
             fields = {key: args.get(key) for key in ("remote_node", "url")}
         else:
-            result = fields = await service.starts.execute(path, args)
+            result = fields = await service.outbound_streams.execute(path, args)
 
         if action != "list":
             log.info("{who} from {host}: {path} {said}", who=caller.name, host=caller.address, path=path, said=fields)
@@ -214,7 +214,7 @@ class MajulaOperations:
         """Run one of the WebSocket methods in ``METHODS``, and return its result."""
         path = METHODS[method]
         if path == CONNECT:
-            (node,) = texts(args, "target_node_id")
+            (node,) = require_strings(args, "target_node_id")
             signaling = self._require_signaling(caller)
             try:
                 address = await signaling.connect(node)
@@ -233,7 +233,7 @@ class MajulaOperations:
 
     async def _join_or_leave_group(self, path: str, args: Args) -> Args:
         learners = self._require_links(path).learners
-        (group,) = texts(args, "group")
+        (group,) = require_strings(args, "group")
         if path == LEAVE:
             await learners.leave(group)
             return {"status": "ok", "group": group}
@@ -264,14 +264,14 @@ class MajulaOperations:
         page = await self._dispatcher.execute(procedures.LIST_PROCEDURES, request, reader)
 
         callable_names = [entry.procedure for entry in page.procedures]
-        local_names = (name for name in self.hub.local if not name.startswith("$"))
+        local_names = (name for name in self.hub.local_providers if not name.startswith("$"))
         callable_names += [
             name for name in local_names if is_allowed(caller.name_permissions, "call", "procedure", name)
         ]
         return [service for service in map(names.service_of, callable_names) if service is not None]
 
     async def _call_procedure(self, caller: Caller, message: Message) -> Message:
-        reply = self._requester.request(caller, self._router.procedures.pull, message)
+        reply = self._requester.request(caller, self._router.procedures.route_call, message)
         return reply if isinstance(reply, Message) else await reply
 
 
@@ -285,14 +285,14 @@ def _authorize(caller: Caller, part: str) -> None:
 
 def _map_parameters(args: Args) -> Args:
     """Convert the arguments of the SDK's proxy methods to the parameters of ``/map``. Raises ``BadBody``."""
-    node, base = texts(args, "remote_node", "remote_url")
+    node, base = require_strings(args, "remote_node", "remote_url")
     path = args.get("mapped_path", "")
     extra = args.get("extra_args") or "null"
     conditions: Args | None = None
     if extra == "null":
         conditions = {}
     elif isinstance(extra, str):
-        conditions = packages.object_in(extra)
+        conditions = packages.parse_object(extra)
     if conditions is None or not isinstance(path, str):
         raise errors.BadBody("mapped_path must be a string, and extra_args a string that contains a JSON object")
     return conditions | {"remote_node": node, "url": base + path}
@@ -325,9 +325,9 @@ class WebSocketBackend:
         if provided:
             is_builtin = function == ALL_FUNCTIONS
         else:
-            is_builtin = function in OWN
+            is_builtin = function in BUILTIN_FUNCTIONS
         if is_builtin:
-            self._start_operation(lambda: self._operations.built_in(self._caller, function, args), done)
+            self._start_operation(lambda: self._operations.call_builtin(self._caller, function, args), done)
         return is_builtin
 
     def _start_operation(self, work: Callable[[], Coroutine[Any, Any, object]], done: Done) -> None:

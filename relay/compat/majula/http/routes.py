@@ -38,7 +38,7 @@ class MajulaWeb:
     @classmethod
     def for_node(cls, node: NodeServices) -> MajulaWeb:
         """Return the node's instance, creating it if necessary."""
-        shared_state = node[AdmissionService].common
+        shared_state = node[AdmissionService].protocol_state
         web = shared_state.get(__name__)
         if not isinstance(web, MajulaWeb):
             web = shared_state[__name__] = cls(node)
@@ -50,7 +50,7 @@ class MajulaWeb:
         if MAJULA in listener.protocols and listener.http.api:
             routes += MajulaApi(self._operations, self._access).routes(request_bytes_max)
         if SIGNALING in listener.protocols:
-            routes += SignalingApi(self._core.dispatcher, self._access, self._core.hub.wall).routes()
+            routes += SignalingApi(self._core.dispatcher, self._access, self._core.hub.unix_time).routes()
         return routes
 
     def serve_maps(self, context: ListenerContext) -> None:

@@ -14,12 +14,19 @@ from typing import Final
 from relay.admin.dispatcher import AdminDispatcher, Caller
 from relay.admin.schema import sessions
 from relay.admin.schema.base import PAGE_MAX
-from relay.compat.majula.http.auth import ApiAccess, admit, guarded, json_response, reader, refusal
+from relay.compat.majula.http.auth import (
+    ApiAccess,
+    admit,
+    error_response,
+    json_response,
+    with_origin_check,
+    with_read_access,
+)
 from relay.compat.majula.protocol.signaling import NAME, Signaling, to_datetime
 from relay.config.majula import MajulaSignaling
 from relay.http.message import Headers, Request, Response
 from relay.http.site import Route
-from relay.protocols.http.streaming import arrival_of, upgraded
+from relay.protocols.http.streaming import arrival_of, upgrade_to_websocket
 
 HEALTH_CACHE_S: Final = 1.0
 """How long the counts in the ``/api/health`` response are cached.
@@ -44,10 +51,10 @@ class SignalingApi:
     def routes(self) -> list[Route]:
         """Return the signaling server's HTTP routes."""
         paths = {"/ws": self._connect, "/api/nodes": self._list, "/api/health": self._health}
-        return [Route("GET", path, guarded(serve), refusal=refusal) for path, serve in paths.items()]
+        return [Route("GET", path, with_origin_check(serve), refusal=error_response) for path, serve in paths.items()]
 
     async def _connect(self, request: Request, headers: Headers) -> Response:
-        caller = await self._access.caller(request)
+        caller = await self._access.authenticate(request)
         listener_context = arrival_of(request).listener_context
 
         def record_activity(realm: str, node: str, name: str) -> None:
@@ -56,10 +63,10 @@ class SignalingApi:
             while len(self._last_seen) > listener_context.listener.majula_signaling.nodes_max:
                 del self._last_seen[next(iter(self._last_seen))]
 
-        return upgraded(request, Signaling(listener_context, partial(admit, caller), record_activity))
+        return upgrade_to_websocket(request, Signaling(listener_context, partial(admit, caller), record_activity))
 
     async def _list(self, request: Request, headers: Headers) -> Response:
-        caller = reader(await self._access.caller(request))
+        caller = with_read_access(await self._access.authenticate(request))
         nodes = await self._describe_nodes(caller, arrival_of(request).listener_context.listener.majula_signaling)
         return json_response({"nodes": nodes or None, "count": len(nodes)}, headers=headers)
 

@@ -22,7 +22,7 @@ class _AddressRequest(msgspec.Struct, forbid_unknown_fields=True):
     port: Annotated[int, Meta(ge=0, le=65_535)] = 0
 
 
-def reflected(datagram: bytes, host: str, port: int, bytes_max: int | None) -> bytes | None:
+def build_address_response(datagram: bytes, host: str, port: int, bytes_max: int | None) -> bytes | None:
     """Build the response to a datagram from ``host`` and ``port``, or return None if it is not a valid request.
 
     If the response is larger than ``bytes_max``, keys are dropped from its end until it fits.

@@ -51,7 +51,7 @@ class Advertisements:
         """Announce the functions again at the next opportunity, for a node that has just joined."""
         self._services_due_in_s = 0
 
-    def due(self, topics: Collection[str], services: Collection[tuple[str, str]]) -> Iterator[Frame]:
+    def due_announcements(self, topics: Collection[str], services: Collection[tuple[str, str]]) -> Iterator[Frame]:
         """Yield the announcements to flood in this second."""
         old_topics = self._topics
         self._topics = set(topics)

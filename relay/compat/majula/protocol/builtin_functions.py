@@ -13,7 +13,7 @@ from typing import Final, Protocol, TypeVar
 
 import msgspec
 
-from relay.compat.majula.protocol.frames import UNREADABLE, Int64
+from relay.compat.majula.protocol.frames import DECODE_ERRORS, Int64
 from relay.compat.majula.protocol.names import INIT
 from relay.errors import BadBody
 
@@ -51,14 +51,14 @@ class _Provider(msgspec.Struct):
     rpc_provider: str = INIT
 
 
-def parameters(params: bytes, type_: type[T]) -> T:
+def decode_parameters(params: bytes, type_: type[T]) -> T:
     """Decode a call's JSON parameters as ``type_``. Raises ``BadBody``.
 
     Numbers may be given as strings, as they are in a URL.
     """
     try:
         return msgspec.json.decode(params, type=type_, strict=False)
-    except UNREADABLE as error:
+    except DECODE_ERRORS as error:
         raise BadBody(f"Params: {error}") from None
 
 
@@ -67,20 +67,20 @@ def list_functions(params: bytes, services: Iterable[tuple[str, str]]) -> bytes:
 
     Raises ``BadBody`` for invalid parameters.
     """
-    provider_id = parameters(params, _Provider).rpc_provider
+    provider_id = decode_parameters(params, _Provider).rpc_provider
     functions = {function for provider, function in services if provider == provider_id}
     if provider_id == INIT:
-        functions |= {*OWN, ALL_FUNCTIONS}
+        functions |= {*BUILTIN_FUNCTIONS, ALL_FUNCTIONS}
     return _encode_json([{"name": name, "note": ""} for name in sorted(functions)])
 
 
 def _add(params: bytes, node: str, context: BuiltinContext) -> bytes:
-    arguments = parameters(params, _Sum)
+    arguments = decode_parameters(params, _Sum)
     return _encode_json({"sum": arguments.a + arguments.b})
 
 
 def _randint(params: bytes, node: str, context: BuiltinContext) -> bytes:
-    arguments = parameters(params, _Range)
+    arguments = decode_parameters(params, _Range)
     low, high = sorted((arguments.min, arguments.max))
     return _encode_json({"value": low + int.from_bytes(context.random_bytes(16)) % (high - low + 1)})
 
@@ -94,12 +94,12 @@ def rfc3339(unix_s: float) -> str:
     return datetime.fromtimestamp(unix_s, UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
 
 
-OWN: Final[dict[str, Callable[[bytes, str, BuiltinContext], bytes]]] = {
+BUILTIN_FUNCTIONS: Final[dict[str, Callable[[bytes, str, BuiltinContext], bytes]]] = {
     "add": _add,
     "echo": lambda params, node, context: _encode_json({"echo": msgspec.Raw(params)}),
     "longtext": lambda params, node, context: _encode_json({"data": "HelloWorld " * 100}),
     "randint": _randint,
-    "reverse": lambda params, node, context: _encode_json({"reversed": parameters(params, _Text).s[::-1]}),
+    "reverse": lambda params, node, context: _encode_json({"reversed": decode_parameters(params, _Text).s[::-1]}),
     "time": _time,
     "whoami": lambda params, node, context: _encode_json({"id": node}),
 }

@@ -17,12 +17,12 @@ import msgspec
 
 from relay import errors
 from relay.compat.majula.protocol import names, packages
-from relay.compat.majula.protocol.frames import UNREADABLE
+from relay.compat.majula.protocol.frames import DECODE_ERRORS
 from relay.compat.majula.protocol.login import Admit
-from relay.compat.majula.protocol.packages import Args, EncodedMessage, Package, encoded, texts
+from relay.compat.majula.protocol.packages import Args, EncodedMessage, Package, encode_package, require_strings
 from relay.config.majula import Majula
 from relay.dialects.base import DialectProtocol, DialectScheduler, ListenerSettings, SharedEncoding
-from relay.dialects.length_prefixed import ANSWERS, NOTHING, error_text, hello
+from relay.dialects.length_prefixed import NO_MESSAGES, RESPONSE_KINDS, error_text, hello
 from relay.wire import kinds
 from relay.wire.bodies import shallow
 from relay.wire.handshake import Goodbye, Login, write
@@ -99,27 +99,27 @@ class MajulaClientProtocol(DialectProtocol):
         try:
             package = msgspec.json.decode(data, type=Package)
             shallow([package.args, package.result])
-        except UNREADABLE as error:
+        except DECODE_ERRORS as error:
             unreadable = errors.BadBody(f"the package cannot be read: {error}")
             self.line.rejected(unreadable, 0)
             self._send_outcome(Package(""), unreadable)
-            return NOTHING
+            return NO_MESSAGES
 
         try:
             return self._handle_package(package, package.args or {})
         except errors.RelayError as error:
             self.line.rejected(error, 0, package.topic)
             self._send_outcome(package, error)
-            return NOTHING
+            return NO_MESSAGES
 
     def send(self, shared: SharedEncoding, key: str | None = None, flags: int = 0) -> None:
         assert isinstance(shared, EncodedMessage)
         message = shared.message
         if message.kind == kinds.EVENT:
-            self.line.write(b"", shared.published("SUB_RESULT"), key, flags)
+            self.line.write(b"", shared.encode_event("SUB_RESULT"), key, flags)
         elif message.kind == kinds.PUSH:
             self.line.write(b"", packages.encode_private(message, self._backend.config.node), key, flags)
-        elif message.kind in ANSWERS:
+        elif message.kind in RESPONSE_KINDS:
             self._handle_response(message)
         elif message.kind == kinds.PULL:
             self._forward_call(message)
@@ -140,7 +140,7 @@ class MajulaClientProtocol(DialectProtocol):
             case "PUBLISH":
                 return (Message(kinds.PUBLISH, names.channel_of(package.topic), msgspec.json.encode(args), kinds.JSON),)
             case "SEND":
-                node, client = texts(args, "target_node", "target_client")
+                node, client = require_strings(args, "target_node", "target_client")
                 return (packages.build_push(self._backend.config.node, node, client, args.get("content"), 0),)
             case "REGISTER_RPC" | "UNREGISTER_RPC":
                 kind = kinds.REGISTER if package.method == "REGISTER_RPC" else kinds.UNREGISTER
@@ -152,14 +152,16 @@ class MajulaClientProtocol(DialectProtocol):
             case "QUIT":
                 return (write(kinds.GOODBYE, Goodbye(kinds.NORMAL)),)
         self._backend.perform(package.method, args, partial(self._method_finished, package))
-        return NOTHING
+        return NO_MESSAGES
 
     def _start_call(self, package: Package, args: Args) -> Iterable[Message]:
-        node, provider = texts(args, "_target_node", "_provider", missing="missing target_node or provider in RPC call")
+        node, provider = require_strings(
+            args, "_target_node", "_provider", missing="missing target_node or provider in RPC call"
+        )
         del args["_target_node"], args["_provider"]
         call = _Call(package, node, provider)
         if self._try_builtin(call, provided=True):
-            return NOTHING
+            return NO_MESSAGES
 
         self._seq += 1
         self._pending_calls[self._seq] = call
@@ -195,11 +197,11 @@ class MajulaClientProtocol(DialectProtocol):
         else:
             reason = packages.error_in(result, node_id, call.node)
         if reason is not None:
-            result = {"error": packages.failure(call.node, call.provider)}
+            result = {"error": packages.rpc_failure_text(call.node, call.provider)}
 
         request = call.package
         content = Package("RPC_RESULT", fun=request.fun, invokeid=request.invokeid, result=result, detail=reason or "")
-        self.line.write(encoded(content))
+        self.line.write(encode_package(content))
 
     def _method_finished(self, request: Package, result: object) -> None:
         """Report the outcome of a node-level method. Log a failure that Majula's SDK would ignore."""
@@ -216,10 +218,10 @@ class MajulaClientProtocol(DialectProtocol):
             result = {"error": str(result)}
         if method is not None:
             response = Package(method, request.topic, request.fun, invokeid=request.invokeid, result=result)
-            self.line.write(encoded(response))
+            self.line.write(encode_package(response))
 
     def _forward_call(self, pull: Message) -> None:
-        args = packages.object_in(pull.body or b"{}")
+        args = packages.parse_object(pull.body or b"{}")
         if args is None:
             fields: Fields = {kinds.ERROR_CODE: errors.BadBody.code, kinds.OUTCOME: "not_done"}
             error_message = b"a Majula client requires a JSON object as arguments"
@@ -229,4 +231,6 @@ class MajulaClientProtocol(DialectProtocol):
         provider, function = names.service_of(pull.name) or ("", "")
         if provider != self._client:
             function = to_text(pull.name)
-        self.line.write(encoded(Package("RPC_CALL_FROM_REMOTE", fun=function, args=args or None, invokeid=pull.seq)))
+        self.line.write(
+            encode_package(Package("RPC_CALL_FROM_REMOTE", fun=function, args=args or None, invokeid=pull.seq))
+        )

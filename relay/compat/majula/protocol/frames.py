@@ -76,7 +76,7 @@ class Frame(msgspec.Struct, rename="pascal", gc=False):
 
 _KEYS: Final = {key.lower(): key for key in Frame.__struct_encode_fields__}
 _decode: Final = msgspec.json.Decoder(Frame).decode
-UNREADABLE: Final = (msgspec.DecodeError, UnicodeError, RecursionError)
+DECODE_ERRORS: Final = (msgspec.DecodeError, UnicodeError, RecursionError)
 
 
 def read(data: bytes) -> Frame:
@@ -88,7 +88,7 @@ def read(data: bytes) -> Frame:
             document = msgspec.json.decode(data, type=dict)
             fields = {_KEYS.get(key.lower(), key): value for key, value in document.items() if value is not None}
             return msgspec.convert(fields, Frame)
-    except UNREADABLE as error:
+    except DECODE_ERRORS as error:
         raise RemoteProtocolError(f"invalid Majula message: {error}") from None
 
 
@@ -109,7 +109,7 @@ def decode_data(frame: Frame, type_: type[T]) -> T:
     """Decode the JSON in a message's ``Data``. Raises ``BadBody`` if it is invalid."""
     try:
         return msgspec.json.decode(frame.data, type=type_)
-    except UNREADABLE as error:
+    except DECODE_ERRORS as error:
         raise BadBody(f"Data of a message of type {frame.type}: {error}") from None
 
 
@@ -118,18 +118,18 @@ def json_frame(type_: int, value: object, entity: str = "", invoke_id: int = 0) 
     return Frame(type_, msgspec.json.encode(value).decode(), entity=entity, invoke_id=invoke_id)
 
 
-def is_node(text: str) -> bool:
+def is_valid_node_id(text: str) -> bool:
     """Return whether ``text`` is a node ID for which relay can create a session."""
     return 0 < len(text) <= NODE_CHARACTERS_MAX and text.isprintable()
 
 
-def register(node: str, token: str, unix_s: int, nonce: int) -> Frame:
+def build_registration(node: str, token: str, unix_s: int, nonce: int) -> Frame:
     """Build the signed registration that opens a link."""
     signed = f"{node}|{unix_s}|{nonce}"
     return Frame(REGISTER, f"{signed}|{_signature(signed, token)}", source=node)
 
 
-def registered(frame: Frame, token: str) -> int:
+def verify_registration(frame: Frame, token: str) -> int:
     """Verify a registration and return the Unix time at which it was signed. Raises ``RemoteProtocolError``."""
     parts = frame.data.split("|")
     if frame.type != REGISTER or len(parts) != 4:
@@ -139,7 +139,7 @@ def registered(frame: Frame, token: str) -> int:
     expected_signature = _signature(f"{node}|{seconds}|{nonce}", token)
     if not hmac.compare_digest(signature.encode(), expected_signature.encode()):
         raise RemoteProtocolError("the register is signed with another token (majula.token)")
-    if node != frame.source or not is_node(node):
+    if node != frame.source or not is_valid_node_id(node):
         raise RemoteProtocolError("From of the register must be the signed node id, in printable characters")
     if not (seconds.isascii() and seconds.isdigit() and len(seconds) < 20):
         raise RemoteProtocolError("the time in the register is not a number of seconds")

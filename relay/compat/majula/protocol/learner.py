@@ -101,7 +101,7 @@ class Replica:
         self._has_requested_entries = False
 
     @property
-    def full(self) -> bool:
+    def is_full(self) -> bool:
         """Whether the copy has outgrown its limit, and has stopped following the log."""
         return self._used_bytes > self._bytes_max
 
@@ -112,7 +112,7 @@ class Replica:
 
     def receive(self, sender: str, message: RaftMessage) -> AppendResponse | None:
         """Handle a Raft message, and return the response if the leader needs one."""
-        if message.type != APPEND or message.term < self._term or self.full:
+        if message.type != APPEND or message.term < self._term or self.is_full:
             return None
         if message.term > self._term:
             # A leader only appends, so entries can conflict only with those of another term's leader.
@@ -140,7 +140,7 @@ class Replica:
             response.conflict_index = last_index + 1
             return response
 
-        if not self.full:
+        if not self.is_full:
             self.lag_s = 0
             self._on_current()
         response.success = True

@@ -25,7 +25,7 @@ from typing import TYPE_CHECKING, Any, Final, Protocol
 from relay.compat.majula.protocol import frames
 from relay.compat.majula.protocol.frames import HEAD_BYTES, LAST, MORE, Frame
 from relay.dialects.base import DialectOutput, DialectScheduler, ListenerSettings, SharedEncoding
-from relay.dialects.length_prefixed import NOTHING, LengthPrefixedProtocol, hello
+from relay.dialects.length_prefixed import NO_MESSAGES, LengthPrefixedProtocol, hello
 from relay.dialects.registry import MAJULA
 from relay.errors import FrameTooLarge, RemoteProtocolError
 from relay.wire import kinds
@@ -106,7 +106,7 @@ class MajulaLinkProtocol(LengthPrefixedProtocol[None]):
                 self.write(self._network.registration())
         return super().opened(turns)
 
-    def size_of(self, data: bytes, at: int) -> int:
+    def frame_size(self, data: bytes, at: int) -> int:
         if data[at] not in (LAST, MORE):
             raise RemoteProtocolError(f"a fragment of type {data[at]}; Majula has {LAST} and {MORE}")
         if len(data) < at + HEAD_BYTES:
@@ -129,10 +129,10 @@ class MajulaLinkProtocol(LengthPrefixedProtocol[None]):
 
         if self._is_skipping_message:
             self._is_skipping_message = fragment[0] == MORE
-            return NOTHING
+            return NO_MESSAGES
         self._fragments += fragment[HEAD_BYTES:]
         if fragment[0] == MORE or not self._fragments:
-            return NOTHING
+            return NO_MESSAGES
 
         data = bytes(self._fragments)
         self._fragments = bytearray()
@@ -151,7 +151,7 @@ class MajulaLinkProtocol(LengthPrefixedProtocol[None]):
             if not self._is_outbound:
                 self.write(network.registration())
             return (hello(Login(client=f"majula link {self.peer}", silence_s=network.options.idle_timeout_s)),)
-        return NOTHING
+        return NO_MESSAGES
 
     def send(self, shared: SharedEncoding, key: str | None = None, flags: int = 0) -> None:
         """Handle the core's welcome and goodbye, and ignore all other messages."""

@@ -83,7 +83,7 @@ class Neighbours:
         self._options = options
         self._stats: dict[MajulaLinkProtocol, _LinkStats] = {}
         self._seen_registrations = DuplicateFilter(2 * options.clock_skew_s_max, options.seen_max)
-        self.newest: dict[str, MajulaLinkProtocol] = {}
+        self.link_by_node: dict[str, MajulaLinkProtocol] = {}
 
     def __iter__(self) -> Iterator[MajulaLinkProtocol]:
         return iter(list(self._stats))
@@ -91,7 +91,7 @@ class Neighbours:
     def check(self, link: MajulaLinkProtocol, register: Frame, unix_s: float, now_s: float) -> None:
         """Validate a peer's registration. Raises ``RemoteProtocolError`` to reject the link."""
         options = self._options
-        skew_s = abs(frames.registered(register, str(options.token)) - unix_s)
+        skew_s = abs(frames.verify_registration(register, str(options.token)) - unix_s)
         if register.source == options.node:
             raise RemoteProtocolError(f"the peer has this node's own id {options.node!r} (majula.node)")
         if link.certificate and link.certificate != register.source:
@@ -109,12 +109,12 @@ class Neighbours:
     def add(self, link: MajulaLinkProtocol) -> None:
         """Add an admitted link."""
         self._stats[link] = _LinkStats()
-        self.newest[link.peer] = link
+        self.link_by_node[link.peer] = link
 
     def remove(self, link: MajulaLinkProtocol) -> None:
         """Remove a closed link."""
         del self._stats[link]
-        self.newest = {other.peer: other for other in self._stats}
+        self.link_by_node = {other.peer: other for other in self._stats}
 
     def write(self, link: MajulaLinkProtocol, frame: Frame) -> None:
         """Send ``frame`` to the neighbour at the other end of ``link``."""
@@ -125,15 +125,15 @@ class Neighbours:
     def flood(self, frame: Frame, last_hop: str) -> None:
         """Send ``frame`` to all neighbours, except the node that created it and the neighbour that delivered it."""
         frame.ttl = 1
-        for node, link in list(self.newest.items()):
+        for node, link in list(self.link_by_node.items()):
             if node not in (last_hop, frame.source):
                 self.write(link, frame)
 
     def costs(self) -> dict[str, int]:
         """Return the cost of the link to each neighbour, in nanoseconds."""
-        return {node: self._stats[link].cost or COST_UNMEASURED for node, link in self.newest.items()}
+        return {node: self._stats[link].cost or COST_UNMEASURED for node, link in self.link_by_node.items()}
 
-    def confirm(self, link: MajulaLinkProtocol, from_s: float) -> None:
+    def mark_mutual(self, link: MajulaLinkProtocol, from_s: float) -> None:
         """Record that the neighbour will have ``link`` in its own routing table by the time ``from_s``."""
         stats = self._stats[link]
         stats.mutual_from_s = min(stats.mutual_from_s, from_s)
@@ -142,14 +142,14 @@ class Neighbours:
         """Return whether the neighbour is known to have ``link`` in its own routing table."""
         return link in self._stats and self._stats[link].mutual_from_s <= now_s
 
-    def probe(self, link: MajulaLinkProtocol, text: str, now_s: float) -> None:
+    def record_probe(self, link: MajulaLinkProtocol, text: str, now_s: float) -> None:
         """Record that a cost request with ``text`` is being sent."""
         probes = self._stats[link].probes
         probes[text] = now_s
         if len(probes) > PROBES_MAX:
             del probes[next(iter(probes))]
 
-    def measure(self, link: MajulaLinkProtocol, text: str, now_s: float) -> None:
+    def update_cost(self, link: MajulaLinkProtocol, text: str, now_s: float) -> None:
         """Update a link's cost from a response.
 
         The cost is a moving average, so that a single slow response does not change the routes.

@@ -67,7 +67,7 @@ class Network:
 
     Attributes:
         identity: The identity of the links' sessions.
-        members: The session that represents each remote node, by node ID.
+        remote_nodes: The session that represents each remote node, by node ID.
         replicas: The Raft groups that this node follows as a learner, by name.
         invoke_ids: Generates the IDs of this node's calls.
     """
@@ -76,11 +76,11 @@ class Network:
         self.options = options
         self.host = host
         self.identity = identity
-        self.members: dict[str, RemoteNodeProtocol] = {}
+        self.remote_nodes: dict[str, RemoteNodeProtocol] = {}
         self.replicas: dict[str, Replica] = {}
         self.neighbours = Neighbours(options)
         self.routes = Routes(options.node, options.idle_timeout_s, options.links_max)
-        self.seen = DuplicateFilter(DUPLICATE_WINDOW_S, options.seen_max)
+        self.duplicates = DuplicateFilter(DUPLICATE_WINDOW_S, options.seen_max)
         self.streams = Streams(self, host.setting.random_bytes)
 
         # Other nodes remember our numbers across a restart. Starting from the current time avoids reusing them.
@@ -95,10 +95,10 @@ class Network:
 
         Until a route is known, the message goes to the neighbour that delivered the last message from ``node``.
         """
-        next_hop = self.routes.hops.get(node, "")
-        if not next_hop and node in self.members:
-            next_hop = self.members[node].last_hop
-        link = self.neighbours.newest.get(next_hop)
+        next_hop = self.routes.next_hops.get(node, "")
+        if not next_hop and node in self.remote_nodes:
+            next_hop = self.remote_nodes[node].last_hop
+        link = self.neighbours.link_by_node.get(next_hop)
         if link is None:
             return False
 
@@ -107,9 +107,9 @@ class Network:
         self.neighbours.write(link, self._stamp(frame))
         return True
 
-    def has_room(self, node: str) -> bool:
+    def has_capacity(self, node: str) -> bool:
         """Return whether the link towards ``node`` can accept more stream data."""
-        link = self.neighbours.newest.get(self.routes.hops.get(node, ""))
+        link = self.neighbours.link_by_node.get(self.routes.next_hops.get(node, ""))
         return link is None or link.backlog_bytes < self.options.stream_window_bytes
 
     def tick(self) -> None:
@@ -117,11 +117,11 @@ class Network:
 
         If the core has closed the session that represents a remote node, a new session is created.
         """
-        self.members = {node: member for node, member in self.members.items() if not member.ended}
+        self.remote_nodes = {node: member for node, member in self.remote_nodes.items() if not member.ended}
         self._update_routes()
         self._open_sessions()
         self.streams.tick()
-        if self.neighbours.newest:
+        if self.neighbours.link_by_node:
             self._send_heartbeats(list(self.neighbours))
             self._announce()
 
@@ -131,7 +131,7 @@ class Network:
         """Build a fresh registration for this node."""
         setting = self.host.setting
         nonce = int.from_bytes(setting.random_bytes(8)) >> 1
-        return frames.register(self.options.node, str(self.options.token), int(setting.wall()), nonce)
+        return frames.build_registration(self.options.node, str(self.options.token), int(setting.wall()), nonce)
 
     def check(self, link: MajulaLinkProtocol, register: Frame) -> None:
         """Validate a peer's registration. Raises ``RemoteProtocolError`` to reject the link."""
@@ -156,9 +156,9 @@ class Network:
         try:
             if frame.type in LINK_LOCAL_TYPES:
                 self._handle_link_message(link, frame)
-            elif not frames.is_node(frame.source):
+            elif not frames.is_valid_node_id(frame.source):
                 raise BadBody("From is empty, or has control characters")
-            elif frame.source == self.options.node or self.seen.is_duplicate(_duplicate_key(frame), now_s):
+            elif frame.source == self.options.node or self.duplicates.is_duplicate(_duplicate_key(frame), now_s):
                 return
             elif frame.type in frames.FLOODED:
                 self.neighbours.flood(frame, link.peer)
@@ -176,23 +176,23 @@ class Network:
         if frame.type == frames.COST_REQUEST:
             # The neighbour adds this link to its routing table when it gets the response, so assume that it soon will.
             # If relay waited for a heartbeat that lists the link, two relays would wait for each other forever.
-            self.neighbours.confirm(link, self.host.now() + SETTLE_S)
+            self.neighbours.mark_mutual(link, self.host.now() + SETTLE_S)
             self.neighbours.write(link, self._stamp(Frame(frames.COST_ACK, frame.data, to=link.peer, ttl=1)))
         elif frame.type == frames.COST_ACK:
-            self.neighbours.measure(link, frame.data, self.host.now())
+            self.neighbours.update_cost(link, frame.data, self.host.now())
             self._open_sessions()
         elif frame.type == frames.HEARTBEAT:
-            old_hops = self.routes.hops
+            old_hops = self.routes.next_hops
             links = frames.decode_data(frame, LinkSet)
             if self.options.node in (links.get(link.peer) or ()):
-                self.neighbours.confirm(link, self.host.now())
+                self.neighbours.mark_mutual(link, self.host.now())
             if not self.routes.merge(link.peer, links, self.host.now()):
                 limit = self.options.links_max
                 self.host.setting.warn("majula links", f"majula: links beyond {limit} are ignored (majula.links_max)")
 
             self._update_routes()
             self._open_sessions()
-            has_new_nodes = not self.routes.hops.keys() <= old_hops.keys()
+            has_new_nodes = not self.routes.next_hops.keys() <= old_hops.keys()
             if has_new_nodes:
                 self._advertisements.repeat()
 
@@ -205,15 +205,15 @@ class Network:
         node_id = self.options.node
         by_hop: dict[str, list[str]] = {}
         for node in dict.fromkeys(frame.bundle_to or ()):
-            if node in self.routes.hops:
-                by_hop.setdefault(self.routes.hops[node], []).append(node)
+            if node in self.routes.next_hops:
+                by_hop.setdefault(self.routes.next_hops[node], []).append(node)
 
         for hop, nodes in by_hop.items():
             if len(nodes) == 1:
                 onward = replace(frame, bundle_to=None, to=nodes[0], ttl=frames.TTL)
             else:
                 onward = replace(frame, bundle_to=nodes, to=hop, ttl=1)
-            self.neighbours.write(self.neighbours.newest[hop], onward)
+            self.neighbours.write(self.neighbours.link_by_node[hop], onward)
 
         if not frame.bundle_to or node_id in frame.bundle_to:
             self._deliver(link, frame)
@@ -223,7 +223,7 @@ class Network:
 
         Stream data is dropped if it could overflow a slow link. The receiver will request it again.
         """
-        link = self.neighbours.newest.get(self.routes.hops.get(frame.to, ""))
+        link = self.neighbours.link_by_node.get(self.routes.next_hops.get(frame.to, ""))
         frame.ttl = min(frame.ttl, frames.TTL) - 1
         if link is None or frame.ttl <= 0:
             return
@@ -248,13 +248,13 @@ class Network:
             self.send(frame.source, frames.json_frame(frames.RAFT, response))
 
     def _ensure_session(self, node: str) -> RemoteNodeProtocol | None:
-        member = self.members.get(node)
+        member = self.remote_nodes.get(node)
         if member is None:
-            if len(self.members) >= self.options.nodes_max:
+            if len(self.remote_nodes) >= self.options.nodes_max:
                 limit = self.options.nodes_max
                 self.host.setting.warn("majula nodes", f"majula: nodes beyond {limit} are ignored (majula.nodes_max)")
                 return None
-            member = self.members[node] = RemoteNodeProtocol(node, self)
+            member = self.remote_nodes[node] = RemoteNodeProtocol(node, self)
             self.host.serve(member)
         return member
 
@@ -265,14 +265,14 @@ class Network:
         """
         now_s = self.host.now()
         routes = self.routes
-        routes.own = self.neighbours.costs()
-        routes.find(now_s)
+        routes.neighbour_costs = self.neighbours.costs()
+        routes.recompute(now_s)
 
-        for node, member in list(self.members.items()):
-            if node in routes.hops:
-                member.routed = True
-            elif member.routed or now_s - member.last_seen_s > self.options.idle_timeout_s:
-                del self.members[node]
+        for node, member in list(self.remote_nodes.items()):
+            if node in routes.next_hops:
+                member.has_had_route = True
+            elif member.has_had_route or now_s - member.last_seen_s > self.options.idle_timeout_s:
+                del self.remote_nodes[node]
                 member.leave()
 
     def _open_sessions(self) -> None:
@@ -280,10 +280,10 @@ class Network:
 
         ``_update_routes`` cannot do this itself, because the core may trigger it in the middle of another operation.
         """
-        for node in self.routes.hops:
+        for node in self.routes.next_hops:
             member = self._ensure_session(node)
             if member is not None:
-                member.routed = True
+                member.has_had_route = True
 
     def _send_heartbeats(self, links: list[MajulaLinkProtocol]) -> None:
         """Send a cost request and a heartbeat on each link.
@@ -301,12 +301,12 @@ class Network:
 
         probe = str(int(unix_s * 1e9))
         for link in links:
-            self.neighbours.probe(link, probe, now_s)
+            self.neighbours.record_probe(link, probe, now_s)
             self.neighbours.write(link, self._stamp(Frame(frames.COST_REQUEST, probe, to=link.peer, ttl=1)))
             self.neighbours.write(link, full if self.neighbours.is_mutual(link, now_s) else empty)
 
     def _announce(self) -> None:
-        for frame in self._advertisements.due(self.host.topics(), self.host.services()):
+        for frame in self._advertisements.due_announcements(self.host.topics(), self.host.services()):
             self.neighbours.flood(self._stamp(frame), "")
 
     def _stamp(self, frame: Frame) -> Frame:

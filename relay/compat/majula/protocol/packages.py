@@ -19,7 +19,7 @@ from msgspec import Meta
 
 from relay import errors
 from relay.compat.majula.protocol import names
-from relay.compat.majula.protocol.frames import UNREADABLE
+from relay.compat.majula.protocol.frames import DECODE_ERRORS
 from relay.compat.majula.protocol.login import check_id
 from relay.config.majula import Majula
 from relay.dialects.base import SharedEncoding
@@ -52,24 +52,26 @@ class EncodedMessage(SharedEncoding):
         super().__init__(message)
         self._by_method: dict[str, bytes] = {}
 
-    def published(self, method: str) -> bytes:
+    def encode_event(self, method: str) -> bytes:
         """Encode the event as a package. ``args`` is omitted unless the body is a JSON object."""
         if method not in self._by_method:
             topic = names.topic_of(self.message.name) or self.message.name
-            self._by_method[method] = encoded(Package(method, topic, args=object_in(self.message.body) or None))
+            self._by_method[method] = encode_package(
+                Package(method, topic, args=parse_object(self.message.body) or None)
+            )
         return self._by_method[method]
 
 
-def encoded(package: Package) -> bytes:
+def encode_package(package: Package) -> bytes:
     """Encode a package as a single line of JSON."""
     return msgspec.json.encode(package)
 
 
-def object_in(text: bytes | str) -> Args | None:
+def parse_object(text: bytes | str) -> Args | None:
     """Parse a JSON object. Return None if ``text`` is anything else."""
     try:
         return shallow(msgspec.json.decode(text, type=Args))
-    except UNREADABLE:
+    except DECODE_ERRORS:
         return None
 
 
@@ -82,7 +84,7 @@ def value_of(message: Message) -> object:
         if message.codec in (kinds.JSON, kinds.WAMP):
             return shallow(msgspec.json.decode(message.body))
         return message.body.decode() if message.body else None
-    except UNREADABLE:
+    except DECODE_ERRORS:
         return message.body or None
 
 
@@ -93,10 +95,10 @@ def encode_private(push: Message, node_id: str) -> bytes:
     else:
         user = push.sender.user
     args = {"source_node": names.node_of(user) or node_id, "message": value_of(push)}
-    return encoded(Package("PRIVATE_MESSAGE", args=args))
+    return encode_package(Package("PRIVATE_MESSAGE", args=args))
 
 
-def texts(args: Args, *keys: str, missing: str = "") -> list[str]:
+def require_strings(args: Args, *keys: str, missing: str = "") -> list[str]:
     """Return the value in ``args`` for each of ``keys``. The values must be non-empty strings.
 
     Raises ``BadBody`` if a value is missing, empty or not a string. ``missing``, if given, is used as the error
@@ -145,6 +147,6 @@ def error_in(result: object, node_id: str, node: str) -> str | None:
     return None
 
 
-def failure(node: str, provider: str) -> str:
+def rpc_failure_text(node: str, provider: str) -> str:
     """Return the generic error text that Majula uses for a failed RPC."""
     return f"RPC to {provider} on {node} failed"

@@ -25,11 +25,11 @@ import msgspec
 from relay import errors
 from relay.compat.majula.protocol import frames, names
 from relay.compat.majula.protocol.advertisements import RaftGroups, Services, Topics
-from relay.compat.majula.protocol.builtin_functions import ALL_FUNCTIONS, OWN, list_functions
+from relay.compat.majula.protocol.builtin_functions import ALL_FUNCTIONS, BUILTIN_FUNCTIONS, list_functions
 from relay.compat.majula.protocol.frames import Frame
 from relay.dialects.base import DialectScheduler, SharedEncoding
-from relay.dialects.length_prefixed import ANSWERS, LengthPrefixedProtocol, error_text, hello
-from relay.dialects.payloads import checked, is_json
+from relay.dialects.length_prefixed import RESPONSE_KINDS, LengthPrefixedProtocol, error_text, hello
+from relay.dialects.payloads import is_json, require_json
 from relay.dialects.registry import MAJULA
 from relay.wire import kinds
 from relay.wire.bodies import decode_body, encode_body
@@ -101,7 +101,7 @@ class RemoteNodeProtocol(LengthPrefixedProtocol[PendingRpc]):
     Attributes:
         last_hop: The neighbour that delivered the node's last message.
         last_seen_s: When that message arrived.
-        routed: Whether the node has ever had a route.
+        has_had_route: Whether the node has ever had a route.
         groups: The Raft groups in which the node votes.
     """
 
@@ -112,7 +112,7 @@ class RemoteNodeProtocol(LengthPrefixedProtocol[PendingRpc]):
         self.node = node
         self.last_hop = ""
         self.last_seen_s = network.host.now()
-        self.routed = False
+        self.has_had_route = False
         self.ended = False
         self.groups: Collection[str] = ()
         self._network = network
@@ -180,7 +180,7 @@ class RemoteNodeProtocol(LengthPrefixedProtocol[PendingRpc]):
     def send(self, shared: SharedEncoding, key: str | None = None, flags: int = 0) -> None:
         message = shared.message
         try:
-            if message.kind in ANSWERS:
+            if message.kind in RESPONSE_KINDS:
                 self._send_response(message)
             elif message.kind == kinds.EVENT:
                 self._send_event(message)
@@ -197,7 +197,7 @@ class RemoteNodeProtocol(LengthPrefixedProtocol[PendingRpc]):
                 self.ended = True
         except errors.RelayError as error:
             if message.kind == kinds.PULL:
-                self.refuse(message, error)
+                self.reject_call(message, error)
             else:
                 self.setting.warn("majula unsent", f"majula: {message.name!r} is not sent to {self.node!r}: {error}")
 
@@ -238,10 +238,12 @@ class RemoteNodeProtocol(LengthPrefixedProtocol[PendingRpc]):
         request = frames.decode_data(frame, Request)
         params = b"{}" if request.params == NULL else bytes(request.params)
         is_builtin = frame.entity == names.INIT
-        pending = PendingRpc(frame.invoke_id, request.fun, params if is_builtin and request.fun in OWN else None)
+        pending = PendingRpc(
+            frame.invoke_id, request.fun, params if is_builtin and request.fun in BUILTIN_FUNCTIONS else None
+        )
 
         # A retransmission has a new VersionSeq. ``self`` is in the key because a restarted node reuses IDs.
-        if network.seen.is_duplicate((self, frame.invoke_id, frame.entity, frame.data), network.host.now()):
+        if network.duplicates.is_duplicate((self, frame.invoke_id, frame.entity, frame.data), network.host.now()):
             self.respond(pending, error=f"duplicate invokeId: {frame.invoke_id}")
         elif is_builtin and request.fun == ALL_FUNCTIONS:
             try:
@@ -278,7 +280,7 @@ class RemoteNodeProtocol(LengthPrefixedProtocol[PendingRpc]):
 
     def _send_response(self, message: Message) -> None:
         """Respond to the node's call. Only the last part of a streamed reply is sent."""
-        pending = self.answered(message)
+        pending = self.take_pending(message)
         if pending is None:
             if message.kind == kinds.ERROR:
                 self.log_error(message, f"a message of {self.node!r} is refused")
@@ -293,7 +295,10 @@ class RemoteNodeProtocol(LengthPrefixedProtocol[PendingRpc]):
             elif pending.params is None:
                 self.respond(pending, error=NOT_FOUND)
             else:
-                self.respond(pending, OWN[pending.function](pending.params, self._network.options.node, self.setting))
+                self.respond(
+                    pending,
+                    BUILTIN_FUNCTIONS[pending.function](pending.params, self._network.options.node, self.setting),
+                )
         except errors.BadBody as error:
             self.respond(pending, error=str(error))
 
@@ -346,7 +351,7 @@ def json_of(message: Message) -> bytes:
     if not message.body and message.codec != kinds.TEXT:
         return b"null"
     if message.codec == kinds.JSON:
-        return checked(message.body)
+        return require_json(message.body)
     if message.codec in (kinds.MSGPACK, kinds.TEXT):
         return encode_body(decode_body(message.body, message.codec), kinds.JSON)
     return msgspec.json.encode(message.body)
@@ -359,5 +364,5 @@ def _failure_in(result: bytes) -> str:
     try:
         error = msgspec.json.decode(result, type=_Failed).error
         return "" if error is None else str(error)
-    except frames.UNREADABLE:
+    except frames.DECODE_ERRORS:
         return "the call has failed"

@@ -25,7 +25,7 @@ from typing import Final
 
 import msgspec
 
-from relay.compat.majula.protocol.frames import Int64, is_node
+from relay.compat.majula.protocol.frames import Int64, is_valid_node_id
 
 COST_MIN: Final = 1
 """The minimum link cost in nanoseconds. Positive costs ensure that each hop brings a message closer to its target."""
@@ -58,13 +58,13 @@ class _KnownLink(msgspec.Struct, gc=False):
 class Routes:
     """The routing table of the node ``node_id``.
 
-    ``own`` maps each neighbour to the cost of its link. Times are seconds on a monotonic clock.
+    ``neighbour_costs`` maps each neighbour to the cost of its link. Times are seconds on a monotonic clock.
     """
 
     def __init__(self, node_id: str, timeout_s: float, links_max: int) -> None:
-        self.own: dict[str, int] = {}
-        self.hops: dict[str, str] = {}
-        """Maps each reachable node, nearest first, to the next hop. Updated by ``find``."""
+        self.neighbour_costs: dict[str, int] = {}
+        self.next_hops: dict[str, str] = {}
+        """Maps each reachable node, nearest first, to the next hop. Updated by ``recompute``."""
         self._node_id = node_id
         self._timeout_s = timeout_s
         self._links_max = links_max
@@ -74,10 +74,10 @@ class Routes:
         """Merge a neighbour's heartbeat. Return False if some links were ignored because the table is full."""
         is_complete = True
         for source, edges in links.items():
-            if source == self._node_id or (source != neighbour and source in self.own):
+            if source == self._node_id or (source != neighbour and source in self.neighbour_costs):
                 continue
             for target, edge in (edges or {}).items():
-                if not (is_node(source) and is_node(target)):
+                if not (is_valid_node_id(source) and is_valid_node_id(target)):
                     continue
                 edge.source = source
                 edge.target = target
@@ -106,8 +106,8 @@ class Routes:
         self._links[edge.source, edge.target] = _KnownLink(edge, updated_s=now_s, seen_s=now_s)
         return True
 
-    def find(self, now_s: float) -> None:
-        """Recompute ``hops`` with Dijkstra's algorithm."""
+    def recompute(self, now_s: float) -> None:
+        """Recompute ``next_hops`` with Dijkstra's algorithm."""
         self._links = {key: link for key, link in self._links.items() if now_s - link.seen_s <= self._timeout_s}
 
         outgoing: dict[str, list[Edge]] = {}
@@ -117,14 +117,14 @@ class Routes:
                 outgoing.setdefault(source, []).append(link.edge)
 
         hops: dict[str, str] = {}
-        frontier = sorted((max(cost, COST_MIN), node, node) for node, cost in self.own.items())
+        frontier = sorted((max(cost, COST_MIN), node, node) for node, cost in self.neighbour_costs.items())
         while frontier:
             cost, node, hop = heappop(frontier)
             if node not in hops and node != self._node_id:
                 hops[node] = hop
                 for edge in outgoing.get(node, ()):
                     heappush(frontier, (cost + max(edge.cost, COST_MIN), edge.target, hop))
-        self.hops = hops
+        self.next_hops = hops
 
     def advertised_links(self, version: int, time: str, now_s: float) -> Mapping[str, Mapping[str, Edge]]:
         """Return the live links to list in a heartbeat.
@@ -134,7 +134,10 @@ class Routes:
         A Majula node searches for a route forever if it learns of a node that it cannot reach. A link is therefore
         listed only if it can be reached from this node through the other listed links.
         """
-        edges = deque(Edge(self._node_id, node, cost, version, f"{self._node_id}-1") for node, cost in self.own.items())
+        edges = deque(
+            Edge(self._node_id, node, cost, version, f"{self._node_id}-1")
+            for node, cost in self.neighbour_costs.items()
+        )
         outgoing: dict[str, list[Edge]] = {}
         for link in self._links.values():
             if self._is_live(link, now_s):

@@ -28,10 +28,10 @@ import msgspec
 from msgspec import Meta
 
 from relay import errors
-from relay.compat.majula.protocol.frames import UNREADABLE
+from relay.compat.majula.protocol.frames import DECODE_ERRORS
 from relay.compat.majula.protocol.login import Admit, check_id
 from relay.dialects.base import DialectProtocol, DialectScheduler, ListenerSettings, SharedEncoding
-from relay.dialects.length_prefixed import ANSWERS, NOTHING, error_text, hello
+from relay.dialects.length_prefixed import NO_MESSAGES, RESPONSE_KINDS, error_text, hello
 from relay.dialects.registry import SIGNALING
 from relay.wire import kinds
 from relay.wire.handshake import Goodbye, Login, read, write
@@ -129,21 +129,21 @@ class Signaling(DialectProtocol):
 
     def opened(self, turns: DialectScheduler) -> Iterable[Message]:
         self._scheduler = turns
-        return NOTHING
+        return NO_MESSAGES
 
     def receive(self, data: bytes) -> Iterable[Message]:
         try:
             return self._handle_frame(msgspec.json.decode(data, type=_Frame))
-        except UNREADABLE as error:
+        except DECODE_ERRORS as error:
             self.failed = errors.RemoteProtocolError(f"the message cannot be read: {error}")
         except errors.RelayError as error:
             self._write("register_response", SERVER, {"status": "error", "error": str(error)})
             self.failed = errors.RemoteProtocolError(str(error))
-        return NOTHING
+        return NO_MESSAGES
 
     def send(self, shared: SharedEncoding, key: str | None = None, flags: int = 0) -> None:
         message = shared.message
-        if message.kind in ANSWERS:
+        if message.kind in RESPONSE_KINDS:
             self._handle_response(message)
         elif message.kind == kinds.PULL:
             self._handle_invite(message)
@@ -186,7 +186,7 @@ class Signaling(DialectProtocol):
             return self._start_request(msgspec.convert(frame.data, _Request))
         if frame.type == RESPONSE:
             return self._accept_invite(msgspec.convert(frame.data, _Response), frame.to)
-        return NOTHING
+        return NO_MESSAGES
 
     def _register(self, content: _Register) -> Message:
         if self._registration is not None:
@@ -202,7 +202,7 @@ class Signaling(DialectProtocol):
     def _start_request(self, content: _Request) -> Iterable[Message]:
         key = RequestKey(content.to_node_id, content.invoke_id)
         if key in self._pending:
-            return NOTHING  # A duplicate: one response answers both requests.
+            return NO_MESSAGES  # A duplicate: one response answers both requests.
 
         body = {"user": content.to_node_id, "device": NAME, "ways": [PATH_TYPE], "info": _Info(content.invoke_id)}
         pull = self._build_call("$direct.call", msgspec.json.encode(body), kinds.JSON)
@@ -220,7 +220,7 @@ class Signaling(DialectProtocol):
             named_nodes = (content.from_node_id, content.to_node_id, to)
             requesters = {seq: node for seq, node in requesters.items() if node in named_nodes}
         if not requesters:
-            return NOTHING
+            return NO_MESSAGES
 
         seq = next(iter(requesters))
         _, call = self._invites.pop(seq)
@@ -279,7 +279,7 @@ class Signaling(DialectProtocol):
         elif push.name == "$direct.signal" and push.sender is not None:
             try:
                 content = msgspec.json.decode(text, type=_Response)
-            except UNREADABLE:
+            except DECODE_ERRORS:
                 return  # The signal is for a different transport.
 
             content.from_node_id = self._registration.node_id

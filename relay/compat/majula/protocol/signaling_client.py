@@ -8,7 +8,7 @@ from typing import Annotated, Any
 import msgspec
 from msgspec import Meta
 
-from relay.compat.majula.protocol.frames import UNREADABLE
+from relay.compat.majula.protocol.frames import DECODE_ERRORS
 from relay.compat.majula.protocol.signaling import REQUEST, RESPONSE, Text, to_datetime
 from relay.config.addresses import host_and_port
 from relay.errors import RemoteProtocolError
@@ -34,27 +34,27 @@ def read(payload: bytes) -> tuple[str, SignalingData]:
     """Return the type and data of a message from the server. Raises ``RemoteProtocolError``."""
     try:
         envelope = msgspec.json.decode(payload, type=_Envelope)
-    except UNREADABLE as error:
+    except DECODE_ERRORS as error:
         raise RemoteProtocolError(f"invalid signaling message: {error}") from None
     return envelope.type, envelope.data or SignalingData()
 
 
-def register(node: str, unix_s: float) -> bytes:
+def encode_register(node: str, unix_s: float) -> bytes:
     """Encode the first message on a connection."""
     return _write("register", node, {"node_id": node, "name": node}, unix_s)
 
 
-def heartbeat(node: str, unix_s: float) -> bytes:
+def encode_heartbeat(node: str, unix_s: float) -> bytes:
     """Encode a heartbeat, which the server answers."""
     return _write("heartbeat", node, {"timestamp": int(unix_s)}, unix_s)
 
 
-def request(node: str, target: str, invoke_id: str, unix_s: float) -> bytes:
+def encode_request(node: str, target: str, invoke_id: str, unix_s: float) -> bytes:
     """Encode a request for the address at which ``target`` accepts a link."""
     return _write(REQUEST, node, {"to_node_id": target, "invoke_id": invoke_id}, unix_s)
 
 
-def response(node: str, request: SignalingData, address: str, error: str, unix_s: float) -> bytes:
+def encode_response(node: str, request: SignalingData, address: str, error: str, unix_s: float) -> bytes:
     """Encode the response to another node's request.
 
     ``from`` names the requester, because Majula's server delivers a response to the node in that field.
@@ -75,11 +75,11 @@ def address_request(node: str, port: int) -> bytes:
     return msgspec.json.encode({"node_id": node, "port": port})
 
 
-def address_in(datagram: bytes) -> str:
+def parse_public_address(datagram: bytes) -> str:
     """Return the public address in the server's datagram, or "" if it has none."""
     try:
         data = msgspec.json.decode(datagram, type=SignalingData)
-    except UNREADABLE:
+    except DECODE_ERRORS:
         return ""
     if data.success and is_address(data.public_addr):
         return data.public_addr

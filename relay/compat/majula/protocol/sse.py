@@ -71,7 +71,7 @@ class MajulaSseProtocol(HttpStreamProtocol):
         assert isinstance(shared, EncodedMessage)
         message = shared.message
         if message.kind == kinds.EVENT:
-            self._write(shared.published("PUBLISH"), key, flags)
+            self._write(shared.encode_event("PUBLISH"), key, flags)
         elif message.kind == kinds.PUSH and self._client:
             self._write(packages.encode_private(message, self._node_id), key, flags)
         elif message.kind == kinds.PING and not self._unsent_head:
@@ -83,7 +83,7 @@ class MajulaSseProtocol(HttpStreamProtocol):
             self._error = error_class(error_text(message))
             self.line.leave()
 
-    def last(self, reason: int, text: str) -> bytes:
+    def closing_bytes(self, reason: int, text: str) -> bytes:
         """Return an HTTP error response if the stream never started."""
         if self._unsent_head:
             return self._build_error_response(self.refused or self._error or errors.Unavailable(text))

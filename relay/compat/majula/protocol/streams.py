@@ -29,7 +29,7 @@ from typing import TYPE_CHECKING, Annotated, Final, Protocol
 import msgspec
 
 from relay.compat.majula.protocol import frames
-from relay.compat.majula.protocol.builtin_functions import parameters
+from relay.compat.majula.protocol.builtin_functions import decode_parameters
 from relay.compat.majula.protocol.frames import Frame, Int64
 from relay.compat.majula.protocol.names import INIT
 from relay.compat.majula.protocol.remote_node import NULL, Request, Response
@@ -84,16 +84,16 @@ class Stub:
     """relay's end of one stream.
 
     Attributes:
-        peer: The ID of the remote stub, or "" until it is known.
-        quiet_s: Seconds since the remote node last responded. It is also reset when relay starts waiting for an
+        peer_stub_id: The ID of the remote stub, or "" until it is known.
+        idle_s: Seconds since the remote node last responded. It is also reset when relay starts waiting for an
             acknowledgement.
     """
 
     def __init__(self, network: Network, id_: str, node: str, peer: str, end: StreamEndpoint) -> None:
         self.id = id_
         self.node = node
-        self.peer = peer
-        self.quiet_s = 0
+        self.peer_stub_id = peer
+        self.idle_s = 0
         self._network = network
         self._window_bytes = network.options.stream_window_bytes
         self._endpoint: StreamEndpoint | None = end
@@ -122,14 +122,14 @@ class Stub:
         """Queue ``data`` for sending."""
         if not self._closed and not self._peer_closed:
             self._send_queue += (data[offset : offset + CHUNK_BYTES] for offset in range(0, len(data), CHUNK_BYTES))
-            self.pump()
+            self.send_queued()
 
     def close(self) -> None:
         """Close the stream once all sent data is acknowledged. Further incoming data is discarded."""
         self._endpoint = None
         self._paused = False
         self._deliver()
-        self.pump()
+        self.send_queued()
 
     def reset(self, reason: str, notify_peer: bool = True) -> None:
         """Close the stream immediately, and notify the remote node if ``notify_peer`` is set."""
@@ -138,8 +138,8 @@ class Stub:
 
         self._closed = True
         self._network.streams.remove(self)
-        if notify_peer and self.peer:
-            self._network.send(self.node, Frame(frames.CLOSE, self.peer))
+        if notify_peer and self.peer_stub_id:
+            self._network.send(self.node, Frame(frames.CLOSE, self.peer_stub_id))
         endpoint = self._endpoint
         self._endpoint = None
         if endpoint is not None:
@@ -158,7 +158,7 @@ class Stub:
 
     def handle_segment(self, type_: int, segment: StreamSegment) -> None:
         """Handle data, an acknowledgement or a retransmission request."""
-        self.quiet_s = 0
+        self.idle_s = 0
         if type_ == frames.DATA:
             self._buffer_segment(segment.seq, segment.data or b"")
             self._deliver(force_ack=True)
@@ -179,7 +179,7 @@ class Stub:
         """
         if not self._peer_closing:
             self._peer_closing = True
-            self.quiet_s = 0
+            self.idle_s = 0
 
     def peer_closed(self) -> None:
         """Handle a close from the remote stub, after delivering the data that it sent."""
@@ -187,25 +187,25 @@ class Stub:
         self._send_queue.clear()
         self._deliver()
 
-    def pump(self) -> None:
+    def send_queued(self) -> None:
         """Send as much queued data as the window and the link allow."""
         if self._closed:
             return
         while (
             self._send_queue
-            and self.peer
+            and self.peer_stub_id
             and self._unacked_bytes < self._window_bytes
-            and self._network.has_room(self.node)
+            and self._network.has_capacity(self.node)
         ):
             if not self._unacked:
-                self.quiet_s = 0
+                self.idle_s = 0
             self._last_sent_seq += 1
             chunk = self._unacked[self._last_sent_seq] = self._send_queue.popleft()
             self._unacked_bytes += len(chunk) + OVERHEAD_BYTES
             self._send(frames.DATA, seq=self._last_sent_seq, data=chunk)
 
         if self._endpoint is None:
-            if not self._send_queue and not self._unacked and self.peer:
+            if not self._send_queue and not self._unacked and self.peer_stub_id:
                 self.reset("")
         elif self._is_backlogged != bool(self._send_queue):
             self._is_backlogged = not self._is_backlogged
@@ -214,19 +214,19 @@ class Stub:
     def tick(self) -> None:
         """Check timeouts and retransmit. Called every second."""
         options = self._network.options
-        self.quiet_s += 1
+        self.idle_s += 1
         self._resend_requested.clear()
 
-        is_reachable = self.node in self._network.members
-        if not self.peer and self.quiet_s > options.call_timeout_s:
+        is_reachable = self.node in self._network.remote_nodes
+        if not self.peer_stub_id and self.idle_s > options.call_timeout_s:
             self.reset(f"{self.node} has not answered in time (majula.call_timeout_s)")
-        elif self.quiet_s > options.idle_timeout_s and (self._is_awaiting_peer() or not is_reachable):
+        elif self.idle_s > options.idle_timeout_s and (self._is_awaiting_peer() or not is_reachable):
             self.reset(f"{self.node} has stopped answering (majula.idle_timeout_s)")
-        elif self.quiet_s > options.stream_idle_s:
+        elif self.idle_s > options.stream_idle_s:
             self.reset("the stream was idle for too long (majula.stream_idle_s)")
         else:
             # If the node is unreachable, the silence does not show that it has sent everything.
-            if self._peer_closing and self.quiet_s > CLOSE_IDLE_S and is_reachable:
+            if self._peer_closing and self.idle_s > CLOSE_IDLE_S and is_reachable:
                 self.peer_closed()
             if self._is_stalled and self._unacked:
                 oldest_seq = next(iter(self._unacked))
@@ -234,7 +234,7 @@ class Stub:
                     self._retransmit(seq)
             self._is_stalled = bool(self._unacked)
             self._deliver()
-            self.pump()
+            self.send_queued()
 
     # --- inside -----------------------------------------------------------------------------------------------------
 
@@ -271,7 +271,7 @@ class Stub:
             return
 
         if self._delivered_seq > previous_seq:
-            self.quiet_s = 0
+            self.idle_s = 0
         if force_ack or self._delivered_seq > previous_seq:
             self._send(frames.ACK, ack=self._delivered_seq)
 
@@ -285,12 +285,12 @@ class Stub:
                     self._send(frames.RESEND, seq=seq)
 
     def _retransmit(self, seq: int) -> None:
-        if seq in self._unacked and self._network.has_room(self.node):
+        if seq in self._unacked and self._network.has_capacity(self.node):
             self._send(frames.DATA, seq=seq, data=self._unacked[seq])
 
     def _send(self, type_: int, **fields: object) -> None:
-        if self.peer:
-            self._network.send(self.node, frames.json_frame(type_, {"stub_id": self.peer, **fields}))
+        if self.peer_stub_id:
+            self._network.send(self.node, frames.json_frame(type_, {"stub_id": self.peer_stub_id, **fields}))
 
 
 class Streams:
@@ -349,7 +349,7 @@ class Streams:
         """Find the stream with ``node`` whose local or remote stub has this ID."""
         if id_:
             for stub in self.stubs.values():
-                if stub.node == node and id_ in (stub.id, stub.peer):
+                if stub.node == node and id_ in (stub.id, stub.peer_stub_id):
                     return stub
         return None
 
@@ -389,17 +389,17 @@ class Streams:
         if response.result == NULL:
             opened = _Opened()
         else:
-            opened = parameters(bytes(response.result), _Opened)
+            opened = decode_parameters(bytes(response.result), _Opened)
         stub, on_open = self._opening.pop((frame.source, frame.invoke_id))
-        stub.peer = opened.peer_stub_id
-        if stub.peer:
+        stub.peer_stub_id = opened.peer_stub_id
+        if stub.peer_stub_id:
             if on_open is not None:
                 on_open(stub)
-            stub.pump()
+            stub.send_queued()
         else:
             stub.reset(f"{stub.node} refuses: {response.error or opened.error!r}")
 
     def _send_all_queued(self) -> None:
         """Let all stubs send, because a link may have capacity again."""
         for stub in list(self.stubs.values()):
-            stub.pump()
+            stub.send_queued()

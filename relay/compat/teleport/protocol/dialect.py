@@ -24,7 +24,14 @@ from relay.compat.teleport.protocol.frames import AUTH_CALL, AUTH_REPLY, CALL, P
 from relay.compat.teleport.protocol.mapping import BAD_MESSAGE, CODECS, JSON, PLAIN, UNAUTHORIZED
 from relay.dialects.base import DialectScheduler, ListenerSettings, SharedEncoding
 from relay.dialects.challenge_auth import is_token
-from relay.dialects.length_prefixed import ANSWERS, NOTHING, ONE_WAY_KINDS, LengthPrefixedProtocol, hello, text_of
+from relay.dialects.length_prefixed import (
+    NO_MESSAGES,
+    ONE_WAY_KINDS,
+    RESPONSE_KINDS,
+    LengthPrefixedProtocol,
+    decode_utf8,
+    hello,
+)
 from relay.errors import RelayError, RemoteProtocolError
 from relay.wire import kinds
 from relay.wire.handshake import Login, RegisterOptions, write
@@ -68,10 +75,10 @@ class TeleportProtocol(LengthPrefixedProtocol[Frame]):
         """Start the session, unless the peer must authenticate first."""
         super().opened(turns)
         if self._options.auth:
-            return NOTHING
+            return NO_MESSAGES
         return self._start_session(Login(client=self.name, silence_s=0))
 
-    def size_of(self, data: bytes, at: int) -> int:
+    def frame_size(self, data: bytes, at: int) -> int:
         if len(data) < at + SIZE_BYTES:
             return 0
         size: int = frames.SIZE.unpack_from(data, at)[0] + self._size_adjustment
@@ -81,11 +88,11 @@ class TeleportProtocol(LengthPrefixedProtocol[Frame]):
 
     def handle_frame(self, data: bytes) -> Iterable[Message]:
         if self._version is None:
-            self._version = frames.version_of(data, self.unpacked_max(data))
+            self._version = frames.detect_version(data, self.decompressed_bytes_max(data))
         frame = frames.read_plain(data) if self._version is frames.V6 else None
         if frame is None:
             try:
-                frame = frames.read(self._version, data, self.unpacked_max(data))
+                frame = frames.read(self._version, data, self.decompressed_bytes_max(data))
             except frames.Oversized as error:
                 return self._reject_oversized(error)
 
@@ -95,15 +102,15 @@ class TeleportProtocol(LengthPrefixedProtocol[Frame]):
             return self._handle_request(frame)
         if frame.type == REPLY:
             seq = self._seq_by_wire_seq.pop(frame.seq, 0)
-            return (mapping.answer_of(frame, seq),) if seq else NOTHING
+            return (mapping.response_of(frame, seq),) if seq else NO_MESSAGES
         if frame.type != AUTH_CALL:
             raise RemoteProtocolError(f"the type {frame.type} of a frame is unknown")
         self._write_reply(frame, status=Status(UNAUTHORIZED.code, UNAUTHORIZED.message, NO_AUTH))
-        return NOTHING
+        return NO_MESSAGES
 
     def send(self, shared: SharedEncoding, key: str | None = None, flags: int = 0) -> None:
         message = shared.message
-        if message.kind in ANSWERS:
+        if message.kind in RESPONSE_KINDS:
             self._send_response(message)
         elif message.kind in ONE_WAY_KINDS or message.kind == kinds.PULL:
             self._send_request(message, key, flags)
@@ -133,7 +140,7 @@ class TeleportProtocol(LengthPrefixedProtocol[Frame]):
             raise RemoteProtocolError(AUTH_FIRST)
 
         self._pending_login = frame
-        credential = text_of(frame.body, "the body of AUTH_CALL")
+        credential = decode_utf8(frame.body, "the body of AUTH_CALL")
         if frame.codec == JSON:
             credential = credential.strip().strip('"')
 
@@ -155,8 +162,8 @@ class TeleportProtocol(LengthPrefixedProtocol[Frame]):
         elif frame.type == REPLY:
             seq = self._seq_by_wire_seq.pop(frame.seq, 0)
             if seq:
-                return (mapping.answer_of(frame, seq),)
-        return NOTHING
+                return (mapping.response_of(frame, seq),)
+        return NO_MESSAGES
 
     def _handle_request(self, frame: Frame) -> Iterable[Message]:
         route = frame.route
@@ -164,12 +171,12 @@ class TeleportProtocol(LengthPrefixedProtocol[Frame]):
         body = frame.body
         if "?" in route:
             route, _, query = route.partition("?")
-            meta = frames.pairs_of(query.encode()) | (meta or {})
+            meta = frames.parse_query(query.encode()) | (meta or {})
         name = mapping.name_of(route)
         if name in HEARTBEATS:
             if frame.type == CALL:
                 self._write_reply(frame, JSON, b"null")
-            return NOTHING
+            return NO_MESSAGES
 
         kind = kinds.PULL if frame.type == CALL else kinds.PUSH
         fields: Fields = {}
@@ -194,7 +201,7 @@ class TeleportProtocol(LengthPrefixedProtocol[Frame]):
 
     def _send_response(self, message: Message) -> None:
         """Send the response to a call. Only the last part of a streamed reply is sent."""
-        request = self.answered(message)
+        request = self.take_pending(message)
         if request is None:
             if message.kind == kinds.ERROR:
                 self.log_error(message, f"{message.name} is refused")
@@ -202,10 +209,10 @@ class TeleportProtocol(LengthPrefixedProtocol[Frame]):
             self._write_reply(request, status=mapping.status_of(message))
         elif message.flags & kinds.MORE:
             return
-        elif self._version is frames.V6 and not (message.fields or request.pipe or message.codec == kinds.MSGPACK):
+        elif self._version is frames.V6 and not (message.fields or request.filters or message.codec == kinds.MSGPACK):
             # Fast path: send the body unchanged, after a header without status or metadata.
-            codec = mapping.LETTERS.get(message.codec, request.codec)
-            self.line.write(frames.plain_reply(request.seq, codec, len(message.body)), message.body)
+            codec = mapping.CODEC_IDS.get(message.codec, request.codec)
+            self.line.write(frames.encode_plain_reply_header(request.seq, codec, len(message.body)), message.body)
         else:
             try:
                 codec, body = mapping.body_of(message, request.codec)
@@ -225,10 +232,10 @@ class TeleportProtocol(LengthPrefixedProtocol[Frame]):
         assert version is not None
         type_ = REPLY if self._hello_sent and request.type != AUTH_CALL else AUTH_REPLY
         route = ""
-        if version.cause:  # Before version 6, a reply repeats the request's route and codec.
+        if version.cause_key:  # Before version 6, a reply repeats the request's route and codec.
             route = request.route
             codec = codec or request.codec
-        reply = Frame(type_, request.seq, route, codec, body, meta, status, request.pipe)
+        reply = Frame(type_, request.seq, route, codec, body, meta, status, request.filters)
         self.line.write(frames.write(version, reply))
 
     def _send_request(self, message: Message, key: str | None, flags: int) -> None:
@@ -243,7 +250,7 @@ class TeleportProtocol(LengthPrefixedProtocol[Frame]):
             data = frames.write(self._version or frames.V6, frame)
         except RelayError as error:
             if is_call:
-                self.refuse(message, error)
+                self.reject_call(message, error)
             else:
                 self.setting.warn("teleport unwritten", f"teleport: {message.name!r} cannot be sent: {error}")
             return
@@ -253,7 +260,7 @@ class TeleportProtocol(LengthPrefixedProtocol[Frame]):
         self.line.write(b"", data, key, flags)
 
     def _wire_seq(self, number: int) -> bytes:
-        return (self._version or frames.V6).seq_of((number - 1) % SEQ_MAX + 1)
+        return (self._version or frames.V6).encode_seq((number - 1) % SEQ_MAX + 1)
 
 
 class DialledTeleportProtocol(TeleportProtocol):
@@ -276,7 +283,7 @@ class DialledTeleportProtocol(TeleportProtocol):
         self.scheduler = turns
         login = Frame(AUTH_CALL, self._wire_seq(1), "", PLAIN, self._token.encode())
         self.line.write(frames.write(self._version or frames.V6, login))
-        return NOTHING
+        return NO_MESSAGES
 
     def _log_in(self, frame: Frame) -> Iterable[Message]:
         if frame.type != AUTH_REPLY or frame.status is not None:

@@ -31,7 +31,7 @@ from urllib.parse import parse_qsl, quote
 
 import msgspec
 
-from relay.dialects.length_prefixed import UNPACK_LIMITS, text_of
+from relay.dialects.length_prefixed import UNPACK_LIMITS, decode_utf8
 from relay.errors import FrameTooLarge, LimitExceeded, RemoteProtocolError
 
 CALL: Final = 1
@@ -65,23 +65,23 @@ class Version(msgspec.Struct, frozen=True):
     """The frame layout of one protocol version.
 
     Attributes:
-        seq: The size of seq's length prefix in bytes, or 0 if it has none.
-        route: The size of the route's length prefix.
-        meta: The size of the metadata's length prefix.
-        cause: The key for an error's cause within the metadata, or "" if the status has its own field.
+        seq_length_bytes: The size of seq's length prefix in bytes, or 0 if it has none.
+        route_length_bytes: The size of the route's length prefix.
+        meta_length_bytes: The size of the metadata's length prefix.
+        cause_key: The key for an error's cause within the metadata, or "" if the status has its own field.
     """
 
     mark: bytes
-    seq: int
-    route: int
-    meta: int
-    cause: str
+    seq_length_bytes: int
+    route_length_bytes: int
+    meta_length_bytes: int
+    cause_key: str
 
-    def seq_of(self, number: int) -> bytes:
+    def encode_seq(self, number: int) -> bytes:
         """Encode a positive number as a seq in this version's format."""
-        if not self.seq:
+        if not self.seq_length_bytes:
             return number.to_bytes(8)
-        if self.seq != 1:
+        if self.seq_length_bytes != 1:
             return b"%d" % number
 
         digits = bytearray()
@@ -128,7 +128,7 @@ class Frame(msgspec.Struct, gc=False):
     body: bytes = b""
     meta: dict[str, str] | None = None
     status: Status | None = None
-    pipe: bytes = b""
+    filters: bytes = b""
 
 
 class _JsonHeader(msgspec.Struct, rename="camel"):
@@ -153,7 +153,7 @@ class Oversized(FrameTooLarge):
         self.frame = frame
 
 
-def version_of(data: bytes, bytes_max: int) -> Version:
+def detect_version(data: bytes, bytes_max: int) -> Version:
     """Detect a peer's protocol version from its first frame. Raises ``RemoteProtocolError``."""
     mark = data[SIZE_BYTES : SIZE_BYTES + 1]
     if mark == V4.mark:
@@ -209,37 +209,37 @@ def _parse_json(data: bytes, pipe: bytes) -> Frame:
         route=header.service_method,
         codec=header.body_codec,
         body=body[: -len(_BODY_END)].replace(b'\\"', b'"'),
-        meta=pairs_of(header.meta.encode()) or None,
-        status=_status_of(pairs_of(header.status.encode())),
-        pipe=pipe,
+        meta=parse_query(header.meta.encode()) or None,
+        status=_status_of(parse_query(header.status.encode())),
+        filters=pipe,
     )
 
 
 def _parse_binary(version: Version, data: bytes, pipe: bytes) -> Frame:
-    if version.seq:
-        seq, seq_end = _read_length_prefixed(data, 0, version.seq)
+    if version.seq_length_bytes:
+        seq, seq_end = _read_length_prefixed(data, 0, version.seq_length_bytes)
     else:
         seq_end = 8
         seq = data[:seq_end]
-    route, offset = _read_length_prefixed(data, seq_end + 1, version.route)
+    route, offset = _read_length_prefixed(data, seq_end + 1, version.route_length_bytes)
 
     status = None
-    if not version.cause:
+    if not version.cause_key:
         status_field, offset = _read_length_prefixed(data, offset, 2)
         if status_field != OK:
-            status = _status_of(pairs_of(status_field))
+            status = _status_of(parse_query(status_field))
 
-    query, offset = _read_length_prefixed(data, offset, version.meta)
+    query, offset = _read_length_prefixed(data, offset, version.meta_length_bytes)
     if offset >= len(data):
         raise RemoteProtocolError("a frame ends before its codec")
-    meta = pairs_of(query) if query else None
-    if meta and version.cause and REPLY_ERROR in meta:
+    meta = parse_query(query) if query else None
+    if meta and version.cause_key and REPLY_ERROR in meta:
         status = _parse_json_status(meta.pop(REPLY_ERROR))
 
     frame_type = data[seq_end]
     codec = data[offset]
     body = data[offset + 1 :]
-    return Frame(frame_type, seq, text_of(route, "a route"), codec, body, meta or None, status, pipe)
+    return Frame(frame_type, seq, decode_utf8(route, "a route"), codec, body, meta or None, status, pipe)
 
 
 def read_plain(data: bytes) -> Frame | None:
@@ -262,7 +262,7 @@ def read_plain(data: bytes) -> Frame | None:
         return None  # ``read`` will report the error.
 
 
-def plain_reply(seq: bytes, codec: int, body_bytes: int) -> bytes:
+def encode_plain_reply_header(seq: bytes, codec: int, body_bytes: int) -> bytes:
     """Encode the header of a ``V6`` reply without filters, status or metadata. ``seq`` comes from the request."""
     rest = seq + _PLAIN_REPLY[codec]
     return _PLAIN_START.pack(6 + len(rest) + body_bytes, len(seq)) + rest
@@ -271,16 +271,16 @@ def plain_reply(seq: bytes, codec: int, body_bytes: int) -> bytes:
 def write(version: Version, frame: Frame) -> bytes:
     """Encode a frame. Raises ``LimitExceeded`` if a field is too long for its length prefix."""
     data = _encode_json(frame) if version is JSON else _encode_binary(version, frame)
-    for filter_id in reversed(frame.pipe):
+    for filter_id in reversed(frame.filters):
         if filter_id == GZIP:
             data = zlib.compress(data, GZIP_LEVEL, GZIP_BITS)
         else:
             data = data + _md5(data)
 
-    size = len(version.mark) + 1 + len(frame.pipe) + len(data)
+    size = len(version.mark) + 1 + len(frame.filters) + len(data)
     if version is not JSON:
         size += SIZE_BYTES
-    return b"%b%b%c%b%b" % (size.to_bytes(SIZE_BYTES), version.mark, len(frame.pipe), frame.pipe, data)
+    return b"%b%b%c%b%b" % (size.to_bytes(SIZE_BYTES), version.mark, len(frame.filters), frame.filters, data)
 
 
 def _encode_json(frame: Frame) -> bytes:
@@ -313,25 +313,25 @@ def _encode_binary(version: Version, frame: Frame) -> bytes:
     meta = frame.meta
     status = frame.status
     status_field = b""
-    if not version.cause:
+    if not version.cause_key:
         status_field = _length_prefixed(_encode_status(status), 2, "status")
     elif status is not None:
-        error = {"code": status.code, "message": status.message, version.cause: status.cause}
+        error = {"code": status.code, "message": status.message, version.cause_key: status.cause}
         error = {key: value for key, value in error.items() if value}
         meta = {**(meta or {}), REPLY_ERROR: msgspec.json.encode(error).decode()}
 
     return b"%b%c%b%b%b%c%b" % (
-        _length_prefixed(frame.seq, version.seq, "seq") if version.seq else frame.seq,
+        _length_prefixed(frame.seq, version.seq_length_bytes, "seq") if version.seq_length_bytes else frame.seq,
         frame.type,
-        _length_prefixed(frame.route.encode(), version.route, "route"),
+        _length_prefixed(frame.route.encode(), version.route_length_bytes, "route"),
         status_field,
-        _length_prefixed(_encode_query(meta) if meta else b"", version.meta, "metadata"),
+        _length_prefixed(_encode_query(meta) if meta else b"", version.meta_length_bytes, "metadata"),
         frame.codec,
         frame.body,
     )
 
 
-def pairs_of(query: bytes) -> dict[str, str]:
+def parse_query(query: bytes) -> dict[str, str]:
     """Parse a query string. Raises ``RemoteProtocolError`` if it is invalid."""
     try:
         return dict(parse_qsl(query.decode(), keep_blank_values=True, errors="replace", max_num_fields=PAIRS_MAX))

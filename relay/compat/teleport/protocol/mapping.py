@@ -16,7 +16,7 @@ JSON: Final = ord("j")
 PLAIN: Final = ord("s")
 CODECS: Final = {JSON: kinds.JSON, PLAIN: kinds.TEXT, ord("p"): kinds.PROTOBUF, ord("f"): kinds.FORM}
 """Maps Teleport's codec IDs to relay's. All others, including XML and Thrift, are treated as raw."""
-LETTERS: Final = {codec: codec_id for codec_id, codec in CODECS.items()} | {kinds.WAMP: JSON}
+CODEC_IDS: Final = {codec: codec_id for codec_id, codec in CODECS.items()} | {kinds.WAMP: JSON}
 
 NOT_FOUND: Final = Status(404, "Not Found")
 UNAUTHORIZED: Final = Status(401, "Unauthorized")
@@ -24,7 +24,7 @@ BAD_MESSAGE: Final = Status(400, "Bad Message")
 TIMEOUT: Final = Status(408, "Handle Timeout")
 BAD_GATEWAY: Final = Status(502, "Bad Gateway")
 INTERNAL: Final = Status(500, "Internal Server Error")
-STATUSES: Final = {
+STATUS_BY_ERROR: Final = {
     error.code: status
     for status, error_classes in (
         (NOT_FOUND, (errors.NotFound, errors.NoProvider, errors.NoReceiver)),
@@ -35,8 +35,8 @@ STATUSES: Final = {
     )
     for error in error_classes
 }
-ERRORS: Final = {status.code: code for code, status in reversed(STATUSES.items())}
-"""Maps each status code to a relay error. If several errors in ``STATUSES`` share a code, the first is used."""
+ERROR_BY_STATUS: Final = {status.code: code for code, status in reversed(STATUS_BY_ERROR.items())}
+"""Maps each status code to a relay error. If several errors in ``STATUS_BY_ERROR`` share a code, the first is used."""
 CAUSE_CHARACTERS_MAX: Final = 1000
 APPLICATION_CODE_MAX: Final = 2**31 - 1
 ROUTE_CHARACTERS_MAX: Final = 256
@@ -59,7 +59,7 @@ def body_of(message: Message, codec_id: int = PLAIN) -> tuple[int, bytes]:
     """Return the codec ID and body to send. ``codec_id`` is the codec ID for raw bodies. Raises ``BadBody``."""
     if message.codec == kinds.MSGPACK:
         return JSON, encode_body(decode_body(message.body, kinds.MSGPACK), kinds.JSON)
-    return LETTERS.get(message.codec, codec_id), message.body
+    return CODEC_IDS.get(message.codec, codec_id), message.body
 
 
 def status_of(error: Message) -> Status:
@@ -68,11 +68,11 @@ def status_of(error: Message) -> Status:
     error_message = error_text(error)[:CAUSE_CHARACTERS_MAX]
     if errors.APPLICATION_CODE_MIN <= code <= APPLICATION_CODE_MAX:
         return Status(code, error_message)
-    status = STATUSES.get(code, INTERNAL)
+    status = STATUS_BY_ERROR.get(code, INTERNAL)
     return Status(status.code, status.message, error_message)
 
 
-def answer_of(frame: Frame, seq: int) -> Message:
+def response_of(frame: Frame, seq: int) -> Message:
     """Convert a peer's REPLY to a reply or error for the core."""
     fields: Fields = {kinds.METADATA: frame.meta} if frame.meta else {}
     status = frame.status
@@ -83,7 +83,7 @@ def answer_of(frame: Frame, seq: int) -> Message:
     if is_application_code:
         fields[kinds.ERROR_CODE] = status.code
     else:
-        fields[kinds.ERROR_CODE] = ERRORS.get(status.code, errors.APPLICATION_CODE_MIN)
+        fields[kinds.ERROR_CODE] = ERROR_BY_STATUS.get(status.code, errors.APPLICATION_CODE_MIN)
     fields[kinds.OUTCOME] = "unknown"
     error_message = ": ".join(filter(None, (status.message, status.cause)))
     return Message(kinds.ERROR, "", error_message.encode(), kinds.TEXT, 0, seq, fields)

@@ -47,18 +47,18 @@ def claim(queue: Queue, consumer: Consumer, number: int) -> None:
     window = queue.window
     assert window is not None
     if number in window.entries:
-        claimed(window.entries[number], consumer)
+        restore_lease(window.entries[number], consumer)
     elif not window.knows(number):
         queue.claims = queue.claims or {}
         queue.claims[number] = consumer
 
 
-def claimed(entry: WindowEntry, consumer: Consumer) -> None:
+def restore_lease(entry: WindowEntry, consumer: Consumer) -> None:
     """Lease a claimed message that is now in memory to ``consumer``, as if this node had delivered it."""
     if entry.state in (READY, RETRYING) and entry.number in consumer.held:
         entry.consumer = consumer
         entry.deliveries += 1
-        entry.queue.registry.outcomes.extend(consumer, entry.number)
+        entry.queue.registry.settlement_handler.extend(consumer, entry.number)
 
 
 def read_claimed(queue: Queue, then: Callable[[], object]) -> None:
@@ -75,19 +75,19 @@ def read_claimed(queue: Queue, then: Callable[[], object]) -> None:
         return
 
     numbers = list(claims)
-    limit = queue.chunk(queue.rule.window_bytes, queue.rule.window)
+    limit = queue.estimate_count(queue.rule.window_bytes, queue.rule.window)
 
     def loaded(items: Sequence[QueueItem] | errors.RelayError) -> None:
         if isinstance(items, errors.RelayError):
             log.warn("reading queue {queue}: {error}", queue=queue.name, error=str(items))
-            queue.registry.wheel.after(READ_RETRY_S, partial(read_claimed, queue, then))
+            queue.registry.wheel.call_later(READ_RETRY_S, partial(read_claimed, queue, then))
             return
         if queue.window is window:
             now_ms = queue.registry.now_ms()
             last = None if is_end(items, limit) else items[-1].number
             for item in items:
                 if item.number in claims and not window.knows(item.number):
-                    queue.registry.reading.offer(window, WindowEntry.of(queue, item), now_ms)
+                    queue.registry.loader.offer(window, WindowEntry.of(queue, item), now_ms)
             for number in numbers:
                 if last is None or number <= last:
                     claims.pop(number, None)
@@ -103,7 +103,7 @@ def reassign(entry: WindowEntry, consumer: Consumer) -> None:
     """
     other = entry.consumer
     if other is not None and other is not consumer and entry.number in other.held:
-        other.lose(entry)
+        other.end_lease(entry)
         _record_claim(other, entry.number)
     entry.consumer = consumer
     consumer.held.setdefault(entry.number, None)

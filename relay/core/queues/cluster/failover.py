@@ -35,13 +35,13 @@ class QueueFailover:
         self._queues = queues
         self._host = host
         self._clients = clients
-        self.look = clients.schedule_check
+        self.check_leaders = clients.schedule_check
 
     def take_over(self, states: Sequence[QueueState]) -> None:
         """Start leading the queues in ``states``. Delivery starts after ``CLAIMS_S``."""
         taken = self._queues.registry.take_over(states)
         for queue in taken:
-            queue.waits = True
+            queue.is_awaiting_claims = True
         self._wait_for_claims(taken, CLAIMS_S)
 
     def _wait_for_claims(self, queues: Sequence[Queue], remaining_s: float) -> None:
@@ -52,7 +52,7 @@ class QueueFailover:
             self._wait_for_claims(queues, remaining_s - min(wheel.clock.seconds() - began_s, 2 * STEP_S))
 
         if remaining_s > 0:
-            wheel.after(min(remaining_s, STEP_S), waited)
+            wheel.call_later(min(remaining_s, STEP_S), waited)
         else:
             _start_delivering(queues)
 
@@ -66,7 +66,7 @@ class QueueFailover:
                 consumer.session.send(Message(kinds.UNCONSUME, consumer.name))
         self._host.handed_over()
 
-    def came(self, put: QueuePut) -> None:
+    def on_late_put(self, put: QueuePut) -> None:
         """Add a message that the previous leader enqueued, but that was stored only after this node took over."""
         self._queues.registry.get(put.realm, put.queue).stored(put)
 
@@ -76,7 +76,7 @@ class QueueFailover:
         target.paused = paused
         target.run()
 
-    def gone(self, settle: QueueSettlement) -> None:
+    def on_late_settlement(self, settle: QueueSettlement) -> None:
         """Apply a settlement, such as an acknowledgement, that the previous leader submitted to the Raft log.
 
         Without this, the new leader would deliver the settled message again.
@@ -92,22 +92,22 @@ class QueueFailover:
         entry = None if window is None else window.entries.get(settle.number)
         if queue.claims:
             queue.claims.pop(settle.number, None)
-        if window is not None and entry is None and queue.reading:
+        if window is not None and entry is None and queue.is_reading:
             window.stale.add(settle.number)
         if window is None or entry is None:
             return
 
         if entry.consumer is not None:
-            entry.consumer.lose(entry)
+            entry.consumer.end_lease(entry)
         window.settle(entry)
-        window.settled(entry, queue.reading)
+        window.settled(entry, queue.is_reading)
         queue.run()
 
 
 def _start_delivering(queues: Sequence[Queue]) -> None:
     """Start delivering, now that consumers have had time to send their claims."""
     for queue in queues:
-        queue.waits = False
+        queue.is_awaiting_claims = False
         queue.run()
 
 
@@ -119,4 +119,4 @@ def _give_up(queue: Queue) -> None:
     if window is not None:
         for entry in (*window.entries.values(), *window.settling.values()):
             entry.cancel()
-        window.memory.bytes -= window.total
+        window.memory.bytes -= window.total_bytes

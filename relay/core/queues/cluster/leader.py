@@ -75,8 +75,8 @@ class RemoteSessionProxy:
     """Represents a session on any node, with the subset of ``Session`` that the queue code uses."""
 
     __slots__ = (
+        "end_timer",
         "ended",
-        "ending",
         "filters",
         "hub",
         "id",
@@ -102,7 +102,7 @@ class RemoteSessionProxy:
         self.filters = _AllFilters()
         self.peer: _Peer | None = CONNECTED
         self.ended = False
-        self.ending: TimerEntry | None = None
+        self.end_timer: TimerEntry | None = None
 
     def send(self, message: Message, ahead: bool = False) -> None:
         """Send ``message`` to the real session, through its node."""
@@ -128,7 +128,7 @@ class QueueLeader:
         """Proxies by session ID."""
         self._broken = BrokenPipelines(hub.wheel)
 
-    def asked(self, node: NodeId, realm: str, request: QueueRequest, message: Message) -> None:
+    def handle_request(self, node: NodeId, realm: str, request: QueueRequest, message: Message) -> None:
         """Handle a queue request or session state change that ``node`` has forwarded."""
         sender = message.sender
         session = "" if sender is None else sender.session
@@ -150,7 +150,7 @@ class QueueLeader:
                     if message.kind == kinds.CONSUME:
                         self._consume(proxy, node, request, message)
                     else:
-                        self._queues.table[message.kind](proxy, message)
+                        self._queues.handlers[message.kind](proxy, message)
                 finally:
                     self._release(proxy)
         except errors.RelayError as error:
@@ -162,7 +162,7 @@ class QueueLeader:
             return  # the session consumes nothing here, or has migrated away from that node
 
         if change == internode.LEFT:
-            self._queues.hosted.left(_as_session(proxy), queue, "its consumer has left")
+            self._queues.hosted.remove_consumer(_as_session(proxy), queue, "its consumer has left")
             self._release(proxy)
         else:
             self._update_state(proxy, change)
@@ -199,19 +199,19 @@ class QueueLeader:
     def lost(self, node: NodeId) -> None:
         """Handle the loss of a node or its link. Its session proxies end unless used within ``PROXY_GRACE_S``."""
         for proxy in list(self._proxies.values()):
-            if proxy.node == node and proxy.ending is None:
+            if proxy.node == node and proxy.end_timer is None:
                 proxy.peer = None
                 self._update_state(proxy, internode.CUT)
                 end = partial(self._update_state, proxy, internode.ENDED)
-                proxy.ending = self._hub.wheel.after(PROXY_GRACE_S, end)
+                proxy.end_timer = self._hub.wheel.call_later(PROXY_GRACE_S, end)
 
     def _proxy_for(self, node: NodeId, realm: str, sender: Any) -> Any:
         proxy = self._proxies.get(sender.session)
         if proxy is None:
             proxy = self._proxies[sender.session] = RemoteSessionProxy(self._hub, self._nodes, node, realm, sender)
-        elif proxy.ending is not None:
-            proxy.ending.cancel()
-            proxy.ending = None
+        elif proxy.end_timer is not None:
+            proxy.end_timer.cancel()
+            proxy.end_timer = None
             self._update_state(proxy, internode.BACK)
 
         # The session may have been bound to another user.
@@ -227,7 +227,7 @@ class QueueLeader:
             session.peer = CONNECTED
             queues.resumed(session)
         elif change == internode.CUT:
-            queues.cut(session)
+            queues.on_abrupt_disconnect(session)
         elif change == internode.ENDED:
             session.ended = True
             queues.ended(session)

@@ -69,7 +69,7 @@ class QueueProxy:
         """Restart the leases of a resumed session."""
         self._report_state(session, internode.BACK)
 
-    def cut(self, session: Session) -> None:
+    def on_abrupt_disconnect(self, session: Session) -> None:
         """Report that a session's connection closed without a goodbye frame."""
         self._report_state(session, internode.CUT)
 
@@ -81,9 +81,9 @@ class QueueProxy:
 
     def rebound(self, session: Session) -> None:
         """Stop consuming the previous user's inbox after a session is bound to another user."""
-        self.left(session, INBOX, "its consumer is bound to another user")
+        self.remove_consumer(session, INBOX, "its consumer is bound to another user")
 
-    def left(self, session: Session, name: str, reason: str) -> None:
+    def remove_consumer(self, session: Session, name: str, reason: str) -> None:
         """Remove a session's consumer of one queue, so that the leader requeues the consumer's messages.
 
         ``reason`` is ignored, because the leader supplies the reason itself.
@@ -115,7 +115,7 @@ class QueueProxy:
             stored_name = self._names.stored_name(session, name, "consume")
             if consumer is None:
                 consumer = self.sessions.setdefault(session, {})[name] = RemoteConsumer(session, stored_name, message)
-            consumer.consume = message
+            consumer.consume_request = message
             consumer.stopped = False
             if not consumer.node and not consumer.joining:
                 self.join(consumer, answered)
@@ -140,7 +140,7 @@ class QueueProxy:
                 self._settled, consumer, others if offset is None else (offset, *others), until, answered
             )
         elif consumer is not None and kind == kinds.CREDIT:
-            answered = partial(_remember_credits, consumer, consumer.consume, answered)
+            answered = partial(_remember_credits, consumer, consumer.consume_request, answered)
 
         copy = msgspec.structs.replace(message, sender=session.sender)
         request = QueueRequest(queue=stored_name, away=kind == kinds.CONSUME and session.peer is None)
@@ -170,7 +170,7 @@ class QueueProxy:
     def _forget(self, consumer: RemoteConsumer) -> None:
         consumer.ended = True
         consumers = self.sessions.get(consumer.session, {})
-        consumers.pop(consumer.consume.name, None)
+        consumers.pop(consumer.consume_request.name, None)
         if not consumers:
             self.sessions.pop(consumer.session, None)
         self.requests.send_waiting(consumer)
@@ -182,16 +182,16 @@ class QueueProxy:
 
         def answered(answer: Message) -> None:
             self._answer(session, message, answer)
-            self._sequencer.end(session)
+            self._sequencer.end_writes(session)
 
         # Idempotency keys are scoped to the user, and shared by that user's sessions.
         request = QueueRequest(queue=queue, key=self.requests.key(f"{session.user}\n{key}" if key else ""))
         copy = msgspec.structs.replace(message, sender=session.sender)
-        self._sequencer.begin(session, QUEUE)
+        self._sequencer.begin_writes(session, QUEUE)
         try:
             self.requests.submit(session.realm.name, copy, request, None, answered)
         except errors.RelayError:
-            self._sequencer.end(session)
+            self._sequencer.end_writes(session)
             raise
 
     def put(
@@ -212,7 +212,7 @@ class QueueProxy:
     def _answer(self, session: Session, message: Message, answer: Message) -> None:
         """Pass the leader's response to the client, with the ``seq`` of the client's request."""
         if answer.kind == kinds.ERROR:
-            self._hub.refuse(session, Message(message.kind, message.name, seq=message.seq), error_of(answer))
+            self._hub.send_error(session, Message(message.kind, message.name, seq=message.seq), error_of(answer))
         elif message.seq:
             answer.seq = message.seq
             session.send(answer)
@@ -225,7 +225,7 @@ class QueueProxy:
         request = QueueRequest(queue=consumer.queue, held=tuple(consumer.held), away=session.peer is None, anew=True)
         consumer.joining = True
         consumer.away = request.away
-        copy = msgspec.structs.replace(consumer.consume, sender=session.sender)
+        copy = msgspec.structs.replace(consumer.consume_request, sender=session.sender)
         if consumer.stopped:  # it registers only to settle the messages that it holds
             copy.fields = {**(copy.fields or {}), kinds.CREDITS: 0}
         self.requests.submit(session.realm.name, copy, request, consumer, answered)
@@ -233,7 +233,7 @@ class QueueProxy:
     def _joined(self, consumer: RemoteConsumer, node: NodeId, answer: Message) -> None:
         consumer.joining = False
         session = consumer.session
-        name = consumer.consume.name
+        name = consumer.consume_request.name
         present = self.sessions.get(session, {}).get(name)
         if present is not consumer:
             if present is None and answer.kind != kinds.ERROR:  # the consumer ended in the meantime
@@ -242,19 +242,19 @@ class QueueProxy:
 
         if answer.kind != kinds.ERROR:
             consumer.node = node
-            consumer.known = True
+            consumer.was_registered = True
             if consumer.away and session.peer is not None:  # the client reconnected while the request was in flight
                 self._nodes.ask(
                     node, session.realm.name, QueueRequest(internode.BACK), Message(0, sender=session.sender)
                 )
-        elif consumer.known:
-            self._hub.wheel.after(LEADER_POLL_S, self.schedule_check)  # retry until the queue has a leader
+        elif consumer.was_registered:
+            self._hub.wheel.call_later(LEADER_POLL_S, self.schedule_check)  # retry until the queue has a leader
             return
         else:
             self._forget(consumer)
         self.requests.send_waiting(consumer)
 
-    def told(self, node: NodeId, session_id: str, message: Message) -> None:
+    def handle_from_leader(self, node: NodeId, session_id: str, message: Message) -> None:
         """Handle a response or a delivery from the leader ``node``."""
         if message.kind not in (kinds.PUSH, kinds.UNCONSUME):
             self.requests.handle_response(message)
@@ -275,7 +275,7 @@ class QueueProxy:
         else:
             consumer.deliveries += 1
             consumer.held[message.get(kinds.OFFSET, 0)] = consumer.deliveries
-            session.send(self._hub.fit(message, session), ahead=True)  # bounded by the queue's held_bytes_max
+            session.send(self._hub.adapt_filters(message, session), ahead=True)  # bounded by the queue's held_bytes_max
 
     # --- cluster changes ----------------------------------------------------------------------------------------------
 
@@ -316,7 +316,7 @@ def _remember_credits(consumer: RemoteConsumer, consume: Message, answered: Answ
 
     This does nothing if a newer consume request has replaced ``consume``.
     """
-    if answer.kind != kinds.ERROR and consumer.consume is consume:
+    if answer.kind != kinds.ERROR and consumer.consume_request is consume:
         consume.fields = {**(consume.fields or {}), kinds.CREDITS: answer.get(kinds.CREDITS, 0)}
     answered(answer)
 
@@ -326,4 +326,4 @@ def _report_consumer_left(nodes: IQueueRouting, consumer: RemoteConsumer, node: 
     session = consumer.session
     request = QueueRequest(internode.LEFT, consumer.queue)
     if node and not consumer.moved:
-        nodes.ask(node, session.realm.name, request, Message(0, consumer.consume.name, sender=session.sender))
+        nodes.ask(node, session.realm.name, request, Message(0, consumer.consume_request.name, sender=session.sender))

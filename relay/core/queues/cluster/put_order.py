@@ -94,7 +94,7 @@ class BrokenPipelines:
         """Record a failed put."""
         if pipeline in self._expiries:
             self._expiries[pipeline].cancel()
-        self._expiries[pipeline] = self._wheel.after(BROKEN_S, partial(self._expiries.pop, pipeline))
+        self._expiries[pipeline] = self._wheel.call_later(BROKEN_S, partial(self._expiries.pop, pipeline))
 
     def admit(self, pipeline: Pipeline, pipelined: bool) -> bool:
         """Return whether a put can be stored without overtaking a failed one.

@@ -57,7 +57,7 @@ class RemoteConsumer:
     Attributes:
         node: The leader that the consumer is registered with, or 0 if there is none. While it is 0, the consumer
             receives no deliveries.
-        known: Whether the consumer has ever been registered with a leader.
+        was_registered: Whether the consumer has ever been registered with a leader.
         waiting: The consumer's requests, which are buffered until it has registered again.
         deliveries: The number of messages that the consumer has received.
         held: The messages that the consumer holds. Maps each message number to the value of ``deliveries`` when the
@@ -66,24 +66,24 @@ class RemoteConsumer:
 
     __slots__ = (
         "away",
-        "consume",
+        "consume_request",
         "deliveries",
         "ended",
         "held",
         "joining",
-        "known",
         "moved",
         "node",
         "queue",
         "session",
         "stopped",
         "waiting",
+        "was_registered",
     )
 
     def __init__(self, session: Session, queue: str, consume: Message) -> None:
         self.session = session
         self.queue = queue
-        self.consume = consume
+        self.consume_request = consume
         self.held: dict[int, int] = {}
         self.deliveries = 0
         self.ended = False
@@ -91,7 +91,7 @@ class RemoteConsumer:
         self.joining = False
         self.away = False
         """Whether the client was disconnected when the registration was sent."""
-        self.known = False
+        self.was_registered = False
         self.moved = False
         """Whether the session has migrated, so that this node must send nothing more about the consumer."""
         self.stopped = False
@@ -106,13 +106,13 @@ class PendingRequest(TrackedRequest):
     """A request awaiting a leader's response. ``maybe_applied`` is True if an earlier attempt may have taken effect."""
 
     __slots__ = (
-        "answered",
-        "consuming",
+        "consumer",
         "deadline",
         "full",
         "maybe_applied",
         "message",
         "node",
+        "on_response",
         "realm",
         "request",
         "serial",
@@ -131,8 +131,8 @@ class PendingRequest(TrackedRequest):
         self.realm = realm
         self.message = message
         self.request = request
-        self.consuming = consuming
-        self.answered = answered
+        self.consumer = consuming
+        self.on_response = answered
         self.since_s = since_s
         self.deadline = since_s + RESPONSE_TIMEOUT_S
         self.node = 0
@@ -183,7 +183,7 @@ class LeaderRequests:
     def moved(self, consuming: RemoteConsumer) -> None:
         """Retry a consumer's pending requests, because a former leader may have dropped them."""
         for number, pending in list(self._pending.items()):
-            if pending.consuming is consuming and not pending.request.anew:
+            if pending.consumer is consuming and not pending.request.anew:
                 self._retry_after_leader_change(number)
 
     def has_pending(self, session: Session) -> bool:
@@ -251,10 +251,10 @@ class LeaderRequests:
 
     def send(self, pending: PendingRequest) -> None:
         """Send a request to the right node, or buffer it if its consumer is not registered yet."""
-        consumer = pending.consuming
+        consumer = pending.consumer
         is_registration = pending.request.anew
         if consumer is not None and (consumer.moved or (not is_registration and consumer.ended)):
-            not_found = errors.NotFound(f"this session does not consume queue {consumer.consume.name}")
+            not_found = errors.NotFound(f"this session does not consume queue {consumer.consume_request.name}")
             self.end(
                 pending,
                 Message(kinds.REPLY) if pending.message.kind == kinds.UNCONSUME else error_message(not_found, 0),
@@ -331,17 +331,17 @@ class LeaderRequests:
         if not self._open:
             self._sweeps.cancel()
         self._bytes -= len(pending.message.body)
-        if pending.consuming is not None and pending.answered is not discard_response:
-            session = pending.consuming.session
+        if pending.consumer is not None and pending.on_response is not discard_response:
+            session = pending.consumer.session
             self._pending_by_session[session] -= 1
             if not self._pending_by_session[session]:
                 del self._pending_by_session[session]
 
         if answer.fields is not None and pending.request.key.startswith(OWN_KEY):
             answer.fields.pop(kinds.REPEATED, None)  # the duplicate was our retry, not the client's
-        if pending.consuming is not None and pending.request.anew:
-            self._joined(pending.consuming, pending.node, answer)
-        pending.answered(answer)
+        if pending.consumer is not None and pending.request.anew:
+            self._joined(pending.consumer, pending.node, answer)
+        pending.on_response(answer)
 
     def lost(self, node: NodeId) -> None:
         """Retry the requests sent to a lost node. They may already have taken effect."""
@@ -356,10 +356,10 @@ class LeaderRequests:
         """
         self._pipelining_from_s = self._hub.clock.seconds() + ACCEPT_TIMEOUT_S
         for number, pending in list(self._pending.items()):
-            consuming = pending.consuming
+            consuming = pending.consumer
             deposed = self._nodes.leader(pending.realm, pending.request.queue) not in (0, pending.node)
             if consuming is None and deposed:
-                self._hub.wheel.after(DEPOSED_S, partial(self._retry_after_leader_change, number))
+                self._hub.wheel.call_later(DEPOSED_S, partial(self._retry_after_leader_change, number))
             elif consuming is not None and (deposed or (not pending.request.anew and consuming.node != pending.node)):
                 self._retry_after_leader_change(number)
 
@@ -391,7 +391,7 @@ class LeaderRequests:
         elif self._is_overdue(pending) or (pending.maybe_applied and pending.message.kind == kinds.QUEUE_KIND):
             self._give_up(pending, error)
         else:
-            self._hub.wheel.after(RETRY_S, partial(self.send, pending))
+            self._hub.wheel.call_later(RETRY_S, partial(self.send, pending))
 
     def _put_failed(self, pending: PendingRequest, error: errors.RelayError) -> None:
         order = self._orders[pending.realm, pending.request.queue]
@@ -408,7 +408,7 @@ class LeaderRequests:
 
         if not order.paused:
             order.paused = True
-            self._hub.wheel.after(RETRY_S, resume)
+            self._hub.wheel.call_later(RETRY_S, resume)
 
     def _is_overdue(self, pending: PendingRequest) -> bool:
         return self._hub.clock.seconds() - pending.since_s >= ACCEPT_TIMEOUT_S

@@ -64,7 +64,7 @@ class MigrationFences:
     Attributes:
         owners: The latest announcement for each session, by session ID.
         receivers: For each fenced session, the bitmask of the nodes whose messages it may receive.
-        numbers: For each local session that announces its migrations, the number of its latest announcement.
+        announcement_numbers: For each local session that announces its migrations, the number of its latest announcement.
     """
 
     def __init__(self, migrations: MigrationManager) -> None:
@@ -72,12 +72,12 @@ class MigrationFences:
         self._wheel = migrations.hub.wheel
         self.owners: dict[str, Owner] = {}
         self.receivers: dict[Session, int] = {}
-        self.numbers: dict[Session, int] = {}
+        self.announcement_numbers: dict[Session, int] = {}
         self._poll_scheduled = False
 
     # --- filtering --------------------------------------------------------------------------------------------------
 
-    def allowed(self, sessions: Iterable[Session]) -> Iterable[Session]:
+    def filter_receivers(self, sessions: Iterable[Session]) -> Iterable[Session]:
         """Return those of ``sessions`` that may receive the message that has just arrived from another node."""
         source_mask = self._migrations.source.node
         if not (source_mask and self.receivers):
@@ -90,7 +90,7 @@ class MigrationFences:
         if owner is None or owner.node == self._migrations.source.node:
             return False
         # Once the owner is lost, another node may publish the session's will.
-        return owner.node == LOCAL or bool(owner.node & self._migrations.others())
+        return owner.node == LOCAL or bool(owner.node & self._migrations.others_mask())
 
     # --- messages from a session ------------------------------------------------------------------------------------
 
@@ -99,26 +99,30 @@ class MigrationFences:
         # Start announcing only if all nodes support it. If the session later moved to an older node, that node would
         # not announce it, and the other nodes would drop its messages.
         if number > 1 or all(FENCES in peer.knows for peer in self._migrations.remote_nodes.others()):
-            self.numbers[session] = number
-            self.announced(session.id, LOCAL, number)
-            self._send(session, self._migrations.others())
+            self.announcement_numbers[session] = number
+            self.record_owner(session.id, LOCAL, number)
+            self._send(session, self._migrations.others_mask())
 
     def _send(self, session: Session, nodes_mask: NodeMask) -> None:
         remote_nodes = self._migrations.remote_nodes
         nodes_mask &= sum(peer.bit for peer in remote_nodes.others() if FENCES in peer.knows)
         if nodes_mask:
             remote_nodes.tell(
-                "-", Target.for_owner(session.id, self.numbers[session], nodes_mask), Message(0), None, None
+                "-",
+                Target.for_owner(session.id, self.announcement_numbers[session], nodes_mask),
+                Message(0),
+                None,
+                None,
             )
 
-    def announced(self, session: str, node: NodeMask, number: int) -> None:
+    def record_owner(self, session: str, node: NodeMask, number: int) -> None:
         """Record that ``node`` has a session, unless a later announcement has already arrived."""
         previous = self.owners.get(session)
         if previous is not None:
             if previous.number >= number:
                 return
             previous.expiry.cancel()
-        self.owners[session] = Owner(node, number, self._wheel.after(FENCE_S, partial(self.owners.pop, session)))
+        self.owners[session] = Owner(node, number, self._wheel.call_later(FENCE_S, partial(self.owners.pop, session)))
 
     def linked(self, node: NodeMask) -> None:
         """Handle a link to ``node`` that has just become usable.
@@ -126,14 +130,14 @@ class MigrationFences:
         The recent announcements are sent to ``node`` again. If any session is fenced off from ``node``, a request is
         sent too. The reply to that request lifts the fence.
         """
-        for session in self.numbers:
+        for session in self.announcement_numbers:
             if session.id in self.owners:
                 self._send(session, node)
         self._probe(node)
 
     # --- messages to a session --------------------------------------------------------------------------------------
 
-    def shield(self, session: Session, marked: NodeMask) -> None:
+    def fence_receiver(self, session: Session, marked: NodeMask) -> None:
         """Stop a newly arrived session from receiving messages from the nodes that did not send a marker.
 
         ``marked`` is the bitmask of the nodes that did send one.
@@ -147,7 +151,7 @@ class MigrationFences:
     def forget(self, session: Session) -> None:
         """Remove a session that has ended or left this node."""
         self.receivers.pop(session, None)
-        self.numbers.pop(session, None)
+        self.announcement_numbers.pop(session, None)
 
     def _covers_all(self, nodes_mask: NodeMask) -> bool:
         """Return whether all other nodes are reachable and included in ``nodes_mask``."""
@@ -160,7 +164,7 @@ class MigrationFences:
         }
         self._poll_scheduled = bool(self.receivers)
         if self.receivers:
-            self._wheel.after(POLL_S, self._poll)
+            self._wheel.call_later(POLL_S, self._poll)
             for peer in self._migrations.remote_nodes.others():
                 self._probe(peer.bit)
 

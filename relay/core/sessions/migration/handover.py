@@ -67,7 +67,7 @@ class ShutdownHandover:
     def _poll(self) -> None:
         migrations = self._migrations
         now_s = self._clock.seconds()
-        waiting = [session for session in migrations.hub.sessions.values() if migrations.movable(session)]
+        waiting = [session for session in migrations.hub.sessions.values() if migrations.can_migrate(session)]
         if len(waiting) < self._remaining_count:
             self._remaining_count = len(waiting)
             self._progressed_at_s = now_s
@@ -91,7 +91,7 @@ class ShutdownHandover:
 
         if now_s - self._progressed_at_s >= QUIET_S or self.offered:
             self._offer(waiting, now_s)
-        self._migrations.hub.wheel.after(POLL_S, self._poll)
+        self._migrations.hub.wheel.call_later(POLL_S, self._poll)
 
     def _query_nodes(self, idle: bool) -> bool:
         """Ask the other nodes whether they will keep running. Return False if there are none."""
@@ -101,7 +101,7 @@ class ShutdownHandover:
             if idle:
                 self._idle_rounds += 1
 
-        target = Target(OFFER, node=self._migrations.others())
+        target = Target(OFFER, node=self._migrations.others_mask())
         return self._migrations.remote_nodes.tell("-", target, Message(0), None, on_tally) > 0
 
     def _offer(self, waiting: list[Session], now_s: float) -> None:
@@ -112,7 +112,7 @@ class ShutdownHandover:
             if len(self.offered) >= OFFERED_MAX:
                 return
             was_just_offered = now_s - self.offered.get(session.id, -RETRY_S) < RETRY_S
-            if was_just_offered or isinstance(session.moving, OutgoingMigration):
+            if was_just_offered or isinstance(session.migration, OutgoingMigration):
                 continue
 
             self.offered[session.id] = now_s
@@ -135,7 +135,7 @@ class ShutdownHandover:
             if not is_sibling and not (is_persistent and worker_of(peer.node)):
                 eligible_mask |= peer.bit
         if not eligible_mask:
-            eligible_mask = self._migrations.others()
+            eligible_mask = self._migrations.others_mask()
 
         while self._next_nodes and not self._next_nodes[0] & eligible_mask:
             self._next_nodes.popleft()

@@ -26,9 +26,9 @@ from relay.core.identity import Identity
 from relay.core.internode.outbound import age_of
 from relay.core.permissions import Permissions
 from relay.core.queues.migration import import_consumers
-from relay.core.realm import key_of
+from relay.core.realm import procedure_key
 from relay.core.rpc.pending_calls import RoutedCall, error_of
-from relay.core.sessions.manager import realm_of
+from relay.core.sessions.manager import get_or_create_realm
 from relay.core.sessions.migration import messages, positions, presence
 from relay.core.sessions.migration.outgoing import POLL_S
 from relay.core.sessions.migration.pending_calls import LINGER_S, PreviousNode
@@ -94,13 +94,13 @@ class IncomingMigration:
         self._requested_s = 0.0
         """The nodes most recently asked for markers, and when."""
         self._hub = migrations.hub
-        self._node = node
+        self._old_node_mask = node
         self._done: Done | None = done
         self._session: Session | None = None
-        self._marked = 0
+        self._marked_mask = 0
         self._transferred: list[Message] = []
         self._final_state: messages.FinalState | None = None
-        self._whole = self._cleared = False
+        self._is_completing = self._cleared = False
         self._confirmed = False
         """Whether every node has confirmed receiving the messages that the session sent from its old node."""
         self._dialect = ""
@@ -116,19 +116,19 @@ class IncomingMigration:
 
     # --- MigrationBuffer --------------------------------------------------------------------------------------------
 
-    def sends(self, message: Message) -> bool:
+    def intercept_send(self, message: Message) -> bool:
         """Let the session buffer the message locally."""
         return False
 
-    def misses(self, message: Message) -> bool | None:
+    def intercept_delivery(self, message: Message) -> bool | None:
         """Discard a message if it comes from a node whose marker has not arrived.
 
         The old node buffers such messages.
         """
         source = self._migrations.source.node
-        return False if source and not source & self._marked else None
+        return False if source and not source & self._marked_mask else None
 
-    def closes(self, reason: int, text: str) -> bool:
+    def intercept_close(self, reason: int, text: str) -> bool:
         """Let the session be closed locally."""
         return False
 
@@ -141,7 +141,7 @@ class IncomingMigration:
             if self._final_state is None or len(self._transferred) < self._final_state.kept:
                 node_lost = errors.Unavailable("the node of the session is gone", temporary=False)
                 self.fail(node_lost if reply is None else error_of(reply))
-            self._origin.forget()
+            self._origin.fail_forwarded_calls()
         elif reply.flags & kinds.MORE:
             # This table is not kept in an attribute, because its bound methods would form a reference cycle that keeps
             # the session alive until garbage collection.
@@ -149,7 +149,7 @@ class IncomingMigration:
                 messages.ENTER: self._on_initial_state,
                 messages.BUFFER: self._on_chunk,
                 messages.LEFT: self._on_final_state,
-                messages.LATE: self._origin.late,
+                messages.LATE: self._origin.deliver_late,
                 messages.CLEAR: self._on_cleared,
                 messages.CLOSE: partial(_close, self._migrations, self._session),
             }
@@ -192,10 +192,10 @@ class IncomingMigration:
 
         if not initial_state.asleep:
             show_in_presence(self._migrations, session)
-        if initial_state.node != self._migrations.prefix and not self._migrations.own(session.id):
+        if initial_state.node != self._migrations.prefix and not self._migrations.is_own_id(session.id):
             self._remote_nodes.moved(session.id, True)
         # Everything that this node has sent so far is buffered by the old node.
-        self._send_marker(session, presence.NOT_YET if self.name else presence.linked(self._migrations))
+        self._send_marker(session, presence.NOT_YET if self.name else presence.describe_links(self._migrations))
 
         def prepared() -> None:
             self._marker_request = Target.for_mark(session.id, f"{initial_state.node}-", self.name)
@@ -205,18 +205,18 @@ class IncomingMigration:
             # The other nodes must know about the session before this marker is sent. Otherwise, on a congested link,
             # the old node could release the session without knowing where it is.
             if self._done is not None and self.name:
-                self._send_marker(session, presence.linked(self._migrations))
+                self._send_marker(session, presence.describe_links(self._migrations))
             self._request_markers()
 
         presence.prepare(self._migrations, session, prepared)
 
     def _send_marker(self, session: Session, text: str) -> None:
-        """Send a marker to the old node. See ``OutgoingMigration.marked`` for ``text``."""
-        marked = Target.for_marked(session.id, text, self._node, self.name)
+        """Send a marker to the old node. See ``OutgoingMigration.on_marker`` for ``text``."""
+        marked = Target.for_marked(session.id, text, self._old_node_mask, self.name)
         self._remote_nodes.tell("-", marked, EMPTY_MESSAGE, None, None)
 
     def _request_markers(self) -> None:
-        unmarked_mask = self._migrations.others() & ~self._node & ~self._marked
+        unmarked_mask = self._migrations.others_mask() & ~self._old_node_mask & ~self._marked_mask
         now_s = self._hub.clock.seconds()
         is_due = unmarked_mask & ~self._requested_mask or now_s >= self._requested_s + MARKER_RETRY_S
         if unmarked_mask and is_due and self._marker_request is not None and self._done is not None:
@@ -231,7 +231,7 @@ class IncomingMigration:
         identity = initial_state.proved.identity()
         if initial_state.id in hub.sessions:
             raise errors.Conflict("the session is already on this node")
-        realm = realm_of(hub, identity.realm)
+        realm = get_or_create_realm(hub, identity.realm)
         if initial_state.device and (identity.user, initial_state.device) in realm.devices:
             raise errors.Conflict("its device has another session here")
 
@@ -244,17 +244,17 @@ class IncomingMigration:
             initial_state.started_at,
             self._migrations.sessions.close,
         )
-        session.placed = initial_state.placed
-        session.asleep = True
-        session.awaited = initial_state.awaited
+        session.has_unique_device = initial_state.placed
+        session.is_offline = True
+        session.is_reconnect_expected = initial_state.awaited
         session.secret_hash = initial_state.secret
         session.unacked = deque()
         self._dialect = initial_state.dialect
         session.next_seq = (initial_state.next_seq + SEQ_GAP) % (1 << 32)
-        session.moving = self
+        session.migration = self
 
         hub.sessions[session.id] = session
-        realm.enter(session)
+        realm.add_session(session)
         self._migrations.sessions.tokens.watch(session)
         return session
 
@@ -264,7 +264,7 @@ class IncomingMigration:
 
     def _on_final_state(self, reply: Message) -> None:
         self._final_state = messages.read(reply, messages.FinalState)
-        self._marked |= self._node
+        self._marked_mask |= self._old_node_mask
         self._try_complete()
 
     def _on_cleared(self, reply: Message) -> None:
@@ -274,9 +274,9 @@ class IncomingMigration:
 
     # --- completion -------------------------------------------------------------------------------------------------
 
-    def marked(self, node: NodeMask, text: str) -> None:
+    def on_marker(self, node: NodeMask, text: str) -> None:
         """Record the marker from ``node``. This node buffers the messages that ``node`` sends from now on."""
-        self._marked |= node
+        self._marked_mask |= node
         self._try_complete()
 
     def _poll(self) -> None:
@@ -289,20 +289,25 @@ class IncomingMigration:
         if self._marker_request is not None:
             self._remote_nodes.when_told(self._request_markers)
         self._try_complete()
-        self._hub.wheel.after(POLL_S, self._poll)
+        self._hub.wheel.call_later(POLL_S, self._poll)
 
     def _try_complete(self) -> None:
         """Complete the migration once all state and markers have arrived."""
         final_state = self._final_state
-        if self._whole or self._done is None or final_state is None or len(self._transferred) < final_state.kept:
+        if (
+            self._is_completing
+            or self._done is None
+            or final_state is None
+            or len(self._transferred) < final_state.kept
+        ):
             return
 
         uncleared = final_state.clears and not (self._cleared or self._origin.lost)
         now_s = self._hub.clock.seconds()
-        if (uncleared or self._migrations.others() & ~self._marked) and now_s < self._soft_deadline_s:
+        if (uncleared or self._migrations.others_mask() & ~self._marked_mask) and now_s < self._soft_deadline_s:
             return
         if self._session is not None:
-            self._whole = True
+            self._is_completing = True
             self._migrations.catch_up(self._session.subscriptions, partial(self._arrive, final_state))
 
     def _arrive(self, final_state: messages.FinalState, caught_up: bool) -> None:
@@ -310,7 +315,7 @@ class IncomingMigration:
         done = self._done
         is_lagging = self._exact and not caught_up and self._hub.clock.seconds() < self._soft_deadline_s
         if session is None or done is None or is_lagging:
-            self._whole = False  # retry at the next poll, or events from the old node would be duplicated
+            self._is_completing = False  # retry at the next poll, or events from the old node would be duplicated
             return
         buffered = session.unacked
         if buffered is None or session.sent != len(buffered):
@@ -320,25 +325,27 @@ class IncomingMigration:
         continuation = positions.Continuation(final_state.positions, buffered)
         buffered = self._merge_buffers(session, final_state, buffered, continuation)
         self._origin.restore_calls(final_state.calls, final_state.pending)
-        will = None if final_state.will is None else final_state.will.left()
-        self._migrations.sessions.wills.import_wills(session, will, [record.left() for record in final_state.wills])
+        will = None if final_state.will is None else final_state.will.to_will()
+        self._migrations.sessions.wills.import_wills(session, will, [record.to_will() for record in final_state.wills])
         self._transferred = []
-        session.moving = self._done = None
+        session.migration = self._done = None
 
         continuation.apply(self._migrations, session, final_state.lagging or not caught_up)
-        self._migrations.fences.shield(session, self._marked)
+        self._migrations.fences.fence_receiver(session, self._marked_mask)
         if final_state.announced or not self._confirmed:
             self._migrations.fences.announce(session, final_state.announced + 1)
-        self._migrations.note_copy(session, self._node)
+        self._migrations.note_copy(session, self._old_node_mask)
         start_resume_window(self._migrations, session, final_state.window_s)
 
         if final_state.memory is not None:
             restored = ROWS[self._dialect].restored
             assert restored is not None
-            session.memory = restored(final_state.memory)
+            session.protocol_state = restored(final_state.memory)
             self._migrations.announce_persistent(session, self._dialect)
-            self._migrations.sessions.stored.take_over(session, self._dialect, final_state.window_s, final_state.memory)
-        clients = self._migrations.router.queues.clients
+            self._migrations.sessions.persistence.take_over(
+                session, self._dialect, final_state.window_s, final_state.memory
+            )
+        clients = self._migrations.router.queues.proxy
         if clients is not None:
             import_consumers(clients, session, final_state.consumed)
 
@@ -347,9 +354,9 @@ class IncomingMigration:
             # The device may have started another session meanwhile, on a node that could not be notified.
             older = Target.for_older_session(session.user, session.device, age_of(session), connected=True)
             self._remote_nodes.tell(session.realm.name, older, EMPTY_MESSAGE, None, None)
-        presence.compare(self._migrations, session, presence.known(final_state.seen, buffered))
+        presence.send_changes(self._migrations, session, presence.index_members(final_state.seen, buffered))
 
-        self._hub.wheel.after(LINGER_S, self._origin.release_if_idle)
+        self._hub.wheel.call_later(LINGER_S, self._origin.release_if_idle)
         self._migrations.arrivals.end(self._ticket)
         done(session, None)
         if not session.ended:
@@ -375,12 +382,12 @@ class IncomingMigration:
 
         # Renumber the calls among them, which now follow the old node's frames.
         kept_counts = list(accumulate(is_kept))
-        for pending in session.pending.values():
+        for pending in session.incoming_calls.values():
             assert isinstance(pending, RoutedCall)
-            pending.index = final_state.sent + kept_counts[pending.index - 1]
+            pending.frame_number = final_state.sent + kept_counts[pending.frame_number - 1]
 
         session.sent = final_state.sent + len(kept)
-        session.handed = final_state.handed
+        session.possibly_sent = final_state.handed
         session.received = final_state.received
         session.unacked = deque([*self._transferred, *kept])
         session.unacked_bytes = sum(map(buffered_bytes, session.unacked))
@@ -395,8 +402,8 @@ class IncomingMigration:
 
         session = self._session
         if session is not None and not session.ended:
-            session.moving = None
-            self._migrations.router.procedures.lost(session)
+            session.migration = None
+            self._migrations.router.procedures.fail_calls_to(session)
             announce_failed_arrival(self._migrations, session)
             remove_departing(self._migrations, session)
             session.ended = True
@@ -416,25 +423,25 @@ def _restore_interests(router: Router, session: Session, initial_state: messages
         subscription.since = record.since
         subscription.id = record.id
         if record.token is not None:
-            router.channels.permits.set(
-                session, record.name, SubscriptionGrant.of(record.token.identity(), record.name)
-            )
+            router.channels.grants.set(session, record.name, SubscriptionGrant.of(record.token.identity(), record.name))
         elif record.ends_at is not None:
             # An older node sends only the token's expiry, so the grant covers the subscription and nothing else.
             permit = Permit(subscribe=(record.name,), presence=(record.name,) if options.presence else ())
             token = Identity(
                 session.user, session.realm.name, Permissions(permit), "migrated", expires_at=record.ends_at
             )
-            router.channels.permits.set(session, record.name, SubscriptionGrant.of(token, record.name))
+            router.channels.grants.set(session, record.name, SubscriptionGrant.of(token, record.name))
 
     for name in initial_state.groups:
-        router.channels.groups.join(session, name)
+        router.channels.shared_subscriptions.join(session, name)
 
     for provided in initial_state.registrations:
         offer = RegisterOptions(provided.policy, provided.weight, provided.concurrency, provided.labels)
-        router.procedures.provide(session, provided.name, provided.prefix, offer, provided.since_ms)
+        router.procedures.add_provider(session, provided.name, provided.prefix, offer, provided.since_ms)
         for key, since_ms in provided.keys.items():
-            router.procedures.routes.bind(session.registrations[key_of(provided.name, provided.prefix)], key, since_ms)
+            router.procedures.sticky_routes.bind(
+                session.registrations[procedure_key(provided.name, provided.prefix)], key, since_ms
+            )
 
 
 def _close(migrations: MigrationManager, session: Session | None, reply: Message) -> None:

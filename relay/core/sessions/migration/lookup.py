@@ -25,7 +25,7 @@ import msgspec
 from twisted.logger import Logger
 
 from relay import errors
-from relay.core.sessions.connection import CHECKING, Connection
+from relay.core.sessions.connection import AUTHENTICATING, Connection
 from relay.core.sessions.migration import messages
 from relay.core.sessions.migration.incoming import IncomingMigration
 from relay.core.sessions.migration.outgoing import POLL_S
@@ -91,25 +91,25 @@ class RecentResumes:
         The connection's hello is treated as having arrived at that time too.
         """
 
-    def holds(self, connection: Connection, within_s: float) -> None:
+    def record_paused(self, connection: Connection, within_s: float) -> None:
         """Record the arrival time of a connection that is paused until the cluster has started.
 
         Its hello is later treated as having arrived at this time. The record is deleted after ``within_s`` seconds.
         """
         self.held[connection] = self._wheel.clock.seconds()
-        self._wheel.after(within_s, lambda: self.held.pop(connection))
+        self._wheel.call_later(within_s, lambda: self.held.pop(connection))
 
-    def note(self, session: Session, waited_s: float = 0.0) -> None:
+    def record_resume(self, session: Session, waited_s: float = 0.0) -> None:
         """Record that ``session`` was just resumed by a hello that is ``waited_s`` seconds old."""
         previous = self._resumes.get(session)
         if previous is not None:
             previous.expiry.cancel()
 
         now_s = self._wheel.clock.seconds()
-        expiry = self._wheel.after(FETCH_S, lambda: self._resumes.pop(session))
+        expiry = self._wheel.call_later(FETCH_S, lambda: self._resumes.pop(session))
         self._resumes[session] = _Resume(requested_s=now_s - waited_s, resumed_s=now_s, expiry=expiry)
 
-    def overtaken(self, session: Session, waited_s: float) -> bool:
+    def is_overtaken(self, session: Session, waited_s: float) -> bool:
         """Return whether a newer hello has already resumed ``session``.
 
         ``waited_s`` is the age of the hello being checked. The result is False if the session has since been
@@ -120,7 +120,7 @@ class RecentResumes:
             return False
         return self._wheel.clock.seconds() - waited_s < resume.requested_s
 
-    def unsettled(self, session: Session) -> bool:
+    def was_just_resumed(self, session: Session) -> bool:
         """Return whether ``session`` is connected and was resumed less than ``SETTLE_S`` ago."""
         resume = self._resumes.get(session)
         if resume is None or session.peer is None:
@@ -142,7 +142,7 @@ class Postponements:
         now_s = hub.clock.seconds()
         if name not in self._windows:
             keep_s = RETRY_WINDOW_S + hub.config.timing.resume_window_s
-            self._windows[name] = now_s + RETRY_WINDOW_S, hub.wheel.after(keep_s, lambda: self.forget(name))
+            self._windows[name] = now_s + RETRY_WINDOW_S, hub.wheel.call_later(keep_s, lambda: self.forget(name))
         return now_s < self._windows[name][0]
 
     def forget(self, name: str) -> None:
@@ -186,7 +186,7 @@ class SessionLookup:
         """
         local = self._migrations.find_local(self._request)
         if local is not None:
-            return -1 if local.moving is not None else 0
+            return -1 if local.migration is not None else 0
         return self._migrations.remote_nodes.find("-", Target(SESSION, self._request.name), self._excluded_mask)
 
     def proceed(self) -> None:
@@ -196,7 +196,7 @@ class SessionLookup:
         needs_welcome = self._request.device is None or self._challenges
         if needs_welcome and self._connection is not None and self._connection.peer.hung_up():
             self._reject_stale_hello()  # reading is paused, so the connection has not noticed
-        if self._connection is not None and self._connection.state != CHECKING:
+        if self._connection is not None and self._connection.state != AUTHENTICATING:
             return
 
         local = migrations.find_local(self._request)
@@ -208,10 +208,12 @@ class SessionLookup:
         elif self._waited_s() >= FETCH_S:
             self._timed_out(node_mask)
         elif node_mask < 0 or name in migrations.arriving:
-            migrations.hub.wheel.after(POLL_S, self.proceed)
+            migrations.hub.wheel.call_later(POLL_S, self.proceed)
         elif migrations.at_capacity:
             # Queue instead of polling: thousands of pollers would slow down the migrations that they wait for.
-            migrations.queued_lookups[self] = migrations.hub.wheel.after(FETCH_S - self._waited_s(), self._leave_queue)
+            migrations.queued_lookups[self] = migrations.hub.wheel.call_later(
+                FETCH_S - self._waited_s(), self._leave_queue
+            )
         else:
             request = msgspec.structs.replace(
                 self._request,
@@ -288,7 +290,7 @@ class SessionLookup:
             self.proceed()
         elif (error is not None and error.temporary) or self.locate() not in (0, self._node):
             self._excluded_mask = 0
-            migrations.hub.wheel.after(POLL_S, self.proceed)
+            migrations.hub.wheel.call_later(POLL_S, self.proceed)
         elif str(error) == NOT_HERE and not self._excluded_mask:
             self._excluded_mask = self._node  # that node may have restarted while taking the session
             self.proceed()
@@ -301,17 +303,17 @@ class SessionLookup:
         connection = self._connection
         waited_s = self._age_s()
         hung_up = connection is not None and self._request.device is None and connection.peer.hung_up()
-        if hung_up or resumes.overtaken(session, waited_s):
+        if hung_up or resumes.is_overtaken(session, waited_s):
             self._reject_stale_hello()
             return
 
         self._done(session)
         if connection is not None and connection.session is session:
-            resumes.note(session, waited_s)
+            resumes.record_resume(session, waited_s)
 
     def _reject_stale_hello(self) -> None:
         """Reject a stale hello. If the client is in fact still waiting on this connection, it reconnects."""
         if self._connection is None:
             self._done(None)
-        elif self._connection.state == CHECKING:
+        elif self._connection.state == AUTHENTICATING:
             self._connection.refuse(errors.Unavailable(OVERTAKEN))

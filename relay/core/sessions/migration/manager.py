@@ -67,7 +67,7 @@ class MigrationManager:
         """The outgoing migrations that are still forwarding calls, by session ID and then by migration name."""
         self.dialects: dict[Session, str] = {}
         """The client protocol of each session that other nodes can request by its device name."""
-        self.listing: dict[tuple[str, str], list[Callable[[], object]]] = {}
+        self.member_list_waiters: dict[tuple[str, str], list[Callable[[], object]]] = {}
         """Callbacks waiting for a channel's member list, by realm and channel (see ``presence``)."""
         self.migrated_in = self.migrated_out = 0
         self.departures = MigrationBarrier()
@@ -95,7 +95,7 @@ class MigrationManager:
         """Whether the limit on concurrent incoming migrations has been reached."""
         return len(self.arriving) >= self.hub.config.limits.moving_sessions_max
 
-    def share(self, catch_up: Callable[[CaughtUp], object]) -> None:
+    def set_catch_up(self, catch_up: Callable[[CaughtUp], object]) -> None:
         """Set the function that waits for this node to catch up with the histories that all nodes share.
 
         The function is called as ``catch_up(done)``. It calls ``done(True)`` once this node has delivered every
@@ -158,11 +158,11 @@ class MigrationManager:
         if request.given_up:
             self.sessions.close(session, kinds.REPLACED, "it could not move; a new session replaces it")
             raise errors.NoReceiver("the session has ended", temporary=False)
-        if session.moving is not None:
+        if session.migration is not None:
             raise errors.Unavailable("the session is already migrating")
-        if self.resumes.unsettled(session):
+        if self.resumes.was_just_resumed(session):
             raise errors.Unavailable("the session has just been resumed")
-        if not self.movable(session):
+        if not self.can_migrate(session):
             raise errors.Unsupported("the session cannot move")
         if request.received is not None and not can_resume(session, request.received):
             if request.received <= session.sent:
@@ -174,7 +174,7 @@ class MigrationManager:
 
     def _check_not_stale(self, session: Session, request: messages.TakeoverRequest) -> None:
         """Raise ``RelayError`` if the client may have reconnected since it caused ``request``."""
-        if self.resumes.overtaken(session, request.waited_s) or session.is_past(request.received):
+        if self.resumes.is_overtaken(session, request.waited_s) or session.has_acked_beyond(request.received):
             raise errors.Conflict(OVERTAKEN)
 
         connection = self.sessions.connections.get(session)
@@ -185,11 +185,11 @@ class MigrationManager:
         if request.confirms and not is_confirmed(request, connection):
             raise errors.Unavailable(challenge(self.hub.clock.seconds()))
 
-    def movable(self, session: Session) -> bool:
+    def can_migrate(self, session: Session) -> bool:
         """Return whether a session can migrate. It cannot if it consumes a queue that exists only on this node."""
         queues = self.router.queues
-        has_local_consumers = queues.clients is None and queues.hosted.consumes(session)
-        is_claimable = session.secret_hash if session.memory is None else session in self.dialects
+        has_local_consumers = queues.proxy is None and queues.hosted.consumes(session)
+        is_claimable = session.secret_hash if session.protocol_state is None else session in self.dialects
         return bool(is_claimable) and session.unacked is not None and not has_local_consumers
 
     def handle_message(self, target: Target, message: Message) -> int:
@@ -206,20 +206,20 @@ class MigrationManager:
                 self.remote_nodes.tell("-", both, message, None, None)
         elif kind == internode.MARKED:
             session = self.hub.sessions.get(target.name)
-            moving = None if session is None else session.moving
+            moving = None if session is None else session.migration
             if moving is None or (departed and target.move):
                 moving = departed
             if isinstance(moving, OutgoingMigration | IncomingMigration) and moving.name == target.move:
-                moving.marked(origin_mask, target.linked_nodes)
+                moving.on_marker(origin_mask, target.linked_nodes)
         elif kind == internode.OWNER:
-            self.fences.announced(target.name, origin_mask, target.announcement)
+            self.fences.record_owner(target.name, origin_mask, target.announcement)
         elif kind == internode.OFFER:
             if self._handing_over is not None:
                 return 0
             if target.name:
                 self.fetch(messages.TakeoverRequest(target.name), _noop)
         elif kind == internode.FRAME_OF and departed is not None:
-            self.router.table[message.kind](departed.session, message)
+            self.router.handlers[message.kind](departed.session, message)
         return 1
 
     def hand_over(self, timeout_s: float, within_s: float = math.inf) -> Deferred[int]:
@@ -234,19 +234,20 @@ class MigrationManager:
     # --- bookkeeping ------------------------------------------------------------------------------------------------
 
     def catch_up(self, channels: Iterable[str], then: CaughtUp) -> None:
-        """Call ``then`` once this node has caught up with shared histories (see ``share``).
+        """Call ``then`` once this node has caught up with shared histories (see ``set_catch_up``).
 
         If none of ``channels`` can have a history, ``then`` is called immediately.
         """
         has_history = (
-            is_pattern(name) or (name[0] != "$" and self.hub.rule(name).history is not None) for name in channels
+            is_pattern(name) or (name[0] != "$" and self.hub.channel_rule(name).history is not None)
+            for name in channels
         )
         if self._catch_up is not None and any(has_history):
             self._catch_up(then)
         else:
             then(True)
 
-    def others(self) -> int:
+    def others_mask(self) -> int:
         """Return a bitmask of the other nodes."""
         return self.remote_nodes.find("-", Target(internode.ALL))
 
@@ -282,18 +283,18 @@ class MigrationManager:
         The other node's withdrawal is assumed to arrive within ``ARRIVE_S`` seconds of the end of the migration.
         """
         _, ended_s = self._copies.get(session, (0, -math.inf))
-        return session.moving is not None or self.hub.clock.seconds() < ended_s + ARRIVE_S
+        return session.migration is not None or self.hub.clock.seconds() < ended_s + ARRIVE_S
 
     def linked(self, node: NodeMask) -> None:
         """Handle a new link to ``node``, which brings that node's announcements up to date."""
         self._copies = {session: copy for session, copy in self._copies.items() if copy[0] != node}
         self.fences.linked(node)
 
-    def own(self, session: str) -> bool:
+    def is_own_id(self, session: str) -> bool:
         """Return whether a session ID was issued by this node."""
         return session.rpartition("-")[0] == self.prefix
 
-    def left(self, leaving: OutgoingMigration) -> None:
+    def remove_departed(self, leaving: OutgoingMigration) -> None:
         """Forget an outgoing migration that has nothing left to forward."""
         by_name = self.departed.get(leaving.session.id, {})
         by_name.pop(leaving.name, None)
@@ -309,18 +310,22 @@ class MigrationManager:
         row = ROWS.get(dialect)
         if session not in self.dialects and session.device and row is not None and row.restored is not None:
             self.dialects[session] = dialect
-            self.remote_nodes.moved(messages.name_of(session.realm.name, session.user, session.device), True)
+            self.remote_nodes.moved(
+                messages.device_session_name(session.realm.name, session.user, session.device), True
+            )
 
-    def forgotten(self, session: Session) -> None:
+    def on_session_removed(self, session: Session) -> None:
         """Clean up after a session that has ended or left this node."""
         self.fences.forget(session)
         self._copies.pop(session, None)
-        if not self.own(session.id):
+        if not self.is_own_id(session.id):
             self.remote_nodes.moved(session.id, False)
         if self.dialects.pop(session, None) is not None:
-            self.remote_nodes.moved(messages.name_of(session.realm.name, session.user, session.device), False)
+            self.remote_nodes.moved(
+                messages.device_session_name(session.realm.name, session.user, session.device), False
+            )
 
-        moving = session.moving
+        moving = session.migration
         if isinstance(moving, IncomingMigration):
             moving.fail(errors.NoReceiver("the session has ended", temporary=False))
         elif isinstance(moving, OutgoingMigration) and not moving.departed:

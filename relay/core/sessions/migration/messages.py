@@ -82,7 +82,7 @@ class TakeoverRequest(msgspec.Struct, frozen=True):
     @property
     def name(self) -> str:
         """The name under which the session's location is announced to the cluster."""
-        return self.session if self.device is None else name_of(*self.device)
+        return self.session if self.device is None else device_session_name(*self.device)
 
 
 class SubscriptionRecord(msgspec.Struct, frozen=True):
@@ -155,7 +155,7 @@ class WillRecord(msgspec.Struct, frozen=True):
         at_s, message = will
         return cls(None if at_s == math.inf else at_s, encode_frame(message))
 
-    def left(self) -> tuple[float, Message]:
+    def to_will(self) -> tuple[float, Message]:
         """Rebuild the (time, message) pair for ``Wills``."""
         return (math.inf if self.at_s is None else self.at_s), decode_frame(self.frame)
 
@@ -202,7 +202,7 @@ class CloseRecord(msgspec.Struct, frozen=True):
     text: str
 
 
-def name_of(realm: str, user: str, device: str) -> str:
+def device_session_name(realm: str, user: str, device: str) -> str:
     """Return the cluster-wide name of a device's session. It contains newlines, so it cannot equal a session ID."""
     return f"{realm}\n{user}\n{device}"
 

@@ -47,15 +47,15 @@ Reply = Callable[[Message], object]
 class _FinishedMigration:
     """Replaces a finished ``OutgoingMigration``, to break the reference cycle with its session."""
 
-    def sends(self, message: Message) -> bool:
+    def intercept_send(self, message: Message) -> bool:
         """Discard the message."""
         return True
 
-    def misses(self, message: Message) -> bool | None:
+    def intercept_delivery(self, message: Message) -> bool | None:
         """Discard the message."""
         return True
 
-    def closes(self, reason: int, text: str) -> bool:
+    def intercept_close(self, reason: int, text: str) -> bool:
         """Ignore the request, since the session is no longer here."""
         return True
 
@@ -87,9 +87,9 @@ class OutgoingMigration:
         self.arrived = False
         """Whether the new node has confirmed that it has the whole session."""
         self._migrations = migrations
-        self._node = node
+        self._new_node_mask = node
         self._reply = reply
-        self._marked = 0
+        self._marked_mask = 0
         self._started = False
         self._missed: list[Message] = []
         """The messages that arrived after their source node's marker. They are needed only if the migration fails."""
@@ -99,15 +99,15 @@ class OutgoingMigration:
         self._sending = False
         """Whether part of the resume buffer has not been sent yet."""
         self._linked = presence.NOT_YET
-        """The nodes that the new node is linked to (``presence.linked``)."""
+        """The nodes that the new node is linked to (``presence.describe_links``)."""
         self._members: list[tuple[Subscription, Member]] = []
         """The session's entries in presence member lists, which are kept until it has arrived at the new node."""
         self._until_s = migrations.hub.clock.seconds() + MARKER_TIMEOUT_S
 
-        session.moving = self
-        self._window_s = migrations.sessions.stored.left_s(session)
+        session.migration = self
+        self._window_s = migrations.sessions.persistence.remaining_s(session)
         if session.peer is not None:
-            session.handed = session.sent
+            session.possibly_sent = session.sent
             migrations.router.queues.sessions.away(session)
         migrations.sessions.release_connection(session)
         session.peer = None
@@ -115,25 +115,25 @@ class OutgoingMigration:
 
     # --- MigrationBuffer --------------------------------------------------------------------------------------------
 
-    def sends(self, message: Message) -> bool:
+    def intercept_send(self, message: Message) -> bool:
         """Forward a message to the new node if the session has already left."""
         if self.departed:
             chunk = next(messages.pack((message,), self._migrations.hub.clock.seconds()))
             self._reply(messages.step(messages.LATE, chunk))
         return self.departed
 
-    def misses(self, message: Message) -> bool | None:
+    def intercept_delivery(self, message: Message) -> bool | None:
         """Set a message aside if it comes from a node whose marker has arrived. The new node buffers such messages."""
         if self.departed:
-            return self.sends(message)
-        if self._migrations.source.node & self._marked:
+            return self.intercept_send(message)
+        if self._migrations.source.node & self._marked_mask:
             self._missed_bytes += buffered_bytes(message)
             if self._missed_bytes <= self._migrations.hub.config.timing.resume_bytes_max:
                 self._missed.append(message)
             return False
         return None
 
-    def closes(self, reason: int, text: str) -> bool:
+    def intercept_close(self, reason: int, text: str) -> bool:
         """Forward a close request to the new node if the session has already left."""
         if self.departed:
             self._reply(messages.step(messages.CLOSE, messages.CloseRecord(reason, text)))
@@ -141,7 +141,7 @@ class OutgoingMigration:
 
     # --- progress ---------------------------------------------------------------------------------------------------
 
-    def marked(self, node: NodeMask, text: str) -> None:
+    def on_marker(self, node: NodeMask, text: str) -> None:
         """Record the marker from ``node``. From now on, the new node buffers the messages that ``node`` sends.
 
         ``text`` matters only in a marker from the new node:
@@ -151,11 +151,11 @@ class OutgoingMigration:
         """
         if text:
             self._linked = text
-        elif self.departed and node & self._node and not self.arrived:
+        elif self.departed and node & self._new_node_mask and not self.arrived:
             self.arrived = True
             self._members = []
-            self._migrations.hub.wheel.after(CALLS_POLL_S, self._delete_stored_copy)
-        self._marked |= node
+            self._migrations.hub.wheel.call_later(CALLS_POLL_S, self._delete_stored_copy)
+        self._marked_mask |= node
         self._try_leave()
 
     def stop(self) -> None:
@@ -168,7 +168,7 @@ class OutgoingMigration:
         sessions = self._migrations.sessions
         procedures = self._migrations.router.procedures
         if self.departed:
-            self._migrations.left(self)
+            self._migrations.remove_departed(self)
             for subscription, member in self._members:  # it never arrived
                 name = subscription.channel.name
                 # If it did arrive, only the link is lost.
@@ -176,20 +176,20 @@ class OutgoingMigration:
                 self._migrations.router.presence.announce_left(
                     name, session, member, session.sender, notify_local=is_local
                 )
-            procedures.lost(session)
-            procedures.forget(session)
-            session.moving = _FINISHED
+            procedures.fail_calls_to(session)
+            procedures.cancel_calls_from(session)
+            session.migration = _FINISHED
             if not self.arrived:
                 self._delete_stored_copy()
         elif not session.ended:
-            session.moving = None
-            self._migrations.note_copy(session, self._node)
+            session.migration = None
+            self._migrations.note_copy(session, self._new_node_mask)
             if self._missed_bytes > self._migrations.hub.config.timing.resume_bytes_max:
                 sessions.end(session, "the node it was migrating to was lost")
             else:
                 start_resume_window(self._migrations, session, self._window_s)
                 for message in self._missed:
-                    session.missed(message, True)
+                    session.buffer_while_detached(message, True)
         self._migrations.departures.end(self._ticket)
 
     def ended(self) -> None:
@@ -205,7 +205,7 @@ class OutgoingMigration:
             return
         if self._has_unfinished_requests():
             if self._migrations.hub.clock.seconds() < self._until_s:
-                self._migrations.hub.wheel.after(POLL_S, self._start_when_idle)
+                self._migrations.hub.wheel.call_later(POLL_S, self._start_when_idle)
             else:
                 self._refuse("its client's requests are taking too long")
             return
@@ -219,13 +219,13 @@ class OutgoingMigration:
     def _has_unfinished_requests(self) -> bool:
         router = self._migrations.router
         session = self.session
-        backlog = router.behind.backlogs.get(session)
-        clients = router.queues.clients
+        backlog = router.sequencer.backlogs.get(session)
+        clients = router.queues.proxy
         recoveries = (subscription.recovery for subscription in session.subscriptions.values())
         return (
-            session in router.held
+            session in router.suspended
             or session in router.channels.pending_replies
-            or session in router.procedures.running_handlers
+            or session in router.procedures.pending_registrations
             or (backlog is not None and bool(backlog.waiting))
             or any(recovery is not None and not recovery.filling for recovery in recoveries)
             or (clients is not None and session in clients.sessions and clients.requests.has_pending(session))
@@ -239,17 +239,19 @@ class OutgoingMigration:
         """Poll for progress, since a failed node never sends its marker."""
         self._try_leave()
         if not (self.departed or self._done):
-            self._migrations.hub.wheel.after(POLL_S, self._poll_markers)
+            self._migrations.hub.wheel.call_later(POLL_S, self._poll_markers)
 
     def _try_leave(self) -> None:
         """Release the session once every node has sent its marker, or on timeout."""
         if self.departed or self._done or not self._started:
             return
         has_timed_out = self._migrations.hub.clock.seconds() >= self._until_s
-        if not self._marked & self._node:
+        if not self._marked_mask & self._new_node_mask:
             if has_timed_out:
                 self._refuse("the other node did not accept it")
-        elif has_timed_out or not (self._migrations.others() & ~self._marked or self._linked == presence.NOT_YET):
+        elif has_timed_out or not (
+            self._migrations.others_mask() & ~self._marked_mask or self._linked == presence.NOT_YET
+        ):
             self._started = False  # so that this runs only once
             self._migrations.catch_up(self.session.subscriptions, self._leave)
 
@@ -266,43 +268,43 @@ class OutgoingMigration:
         for subscription in session.subscriptions.values():
             if subscription.selector is not None:
                 subscription.selector.flush()
-        session.settle()
+        session.release_acknowledged()
         buffered = list(session.unacked or ())
-        clients = migrations.router.queues.clients
+        clients = migrations.router.queues.proxy
 
         # Leave the stored copy unchanged until the session has arrived.
-        stored = session.stored
-        session.stored = None
+        stored = session.persistent
+        session.persistent = None
         will, waiting = migrations.sessions.wills.export_wills(session)
         parts = {} if stored is None else stored.dump_positions()
-        state = session.memory
+        state = session.protocol_state
 
         final_state = messages.FinalState(
             sent=session.sent,
-            handed=session.handed,
+            handed=session.possibly_sent,
             received=session.received,
             kept=len(buffered),
-            calls=tuple(session.calls),
-            pending=tuple((seq, getattr(call, "index", 0)) for seq, call in session.pending.items()),
+            calls=tuple(session.outgoing_calls),
+            pending=tuple((seq, getattr(call, "frame_number", 0)) for seq, call in session.incoming_calls.items()),
             consumed=() if clients is None else export_consumers(clients, session),
             will=None if will is None else messages.WillRecord.of(will),
             wills=tuple(map(messages.WillRecord.of, waiting)),
             window_s=self._window_s,
             memory={**state.hand_over(), **parts} if isinstance(state, PersistentSessionState) else None,
-            seen=presence.seen(migrations, session, self._missed),
+            seen=presence.seen_members(migrations, session, self._missed),
             clears=migrations.remote_nodes.knows(ORDER),
             positions=positions.of(session),
             lagging=not caught_up,
-            announced=migrations.fences.numbers.get(session, 0),
+            announced=migrations.fences.announcement_numbers.get(session, 0),
         )
 
         self._members = migrations.router.presence.member_entries(session)
         self.departed = True
-        session.handed = session.sent  # its pending calls may now be executed on the new node
+        session.possibly_sent = session.sent  # its pending calls may now be executed on the new node
         self._missed = []
         self._until_s = migrations.hub.clock.seconds() + LINGER_S
         remove_departing(migrations, session)
-        session.stored = stored
+        session.persistent = stored
         migrations.departed.setdefault(session.id, {})[self.name] = self
 
         self._reply(messages.step(messages.LEFT, final_state))
@@ -320,8 +322,8 @@ class OutgoingMigration:
         migrations = self._migrations
         if self._done or self.arrived:
             return
-        if self.session in migrations.router.behind.backlogs:
-            migrations.hub.wheel.after(POLL_S, self._send_clear)
+        if self.session in migrations.router.sequencer.backlogs:
+            migrations.hub.wheel.call_later(POLL_S, self._send_clear)
             return
 
         are_all_linked = all(peer.bit for peer in migrations.remote_nodes.others())
@@ -339,18 +341,18 @@ class OutgoingMigration:
         This is called when the session has arrived at the new node, or when it is clear that it never will. If the copy
         is in the cluster's replicated store, it stays there until the new node has replaced it.
         """
-        if self._migrations.sessions.stored.replicated is not None:
-            self._migrations.sessions.stored.replicated.release(self.session)
+        if self._migrations.sessions.persistence.replicated is not None:
+            self._migrations.sessions.persistence.replicated.release(self.session)
         self.session.unacked = None
-        self._migrations.sessions.stored.ended(self.session)
+        self._migrations.sessions.persistence.ended(self.session)
 
     def _send_buffer(self, parts: Iterator[bytes]) -> None:
         """Send the resume buffer in chunks, pausing while the link is congested."""
         self._sending = True
         for part in parts:
             self._reply(messages.step(messages.BUFFER, part))
-            if self._migrations.remote_nodes.crowded(self._node):
-                self._migrations.hub.wheel.after(POLL_S, partial(self._send_buffer, parts))
+            if self._migrations.remote_nodes.crowded(self._new_node_mask):
+                self._migrations.hub.wheel.call_later(POLL_S, partial(self._send_buffer, parts))
                 return
         self._sending = False
 
@@ -359,7 +361,11 @@ class OutgoingMigration:
         """Whether this node still has a request from the session, or a call to it, in flight."""
         router = self._migrations.router
         session = self.session
-        return bool(session.calls or session.pending) or session in router.behind.backlogs or session in router.held
+        return (
+            bool(session.outgoing_calls or session.incoming_calls)
+            or session in router.sequencer.backlogs
+            or session in router.suspended
+        )
 
     def _finish_when_idle(self) -> None:
         """Finish the migration once nothing is in flight and at least ``LINGER_S`` seconds have passed."""
@@ -367,13 +373,13 @@ class OutgoingMigration:
         if self._done:
             return
         if self.busy or self._sending or self._migrations.hub.clock.seconds() < self._until_s:
-            self._migrations.hub.wheel.after(CALLS_POLL_S, self._finish_when_idle)
+            self._migrations.hub.wheel.call_later(CALLS_POLL_S, self._finish_when_idle)
             return
 
         self._done = True
-        self._migrations.left(self)
+        self._migrations.remove_departed(self)
         session.ended = True
-        session.moving = _FINISHED
+        session.migration = _FINISHED
         if not self.arrived:
             self._delete_stored_copy()
         self._reply(Message(kinds.REPLY))
@@ -386,14 +392,14 @@ class OutgoingMigration:
             self._migrations.prefix,
             IdentityRecord.of(session.identity),
             session.device,
-            session.placed,
-            session.asleep,
-            session.awaited,
+            session.has_unique_device,
+            session.is_offline,
+            session.is_reconnect_expected,
             session.started_at,
             session.secret_hash,
             session.next_seq,
             tuple(_subscription_record(session, name) for name in session.subscriptions),
-            router.channels.groups.of(session),
+            router.channels.shared_subscriptions.names_of(session),
             tuple(
                 messages.RegistrationRecord(
                     registration.procedure.name,
@@ -403,7 +409,7 @@ class OutgoingMigration:
                     registration.since_ms,
                     registration.pending_max,
                     registration.labels,
-                    registration.keys,
+                    registration.sticky_keys,
                 )
                 for registration in session.registrations.values()
             ),

@@ -56,12 +56,12 @@ class MigratedInboundCall(RoutedCall):
         self.provider = session
         self.provider_seq = seq
         self.registration = None
-        self.index = index
-        self.asked = None
+        self.frame_number = index
+        self.kept_request = None
         self._forward = forward
-        session.pending[seq] = self
+        session.incoming_calls[seq] = self
 
-    def to_caller(self, message: Message) -> None:
+    def send_to_caller(self, message: Message) -> None:
         """Send the reply through the old node."""
         self._forward(message)
 
@@ -88,20 +88,20 @@ class PreviousNode:
         self._stop = stop
         self._answered: set[int] = set()
 
-    def late(self, reply: Message) -> None:
+    def deliver_late(self, reply: Message) -> None:
         """Deliver messages that reached the old node after the session had left."""
         session = self.session
         if session is None or session.ended:
             return
         for message in unpack(reply.body, session.hub.clock.seconds()):
-            if self._router.queues.clients is not None and message.get(kinds.QUEUE) is not None:
+            if self._router.queues.proxy is not None and message.get(kinds.QUEUE) is not None:
                 continue  # the queue's leader knows that the session lacks it, and redelivers it
             finished: PendingCall | None = None
             if message.kind in (kinds.REPLY, kinds.ERROR) and not message.flags & kinds.MORE:
-                finished = session.calls.get(message.seq)
+                finished = session.outgoing_calls.get(message.seq)
                 self._answered.add(message.seq)
             elif message.kind == kinds.CANCEL:
-                finished = session.pending.get(message.seq)
+                finished = session.incoming_calls.get(message.seq)
             if isinstance(finished, MigratedOutboundCall | MigratedInboundCall):
                 finished.finish()
             session.send(message)
@@ -119,7 +119,7 @@ class PreviousNode:
         for seq, index in pending:
             MigratedInboundCall(session, seq, index, self._forward)
         if self.lost:
-            self.forget()
+            self.fail_forwarded_calls()
 
     def _forward(self, message: Message) -> None:
         """Forward the client's reply or cancellation to the old node."""
@@ -129,10 +129,10 @@ class PreviousNode:
 
     def _forwarded_calls(self) -> list[MigratedOutboundCall | MigratedInboundCall]:
         session = self.session
-        calls = () if session is None else (*session.calls.values(), *session.pending.values())
+        calls = () if session is None else (*session.outgoing_calls.values(), *session.incoming_calls.values())
         return [call for call in calls if isinstance(call, MigratedOutboundCall | MigratedInboundCall)]
 
-    def forget(self) -> None:
+    def fail_forwarded_calls(self) -> None:
         """Fail or discard the forwarded calls, because the old node is gone."""
         for call in self._forwarded_calls():
             if isinstance(call, MigratedOutboundCall):
@@ -147,7 +147,7 @@ class PreviousNode:
         that reply is lost.
         """
         if self.session is not None and not self.lost and self._forwarded_calls():
-            self.session.hub.wheel.after(LINGER_S, self.release_if_idle)
+            self.session.hub.wheel.call_later(LINGER_S, self.release_if_idle)
         else:
             self.release()
 

@@ -65,7 +65,7 @@ class Continuation:
             local_epoch, local_offset = subscription.channel.position or end
             is_node_ahead = local_epoch != end_epoch or local_offset > end_offset
             if lagging or recovery is not None or is_node_ahead:
-                migrations.router.histories.continuity.gap(session, subscription, end)
+                migrations.router.histories.continuity.report_gap(session, subscription, end)
             else:
                 continue_from(session, subscription, end)
 

@@ -26,7 +26,7 @@ from relay.wire.handshake import Member, Members, read, write
 from relay.wire.senders import sender_of
 
 if TYPE_CHECKING:
-    from relay.core.channels.presence import Others
+    from relay.core.channels.presence import RemoteMembers
     from relay.core.sessions.migration.manager import MigrationManager
     from relay.core.sessions.session import Session
     from relay.wire.message import Message
@@ -36,13 +36,13 @@ MembersByKey = dict[str, Member]
 NOT_YET: Final = "not yet"
 """The text that the new node sends in its marker while it is still loading the member lists.
 
-After ``prepare`` has finished, it sends the result of ``linked`` instead.
+After ``prepare`` has finished, it sends the result of ``describe_links`` instead.
 """
 SEEN_BYTES_MAX: Final = 131_072
 """The limit on the total size of the member lists sent to the new node."""
 
 
-def linked(migrations: MigrationManager) -> str:
+def describe_links(migrations: MigrationManager) -> str:
     """Return a string that lists this node and the other nodes whose channel members it knows.
 
     Two nodes return the same string if they know the members of the same nodes.
@@ -55,7 +55,7 @@ def linked(migrations: MigrationManager) -> str:
 def prepare(migrations: MigrationManager, session: Session, then: Callable[[], object]) -> None:
     """Call ``then`` once this node knows the members of the channels that an arriving session watches."""
     realm = session.realm
-    listing = migrations.listing
+    listing = migrations.member_list_waiters
     missing: set[str] = set()
 
     def on_loaded(name: str) -> None:
@@ -63,14 +63,14 @@ def prepare(migrations: MigrationManager, session: Session, then: Callable[[], o
         if not missing:
             then()
 
-    def on_members(name: str, others: Others, unanswered: int) -> None:
+    def on_members(name: str, others: RemoteMembers, unanswered: int) -> None:
         for callback in listing.pop((realm.name, name)):
             callback()
 
     queries = []
     for name in _watched_channels(session):
         if (realm.name, name) not in listing:
-            if len(session.subscriptions[name].channel.watchers or ()) > 1:
+            if len(session.subscriptions[name].channel.presence_watchers or ()) > 1:
                 continue
             listing[realm.name, name] = []
             queries.append(name)
@@ -86,7 +86,7 @@ def prepare(migrations: MigrationManager, session: Session, then: Callable[[], o
         migrations.remote_nodes.when_told(query)
 
 
-def seen(migrations: MigrationManager, session: Session, withheld: Sequence[Message]) -> dict[str, Members]:
+def seen_members(migrations: MigrationManager, session: Session, withheld: Sequence[Message]) -> dict[str, Members]:
     """Return the member lists that a departing session has seen, by channel.
 
     ``withheld`` contains the messages that this node did not pass to the session, because the new node was expected to
@@ -122,7 +122,7 @@ def _undo_event(after: Members, event: Message) -> Members:
     return Members(after.count - len(after.members) + len(before), tuple(before))
 
 
-def known(seen: dict[str, Members], own: Iterable[Message]) -> dict[str, MembersByKey]:
+def index_members(seen: dict[str, Members], own: Iterable[Message]) -> dict[str, MembersByKey]:
     """Index the member lists in ``seen`` by member key, and bring them up to date.
 
     ``own`` holds the messages that the new node has buffered for the session. The presence events among them are
@@ -138,7 +138,7 @@ def known(seen: dict[str, Members], own: Iterable[Message]) -> dict[str, Members
     return by_channel
 
 
-def compare(migrations: MigrationManager, session: Session, before: dict[str, MembersByKey]) -> None:
+def send_changes(migrations: MigrationManager, session: Session, before: dict[str, MembersByKey]) -> None:
     """Send an arrived session the differences between the lists in ``before`` and the current ones."""
     for name, members in before.items():
         _send_differences(migrations, session, name, members)
@@ -178,5 +178,5 @@ def _watched_channels(session: Session) -> list[str]:
     return [
         name
         for name, subscription in session.subscriptions.items()
-        if subscription.options.presence and not subscription.channel.pattern
+        if subscription.options.presence and not subscription.channel.is_pattern
     ]

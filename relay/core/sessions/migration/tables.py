@@ -23,14 +23,14 @@ MOVED: Final = Target(WATCHERS, text="moved")
 
 def show_in_presence(migrations: MigrationManager, session: Session) -> None:
     """Make an arriving session visible in presence on this node."""
-    session.asleep = False
+    session.is_offline = False
     presence = migrations.router.presence
     realm = session.realm
     for subscription in session.subscriptions.values():
-        if subscription.channel.pattern:
+        if subscription.channel.is_pattern:
             continue
-        subscription.channel.asleep -= 1
-        if len(subscription.channel.members) - subscription.channel.asleep == 1:
+        subscription.channel.offline_count -= 1
+        if len(subscription.channel.members) - subscription.channel.offline_count == 1:
             presence.occupied(realm.name, subscription.channel.name)
         _announce_move(migrations, session, subscription, kinds.JOINED)
 
@@ -42,29 +42,29 @@ def remove_departing(migrations: MigrationManager, session: Session) -> None:
     """Remove a departing session from this node's tables. Its in-flight calls remain, so that they can finish."""
     router = migrations.router
     realm = session.realm
-    was_visible = not session.asleep
-    session.asleep = True
+    was_visible = not session.is_offline
+    session.is_offline = True
 
     for name, subscription in list(session.subscriptions.items()):
         channel = subscription.channel
-        channel.asleep += was_visible and not channel.pattern
-        router.channels.part(session, name)
-        if was_visible and not channel.pattern:
+        channel.offline_count += was_visible and not channel.is_pattern
+        router.channels.leave(session, name)
+        if was_visible and not channel.is_pattern:
             _announce_move(migrations, session, subscription, kinds.LEFT)
-            if len(channel.members) == channel.asleep and not router.presence.absences.count(realm.name, name):
+            if len(channel.members) == channel.offline_count and not router.presence.absences.count(realm.name, name):
                 router.presence.vacated(realm.name, name)
 
-    groups = router.channels.groups
-    for name in groups.of(session):
-        groups.part(session, name)
-    groups.ended(session)
+    groups = router.channels.shared_subscriptions
+    for name in groups.names_of(session):
+        groups.leave(session, name)
+    groups.on_session_ended(session)
     for key in list(session.registrations):
-        router.procedures.withdraw(session, key)
+        router.procedures.remove_provider(session, key)
 
-    realm.leave(session)
+    realm.remove_session(session)
     if was_visible and session.user and not realm.count_online(session.user):
-        router.presence.users.went(realm, session.user)
-    migrations.sessions.forget(session)
+        router.presence.users.user_disconnected(realm, session.user)
+    migrations.sessions.remove_from_indexes(session)
 
 
 def is_remote_member(migrations: MigrationManager, session: Session, name: str, member: Member) -> bool:
@@ -79,15 +79,15 @@ def announce_failed_arrival(migrations: MigrationManager, session: Session) -> N
     During the migration, the session appeared to be on this node. Any ``left`` events for it from other nodes were
     therefore suppressed, and the watchers still believe that it is present.
     """
-    if session.asleep:
+    if session.is_offline:
         return
 
     presence = migrations.router.presence
     for subscription, member in presence.member_entries(session):
         name = subscription.channel.name
         if (
-            subscription.channel.watchers
-            and migrations.hub.rule(name).joined_left
+            subscription.channel.presence_watchers
+            and migrations.hub.channel_rule(name).joined_left
             and not is_remote_member(migrations, session, name, member)
         ):
             event = write(kinds.LEFT, member, 0, name)
@@ -99,12 +99,12 @@ def start_resume_window(migrations: MigrationManager, session: Session, window_s
     """Start the session's resume window, and the grace period for its pending calls."""
     sessions = migrations.sessions
     wheel = migrations.hub.wheel
-    sessions.detached += 1
-    window = wheel.after(window_s, lambda: sessions.end(session, "it moved; not resumed", window_s))
-    session.window = window
+    sessions.detached_count += 1
+    window = wheel.call_later(window_s, lambda: sessions.end(session, "it moved; not resumed", window_s))
+    session.resume_timer = window
     grace_s = sessions.grace_s(session)
-    if session.awaited or grace_s > 0:  # otherwise its callers already know, or it is about to resume
-        wheel.after(grace_s, lambda: sessions.grace_expired(session, window))
+    if session.is_reconnect_expected or grace_s > 0:  # otherwise its callers already know, or it is about to resume
+        wheel.call_later(grace_s, lambda: sessions.grace_expired(session, window))
 
 
 def _announce_move(migrations: MigrationManager, session: Session, subscription: Subscription, kind: int) -> None:
@@ -116,7 +116,7 @@ def _announce_move(migrations: MigrationManager, session: Session, subscription:
     hub = migrations.hub
     if name.startswith("$") or hub.remote_nodes is None:
         return
-    rule = hub.rule(name)
+    rule = hub.channel_rule(name)
     if rule.presence and rule.joined_left:
         event = write(kind, member_of(session, subscription), 0, name)
         event.sender = session.sender

@@ -41,20 +41,20 @@ Because bytes are withdrawn in advance, charging for a packet usually takes only
 def credentials(secret: bytes, realm: str, user: str, until: float) -> tuple[str, str]:
     """Return a username and password that expire at Unix time ``until``."""
     username = f"{int(until)}:{quote(realm, safe='')}/{quote(user, safe='')}"
-    return username, password_of(secret, username)
+    return username, derive_password(secret, username)
 
 
-def password_of(secret: bytes, username: str) -> str:
+def derive_password(secret: bytes, username: str) -> str:
     """Derive the password for ``username`` from the shared secret."""
     return base64.b64encode(hmac.digest(secret, username.encode(), "sha1")).decode()
 
 
-def key_of(secret: bytes, username: str) -> bytes:
+def derive_key(secret: bytes, username: str) -> bytes:
     """Return the key that signs this user's messages (RFC 8489 section 9.2.2)."""
-    return hashlib.md5(f"{username}:{REALM}:{password_of(secret, username)}".encode()).digest()
+    return hashlib.md5(f"{username}:{REALM}:{derive_password(secret, username)}".encode()).digest()
 
 
-def is_current(username: str, now: float) -> bool:
+def is_username_current(username: str, now: float) -> bool:
     """Return whether the expiry time in ``username`` is valid and has not passed."""
     expiry = username.partition(":")[0]
     return expiry.isascii() and expiry.isdecimal() and len(expiry) < 20 and int(expiry) >= now
@@ -66,7 +66,7 @@ def nonce_for(secret: bytes, client: HostPort, until: int) -> str:
     return stamp + hmac.digest(secret, f"nonce {stamp} {client[0]} {client[1]}".encode(), "sha256")[:8].hex()
 
 
-def is_fresh(secret: bytes, client: HostPort, nonce: str, now: float) -> bool:
+def is_nonce_valid(secret: bytes, client: HostPort, nonce: str, now: float) -> bool:
     """Return whether ``nonce`` was issued to this client and has not expired."""
     try:
         until = int(nonce[:8], 16)
@@ -81,36 +81,36 @@ class Quota:
     The limit is a token bucket that holds at most one second's worth of bytes.
     """
 
-    __slots__ = ("allocations", "at", "name", "saved")
+    __slots__ = ("allocations", "name", "refilled_at", "tokens")
 
     def __init__(self, name: str) -> None:
         self.name = name
         self.allocations = 0
-        self.saved = 0.0
-        self.at = float("-inf")
+        self.tokens = 0.0
+        self.refilled_at = float("-inf")
 
-    def available(self, rate: int, now: float) -> float:
+    def refill(self, rate: int, now: float) -> float:
         """Refill the bucket and return the number of bytes available."""
         if not rate:
             return float("inf")
-        self.saved = min(rate, max(0.0, self.saved) + max(0.0, now - self.at) * rate)
-        self.at = now
-        return self.saved
+        self.tokens = min(rate, max(0.0, self.tokens) + max(0.0, now - self.refilled_at) * rate)
+        self.refilled_at = now
+        return self.tokens
 
 
 class Account(Quota):
     """A user's quota.
 
-    Bytes are withdrawn in batches from the user's and the realm's token buckets. ``left`` is how many of those bytes
+    Bytes are withdrawn in batches from the user's and the realm's token buckets. ``prepaid_bytes`` is how many of those bytes
     have not been used yet.
     """
 
-    __slots__ = ("_accounts", "left", "realm")
+    __slots__ = ("_accounts", "prepaid_bytes", "realm")
 
     def __init__(self, name: str, realm: Quota, accounts: Accounts) -> None:
         super().__init__(name)
         self.realm = realm
-        self.left = 0
+        self.prepaid_bytes = 0
         self._accounts = accounts
 
     def charge(self, size: int) -> bool:
@@ -118,24 +118,24 @@ class Account(Quota):
 
         If either quota is too low, return False and charge nothing.
         """
-        self.left -= size
-        if self.left >= 0:
+        self.prepaid_bytes -= size
+        if self.prepaid_bytes >= 0:
             return True
 
         accounts = self._accounts
         config = accounts.config
         now = accounts.clock()
-        user_bytes = self.available(config.bytes_per_s_per_user_max, now)
-        realm_bytes = self.realm.available(config.bytes_per_s_per_realm_max, now)
-        drawn = int(min(DRAW_BYTES - self.left, user_bytes, realm_bytes))
-        if drawn + self.left < 0:
-            self.left += size
+        user_bytes = self.refill(config.bytes_per_s_per_user_max, now)
+        realm_bytes = self.realm.refill(config.bytes_per_s_per_realm_max, now)
+        drawn = int(min(DRAW_BYTES - self.prepaid_bytes, user_bytes, realm_bytes))
+        if drawn + self.prepaid_bytes < 0:
+            self.prepaid_bytes += size
             accounts.over_quota += 1
             return False
 
-        self.saved -= drawn
-        self.realm.saved -= drawn
-        self.left += drawn
+        self.tokens -= drawn
+        self.realm.tokens -= drawn
+        self.prepaid_bytes += drawn
         return True
 
 

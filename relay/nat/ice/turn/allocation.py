@@ -60,10 +60,10 @@ class RelayedPort(Protocol):
 class RelayState:
     """The state that all of a server's allocations share: an index by relayed address, and traffic counters."""
 
-    __slots__ = ("by_relayed", "bytes", "dropped", "packets")
+    __slots__ = ("allocations_by_address", "bytes", "dropped", "packets")
 
     def __init__(self) -> None:
-        self.by_relayed: dict[HostPort, Allocation] = {}
+        self.allocations_by_address: dict[HostPort, Allocation] = {}
         self.packets = 0
         self.bytes = 0
         self.dropped = 0
@@ -76,22 +76,22 @@ class ChannelBinding:
     node.
     """
 
-    __slots__ = ("is_external", "number", "peer", "until")
+    __slots__ = ("expires_at", "is_external", "number", "peer")
 
     def __init__(self, number: int, peer: HostPort, is_external: bool, until: float) -> None:
         self.number = number
         self.peer = peer
         self.is_external = is_external
-        self.until = until
+        self.expires_at = until
 
 
 class Allocation:
     """One client's relayed address, with its permissions and channels.
 
     Attributes:
-        until: When the allocation expires unless it is refreshed.
-        ends: When the allocation expires regardless of refreshes.
-        due: The earliest time at which the allocation or any of its permissions or channels can expire.
+        expires_at: When the allocation expires unless it is refreshed.
+        expires_at_max: When the allocation expires regardless of refreshes.
+        next_expiry_at: The earliest time at which the allocation or any of its permissions or channels can expire.
         allocate_reply: The transaction ID of the Allocate request and the response to it. If the client retransmits the
             request, it gets the same response.
     """
@@ -99,18 +99,18 @@ class Allocation:
     __slots__ = (
         "account",
         "allocate_reply",
-        "by_peer",
         "channels",
+        "channels_by_peer",
         "client",
-        "due",
-        "ends",
+        "expires_at",
+        "expires_at_max",
+        "next_expiry_at",
         "permissions",
-        "relay",
-        "relayed",
+        "relayed_address",
+        "relayed_port",
         "traffic",
-        "until",
+        "transport",
         "username",
-        "wire",
     )
 
     def __init__(
@@ -123,20 +123,20 @@ class Allocation:
         account: Account,
         traffic: RelayState,
     ) -> None:
-        self.wire = transport
+        self.transport = transport
         self.client = client
-        self.relay = relay
-        self.relayed = relayed
+        self.relayed_port = relay
+        self.relayed_address = relayed
         self.username = username
         self.account = account
         self.traffic = traffic
-        self.until = self.ends = self.due = 0.0
+        self.expires_at = self.expires_at_max = self.next_expiry_at = 0.0
         self.allocate_reply = b"", b""
         self.permissions: dict[str, tuple[float, Verdict]] = {}
         self.channels: dict[int, ChannelBinding] = {}
-        self.by_peer: dict[HostPort, ChannelBinding] = {}
+        self.channels_by_peer: dict[HostPort, ChannelBinding] = {}
 
-    def channel_data(self, datagrams: Sequence[bytes]) -> None:
+    def forward_channel_data(self, datagrams: Sequence[bytes]) -> None:
         """Forward a client's ChannelData messages to their peers.
 
         Each message must be at least 4 bytes long. Consecutive messages for the same channel are sent as one batch.
@@ -151,14 +151,14 @@ class Allocation:
                 continue
             if channel is not current_channel:
                 if current_channel is not None:
-                    self.to_peer(payloads, current_channel.peer, current_channel.is_external)
+                    self.send_to_peer(payloads, current_channel.peer, current_channel.is_external)
                 payloads = []
                 current_channel = channel
             payloads.append(datagram[4 : size + 4])
         if current_channel is not None:
-            self.to_peer(payloads, current_channel.peer, current_channel.is_external)
+            self.send_to_peer(payloads, current_channel.peer, current_channel.is_external)
 
-    def to_peer(self, payloads: list[bytes], peer: HostPort, is_external: bool) -> None:
+    def send_to_peer(self, payloads: list[bytes], peer: HostPort, is_external: bool) -> None:
         """Relay datagrams to a permitted peer, subject to the quotas.
 
         ``is_external`` is False if the peer is another allocation on this node, to which the datagrams are passed
@@ -168,28 +168,28 @@ class Allocation:
         traffic = self.traffic
         size = sum(map(len, payloads))
         # Fast path: the account covers the whole batch.
-        if account.left >= size + HEAD_BYTES * len(payloads):
-            account.left -= size + HEAD_BYTES * len(payloads)
+        if account.prepaid_bytes >= size + HEAD_BYTES * len(payloads):
+            account.prepaid_bytes -= size + HEAD_BYTES * len(payloads)
         else:
             payloads = [data for data in payloads if account.charge(len(data) + HEAD_BYTES)]
             size = sum(map(len, payloads))
 
         if is_external:
-            self.relay.send(payloads, peer)
+            self.relayed_port.send(payloads, peer)
         else:
-            local_allocation = traffic.by_relayed.get(peer)
+            local_allocation = traffic.allocations_by_address.get(peer)
             if local_allocation is None:
                 traffic.dropped += len(payloads)
                 return
-            local_allocation.from_peers([(data, self.relayed) for data in payloads])
+            local_allocation.forward_to_client([(data, self.relayed_address) for data in payloads])
         traffic.packets += len(payloads)
         traffic.bytes += size
 
-    def from_peers(self, batch: Sequence[tuple[bytes, HostPort]]) -> None:
+    def forward_to_client(self, batch: Sequence[tuple[bytes, HostPort]]) -> None:
         """Forward datagrams from the relayed port to the client."""
         account = self.account
         traffic = self.traffic
-        transport = self.wire
+        transport = self.transport
         frames: list[bytes] = []
         for data, peer in batch:
             size = len(data)
@@ -199,7 +199,7 @@ class Allocation:
             if not account.charge(size + HEAD_BYTES):
                 continue
 
-            channel = self.by_peer.get(peer)
+            channel = self.channels_by_peer.get(peer)
             if channel is None:
                 # Indications get no response, so their transaction IDs only need to be distinct.
                 attributes = {stun.XOR_PEER_ADDRESS: [peer], stun.DATA: data}
@@ -217,14 +217,14 @@ class Allocation:
             transport.send(frames, self.client)
 
     def expire(self, now: float) -> None:
-        """Remove expired permissions and channels, and update ``due``."""
+        """Remove expired permissions and channels, and update ``next_expiry_at``."""
         self.permissions = {
             host: (until, verdict) for host, (until, verdict) in self.permissions.items() if until > now
         }
-        self.channels = {number: channel for number, channel in self.channels.items() if channel.until > now}
-        self.by_peer = {channel.peer: channel for channel in self.channels.values()}
+        self.channels = {number: channel for number, channel in self.channels.items() if channel.expires_at > now}
+        self.channels_by_peer = {channel.peer: channel for channel in self.channels.values()}
 
-        expiry_times = [self.until]
+        expiry_times = [self.expires_at]
         expiry_times += [until for until, _ in self.permissions.values()]
-        expiry_times += [channel.until for channel in self.channels.values()]
-        self.due = min(expiry_times)
+        expiry_times += [channel.expires_at for channel in self.channels.values()]
+        self.next_expiry_at = min(expiry_times)

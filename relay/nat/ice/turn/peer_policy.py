@@ -20,7 +20,7 @@ from ipaddress import ip_address, ip_network
 from typing import Literal
 
 from relay.config.direct import Turn
-from relay.nat.ice.address_policy import address_of, scope_of
+from relay.nat.ice.address_policy import parse_ip_address, scope_of
 
 Verdict = Literal["refused", "allocations", "own", "all"]
 
@@ -45,7 +45,7 @@ class PeerPolicy:
         if scope == "never":
             return "refused"
         address = ip_address(host)
-        if address != address_of(host) or any(address in network for network in self._deny):
+        if address != parse_ip_address(host) or any(address in network for network in self._deny):
             return "refused"
 
         allowing_networks = [network for network in self._allow if address in network]

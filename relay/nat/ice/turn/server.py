@@ -172,9 +172,13 @@ class TurnServer:
     def tick(self) -> None:
         """Expire allocations, permissions, channels and reservations. Call this about once a second."""
         now = self._clock()
-        due_allocations = [allocation for allocation in self.traffic.by_relayed.values() if allocation.due <= now]
+        due_allocations = [
+            allocation
+            for allocation in self.traffic.allocations_by_address.values()
+            if allocation.next_expiry_at <= now
+        ]
         for allocation in due_allocations:
-            if allocation.until <= now:
+            if allocation.expires_at <= now:
                 self.release(allocation)
             else:
                 allocation.expire(now)
@@ -188,15 +192,15 @@ class TurnServer:
 
     def release(self, allocation: Allocation) -> None:
         """Delete an allocation and close its port."""
-        del self.traffic.by_relayed[allocation.relayed]
-        del allocation.wire.allocations[allocation.client]
-        self._allocator.close(allocation.relay)
+        del self.traffic.allocations_by_address[allocation.relayed_address]
+        del allocation.transport.allocations[allocation.client]
+        self._allocator.close(allocation.relayed_port)
         self.accounts.release(allocation.account)
-        allocation.wire.released()
+        allocation.transport.released()
 
     def stop(self) -> None:
         """Release all allocations and reserved ports."""
-        for allocation in list(self.traffic.by_relayed.values()):
+        for allocation in list(self.traffic.allocations_by_address.values()):
             self.release(allocation)
         while self._reserved:
             _, reservation = self._reserved.popitem()
@@ -206,7 +210,7 @@ class TurnServer:
         self, datagram: bytes, request: StunMessage, client: HostPort, allocation: Allocation | None
     ) -> bytes:
         """Authenticate a request and return the user's key (RFC 8489 section 9.2.4)."""
-        if not request.signed:
+        if not request.signed_bytes:
             raise _Refusal(UNAUTHORIZED)
         username = request.attributes.get(stun.USERNAME)
         realm = request.attributes.get(stun.REALM)
@@ -214,12 +218,14 @@ class TurnServer:
         if username is None or realm is None or nonce is None:
             raise _Refusal(stun.BAD_REQUEST)
 
-        key = accounts.key_of(self._secret, username)
+        key = accounts.derive_key(self._secret, username)
         now = self._wall()
         owns_allocation = allocation is not None and allocation.username == username
-        if not stun.is_signed(datagram, request, key) or not (owns_allocation or accounts.is_current(username, now)):
+        if not stun.is_signed(datagram, request, key) or not (
+            owns_allocation or accounts.is_username_current(username, now)
+        ):
             raise _Refusal(UNAUTHORIZED)
-        if not accounts.is_fresh(self._secret, client, nonce, now):
+        if not accounts.is_nonce_valid(self._secret, client, nonce, now):
             raise _Refusal(STALE_NONCE)
         return key
 
@@ -230,11 +236,11 @@ class TurnServer:
             nonce = accounts.nonce_for(self._secret, client, int(self._wall()) + accounts.NONCE_S)
             result |= {stun.REALM: accounts.REALM, stun.NONCE: nonce}
         elif code == stun.UNKNOWN_ATTRIBUTE:
-            result[stun.UNKNOWN_ATTRIBUTES] = stun.unknown_in(request)
-        return stun.reply(request, result, key)
+            result[stun.UNKNOWN_ATTRIBUTES] = stun.unknown_attributes(request)
+        return stun.encode_response(request, result, key)
 
     def _handle_request(self, transport: ClientTransport, client: Any, request: StunMessage, key: bytes) -> bytes:
-        if stun.unknown_in(request):
+        if stun.unknown_attributes(request):
             raise _Refusal(stun.UNKNOWN_ATTRIBUTE)
         allocation = transport.allocations.get(client)
         if request.method == stun.ALLOCATE:
@@ -249,7 +255,7 @@ class TurnServer:
             raise _Refusal(ALLOCATION_MISMATCH)
         if allocation.username != request.attributes[stun.USERNAME]:
             raise _Refusal(WRONG_CREDENTIALS)
-        return stun.reply(request, self._methods[request.method](allocation, request.attributes), key)
+        return stun.encode_response(request, self._methods[request.method](allocation, request.attributes), key)
 
     # --- the methods ----------------------------------------------------------------------------------------------
 
@@ -275,14 +281,14 @@ class TurnServer:
                 self._reserved[token] = _Reservation(*next_port, expires_at=now + RESERVED_S)
 
         allocation = Allocation(transport, client, relay, relayed, requested[stun.USERNAME], account, self.traffic)
-        allocation.ends = now + self._config.allocation_s_max
-        transport.allocations[client] = self.traffic.by_relayed[relayed] = allocation
+        allocation.expires_at_max = now + self._config.allocation_s_max
+        transport.allocations[client] = self.traffic.allocations_by_address[relayed] = allocation
         self._allocator.serve(relay, allocation)
 
-        result |= {stun.XOR_RELAYED_ADDRESS: relayed, stun.XOR_MAPPED_ADDRESS: stun.plain(client)}
+        result |= {stun.XOR_RELAYED_ADDRESS: relayed, stun.XOR_MAPPED_ADDRESS: stun.normalize_address(client)}
         # A lifetime of 0 would delete the allocation, whereas 1 is raised to the minimum.
         result |= self._refresh(allocation, {stun.LIFETIME: requested.get(stun.LIFETIME) or 1})
-        response = stun.reply(request, result, key)
+        response = stun.encode_response(request, result, key)
         allocation.allocate_reply = request.transaction, response
         return response
 
@@ -297,7 +303,7 @@ class TurnServer:
         if host is None:
             raise _Refusal(UNSUPPORTED_FAMILY)
         count = 2 if requested.get(stun.EVEN_PORT, 0) & RESERVE_NEXT_PORT else 1
-        if len(self.traffic.by_relayed) + len(self._reserved) + count > config.allocations_max:
+        if len(self.traffic.allocations_by_address) + len(self._reserved) + count > config.allocations_max:
             raise _Refusal(INSUFFICIENT_CAPACITY)
 
         acquired = []
@@ -319,7 +325,7 @@ class TurnServer:
 
         if config.public_address and not is_ipv6:
             host = config.public_address
-        public_host = stun.written(host)
+        public_host = stun.canonical_host(host)
         return [(relay, (public_host, port), account) for (relay, port), account in zip(opened, acquired, strict=True)]
 
     def _refresh(self, allocation: Allocation, requested: Attributes) -> Attributes:
@@ -328,9 +334,9 @@ class TurnServer:
         if not lifetime:
             self.release(allocation)
             return {stun.LIFETIME: 0}
-        allocation.until = min(allocation.ends, now + min(max(lifetime, LIFETIME_S), LIFETIME_S_MAX))
-        allocation.due = min(allocation.due, allocation.until)
-        return {stun.LIFETIME: max(0, round(allocation.until - now))}
+        allocation.expires_at = min(allocation.expires_at_max, now + min(max(lifetime, LIFETIME_S), LIFETIME_S_MAX))
+        allocation.next_expiry_at = min(allocation.next_expiry_at, allocation.expires_at)
+        return {stun.LIFETIME: max(0, round(allocation.expires_at - now))}
 
     def _create_permission(self, allocation: Allocation, requested: Attributes) -> Attributes:
         """Install permissions for all the listed peers. If any peer is not allowed, install none."""
@@ -341,7 +347,7 @@ class TurnServer:
         if len(hosts | allocation.permissions.keys()) > self._config.peers_max:
             raise _Refusal(INSUFFICIENT_CAPACITY)
         for host in hosts:
-            if (":" in host) != (":" in allocation.relayed[0]):
+            if (":" in host) != (":" in allocation.relayed_address[0]):
                 raise _Refusal(PEER_FAMILY_MISMATCH)
             verdicts[host] = self._peer_policy.verdict(host)
             if verdicts[host] == "refused":
@@ -349,7 +355,7 @@ class TurnServer:
 
         until = self._clock() + PERMISSION_S
         allocation.permissions |= {host: (until, verdict) for host, verdict in verdicts.items()}
-        allocation.due = min(allocation.due, until)
+        allocation.next_expiry_at = min(allocation.next_expiry_at, until)
         return {}
 
     def _bind_channel(self, allocation: Allocation, requested: Attributes) -> Attributes:
@@ -358,28 +364,30 @@ class TurnServer:
         if number not in CHANNELS or len(peers) != 1:
             raise _Refusal(stun.BAD_REQUEST)
         peer = peers[0]
-        if allocation.channels.get(number) is not allocation.by_peer.get(peer):
+        if allocation.channels.get(number) is not allocation.channels_by_peer.get(peer):
             raise _Refusal(stun.BAD_REQUEST)
         if number not in allocation.channels and len(allocation.channels) >= self._config.peers_max:
             raise _Refusal(INSUFFICIENT_CAPACITY)
-        is_local = peer in self.traffic.by_relayed
+        is_local = peer in self.traffic.allocations_by_address
         if not is_local and not self._peer_policy.may_send_externally(self._peer_policy.verdict(peer[0]), peer[1]):
             raise _Refusal(FORBIDDEN)
 
         self._create_permission(allocation, requested)
         channel = ChannelBinding(number, peer, not is_local, self._clock() + CHANNEL_S)
-        allocation.channels[number] = allocation.by_peer[peer] = channel
+        allocation.channels[number] = allocation.channels_by_peer[peer] = channel
         return {}
 
     def _send(self, allocation: Allocation, request: StunMessage) -> None:
         peers = request.attributes.get(stun.XOR_PEER_ADDRESS)
         data = request.attributes.get(stun.DATA)
         permission = allocation.permissions.get(peers[0][0]) if peers else None
-        if not peers or permission is None or data is None or stun.unknown_in(request):
+        if not peers or permission is None or data is None or stun.unknown_attributes(request):
             self.traffic.dropped += 1
             return
 
         peer = peers[0]
         _, verdict = permission
-        is_external = peer not in self.traffic.by_relayed and self._peer_policy.may_send_externally(verdict, peer[1])
-        allocation.to_peer([data], peer, is_external)
+        is_external = peer not in self.traffic.allocations_by_address and self._peer_policy.may_send_externally(
+            verdict, peer[1]
+        )
+        allocation.send_to_peer([data], peer, is_external)

@@ -29,24 +29,24 @@ from twisted.logger import Logger
 from relay.config import proxy as config
 from relay.config.addresses import host_and_port
 from relay.nat.proxy import child_process
-from relay.nat.proxy.acme import CHALLENGES
+from relay.nat.proxy.acme import CHALLENGE_PATH
 from relay.nat.proxy.connectors import MAJULA_NODE, PROCEDURE, TUNNEL, UNIX
 from relay.nat.proxy.proxy import Proxy
-from relay.nat.proxy.routes import patterns_of, rank_of
+from relay.nat.proxy.routes import matching_host_patterns, rank_of
 from relay.nat.proxy.validation import host_and_path_of
 from relay.util.reactor_interface import IReactor
 
 log = Logger(namespace="relay.proxy")
 
 RETRY_S: Final = 3.0
-PROGRAM_S: Final = 30.0
+PROGRAM_TIMEOUT_S: Final = 30.0
 """How long the external proxy may take to start, check its configuration, answer a command or exit."""
 POLL_S: Final = 0.05
 STRIP_SEGMENTS_MAX: Final = 8
-NODE: Final = ""
+BUILTIN_POOL: Final = ""
 """The pool name that refers to the node's built-in proxy."""
-DOTS: Final = r"^[^?]*(/|%2f|\x5c|%5c)([.]|%2e){1,2}(/|%2f|\x5c|%5c|;|[?]|$)"
-"""Matches ``.`` and ``..`` segments in a request target, like ``routes.plain_path``."""
+DOT_SEGMENT_PATTERN: Final = r"^[^?]*(/|%2f|\x5c|%5c)([.]|%2e){1,2}(/|%2f|\x5c|%5c|;|[?]|$)"
+"""Matches ``.`` and ``..`` segments in a request target, like ``routes.normalize_path``."""
 
 
 class DriverFailed(Exception):
@@ -68,8 +68,8 @@ class Rule(NamedTuple):
         a route that the built-in proxy must handle. To prevent that, the pattern of a rule that forwards to the
         built-in proxy also matches every path that contains ``;``.
         """
-        plain = f"{pattern_of(self.prefix)}(/|$)"
-        return f"({plain}|/[^;]*;)" if self.pool == NODE and self.prefix else plain
+        plain = f"{escape_regex(self.prefix)}(/|$)"
+        return f"({plain}|/[^;]*;)" if self.pool == BUILTIN_POOL and self.prefix else plain
 
 
 class Server(NamedTuple):
@@ -102,7 +102,7 @@ class DriverConfig(NamedTuple):
     node: str
 
 
-def pattern_of(text: str) -> str:
+def escape_regex(text: str) -> str:
     """Escape a validated host or path as a regex, without using backslashes."""
     return "".join(f"[{letter}]" if letter in ".+" else letter for letter in text)
 
@@ -143,15 +143,15 @@ class ExternalProxyDriver:
 
     def start(self) -> None:
         """Apply the current table and watch for changes."""
-        self._proxy.watchers.append(self._changed)
-        self._changed()
+        self._proxy.watchers.append(self._schedule_update)
+        self._schedule_update()
 
     def tick(self) -> None:
         """Retry a failed update when it is due."""
         if self.error and not self._is_updating and self._reactor.seconds() >= self._retry_at:
-            self._changed()
+            self._schedule_update()
 
-    def settled(self) -> Deferred[None]:
+    def when_applied(self) -> Deferred[None]:
         """Return a Deferred that fires once all changes so far have been applied or have failed."""
         if not self._is_updating:
             return succeed(None)
@@ -161,11 +161,11 @@ class ExternalProxyDriver:
     async def stop(self) -> None:
         """Terminate the external proxy."""
         self._stopped = True
-        await self.settled()
+        await self.when_applied()
         program, self._program = self._program, None
         if program is not None:
             program.signal(signal.SIGTERM)
-            await program.ended.addTimeout(PROGRAM_S, self._reactor)
+            await program.ended.addTimeout(PROGRAM_TIMEOUT_S, self._reactor)
 
     async def apply(self, plan: DriverConfig) -> None:
         """Apply ``plan``, starting the program if necessary. Raises ``DriverFailed`` or ``OSError``."""
@@ -178,7 +178,7 @@ class ExternalProxyDriver:
 
         Raises ``DriverFailed`` if it fails.
         """
-        result = await child_process.run(self._reactor, [self._executable, *arguments], PROGRAM_S)
+        result = await child_process.run(self._reactor, [self._executable, *arguments], PROGRAM_TIMEOUT_S)
         if not result.succeeded:
             raise DriverFailed(result.output)
 
@@ -189,15 +189,15 @@ class ExternalProxyDriver:
         command = [*wrapper, child_process.find_executable(self._executable) or self._executable, *arguments]
         program = self._program = child_process.start(self._reactor, command)
         program.ended.addCallback(self._program_ended, program)
-        await self._until(ready)
+        await self._wait_until(ready)
 
-    async def _until(self, ready: Callable[[], Awaitable[bool]]) -> None:
-        deadline = self._reactor.seconds() + PROGRAM_S
+    async def _wait_until(self, ready: Callable[[], Awaitable[bool]]) -> None:
+        deadline = self._reactor.seconds() + PROGRAM_TIMEOUT_S
         while not await ready():
             if self._program is None:
                 raise DriverFailed(self.error)
             if self._reactor.seconds() > deadline:
-                raise DriverFailed(f"it is not ready after {PROGRAM_S:g} s")
+                raise DriverFailed(f"it is not ready after {PROGRAM_TIMEOUT_S:g} s")
             await deferLater(self._reactor, POLL_S)
 
     # --- inside -----------------------------------------------------------------------------------------------------
@@ -213,7 +213,7 @@ class ExternalProxyDriver:
         self.error = error
         self._retry_at = self._reactor.seconds() + RETRY_S
 
-    def _changed(self) -> None:
+    def _schedule_update(self) -> None:
         self._needs_update = True
         if not self._is_updating and not self._stopped:
             self._is_updating = True
@@ -251,7 +251,7 @@ class ExternalProxyDriver:
     def _build_config(self) -> DriverConfig:
         pools = {pool.name: pool for pool in self._proxy.table.pools}
         rules = self._build_rules(pools)
-        used_pools = sorted({rule.pool for rule in rules} - {NODE})
+        used_pools = sorted({rule.pool for rule in rules} - {BUILTIN_POOL})
         return DriverConfig(
             rules=tuple(rules),
             pools={name: replace(pools[name], backends=()) for name in used_pools},
@@ -266,22 +266,22 @@ class ExternalProxyDriver:
 
         # Tunnels change often, so give them a rule only if a table route could capture their requests.
         table_hosts = {route.host for route in proxy.table.routes}
-        for offer in proxy.offers.values():
+        for offer in proxy.dynamic_routes.values():
             if offer.route is None:
                 continue
             is_wildcard = offer.route.host[:1] in ("", "*")
-            if is_wildcard or table_hosts.intersection(patterns_of(offer.route.host)):
+            if is_wildcard or table_hosts.intersection(matching_host_patterns(offer.route.host)):
                 routes.append((offer.route, False))
 
         rules = []
         if proxy.options.acme is not None:
-            rules.append(Rule("", CHALLENGES.rstrip("/"), NODE))
+            rules.append(Rule("", CHALLENGE_PATH.rstrip("/"), BUILTIN_POOL))
         for route, can_serve in sorted(routes, key=lambda pair: rank_of(pair[0]), reverse=True):
             host, prefix = host_and_path_of(route)
             if can_serve:
                 rules.append(Rule(host, prefix, route.pool, route.strip_prefix))
             else:
-                rules.append(Rule(host, prefix, NODE))
+                rules.append(Rule(host, prefix, BUILTIN_POOL))
         return rules
 
     def _servers_in(self, pool_name: str) -> Iterator[Server]:
@@ -290,7 +290,7 @@ class ExternalProxyDriver:
                 name=backend.sticky_id.decode(),
                 address=backend.target.name,
                 weight=backend.target.weight,
-                share=backend.share,
+                share=backend.effective_weight,
                 down=backend.down,
                 draining=backend.draining,
             )

@@ -30,14 +30,14 @@ from relay.config import proxy as config
 from relay.http.message import HttpPeer
 from relay.nat.proxy.connectors import UNIX, SocketConnector
 from relay.nat.proxy.drivers.base import (
-    DOTS,
-    NODE,
-    PROGRAM_S,
+    BUILTIN_POOL,
+    DOT_SEGMENT_PATTERN,
+    PROGRAM_TIMEOUT_S,
     STRIP_SEGMENTS_MAX,
     DriverConfig,
     DriverFailed,
     ExternalProxyDriver,
-    pattern_of,
+    escape_regex,
 )
 from relay.nat.proxy.proxy import Proxy
 from relay.util.atomic_write import atomic_write
@@ -137,7 +137,7 @@ class HAProxy(ExternalProxyDriver):
         """Retry failed updates. Also try again to delete the servers that still had connections."""
         super().tick()
         if self._needs_cleanup and not self.error:
-            self._changed()
+            self._schedule_update()
 
     async def stop(self) -> None:
         """Terminate HAProxy and remove its runtime socket."""
@@ -226,7 +226,7 @@ class HAProxy(ExternalProxyDriver):
         exchange = RuntimeCommand(command)
         try:
             await SocketConnector(self._reactor, UNIX + self._socket).open(exchange, HttpPeer())
-            return await exchange.answer.addTimeout(PROGRAM_S, self._reactor)
+            return await exchange.answer.addTimeout(PROGRAM_TIMEOUT_S, self._reactor)
         except (ConnectError, TimeoutError) as error:
             raise DriverFailed(f"its socket does not answer: {error}") from None
 
@@ -270,7 +270,7 @@ class HAProxy(ExternalProxyDriver):
             await self._launch(("-W", "-db", "-f", str(file)), ready)
         else:
             self._program.signal(signal.SIGUSR2)
-            await self._until(ready)
+            await self._wait_until(ready)
 
     def _render_preamble(self, plan: DriverConfig) -> str:
         options = self._proxy.options
@@ -283,7 +283,7 @@ class HAProxy(ExternalProxyDriver):
             socket=self._socket,
             connect_ms=ceil(options.connect_s * 1000),
             retries=options.tries_max - 1,
-            dots=DOTS,
+            dots=DOT_SEGMENT_PATTERN,
             listen=_format_address(self._options.listen),
             map=MAP,
             strips="\n".join(strips),
@@ -294,8 +294,8 @@ class HAProxy(ExternalProxyDriver):
     def _render_map(self, plan: DriverConfig) -> list[str]:
         lines = []
         for rule in plan.rules:
-            host = pattern_of(rule.host).replace("*", "[^/]+") or "[^/]*"
-            slot = "node" if rule.pool == NODE else self._slots[rule.pool]
+            host = escape_regex(rule.host).replace("*", "[^/]+") or "[^/]*"
+            slot = "node" if rule.pool == BUILTIN_POOL else self._slots[rule.pool]
             stripped_segments = rule.prefix.count("/") if rule.strip else 0
             lines.append(f"^{host}{rule.pattern()} {slot}|{stripped_segments}\n")
         return lines

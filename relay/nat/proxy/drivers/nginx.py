@@ -15,16 +15,16 @@ from twisted.internet.task import deferLater
 
 from relay.config import proxy as config
 from relay.nat.proxy.drivers.base import (
-    DOTS,
-    NODE,
+    BUILTIN_POOL,
+    DOT_SEGMENT_PATTERN,
     DriverConfig,
     DriverFailed,
     ExternalProxyDriver,
     Rule,
     Server,
-    pattern_of,
+    escape_regex,
 )
-from relay.nat.proxy.routes import patterns_of
+from relay.nat.proxy.routes import matching_host_patterns
 from relay.util.atomic_write import atomic_write
 
 RELOAD_S_MIN: Final = 1.0
@@ -92,7 +92,7 @@ DROPPED_HEADERS: Final = (
 nginx cannot remove headers by prefix, so the commonly used names are listed individually.
 """
 SERVER_DIRECTIVES: Final = f"""\
-    if ($request_uri ~* "{DOTS}") {{ return 400; }}
+    if ($request_uri ~* "{DOT_SEGMENT_PATTERN}") {{ return 400; }}
     proxy_http_version 1.1;
     proxy_buffering off;
     proxy_request_buffering off;
@@ -119,7 +119,7 @@ class Nginx(ExternalProxyDriver):
         """Write and check the configuration file, then start or reload nginx."""
         options = self._options
         directory = self._directory
-        text = "\n".join([*rendered(plan, self._proxy.options), ""]).encode()
+        text = "\n".join([*render_config(plan, self._proxy.options), ""]).encode()
         is_running = bool(options.include) or self._program is not None
         if is_running and text == self._loaded:
             return
@@ -157,7 +157,7 @@ class Nginx(ExternalProxyDriver):
         return pid.exists() and pid.stat().st_size > 0
 
 
-def rendered(plan: DriverConfig, options: config.Proxy) -> Iterator[str]:
+def render_config(plan: DriverConfig, options: config.Proxy) -> Iterator[str]:
     """Yield the configuration lines for an nginx ``http`` block."""
     yield UPGRADES
     upstreams = {name: f"relay_{number}" for number, name in enumerate(plan.pools)}
@@ -180,9 +180,9 @@ def rendered(plan: DriverConfig, options: config.Proxy) -> Iterator[str]:
         yield f"    proxy_next_upstream_tries {options.tries_max};"
         yield from (f"    {directive}" for directive in options.outside.directives)
 
-        host_patterns = set(patterns_of(host))
+        host_patterns = set(matching_host_patterns(host))
         host_rules = [rule for rule in plan.rules if rule.host in host_patterns]
-        for rule in [*host_rules, Rule("", "", NODE)]:
+        for rule in [*host_rules, Rule("", "", BUILTIN_POOL)]:
             yield f'    location ~ "^{rule.pattern()}" {{'
             yield from (f"        {line}" for line in _render_location(rule, plan, upstreams))
             yield "    }"
@@ -210,7 +210,7 @@ def _render_upstream(pool: config.Pool, servers: tuple[Server, ...]) -> Iterator
 
 
 def _render_location(rule: Rule, plan: DriverConfig, upstreams: dict[str, str]) -> Iterator[str]:
-    if rule.pool == NODE:
+    if rule.pool == BUILTIN_POOL:
         yield f"client_max_body_size 0; proxy_read_timeout {NODE_S}s;"
         yield "proxy_pass http://relay_node;" if plan.node else "return 404;"
         return
@@ -220,5 +220,5 @@ def _render_location(rule: Rule, plan: DriverConfig, upstreams: dict[str, str]) 
     pool = plan.pools[rule.pool]
     yield f"client_max_body_size {pool.body_bytes_max}; proxy_read_timeout {ceil(max(pool.answer_s, pool.silence_s))}s;"
     if rule.strip and rule.prefix:
-        yield f'rewrite "(?s)^{pattern_of(rule.prefix)}/?(.*)$" /$1 break;'
+        yield f'rewrite "(?s)^{escape_regex(rule.prefix)}/?(.*)$" /$1 break;'
     yield f"proxy_pass http://{upstreams[rule.pool]};"

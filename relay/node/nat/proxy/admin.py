@@ -52,7 +52,7 @@ class ProxyOperations:
                 backend=backend.target.name,
                 state=backend.state,
                 weight=backend.target.weight,
-                active=backend.active,
+                active=backend.active_requests,
                 requests=backend.requests,
                 failures=backend.failures,
                 error=backend.error,

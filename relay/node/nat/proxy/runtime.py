@@ -32,9 +32,9 @@ from relay.nat.proxy.procedure_backend import ProcedureConnector
 from relay.nat.proxy.proxy import Proxy
 from relay.nat.proxy.versions import BY_FILE, TableHistory, Version
 from relay.node.core import CoreService
-from relay.node.endpoints import endpoint
+from relay.node.endpoints import parse_endpoint
 from relay.node.service import NodeServices
-from relay.protocols.listener_context import ListenerContext, PendingConnection, pass_on
+from relay.protocols.listener_context import ListenerContext, PendingConnection, switch_protocol
 from relay.protocols.tls import TlsContexts
 from relay.wire import kinds
 from relay.wire.message import Message
@@ -54,7 +54,7 @@ class ProxyListener:
     def __init__(self, proxy: Proxy, listener_context: ListenerContext, contexts: TlsContexts | None) -> None:
         self.listener_context = listener_context
         self.contexts = contexts
-        self._frontend = ProxyFrontend(proxy, lambda: listener_context.locality, self._admits, self._refused)
+        self._frontend = ProxyFrontend(proxy, lambda: listener_context.address_resolver, self._admits, self._refused)
         self.configure()
 
     def configure(self) -> None:
@@ -70,7 +70,7 @@ class ProxyListener:
         """Create the protocol for a new connection."""
         listener_context = self.listener_context
         client = HttpPeer(pending.remote, pending.host, pending.secure, listener_context.name, pending.certificate)
-        return self._frontend.connection(client, lambda: listener_context.leave(pending.host))
+        return self._frontend.connection(client, lambda: listener_context.remove_connection(pending.host))
 
     def _admits(self, address: str) -> bool:
         return not self.listener_context.gate.admit(address, self.listener_context.name)
@@ -97,7 +97,7 @@ class ProxyRuntime:
         self._acceptors: dict[str, ProxyListener] = {}
         self._acme = AcmeRunner(node.reactor, self._has_certificate, self._reload_certificates)
         self.proxy = Proxy(
-            config.proxy, node.reactor, core.hub.wheel, self._create_connector, pass_on, self._https_port
+            config.proxy, node.reactor, core.hub.wheel, self._create_connector, switch_protocol, self._https_port
         )
         self.versions = TableHistory(directory / "tables.json" if node.owns_data else None)
         self.driver: ExternalProxyDriver | None = None
@@ -118,7 +118,7 @@ class ProxyRuntime:
                 self.check(self.versions.newest.table)  # the limits or driver may have changed since it was saved
             except errors.Conflict as error:
                 raise errors.ConfigError(f"the proxy's table in the data directory (tables.json): {error}") from None
-            self.proxy.use(self.versions.newest.table)
+            self.proxy.activate_table(self.versions.newest.table)
         if self.driver is not None:
             self.driver.start()
 
@@ -129,7 +129,7 @@ class ProxyRuntime:
             self._import_configured_table(config)
         self.proxy.options = config.proxy
         if self._node.owns_data:
-            self.proxy.use(self.versions.newest.table)
+            self.proxy.activate_table(self.versions.newest.table)
 
     def check(self, table: Table) -> None:
         """Raise ``Conflict`` if the routing table is invalid."""
@@ -147,9 +147,9 @@ class ProxyRuntime:
         self.check(table)
         self.versions.add(table, time.time(), by, what)
         version = self.versions.newest
-        self.proxy.use(table)
+        self.proxy.activate_table(table)
         if self.driver is not None:
-            await self.driver.settled()
+            await self.driver.when_applied()
             if self.driver.error:
                 raise errors.Unavailable(f"version {version.number} was saved but is not active: {self.driver.error}")
         return version
@@ -159,7 +159,7 @@ class ProxyRuntime:
         self.proxy.tick(now_s)
         acme = self.proxy.options.acme
         if acme is not None and self._node.owns_data and any(self._tls_contexts()):
-            self._acme.run_if_needed(acme, self.proxy.own.hosts(), self.proxy.routes.hosts())
+            self._acme.run_if_needed(acme, self.proxy.table_routes.hosts(), self.proxy.routes.hosts())
         if self.driver is not None:
             self.driver.tick()
 
@@ -223,16 +223,18 @@ class ProxyRuntime:
 
     async def _call_procedure(self, name: str, body: bytes) -> bytes:
         request = Message(kinds.PULL, name, body, kinds.JSON, seq=SEQ)
-        result = self._requester.request(CALLER, self._core.router.procedures.pull, request)
+        result = self._requester.request(CALLER, self._core.router.procedures.route_call, request)
         reply = result if isinstance(result, Message) else await result
-        return self._core.hub.for_handler(reply).body
+        return self._core.hub.prepare_for_handler(reply).body
 
     def _listeners(self) -> Iterator[Listener]:
         return (listener for listener in self._config.listeners if PROXY in listener.protocols)
 
     def _https_port(self) -> str:
         ports = [
-            endpoint(listener.address).options.get("port", "443") for listener in self._listeners() if listener.tls
+            parse_endpoint(listener.address).options.get("port", "443")
+            for listener in self._listeners()
+            if listener.tls
         ]
         return "" if not ports or "443" in ports else f":{ports[0]}"
 
@@ -243,7 +245,7 @@ class ProxyRuntime:
         trusted proxies and uses neither TLS nor the PROXY protocol.
         """
         for listener in self._listeners():
-            address = endpoint(listener.address)
+            address = parse_endpoint(listener.address)
             if listener.tls is None and listener.proxies.trusted and not listener.proxy_protocol:
                 if address.kind == "unix":
                     return UNIX + str(Path(address.options["address"]).absolute())
@@ -257,7 +259,7 @@ class ProxyRuntime:
                 yield acceptor.contexts
 
     def _has_certificate(self, host: str) -> bool:
-        return any(contexts.named.covers(host, time.time()) for contexts in self._tls_contexts())
+        return any(contexts.sni_certificates.covers(host, time.time()) for contexts in self._tls_contexts())
 
     def _reload_certificates(self) -> None:
         for contexts in self._tls_contexts():

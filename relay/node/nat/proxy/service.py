@@ -39,16 +39,16 @@ class ProxyService(NodeService):
         self._directory = Path(node.config.data).absolute() / DIRECTORY
         self.runtime: ProxyRuntime | None = None
         self.collectors = (ProxyCollector(self),)
-        ProxyOperations(node[CoreService].dispatcher, self.make)
+        ProxyOperations(node[CoreService].dispatcher, self.ensure_runtime)
         if node.config.proxy != Options() or self._directory.exists():
-            self.make()
+            self.ensure_runtime()
 
     @property
     def proxy(self) -> Proxy:
         """The proxy, created if necessary, for services that add routes to it."""
-        return self.make().proxy
+        return self.ensure_runtime().proxy
 
-    def make(self, config: Config | None = None) -> ProxyRuntime:
+    def ensure_runtime(self, config: Config | None = None) -> ProxyRuntime:
         """Return the runtime, creating it if necessary. May raise ``ConfigError``."""
         if self.runtime is None:
             from relay.node.nat.proxy.runtime import ProxyRuntime
@@ -74,7 +74,7 @@ class ProxyService(NodeService):
         if self.runtime is not None:
             self.runtime.reconfigure(config)
         elif config.proxy != Options():
-            self.make(config)
+            self.ensure_runtime(config)
 
     def tick(self, now_s: float) -> None:
         """Retry failed backends whose cooldown has passed, and close idle connections."""
@@ -101,10 +101,10 @@ class ProxyCollector(Collector):
         states = GaugeMetricFamily("relay_proxy_backends", "Backends by their state.", labels=["pool", "state"])
 
         for pool in proxy.pools.values():
-            for status_class, count in enumerate(pool.answers):
+            for status_class, count in enumerate(pool.response_counts):
                 if count:
                     responses.add_metric([pool.name, f"{status_class}xx"], count)
-            active.add_metric([pool.name], sum(backend.active for backend in pool.backends))
+            active.add_metric([pool.name], sum(backend.active_requests for backend in pool.backends))
             backend_states = [backend.state for backend in pool.backends]
             for state in sorted({"up", *backend_states}):
                 states.add_metric([pool.name, state], backend_states.count(state))

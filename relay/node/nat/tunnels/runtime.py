@@ -25,13 +25,13 @@ from relay.nat.tunnels.procedures import TunnelProcedures
 from relay.nat.tunnels.registry import TunnelRegistry
 from relay.node.admission import AdmissionService
 from relay.node.core import CoreService
-from relay.node.endpoints import endpoint as parse_endpoint
+from relay.node.endpoints import parse_endpoint as parse_endpoint
 from relay.node.nat.proxy.service import ProxyService
 from relay.node.nat.tunnels.tcp import IngressConnection, TcpIngress
 from relay.node.nat.tunnels.udp import UdpIngress
 from relay.node.service import NodeServices
 from relay.protocols.listener import describe_bind_error
-from relay.util.iteration_end import at_turn_end
+from relay.util.iteration_end import iteration_end_scheduler
 from relay.wire import kinds
 from relay.wire.message import Message
 from relay.wire.tunnels.messages import PREFIX, OpenTunnelCommand, TunnelRequest
@@ -55,12 +55,12 @@ class TunnelRuntime:
         self._connections: set[IngressConnection] = set()
         self.registry = TunnelRegistry(
             config,
-            core.access,
+            core.node_api,
             core.hub.wheel,
-            at_turn_end(node.reactor),
+            iteration_end_scheduler(node.reactor),
             self._open_ingress,
             os.urandom,
-            lambda: node.draining or node[AdmissionService].gate.draining.on,
+            lambda: node.is_draining or node[AdmissionService].admission.draining.is_active,
         )
         core.hooks.add(self.registry)
         self.peers = self._connect_to_peers()
@@ -74,7 +74,9 @@ class TunnelRuntime:
         from relay.nat.tunnels.peer_tunnels import PeerTunnels  # loads the proxy
 
         streams = PeerStreams(requests, self._core.hub.wheel)
-        return PeerTunnels(self.registry, streams, self._proxy_for_visitors, at_turn_end(self._node.reactor))
+        return PeerTunnels(
+            self.registry, streams, self._proxy_for_visitors, iteration_end_scheduler(self._node.reactor)
+        )
 
     def _proxy_for_visitors(self) -> Proxy | None:
         config = self._node.config
@@ -86,7 +88,7 @@ class TunnelRuntime:
     def describe(self, realm: str) -> list[TunnelShown]:
         """Describe the tunnels of ``realm``, or of all realms if it is empty."""
         endpoints = [
-            endpoint for _, endpoint in sorted(self.registry.names.items()) if realm in ("", endpoint.owner[0])
+            endpoint for _, endpoint in sorted(self.registry.endpoints.items()) if realm in ("", endpoint.owner[0])
         ]
         return [_describe_tunnel(tunnel) for endpoint in endpoints for tunnel in endpoint.tunnels]
 
@@ -106,9 +108,9 @@ class TunnelRuntime:
             TunnelRequest(kind=request.kind, name=request.tunnel, port=request.port), request.target
         )
         message = Message(kinds.PULL, f"{PREFIX}.asked", msgspec.json.encode(command), kinds.JSON)
-        await self._core.access.pull_session(candidates[-1], message, None)
+        await self._core.node_api.pull_session(candidates[-1], message, None)
 
-        endpoint = self.registry.names.get(request.tunnel)
+        endpoint = self.registry.endpoints.get(request.tunnel)
         if endpoint is None:
             raise errors.Refused("the client accepted the request but did not open the tunnel")
         return endpoint.ingress.url
@@ -125,10 +127,10 @@ class TunnelRuntime:
         while reactor.seconds() < deadline and self._has_open_streams():
             await deferLater(reactor, POLL_S)
         if carriers:
-            self.end("the node is stopping")
+            self.close_all("the node is stopping")
             await deferLater(reactor, POLL_S)
 
-    def end(self, reason: str) -> None:
+    def close_all(self, reason: str) -> None:
         """Close all multiplexed tunnel connections."""
         for carrier in list(self.registry.mux_sessions.values()):
             carrier.close(reason)
@@ -156,7 +158,7 @@ class TunnelRuntime:
         kind = endpoint.request.kind
         reactor = self._node.reactor
         wheel = self._core.hub.wheel
-        used_ports = {other.ingress.port for other in self.registry.names.values() if other.request.kind == kind}
+        used_ports = {other.ingress.port for other in self.registry.endpoints.values() if other.request.kind == kind}
         for port in ports:
             if port in used_ports:
                 continue
@@ -178,7 +180,11 @@ class TunnelRuntime:
 
         url_template = _proxy_url_template(self._node.config)
         return HttpIngress(
-            endpoint, self._node[ProxyService].proxy, url_template, at_turn_end(self._node.reactor), self._config()
+            endpoint,
+            self._node[ProxyService].proxy,
+            url_template,
+            iteration_end_scheduler(self._node.reactor),
+            self._config(),
         )
 
 
@@ -208,7 +214,7 @@ def _has_timeout(connection: IngressConnection) -> bool:
 
 
 def _describe_tunnel(tunnel: Tunnel) -> TunnelShown:
-    endpoint = tunnel.name
+    endpoint = tunnel.endpoint
     carrier = tunnel.mux_session
     state: Literal["up", "down", "away"] = "away"
     if carrier.attached:

@@ -38,13 +38,13 @@ class TunnelService(NodeService):
         self.runtime: TunnelRuntime | None = None
         self.collectors = (TunnelCollector(lambda: [] if self.runtime is None else self.runtime.describe("")),)
         core = node[CoreService]
-        core.hub.guards[PREFIX] = self._check_access
+        core.hub.system_procedure_guards[PREFIX] = self._check_access
         core.dispatcher.register(schema.LIST_TUNNELS, self._list)
         core.dispatcher.register(schema.OPEN_TUNNEL, self._open)
         core.dispatcher.register(schema.CLOSE_TUNNEL, self._close)
         self.reconfigure(node.config)
 
-    def greeting(self, pending: PendingConnection) -> SetupProtocol:
+    def create_handshake(self, pending: PendingConnection) -> SetupProtocol:
         """Create the handshake protocol for a multiplexed tunnel connection that a listener has accepted."""
         return MuxHandshake(pending, self._find_by_ticket)
 
@@ -57,7 +57,7 @@ class TunnelService(NodeService):
         self._enabled = config.tunnels is not None
         if config.tunnels is None:
             if self.runtime is not None:
-                self.runtime.end("tunnels were disabled on the node")
+                self.runtime.close_all("tunnels were disabled on the node")
         elif self.runtime is None:
             from relay.node.nat.tunnels.runtime import TunnelRuntime
 
@@ -68,7 +68,7 @@ class TunnelService(NodeService):
     def tick(self, now_s: float) -> None:
         """Send heartbeats, and drop tunnel connections that have been disconnected for too long."""
         if self.runtime is not None:
-            self.runtime.registry.sweep(self._node[CoreService].hub.wall())
+            self.runtime.registry.sweep(self._node[CoreService].hub.unix_time())
             if self.runtime.peers is not None:
                 self.runtime.peers.poll()
 
@@ -84,7 +84,7 @@ class TunnelService(NodeService):
         """Close the remaining tunnels."""
         super().stopService()
         if self.runtime is not None:
-            self.runtime.end("the node has stopped")
+            self.runtime.close_all("the node has stopped")
 
     def _check_access(self, session: Session, name: str) -> None:
         """Allow any session to call the tunnel procedures, provided that tunnels are enabled.
@@ -106,7 +106,7 @@ class TunnelService(NodeService):
         return schema.TunnelOpened(url=await self.runtime.request_tunnel(request, caller.realm or "default"))
 
     def _close(self, request: schema.CloseTunnel, caller: Caller) -> schema.TunnelClosed:
-        endpoint = None if self.runtime is None else self.runtime.registry.names.get(request.tunnel)
+        endpoint = None if self.runtime is None else self.runtime.registry.endpoints.get(request.tunnel)
         if self.runtime is None or endpoint is None or caller.realm not in ("", endpoint.owner[0]):
             raise errors.NotFound(f"there is no tunnel {request.tunnel!r}")
         tunnels = list(endpoint.tunnels)

@@ -48,7 +48,7 @@ class TcpIngress(protocol.ServerFactory):
         connections: set[IngressConnection],
     ) -> None:
         self.connections = connections
-        self.name = endpoint
+        self.endpoint = endpoint
         self.port = port
         self.url = f"tcp://{config().host}:{port}"
         self.wheel = wheel
@@ -69,7 +69,7 @@ class TcpIngress(protocol.ServerFactory):
         """Return no secret, because TCP tunnels have no datagram path."""
         return b""
 
-    def answer(self, tunnel: Tunnel, flow: int, data: bytes) -> None:
+    def send_datagram(self, tunnel: Tunnel, flow: int, data: bytes) -> None:
         """Do nothing, because TCP tunnels carry no datagrams."""
 
     def close(self) -> None:
@@ -136,12 +136,12 @@ class IngressConnection(TimerEntry, protocol.Protocol):
     def _open_stream(self, host: str, port: int) -> None:
         ingress = self._ingress
         transport = self.transport
-        if ingress.addresses.of(host) >= ingress.config().streams_per_address_max:
-            ingress.name.refused += 1
+        if ingress.addresses.count_for(host) >= ingress.config().streams_per_address_max:
+            ingress.endpoint.refused += 1
             transport.abortConnection()
             return
         try:
-            tunnel = ingress.name.choose(host)
+            tunnel = ingress.endpoint.choose_tunnel(host)
             self._stream = tunnel.open(self, host, port, host_of(transport.getHost()), ingress.port)
         except RelayError:  # already counted, and TCP has no way to report the reason
             transport.abortConnection()
@@ -149,7 +149,7 @@ class IngressConnection(TimerEntry, protocol.Protocol):
 
         self._source = (host, port)
         self._counted = True
-        ingress.addresses.arrive(host)
+        ingress.addresses.add_connection(host)
         transport.registerProducer(self, True)
         if not getattr(transport, "nodelay", False):
             transport.setTcpNoDelay(True)
@@ -159,7 +159,7 @@ class IngressConnection(TimerEntry, protocol.Protocol):
             info = proxy_protocol.parse(data)
         except RemoteProtocolError:
             self._header = None
-            self._ingress.name.refused += 1
+            self._ingress.endpoint.refused += 1
             self.transport.abortConnection()
             return
         if info is None:
@@ -206,7 +206,7 @@ class IngressConnection(TimerEntry, protocol.Protocol):
         self.cancel()
         self._ingress.connections.discard(self)
         if self._counted:
-            self._ingress.addresses.leave(self._source[0])
+            self._ingress.addresses.remove_connection(self._source[0])
         stream, self._stream = self._stream, None
         if stream is not None:
             stream.reset("the external client disconnected")

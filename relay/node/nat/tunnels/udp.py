@@ -70,7 +70,7 @@ class UdpIngress(TimerEntry):
 
     def changed(self) -> None:
         """Drop the flows and direct paths of tunnels that are no longer usable."""
-        usable = self._endpoint.usable()
+        usable = self._endpoint.usable_tunnels()
         self._retain_flows(lambda flow: flow.tunnel in usable)
         self._paths = {tunnel: path for tunnel, path in self._paths.items() if tunnel in self._endpoint.tunnels}
         self._paths_by_tag = {path.codec.mark: path for path in self._paths.values()}
@@ -82,7 +82,7 @@ class UdpIngress(TimerEntry):
         self.changed()
         return secret
 
-    def answer(self, tunnel: Tunnel, flow: int, data: bytes) -> None:
+    def send_datagram(self, tunnel: Tunnel, flow: int, data: bytes) -> None:
         """Send a reply to a flow's external address, but only if the flow belongs to ``tunnel``."""
         destination = self._flows_by_id.get(flow)
         if destination is not None and destination.tunnel is tunnel and tunnel.allow_datagram(OUTBOUND, len(data)):
@@ -134,7 +134,7 @@ class UdpIngress(TimerEntry):
             return
         flow, data = unpacked
         if flow != PROBE:
-            self.answer(path.tunnel, flow, data)
+            self.send_datagram(path.tunnel, flow, data)
             return
 
         is_confirmed = data == b"\x01"
@@ -147,7 +147,7 @@ class UdpIngress(TimerEntry):
             self._endpoint.refused += 1
             return None
         try:
-            tunnel = self._endpoint.choose(host_of(address_of(address)))
+            tunnel = self._endpoint.choose_tunnel(host_of(address_of(address)))
         except RelayError:  # already counted, and UDP has no way to report the reason
             return None
 

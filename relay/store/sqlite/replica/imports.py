@@ -22,12 +22,12 @@ from relay.interfaces.records import DEAD, RETRY, HistoryAppend, LastValue, Queu
 from relay.interfaces.slot_commands import ImportRecords, ImportResult, Pause, SessionRow, UpdateSessions
 from relay.store.sqlite.last_values import write as write_values
 from relay.store.sqlite.replica import sessions
-from relay.store.sqlite.schema import FORGOTTEN
+from relay.store.sqlite.schema import PURGE_COUNTER
 
 if TYPE_CHECKING:
     from relay.store.sqlite.writer import SqliteWriter
 
-ENDED: Final = 1 << 62
+FINISHED_POSITION: Final = 1 << 62
 """The progress value that is stored for an import once it has finished."""
 HOLDER: Final = "restored"
 """The name of the process that imported sessions are assigned to.
@@ -67,11 +67,11 @@ def apply_import(writer: SqliteWriter, command: ImportRecords) -> ImportResult:
             case SessionRecord():
                 _import_session(writer, record)
 
-    if command.end is not None and result.position < ENDED:
-        result.position = ENDED
+    if command.end is not None and result.position < FINISHED_POSITION:
+        result.position = FINISHED_POSITION
         if command.exclusive:
-            writer.names.raise_floor(command.end.queue_floor)
-            execute("UPDATE counters SET value = value + ? WHERE name = ?", (command.end.deletions, FORGOTTEN))
+            writer.row_cache.raise_floor(command.end.queue_floor)
+            execute("UPDATE counters SET value = value + ? WHERE name = ?", (command.end.deletions, PURGE_COUNTER))
     execute("REPLACE INTO counters VALUES (?, ?)", (counter, result.position))
     return result
 
@@ -86,7 +86,7 @@ def _import_history(writer: SqliteWriter, record: HistoryRecord, exclusive: bool
         )
 
     publications = [to_append(row) for row in record.rows]
-    channel = writer.names.channel(record.realm, record.name)
+    channel = writer.row_cache.get_channel(record.realm, record.name)
     if channel is None:
         # A record without rows is the channel's final one, so no client can take the offsets of records that follow it.
         can_keep_offsets = exclusive or not record.rows
@@ -96,7 +96,7 @@ def _import_history(writer: SqliteWriter, record: HistoryRecord, exclusive: bool
     if can_keep_offsets:
         retained = None if record.retained is None else to_append(record.retained)
         writer.channels.import_channel(record.realm, record.name, record.epoch, record.last, publications, retained)
-        channel = writer.names.channel(record.realm, record.name)
+        channel = writer.row_cache.get_channel(record.realm, record.name)
         if channel is not None:  # it may have no publications, which would have set these
             channel.retention = retention
             channel.used_ms = max(channel.used_ms, record.used_ms)
@@ -105,7 +105,7 @@ def _import_history(writer: SqliteWriter, record: HistoryRecord, exclusive: bool
     writer.channels.append(publications)
     if record.retained is not None and channel is not None and not channel.retained_bytes:
         # The value's original offset means nothing in this history.
-        value = structs.replace(to_append(record.retained), offset=channel.last)
+        value = structs.replace(to_append(record.retained), offset=channel.last_offset)
         writer.channels.import_channel(record.realm, record.name, channel.epoch, 0, (), value)
 
 
@@ -116,16 +116,16 @@ def _import_queue(
 
     Return the changes that the queue's leader must be told about.
     """
-    row_cache = writer.names
+    row_cache = writer.row_cache
     realm = record.realm
     name = record.name
-    is_new = row_cache.queue(realm, name) is None
-    queue = row_cache.queue(realm, name, _NO_LIMIT)
+    is_new = row_cache.get_queue(realm, name) is None
+    queue = row_cache.get_queue(realm, name, _NO_LIMIT)
     assert queue is not None
-    if not queue.changed:
-        row_cache.touch_queue(queue)
+    if not queue.is_dirty:
+        row_cache.mark_queue_dirty(queue)
     if is_new and exclusive:
-        queue.last = 0
+        queue.last_number = 0
 
     changes: list[QueuePut | QueueSettlement | Pause] = []
     if record.paused and not queue.paused:
@@ -135,7 +135,7 @@ def _import_queue(
     settlements = []
     for row in record.rows:
         if exclusive:
-            queue.last = max(queue.last, row.number - 1)
+            queue.last_number = max(queue.last_number, row.number - 1)
         put = QueuePut(realm, name, row.frame, row.at_ms, row.due_ms, row.expires_ms, row.priority, row.ordering_key)
         writer.queues.put([put])
         if row.reason is not None:
@@ -149,12 +149,12 @@ def _import_queue(
     if settlements:
         writer.queues.settle(settlements)
     if exclusive:
-        queue.last = max(queue.last, record.last)
+        queue.last_number = max(queue.last_number, record.last)
     return changes
 
 
 def _import_keys(writer: SqliteWriter, record: IdempotencyRecord) -> None:
-    find = writer.names.queue if record.of_queue else writer.names.channel
+    find = writer.row_cache.get_queue if record.of_queue else writer.row_cache.get_channel
     owner = find(record.realm, record.name)
     if owner is not None:
         for key, position, digest in record.rows:

@@ -19,7 +19,7 @@ from relay.interfaces.records import OwnedSession, SessionChange, StoredSession
 from relay.interfaces.slot_commands import AdoptSessions, UpdateSessions
 from relay.store.sqlite.ops import CallOp
 from relay.store.sqlite.reader import ReadOp
-from relay.store.sqlite.sessions import verified, write
+from relay.store.sqlite.sessions import require_intact, write
 
 if TYPE_CHECKING:
     from relay.store.sqlite.store import SqliteStore
@@ -154,6 +154,6 @@ def _load_session(connection: sqlite3.Connection, number: int, holder: str) -> S
 
     dialect, realm, user, device, ends_ms = row
     rows = connection.execute("SELECT part, value, checksum FROM session_parts WHERE session = ?", (number,))
-    parts = {part: verified(stored, value, number, part) for part, value, stored in rows}
-    messages = [(position, verified(*frame)) for position, *frame in connection.execute(_MESSAGES, (number,))]
+    parts = {part: require_intact(stored, value, number, part) for part, value, stored in rows}
+    messages = [(position, require_intact(*frame)) for position, *frame in connection.execute(_MESSAGES, (number,))]
     return StoredSession(number, dialect, realm, user, device, ends_ms, parts, messages)

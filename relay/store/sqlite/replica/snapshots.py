@@ -25,9 +25,9 @@ from relay.store.filesystem import OsFileSystem
 from relay.store.sqlite.connection import connect
 from relay.store.sqlite.replica.verification import verify
 from relay.store.sqlite.schema import DOWNGRADES
-from relay.store.sqlite.tools.backup import copy
+from relay.store.sqlite.tools.backup import copy_database
 from relay.store.sqlite.tools.check import CACHE_BYTES
-from relay.store.sqlite.tools.replace import remove
+from relay.store.sqlite.tools.replace import remove_database
 
 FULL_COPY: Final = 1
 MARKER: Final = 2
@@ -72,7 +72,7 @@ def make_copy(path: str) -> str:
     """Copy the database at ``path`` to a temporary file, and return its name."""
     target = f"{path}{COPY_SUFFIX}-{next(_file_numbers)}"
     with closing(connect(path, 0, readonly=True)) as source:
-        copy(source, target, lambda: None)
+        copy_database(source, target, lambda: None)
     return target
 
 
@@ -92,17 +92,17 @@ def read_copy(path: str, index: int, *, schema: int | None) -> Generator[bytes, 
             if schema and not connection.execute("SELECT 1 FROM publications WHERE more LIMIT 1").fetchone():
                 connection.executescript(DOWNGRADES[schema])
             connection.execute("UPDATE log_place SET applied = max(applied, ?)", (index,))
-            index = applied_in(connection)
+            index = read_applied_index(connection)
 
         yield HEADER.pack(FULL_COPY, index)
         with open(path, "rb") as file:
             while chunk := file.read(CHUNK_BYTES):
                 yield chunk
     finally:
-        remove(path)
+        remove_database(path)
 
 
-def applied_in(connection: sqlite3.Connection) -> int:
+def read_applied_index(connection: sqlite3.Connection) -> int:
     """Return the index of the last Raft entry in a replica's database."""
     applied: int = connection.execute("SELECT applied FROM log_place").fetchone()[0]
     return applied
@@ -144,4 +144,4 @@ class IncomingCopy:
         """Discard the partial copy."""
         with suppress(OSError):  # closing writes the buffer, which fails again on a full disk
             self._file.close()
-        remove(self._temporary_path)
+        remove_database(self._temporary_path)

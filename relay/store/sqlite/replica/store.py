@@ -11,7 +11,7 @@ reported. After a power failure, the file may lack the latest entries, which are
 file is synced before the log is compacted.
 
 Because the log is durable, most publications do not even have to wait for a SQLite transaction. If the writer thread is
-idle, they are given their offsets in memory and reported at once (see ``ReplicaWriter.buffer``). These *buffered*
+idle, they are given their offsets in memory and reported at once (see ``ReplicaWriter.try_buffer``). These *buffered*
 entries are written by the next transaction. Any read starts that transaction, and so does any write that cannot be
 buffered. A read therefore sees every entry that has been reported.
 
@@ -39,7 +39,7 @@ from relay.errors import ConfigError, Unavailable
 from relay.store.age_clock import AgeClock
 from relay.store.sqlite.connection import connect
 from relay.store.sqlite.errors import StoreFailed, is_corrupt, is_interrupted
-from relay.store.sqlite.file import StoreFile, damaged, end_process
+from relay.store.sqlite.file import StoreFile, describe_damage, end_process
 from relay.store.sqlite.last_values import ReplicaLastValues
 from relay.store.sqlite.ops import CallOp, Op
 from relay.store.sqlite.reader import ReadOp
@@ -48,9 +48,9 @@ from relay.store.sqlite.replica.expiry import INDEX, ExpirySearch
 from relay.store.sqlite.replica.sessions import TABLES, ReplicaSessions
 from relay.store.sqlite.replica.verification import BackgroundReader, digest_of, is_damage, verify
 from relay.store.sqlite.replica.writer import POSITION_COLUMNS, POSITION_TABLE, EntryOp, ReplicaWriter
-from relay.store.sqlite.schema import FORGOTTEN
+from relay.store.sqlite.schema import PURGE_COUNTER
 from relay.store.sqlite.store import SqliteStore
-from relay.store.sqlite.tools.replace import remove
+from relay.store.sqlite.tools.replace import remove_database
 
 DAMAGED_SUFFIX: Final = ".damaged"
 """The suffix added to the name of a file that cannot be opened. The file is kept until another node sends a copy."""
@@ -60,8 +60,8 @@ NAMES_MAX: Final = 10_000_000
 
 It is a constant rather than a setting, because all nodes must enforce the same limit.
 """
-VIEWS: Final = 4
-"""Each replica gets 1/``VIEWS`` of the configured page cache, and the same share of the limit on pending writes."""
+REPLICA_SHARE_DIVISOR: Final = 4
+"""Each replica gets 1/``REPLICA_SHARE_DIVISOR`` of the configured page cache, and the same share of the limit on pending writes."""
 IDLE_MAX: Final = 1000
 """Maximum number of idle channels returned by one query."""
 BUFFERED_BYTES_MAX: Final = 1 << 20
@@ -81,7 +81,7 @@ def options_for(options: Store) -> Store:
         queues_max=NAMES_MAX,
         keys_max=_UNLIMITED,
         channel_idle_s=1e12,
-        cache_bytes=max(1, options.cache_bytes // VIEWS),
+        cache_bytes=max(1, options.cache_bytes // REPLICA_SHARE_DIVISOR),
     )
 
 
@@ -93,7 +93,7 @@ class ReplicaFile(StoreFile):
         for suffix in ("-wal", ""):
             with contextlib.suppress(FileNotFoundError):
                 os.replace(self.path + suffix, self.path + DAMAGED_SUFFIX + suffix)
-        remove(self.path)
+        remove_database(self.path)
 
     def _mark_in_use(self, connection: sqlite3.Connection) -> None:
         execute = connection.execute
@@ -110,12 +110,12 @@ class ReplicaFile(StoreFile):
             execute(POSITION_TABLE)
             execute("INSERT INTO log_place VALUES (0, 0, NULL)")
             # A standalone store starts this counter at random, but replicas must agree on it.
-            execute("UPDATE counters SET value = 1 WHERE name = ?", (FORGOTTEN,))
+            execute("UPDATE counters SET value = 1 WHERE name = ?", (PURGE_COUNTER,))
         for name, initial in POSITION_COLUMNS.items():
             execute(f"ALTER TABLE log_place ADD COLUMN {name} INTEGER NOT NULL DEFAULT {initial}")
         execute("COMMIT")
 
-    def end(self, connection: sqlite3.Connection) -> None:
+    def mark_clean_shutdown(self, connection: sqlite3.Connection) -> None:
         """Do nothing; a replica does not record clean shutdowns."""
 
 
@@ -145,7 +145,7 @@ class SqliteReplica(SqliteStore):
     _file: ReplicaFile
     file_class = ReplicaFile
     writer_class = ReplicaWriter
-    long_readers = "a verification, a backup or a copy for another node has been reading the store"
+    wal_growth_cause = "a verification, a backup or a copy for another node has been reading the store"
 
     def __init__(
         self,
@@ -186,7 +186,7 @@ class SqliteReplica(SqliteStore):
         try:
             super().open()
         except ConfigError as error:
-            damage_prefix, _, _ = damaged(self.path, "").partition("(")
+            damage_prefix, _, _ = describe_damage(self.path, "").partition("(")
             if not str(error).startswith(damage_prefix):
                 raise
             log.warn("{problem}; rebuilding it", problem=str(error).rpartition(": see")[0])
@@ -209,25 +209,25 @@ class SqliteReplica(SqliteStore):
         return os.stat(self.path).st_size
 
     @property
-    def crowded(self) -> bool:
+    def is_congested(self) -> bool:
         """Whether the caller should stop applying entries because too many writes are pending.
 
         The limit is this replica's share of ``store.waiting_bytes_max``.
         """
-        return self.waiting_bytes > self._limits.waiting_bytes_max // VIEWS
+        return self.waiting_bytes > self._limits.waiting_bytes_max // REPLICA_SHARE_DIVISOR
 
     @property
     def full(self) -> str:
         """An error message while applied entries are waiting for disk space, otherwise ""."""
-        return self.writer.full
+        return self.writer.disk_full_error
 
     @property
-    def keys(self) -> int:
+    def key_count(self) -> int:
         """The number of stored idempotency keys."""
         return self.writer.keys.count
 
     @property
-    def place(self) -> int:
+    def applied_index(self) -> int:
         """The index of the last Raft entry stored in the file. Read this property before calling ``start``."""
         return self.writer.applied
 
@@ -251,19 +251,19 @@ class SqliteReplica(SqliteStore):
         """
         writer = self.writer
         limits = self._limits
-        if writer.full or not size:  # a command that adds nothing may free space
-            return writer.full
-        if writer.room.bytes < size:
+        if writer.disk_full_error or not size:  # a command that adds nothing may free space
+            return writer.disk_full_error
+        if writer.free_space.bytes < size:
             return f"the store is full: {self.path} is at its limit of {limits.file_bytes_max} bytes"
 
-        used = writer.budget.realms.get(realm, 0)
+        used = writer.quota.realms.get(realm, 0)
         if limits.realm_bytes_max and used + size > limits.realm_bytes_max:
             return f"the realm's limit is reached: {used} of {limits.realm_bytes_max} bytes (store.realm_bytes_max)"
         return ""
 
     def queue_bytes(self, realm: str, queue: str) -> int:
         """Return the size of a recently used queue, or 0 if its row is not cached."""
-        realm_row = self.writer.names.realms.get(realm)
+        realm_row = self.writer.row_cache.realms.get(realm)
         row = None if realm_row is None else realm_row.queues.get(queue)
         return 0 if row is None else row.size
 
@@ -288,7 +288,7 @@ class SqliteReplica(SqliteStore):
 
         A replica's writes wait for space instead of failing, so nothing else would report a full disk.
         """
-        full = self.writer.full
+        full = self.writer.disk_full_error
         if full and not self._full_logged:
             log.error("{full}", full=full)
         self._full_logged = bool(full)
@@ -299,12 +299,12 @@ class SqliteReplica(SqliteStore):
     def apply(self, index: int, data: bytes, done: Callable[[EntryOp], object]) -> None:
         """Apply a committed entry. ``done`` is called with the outcome, in log order."""
         op = EntryOp(index, data, done)
-        if not self._buffer(op):
+        if not self._try_buffer(op):
             self.submit(op)
 
     def submit(self, op: Op) -> None:
         """Queue a write operation. Its transaction also writes the buffered entries."""
-        if self._stopped is None and self.failed is None:
+        if self._stopped is None and self.fatal_error is None:
             self._ops_in_flight += 1
         super().submit(op)
 
@@ -319,16 +319,16 @@ class SqliteReplica(SqliteStore):
         else:
             super().submit_read(op)
 
-    def complete(self, ops: Sequence[Op]) -> None:
+    def complete_writes(self, ops: Sequence[Op]) -> None:
         """Report the results of any buffered entries, and then those of the operations in a finished transaction."""
         self._report_buffered()
         if ops:
             self._buffered_bytes = 0  # nothing is buffered while an operation is pending, so all of it was written
             self._release_reads()
         self._ops_in_flight -= len(ops)
-        super().complete(ops)
+        super().complete_writes(ops)
 
-    def idle(self, before_ms: int, done: Callable[[list[tuple[str, str, int]]], object]) -> None:
+    def find_idle_channels(self, before_ms: int, done: Callable[[list[tuple[str, str, int]]], object]) -> None:
         """Find some of the empty channels that have been idle since ``before_ms``.
 
         ``done`` receives (realm, name, last offset) for each.
@@ -337,7 +337,9 @@ class SqliteReplica(SqliteStore):
         def on_rows(rows: list[tuple[str, str, int]]) -> None:
             done(rows)
 
-        self.submit_read(ReadOp(lambda reader: reader.idle(before_ms, IDLE_MAX), on_rows, lambda error: []))
+        self.submit_read(
+            ReadOp(lambda reader: reader.find_idle_channels(before_ms, IDLE_MAX), on_rows, lambda error: [])
+        )
 
     def find_expired(self, now_ms: int, done: Callable[[bool], None]) -> None:
         """Report whether advancing the log's time to ``now_ms`` would let the replicas delete anything."""
@@ -347,7 +349,7 @@ class SqliteReplica(SqliteStore):
 
         self.submit_read(ReadOp(lambda reader: reader.in_snapshot(search), done, lambda error: False))
 
-    def settle(self, done: Callable[[], object]) -> None:
+    def flush_applied(self, done: Callable[[], object]) -> None:
         """Call ``done`` once all entries applied so far are visible to readers."""
 
         def on_written(_: object) -> None:
@@ -357,19 +359,19 @@ class SqliteReplica(SqliteStore):
 
     # --- buffered entries -----------------------------------------------------------------------------------------
 
-    def _buffer(self, op: EntryOp) -> bool:
+    def _try_buffer(self, op: EntryOp) -> bool:
         """Try to apply an entry in memory, without a transaction, and return whether that succeeded.
 
         It succeeds only if the writer thread is idle and the entry needs nothing from the file.
         """
-        is_unusable = self.damage or self.failed or self._stopped is not None
+        is_unusable = self.damage or self.fatal_error or self._stopped is not None
         if self._call_in_loop is None or self._ops_in_flight or is_unusable:
             return False
 
         if not self._write_lock.acquire(blocking=False):
             return False
         try:
-            if not self.writer.buffer(op):
+            if not self.writer.try_buffer(op):
                 return False
         finally:
             self._write_lock.release()
@@ -387,7 +389,7 @@ class SqliteReplica(SqliteStore):
         ops = self._unreported
         self._unreported = []
         if ops:
-            super().complete(ops)
+            super().complete_writes(ops)
 
     def _write_buffered(self) -> None:
         if self._buffered_bytes and not self._ops_in_flight:
@@ -405,7 +407,7 @@ class SqliteReplica(SqliteStore):
         """Start checking the whole file in the background."""
         self.submit(CallOp(lambda writer: self._verifier.run(verify), None))
 
-    def reject(self, reason: str, *, diverged: bool = False) -> None:
+    def mark_damaged(self, reason: str, *, diverged: bool = False) -> None:
         """Stop using the file until it has been replaced.
 
         ``reason`` is appended to the file's path to form the error message, as in "PATH is damaged".
@@ -417,7 +419,7 @@ class SqliteReplica(SqliteStore):
 
     def _query_failed(self, error: sqlite3.Error) -> None:
         if is_damage(error):
-            self.reject(f"is damaged ({error})")
+            self.mark_damaged(f"is damaged ({error})")
         elif not is_interrupted(error):
             log.warn("{path} could not be read: {error}", path=self.path, error=str(error))
 
@@ -428,7 +430,7 @@ class SqliteReplica(SqliteStore):
         """
         cause = error.__cause__ or error
         if is_corrupt(cause):
-            self.reject(f"is damaged ({cause})")
+            self.mark_damaged(f"is damaged ({cause})")
             return
         # A lost write can leave rows that contradict each other, which SQLite does not notice but our code does.
         try:
@@ -445,7 +447,7 @@ class SqliteReplica(SqliteStore):
     # --- the threads' side ----------------------------------------------------------------------------------------
 
     def has_work(self) -> bool:
-        return bool(self.waiting) if self.damage else super().has_work()
+        return bool(self.pending_writes) if self.damage else super().has_work()
 
     def run_writes(self, ops: Sequence[Op]) -> None:
         with self._write_lock:
@@ -467,12 +469,12 @@ class SqliteReplica(SqliteStore):
 
     def _write(self, ops: Sequence[Op], audit: EntryOp | None = None) -> None:
         def compute_digest(connection: sqlite3.Connection) -> None:
-            self.digest = snapshots.applied_in(connection), digest_of(connection)
+            self.digest = snapshots.read_applied_index(connection), digest_of(connection)
 
         try:
             if not self.damage:
                 self.writer.run(ops)
-                if audit is not None and audit.taken:
+                if audit is not None and audit.was_executed:
                     self._auditor.run(compute_digest, pinned=True)
                 return
         except Exception as error:  # noqa: BLE001 - raised again unless the file is damaged
@@ -522,7 +524,7 @@ class SqliteReplica(SqliteStore):
             self.damage = ""
             self.diverged = False
             self.digest = None
-        remove(self.path + DAMAGED_SUFFIX)
+        remove_database(self.path + DAMAGED_SUFFIX)
 
     # --- snapshots ------------------------------------------------------------------------------------------------
 
@@ -534,7 +536,7 @@ class SqliteReplica(SqliteStore):
         with self._copy_lock:
             try:
                 with contextlib.closing(self._connect_readonly()) as connection:
-                    applied = snapshots.applied_in(connection)
+                    applied = snapshots.read_applied_index(connection)
                 snapshots.sync_log(self.path)
             except sqlite3.Error as error:
                 self._query_failed(error)
@@ -543,7 +545,7 @@ class SqliteReplica(SqliteStore):
                 if error.errno not in (errno.EIO, errno.ENOSPC):
                     raise
                 # The kernel may have dropped the pages that it could not write, and would not report that again.
-                self.reject(f"could not be synced ({error.strerror})")
+                self.mark_damaged(f"could not be synced ({error.strerror})")
             if self.damage:
                 raise Unavailable(REBUILDING)
         return snapshots.HEADER.pack(snapshots.MARKER, applied)
@@ -594,7 +596,7 @@ class SqliteReplica(SqliteStore):
 
         if index < applied or (index == applied and not self.needs_copy):
             if not self._restores_in_flight:
-                remove(source)
+                remove_database(source)
             return applied, False
 
         if kind == snapshots.FULL_COPY:
@@ -603,7 +605,7 @@ class SqliteReplica(SqliteStore):
                 incoming.write(chunk)
             incoming.commit()
         if not os.path.exists(source):
-            self.reject(f"is missing data: it ends at entry {applied} of the log, but had reached entry {index}")
+            self.mark_damaged(f"is missing data: it ends at entry {applied} of the log, but had reached entry {index}")
             return index, False
 
         self._restores_in_flight += 1

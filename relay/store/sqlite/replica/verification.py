@@ -18,7 +18,7 @@ from typing import Any, Final
 
 import msgspec
 
-from relay.store.sqlite.checksums import MODULUS, ChecksumMismatch, mismatches
+from relay.store.sqlite.checksums import MODULUS, ChecksumMismatch, find_mismatches
 from relay.store.sqlite.errors import is_corrupt, primary_code
 from relay.store.sqlite.tools.check import CONSISTENCY_CHECKS, REFERENCE_COUNTS
 
@@ -60,7 +60,7 @@ def verify(connection: sqlite3.Connection) -> None:
         if row:
             raise sqlite3.DatabaseError(message.format(row[0]))
 
-    for table, key in mismatches(connection):
+    for table, key in find_mismatches(connection):
         raise ChecksumMismatch(f"row {key[0]} of table {table.name}")
 
 

@@ -69,7 +69,7 @@ INCARNATIONS_MAX: Final = 1024
 
 A node that restarts counts as a new proposer.
 """
-KEYED: Final = (Appends, Puts)
+KEYED_OPERATIONS: Final = (Appends, Puts)
 PAGES_MAX: Final = 4_294_967_294
 """The largest page count that SQLite supports.
 
@@ -80,8 +80,8 @@ proposed.
 POSITION_TABLE: Final = (
     "CREATE TABLE IF NOT EXISTS log_place (applied INTEGER NOT NULL, keys INTEGER NOT NULL, lives BLOB)"
 )
-NO_CHAIN: Final = -1
-POSITION_COLUMNS: Final = {"time_ms": 0, "chain": NO_CHAIN}
+NO_RUNNING_CHECKSUM: Final = -1
+POSITION_COLUMNS: Final = {"time_ms": 0, "chain": NO_RUNNING_CHECKSUM}
 """The columns that older files lack in the table ``log_place``, with their initial values.
 
 That table records how far the Raft log has been applied.
@@ -136,8 +136,8 @@ class LogAgeClock(AgeClock):
         super().__init__(log_ms, log_ms)
         self._local = local
 
-    def before_ms(self, length_ms: int) -> int:
-        return min(super().before_ms(length_ms), self._local.before_ms(length_ms))
+    def cutoff_ms(self, length_ms: int) -> int:
+        return min(super().cutoff_ms(length_ms), self._local.cutoff_ms(length_ms))
 
 
 class UnlimitedSpace(FreeSpace):
@@ -150,7 +150,7 @@ class UnlimitedSpace(FreeSpace):
         super().__init__(connection, path, file_bytes_max)
         connection.execute(f"PRAGMA max_page_count = {PAGES_MAX}")
 
-    def refuses(self, size: int) -> str:
+    def refusal_for(self, size: int) -> str:
         return ""
 
 
@@ -159,11 +159,11 @@ class EntryOp(Op):
 
     Attributes:
         command: The decoded command, or None if it was invalid.
-        taken: Whether the command was next in its proposer's sequence, and was therefore executed.
+        was_executed: Whether the command was next in its proposer's sequence, and was therefore executed.
         batch, result, error: The outcome.
     """
 
-    __slots__ = ("batch", "command", "data", "done", "error", "index", "result", "taken")
+    __slots__ = ("batch", "command", "data", "done", "error", "index", "result", "was_executed")
 
     def __init__(self, index: int, data: bytes, done: Callable[[EntryOp], object]) -> None:
         self.index = index
@@ -172,7 +172,7 @@ class EntryOp(Op):
         self.batch: list[Any] = []
         self.result: object = None
         self.error: RelayError | None = None
-        self.taken = False
+        self.was_executed = False
         self.done = done
 
         try:
@@ -185,7 +185,7 @@ class EntryOp(Op):
         if self.command is not None:
             self.batch = batch_of(self.command.operation)
             message_count = len(self.batch)
-            if type(self.command.operation) in KEYED:
+            if type(self.command.operation) in KEYED_OPERATIONS:
                 keyed = any(message.key for message in self.batch)
             if type(self.command.operation) is Appends:
                 message_count += sum([len(append.more) for append in self.batch])
@@ -196,7 +196,7 @@ class EntryOp(Op):
         """Whether the entry is an audit, which makes each replica compute a hash of its state just after the entry."""
         return self.command is not None and type(self.command.operation) is Audit
 
-    def keys(self, writer: SqliteWriter) -> list[tuple[int, int, str]]:
+    def idempotency_keys(self, writer: SqliteWriter) -> list[tuple[int, int, str]]:
         assert self.command is not None
         if type(self.command.operation) is Appends:
             return writer.channels.keys_of(self.batch)
@@ -204,10 +204,10 @@ class EntryOp(Op):
 
     def write(self, writer: SqliteWriter) -> None:
         assert isinstance(writer, ReplicaWriter)
-        self.taken = writer.perform(self)
+        self.was_executed = writer.apply_entry(self)
 
     def reset(self) -> None:
-        self.taken = False
+        self.was_executed = False
         if self.command is not None:
             self.batch = batch_of(self.command.operation)
 
@@ -228,7 +228,7 @@ class ReplicaWriter(SqliteWriter):
     """
 
     keys_class = ReplicaIdempotencyKeys
-    room_class = UnlimitedSpace
+    free_space_class = UnlimitedSpace
     keys: ReplicaIdempotencyKeys
 
     def __init__(
@@ -244,7 +244,7 @@ class ReplicaWriter(SqliteWriter):
         self._epoch_seed = b""  # epoch seed, identifying the current command
         self._channels_created = 0  # channels created by the current command
         self.time_ms = 0
-        self._running_checksum = NO_CHAIN  # a running checksum of the entries since the first audit
+        self._running_checksum = NO_RUNNING_CHECKSUM  # a running checksum of the entries since the first audit
         super().__init__(
             connection, path, options, self._log_ms, self._derive_epoch, markers, LogAgeClock(self._log_ms, age_clock)
         )
@@ -254,19 +254,19 @@ class ReplicaWriter(SqliteWriter):
         self._saved_index = 0
         self._incarnations: dict[int, int] = {}
         """The number of the last executed command of each proposer. The most recently active proposer comes last."""
-        self._buffered: list[tuple[int, bytes]] = []  # the index and data of each entry that ``buffer`` has applied
+        self._buffered: list[tuple[int, bytes]] = []  # the index and data of each entry that ``try_buffer`` has applied
         self._read_position()
 
-    def buffer(self, op: EntryOp) -> bool:
+    def try_buffer(self, op: EntryOp) -> bool:
         """Try to apply an entry in memory, between transactions, and return whether that succeeded.
 
         It succeeds only if the entry needs nothing from the file. The next transaction writes the result. This does not
         block, so the reactor may call it while the writer thread is idle.
         """
-        if op.command is None or type(op.command.operation) is not Appends or op.keyed or self._has_given_up:
+        if op.command is None or type(op.command.operation) is not Appends or op.has_keys or self._has_given_up:
             return False
 
-        realms = self.names.realms
+        realms = self.row_cache.realms
         for append in op.batch:
             realm = realms.get(append.realm)
             if realm is None or append.channel not in realm.channels:
@@ -274,10 +274,10 @@ class ReplicaWriter(SqliteWriter):
 
         op.write(self)
         self._buffered.append((op.index, op.data))
-        self.counters.messages += op.messages
+        self.counters.messages += op.message_count
         return True
 
-    def perform(self, op: EntryOp) -> bool:
+    def apply_entry(self, op: EntryOp) -> bool:
         """Apply an entry in the current transaction, and return whether its command was executed.
 
         Each node numbers the commands that it proposes. A command is skipped if it does not have the next number, or
@@ -285,7 +285,7 @@ class ReplicaWriter(SqliteWriter):
         """
         self.applied = op.index
         self.keys.index = op.index
-        if self._running_checksum != NO_CHAIN:
+        if self._running_checksum != NO_RUNNING_CHECKSUM:
             self._running_checksum = crc32c(op.data, self._running_checksum)
 
         command = op.command
@@ -339,8 +339,8 @@ class ReplicaWriter(SqliteWriter):
 
     def _drop_idle_channels(self, operation: DropIdleChannels) -> None:
         for realm, name, last in operation.rows:
-            channel = self.names.channel(realm, name)
-            if channel is not None and channel.last == last:
+            channel = self.row_cache.get_channel(realm, name)
+            if channel is not None and channel.last_offset == last:
                 self.channels.purge(realm, name)
 
     def _log_ms(self) -> int:
@@ -363,7 +363,7 @@ class ReplicaWriter(SqliteWriter):
             )
 
         publications = [to_append(row) for row in part.rows]
-        channel = self.names.channel(part.realm, part.channel)
+        channel = self.row_cache.get_channel(part.realm, part.channel)
         if channel is None or channel.epoch == part.epoch:
             retained = None if part.retained is None else to_append(part.retained)
             self.channels.import_channel(part.realm, part.channel, part.epoch, part.last, publications, retained)
@@ -378,16 +378,18 @@ class ReplicaWriter(SqliteWriter):
             error = self._try_transaction(ops, "")
             if error is None:
                 self.logged_bytes += sum(len(data) for _, data in buffered)
-                self.full = ""
+                self.disk_full_error = ""
                 return
 
             if is_full(error, self._path):
-                self.counters.full += 1
-                self.full = f"the disk of {self._path} is full: this node applies no new entries until space is freed"
+                self.counters.disk_full_errors += 1
+                self.disk_full_error = (
+                    f"the disk of {self._path} is full: this node applies no new entries until space is freed"
+                )
             elif not is_busy(error):
                 raise StoreFailed(f"{self._path}: {error}") from error
 
-            self.trimmer.give_up()
+            self.trimmer.cancel_tasks()
             for op in ops:
                 op.reset()
             # The rollback has also undone the buffered entries. Applying them again gives the results already reported.

@@ -24,13 +24,13 @@ from typing import Final
 
 from relay.errors import ConfigError
 from relay.store.filesystem import OsFileSystem
-from relay.store.sqlite.checkpoint import log_bytes
+from relay.store.sqlite.checkpoint import wal_size
 from relay.store.sqlite.connection import connect
 from relay.store.sqlite.errors import is_full
-from relay.store.sqlite.file import prepare
+from relay.store.sqlite.file import prepare_schema
 from relay.store.sqlite.rollback_markers import advance_counter, generation_of
-from relay.store.sqlite.tools.check import CACHE_BYTES, CheckReport, check_database, examine, opened
-from relay.store.sqlite.tools.replace import StoreLock, put_in_place, remove
+from relay.store.sqlite.tools.check import CACHE_BYTES, CheckReport, check_database, check_file, open_store
+from relay.store.sqlite.tools.replace import StoreLock, put_in_place, remove_database
 
 PART_SUFFIX: Final = ".part"
 RESTORED_SUFFIX: Final = ".restored"
@@ -59,9 +59,9 @@ def backup(path: str, target: str, log_bytes_max: int) -> tuple[str, CheckReport
     _check_overwritable(target)
 
     temporary_path = target + PART_SUFFIX
-    source = opened(path, readonly=True)
+    source = open_store(path, readonly=True)
     try:
-        copy(source, temporary_path, lambda: _check_wal_size(path, log_bytes_max))
+        copy_database(source, temporary_path, lambda: _check_wal_size(path, log_bytes_max))
     finally:
         source.close()
 
@@ -86,7 +86,7 @@ def restore(source_path: str, path: str, *, even_if_damaged: bool = False) -> tu
     """
     if os.path.exists(path) and os.path.exists(source_path) and os.path.samefile(source_path, path):
         raise ConfigError(f"{path} is the store itself, not a copy")
-    report = examine(source_path)
+    report = check_file(source_path)
     if report.problems and not even_if_damaged:
         raise ConfigError(f"{source_path}: {report.problems[0]}; use --force to restore it anyway")
 
@@ -94,9 +94,9 @@ def restore(source_path: str, path: str, *, even_if_damaged: bool = False) -> tu
     lock = StoreLock(path)
     try:
         new_path = path + RESTORED_SUFFIX
-        source = opened(source_path, readonly=True)
+        source = open_store(source_path, readonly=True)
         try:
-            copy(source, new_path, lambda: None)
+            copy_database(source, new_path, lambda: None)
         finally:
             source.close()
         _reset_epochs_in(new_path)
@@ -105,12 +105,12 @@ def restore(source_path: str, path: str, *, even_if_damaged: bool = False) -> tu
         lock.release()
 
 
-def copy(source: sqlite3.Connection, target: str, on_step: Callable[[], object]) -> None:
+def copy_database(source: sqlite3.Connection, target: str, on_step: Callable[[], object]) -> None:
     """Copy a consistent snapshot of ``source`` to a new file, calling ``on_step`` after each step.
 
     The new file's ID (lineage) is set to 0, which marks it as a backup. Raises ``ConfigError`` if the disk is full.
     """
-    remove(target)
+    remove_database(target)
     old_umask = os.umask(0o077)  # as with the store, only the owner may read it
     try:
         connection = connect(target, CACHE_BYTES, create=True)
@@ -127,7 +127,7 @@ def copy(source: sqlite3.Connection, target: str, on_step: Callable[[], object])
         advance_counter(connection, 0, in_use=False)
     except BaseException as error:
         connection.close()
-        remove(target)
+        remove_database(target)
         if is_full(error, target):
             raise ConfigError(f"{target}: the disk is full") from None
         raise
@@ -144,7 +144,7 @@ def _reset_epochs_in(path: str) -> None:
     """
     connection = connect(path, CACHE_BYTES)
     try:
-        prepare(connection, path)
+        prepare_schema(connection, path)
         advance_counter(connection, 0, in_use=False, reset=True)
         connection.execute("PRAGMA journal_mode = DELETE")
     except sqlite3.Error as error:
@@ -156,7 +156,7 @@ def _reset_epochs_in(path: str) -> None:
 
 
 def _check_wal_size(path: str, log_bytes_max: int) -> None:
-    size = log_bytes(path)
+    size = wal_size(path)
     if size > log_bytes_max:
         raise ConfigError(
             f"{path}-wal has grown to {size} bytes while the store was copied, more than {log_bytes_max}"
@@ -170,7 +170,7 @@ def _check_overwritable(target: str) -> None:
         return
 
     try:
-        connection = opened(target, readonly=True)
+        connection = open_store(target, readonly=True)
         try:
             generation = generation_of(connection)
         finally:

@@ -15,11 +15,11 @@ import attrs
 
 from relay.errors import ConfigError
 from relay.store.quota import OVERHEAD_BYTES
-from relay.store.sqlite.checkpoint import log_bytes
-from relay.store.sqlite.checksums import mismatches
+from relay.store.sqlite.checkpoint import wal_size
+from relay.store.sqlite.checksums import find_mismatches
 from relay.store.sqlite.connection import connect
-from relay.store.sqlite.packing import BYTES, COUNT, read_as_packed
-from relay.store.sqlite.rollback_markers import missing_log
+from relay.store.sqlite.packing import FRAME_BYTES_SQL, FRAME_COUNT_SQL, read_as_packed
+from relay.store.sqlite.rollback_markers import describe_missing_wal
 from relay.store.sqlite.schema import APPLICATION_ID, VERSION
 
 CACHE_BYTES: Final = 16_777_216
@@ -46,7 +46,7 @@ _DEAD_TOTALS: Final = _QUEUE_TOTALS.format(table="dead", overhead=OVERHEAD_BYTES
 REFERENCE_COUNTS: Final = "frame {} has a wrong reference count"
 CONSISTENCY_CHECKS: Final = {
     "channel {} has a wrong publication count or size": (
-        f"SELECT c.channel FROM channels c LEFT JOIN (SELECT realm, channel, sum({COUNT}) AS n, sum({BYTES}) AS size"
+        f"SELECT c.channel FROM channels c LEFT JOIN (SELECT realm, channel, sum({FRAME_COUNT_SQL}) AS n, sum({FRAME_BYTES_SQL}) AS size"
         " FROM publications GROUP BY realm, channel) p USING (realm, channel)"
         " WHERE c.kept <> ifnull(p.n, 0) OR c.bytes <> ifnull(p.size, 0)"
     ),
@@ -124,7 +124,7 @@ class CheckReport:
     problems: list[str]
 
 
-def opened(path: str, *, readonly: bool) -> sqlite3.Connection:
+def open_store(path: str, *, readonly: bool) -> sqlite3.Connection:
     """Open a file and verify that it is a relay store. Raises ``ConfigError``, or ``sqlite3.Error`` if corrupt.
 
     With ``readonly``, queries fail with SQLITE_INTERRUPT once the WAL exceeds ``LOG_BYTES_MAX``.
@@ -147,17 +147,17 @@ def opened(path: str, *, readonly: bool) -> sqlite3.Connection:
         raise
 
     if readonly:
-        connection.set_progress_handler(lambda: log_bytes(path) > LOG_BYTES_MAX, STEPS_BETWEEN_CHECKS)
+        connection.set_progress_handler(lambda: wal_size(path) > LOG_BYTES_MAX, STEPS_BETWEEN_CHECKS)
     return connection
 
 
-def examine(path: str) -> CheckReport:
-    """Check the file at ``path``, which a running node may be using. Raises the same errors as ``opened``."""
-    no_wal = not log_bytes(path)
-    connection = opened(path, readonly=True)
+def check_file(path: str) -> CheckReport:
+    """Check the file at ``path``, which a running node may be using. Raises the same errors as ``open_store``."""
+    no_wal = not wal_size(path)
+    connection = open_store(path, readonly=True)
     try:
         report = check_database(connection)
-        problem = missing_log(connection, path) if no_wal and not report.problems else ""
+        problem = describe_missing_wal(connection, path) if no_wal and not report.problems else ""
     finally:
         connection.close()
     return attrs.evolve(report, problems=[problem]) if problem else report
@@ -173,7 +173,7 @@ def check_database(connection: sqlite3.Connection) -> CheckReport:
     problems = [row[0] for row in execute(f"PRAGMA integrity_check({SHOWN_MAX})") if row[0] != "ok"]
     read_as_packed(connection)
     if not problems and version >= COUNTERS_VERSION:
-        problems = inconsistencies(connection)
+        problems = find_inconsistencies(connection)
         if version >= CHECKSUMS_VERSION:
             problems += damaged_messages(connection)
 
@@ -186,7 +186,7 @@ def check_database(connection: sqlite3.Connection) -> CheckReport:
         version=version,
         realms=count("realms"),
         channels=count("channel_names"),
-        publications=execute(f"SELECT ifnull(sum({COUNT}), 0) FROM publications").fetchone()[0],
+        publications=execute(f"SELECT ifnull(sum({FRAME_COUNT_SQL}), 0) FROM publications").fetchone()[0],
         queues=count("queue_names"),
         messages=count("messages"),
         dead=count("dead"),
@@ -200,11 +200,11 @@ def check_database(connection: sqlite3.Connection) -> CheckReport:
 
 def damaged_messages(connection: sqlite3.Connection) -> list[str]:
     """Return a description of the first few rows that fail their checksums."""
-    damaged_rows = islice(mismatches(connection), SHOWN_MAX)
+    damaged_rows = islice(find_mismatches(connection), SHOWN_MAX)
     return [f"row {', '.join(map(str, key))} of table {table.name} fails its checksum" for table, key in damaged_rows]
 
 
-def inconsistencies(connection: sqlite3.Connection) -> list[str]:
+def find_inconsistencies(connection: sqlite3.Connection) -> list[str]:
     """Return the logical inconsistencies in a structurally intact file."""
     problems = []
     for description, query in CONSISTENCY_CHECKS.items():

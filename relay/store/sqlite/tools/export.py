@@ -22,13 +22,13 @@ from relay.errors import ConfigError
 from relay.interfaces.backup_records import Origin, Record
 from relay.store.backup_file import BackupReader
 from relay.store.filesystem import OsFileSystem
-from relay.store.sqlite.checksums import mismatches
+from relay.store.sqlite.checksums import find_mismatches
 from relay.store.sqlite.connection import connect
-from relay.store.sqlite.file import StoreFile, damaged, prepare
-from relay.store.sqlite.schema import FORGOTTEN, VERSION
-from relay.store.sqlite.tools.backup import PART_SUFFIX, copy
+from relay.store.sqlite.file import StoreFile, describe_damage, prepare_schema
+from relay.store.sqlite.schema import PURGE_COUNTER, VERSION
+from relay.store.sqlite.tools.backup import PART_SUFFIX, copy_database
 from relay.store.sqlite.tools.records import CACHE_BYTES, LOCAL_QUEUES, StoreRecords
-from relay.store.sqlite.tools.replace import remove
+from relay.store.sqlite.tools.replace import remove_database
 
 IMPORT: Final = "import.db"
 RESTORE: Final = "import.backup"
@@ -53,7 +53,7 @@ _COUNT_CONTENTS: Final = (
 )
 
 
-def held_by(path: str) -> tuple[int, int]:
+def count_histories_and_queues(path: str) -> tuple[int, int]:
     """Return the numbers of histories and queues in the store at ``path``, or (0, 0) if there is no such file.
 
     A queue counts if it has messages or idempotency keys, or is paused. Raises ``ConfigError``.
@@ -67,7 +67,7 @@ def held_by(path: str) -> tuple[int, int]:
             channels, queues = connection.execute(_COUNT_CONTENTS).fetchone()
             return channels, queues
     except sqlite3.Error as error:
-        raise StoreFile(path, 0).refusal(error) from None
+        raise StoreFile(path, 0).to_config_error(error) from None
 
 
 def stage_for_import(path: str, directory: str) -> tuple[int, int]:
@@ -77,7 +77,7 @@ def stage_for_import(path: str, directory: str) -> tuple[int, int]:
     """
     target = os.path.join(directory, IMPORT)
     files = OsFileSystem()
-    counts = held_by(path)
+    counts = count_histories_and_queues(path)
     if counts != (0, 0):
         staged = StagedData.find(directory)
         if staged is not None:
@@ -100,10 +100,10 @@ def _migrate(path: str) -> None:
     try:
         with closing(connect(path, CACHE_BYTES)) as connection:
             if connection.execute("PRAGMA user_version").fetchone()[0] != VERSION:
-                prepare(connection, path)
+                prepare_schema(connection, path)
                 connection.execute("PRAGMA journal_mode = DELETE")
     except sqlite3.Error as error:
-        raise StoreFile(path, 0).refusal(error) from None
+        raise StoreFile(path, 0).to_config_error(error) from None
 
 
 def _move_data(path: str, target: str) -> None:
@@ -111,10 +111,10 @@ def _move_data(path: str, target: str) -> None:
     file = StoreFile(path, CACHE_BYTES)
     with closing(file), closing(file.open()) as connection:
         try:
-            for table, _ in mismatches(connection):  # later, damage would hold up the whole cluster
-                raise ConfigError(damaged(path, f"a row of {table.name} fails its checksum"))
+            for table, _ in find_mismatches(connection):  # later, damage would hold up the whole cluster
+                raise ConfigError(describe_damage(path, f"a row of {table.name} fails its checksum"))
 
-            copy(connection, target, lambda: None)
+            copy_database(connection, target, lambda: None)
             OsFileSystem().sync_directory(os.path.dirname(target))
 
             connection.execute("BEGIN IMMEDIATE")
@@ -122,8 +122,8 @@ def _move_data(path: str, target: str) -> None:
                 connection.execute(sql)
             connection.execute("COMMIT")
         except sqlite3.Error as error:
-            raise file.refusal(error) from None
-        file.end(connection)
+            raise file.to_config_error(error) from None
+        file.mark_clean_shutdown(connection)
 
 
 class StagedData:
@@ -154,7 +154,7 @@ class StagedData:
                 return BackupReader(file).origin
         with closing(StoreRecords(self.path, in_use=False)) as store:
             # The first counter starts at a random value in each store, and the second grows with each run.
-            identity = store.counter(FORGOTTEN) << 24 ^ crc32(b"%d" % store.counter("moment"))
+            identity = store.counter(PURGE_COUNTER) << 24 ^ crc32(b"%d" % store.counter("moment"))
             return Origin(identity, store.size(), store.queue_floor)
 
     def records(self) -> Iterator[Record]:
@@ -172,4 +172,4 @@ class StagedData:
 
     def remove(self) -> None:
         """Delete the file, after the cluster has imported it."""
-        remove(self.path)
+        remove_database(self.path)

@@ -21,15 +21,15 @@ import attrs
 
 from relay.errors import ConfigError
 from relay.store.quota import OVERHEAD_BYTES
-from relay.store.sqlite.checksums import mismatches
+from relay.store.sqlite.checksums import find_mismatches
 from relay.store.sqlite.connection import connect
 from relay.store.sqlite.errors import is_full
-from relay.store.sqlite.file import prepare
-from relay.store.sqlite.packing import BYTES, COUNT
+from relay.store.sqlite.file import prepare_schema
+from relay.store.sqlite.packing import FRAME_BYTES_SQL, FRAME_COUNT_SQL
 from relay.store.sqlite.rollback_markers import NUMBERS_SKIPPED, reset_epochs
-from relay.store.sqlite.schema import FORGOTTEN
-from relay.store.sqlite.tools.check import CACHE_BYTES, check_database, opened
-from relay.store.sqlite.tools.replace import StoreLock, put_in_place, remove
+from relay.store.sqlite.schema import PURGE_COUNTER
+from relay.store.sqlite.tools.check import CACHE_BYTES, check_database, open_store
+from relay.store.sqlite.tools.replace import StoreLock, put_in_place, remove_database
 
 NEW_SUFFIX: Final = ".repaired"
 DAMAGED_SUFFIX: Final = ".damaged"
@@ -81,7 +81,7 @@ INSERT OR IGNORE INTO channels SELECT realm, channel, '', 0, 0, 0, 0, 0, 0, 0, 0
 INSERT OR IGNORE INTO channel_names SELECT realm, 'recovered.' || channel, channel FROM channels c
     WHERE NOT EXISTS (SELECT 1 FROM channel_names n WHERE n.realm = c.realm AND n.channel = c.channel);
 UPDATE channels SET
-    (kept, bytes) = (SELECT ifnull(sum({COUNT}), 0), ifnull(sum({BYTES}), 0) FROM publications p
+    (kept, bytes) = (SELECT ifnull(sum({FRAME_COUNT_SQL}), 0), ifnull(sum({FRAME_BYTES_SQL}), 0) FROM publications p
         WHERE p.realm = channels.realm AND p.channel = channels.channel),
     retained_bytes = ifnull((SELECT length(frame) + {OVERHEAD_BYTES} FROM retained r WHERE r.realm = channels.realm
         AND r.channel = channels.channel), 0),
@@ -107,7 +107,7 @@ DELETE FROM session_messages WHERE frame NOT IN (SELECT id FROM session_frames)
     OR session NOT IN (SELECT id FROM sessions);
 UPDATE session_frames SET refs = (SELECT count(*) FROM session_messages m WHERE m.frame = session_frames.id);
 DELETE FROM session_frames WHERE refs = 0;
-INSERT INTO counters VALUES ('{FORGOTTEN}', 1) ON CONFLICT (name) DO UPDATE SET value = value + 1;
+INSERT INTO counters VALUES ('{PURGE_COUNTER}', 1) ON CONFLICT (name) DO UPDATE SET value = value + 1;
 REPLACE INTO counters SELECT 'number', max(1 + ifnull((SELECT max(channel) FROM channels), 0),
     1 + ifnull((SELECT max(queue) FROM queues), 0), 1 + ifnull((SELECT max(id) FROM realms), 0),
     1 + ifnull((SELECT max(owner) FROM garbage), 0),
@@ -145,14 +145,14 @@ def repair(path: str) -> RepairReport:
         except sqlite3.DatabaseError as error:
             if is_full(error, path):
                 raise ConfigError(f"{path}: the disk is full") from None
-            return _copy(path, str(error))
+            return _repair_by_copying(path, str(error))
     finally:
         lock.release()
 
 
 def compact(path: str) -> tuple[int, int]:
     """Vacuum the store, and return its file size before and after. Raises ``ConfigError``."""
-    opened(path, readonly=True).close()  # verify that it is a store
+    open_store(path, readonly=True).close()  # verify that it is a store
     lock = StoreLock(path)
     connection = connect(path, CACHE_BYTES)
     try:
@@ -175,9 +175,9 @@ def _repair_in_place(path: str) -> list[str]:
 
     Raises ``sqlite3.DatabaseError`` if the file has other damage.
     """
-    connection = opened(path, readonly=False)
+    connection = open_store(path, readonly=False)
     try:
-        prepare(connection, path)
+        prepare_schema(connection, path)
         report = check_database(connection)
         if not report.problems:
             return []
@@ -208,9 +208,9 @@ def _recount(connection: sqlite3.Connection) -> None:
         raise
 
 
-def _copy(path: str, problem: str) -> RepairReport:
+def _repair_by_copying(path: str, problem: str) -> RepairReport:
     new_path = path + NEW_SUFFIX
-    remove(new_path)
+    remove_database(new_path)
     try:
         old = connect(path, CACHE_BYTES)
         old.execute("SELECT count(*) FROM sqlite_master WHERE type = 'table'").fetchone()
@@ -219,7 +219,7 @@ def _copy(path: str, problem: str) -> RepairReport:
 
     new = connect(new_path, CACHE_BYTES, create=True)
     try:
-        prepare(new, new_path)
+        prepare_schema(new, new_path)
         version = old.execute("PRAGMA user_version").fetchone()[0]
         tables = [table for table in _PRIMARY_KEYS if version >= _ADDED_IN_VERSION.get(table, 0)]
         unread = [table for table in tables if not _copy_table(old, new, table)]
@@ -246,7 +246,7 @@ def _copy(path: str, problem: str) -> RepairReport:
 def _drop_damaged(connection: sqlite3.Connection) -> None:
     """Delete the rows that fail their checksums. A session that has lost part of its state is deleted as a whole."""
     connection.execute("BEGIN IMMEDIATE")
-    for table, key in mismatches(connection):
+    for table, key in find_mismatches(connection):
         key_matches = " AND ".join(f"{column} = ?" for column in table.key)
         connection.execute(f"DELETE FROM {table.name} WHERE {key_matches}", key)
         if table.name == "session_parts":

@@ -38,7 +38,7 @@ def put_in_place(path: str, new_path: str, kept_suffix: str) -> str:
     if os.path.exists(path):
         with contextlib.suppress(sqlite3.Error):  # uncheckpointed data stays in the WAL, which is moved too
             _checkpoint(path)
-        kept_as = free_name(path + kept_suffix)
+        kept_as = unused_path(path + kept_suffix)
         try:
             os.link(path, kept_as)
         except OSError:  # the file system does not support hard links
@@ -52,7 +52,7 @@ def put_in_place(path: str, new_path: str, kept_suffix: str) -> str:
     return kept_as
 
 
-def remove(path: str) -> None:
+def remove_database(path: str) -> None:
     """Delete a database file and its auxiliary files, if they exist."""
     for suffix in ("", "-wal", "-shm", "-journal"):
         with contextlib.suppress(FileNotFoundError):
@@ -67,7 +67,7 @@ def _checkpoint(path: str) -> None:
         connection.close()
 
 
-def free_name(path: str) -> str:
+def unused_path(path: str) -> str:
     """Return ``path``, with a number appended if that name is taken."""
     number = 1
     candidate = path

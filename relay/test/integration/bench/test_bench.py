@@ -30,7 +30,7 @@ from relay.bench.server import Server, bare_echo, cores, node, node_config
 from relay.bench.workloads import NAMES, loads
 from relay.cli.bench import bench
 from relay.errors import ConfigError
-from relay.node.plugins import attribute_of
+from relay.node.plugins import import_attribute
 from relay.test.support.paths import DATA
 from relay.test.support.requirements import require
 
@@ -209,7 +209,7 @@ class OlderCheckouts(SynchronousTestCase):
         config, _ = node_config(Path(self.mktemp()), "uv")
         (reference,) = config["handlers"]["plugins"]
         self.assertIn(reference.partition(":")[0], json.loads((DATA / "public2.json").read_text())["programs"])
-        self.assertIs(attribute_of(reference, "handlers.plugins"), echo_server.plugin)
+        self.assertIs(import_attribute(reference, "handlers.plugins"), echo_server.plugin)
 
 
 class Figures(SynchronousTestCase):

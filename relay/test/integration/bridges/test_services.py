@@ -18,8 +18,8 @@ from relay.bridges.registries.base import Instance
 from relay.bridges.services.balancer import InstanceBalancer
 from relay.bridges.services.provider import ServiceProvider
 from relay.config.registry import OutsideService, Registry, ServiceProcedure
-from relay.node.bridges.registry import calls_for
-from relay.test.support.fakes_app import FakeAnswer
+from relay.node.bridges.registry import create_service_client
+from relay.test.support.fakes_app import FakeResponder
 from relay.test.support.fixtures.core import Core
 from relay.test.support.fixtures.registry import WithServers
 from relay.wire import kinds
@@ -35,7 +35,7 @@ class Choice(SynchronousTestCase):
         """Return the addresses chosen for ``count`` calls, joined into one string."""
         balancer = InstanceBalancer("a", "north")
         balancer.update(instances)
-        for entry in balancer.known.values():
+        for entry in balancer.by_address.values():
             entry.healthy = entry.instance.address != "ill"
         return "".join(choice.instance.address for _ in range(count) if (choice := balancer.choose()))
 
@@ -82,11 +82,11 @@ class Fairness(SynchronousTestCase):
         catalog: Any = FakeCatalog()
         provider = ServiceProvider(service, Registry(kind="etcd"), catalog, SimpleNamespace(call=call), core.clock)
         provider.instances.update([Instance("x")])
-        provider.instances.known["x"].healthy = True
+        provider.instances.by_address["x"].healthy = True
 
         def refusal(user: str) -> str:
-            answer = FakeAnswer()
-            core.guest(user)
+            answer = FakeResponder()
+            core.connect(user)
             provider.pull([*core.hub.sessions.values()][-1], Message(kinds.PULL, "p"), answer)
             return str(answer.error or "")
 
@@ -106,19 +106,21 @@ class Calling(WithServers):
         self.catalog = catalog
         self.catalog.all = [Instance(address) for address in addresses]
         section = Registry(kind="etcd", look_s=0.05, timeout_s=60, instances_max=2)
-        self.provider = ServiceProvider(service, section, catalog, calls_for(service, self.reactor), self.reactor)
+        self.provider = ServiceProvider(
+            service, section, catalog, create_service_client(service, self.reactor), self.reactor
+        )
         core = Core()
-        core.guest("jörg")
+        core.connect("jörg")
         (self.session,) = core.hub.sessions.values()
         self.provider.start()
 
-    def start_call(self, name: str, body: bytes = b"", codec: int = kinds.RAW) -> FakeAnswer:
-        answer = FakeAnswer()
+    def start_call(self, name: str, body: bytes = b"", codec: int = kinds.RAW) -> FakeResponder:
+        answer = FakeResponder()
         message = Message(kinds.PULL, name, body, codec, 0, 1, {kinds.TRACEPARENT: PARENT})
         self.provider.pull(self.session, message, answer)
         return answer
 
-    async def outcome_of(self, answer: FakeAnswer) -> Any:
+    async def outcome_of(self, answer: FakeResponder) -> Any:
         """Wait for a call to finish, and return its error or its body and codec."""
         await self.until(lambda: answer.done)
         return answer.error or answer.replies[0][:2]

@@ -21,7 +21,7 @@ from relay.client.aio import connect
 from relay.client.events import Event
 from relay.client.options import ClientOptions
 from relay.client.tracing import Tracing
-from relay.test.support.fixtures.otel import Seen, SpanCollector
+from relay.test.support.fixtures.otel import ReceivedSpan, SpanCollector
 from relay.test.support.fixtures.webhook import SECRET
 from relay.test.support.servers.node_process import NodeProcess
 
@@ -116,7 +116,7 @@ class ProcessTests(SynchronousTestCase):
         asyncio.run(work())
         self.assertEqual({span.trace for span in self.collector.spans}, {TRACE})
 
-        def only_span(name: str) -> Seen:
+        def only_span(name: str) -> ReceivedSpan:
             (span,) = self.collector.named(name)
             return span
 

@@ -19,7 +19,7 @@ from twisted.internet.utils import getProcessOutputAndValue
 from twisted.trial import unittest
 
 from relay import errors
-from relay.cli.client_status import page_of, samples
+from relay.cli.client_status import http_base_url, samples
 from relay.cli.exit_codes import exit_status
 from relay.cli.main import cli
 from relay.client import tx
@@ -366,8 +366,8 @@ class StatusTests(unittest.TestCase):
             "tls://[::1]:1": "https://[::1]:1",
             "tcp://h": "http://h:8080",
         }.items():
-            self.assertEqual(page_of(url), page)
-        self.assertRaises(ConfigError, page_of, "unix:/x")
+            self.assertEqual(http_base_url(url), page)
+        self.assertRaises(ConfigError, http_base_url, "unix:/x")
 
     def test_metrics_are_summed_over_labels(self) -> None:
         text = '# HELP a b\na{x="1"} 2\na{x="2"} 3.5\nb 1e3\nc nonsense\n'

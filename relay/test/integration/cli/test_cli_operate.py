@@ -13,7 +13,7 @@ from click.testing import CliRunner, Result
 from twisted.trial.unittest import SynchronousTestCase
 
 from relay.cli.admin import group
-from relay.cli.admin_run import table
+from relay.cli.admin_run import format_table
 from relay.cli.main import cli
 from relay.core.auth.passwords import hash_password
 from relay.test.support.servers.node_process import NodeProcess
@@ -61,8 +61,8 @@ class OptionTests(SynchronousTestCase):
             {"user": "ann", "device": "", "started_at_ms": 0},
             {"user": "\x1b[2J", "device": "", "started_at_ms": 1000},
         ]
-        self.assertEqual(table(rows), ["user         started", "ann", '"\\u001b[2J"  1970-01-01T00:00:01Z'])
-        self.assertEqual(table([]), [])
+        self.assertEqual(format_table(rows), ["user         started", "ann", '"\\u001b[2J"  1970-01-01T00:00:01Z'])
+        self.assertEqual(format_table([]), [])
 
 
 class NodeCase(SynchronousTestCase):

@@ -16,7 +16,7 @@ from zope.interface import implementer
 from relay.cluster import mesh as mesh_module
 from relay.cluster.links.transport import AcceptFactory
 from relay.cluster.membership import peer_finder
-from relay.cluster.membership.discovery import DnsDiscovery, MulticastDiscovery, announcement, parse_announcement
+from relay.cluster.membership.discovery import DnsDiscovery, MulticastDiscovery, encode_announcement, parse_announcement
 from relay.cluster.membership.peer_finder import AbsenceTracker
 from relay.cluster.mesh import Mesh, link_options
 from relay.cluster.routing.multihop.codec import HUB
@@ -32,15 +32,15 @@ POLL_INTERVAL_S = 0.02
 
 class WordsTests(SynchronousTestCase):
     def test_announcement_needs_secret_and_name(self):
-        sent = announcement(b"secret", "mesh", 7400)
+        sent = encode_announcement(b"secret", "mesh", 7400)
         self.assertEqual(parse_announcement(b"secret", "mesh", sent), 7400)
         for secret, name, datagram in (
             (b"other", "mesh", sent),
             (b"secret", "other", sent),
             (b"secret", "mesh", sent[:-1]),
             (b"secret", "mesh", b""),
-            (b"secret", "mesh", announcement(b"secret", "mesh", 0)),
-            (b"secret", "mesh", announcement(b"secret", "mesh", 65_536)),
+            (b"secret", "mesh", encode_announcement(b"secret", "mesh", 0)),
+            (b"secret", "mesh", encode_announcement(b"secret", "mesh", 65_536)),
         ):
             self.assertEqual(parse_announcement(secret, name, datagram), 0)
 
@@ -190,7 +190,7 @@ class Finding(ReactorTestCase):
             await until_twisted(
                 self.reactor, lambda: first.links.connected_nodes() == {2} and second.links.connected_nodes() == {1}
             )
-            second.links.forget(1)
+            second.links.stop_dialling(1)
             await self.wait_until_peers_forgotten(first)
 
         self.drive(body)
@@ -211,7 +211,7 @@ class Finding(ReactorTestCase):
                     address=node.links.address_of,
                     forwarded_bytes_max=65_536,
                     role=HUB if number == 1 else 0,
-                    on_paths=node.finder.learn,
+                    on_paths=node.finder.paths_changed,
                 )
                 routes.start(Mock(spec=["linked", "unlinked", "unreachable"]))
                 self.addCleanup(routes.stop)

@@ -18,8 +18,8 @@ from twisted.trial.unittest import SynchronousTestCase
 from relay.cli.main import cli
 from relay.client.aio import connect
 from relay.cluster.links.handshake import NONCE_BYTES, VERSION, Handshake, Hello, LinkRefused
-from relay.cluster.membership.dynamic_members import ENDED, DynamicMembers, LearnerAdmission
-from relay.cluster.membership.join_tokens import JoinTokenClaims, make_token, read_token, ticket_of
+from relay.cluster.membership.dynamic_members import TOKEN_EXPIRED, DynamicMembers, LearnerAdmission
+from relay.cluster.membership.join_tokens import JoinTokenClaims, make_token, read_token, token_claims_of
 from relay.cluster.membership.peer_finder import AbsenceTracker, DialBackTransport
 from relay.cluster.routing.multihop.codec import HUB, LEAF, PathAdvertisement
 from relay.config import Config
@@ -47,8 +47,8 @@ class Tokens(SynchronousTestCase):
         """Return whether a member with ``key`` and ``ticket`` can link to a node that has the secret."""
 
         def secret_for(peer_hello: Hello) -> bytes:
-            claims = ticket_of(peer_hello)
-            return SECRET if claims is None else claims.key(SECRET, "relay")
+            claims = token_claims_of(peer_hello)
+            return SECRET if claims is None else claims.derive_key(SECRET, "relay")
 
         member = Handshake(key, b"m" * 32, lambda to: hello(MEMBER, ticket.feature), lambda peer_hello: None, 1)
         voter = Handshake(SECRET, b"v" * 32, lambda to: hello(1), lambda peer_hello: None, secret_for=secret_for)
@@ -63,7 +63,7 @@ class Tokens(SynchronousTestCase):
     def test_token_is_bound_to_expiry_and_cluster(self):
         ticket, key = read_token(TOKEN + "\n")
         self.assertTrue(self.handshake_succeeds(key, ticket))
-        self.assertFalse(self.handshake_succeeds(key, ticket._replace(ends_s=2000)))
+        self.assertFalse(self.handshake_succeeds(key, ticket._replace(expires_at_s=2000)))
         self.assertFalse(self.handshake_succeeds(read_token(make_token(SECRET, "other", 1000, b"abcd"))[1], ticket))
 
 
@@ -81,14 +81,14 @@ class Door(SynchronousTestCase):
     def test_invalid_join_is_refused(self):
         voter = self.dynamic_members(node=1, peers=PEERS)
         ticket = read_token(TOKEN)[0].feature
-        self.assertIsNone(voter.check(hello(MEMBER, ticket)))
-        self.assertIn("but is not a member", str(voter.check(hello(2, ticket))))
-        self.assertIn("names no port", str(voter.check(hello(MEMBER, address="unix:somewhere"))))
+        self.assertIsNone(voter.check_hello(hello(MEMBER, ticket)))
+        self.assertIn("but is not a member", str(voter.check_hello(hello(2, ticket))))
+        self.assertIn("names no port", str(voter.check_hello(hello(MEMBER, address="unix:somewhere"))))
         self.clock.advance(1000)
-        self.assertIn("has expired", str(voter.check(hello(MEMBER, ticket))))
+        self.assertIn("has expired", str(voter.check_hello(hello(MEMBER, ticket))))
         closed = self.dynamic_members(node=1, peers=PEERS, members=ClusterMembers(count_max=0))
-        self.assertIn("cluster.members.count_max", str(closed.check(hello(MEMBER))))
-        self.assertIn("single-node", str(self.dynamic_members(node=1, peers=PEERS[:1]).check(hello(MEMBER))))
+        self.assertIn("cluster.members.count_max", str(closed.check_hello(hello(MEMBER))))
+        self.assertIn("single-node", str(self.dynamic_members(node=1, peers=PEERS[:1]).check_hello(hello(MEMBER))))
 
     def test_token_cannot_claim_another_nodes_number(self):
         """The number becomes free again once its owner has been forgotten."""
@@ -99,12 +99,12 @@ class Door(SynchronousTestCase):
         self.messages.add(MEMBER, "tcp:member:1")
         voter.hello_received(own)
         self.clock.advance(1)
-        self.assertEqual((voter.check(own), voter.check(hello(MEMBER))), (None, None))
-        self.assertIn("another member has the ID", str(voter.check(other)))
+        self.assertEqual((voter.check_hello(own), voter.check_hello(hello(MEMBER))), (None, None))
+        self.assertIn("another member has the ID", str(voter.check_hello(other)))
         voter.hello_received(hello(MEMBER))
-        self.assertIn("another member has the ID", str(voter.check(own)))
+        self.assertIn("another member has the ID", str(voter.check_hello(own)))
         self.clock.advance(ClusterMembers().forget_s + 1)
-        self.assertIsNone(voter.check(other))
+        self.assertIsNone(voter.check_hello(other))
 
     def test_node_leaves_when_its_token_expires(self):
         member = self.dynamic_members(node=MEMBER, token=TOKEN)
@@ -113,7 +113,7 @@ class Door(SynchronousTestCase):
         self.clock.advance(999)
         self.assertEqual(self.ended, [])
         self.clock.advance(1)
-        self.assertEqual(self.ended, [ENDED])
+        self.assertEqual(self.ended, [TOKEN_EXPIRED])
 
     def test_hubs_are_always_dialled(self):
         """Other members are dialled only while there are few of them, and only if neither side uses a token."""
@@ -125,7 +125,7 @@ class Door(SynchronousTestCase):
             ({"members": ClusterMembers(direct_max=5)}, []),
             ({"token": TOKEN}, []),
         ):
-            self.dynamic_members(node=MEMBER, **settings).learn(advertisements)
+            self.dynamic_members(node=MEMBER, **settings).paths_changed(advertisements)
             self.assertEqual((sorted(self.raft.dialers), sorted(self.messages.dialers)), ([1, 2], [1, 2, *more]))
 
     def test_invalid_settings_are_reported(self):

@@ -13,7 +13,7 @@ from relay.cluster.links.frames import BULK, URGENT
 from relay.cluster.links.handshake import HELLO_BYTES_MAX
 from relay.cluster.links.link import Deframer
 from relay.cluster.links.transport import LinkOptions, TcpTransport
-from relay.test.support.fixtures.links import anybody, framed, hello_of, side
+from relay.test.support.fixtures.links import accept_any_hello, framed, handshake_side, hello_factory
 from relay.test.support.fixtures.reactor import ReactorTestCase
 from relay.test.support.polling import until_twisted
 
@@ -25,7 +25,7 @@ class Acceptor(Protocol):
 
     def __init__(self, links: list[Acceptor]) -> None:
         self.links = links
-        self.handshake = side(b"s", hello_of(2), anybody)
+        self.handshake = handshake_side(b"s", hello_factory(2), accept_any_hello)
         self.deframer = Deframer(HELLO_BYTES_MAX)
 
     def connectionMade(self) -> None:
@@ -55,8 +55,8 @@ class UvEnds(ReactorTestCase):
         node = TcpTransport(
             self.reactor,
             b"s",
-            hello_of(1),
-            anybody,
+            hello_factory(1),
+            accept_any_hello,
             lambda _: None,
             lambda *_: None,
             lambda: 0.0,

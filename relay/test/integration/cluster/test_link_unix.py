@@ -11,7 +11,7 @@ from twisted.internet.endpoints import serverFromString
 from relay.cluster.links.frames import BULK
 from relay.cluster.links.handshake import MESSAGES
 from relay.cluster.links.transport import AcceptFactory, TcpTransport
-from relay.test.support.fixtures.links import Receiver, anybody, hello_of
+from relay.test.support.fixtures.links import Receiver, accept_any_hello, hello_factory
 from relay.test.support.fixtures.reactor import ReactorTestCase
 from relay.test.support.polling import until_twisted
 
@@ -27,8 +27,8 @@ class UnixLinks(ReactorTestCase):
             links = TcpTransport(
                 self.reactor,
                 b"s",
-                hello_of(node, address=f"unix:{paths[node]}"),
-                anybody,
+                hello_factory(node, address=f"unix:{paths[node]}"),
+                accept_any_hello,
                 lambda _: None,
                 lambda *_: None,
                 lambda: 0.0,

@@ -30,7 +30,7 @@ from relay.cluster.links.handshake import HELLO_BYTES_MAX
 from relay.cluster.links.link import LENGTH, Deframer, IncomingLink, OutgoingLink
 from relay.cluster.links.transport import AcceptFactory, TcpTransport
 from relay.interfaces import IRaftReceiver
-from relay.test.support.fixtures.links import anybody, framed, hello_of, side
+from relay.test.support.fixtures.links import accept_any_hello, framed, handshake_side, hello_factory
 from relay.test.support.scenarios.link_pair import FRAME_BYTES_MAX, Pair
 from relay.wire.secure_records import LENGTH_BYTES, RECORD_BYTES_MAX, StreamSealer
 
@@ -47,7 +47,7 @@ class Sealing(SynchronousTestCase):
             pair = Pair(nodes=nodes)
             self.assertTrue(pair.outgoing.send(BULK, PROPOSAL))
             pair.pump()
-            self.assertEqual(pair.got, [PROPOSAL])
+            self.assertEqual(pair.delivered, [PROPOSAL])
             for passed in pair.passed:
                 self.assertIn(b"tcp:h", passed)  # proves that the capture works
                 for part in (COMMAND, COMMAND[:8], PROPOSAL[:8], LENGTH.pack(len(PROPOSAL))):
@@ -57,7 +57,7 @@ class Sealing(SynchronousTestCase):
         pair = Pair((b"", b""))
         pair.outgoing.send(BULK, PROPOSAL)
         pair.pump()
-        self.assertEqual(pair.got, [PROPOSAL])
+        self.assertEqual(pair.delivered, [PROPOSAL])
         self.assertTrue(pair.passed[0].endswith(framed(PROPOSAL)))
         hello = Deframer(HELLO_BYTES_MAX).add(bytes(pair.passed[0]))[0]
         self.assertIsNone(msgspec.msgpack.decode(hello)[10])
@@ -69,7 +69,7 @@ class Sealing(SynchronousTestCase):
         for size in (*cuts, len(stream)):
             pair.incoming.dataReceived(stream[:size])
             stream = stream[size:]
-        self.assertEqual(pair.got, frames)
+        self.assertEqual(pair.delivered, frames)
 
     def test_large_frame_is_split_into_records(self):
         """Records are small, because each must be buffered in full before it can be authenticated."""
@@ -78,7 +78,7 @@ class Sealing(SynchronousTestCase):
         stream = b"".join(pair.records(*frames))
         for at in range(0, len(stream), 65_536):
             pair.incoming.dataReceived(stream[at : at + 65_536])
-        self.assertEqual(pair.got, frames)
+        self.assertEqual(pair.delivered, frames)
         while stream:
             size = LENGTH_BYTES + (int.from_bytes(stream[:LENGTH_BYTES]) & 0x7FFF)
             self.assertLessEqual(size, LENGTH_BYTES + RECORD_BYTES_MAX + 16)
@@ -90,10 +90,10 @@ class Sealing(SynchronousTestCase):
         pair.outgoing.pauseProducing()
         pair.outgoing.send(BULK, b"entries")
         pair.outgoing.send(URGENT, b"heartbeat")
-        self.assertEqual(pair.written(), b"")
+        self.assertEqual(pair.take_output(), b"")
         pair.outgoing.resumeProducing()
         pair.pump()
-        self.assertEqual(pair.got, [b"heartbeat", b"entries"])
+        self.assertEqual(pair.delivered, [b"heartbeat", b"entries"])
 
     def test_keys_rotate_without_ending_link(self):
         with mock.patch.object(link_module, "RECORDS_MAX", 4):
@@ -105,7 +105,7 @@ class Sealing(SynchronousTestCase):
             pair.pump()
             assert pair.outgoing._sealer is not None
             secrets.append(pair.outgoing._sealer._keys.secret)
-        self.assertEqual(pair.got, frames)
+        self.assertEqual(pair.delivered, frames)
         self.assertEqual([secrets.count(secret) for secret in dict.fromkeys(secrets)], [3, 3, 3, 3, 3, 3, 1])
 
     def test_record_limit_is_below_aes_gcm_limits(self):
@@ -160,10 +160,10 @@ class Tampering(SynchronousTestCase):
         """Feed ``data`` to the acceptor. Assert that it delivers only ``got``, and closes with a one-line reason."""
         for chunk in data:
             pair.incoming.dataReceived(chunk)
-        self.assertEqual(pair.got, got)
+        self.assertEqual(pair.delivered, got)
         self.assertTrue(pair.incoming.ended and pair.wires[1].disconnecting)
         self.assertEqual(pair.wires[1].value(), b"")
-        reason = pair.lost()[0]
+        reason = pair.disconnect()[0]
         self.assertIn(why, reason)
         self.assertNotIn("\n", reason)
 
@@ -185,7 +185,7 @@ class Tampering(SynchronousTestCase):
             )
             pair = Pair()
             pair.incoming.dataReceived(record[:size])
-            self.assertEqual((pair.lost()[0], pair.got), ("", []))
+            self.assertEqual((pair.disconnect()[0], pair.delivered), ("", []))
 
     def test_dropped_replayed_or_reordered_record_ends_link(self):
         one, two, three = Pair().records(b"1", b"2", b"3")
@@ -203,7 +203,7 @@ class Tampering(SynchronousTestCase):
             (record,) = pair.records(*frames)
             pair.outgoing.dataReceived(record)
             self.assertTrue(pair.outgoing.ended)
-            self.assertIn("after the handshake", pair.lost()[1])
+            self.assertIn("after the handshake", pair.disconnect()[1])
 
     def test_records_are_rejected_on_the_other_link(self):
         """Two nodes have one link in each direction, with different keys."""
@@ -212,8 +212,8 @@ class Tampering(SynchronousTestCase):
 
     def test_records_of_other_direction_are_rejected(self):
         pair = Pair()
-        dialler = side(b"s", hello_of(1), anybody, 2)
-        acceptor = side(b"s", hello_of(2), anybody)
+        dialler = handshake_side(b"s", hello_factory(1), accept_any_hello, 2)
+        acceptor = handshake_side(b"s", hello_factory(2), accept_any_hello)
         proof = dialler.receive(acceptor.receive(dialler.begin()) or b"")
         dialler.receive(acceptor.receive(proof or b"") or b"")
         ours = dialler.take_keys()
@@ -231,18 +231,18 @@ class Tampering(SynchronousTestCase):
         )
         for added in (framed(PROPOSAL), framed(PROPOSAL)[:9]):
             pair = Pair(shakes=False)
-            hello = pair.written()
+            hello = pair.take_output()
             pair.incoming.dataReceived(hello)
-            pair.outgoing.dataReceived(pair.written(1))
-            pair.incoming.dataReceived(pair.written() + added)
-            self.assertEqual((pair.got, pair.incoming.ended), ([], True))
-            answer = pair.written(1)
+            pair.outgoing.dataReceived(pair.take_output(1))
+            pair.incoming.dataReceived(pair.take_output() + added)
+            self.assertEqual((pair.delivered, pair.incoming.ended), ([], True))
+            answer = pair.take_output(1)
             (proof,) = Deframer(HELLO_BYTES_MAX).add(answer)  # no refusal follows, as it would be unencrypted
             self.assertEqual(msgspec.msgpack.decode(proof)[0], 2)
             pair.outgoing.dataReceived(answer + added)
             self.assertTrue(pair.outgoing.ended)
-            self.assertEqual(pair.written(), b"")
-            self.assertEqual(pair.lost(), ["received unexpected data immediately after the handshake"] * 2)
+            self.assertEqual(pair.take_output(), b"")
+            self.assertEqual(pair.disconnect(), ["received unexpected data immediately after the handshake"] * 2)
 
     def test_oversized_or_empty_frame_ends_link(self):
         """This holds even though the sender knows the secret."""
@@ -257,7 +257,7 @@ class Tampering(SynchronousTestCase):
     def test_garbage_yields_no_frames(self, data: bytes) -> None:
         pair = Pair()
         pair.incoming.dataReceived(data)
-        self.assertEqual(pair.got, [])
+        self.assertEqual(pair.delivered, [])
 
 
 @implementer(IRaftReceiver)
@@ -288,8 +288,8 @@ class Sockets(TestCase):
         transport = TcpTransport(
             global_reactor,
             b"s",
-            hello_of(node, address=""),
-            anybody,
+            hello_factory(node, address=""),
+            accept_any_hello,
             lambda _: None,
             lambda *_: None,
             lambda: 0.0,

@@ -15,7 +15,7 @@ from relay.config.loader.load import review
 from relay.config.loader.paths import found
 from relay.config.types import Sent
 from relay.errors import ConfigError
-from relay.node.checks.preflight import ports, with_port_overrides
+from relay.node.checks.preflight import check_ports, with_port_overrides
 from relay.test.support.fixtures.config import ConfigCase
 
 
@@ -113,7 +113,7 @@ class AllAtOnceTests(ReviewCase):
         self.assertEqual(len(messages), 3, messages)
         self.assertIn("write `  channels_max: 5`", messages[0])
         self.assertIn("did you mean frame_bytes_max?", messages[2])
-        self.assertIn("begins with a tab", self.sentence("limits:\n\tchannels_max: 5\n"))
+        self.assertIn("begins with a tab", self.load_error("limits:\n\tchannels_max: 5\n"))
 
     def test_utf16_file_is_read(self) -> None:
         for encoding in ("utf-16", "utf-8-sig"):
@@ -154,10 +154,10 @@ class PortTests(ConfigCase):
                 sock.bind(("127.0.0.1", 0))
                 sock.listen()
             config = with_port_overrides(Config(), [str(one.getsockname()[1]), f"stream={other.getsockname()[1]}"])
-            (message,) = ports(config)
+            (message,) = check_ports(config)
             free = message.partition("free ones, add ")[2].replace("--port ", "").split()
             self.assertEqual(len(free), 2)
-            self.assertEqual(list(ports(with_port_overrides(config, free))), [])
+            self.assertEqual(list(check_ports(with_port_overrides(config, free))), [])
 
     def test_tcp6_wildcard_also_claims_ipv4_port(self) -> None:
         port = free_port()

@@ -51,7 +51,7 @@ class Stalled(TestCase):
     def publish_state(self, number: int, **fields: Any) -> None:
         body = b"%d %s" % (number, b"." * STATE_BYTES)
         named = {kinds.FIELD_NUMBERS[name]: value for name, value in fields.items()}
-        self.node.router.channels.send("default", Message(kinds.PUBLISH, "arena", body, fields=named))
+        self.node.router.channels.publish_in_realm("default", Message(kinds.PUBLISH, "arena", body, fields=named))
 
     async def stall(self, scheme: str, states: int = STATES, **fields: Any) -> tuple[list[int], int]:
         """Stall a client while states are published.
@@ -89,7 +89,7 @@ class Stalled(TestCase):
     async def test_unacknowledged_pushes_reach_handler(self) -> None:
         moves: list[tuple[str, bytes]] = []
         refused: list[str] = []
-        self.node.hub.local["arena.move"] = PushRecorder(moves)
+        self.node.hub.local_providers["arena.move"] = PushRecorder(moves)
         options = ClientOptions(tls=TlsFiles(ca=self.node.certificate))
         for scheme in ("tcp", "ws", "udp", "quic"):
             client: Client = await connect(
@@ -124,7 +124,7 @@ class Stalled(TestCase):
         await client.subscribe("arena", lambda event: arrived.append(event.body))
         for body in (b"x" * 5000, b"small"):
             message = Message(kinds.PUBLISH, "arena", body, flags=kinds.UNRELIABLE)
-            self.node.router.channels.send("default", message)
+            self.node.router.channels.publish_in_realm("default", message)
         while not (arrived and gaps):
             await self.node.turn()
         self.assertEqual((arrived, gaps), ([b"small"], [1]))

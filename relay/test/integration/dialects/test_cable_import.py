@@ -17,7 +17,7 @@ from relay.test.support.servers.node_process import NodeProcess
 
 KEY = "a-key-of-the-back-end"
 WAIT_S = 60
-TO_ALL = packets.packet(packets.MESSAGE, b"\2\0hi")
+TO_ALL = packets.encode_packet(packets.MESSAGE, b"\2\0hi")
 
 
 class ImportedListenerTests(SynchronousTestCase):
@@ -31,7 +31,7 @@ class ImportedListenerTests(SynchronousTestCase):
     def test_permissions_allow_the_routes_and_nothing_else(self):
         routes = {kind: {"enabled": True, "resendType": to} for kind, to in enumerate(("user", "channel", "all"))}
         old = {"auth": {"method": "pass"}, "messageRoute": routes, "listeners": [{"network": "tcp", "autoStart": True}]}
-        clients, api, _ = cable.imported(ForeignConfig(old))["listeners"]
+        clients, api, _ = cable.convert_settings(ForeignConfig(old))["listeners"]
         port = free_port()
         api_port = free_port()
         node = NodeProcess({"api": {"keys": [{"name": "back", "role": "operate", "hash": hash_of(KEY)}]}})
@@ -51,4 +51,4 @@ class ImportedListenerTests(SynchronousTestCase):
             sender.sendall(packet)
             self.assertEqual(receiver.recv(len(packet)), packet)
         receiver.sendall(REQUEST)
-        self.assertEqual(receiver.recv(1024)[4], mapping.STATUSES[errors.Denied.code])
+        self.assertEqual(receiver.recv(1024)[4], mapping.STATUS_BY_ERROR[errors.Denied.code])

@@ -40,26 +40,26 @@ def rpc(fun: str, provider: str = "init", node: str = "node1", **args: object) -
 class Requests(WebCase):
     def test_publish_and_subscribe(self) -> None:
         """An HTTP request that uses a connected client's ID does not disturb that client."""
-        eve = self.core.guest("eve")
+        eve = self.core.connect("eve")
         ann = self.socket("/majula/ws/ann")
         eve.send(kinds.SUBSCRIBE, "t")
         ann.send({"method": "SUBSCRIBE", "topic": "t"})
         stream = self.begin("/majula/sub/ann?topic=t")
-        self.assertIn(b"Content-Type: text/event-stream", self.taken(stream))
+        self.assertIn(b"Content-Type: text/event-stream", self.receive_bytes(stream))
         expected = {"status": "published", "topic": "t", "client": "ann", "message": '{"a":\n1}'}
         self.assertEqual(self.ask("/majula/pub/ann?topic=t", {"topic": "lost", "msg": '{"a":\n1}'}), (200, expected))
         form = self.ask("/majula/pub", b"topic=t&msg=hi", Content_Type="application/x-www-form-urlencoded")
         self.assertRegex(form[1]["client"], r"^client-\d+$")
-        self.assertEqual([(m.body, m.codec) for m in eve.take(kinds.EVENT)], [(b'{"a":\n1}', 2), (b"hi", 1)])
+        self.assertEqual([(m.body, m.codec) for m in eve.receive(kinds.EVENT)], [(b'{"a":\n1}', 2), (b"hi", 1)])
         events = b'data: {"method":"PUBLISH","topic":"t","args":{"a":1}}\n\ndata: {"method":"PUBLISH","topic":"t"}\n\n'
-        self.assertEqual((self.taken(stream), len(ann.take())), (events, 2))
+        self.assertEqual((self.receive_bytes(stream), len(ann.take())), (events, 2))
         self.pass_time(16)
-        self.assertEqual(self.taken(stream), b": ping\n\n")
+        self.assertEqual(self.receive_bytes(stream), b": ping\n\n")
 
     def test_send_reaches_clients_users_and_nodes(self) -> None:
         stream = self.begin("/majula/h/bob")
-        far = self.core.guest("majula:node2")
-        self.taken(stream)
+        far = self.core.connect("majula:node2")
+        self.receive_bytes(stream)
         expected = {
             "status": "sent",
             "source_client": "a",
@@ -69,17 +69,19 @@ class Requests(WebCase):
         }
         self.assertEqual(self.ask("/majula/send/a?target_node=node1&target_client=bob&msg=m"), (200, expected))
         private = b'data: {"method":"PRIVATE_MESSAGE","args":{"source_node":"node1","message":"m"}}\n\n'
-        self.assertEqual(self.taken(stream), private)
+        self.assertEqual(self.receive_bytes(stream), private)
         self.ask("/majula/send?target_node=node2&target_client=bob&msg=m")
-        self.assertEqual([(push.name, push.body) for push in far.take()], [("bob", b'"m"')])
+        self.assertEqual([(push.name, push.body) for push in far.receive()], [("bob", b'"m"')])
 
     def test_rpc_replies_match_their_requests(self) -> None:
-        eve = self.core.guest("eve")
+        eve = self.core.connect("eve")
         eve.send(kinds.REGISTER, "calc.add")
         first = self.begin(f"{RPC}&b=6&api_key=publish", b'{"a":5}')
         second = self.begin(f"{RPC}&args=%7B%7D")
-        one, other = eve.take(kinds.PULL)
-        self.assertEqual((json.loads(one.body), other.body, self.taken(first)), ({"a": 5, "b": "6"}, b"{}", b""))
+        one, other = eve.receive(kinds.PULL)
+        self.assertEqual(
+            (json.loads(one.body), other.body, self.receive_bytes(first)), ({"a": 5, "b": "6"}, b"{}", b"")
+        )
         eve.send(kinds.REPLY, "", {"sum": 11}, seq=one.seq)
         expected = {
             "fun": "add",
@@ -88,11 +90,11 @@ class Requests(WebCase):
             "provider": "calc",
             "target_node": "node1",
         }
-        self.assertEqual(self.said(first), (200, expected | {"result": {"sum": 11}, "success": True}))
+        self.assertEqual(self.json_response(first), (200, expected | {"result": {"sum": 11}, "success": True}))
         self.pass_time(10.2)
         failed: dict[str, object] = {"args": {}, "result": None, "success": False, "detail": ANY}
         failed["error"] = "RPC to calc on node1 failed"
-        self.assertEqual(self.said(second), (200, expected | failed))
+        self.assertEqual(self.json_response(second), (200, expected | failed))
 
     def test_init_provider_has_builtin_functions(self) -> None:
         """A registered procedure overrides the built-in function of the same name."""
@@ -108,11 +110,11 @@ class Requests(WebCase):
             [result("longtext"), result("randint", min=4, max=4), result("reverse", s="ab")],
             [{"data": "HelloWorld " * 100}, {"value": 4}, {"reversed": "ba"}],
         )
-        eve = self.core.guest("eve")
+        eve = self.core.connect("eve")
         for name in ("add", "calc.mul", "calc.deep.er", "other.f"):
             eve.send(kinds.REGISTER, name)
         self.begin("/majula/rpc?target_node=node1&provider=init&fun=add")
-        self.assertEqual(len(eve.take(kinds.PULL)), 1)
+        self.assertEqual(len(eve.receive(kinds.PULL)), 1)
         rpcs = [{"name": "deep.er", "note": ""}, {"name": "mul", "note": ""}]
         listed = {"target_node": "node1", "provider": "calc", "rpcs": rpcs}
         self.assertEqual(self.ask("/majula/list_rpc?target_node=node1&provider=calc"), (200, listed))
@@ -161,13 +163,13 @@ class Admitted(WebCase):
             ("/majula/frp?api_key=operate", 403),
         ):
             self.assertEqual(self.ask(target, far=True)[0], status, target)
-        self.assertEqual(self.said(self.upgrade("/majula/ws/ann", far=True))[0], 401)
+        self.assertEqual(self.json_response(self.upgrade("/majula/ws/ann", far=True))[0], 401)
         ann = self.socket("/majula/ws/ann", far=True, Authorization="Bearer narrow")
         self.assertEqual(ann.send({"method": "REGISTER_RPC", "fun": "f"}), [])
         self.assertIn("no permission", ann.send({"method": "PUBLISH", "topic": "t"})[0]["result"]["error"])
         wrong = self.begin(PUB, X_API_Key="wrong")
         self.pass_time(1.2)
-        self.assertEqual(self.said(wrong)[0], 401)
+        self.assertEqual(self.json_response(wrong)[0], 401)
 
     def test_local_client_has_anonymous_access(self) -> None:
         for sections, status in (
@@ -181,7 +183,7 @@ class Admitted(WebCase):
 
     def test_cross_origin_page_is_not_local(self) -> None:
         self.use({"websocket": WebSocket(origins=("https://app.example",))})
-        eve = self.core.guest("eve")
+        eve = self.core.connect("eve")
         eve.send(kinds.SUBSCRIBE, "t")
         for headers, status in (
             ({"Origin": "https://other.example"}, 403),
@@ -196,9 +198,9 @@ class Admitted(WebCase):
             ({"Origin": "https://app.example"}, 401),
             ({"method": "HEAD"}, 405),
         ):
-            self.assertEqual(self.taken(self.begin(PUB, None, False, **headers))[9:12], b"%d" % status, headers)
-        self.assertEqual(self.said(self.upgrade("/majula/ws/a", Origin="https://other.example"))[0], 403)
-        self.assertEqual(eve.take(kinds.EVENT), [])
+            self.assertEqual(self.receive_bytes(self.begin(PUB, None, False, **headers))[9:12], b"%d" % status, headers)
+        self.assertEqual(self.json_response(self.upgrade("/majula/ws/a", Origin="https://other.example"))[0], 403)
+        self.assertEqual(eve.receive(kinds.EVENT), [])
         for more, body in (({"method": "OPTIONS"}, b'"Options Request!"'), ({"X_API_Key": "publish"}, ANY)):
             headers = {"Origin": "https://app.example", "Sec_Fetch_Site": "cross-site"} | more
             response = self.answer(self.begin(PUB, None, False, **headers))
@@ -220,28 +222,28 @@ class Packages(WebCase):
         publication = {"method": "PUBLISH", "topic": "a.*", "args": {"n": 1}}
         for method in ("REGISTER_CLIENT", "HEARTBEAT", "SUBSCRIBE"):
             self.assertEqual(ann.send({"method": method, "topic": "a.*"}), [])
-        self.core.guest("eve").send(kinds.PUBLISH, "a.b", {})
+        self.core.connect("eve").send(kinds.PUBLISH, "a.b", {})
         self.assertEqual(ann.send(publication), [publication | {"method": "SUB_RESULT"}])
         ann.send({"method": "UNSUBSCRIBE", "topic": "a.*"})
         self.assertEqual(ann.send(publication), [])
 
     def test_private_messages_are_delivered(self) -> None:
         ann = self.socket("/majula/ws/ann")
-        eve = self.core.guest("eve")
+        eve = self.core.connect("eve")
         ann.send({"method": "SEND", "args": {"target_node": "node1", "target_client": "eve", "content": {"n": 1}}})
-        (push,) = eve.take()
+        (push,) = eve.receive()
         self.assertEqual(push.name, "majula.private")
         self.assertEqual(push.body, b'{"n":1}')
         self.assertEqual(push.get(kinds.FROM_USER), "ann")
         eve.send(kinds.PUSH, "hi", b"text", user="ann")
-        self.core.guest("majula:node2").send(kinds.PUSH, "majula.private", [1], user="ann")
+        self.core.connect("majula:node2").send(kinds.PUSH, "majula.private", [1], user="ann")
         expected = [{"source_node": "node1", "message": "text"}, {"source_node": "node2", "message": [1]}]
         self.assertEqual(ann.take(), [{"method": "PRIVATE_MESSAGE", "args": args} for args in expected])
 
     def test_client_function_becomes_procedure(self) -> None:
         calc = self.socket("/majula/ws/calc")
         ann = self.socket("/majula/ws/ann")
-        eve = self.core.guest("eve")
+        eve = self.core.connect("eve")
         calc.send({"method": "REGISTER_RPC", "fun": "add", "args": {"note": "adds"}})
         seq = eve.send(kinds.PULL, "calc.add", {"a": 1})
         ann.send(rpc("add", "calc"))
@@ -251,25 +253,25 @@ class Packages(WebCase):
         calc.send({"method": "RETURN_RESULT", "invokeid": one["invokeid"], "result": 2})
         calc.send({"method": "RETURN_RESULT", "invokeid": other["invokeid"], "result": {"error": "no"}})
         returned = {"method": "RPC_RESULT", "fun": "add", "invokeid": 3, "result": {"error": "no"}}
-        self.assertEqual((eve.answer(seq).body, ann.take()), (b"2", [returned]))
+        self.assertEqual((eve.reply_to(seq).body, ann.take()), (b"2", [returned]))
         seq = eve.send(kinds.PULL, "calc.add", [1])
-        self.assertEqual((calc.take(), b"JSON object" in eve.answer(seq).body), ([], True))
+        self.assertEqual((calc.take(), b"JSON object" in eve.reply_to(seq).body), ([], True))
         calc.send({"method": "UNREGISTER_RPC", "fun": "add"})
         self.assertIn("no provider", ann.send(rpc("add", "calc"))[0]["detail"])
 
     def test_call_for_other_node_reaches_its_user(self) -> None:
         self.use(limits=Limits(pending_pulls_max=1))
         ann = self.socket("/majula/ws/ann")
-        far = self.core.guest("majula:node2")
+        far = self.core.connect("majula:node2")
         ann.send(rpc("whoami", node="node2"))
         self.assertIn("limits.pending_pulls_max", ann.send(rpc("whoami", node="node2"))[0]["detail"])
-        far.send(kinds.REPLY, "", {"id": "node2"}, seq=far.take(kinds.PULL)[0].seq)
+        far.send(kinds.REPLY, "", {"id": "node2"}, seq=far.receive(kinds.PULL)[0].seq)
         self.assertEqual(ann.take()[0]["result"], {"id": "node2"})
 
     def test_deep_json_does_not_harm_receivers(self) -> None:
         """The JSON is nested to just below the depth at which parsing fails."""
         ann = self.socket("/majula/ws/ann")
-        eve = self.core.guest("eve")
+        eve = self.core.connect("eve")
         ann.send({"method": "SUBSCRIBE", "topic": "t"})
         for depth in (99, 100, *range(sys.getrecursionlimit() - 150, sys.getrecursionlimit())):
             body = b'{"a":%b%b}' % (b"[" * depth, b"]" * depth)
@@ -317,8 +319,8 @@ class Groups(WebCase):
         self.use(api=Api(keys=KEYS, this_machine="operate"), limits=Limits(pending_pulls_max=1))
         self.cluster = FakeCluster(self.core.clock)
         self.application.add(KeyValueProcedures(self.cluster.keys[2]), own=True)
-        self.core.hub.local.update(self.application.providers())
-        self.core.hub.guards["$raft"] = SystemProcedureGuard("$raft", local=False)
+        self.core.hub.local_providers.update(self.application.providers())
+        self.core.hub.system_procedure_guards["$raft"] = SystemProcedureGuard("$raft", local=False)
         self.own = RaftElections(self.cluster.keys[2], "node.2")
 
     def elections(self) -> RaftElections:
@@ -329,7 +331,7 @@ class Groups(WebCase):
         """Send a request, let the cluster run, and return the response."""
         transport = self.begin(f"/majula/{path}", json.dumps({"group": "g"} | args).encode())
         self.cluster.run(0.2)
-        return self.said(transport)
+        return self.json_response(transport)
 
     def test_write_at_follower_is_acknowledged(self) -> None:
         expected = {"status": "ok", "group": "g", "key": "k"}

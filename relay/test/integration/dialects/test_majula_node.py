@@ -38,7 +38,7 @@ from relay.node.core import CoreService
 from relay.node.service import NodeServices
 from relay.test.support.fixtures.listener import MASK, request_head
 from relay.test.support.fixtures.majula import TOKEN
-from relay.test.support.fixtures.tunnel import WAIT_S, Reader, Scene, TunnelNode, Writer, saying, scene
+from relay.test.support.fixtures.tunnel import WAIT_S, Reader, Scene, TunnelNode, Writer, asyncio_test, greeting_service
 from relay.test.support.polling import until
 from relay.wire import websocket
 
@@ -92,7 +92,9 @@ class InProcess(TestCase):
     async def wait_until_linked(self, one: NodeServices, other: NodeServices) -> None:
         first, second = (node[MajulaService].network for node in (one, other))
         pairs = ((first, second), (second, first))
-        await self.until(lambda: all(far.options.node in near.neighbours.newest for near, far in pairs), one, other)
+        await self.until(
+            lambda: all(far.options.node in near.neighbours.link_by_node for near, far in pairs), one, other
+        )
 
     async def get(self, port: int, target: str, headers: str = "") -> tuple[int, str]:
         """Return the status and body of an HTTP response."""
@@ -191,7 +193,7 @@ class DynamicProxy(InProcess):
         sdk: Any = await connectProtocol(TCP4ClientEndpoint(REACTOR, "127.0.0.1", self.web), Visitor())
         sdk.transport.write(request_head("/majula/ws/ann", "", {"Host": "localhost"}))
         await self.until(lambda: b" 101 " in sdk.received)
-        maps = b[MajulaService].make_maps()
+        maps = b[MajulaService].ensure_path_maps()
         args = {"mapped_path": "/app", "remote_node": "c", "remote_url": f"http://{server}"}
         for extra in ("null", '{"v": "2"}'):
             for method, status in (("REGISTER_NGINX_FRP_AND_RUN", 200), ("UNREGISTER_NGINX_FRP", 404)):
@@ -248,7 +250,7 @@ class Links(InProcess):
             self.start("c", peers=peers, tls=MajulaTls(ca=self.certificate()[0]))
             await self.wait_until_linked(a, self.start("b", peers=peers, tls=MajulaTls(ca=certificate)))
             await self.until(lambda: any("certificate verify failed" in formatEvent(event) for event in logged))
-        self.assertEqual(list(a[MajulaService].network.members), ["b"])
+        self.assertEqual(list(a[MajulaService].network.remote_nodes), ["b"])
 
     def test_unusable_certificate_stops_start_up(self) -> None:
         key = self.certificate()[1]
@@ -361,7 +363,7 @@ class ThreeNodes(InProcess):
             (f"frp?local_addr=127.0.0.1:{other}&remote_addr={target}", "majula.started_max"),
         ):
             await ask(query, words)
-        starts = b[MajulaService].starts
+        starts = b[MajulaService].outbound_streams
         addresses = {"local_addr": f"127.0.0.1:{port}", "remote_addr": target}
         await starts.execute("frp/register", addresses | {"remote_node": "c", "code": "echo"})
         self.assertEqual((await starts.execute("frp/start", {"code": "echo"}))["status"], "ok")
@@ -378,7 +380,7 @@ class FakeMajulaNode:
         self._reader = reader
         self.writer = writer
         self._numbers = count()
-        writer.write(frames.write(frames.register("n1", TOKEN, int(time()), id(self)), 4096))
+        writer.write(frames.write(frames.build_registration("n1", TOKEN, int(time()), id(self)), 4096))
 
     def send(self, frame: Frame) -> None:
         frame.source = "n1"
@@ -404,7 +406,7 @@ class FakeMajulaNode:
 
 
 class Process(Scene):
-    @scene
+    @asyncio_test
     async def test_dialled_link_reconnects_and_carries_streams(self) -> None:
         links: asyncio.Queue[tuple[Reader, Writer]] = asyncio.Queue()
         server = await asyncio.start_server(lambda *ends: links.put_nowait(ends), "127.0.0.1", 0)
@@ -422,7 +424,7 @@ class Process(Scene):
         (await links.get())[1].close()
         far = FakeMajulaNode(*await links.get())
         self.stack.callback(far.writer.close)
-        await self.expose(await self.tunnels("ann"), saying(b"!"), name="demo")
+        await self.expose(await self.tunnels("ann"), greeting_service(b"!"), name="demo")
         stub = await far.open("_frp_dynamic_connect", tcp_target="tunnel:demo")
         self.assertEqual(b64decode((await far.next(frames.DATA))["data"]), b"!")
         far.send_first_chunk(stub, b"?")

@@ -72,14 +72,14 @@ class Backend(SynchronousTestCase):
             self.assertEqual(reason, "wamp.error.authentication_failed")
         peter = self.client()
         _, _, extra = peter.join(authid="peter", authmethods=["wampcra"])
-        peter.say(5, challenge_auth.cra_signature("secret1", extra["challenge"]), {})
-        self.assertEqual(peter.hear()[2]["authrole"], "frontend")
+        peter.send(5, challenge_auth.cra_signature("secret1", extra["challenge"]), {})
+        self.assertEqual(peter.receive()[2]["authrole"], "frontend")
         keyed = self.client()
         _, _, extra = keyed.join(authmethods=["cryptosign"], authextra={"pubkey": KEY})
         challenge = bytes.fromhex(extra["challenge"])
         key = Ed25519PrivateKey.from_private_bytes(bytes(range(32)))
-        keyed.say(5, (key.sign(challenge) + challenge).hex(), {})
-        details = keyed.hear()[2]
+        keyed.send(5, (key.sign(challenge) + challenge).hex(), {})
+        details = keyed.receive()[2]
         self.assertEqual((details["authid"], details["authrole"]), ("key", "backend"))
         self.assertEqual(keyed.ask(32, {}, "x")[4], "wamp.error.not_authorized")
         self.assertEqual(keyed.ask(48, {}, "com.example.asked")[0], 50)
@@ -111,6 +111,6 @@ class Backend(SynchronousTestCase):
             ],
         )
         joe.ask(64, {}, "com.mine")
-        joe.say(48, 99, {}, "com.mine")
-        details = joe.hear()[3]
+        joe.send(48, 99, {}, "com.mine")
+        details = joe.receive()[3]
         self.assertEqual((details["caller_authid"], details["caller_authrole"]), ("joe", "frontend"))

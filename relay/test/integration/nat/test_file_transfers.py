@@ -15,7 +15,7 @@ from twisted.internet.defer import Deferred, maybeDeferred
 from twisted.trial.unittest import SynchronousTestCase
 
 from relay import errors
-from relay.cli.progress import line_of
+from relay.cli.progress import format_progress
 from relay.client.api import Client
 from relay.client.files import receiving
 from relay.client.files.receiving import Incoming, Receiver
@@ -25,16 +25,16 @@ from relay.config.auth import EVERYTHING
 from relay.config.file_store import FileStore
 from relay.core.identity import Identity
 from relay.core.permissions import Permissions
-from relay.nat.files.partial_file import PartialFile, root_of
+from relay.nat.files.partial_file import PartialFile, compute_root_hash
 from relay.nat.files.store import IDLE_S, FileRepository, StoredFile
-from relay.test.support.fixtures.tunnel import Line, scene, token
+from relay.test.support.fixtures.tunnel import BreakableProxy, asyncio_test, token
 from relay.test.support.polling import until
 from relay.test.support.scenarios.file_transfers import CONTENT, Transfers, sha, temporary
 from relay.wire.files import CHUNK_BYTES, WINDOW_BYTES, ChunkPart, Offer, check_file_name, write_piece
 
 
 class BetweenClients(Transfers):
-    @scene
+    @asyncio_test
     async def test_files_of_any_size_transfer(self) -> None:
         """Sending the same file again succeeds at once, but a different file never replaces it."""
         offers: list[Incoming] = []
@@ -49,7 +49,7 @@ class BetweenClients(Transfers):
         self.assertEqual(self.inbox_names(), ["empty", "größe 3.bin", "one"])
         self.assertEqual(offers[0], Incoming("ann", "empty", 0, False))
 
-    @scene
+    @asyncio_test
     async def test_declined_or_away(self) -> None:
         """The sender gets an error, and nothing is written."""
         await self.receiver("r2", lambda _: False)
@@ -58,7 +58,7 @@ class BetweenClients(Transfers):
         await self.refused(errors.NoReceiver, "run `relay receive` there", send(ann, self.file(), "nobody"))
         self.assertEqual(self.inbox_names(), [])
 
-    @scene
+    @asyncio_test
     async def test_chunks_use_direct_path(self) -> None:
         receiver = await self.receiver("r3")
         await self.client("r3")
@@ -82,12 +82,12 @@ class BetweenClients(Transfers):
         self.assert_received()
         self.assertIn("direct", sent)
 
-    @scene
+    @asyncio_test
     async def test_transfer_resumes_after_breaks(self) -> None:
         """The two sides are restarted ten times in turn. Only the chunks in flight are sent again."""
         content = random.Random(2).randbytes(24 * CHUNK_BYTES)
         path = self.file(content=content)
-        line = Line(self.node.stream)
+        line = BreakableProxy(self.node.stream)
         breaks = [0]
         url = f"tcp://127.0.0.1:{await self.service(line.serve)}"
 
@@ -113,7 +113,7 @@ class BetweenClients(Transfers):
         self.assert_received(content=content)
         self.assertLess(line.passed - len(content), 10 * (CHUNK_BYTES + WINDOW_BYTES))
 
-    @scene
+    @asyncio_test
     async def test_receive_command_fetches_files(self) -> None:
         await send(await self.client("ann"), self.file("stored.txt", b"kept"), "r5", store="away")
         receiver = await self.command("receive", str(self.inbox), "--from", "ann", "--count", "2", "--user", "r5")
@@ -125,7 +125,7 @@ class BetweenClients(Transfers):
         self.assert_received()
         self.assert_received("stored.txt", b"kept")
 
-    @scene
+    @asyncio_test
     async def test_killed_receiver(self) -> None:
         """The sender fails at once, instead of waiting for the receiver's session to resume."""
         receiver = await self.command("receive", str(self.inbox), "--from", "ann", "--user", "r6")
@@ -158,29 +158,29 @@ class Liars(Transfers):
 
         return send_piece
 
-    @scene
+    @asyncio_test
     async def test_path_traversal_is_refused(self) -> None:
         await self.receiver("l1")
         eve = await self.client("eve")
         for name in ("../a", str(self.out / "a"), "a/b", "..\\a", ".profile"):
-            offer = {"name": name, "size": 0, "root": root_of(b""), "to": "l1"}
+            offer = {"name": name, "size": 0, "root": compute_root_hash(b""), "to": "l1"}
             await self.refused(errors.BadName, "is refused", eve.pull("file.offer", offer, user="l1"))
             await self.refused(errors.BadName, "is refused", eve.pull("$files.offer", offer))
         self.assertEqual((self.inbox_names(), os.listdir(self.out)), ([], []))
 
-    @scene
+    @asyncio_test
     async def test_wrong_size_is_rejected(self) -> None:
-        send_piece = await self.offer("a", 5, root_of(sha(b"12345")), "l2")
+        send_piece = await self.offer("a", 5, compute_root_hash(sha(b"12345")), "l2")
         await self.refused(errors.BadBody, "more than the 5 bytes", send_piece(0, 0, sha(b"123456"), b"123456"))
         await self.refused(errors.BadBody, "more than the 5 bytes", send_piece(1, 0, sha(b"1"), b"1"))
         await self.refused(errors.BadBody, "only 0 of the 5 bytes", send_piece())
         usage = shutil.disk_usage(self.inbox)._replace(free=99)
         self.patch(shutil, "disk_usage", lambda _: usage)
-        await self.refused(errors.LimitExceeded, "no room", self.offer("b", 100, root_of(b""), "l2"))
+        await self.refused(errors.LimitExceeded, "no room", self.offer("b", 100, compute_root_hash(b""), "l2"))
 
-    @scene
+    @asyncio_test
     async def test_wrong_hashes_are_rejected(self) -> None:
-        send_piece = await self.offer("a", 5, root_of(sha(b"12345")), "l3")
+        send_piece = await self.offer("a", 5, compute_root_hash(sha(b"12345")), "l3")
         await self.refused(errors.BadBody, "does not match its hash", send_piece(0, 0, sha(b"12345"), b"54321"))
         other = await self.client("mallory")
         await self.refused(errors.NotFound, "does not know", send_piece(0, 0, sha(b"54321"), b"54321", other))
@@ -188,11 +188,11 @@ class Liars(Transfers):
         await self.refused(errors.Refused, "do not match the root hash", send_piece())
         self.assertEqual(self.inbox_names(), [])
 
-    @scene
+    @asyncio_test
     async def test_symlinks_are_not_followed(self) -> None:
         target = self.file("target", b"untouched")
         ann = await self.client("ann")
-        offer = Offer("a.bin", 5, root_of(sha(b"12345")))
+        offer = Offer("a.bin", 5, compute_root_hash(sha(b"12345")))
         async with Receiver(await self.client("l4"), self.inbox, lambda _: True) as receiver:
             await receiver.offered("ann", offer)
         [part] = self.inbox_names()
@@ -203,7 +203,7 @@ class Liars(Transfers):
             await self.refused(errors.Refused, "symbolic link", send(ann, self.file(content=b"12345"), "l4"))
         self.assertEqual(target.read_bytes(), b"untouched")
 
-    @scene
+    @asyncio_test
     async def test_a_disk_that_fills_up(self) -> None:
         """The sender gets an error. Once there is space again, verified chunks are not resent."""
         await self.receiver("l5")
@@ -223,31 +223,31 @@ class Liars(Transfers):
         self.assert_received()
         self.assertEqual(seen[0].done, 2 * CHUNK_BYTES)
 
-    @scene
+    @asyncio_test
     async def test_a_file_that_changes(self) -> None:
         """The sender gives up, and names the likely cause."""
         path = self.file()
         await self.receiver("l6", lambda _: bool(self.file(content=bytes(len(CONTENT)))))
         await self.refused(errors.BadBody, "the file may have changed", send(await self.client("ann"), path, "l6"))
 
-    @scene
+    @asyncio_test
     async def test_transfers_max(self) -> None:
         """Running transfers share the window, and one more is rejected."""
         self.patch(receiving, "TRANSFERS_MAX", 2)
         self.patch(receiving, "IDLE_S", 1e6)
         receiver = await self.receiver("l7")
-        windows = [(await receiver.offered("ann", Offer(name, 1, root_of(b"")))).window for name in "ab"]
+        windows = [(await receiver.offered("ann", Offer(name, 1, compute_root_hash(b"")))).window for name in "ab"]
         self.assertEqual(windows, [WINDOW_BYTES, WINDOW_BYTES // 2])
-        third = receiver.offered("ann", Offer("c", 1, root_of(b"")))
+        third = receiver.offered("ann", Offer("c", 1, compute_root_hash(b"")))
         await self.refused(errors.LimitExceeded, "2 files at once", third)
 
-    @scene
+    @asyncio_test
     async def test_unanswered_offers(self) -> None:
         """One sender's pending offers do not block other senders, and stop counting once they are declined."""
         verdict = asyncio.get_running_loop().create_future()
         receiver = Receiver(await self.client("l8"), self.inbox, lambda incoming: incoming.user == "ann" or verdict)
         await self.stack.enter_async_context(receiver)
-        offers = [Offer(f"f{number}", 1, root_of(b"")) for number in range(receiving.TRANSFERS_MAX)]
+        offers = [Offer(f"f{number}", 1, compute_root_hash(b"")) for number in range(receiving.TRANSFERS_MAX)]
         waiting = [asyncio.create_task(receiver.offered("eve", offer)) for offer in offers]
         await self.refused(errors.LimitExceeded, "8 files from one sender", waiting[-1])
         await receiver.offered("ann", offers[0])
@@ -258,7 +258,7 @@ class Liars(Transfers):
 
 
 class InTheStore(Transfers):
-    @scene
+    @asyncio_test
     async def test_stored_and_fetched(self) -> None:
         """Only the recipient is notified and can read the file. Fetching deletes it."""
         ann = await self.client("ann")
@@ -280,7 +280,7 @@ class InTheStore(Transfers):
         self.assertEqual(await receiver.waiting(), [])
         self.assertEqual(list((self.node.folder / "data/files").glob(f"{stored.id}*")), [])
 
-    @scene
+    @asyncio_test
     async def test_storing_and_sending_need_permissions(self) -> None:
         joe = await self.client("", token=token("joe", permissions={"push": ["s2"]}))
         await self.refused(errors.Denied, "`push` for user s3", send(joe, self.file(), "s3", store="always"))
@@ -304,7 +304,7 @@ class Shelves(SynchronousTestCase):
     def begin_upload(
         self, repository: FileRepository, user: str, name: str, size: int, keep_s: float = 0, root: str = ""
     ) -> Any:
-        return repository.begin(
+        return repository.start_upload(
             Identity(user, "default", Permissions(EVERYTHING), "test"), "bob", name, size, root, keep_s
         )
 
@@ -328,21 +328,23 @@ class Shelves(SynchronousTestCase):
             else:
                 self.successResultOf(self.begin_upload(repository, user, "a", size))
         first, second, _ = repository.files.values()
-        self.successResultOf(repository.write(first, PartialFile.have))
-        self.assertIn("uploads_max", str(self.failureResultOf(repository.write(second, PartialFile.have)).value))
+        self.successResultOf(repository.write(first, PartialFile.chunk_bitmap))
+        self.assertIn(
+            "uploads_max", str(self.failureResultOf(repository.write(second, PartialFile.chunk_bitmap)).value)
+        )
         self.now += IDLE_S
         self.successResultOf(repository.sweep())
-        self.successResultOf(repository.write(second, PartialFile.have))
+        self.successResultOf(repository.write(second, PartialFile.chunk_bitmap))
 
     def test_only_arriving_files_hold_places(self) -> None:
         """A write to a deleted or finished file does not count towards ``uploads_max``."""
         repository = self.load_repository(uploads_max=1)
         deleted, whole, other = (self.successResultOf(self.begin_upload(repository, "ann", name, 0)) for name in "abc")
         self.successResultOf(repository.remove(deleted))
-        self.successResultOf(repository.finish(whole))
-        self.failureResultOf(repository.write(deleted, PartialFile.have), errors.NotFound)
-        self.failureResultOf(repository.write(whole, PartialFile.have), errors.Conflict)
-        self.successResultOf(repository.finish(other))
+        self.successResultOf(repository.finish_upload(whole))
+        self.failureResultOf(repository.write(deleted, PartialFile.chunk_bitmap), errors.NotFound)
+        self.failureResultOf(repository.write(whole, PartialFile.chunk_bitmap), errors.Conflict)
+        self.successResultOf(repository.finish_upload(other))
 
     def test_no_descriptor_at_the_end(self) -> None:
         """If finishing fails for lack of descriptors, it can be retried. A file with a wrong root hash is deleted."""
@@ -354,12 +356,12 @@ class Shelves(SynchronousTestCase):
             raise OSError(errno.EMFILE, "Too many open files")
 
         patch = self.patch(os, "open", fail)
-        refused = Deferred.fromCoroutine(repository.finish(upload))
+        refused = Deferred.fromCoroutine(repository.finish_upload(upload))
         patch.restore()
         self.failureResultOf(refused, errors.Refused)
-        self.successResultOf(repository.finish(upload))
+        self.successResultOf(repository.finish_upload(upload))
         corrupt = self.successResultOf(self.begin_upload(repository, "ann", "b", 0, root="0" * 64))
-        self.failureResultOf(repository.finish(corrupt), errors.Refused)
+        self.failureResultOf(repository.finish_upload(corrupt), errors.Refused)
         self.assertEqual(list(repository.files.values()), [upload])
 
     def test_room_for_the_rest_of_the_node(self) -> None:
@@ -372,7 +374,7 @@ class Shelves(SynchronousTestCase):
         repository = self.load_repository(keep_s_max=500, unfinished_s=200)
         for name, keep_s in (("short", 100), ("long", 9999)):
             self.successResultOf(
-                repository.finish(self.successResultOf(self.begin_upload(repository, "ann", name, 0, keep_s)))
+                repository.finish_upload(self.successResultOf(self.begin_upload(repository, "ann", name, 0, keep_s)))
             )
         self.successResultOf(self.begin_upload(repository, "ann", "unfinished", 1))
         for now, left in ((1099, {"short", "long", "unfinished"}), (1100, {"long", "unfinished"}), (1200, {"long"})):
@@ -394,7 +396,7 @@ class Shelves(SynchronousTestCase):
         [upload] = repository.files.values()
         self.assertEqual(self.successResultOf(repository.write(upload, lambda part: part.offset)), at)
         self.successResultOf(repository.write(upload, lambda part: part.append(CONTENT[at:])))
-        self.successResultOf(repository.finish(upload))
+        self.successResultOf(repository.finish_upload(upload))
         hashes = b"".join(sha(CONTENT[n : n + CHUNK_BYTES]) for n in range(0, len(CONTENT), CHUNK_BYTES))
         self.assertEqual(upload.record.root, sha(hashes).hex())
 
@@ -411,7 +413,7 @@ class Parts(SynchronousTestCase):
             file.write(bytes([CONTENT[CHUNK_BYTES + 5] ^ 1]))
         part = PartialFile(path, len(CONTENT))
         self.addCleanup(part.close)
-        self.assertEqual((part.have(), part.done), (bytes([0b1101]), len(CONTENT) - CHUNK_BYTES))
+        self.assertEqual((part.chunk_bitmap(), part.verified_bytes), (bytes([0b1101]), len(CONTENT) - CHUNK_BYTES))
 
     def test_unsafe_file_names_are_refused(self) -> None:
         hidden = ("a\nb", "a\0", "a\u202egpj.exe")
@@ -421,9 +423,9 @@ class Parts(SynchronousTestCase):
             check_file_name(name)
 
     def test_progress_bar_fits_terminal(self) -> None:
-        line = line_of(Progress("a.bin", 500_000_000, 2_000_000_000, "direct"), 20e6, 100)
+        line = format_progress(Progress("a.bin", 500_000_000, 2_000_000_000, "direct"), 20e6, 100)
         self.assertEqual(line, "a.bin  [###---------]  25% of 2.0 GB  20.0 MB/s  1:15 left  directly")
-        line = line_of(Progress("n" * 200, 0, 1, "waiting", "\x1b[2J"), 0, 80)
+        line = format_progress(Progress("n" * 200, 0, 1, "waiting", "\x1b[2J"), 0, 80)
         self.assertEqual(len(line) < 80, True)
         self.assertNotIn("\x1b", line)
         self.assertIn("waiting", line)

@@ -25,15 +25,15 @@ from relay.config import Config
 from relay.node.checks.config import problems
 from relay.test.support.fixtures.tunnel import (
     WAIT_S,
-    Line,
+    BreakableProxy,
     Reader,
     Scene,
     TunnelNode,
     Writer,
+    asyncio_test,
     digest,
     echo,
-    saying,
-    scene,
+    greeting_service,
     token,
 )
 from relay.test.support.polling import until
@@ -50,7 +50,7 @@ async def exchange(reader: Reader, writer: Writer, data: bytes) -> bytes:
 
 
 class Tcp(Scene):
-    @scene
+    @asyncio_test
     async def test_every_carrier(self) -> None:
         """Bytes and half-closes pass over TCP, TLS, the secure channel and a WebSocket listener's port."""
         node = self.node
@@ -64,7 +64,7 @@ class Tcp(Scene):
             self.assertEqual(await exchange(*await self.visit(hashing), DATA), hashlib.sha256(DATA).digest())
             await until(lambda: not tunnels.streams)  # noqa: B023 - awaited here
 
-    @scene
+    @asyncio_test
     async def test_the_service_ends_first(self) -> None:
         """After it has half-closed, the service still receives what the visitor sends."""
         received: asyncio.Future[bytes] = asyncio.Future()
@@ -79,7 +79,7 @@ class Tcp(Scene):
         await exchange(reader, writer, b"afterwards")
         self.assertEqual(await received, b"afterwards")
 
-    @scene
+    @asyncio_test
     async def test_a_visitor_that_reads_nothing(self) -> None:
         """It stalls only its own stream, and the operator sees the byte counts."""
 
@@ -104,7 +104,7 @@ class Tcp(Scene):
         self.assertEqual([beside[field] for field in ("opened", "bytes_in", "bytes_out")], [50, 2_500_000, 2_500_000])
         self.assertEqual(self.node.metrics()['relay_tunnel_bytes_total{direction="in",tunnel="beside"}'], 2_500_000)
 
-    @scene
+    @asyncio_test
     async def test_nobody_listens(self) -> None:
         """The visitor's connection is reset, and the client reports the cause."""
         visits: list[str] = []
@@ -116,27 +116,27 @@ class Tcp(Scene):
                 self.assertEqual(await self.first(tunnel), b"")
         self.assertIn("Connection refused", visits[0])
 
-    @scene
+    @asyncio_test
     async def test_the_service_learns_who_visits(self) -> None:
         tunnel = await self.expose(await self.tunnels("ann"), proxy_protocol=1)
         reader, writer = await self.visit(tunnel, "127.0.0.9")
         ports = writer.get_extra_info("sockname")[1], tunnel.wanted.port
         self.assertEqual(await exchange(reader, writer, b"x"), b"PROXY TCP4 127.0.0.9 127.0.0.1 %d %d\r\nx" % ports)
 
-    @scene
+    @asyncio_test
     async def test_address_lists(self) -> None:
         tunnels = await self.tunnels("ann")
-        tunnel = await self.expose(tunnels, saying(b"!"), allow=("127.0.1.0/24",), deny=("127.0.1.2",))
+        tunnel = await self.expose(tunnels, greeting_service(b"!"), allow=("127.0.1.0/24",), deny=("127.0.1.2",))
         responses = [await self.first(tunnel, host) for host in ("127.0.1.1", "127.0.1.2", "127.0.2.1")]
         self.assertEqual(responses, [b"!", b"", b""])
         await self.refused(errors.BadBody, "expected a network", self.expose(tunnels, allow=("everybody",)))
 
 
 class Away(Scene):
-    @scene
+    @asyncio_test
     async def test_streams_outlive_connections(self) -> None:
         """The connection breaks five times during a transfer. A visitor who connects meanwhile is served afterwards."""
-        line = Line(self.node.stream)
+        line = BreakableProxy(self.node.stream)
         tunnel = await self.expose(await self.tunnels("ann", f"tcp://127.0.0.1:{await self.service(line.serve)}"))
         reader, writer = await self.visit(tunnel)
         echoed = asyncio.create_task(reader.read())
@@ -151,7 +151,7 @@ class Away(Scene):
         writer.write_eof()
         self.assertTrue(await echoed == DATA * 5)
 
-    @scene
+    @asyncio_test
     async def test_a_session_that_is_ended(self) -> None:
         """Its streams are closed, and its ticket stops working for every user."""
         client = await self.client("ann")
@@ -174,7 +174,7 @@ class Away(Scene):
         self.assertEqual((await again.pull("$tunnel.carrier", lease["ticket"])).value, {**lease, "tunnels": [1]})
         self.assertEqual((await again.pull("$tunnel.open", request)).value["port"], port)
 
-    @scene
+    @asyncio_test
     async def test_a_client_that_breaks_the_rules(self) -> None:
         """A client that opens a stream towards the node gets an error and is disconnected."""
         lease = (await (await self.client("eve")).pull("$tunnel.carrier")).value
@@ -185,21 +185,21 @@ class Away(Scene):
         writer.write(frames.HEAD.pack(frames.OPEN, 1, len(opening)) + opening)
         self.assertIn(b"only the node opens streams", await reader.read())
 
-    @scene
+    @asyncio_test
     async def test_restart_of_the_client(self) -> None:
         """A new client takes over the name and port. The old one finishes its open stream and exits."""
-        target = str(await self.service(saying(b"o")))
+        target = str(await self.service(greeting_service(b"o")))
         old = await self.command("expose", "tcp", target, "--name", "restarted", "--user", "ann")
         port = int((await old.event("open"))["url"].rpartition(":")[2])
         reader, writer = await self.visit(port)
         self.assertEqual(await reader.read(1), b"o")
-        new = await self.expose(await self.tunnels("ann"), saying(b"n"), name="restarted")
+        new = await self.expose(await self.tunnels("ann"), greeting_service(b"n"), name="restarted")
         self.assertEqual((new.wanted.port, await self.first(port)), (port, b"n"))
         self.assertIn("has taken the name", (await old.event("closed"))["why"])
         self.assertTrue(await exchange(reader, writer, DATA) == DATA)
         self.assertEqual(await old.process.wait(), 0)
 
-    @scene
+    @asyncio_test
     async def test_restart_of_the_node(self) -> None:
         """The new node takes over the name and port while a stream finishes on the old one.
 
@@ -239,12 +239,12 @@ class Away(Scene):
 
 
 class Names(Scene):
-    @scene
+    @asyncio_test
     async def test_not_anothers(self) -> None:
         """A user cannot take or share the name or port of another user's tunnel until it is closed."""
         ann = await self.tunnels("ann")
         eve = await self.tunnels("eve")
-        tunnel = await self.expose(ann, saying(b"a"), name="anns", balance="round_robin")
+        tunnel = await self.expose(ann, greeting_service(b"a"), name="anns", balance="round_robin")
         for balance in ("alone", "round_robin"):
             await self.refused(errors.Conflict, "another user's", self.expose(eve, name="anns", balance=balance))
         await self.refused(errors.Conflict, "is in use", self.expose(eve, port=tunnel.wanted.port))
@@ -252,7 +252,7 @@ class Names(Scene):
         await ann.withdraw(tunnel)
         await self.expose(eve, name="anns")
 
-    @scene
+    @asyncio_test
     async def test_exposing_needs_permission(self) -> None:
         tunnels = await self.tunnels("", token=token("joe", permissions={"expose": ["*.{user}"]}))
         await self.expose(tunnels, name="api.joe")
@@ -260,7 +260,7 @@ class Names(Scene):
         without = self.tunnels("", token=token("joe", permissions={"call": ["**"]}))
         await self.refused(errors.Denied, "no permission `expose`", without)
 
-    @scene
+    @asyncio_test
     async def test_ports_of_users_and_tokens(self) -> None:
         """A port range that is reserved for a user or a token is denied to all others."""
         owner = await self.tunnels("owner")
@@ -271,13 +271,13 @@ class Names(Scene):
         for tunnels, port in ((ann, 21000), (ann, 21100), (ann, 22), (owner, 20000)):
             await self.refused(errors.Denied, "ports of its quota", self.expose(tunnels, port=port))
 
-    @scene
+    @asyncio_test
     async def test_quota_spans_all_clients_of_user(self) -> None:
-        tunnel = await self.expose(await self.tunnels("few"), saying(b"!"))
+        tunnel = await self.expose(await self.tunnels("few"), greeting_service(b"!"))
         await self.refused(errors.LimitExceeded, "tunnels_max", self.expose(await self.tunnels("few")))
         self.assertEqual([await self.first(tunnel) for _ in range(3)], [b"!", b"!", b""])
 
-    @scene
+    @asyncio_test
     async def test_bytes_of_a_day(self) -> None:
         """The stream that exceeds the daily quota is cut off."""
         tunnel = await self.expose(await self.tunnels("daily"), digest)
@@ -285,9 +285,9 @@ class Names(Scene):
         with contextlib.suppress(ConnectionError):
             self.assertEqual(await exchange(*await self.visit(tunnel), bytes(200_000)), b"")
 
-    @scene
+    @asyncio_test
     async def test_operator_opens_only_allowed_tunnels(self) -> None:
-        target = await self.service(saying(b"!"))
+        target = await self.service(greeting_service(b"!"))
         admin = await self.client("admin")
         client = await self.client("device")
         tunnels = await self.stack.enter_async_context(Tunnels(client, allow=[target]))
@@ -307,10 +307,10 @@ class Names(Scene):
 class Balancing(Scene):
     async def expose_two(self, name: str, balance: str, weight: int = 1) -> Tunnel:
         """Expose two services under one name. They respond with ``a``, which has ``weight``, and with ``b``."""
-        await self.expose(await self.tunnels("ann"), saying(b"a"), name=name, balance=balance, weight=weight)
-        return await self.expose(await self.tunnels("ann"), saying(b"b"), name=name, balance=balance)
+        await self.expose(await self.tunnels("ann"), greeting_service(b"a"), name=name, balance=balance, weight=weight)
+        return await self.expose(await self.tunnels("ann"), greeting_service(b"b"), name=name, balance=balance)
 
-    @scene
+    @asyncio_test
     async def test_each_balancing_policy_works(self) -> None:
         turns = await self.expose_two("turns", "round_robin", 3)
         weighted = await self.expose_two("weights", "weighted", 3)
@@ -322,7 +322,7 @@ class Balancing(Scene):
         other = self.expose(await self.tunnels("ann"), name="sticky", balance="weighted")
         await self.refused(errors.Conflict, "differ in kind, address, balance", other)
 
-    @scene
+    @asyncio_test
     async def test_unhealthy_service_gets_no_connections(self) -> None:
         self.patch(services, "CHECK_S", WAIT_S)
         status = [b"200"]
@@ -332,7 +332,7 @@ class Balancing(Scene):
             await reader.read()
 
         shared = {"name": "checked", "balance": "round_robin"}
-        await self.expose(await self.tunnels("ann"), saying(b"b"), **shared)
+        await self.expose(await self.tunnels("ann"), greeting_service(b"b"), **shared)
         tunnel = await self.expose(await self.tunnels("ann"), checked, health_s=0.05, health_path="/up", **shared)
         status[0] = b"503"
         await until(lambda: not tunnel.told_healthy)
@@ -348,7 +348,7 @@ class Udp(Scene):
         loop = asyncio.get_running_loop()
         loop.add_reader(service, lambda: service.sendto(*service.recvfrom(65_535)))
         self.stack.callback(loop.remove_reader, service)
-        self.line = Line(self.node.stream)
+        self.line = BreakableProxy(self.node.stream)
         tunnels = await self.tunnels("ann", f"tcp://127.0.0.1:{await self.service(self.line.serve)}")
         return await tunnels.expose(Exposure(kind="udp", target=service.getsockname()[1]))
 
@@ -367,7 +367,7 @@ class Udp(Scene):
                     pass
                 return
 
-    @scene
+    @asyncio_test
     async def test_beside_the_carrier(self) -> None:
         """Datagrams of any size use the direct UDP path, even while the multiplexed connection is down."""
         tunnel = await self.expose_udp_echo()
@@ -381,7 +381,7 @@ class Udp(Scene):
             )
         self.line.up = True
 
-    @scene
+    @asyncio_test
     async def test_through_the_carrier(self) -> None:
         """If the client's UDP does not reach the node, datagrams use the multiplexed connection."""
         self.patch(udp_flows, "PROBE", 1)  # the node no longer recognizes the probes
@@ -390,7 +390,7 @@ class Udp(Scene):
         await self.send_until_echoed(self.udp_socket(), tunnel, DATA[:65_507])
         self.assertGreater(self.line.passed - before, 2 * 65_507)
 
-    @scene
+    @asyncio_test
     async def test_flows_max(self) -> None:
         """Datagrams from one more address are dropped and counted."""
         tunnel = await self.expose_udp_echo()
@@ -404,7 +404,7 @@ class Udp(Scene):
 
 
 class Forwarding(Scene):
-    @scene
+    @asyncio_test
     async def test_streams_continue_on_direct_path(self) -> None:
         paths: list[str] = []
         bob = await self.stack.enter_async_context(Forwards(await self.client("bob")))
@@ -422,7 +422,7 @@ class Forwarding(Scene):
         self.assertTrue(await echoed == DATA * 2)
         await until(lambda: not ann.streams and not bob.streams)
 
-    @scene
+    @asyncio_test
     async def test_only_named_users_reach_service(self) -> None:
         target = await self.service(digest)
         port = free_port()

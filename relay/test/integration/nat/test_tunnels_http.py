@@ -11,7 +11,7 @@ from typing import Any
 
 from relay import errors
 from relay.client.tunnels.tunnels import Tunnel, Tunnels
-from relay.test.support.fixtures.tunnel import WAIT_S, Handler, Reader, Scene, Writer, echo, scene
+from relay.test.support.fixtures.tunnel import WAIT_S, Handler, Reader, Scene, Writer, asyncio_test, echo
 from relay.test.support.scenarios.tunnels import DATA, listed
 
 
@@ -56,7 +56,7 @@ class Web(Scene):
 
         return await asyncio.to_thread(request)
 
-    @scene
+    @asyncio_test
     async def test_command_prints_url_and_requests(self) -> None:
         command = await self.command("expose", "http", str(await self.service(site(b"!"))), "--name", "demo")
         self.assertEqual((await command.event("open"))["url"], f"http://demo.localhost:{self.node.edge}")
@@ -71,7 +71,7 @@ class Web(Scene):
         self.assertEqual(await command.process.wait(), 0)
         self.assertEqual((await self.get("demo.localhost"))[0], 404)
 
-    @scene
+    @asyncio_test
     async def test_large_bodies_and_websockets(self) -> None:
         await self.expose_site(await self.tunnels("ann"), b"", name="large")
         self.assertTrue(await self.get("large.localhost", "/large") == (200, DATA))
@@ -82,7 +82,7 @@ class Web(Scene):
         writer.write(DATA)
         self.assertTrue(await reader.readexactly(len(DATA)) == DATA)
 
-    @scene
+    @asyncio_test
     async def test_hosts_and_paths(self) -> None:
         """One user's tunnels can share a host by path. Other users can claim no part of it."""
         owner = await self.tunnels("owner")
@@ -99,7 +99,7 @@ class Web(Scene):
         for fields in ({"host": "x.owner.test"}, {"name": "mine"}, {"host": "example.test"}, {"host": "localhost"}):
             await self.refused(errors.Denied, "not among this user's", self.expose_site(eve, b"", **fields))
 
-    @scene
+    @asyncio_test
     async def test_who_visits(self) -> None:
         """Address lists apply, and the PROXY header names the visitor."""
         tunnels = await self.tunnels("ann")
@@ -108,7 +108,7 @@ class Web(Scene):
         self.assertEqual((await self.get("closed.localhost"))[0], 403)
         self.assertEqual((await self.get("told.localhost"))[1][:21], b"PROXY TCP4 127.0.0.7 ")
 
-    @scene
+    @asyncio_test
     async def test_several_clients(self) -> None:
         """Requests are balanced by weight, or pinned by a cookie."""
         clients = {site_name: await self.tunnels("ann") for site_name in (b"a", b"b")}
@@ -121,7 +121,7 @@ class Web(Scene):
         cookie = self.cookie
         self.assertEqual({(await self.get("cookie.localhost", Cookie=cookie))[1][:1] for _ in range(4)}, {first})
 
-    @scene
+    @asyncio_test
     async def test_a_service_that_fails(self) -> None:
         """The visitor gets a 502, and no stream stays open."""
 

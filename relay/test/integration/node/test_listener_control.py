@@ -29,7 +29,7 @@ from relay.errors import RelayError
 from relay.node.listener_control import ListenerOverrides
 from relay.node.process.logs import LogLevelFilter
 from relay.test.support.fixtures.api import ApiCase
-from relay.test.support.fixtures.core import Guest
+from relay.test.support.fixtures.core import FakeClient
 from relay.test.support.servers.node_process import NodeProcess, merged
 from relay.test.tools.console_world import BOSS, CONFIG, VIEWER, Talker, operate
 from relay.wire import kinds
@@ -41,34 +41,34 @@ class DrainTests(ApiCase):
         super().setUp()
         DrainOperations(self.dispatcher, self.core.gate)
         self.use(ApiConfig(this_machine="admin"))
-        self.core.hub.guards[PREFIX] = SystemProcedureGuard(PREFIX, local=False)
+        self.core.hub.system_procedure_guards[PREFIX] = SystemProcedureGuard(PREFIX, local=False)
 
-    def connect_operator(self, user: str) -> Guest:
+    def connect_operator(self, user: str) -> FakeClient:
         """Connect a client that requests the ``operate`` feature and has the permission for it."""
         self.core.permit = Permit(call=("$admin.drain.*",))
-        guest = self.core.guest(user, features=("operate",))
+        guest = self.core.connect(user, features=("operate",))
         self.core.permit = EVERYTHING
         return guest
 
     def test_only_operators_are_spared(self):
         """A client that requests ``operate`` without the permission is drained like any other."""
-        guest = Guest(self.core)
+        guest = FakeClient(self.core)
         welcome = guest.hello(user="eve", features=("operate", "resume"))
         self.json("drain.start", b'{"over_s":0}')
         self.assertEqual(guest.goodbye().reason, kinds.DRAIN)
         self.assertIn(welcome.session, self.core.hub.sessions)
         for resume in (None, Resume(welcome.session, welcome.secret, 0)):
-            again = Guest(self.core)
+            again = FakeClient(self.core)
             again.send(kinds.HELLO, "", {"user": "eve", "features": ("operate", "resume"), "resume": resume}, seq=0)
-            self.assertEqual((len(again.got), again.goodbye().reason), (1, kinds.UNAVAILABLE))
+            self.assertEqual((len(again.inbox), again.goodbye().reason), (1, kinds.UNAVAILABLE))
 
     def test_drain_disconnects_clients_gradually(self):
         """Each goodbye names the preferred address, and only operators can still connect."""
-        guests = [self.core.guest(f"u{number}") for number in range(4)]
+        guests = [self.core.connect(f"u{number}") for number in range(4)]
         boss = self.connect_operator("ops")
         started = self.json("drain.start", b'{"over_s":4,"to":"wss://b.example"}')
         self.assertEqual([started[name] for name in ("state", "total", "left")], ["draining", 4, 3])
-        refused = Guest(self.core)
+        refused = FakeClient(self.core)
         refused.send(kinds.HELLO, "", {"user": "late"}, seq=0)
         self.assertEqual((refused.goodbye().reason, refused.goodbye().reconnect), (kinds.UNAVAILABLE, True))
         self.connect_operator("ops2")
@@ -81,19 +81,19 @@ class DrainTests(ApiCase):
         self.assertEqual((goodbye.reason, goodbye.reconnect_to), (kinds.DRAIN, "wss://b.example"))
 
     def test_cancelled_drain_admits_clients_again(self):
-        guests = [self.core.guest(f"u{number}") for number in range(4)]
+        guests = [self.core.connect(f"u{number}") for number in range(4)]
         self.json("drain.start", b'{"over_s":4}')
         self.core.pass_time(1.1)
         self.assertEqual(self.json("drain.cancel")["state"], "open")
         self.core.pass_time(5)
         self.assertEqual([guest.peer.closed is None for guest in guests], [False, False, True, True])
-        self.core.guest("late")
+        self.core.connect("late")
         self.json("drain.start", b'{"over_s":0}')
         self.assertEqual(self.json("drain.show", method="GET")["state"], "drained")
 
     def test_drain_reports_remaining_clients(self):
         for number in range(2):
-            self.core.guest(f"u{number}")
+            self.core.connect(f"u{number}")
         self.json("drain.start", b'{"over_s":2}')
         self.send("drain.follow", method="GET")
         self.core.pass_time(3)
@@ -122,7 +122,7 @@ class LoggerTests(ApiCase):
         rows = {row["logger"]: row for row in response["loggers"]}
         self.assertEqual(rows["relay.core.gate"]["until_at_ms"], 1_060_000)
         self.assertEqual((rows[""]["level"], rows["relay.core"]["configured"]), ("info", "warn"))
-        self.levels.set(Log())
+        self.levels.configure(Log())
         self.assertIs(self.levels.level("relay.core.gate"), LogLevel.debug)
         self.assertIs(self.levels.level("relay.core"), LogLevel.info)
         self.clock.advance(60)

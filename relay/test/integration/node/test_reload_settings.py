@@ -307,7 +307,7 @@ class AllSettingsTests(NodeCase):
         self.reload(service, config)
         listeners = service.parts[ListenersService]
         while len(listeners.listening) < len(config.listeners):
-            self.assertEqual(listeners.failed, {})
+            self.assertEqual(listeners.start_errors, {})
             await deferLater(reactor, 0)
         return await self.stop(service)
 
@@ -315,7 +315,7 @@ class AllSettingsTests(NodeCase):
         """Stop a node without the delays of draining, and return the state that it had."""
         self.services.remove(service)
         state = snapshot(service)
-        service.parts.draining = True
+        service.parts.is_draining = True
         await service.stopService()
         shutil.rmtree(self.config.data, ignore_errors=True)
         return state

@@ -34,7 +34,7 @@ from relay.errors import ConfigError, RelayError
 from relay.node.checks.config import problems
 from relay.node.workers import identity
 from relay.node.workers.connection_counts import STEP_S
-from relay.node.workers.identity import count_of
+from relay.node.workers.identity import worker_count
 from relay.test.support.faults.lossy_tcp_proxy import BadNetwork
 from relay.test.support.polling import until, until_response
 from relay.test.support.scenarios.migration import MigrationCase
@@ -494,9 +494,9 @@ class StopTests(SynchronousTestCase):
 
 class ConfigTests(SynchronousTestCase):
     def test_worker_count_is_number_or_per_core(self):
-        self.assertEqual(count_of(Config()), 1)
-        self.assertEqual(count_of(load(None, {"RELAY_WORKERS": "3"})), 3)
-        self.assertEqual(count_of(load(None, {"RELAY_WORKERS": "auto"})), len(os.sched_getaffinity(0)))
+        self.assertEqual(worker_count(Config()), 1)
+        self.assertEqual(worker_count(load(None, {"RELAY_WORKERS": "3"})), 3)
+        self.assertEqual(worker_count(load(None, {"RELAY_WORKERS": "auto"})), len(os.sched_getaffinity(0)))
         for wrong in ("0", "many", "65"):
             with self.assertRaisesRegex(ConfigError, "workers: expected a whole number"):
                 load(None, {"RELAY_WORKERS": wrong})

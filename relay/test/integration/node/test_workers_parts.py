@@ -44,7 +44,7 @@ from relay.node.workers.supervisor import Worker
 from relay.protocols.listener_context import PendingConnection
 from relay.test.support.clusters.message_cluster import MessageCluster
 from relay.test.support.fakes import WireTransport
-from relay.test.support.fixtures.listener import Door, request_head
+from relay.test.support.fixtures.listener import ListenerHarness, request_head
 from relay.wire import kinds
 
 
@@ -81,8 +81,8 @@ class WorkTests(SynchronousTestCase):
         self.assertEqual(self.outcomes, [42, (Full, "not_done"), (NotFound, "not_done")])
 
     def test_early_requests_wait_for_link(self) -> None:
-        self.patch(internal_rpc, "EARLY_MAX", 2)
-        self.cluster.part(2)
+        self.patch(internal_rpc, "BUFFERED_RECORDS_MAX", 2)
+        self.cluster.partition(2)
         for number in range(3):
             self.request(number)
         self.assertEqual(self.outcomes, [(Unavailable, "not_done")])
@@ -117,7 +117,7 @@ class TellingTests(SynchronousTestCase):
             lambda _, rows, answer: self.remote_offsets.extend(row[3].offset for row in rows),
         )
         self.other.register("missed", None, lambda worker, _, answer: self.remote_offsets.append(0))
-        self.cluster.guest(2, "ann").send(kinds.SUBSCRIBE, "room")
+        self.cluster.connect(2, "ann").send(kinds.SUBSCRIBE, "room")
         self.cluster.settle()
 
     def forward(self, offset: int, size: int = 10) -> list[int]:
@@ -162,7 +162,7 @@ class TellingTests(SynchronousTestCase):
         self.fanout.when_synced(1, version + 1, lambda: synced.append(2))
         self.cluster.settle(0.1)
         self.assertEqual(synced, [1])
-        self.cluster.guest(2, "bob")
+        self.cluster.connect(2, "bob")
         self.cluster.settle(0.1)
         self.assertEqual(synced, [1, 2])
 
@@ -211,7 +211,7 @@ class LineTests(SynchronousTestCase):
     def test_long_configuration_arrives_whole(self) -> None:
         key = "k" * 100_000
         config = Config(auth=Auth(jwt=(Jwt(algorithms=("HS256",), secret=key),)))
-        one, other = control_channel.pair()
+        one, other = control_channel.create_socket_pair()
         self.addCleanup(one.close)
         self.addCleanup(other.close)
         file = control_channel.config_to_fd(config)
@@ -223,7 +223,7 @@ class LineTests(SynchronousTestCase):
         self.assertEqual(note.what, "configure")
         self.assertEqual(note.number, 3)
         self.assertEqual(note.listeners, (("web", "tcp:1"),))
-        read = control_channel.read(files[0])
+        read = control_channel.config_from_fd(files[0])
         self.assertEqual(read, config)
         self.assertNotIn(key, repr(read))
         one.close()
@@ -299,7 +299,7 @@ class PageTests(SynchronousTestCase):
 
     def test_proxied_clients_are_counted_instead_of_proxy(self) -> None:
         """Otherwise the proxy's own address would eventually reach its connection limit."""
-        door = Door("relay", "websocket", proxies=Proxies(trusted=("10.0.0.1",)))
+        door = ListenerHarness("relay", "websocket", proxies=Proxies(trusted=("10.0.0.1",)))
         transport = WireTransport()
         transport.protocol = HandoffReceiver({"test": door.listener_context})
         transport.protocol.makeConnection(transport)
@@ -314,13 +314,13 @@ class PageTests(SynchronousTestCase):
 
     def test_worker_0_is_not_reached(self) -> None:
         """The clients are disconnected, and the cause is logged once."""
-        door = Door()
+        door = ListenerHarness()
         reactor = MemoryReactorClock()
         pages = HttpHandoff(door.listener_context, reactor, "folder")
         with capturedLogs() as lines:
             for _ in range(3):
                 near = WireTransport()
-                door.listener_context.arrive("10.0.0.1")
+                door.listener_context.add_connection("10.0.0.1")
                 pages.serve(PendingConnection(door.listener_context, None, "10.0.0.1")).makeConnection(near)
                 address, factory, *_ = reactor.unixClients.pop()
                 factory.clientConnectionFailed(None, Failure(FileNotFoundError("no such socket")))
@@ -328,7 +328,7 @@ class PageTests(SynchronousTestCase):
         self.assertEqual([line["error"] for line in lines], ["no such socket"])
 
     def test_stalled_client_is_aborted_after_close(self) -> None:
-        door = Door()
+        door = ListenerHarness()
         passage = ClientEnd(b"head", door.listener_context)
         near = WireTransport()
         far = WireTransport()
@@ -349,7 +349,7 @@ class CrewTests(SynchronousTestCase):
         crew: Any = SimpleNamespace(reactor=Clock(), stopping=False)
         worker = Worker(1, crew)
         attempts: list[int] = []
-        self.patch(supervisor, "pair", full)
+        self.patch(supervisor, "create_socket_pair", full)
         worker.start()
         self.patch(worker, "_spawn", lambda: attempts.append(1))
         crew.reactor.advance(supervisor.RESTART_S / 2)

@@ -24,7 +24,7 @@ from relay.errors import ConfigError
 from relay.http.site import Route, Site
 from relay.protocols.listener import ListenerService, endpoint_with_defaults, endpoint_words
 from relay.test.support.fakes import FakeGate
-from relay.test.support.fixtures.http import saying
+from relay.test.support.fixtures.http import responding_with
 from relay.test.support.fixtures.listener import binary_stream, echo, publication
 from relay.test.support.fixtures.tls import Authority
 from relay.test.support.polling import until_twisted
@@ -96,7 +96,7 @@ class ListenCase(TestCase):
         self.wheel.start()
         self.addCleanup(self.wheel.stop)
         self.flusher = Flusher(lambda function: reactor.callLater(0, function))
-        self.site = Site([Route("GET", "/", saying(b"the page"))])
+        self.site = Site([Route("GET", "/", responding_with(b"the page"))])
 
     def service(self, address: str = ANYWHERE, limits: Limits | None = None, **options: Any) -> ListenerService:
         listener = Listener(address=address, **options)

@@ -21,7 +21,7 @@ from relay.store.sqlite.bulk_statements import INSERT, ROWS_MAX, BulkStatement
 from relay.store.sqlite.file import EXIT_STATUS_FATAL
 from relay.store.sqlite.retention import SHARE_MIN
 from relay.store.sqlite.store import SqliteStore
-from relay.store.sqlite.tools.check import inconsistencies
+from relay.store.sqlite.tools.check import find_inconsistencies
 from relay.test.support.faults.sqlite_faults import Faulty, FileCase, error_with, io_error
 
 CHILD = """
@@ -85,10 +85,10 @@ class RestartTests(FileCase):
         await self.append(store, *[self.publication(bytes(10), retained=True) for _ in range(3)])
         await self.put(store, *[self.message(bytes(10)) for _ in range(3)], self.message(realm="s"))
         await self.settle(store, 2, DEAD)
-        held = dict(store.writer.budget.realms)
+        held = dict(store.writer.quota.realms)
         self.assertEqual(held, {"r": 7 * (OVERHEAD_BYTES + 10), "s": OVERHEAD_BYTES + 1})
         store = self.restarted(store)
-        self.assertEqual(store.writer.budget.realms, held)
+        self.assertEqual(store.writer.quota.realms, held)
 
     async def test_large_purge_survives_restart(self) -> None:
         store = self.store(trim_rows=10)
@@ -122,7 +122,7 @@ class FullTests(FileCase):
             numbers += [record.number for record in batch if record.error is None]
         self.assertEqual(numbers, list(range(1, len(numbers) + 1)))
         self.assertIsInstance(refused[0].error, Full)
-        self.assertTrue(0.9 < store.writer.room.used_bytes / 1_048_576 < 1.1, store.writer.room.used_bytes)
+        self.assertTrue(0.9 < store.writer.free_space.used_bytes / 1_048_576 < 1.1, store.writer.free_space.used_bytes)
         publication = self.publication(bytes(5000))
         await self.ask(store, store.history.append, [publication])
         self.assertIsInstance(publication.error, Full)
@@ -161,8 +161,8 @@ class FullTests(FileCase):
         self.assertEqual(await self.append(store, *again), [2, 1])
         self.assertEqual([record.repeated for record in again], [False, False])
         self.assertEqual([store.statistics()[name] for name in ("full", "messages")], [0, 7])
-        held = dict(store.writer.budget.realms)
-        self.assertEqual(self.restarted(store).writer.budget.realms, held)
+        held = dict(store.writer.quota.realms)
+        self.assertEqual(self.restarted(store).writer.quota.realms, held)
 
     async def test_full_disk_at_commit_assigns_no_offsets(self) -> None:
         self.enable_faults()
@@ -275,7 +275,7 @@ class TrimmingTests(FileCase):
     def row_counts(self, store: SqliteStore) -> list[int]:
         """Return each channel's row count, after checking the store's own counters."""
         connection = store.writer.connection
-        self.assertEqual(inconsistencies(connection), [])
+        self.assertEqual(find_inconsistencies(connection), [])
         return [count for (count,) in connection.execute("SELECT count(*) FROM publications GROUP BY realm, channel")]
 
     def publications_for(self, channel: str, count: int, most: int = 800) -> list[HistoryAppend]:
@@ -343,4 +343,4 @@ class RowsTests(TestCase):
             write.run(connection, rows)
             self.assertEqual(connection.execute("SELECT a, b FROM t ORDER BY a").fetchall(), rows)
             backwards = [(n,) for n in reversed(range(count))]
-            self.assertEqual(read.texts(connection, backwards), [str(n * n) for (n,) in backwards])
+            self.assertEqual(read.query_items(connection, backwards), [str(n * n) for (n,) in backwards])

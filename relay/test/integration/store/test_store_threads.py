@@ -117,11 +117,11 @@ class ThreadTests(Contract, TestCase):
         store.open()
         self.addCleanup(store.stop)
         for _ in range(4):
-            store.writer.full = "the disk is full"
-            store.writer.counters.full += 1
-            store.complete([])
-            store.writer.full = ""
-            store.complete([])
+            store.writer.disk_full_error = "the disk is full"
+            store.writer.counters.disk_full_errors += 1
+            store.complete_writes([])
+            store.writer.disk_full_error = ""
+            store.complete_writes([])
             store.tick()
         self.assertEqual(logged, ["full"])
         store.tick()
@@ -245,7 +245,7 @@ class ThreadTests(Contract, TestCase):
         history.append([self.publication(retention=Retention(age_ms_max=1))], lambda _: None)
         self.now_ms += 10_000
         assert stores._memory is not None
-        self.assertTrue(stores._memory.budget.bytes)
+        self.assertTrue(stores._memory.quota.bytes)
         clock.pump([1.0, 1.0])
-        self.assertEqual(stores._memory.budget.bytes, 0)
+        self.assertEqual(stores._memory.quota.bytes, 0)
         await stores.stop()

@@ -76,7 +76,7 @@ def stub_directory() -> str:
     """Generate the stubs, and return their directory."""
     folder = tempfile.mkdtemp(prefix="relay-grpc-")
     atexit.register(shutil.rmtree, folder)
-    (Path(folder) / "relay.proto").write_text(text(schema.file()))
+    (Path(folder) / "relay.proto").write_text(text(schema.build_proto_file()))
     out = (f"--python_out={folder}", f"--grpc_python_out={folder}")
     assert protoc.main(["", f"-I{folder}", *out, "relay.proto"]) == 0
     return folder

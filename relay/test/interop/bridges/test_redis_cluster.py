@@ -23,7 +23,7 @@ from relay.core.auth.grant import Grant, identity_of
 from relay.errors import Unavailable
 from relay.test.support.fixtures.redis import RedisTestCase
 from relay.test.support.paths import DOCS
-from relay.test.support.scenarios.redis_links import Listening
+from relay.test.support.scenarios.redis_links import RecordingReceiver
 from relay.test.support.servers.redis_cluster import Migration, RedisClusterProcesses
 
 
@@ -156,8 +156,10 @@ class ClusterTests(RedisTestCase):
         nodes = []
         for number in (1, 2):
             connect = partial(self.client.connect, key)
-            nodes.append((RedisTransport(number, connect, "relay:0", reactor, os.urandom, 10_000, 60), Listening()))
-            nodes[-1][0].use(nodes[-1][1])
+            nodes.append(
+                (RedisTransport(number, connect, "relay:0", reactor, os.urandom, 10_000, 60), RecordingReceiver())
+            )
+            nodes[-1][0].set_receiver(nodes[-1][1])
             nodes[-1][0].start()
             self.addCleanup(nodes[-1][0].stop)
         (first, at_first), (_, at_second) = nodes

@@ -9,7 +9,7 @@ from zope.interface.verify import verifyObject
 
 from relay.bridges.redis.connection import RedisCredentials
 from relay.interfaces import INodeTransport
-from relay.test.support.scenarios.redis_links import ROOM, LinksTestCase
+from relay.test.support.scenarios.redis_links import QUEUE_BYTES_MAX, LinksTestCase
 
 
 class RedisLinkTests(LinksTestCase):
@@ -37,7 +37,7 @@ class RedisLinkTests(LinksTestCase):
         sent = 0
         while a.send(2, 0, b"x" * 1000):
             sent += 1
-        self.assertEqual(sent, ROOM // 1000)
+        self.assertEqual(sent, QUEUE_BYTES_MAX // 1000)
         yield self.until(lambda: not at_a.up and not at_b.up and a.waiting == 0)
         self.assertFalse(a.send(2, 0, b"x"))
         self.redis.send(signal.SIGCONT)

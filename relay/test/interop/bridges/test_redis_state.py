@@ -71,7 +71,7 @@ class CommandLogTests(StateTestCase):
         log = command_log.RedisCommandLog(self.client, NAMES, machine, await self.join(node), reactor)
         self.start(log.poller)
         keys = KeyValueClient(machine, log, reactor)
-        await keys.barrier()
+        await keys.read_barrier()
         return keys
 
     async def elect(self, keys, candidate):
@@ -87,7 +87,7 @@ class CommandLogTests(StateTestCase):
         async def count_to_twenty(keys):
             increments = 0
             while increments < 20:
-                await keys.barrier()
+                await keys.read_barrier()
                 old = keys.state.keys.get("n").value
                 result = await keys.execute(
                     Txn((Put("n", b"%d" % (int(old) + 1)),), (Compare("n", "value", "=", old),))
@@ -119,7 +119,7 @@ class CommandLogTests(StateTestCase):
         self.assertGreater(newcomer.state.keys.revision, witness.state.keys.revision)
 
         witness.group.poller.start()
-        await witness.barrier()
+        await witness.read_barrier()
         self.assertEqual(witness.state.keys.pairs(), newcomer.state.keys.pairs())
         self.assertIsNotNone(witness.state.keys.get("kept"))
         with self.assertRaises(Gone):

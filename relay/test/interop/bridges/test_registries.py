@@ -16,7 +16,7 @@ from twisted.internet.ssl import PrivateCertificate
 from twisted.protocols.tls import TLSMemoryBIOFactory
 from twisted.trial.unittest import SynchronousTestCase
 
-from relay.bridges.registries.base import Instance, Record, ServiceCatalog, instance_in
+from relay.bridges.registries.base import Instance, Record, ServiceCatalog, parse_instance
 from relay.client.aio import connect
 from relay.config import Config
 from relay.config.loader.load import load
@@ -47,7 +47,7 @@ class Entries(SynchronousTestCase):
             (b'{"Op": 0, "Addr": "h:1", "Metadata": null}', Instance("h:1")),
             (b'{"name": "x", "address": "::1", "port": 1, "sslPort": null}', Instance("[::1]:1")),
         ):
-            self.assertEqual(instance_in(value), expected)
+            self.assertEqual(parse_instance(value), expected)
 
     def test_invalid_addresses_are_skipped(self):
         for value in (
@@ -64,7 +64,7 @@ class Entries(SynchronousTestCase):
             b'{"address": "h", "port": 70000}',
             b'{"a":' * 100_000,
         ):
-            self.assertIsNone(instance_in(value), value[:40])
+            self.assertIsNone(parse_instance(value), value[:40])
 
     def test_invalid_settings_are_reported(self):
         own = OutsideService(name="s", procedures=(ServiceProcedure(name="$raft.put", path="/"),))

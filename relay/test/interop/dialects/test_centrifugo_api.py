@@ -31,8 +31,8 @@ from relay.config.api import Api
 from relay.core.auth.revocations import Revocations
 from relay.errors import Unsupported
 from relay.test.campaigns.garbage_inputs import mutated
-from relay.test.support.fixtures.api import HERE, ApiCase
-from relay.test.support.fixtures.http import Talk, answers
+from relay.test.support.fixtures.api import LOCAL_CLIENT, ApiCase
+from relay.test.support.fixtures.http import HttpConversation, parse_responses
 from relay.test.support.fixtures.token import SECRET
 from relay.test.support.paths import JS
 from relay.test.support.requirements import require
@@ -244,7 +244,7 @@ class Garbage(ApiCase):
     def test_mutated_requests_cause_no_internal_error(self, method: str, seed: int) -> None:
         rng = random.Random(seed)
         body = mutated(json.dumps(rng.choice(SEEDS)).encode(), rng)
-        talk = Talk(*self.paths.routes(), client=HERE, wheel=self.core.hub.wheel)
+        talk = HttpConversation(*self.paths.routes(), client=LOCAL_CLIENT, wheel=self.core.hub.wheel)
         for path, data in (
             (f"/api/{method}", body),
             ("/api", b'{"method":"%b","params":%b}' % (method.encode(), body)),
@@ -254,14 +254,14 @@ class Garbage(ApiCase):
                 % (path.encode(), len(data), data)
             )
             self.core.pass_time(0.1)
-            (answer,) = answers(talk.transport.take())
+            (answer,) = parse_responses(talk.transport.take())
             self.assertIn(answer.status, (200, 400))
         self.assertEqual(self.flushLoggedErrors(), [])
 
     def setUp(self) -> None:
         super().setUp()
         keys = ApiKeyAuthenticator(Api(this_machine="admin"), self.core.hub.wheel)
-        self.paths = CentrifugoApi(self.dispatcher, keys, 100_000, self.core.hub.wall)
+        self.paths = CentrifugoApi(self.dispatcher, keys, 100_000, self.core.hub.unix_time)
         for operation in OPERATIONS.values():
             with contextlib.suppress(AssertionError):
                 self.dispatcher.register(operation, _refuse)
@@ -274,18 +274,20 @@ class Crowds(ApiCase):
         """A disconnect spares only the whitelisted sessions, on every page."""
         self.patch(api, "PAGE_MAX", 2)
         core = self.core
-        SessionOperations(self.dispatcher, core.hub, core.sessions, Revocations(Path(), core.hub.wall, maybeDeferred))
-        names = [core.guest("joe").connection.session.id for _ in range(7)]
-        other = core.guest("ann").connection.session.id
+        SessionOperations(
+            self.dispatcher, core.hub, core.sessions, Revocations(Path(), core.hub.unix_time, maybeDeferred)
+        )
+        names = [core.connect("joe").connection.session.id for _ in range(7)]
+        other = core.connect("ann").connection.session.id
         keys = ApiKeyAuthenticator(Api(this_machine="admin"), core.hub.wheel)
-        paths = CentrifugoApi(self.dispatcher, keys, 100_000, core.hub.wall)
-        talk = Talk(*paths.routes(), client=HERE, wheel=core.hub.wheel)
+        paths = CentrifugoApi(self.dispatcher, keys, 100_000, core.hub.unix_time)
+        talk = HttpConversation(*paths.routes(), client=LOCAL_CLIENT, wheel=core.hub.wheel)
         body = json.dumps({"user": "joe", "whitelist": [names[1], names[4]]}).encode()
         talk.transport.feed(
             b"POST /api/disconnect HTTP/1.1\r\nHost: localhost\r\nContent-Length: %d\r\n\r\n%b" % (len(body), body)
         )
         core.pass_time(0.1)
-        (answer,) = answers(talk.transport.take())
+        (answer,) = parse_responses(talk.transport.take())
         self.assertEqual(json.loads(answer.body), {"result": {}})
         self.assertEqual(set(core.hub.sessions), {names[1], names[4], other})
 

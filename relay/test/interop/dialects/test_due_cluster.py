@@ -23,7 +23,7 @@ from relay.compat.due.gate import WAITING_MAX
 from relay.compat.due.locator import Locator
 from relay.compat.due.protocol import link
 from relay.compat.due.protocol.encryption import encryptor_of
-from relay.compat.due.protocol.instances import Instance, Route, RouteTable, instance_in
+from relay.compat.due.protocol.instances import Instance, Route, RouteTable, parse_instance
 from relay.compat.due.protocol.link import Request
 from relay.config import Config, Limits
 from relay.config.due import Due, DueCluster, DueLocator, DueRoute
@@ -48,7 +48,7 @@ BODIES = (
     (Request(link.STAT, 1, link.CONNECTION), "01"),
     (Request(link.IS_ONLINE, 1, link.USER, 7), "02" + SEVEN),
     (Request(link.DISCONNECT, 1, link.CONNECTION, 3, force=1), f"01 {THREE} 01"),
-    (Request(link.PUSH, 0, link.USER, 7, frame=HI, last=True), "02" + SEVEN + HI.hex()),
+    (Request(link.PUSH, 0, link.USER, 7, frame=HI, disconnect_after=True), "02" + SEVEN + HI.hex()),
     (Request(link.MULTICAST, 1, link.USER, targets=(7, 3), frame=HI), "02 0002" + SEVEN + THREE + HI.hex()),
     (Request(link.BROADCAST, 1, link.USER, frame=HI), "02" + HI.hex()),
     (Request(link.PUBLISH, 1, text="ab", frame=HI), "02 6162" + HI.hex()),
@@ -76,7 +76,7 @@ class FrameTests(SynchronousTestCase):
     def test_each_route_matches_its_bytes(self) -> None:
         self.assertEqual({request.route for request, _ in BODIES}, set(link.LAYOUTS))
         for request, body in BODIES:
-            rest = bytes((request.last << 6, request.route)) + request.seq.to_bytes(8) + bytes.fromhex(body)
+            rest = bytes((request.disconnect_after << 6, request.route)) + request.seq.to_bytes(8) + bytes.fromhex(body)
             frame = len(rest).to_bytes(4) + rest
             self.assertEqual((link.write(request), link.read(frame)), (frame, request))
 
@@ -113,7 +113,7 @@ class ChoiceTests(SynchronousTestCase):
             nodes = RouteTable(
                 Instance(f"{n}", "", state=s, routes=[Route(1)], weight=n) for n, s in enumerate(states, 1)
             )
-            return "".join(nodes.choose(1, 0, None).id for _ in range(6))
+            return "".join(nodes.select_node(1, 0, None).id for _ in range(6))
 
         self.assertEqual((chosen("work", "work", "busy"), chosen("hang", "busy")), ("212212", "222222"))
         self.assertRaises(errors.NoProvider, chosen, "hang")
@@ -123,19 +123,19 @@ class ChoiceTests(SynchronousTestCase):
         routes = [Route(1, internal=True), Route(2, authorized=True), Route(3, stateful=True)]
         nodes = RouteTable(Instance(name, "", alias="game", state="work", routes=routes) for name in "ab")
         for route, uid in ((1, 7), (2, 0), (3, 0)):
-            self.assertRaises(errors.Denied, nodes.choose, route, uid, {"game": "b"})
-        self.assertEqual(nodes.choose(3, 7, {"game": "b"}).id, "b")
+            self.assertRaises(errors.Denied, nodes.select_node, route, uid, {"game": "b"})
+        self.assertEqual(nodes.select_node(3, 7, {"game": "b"}).id, "b")
         for bound in (None, {}, {"game": "c"}):
-            self.assertRaises(errors.NoProvider, nodes.choose, 3, 7, bound)
+            self.assertRaises(errors.NoProvider, nodes.select_node, 3, 7, bound)
 
     def test_unusable_registry_entries_are_skipped(self) -> None:
-        instance = instance_in(REGISTERED)
+        instance = parse_instance(REGISTERED)
         assert instance is not None
         self.assertEqual(
             (instance.address, instance.routes), (("127.0.0.1", 4001), [Route(0), Route(2, authorized=True)])
         )
         for broken in (b"[", REGISTERED.replace(b":4001", b""), REGISTERED.replace(b"4001", b"x")):
-            self.assertIsNone(instance_in(broken))
+            self.assertIsNone(parse_instance(broken))
 
 
 class GateTests(LinkedCase):
@@ -145,14 +145,14 @@ class GateTests(LinkedCase):
 
     def test_node_receives_client_events_and_frames(self) -> None:
         client = self.door.connect()
-        self.assertEqual(self.said(client, HI), b"")
-        self.assertEqual(self.ask(link.BIND, target=1, uid=7), "0000")
+        self.assertEqual(self.exchange(client, HI), b"")
+        self.assertEqual(self.send_request(link.BIND, target=1, uid=7), "0000")
         client.feed(on_route(2))
-        self.theirs.feed(link.write(Request(link.PUSH, 0, link.CONNECTION, 1, frame=HI)))
-        self.assertEqual((self.said(client), self.theirs.take()), (HI, b""))
+        self.incoming_link.feed(link.write(Request(link.PUSH, 0, link.CONNECTION, 1, frame=HI)))
+        self.assertEqual((self.exchange(client), self.incoming_link.take()), (HI, b""))
         client.lose()
         self.assertEqual(
-            self.heard(),
+            self.receive_requests(),
             [
                 Request(link.TRIGGER, 0, link.CONNECTED, 1),
                 Request(link.DELIVER, target=1, frame=HI),
@@ -168,11 +168,11 @@ class GateTests(LinkedCase):
         self.join()
         encryptor = encryptor_of(ECC)
         client = self.door.connect()
-        client.feed(frame(encryptor.for_node(b"hi", urandom)))
-        delivered = self.heard()[-1].frame
+        client.feed(frame(encryptor.encrypt_for_node(b"hi", urandom)))
+        delivered = self.receive_requests()[-1].frame
         self.assertEqual((delivered, encryptor.decrypt(delivered[9:])), (frame(delivered[9:]), b"hi"))
-        self.theirs.feed(link.write(Request(link.PUSH, 0, link.CONNECTION, 1, frame=HI)))
-        self.assertEqual(self.said(client), HI)
+        self.incoming_link.feed(link.write(Request(link.PUSH, 0, link.CONNECTION, 1, frame=HI)))
+        self.assertEqual(self.exchange(client), HI)
 
     def with_locator(self) -> tuple[WireTransport, dict[int, dict[str, str]], list[Deferred[bool]]]:
         """Return a client of user 7, the locator's cache, and the list of its lookups for the test to finish."""
@@ -187,26 +187,28 @@ class GateTests(LinkedCase):
         self.patch(service, "Locator", lambda *_: locator)
         self.join(locator=DueLocator())
         client = self.door.connect()
-        self.assertEqual(self.ask(link.BIND, target=1, uid=7), "0000")
-        self.heard()
+        self.assertEqual(self.send_request(link.BIND, target=1, uid=7), "0000")
+        self.receive_requests()
         return client, locator.nodes, lookups
 
     def test_stateful_frame_waits_for_a_binding_that_is_not_cached(self) -> None:
         """The locator is asked before the frame is dropped, and later frames stay in order."""
         client, nodes, lookups = self.with_locator()
         client.feed(on_route(2) + HI)
-        self.assertEqual(self.heard(), [])
+        self.assertEqual(self.receive_requests(), [])
         nodes[7] = {"node": "other"}
         lookups.pop().callback(True)
-        self.assertEqual([request.frame for request in self.heard()], [on_route(2), HI])
-        self.assertEqual((self.said(client), lookups), (b"", []))
+        self.assertEqual([request.frame for request in self.receive_requests()], [on_route(2), HI])
+        self.assertEqual((self.exchange(client), lookups), (b"", []))
 
     def test_stateful_frame_of_unbound_user_is_dropped_after_one_lookup(self) -> None:
         """The number of frames that wait with it is limited."""
         client, _, lookups = self.with_locator()
         client.feed(on_route(2) + HI * WAITING_MAX)
         lookups.pop().callback(True)
-        self.assertEqual(([request.frame for request in self.heard()], lookups), ([HI] * (WAITING_MAX - 1), []))
+        self.assertEqual(
+            ([request.frame for request in self.receive_requests()], lookups), ([HI] * (WAITING_MAX - 1), [])
+        )
 
     def test_other_routes_stay_with_relay(self) -> None:
         self.provide("due.3")
@@ -216,53 +218,56 @@ class GateTests(LinkedCase):
         self.reply(b"hi")
         self.core.node.bind(self.core.hub.sessions[self.session()], "7")
         client.feed(HI)
-        self.assertEqual(self.heard()[-1].uid, 7)
+        self.assertEqual(self.receive_requests()[-1].uid, 7)
         self.native.send(kinds.PUSH, "due.1", b"hi", user="7", metadata={"due.seq": "5"})
-        self.assertEqual(self.said(client), on_route(3) + HI)
-        refusal = self.native.answer(self.native.send(kinds.PULL, "due.1"))
+        self.assertEqual(self.exchange(client), on_route(3) + HI)
+        refusal = self.native.reply_to(self.native.send(kinds.PULL, "due.1"))
         self.assertEqual(refusal.get(kinds.ERROR_CODE), errors.Unsupported.code)
 
     def test_gate_answers_queries_about_clients(self) -> None:
         self.door.connect()
-        self.assertEqual((self.ask(link.STAT, link.USER), self.ask(link.IS_ONLINE, link.USER, 7)), ("0000", "000000"))
-        self.ask(link.BIND, target=1, uid=7)
-        self.assertEqual(self.ask(link.STAT, link.USER), "0000" + "01".zfill(16))
-        self.assertEqual(self.ask(link.IS_ONLINE, link.USER, 7), "000001")
-        self.assertEqual(self.ask(link.GET_IP, link.USER, 7), "0000c0000207")
-        self.assertEqual([self.ask(link.UNBIND, uid=7) for _ in range(2)], ["0000", "0001"])
-        self.assertEqual(self.ask(link.BIND, target=2, uid=7), "0001")
-        self.assertEqual([self.ask(link.SET_STATE, state) for state in (2, 4)], ["0000", "0002"])
-        self.assertEqual(self.ask(link.GET_STATE), "000002")
+        self.assertEqual(
+            (self.send_request(link.STAT, link.USER), self.send_request(link.IS_ONLINE, link.USER, 7)),
+            ("0000", "000000"),
+        )
+        self.send_request(link.BIND, target=1, uid=7)
+        self.assertEqual(self.send_request(link.STAT, link.USER), "0000" + "01".zfill(16))
+        self.assertEqual(self.send_request(link.IS_ONLINE, link.USER, 7), "000001")
+        self.assertEqual(self.send_request(link.GET_IP, link.USER, 7), "0000c0000207")
+        self.assertEqual([self.send_request(link.UNBIND, uid=7) for _ in range(2)], ["0000", "0001"])
+        self.assertEqual(self.send_request(link.BIND, target=2, uid=7), "0001")
+        self.assertEqual([self.send_request(link.SET_STATE, state) for state in (2, 4)], ["0000", "0002"])
+        self.assertEqual(self.send_request(link.GET_STATE), "000002")
         for route, wrong in ((link.BIND, {"target": 1}), (link.STAT, {"kind": 3}), (link.DELIVER, {})):
-            self.assertEqual(self.ask(route, **wrong), "0002")
-        self.assertEqual(self.ask(link.PUSH, link.CONNECTION, 1, frame=HI[:-1]), "0002")
+            self.assertEqual(self.send_request(route, **wrong), "0002")
+        self.assertEqual(self.send_request(link.PUSH, link.CONNECTION, 1, frame=HI[:-1]), "0002")
 
     def test_multicast_reports_recipients(self) -> None:
         clients = [self.door.connect() for _ in range(3)]
-        self.ask(link.BIND, target=3, uid=7)
-        self.ask(link.SUBSCRIBE, link.CONNECTION, targets=(1, 2, 9), text="hall/1")
-        self.ask(link.UNSUBSCRIBE, link.CONNECTION, targets=(1,), text="hall/1")
+        self.send_request(link.BIND, target=3, uid=7)
+        self.send_request(link.SUBSCRIBE, link.CONNECTION, targets=(1, 2, 9), text="hall/1")
+        self.send_request(link.UNSUBSCRIBE, link.CONNECTION, targets=(1,), text="hall/1")
         for route, whom, reached in (
             (link.MULTICAST, {"kind": link.CONNECTION, "targets": (1, 3, 9)}, [1, 0, 1]),
             (link.BROADCAST, {"kind": link.CONNECTION}, [1, 1, 1]),
             (link.BROADCAST, {"kind": link.USER}, [0, 0, 1]),
             (link.PUBLISH, {"text": "hall/1"}, [0, 1, 0]),
         ):
-            self.assertEqual(int(self.ask(route, frame=HI, **whom), 16), sum(reached))
-            self.assertEqual([self.said(client) for client in clients], [HI * count for count in reached])
-        self.assertEqual(self.ask(link.PUBLISH, text="empty", frame=HI), "0000")
+            self.assertEqual(int(self.send_request(route, frame=HI, **whom), 16), sum(reached))
+            self.assertEqual([self.exchange(client) for client in clients], [HI * count for count in reached])
+        self.assertEqual(self.send_request(link.PUBLISH, text="empty", frame=HI), "0000")
 
     def test_gate_closes_client_sessions(self) -> None:
         """A session closes on request, after a final push, or when its user connects again."""
         clients = [self.door.connect() for _ in range(4)]
-        self.ask(link.DISCONNECT, link.CONNECTION, 1)
-        self.ask(link.PUSH, link.CONNECTION, 2, frame=HI, last=True)
-        self.ask(link.BIND, target=3, uid=7)
-        self.ask(link.BIND, target=4, uid=7)
-        outcomes = [(self.said(client), bool(client.ended)) for client in clients]
+        self.send_request(link.DISCONNECT, link.CONNECTION, 1)
+        self.send_request(link.PUSH, link.CONNECTION, 2, frame=HI, last=True)
+        self.send_request(link.BIND, target=3, uid=7)
+        self.send_request(link.BIND, target=4, uid=7)
+        outcomes = [(self.exchange(client), bool(client.ended)) for client in clients]
         self.assertEqual(outcomes, [(b"", True), (HI, True), (b"", True), (b"", False)])
-        self.assertIn(Request(link.TRIGGER, 0, link.DISCONNECTED, 3), self.heard())
-        self.assertEqual(self.ask(link.IS_ONLINE, link.USER, 7), "000001")
+        self.assertIn(Request(link.TRIGGER, 0, link.DISCONNECTED, 3), self.receive_requests())
+        self.assertEqual(self.send_request(link.IS_ONLINE, link.USER, 7), "000001")
 
     def test_unreachable_node_is_logged_and_redialled(self) -> None:
         self.reachable = False
@@ -273,46 +278,48 @@ class GateTests(LinkedCase):
         self.pass_time(1.1)
         for _ in range(2):
             client.feed(HI)
-            self.assertEqual([request.frame for request in self.heard()], [HI])
-            self.ours[-1].lose()
+            self.assertEqual([request.frame for request in self.receive_requests()], [HI])
+            self.outgoing_links[-1].lose()
 
     def test_node_without_handshake_is_dropped(self) -> None:
         self.door.connect()
         self.pass_time(3.1)
-        self.assertEqual(self.ours[0].ended, "aborted")
+        self.assertEqual(self.outgoing_links[0].ended, "aborted")
         self.assert_logged("for other are lost")
 
     def test_buffers_for_slow_node_are_bounded(self) -> None:
         self.join(waiting_bytes_max=100)
         client = self.door.connect()
         client.feed(HI * 5)
-        self.assertEqual(len(self.heard()), 2)
-        self.ours[0].producer.pauseProducing()
+        self.assertEqual(len(self.receive_requests()), 2)
+        self.outgoing_links[0].producer.pauseProducing()
         client.feed(HI * 5)
-        self.assertEqual((len(self.heard()), client.ended), (2, ""))
+        self.assertEqual((len(self.receive_requests()), client.ended), (2, ""))
         self.assert_logged("due_cluster.waiting_bytes_max")
-        self.theirs.producer.pauseProducing()
-        self.theirs.feed(link.write(Request(link.STAT, 1, link.USER)) * 7)
-        self.assertEqual(self.theirs.ended, "aborted")
+        self.incoming_link.producer.pauseProducing()
+        self.incoming_link.feed(link.write(Request(link.STAT, 1, link.USER)) * 7)
+        self.assertEqual(self.incoming_link.ended, "aborted")
 
     def test_silent_links_are_closed(self) -> None:
         self.join(heartbeat_s=2)
         self.door.connect()
-        self.heard()
-        silent = self.linked()
-        unknown = self.attached(self.links)
+        self.receive_requests()
+        silent = self.open_link()
+        unknown = self.attach(self.links)
         for _ in range(3):
-            self.theirs.feed(link.HEARTBEAT)
+            self.incoming_link.feed(link.HEARTBEAT)
             self.pass_time(2.05)
-        self.assertEqual(self.ours[0].take(), bytes.fromhex("00000001 80") * 3)
-        self.assertEqual([transport.ended for transport in (self.theirs, silent, unknown)], ["", "aborted", "aborted"])
+        self.assertEqual(self.outgoing_links[0].take(), bytes.fromhex("00000001 80") * 3)
+        self.assertEqual(
+            [transport.ended for transport in (self.incoming_link, silent, unknown)], ["", "aborted", "aborted"]
+        )
 
     def test_links_need_allowed_network_and_handshake(self) -> None:
         self.join(allow=("127.0.0.0/8",), links_max=2)
         self.assertIsNone(self.links.buildProtocol(IPv4Address("TCP", "192.0.2.7", 1)))
         long_id = link.write(Request(link.HANDSHAKE, 1, link.NODE, text="n" * 256))
         for wrong in (link.write(Request(link.STAT, 1, link.USER)), b"GET / HTTP/1.1\r\n", long_id):
-            other = self.attached(self.links)
+            other = self.attach(self.links)
             self.assertIsNone(self.links.buildProtocol(HERE))
             other.feed(wrong)
             self.assertEqual((other.ended, other.take()), ("aborted", b""))
@@ -325,36 +332,36 @@ class NodeTests(LinkedCase):
     role = "node"
 
     def deliver(self, cid: int, uid: int = 0, frame: bytes = HI) -> str:
-        return self.ask(link.DELIVER, target=cid, uid=uid, frame=frame)
+        return self.send_request(link.DELIVER, target=cid, uid=uid, frame=frame)
 
     def test_remote_clients_can_call(self) -> None:
         self.join(heartbeat_s=100, clients=Due(routes=(DueRoute(route=1, name="shop.buy"),), heartbeat_s=1))
         self.provide("shop.buy")
-        self.ask(link.TRIGGER, link.CONNECTED, 3)
+        self.send_request(link.TRIGGER, link.CONNECTED, 3)
         session = self.core.hub.sessions[self.session()]
         self.pass_time(4)
         for _ in range(2):
             self.deliver(3)
             self.assertEqual(self.reply(b"hi").body, b"hi")
-        self.assertEqual(self.heard(), [Request(link.PUSH, 0, link.CONNECTION, 3, frame=HI)] * 2)
+        self.assertEqual(self.receive_requests(), [Request(link.PUSH, 0, link.CONNECTION, 3, frame=HI)] * 2)
         self.assertEqual((session.peer and session.peer.local, session.ended), (False, False))
-        self.ask(link.TRIGGER, link.DISCONNECTED, 3)
-        self.assertEqual((session.ended, self.heard()), (True, []))
+        self.send_request(link.TRIGGER, link.DISCONNECTED, 3)
+        self.assertEqual((session.ended, self.receive_requests()), (True, []))
 
     def test_user_binding_is_shared_with_gate(self) -> None:
         """A frame that was already in flight does not undo a new binding."""
         self.deliver(3, 7)
         session = self.core.hub.sessions[self.session()]
-        self.assertEqual((session.user, self.heard()), ("7", []))
+        self.assertEqual((session.user, self.receive_requests()), ("7", []))
         self.core.node.bind(session, "8")
         self.deliver(3, 7)
-        self.assertEqual((session.user, self.heard()), ("8", [Request(link.BIND, target=3, uid=8)]))
+        self.assertEqual((session.user, self.receive_requests()), ("8", [Request(link.BIND, target=3, uid=8)]))
         self.deliver(3, 8)
         self.core.node.bind(session, "")
-        self.assertEqual(self.heard(), [Request(link.UNBIND, uid=8)])
+        self.assertEqual(self.receive_requests(), [Request(link.UNBIND, uid=8)])
         self.deliver(3, 9)
         self.deliver(3)
-        self.assertEqual((session.user, self.heard()), ("", []))
+        self.assertEqual((session.user, self.receive_requests()), ("", []))
 
     def test_node_closes_client_sessions(self) -> None:
         """The gate is told to disconnect the client, unless this node is draining."""
@@ -363,10 +370,10 @@ class NodeTests(LinkedCase):
             self.core.hub.sessions[self.session()].close(reason)
             self.pass_time(0.1)
             self.deliver(cid)
-            self.assertEqual([request.route for request in self.heard()], expected)
+            self.assertEqual([request.route for request in self.receive_requests()], expected)
             self.assertEqual(len(self.core.hub.sessions), 2 - len(expected))
-        second = self.linked()
-        self.theirs.lose()
+        second = self.open_link()
+        self.incoming_link.lose()
         self.assertEqual(len(self.core.hub.sessions), 2)
         second.lose()
         self.assertEqual((len(self.core.hub.sessions), self.core.gate.addresses.total), (1, 1))
@@ -436,17 +443,17 @@ class ServerTests(WithServers):
 
         def registered() -> list[tuple[str, str]]:
             response = etcd.ask("POST", "/v3/kv/range", {"key": b64encode(b"/services/gate/relay").decode()})
-            gates = [instance_in(b64decode(pair["value"])) for pair in response.get("kvs", ())]
+            gates = [parse_instance(b64decode(pair["value"])) for pair in response.get("kvs", ())]
             return [(gate.endpoint, gate.state) for gate in gates if gate]
 
         async def run() -> None:
             member.startService()
             endpoint = f"drpc://{address}?is_secure=false"
             await self.until(lambda: registered() == [(endpoint, "work")])
-            self.assertEqual([name for name in core.hub.local if name.startswith("due.")], ["due.0", "due.2"])
+            self.assertEqual([name for name in core.hub.local_providers if name.startswith("due.")], ["due.0", "due.2"])
             member.drain()
             etcd.put("/services/node/node-1", b"")
-            await self.until(lambda: registered() == [(endpoint, "hang")] and "due.2" not in core.hub.local)
+            await self.until(lambda: registered() == [(endpoint, "hang")] and "due.2" not in core.hub.local_providers)
             await member.stopService()
             self.assertEqual(registered(), [])
 
@@ -483,7 +490,7 @@ class ServerTests(WithServers):
         async def run() -> None:
             member.startService()
             own = ("relay", "gate", f"drpc://{address}?is_secure=false")
-            await self.until(lambda: registered() == [(*own, "work")] and "due.3" in core.hub.local)
+            await self.until(lambda: registered() == [(*own, "work")] and "due.3" in core.hub.local_providers)
             member.drain()
             await self.until(lambda: registered() == [(*own, "hang")])
             await member.stopService()

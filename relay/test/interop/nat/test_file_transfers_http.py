@@ -10,7 +10,7 @@ import subprocess
 from typing import Any
 
 from relay.client.files.sending import send
-from relay.test.support.fixtures.tunnel import WAIT_S, scene, token
+from relay.test.support.fixtures.tunnel import WAIT_S, asyncio_test, token
 from relay.test.support.paths import JS
 from relay.test.support.requirements import require
 from relay.test.support.scenarios.file_transfers import CONTENT, Transfers, sha
@@ -43,7 +43,7 @@ class Http(Transfers):
             "POST", "/files", user, b"", **TUS, **{"Upload-Length": str(size), "Upload-Metadata": metadata}
         )
 
-    @scene
+    @asyncio_test
     async def test_tus_js_client(self) -> None:
         """The upload is interrupted and resumed, and a client then fetches the file."""
         require("npm")
@@ -95,7 +95,7 @@ class Http(Transfers):
         self.node.wait_until(lambda: self.request("HEAD", path, "ann", b"", **TUS).getheader("Upload-Offset") == "2")
         self.assertEqual(json.loads((self.node.folder / f"data{path}.json").read_bytes())["offset"], 2)
 
-    @scene
+    @asyncio_test
     async def test_downloads_check_access_and_support_ranges(self) -> None:
         stored = await send(await self.client("ann"), self.file("a b.html"), "w2", store="always")
         assert stored is not None
@@ -141,7 +141,7 @@ class Browser(Transfers):
         await asyncio.to_thread(self.tab.driver.get, f"{self.node.page}healthz")
         self.assertIsNone(await self.run_in_page(BEGIN))
 
-    @scene
+    @asyncio_test
     async def test_both_ways(self) -> None:
         """Sends to the page across a reload, back to Python, and through the file store."""
         require("chromium")

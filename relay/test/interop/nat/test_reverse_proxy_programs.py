@@ -22,7 +22,7 @@ from relay.nat.proxy.child_process import find_executable
 from relay.nat.proxy.connectors import SocketConnector
 from relay.nat.proxy.drivers.nginx import MAIN, Nginx
 from relay.nat.proxy.proxy import Proxy
-from relay.protocols.listener_context import pass_on
+from relay.protocols.listener_context import switch_protocol
 from relay.test.support.polling import until_twisted
 from relay.test.support.requirements import require
 from relay.util.timer_wheel import TimerWheel
@@ -48,19 +48,21 @@ class IncludedTests(TestCase):
         await until_twisted(reactor, lambda: pid_file.exists() and pid_file.read_text())
         outside = Outside(listen=f"127.0.0.1:{port}", include=str(file), arguments=arguments)
         options = Options(driver="nginx", outside=outside)
-        proxy = Proxy(options, clock, TimerWheel(clock), lambda address: SocketConnector(clock, address), pass_on)
+        proxy = Proxy(
+            options, clock, TimerWheel(clock), lambda address: SocketConnector(clock, address), switch_protocol
+        )
         driver = Nginx(clock, proxy, folder, str)
         table = {"routes": [{"host": "a.example", "pool": "p"}], "pools": [{"name": "p"}]}
-        proxy.use(msgspec.convert(table, Table))
+        proxy.activate_table(msgspec.convert(table, Table))
         driver.start()
-        await driver.settled()
+        await driver.when_applied()
         good = file.read_text()
         self.assertEqual(driver.error, "")
         self.assertIn("server_name a.example;", good)
         self.assertNotIn("default_server", good)
         proxy.options = Options(driver="nginx", outside=msgspec.structs.replace(outside, directives=("nonsense;",)))
-        proxy.use(proxy.table)
-        await driver.settled()
+        proxy.activate_table(proxy.table)
+        await driver.when_applied()
         self.assertIn('unknown directive "nonsense"', driver.error)
         await driver.stop()
         self.assertEqual((file.read_text(), nginx.poll()), (good, None))

@@ -46,7 +46,7 @@ class Counted(Protocol):
         self.host = host
 
     def connectionLost(self, reason: Any = None) -> None:
-        self.listener_context.leave(self.host)
+        self.listener_context.remove_connection(self.host)
 
 
 class Echo(Counted):
@@ -89,7 +89,7 @@ class PlainFactory(ProtocolDetectorFactory):
         host = host_of(addr)
         if not self.admits(host):
             return None
-        self.listener_context.arrive(host)
+        self.listener_context.add_connection(host)
         protocol: Any = self.kind(self.listener_context, host)
         return protocol  # type: ignore[no-any-return]  # Twisted's Protocol provides it
 

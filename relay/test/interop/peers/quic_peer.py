@@ -96,7 +96,7 @@ class PlainFactory(ProtocolDetectorFactory):
         host = host_of(addr)
         if not self.admits(host):
             return None
-        self.listener_context.arrive(host)
+        self.listener_context.add_connection(host)
         return self.protocol_class(self.listener_context, host)
 
 

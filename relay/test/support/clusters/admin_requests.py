@@ -30,18 +30,18 @@ from relay.test.support.clusters.message_cluster import MessageCluster
 OPERATOR = Caller(name="test", realm="default")
 
 
-def administer(cluster: MessageCluster, node: int, config: Api) -> AdminDispatcher:
+def build_dispatcher(cluster: MessageCluster, node: int, config: Api) -> AdminDispatcher:
     """Build a node's admin dispatcher, which also handles requests from other nodes."""
     core = cluster.cores[node]
     hub = core.hub
     dispatcher = AdminDispatcher(cluster.clock)
     fanout = FanoutCoordinator(hub, config, lambda: cluster.cores)
-    dispatcher.join(fanout)
+    dispatcher.set_remote_dispatcher(fanout)
     core.add_collaborators(remote_admin=RemoteRequestHandler(dispatcher))
 
     requester = RouterRequester(hub)
     memberships = core.sessions.memberships
-    revocations = Revocations(Path(tempfile.mkdtemp(prefix="relay")), hub.wall, maybeDeferred)
+    revocations = Revocations(Path(tempfile.mkdtemp(prefix="relay")), hub.unix_time, maybeDeferred)
     SessionOperations(dispatcher, hub, core.sessions, revocations)
     UserOperations(dispatcher, hub, core.router, memberships)
     ChannelOperations(dispatcher, hub, core.router, memberships, requester)
@@ -51,13 +51,13 @@ def administer(cluster: MessageCluster, node: int, config: Api) -> AdminDispatch
     return dispatcher
 
 
-class Desks:
+class ClusterDispatchers:
     """An admin dispatcher for each node of ``cluster``."""
 
     def __init__(self, cluster: MessageCluster, config: Api | None = None) -> None:
         self.cluster = cluster
         self.config = config or Api(nodes_timeout_s=2)
-        self.by_node = {node: administer(cluster, node, self.config) for node in cluster.cores}
+        self.by_node = {node: build_dispatcher(cluster, node, self.config) for node in cluster.cores}
 
     def begin(self, at: int, operation: str, /, caller: Caller = OPERATOR, **fields: Any) -> Deferred[Any]:
         """Start an operation on node ``at``, and return a Deferred of its reply."""
@@ -88,7 +88,9 @@ class Desks:
         operation = OPERATIONS["trace"]
 
         async def read() -> None:
-            async with aclosing(self.by_node[at].follow(operation, operation.request(**fields), OPERATOR)) as traces:
+            async with aclosing(
+                self.by_node[at].start_stream(operation, operation.request(**fields), OPERATOR)
+            ) as traces:
                 async for trace in traces:
                     received.append(trace)  # noqa: PERF401 - the caller reads the list while it grows
 

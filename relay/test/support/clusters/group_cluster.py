@@ -17,7 +17,7 @@ from relay.cluster.multiraft.group import RaftGroup
 from relay.cluster.multiraft.interfaces import RaftStores
 from relay.cluster.multiraft.manager import MultiRaft
 from relay.cluster.multiraft.options import GroupOptions
-from relay.cluster.multiraft.startup import prepare
+from relay.cluster.multiraft.startup import prepare_log
 from relay.cluster.raft.types import Entry
 from relay.errors import RelayError
 from relay.interfaces import INodeTransport, IStateMachine
@@ -110,7 +110,7 @@ class Member:
         life = self.life
         clock = self.cluster.clock
         log = WriteAheadLog(
-            self.disk, "wal", LOG_OPTIONS, on_fatal=self.fatal.append, random_bytes=self.cluster.dice.randbytes
+            self.disk, "wal", LOG_OPTIONS, on_fatal=self.fatal.append, random_bytes=self.cluster.rng.randbytes
         )
         log.open()
         snapshots = SnapshotStore(self.disk, "snapshots", on_fatal=self.fatal.append)
@@ -135,7 +135,7 @@ class Member:
         log.on_work = write_soon
         stores = self.stores = RaftStores(log, snapshots, GroupWrite, background)
         for number in numbers:
-            for write in prepare(stores, number, founders):
+            for write in prepare_log(stores, number, founders):
                 log.submit([write])
         while log.run_once():
             pass
@@ -146,7 +146,7 @@ class Member:
             transport=self.transport,
             clock=self.cluster.clock_of(self),
             at_turn_end=lambda function: clock.callLater(0, lambda: self.life == life and function()),
-            random_below=self.cluster.dice.randrange,
+            random_below=self.cluster.rng.randrange,
             options=self.options,
             on_fatal=self.fatal.append,
         )
@@ -196,7 +196,7 @@ class GroupCluster:
     ) -> None:
         self.machine = machine
         self.clock = clock or Clock()
-        self.dice = Random(seed)
+        self.rng = Random(seed)
         self.numbers = tuple(numbers)
         self.founders = tuple(range(1, (founders or nodes) + 1))
         self.members = {node: Member(self, node, **options) for node in range(1, nodes + 1)}
@@ -260,7 +260,7 @@ class GroupCluster:
             if groups is not None:
                 groups.unlinked(other)
 
-    def mend(self, a: int, b: int) -> None:
+    def restore_link(self, a: int, b: int) -> None:
         self.cuts.discard(frozenset((a, b)))
         self.link(a)
 
@@ -269,7 +269,7 @@ class GroupCluster:
         member = self.members[node]
         member.life += 1
         member.groups = None
-        member.disk.crash(self.dice)
+        member.disk.crash(self.rng)
         for other, peer in self.members.items():
             if other != node and peer.groups is not None and frozenset((node, other)) not in self.cuts:
                 peer.groups.unlinked(node)

@@ -9,13 +9,13 @@ from typing import Any
 from twisted.internet.task import Clock
 from zope.interface import implementer
 
-from relay.cluster.routing.codec import records_of
+from relay.cluster.routing.codec import iter_records
 from relay.cluster.routing.exchange import MessageExchange
 from relay.cluster.routing.peers import MessageOptions
 from relay.config import Config
 from relay.core.internode.inbound import LocalNode
 from relay.interfaces import INodeTransport
-from relay.test.support.fixtures.core import Core, Guest
+from relay.test.support.fixtures.core import Core, FakeClient
 from relay.wire import kinds
 
 
@@ -39,7 +39,7 @@ class MemoryTransport:
         link = self.links.get(node)
         if link is None:
             return False
-        self.ops.update((node, op) for op, *_ in records_of(frame))
+        self.ops.update((node, op) for op, *_ in iter_records(frame))
         link.append(frame)
         self.cluster.clock.callLater(0, self.carry, node)
         return True
@@ -126,7 +126,7 @@ class MessageCluster:
         )
         transport.receiver = messages.peers
         core.add_collaborators(
-            directory=messages.announcements, remote_nodes=messages.delivery, migrations=local_node.migrations
+            directory=messages.announcer, remote_nodes=messages.remote_nodes, migrations=local_node.migrations
         )
 
         self.cores[node] = core
@@ -140,7 +140,7 @@ class MessageCluster:
 
     def kill(self, node: int) -> None:
         """Crash ``node``, which breaks its links and stops its timers."""
-        self.part(node)
+        self.partition(node)
         self.messages[node].stop()
         core = self.cores[node]
         core.hub.wheel.stop()
@@ -154,7 +154,7 @@ class MessageCluster:
                     self.transports[node].link(other)
                     self.transports[other].link(node)
 
-    def part(self, *nodes: int) -> None:
+    def partition(self, *nodes: int) -> None:
         """Partition ``nodes`` from the other nodes."""
         for node in nodes:
             for other in self.cores:
@@ -171,10 +171,10 @@ class MessageCluster:
             for _ in range(4):
                 self.clock.advance(0)
 
-    def guest(self, node: int, user: str = "", **more: Any) -> Guest:
+    def connect(self, node: int, user: str = "", **more: Any) -> FakeClient:
         """Return a client that has completed the handshake on ``node``."""
-        guest = Guest(self.cores[node])
+        guest = FakeClient(self.cores[node])
         guest.send(kinds.HELLO, "", {"user": user, **more}, seq=0)
         self.settle()
-        guest.got.clear()
+        guest.inbox.clear()
         return guest

@@ -10,40 +10,40 @@ from relay.config.history import ChannelHistory
 from relay.core.sessions.migration.manager import MigrationManager
 from relay.test.support.clusters.message_cases import MessageTestCase
 from relay.test.support.clusters.message_cluster import MessageCluster
-from relay.test.support.fixtures.core import Core, Guest
+from relay.test.support.fixtures.core import Core, FakeClient
 from relay.wire import kinds
 from relay.wire.handshake import Resume, Welcome, read
 from relay.wire.message import Message
 
 
-def moves(core: Core) -> MigrationManager:
+def migrations_of(core: Core) -> MigrationManager:
     """Return the core's migration manager."""
     assert core.hub.migrations is not None
     return core.hub.migrations
 
 
-class Traveller:
+class MigratingClient:
     """A client that can resume its session on any node. ``arrived`` has the session frames, in order."""
 
     def __init__(self, cluster: MessageCluster, node: int, user: str, **more: Any) -> None:
         self.cluster = cluster
         self.arrived: list[Message] = []
         self.received = 0
-        self.guest = Guest(cluster.cores[node])
+        self.client = FakeClient(cluster.cores[node])
         self.welcome = self._hello(user=user, **more)
 
     def _hello(self, **more: Any) -> Welcome:
-        self.guest.send(kinds.HELLO, "", {"features": ["resume"], **more}, seq=0)
+        self.client.send(kinds.HELLO, "", {"features": ["resume"], **more}, seq=0)
         for _ in range(30):  # the handshake may have to wait for a silent node
             self.cluster.settle(0.1)
-            welcomes = [message for message in self.guest.got if message.kind == kinds.WELCOME]
+            welcomes = [message for message in self.client.inbox if message.kind == kinds.WELCOME]
             if welcomes:
                 break
         return read(welcomes[0], Welcome)
 
     def read(self) -> list[Message]:
         """Return the session frames received since the last call."""
-        frames, self.guest.peer.got = self.guest.peer.got, []
+        frames, self.client.peer.inbox = self.client.peer.inbox, []
         session_frames = [message for message in frames if message.kind >= kinds.SESSION_KIND_MIN]
         self.received += len(session_frames) + sum(message.get(kinds.SKIPPED, 0) for message in frames)
         self.arrived += session_frames
@@ -54,23 +54,23 @@ class Traveller:
         self.read()
         return [message.body for message in self.arrived if message.kind in (kinds.EVENT, kinds.PUSH)]
 
-    def go(self, node: int, noticed: bool = True) -> Welcome:
+    def migrate_to(self, node: int, noticed: bool = True) -> Welcome:
         """Break the connection, resume on ``node``, and return the welcome."""
-        self.leave(noticed)
-        return self.come(node)
+        self.disconnect(noticed)
+        return self.resume_on(node)
 
-    def leave(self, noticed: bool = True) -> None:
+    def disconnect(self, noticed: bool = True) -> None:
         """Break the connection. The server only learns of it if ``noticed`` is set."""
         self.read()
-        self.old = self.guest
+        self.old = self.client
         if noticed:
-            self.guest.vanish()
+            self.client.disconnect()
 
-    def come(self, node: int) -> Welcome:
+    def resume_on(self, node: int) -> Welcome:
         """Resume the session on ``node``, and return the welcome."""
-        seq = self.guest.seq
-        self.guest = Guest(self.cluster.cores[node])
-        self.guest.seq = seq
+        seq = self.client.seq
+        self.client = FakeClient(self.cluster.cores[node])
+        self.client.seq = seq
         resume = Resume(self.welcome.session, self.welcome.secret, self.received)
         return self._hello(resume=resume, user=self.welcome.user)
 
@@ -85,22 +85,22 @@ class RaceTestCase(MessageTestCase):
 
     def setUp(self):
         self.cluster(config=self.config)
-        self.ann = Traveller(self.all, 1, "ann")
-        self.bob = self.all.guest(2, "bob")
-        self.eve = self.all.guest(3, "eve")
+        self.ann = MigratingClient(self.all, 1, "ann")
+        self.bob = self.all.connect(2, "bob")
+        self.eve = self.all.connect(3, "eve")
 
-    def knock(self, node: int) -> Guest:
+    def start_resume(self, node: int) -> FakeClient:
         """Send Ann's resume request to ``node`` without advancing the clock, and return her new connection."""
         ann = self.ann
-        seq = ann.guest.seq
-        ann.guest = Guest(self.all.cores[node])
-        ann.guest.seq = seq
+        seq = ann.client.seq
+        ann.client = FakeClient(self.all.cores[node])
+        ann.client.seq = seq
         resume = Resume(ann.welcome.session, ann.welcome.secret, ann.received)
-        ann.guest.send(kinds.HELLO, "", {"features": ["resume"], "resume": resume}, seq=0)
+        ann.client.send(kinds.HELLO, "", {"features": ["resume"], "resume": resume}, seq=0)
         self.all.settle()
-        return ann.guest
+        return ann.client
 
-    def hold(self, source: int, target: int) -> Callable[[], None]:
+    def stall_link(self, source: int, target: int) -> Callable[[], None]:
         """Stall a link, and return a function that releases it."""
         transport = self.all.transports[source]
         transport.held.add(target)
@@ -112,6 +112,6 @@ class RaceTestCase(MessageTestCase):
 
         return release
 
-    def resumed(self, guest: Guest) -> list[bool]:
+    def resumed(self, guest: FakeClient) -> list[bool]:
         """Return the ``resumed`` flag of each welcome on a connection."""
-        return [read(message, Welcome).resumed for message in guest.got if message.kind == kinds.WELCOME]
+        return [read(message, Welcome).resumed for message in guest.inbox if message.kind == kinds.WELCOME]

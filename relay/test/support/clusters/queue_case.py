@@ -8,42 +8,42 @@ from twisted.trial.unittest import SynchronousTestCase
 
 from relay.config.queues import QueueRule
 from relay.test.support.clusters.queue_cluster import Cluster
-from relay.test.support.fixtures.core import Guest
+from relay.test.support.fixtures.core import FakeClient
 from relay.wire import kinds
 from relay.wire.message import Message
 
 
-class ThreeNodes(SynchronousTestCase):
+class QueueClusterCase(SynchronousTestCase):
     """Provides a cluster of three nodes, and helpers for the queue ``jobs``."""
 
     def setUp(self) -> None:
         self.cluster = Cluster(3, QueueRule(pattern="**", backoff_s_min=0.0, absence_s=2.0))
 
-    def guest(self, node: int, user: str = "", **more: Any) -> Guest:
+    def connect(self, node: int, user: str = "", **more: Any) -> FakeClient:
         """Connect a client to ``node``."""
-        return self.cluster.nodes[node].core.guest(user, **more)
+        return self.cluster.nodes[node].core.connect(user, **more)
 
-    def consume(self, guest: Guest, credits: int = 10) -> None:
+    def consume(self, guest: FakeClient, credits: int = 10) -> None:
         """Start consuming ``jobs``."""
         seq = guest.send(kinds.CONSUME, "jobs", credits=credits)
         self.cluster.run()
-        self.assertEqual(guest.answer(seq).kind, kinds.REPLY)
+        self.assertEqual(guest.reply_to(seq).kind, kinds.REPLY)
 
-    def put(self, guest: Guest, *bodies: bytes, **more: Any) -> list[Message]:
+    def put(self, guest: FakeClient, *bodies: bytes, **more: Any) -> list[Message]:
         """Enqueue messages, and return the replies."""
         seqs = [guest.send(kinds.PUSH, "job", body, queue="jobs", **more) for body in bodies]
         self.cluster.run(0.2)
-        return [guest.answer(seq) for seq in seqs]
+        return [guest.reply_to(seq) for seq in seqs]
 
-    def got(self, guest: Guest) -> list[tuple[int, bytes, int]]:
+    def deliveries(self, guest: FakeClient) -> list[tuple[int, bytes, int]]:
         """Return the offset, body and delivery count of each new delivery."""
-        return [(push.get(kinds.OFFSET), push.body, push.get(kinds.DELIVERIES)) for push in guest.take(kinds.PUSH)]
+        return [(push.get(kinds.OFFSET), push.body, push.get(kinds.DELIVERIES)) for push in guest.receive(kinds.PUSH)]
 
-    def ack(self, guest: Guest, offset: int) -> Message:
+    def ack(self, guest: FakeClient, offset: int) -> Message:
         """Acknowledge a message, and return the reply."""
         seq = guest.send(kinds.ACK, "jobs", offset=offset)
         self.cluster.run(0.2)
-        return guest.answer(seq)
+        return guest.reply_to(seq)
 
     def waiting(self, node: int) -> int:
         """Return the number of waiting messages according to ``node``, which must be the leader."""

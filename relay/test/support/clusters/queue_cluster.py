@@ -42,7 +42,7 @@ class Nodes:
         """Send a request to a queue's leader: immediately if it is local, otherwise in the next reactor iteration."""
 
         def take(destination: Node, copy: Message) -> None:
-            destination.host.asked(self.own, realm, ask, copy)
+            destination.host.handle_request(self.own, realm, ask, copy)
 
         return self.cluster.carry(self.own, node, take, message)
 
@@ -50,7 +50,9 @@ class Nodes:
         """Send a message to a session on ``node``, unless this node is mute or slow."""
         own = self.own
         cluster = self.cluster
-        send = partial(cluster.carry, own, node, lambda there, copy: there.clients.told(own, session, copy), message)
+        send = partial(
+            cluster.carry, own, node, lambda there, copy: there.clients.handle_from_leader(own, session, copy), message
+        )
         if own in cluster.slow and node != own:
             cluster.slow[own].append(send)
         elif own not in cluster.mute:
@@ -64,7 +66,7 @@ class Node:
         self.core = core
         nodes = Nodes(cluster, number)
         life = f"n{number}.{cluster.lives}"
-        self.clients = QueueProxy(core.hub, nodes, core.queues.hosted, core.router.behind, life)
+        self.clients = QueueProxy(core.hub, nodes, core.queues.hosted, core.router.sequencer, life)
         self.host = QueueLeader(core.hub, nodes, core.queues)
         self.leadership = QueueFailover(core.queues, self.clients, self.host)
         core.queues.join(self.clients)
@@ -148,7 +150,7 @@ class Cluster:
                     member.leadership.hand_over(lambda realm, name: True)
                 if number == node:
                     self.store.states(partial(take_over, member))
-                member.leadership.look()
+                member.leadership.check_leaders()
 
     def kill(self, node: int) -> None:
         """Crash ``node``. If it was the leader, there is now none."""

@@ -67,7 +67,7 @@ class Output:
         return text
 
 
-class BenchStorage(MemoryStorage):
+class HarnessStorage(MemoryStorage):
     """A node's storage, whose snapshot always reflects the last applied entry."""
 
     __slots__ = ("history",)
@@ -82,10 +82,10 @@ class BenchStorage(MemoryStorage):
         return self.history[-1]
 
 
-class BenchNode:
+class HarnessNode:
     """A Raft node with its storage and the pending work of its storage threads."""
 
-    def __init__(self, options: Options, storage: BenchStorage) -> None:
+    def __init__(self, options: Options, storage: HarnessStorage) -> None:
         self.options = options
         self.storage = storage
         self.raw = RawNode(options)
@@ -116,21 +116,21 @@ class BenchNode:
             self.storage.history.append(Snapshot(last.data + update, entry.index, entry.term, state))
 
 
-class Bench:
-    """The nodes of a scenario, and their undelivered messages (``pile``)."""
+class RaftHarness:
+    """The nodes of a scenario, and their undelivered messages (``in_flight``)."""
 
     def __init__(self) -> None:
         self.output = Output()
-        self.nodes: list[BenchNode] = []
-        self.pile: list[Message] = []
+        self.nodes: list[HarnessNode] = []
+        self.in_flight: list[Message] = []
 
-    def by_id(self, node: int) -> BenchNode:
+    def by_id(self, node: int) -> HarnessNode:
         """Return the node with this ID, or raise ``ScenarioError``."""
         if not 1 <= node <= len(self.nodes):
             raise ScenarioError(f"no node {node}")
         return self.nodes[node - 1]
 
-    def each(self, arguments: list[Argument], header: str, work: Callable[[BenchNode], None]) -> None:
+    def for_each_node(self, arguments: list[Argument], header: str, work: Callable[[HarnessNode], None]) -> None:
         """Call ``work`` for each named node. If there are several, print a header for each."""
         nodes = [self.by_id(node) for node in node_ids(arguments)]
         for node in nodes:
@@ -139,12 +139,12 @@ class Bench:
             else:
                 self._run_under_header(header, node, work)
 
-    def _run_under_header(self, header: str, node: BenchNode, work: Callable[[BenchNode], None]) -> None:
+    def _run_under_header(self, header: str, node: HarnessNode, work: Callable[[HarnessNode], None]) -> None:
         self.output.print(f"> {node.options.id} {header}\n")
         with self.output.indented():
             work(node)
 
-    def process_ready(self, node: BenchNode) -> None:
+    def process_ready(self, node: HarnessNode) -> None:
         """Handle one Ready, and add its messages to the pile."""
         ready = node.raw.ready()
         self.output.print(describe_ready(ready))
@@ -153,7 +153,7 @@ class Bench:
             node.apply(ready.committed_entries)
         for message in ready.messages:
             if message.to not in LOCAL_TARGETS:
-                self.pile.append(message)
+                self.in_flight.append(message)
             elif message.type == MSG_STORAGE_APPEND:
                 node.append_work.append(message)
             else:
@@ -161,7 +161,7 @@ class Bench:
         if not node.options.async_storage_writes:
             node.raw.advance()
 
-    def process_append_thread(self, node: BenchNode) -> None:
+    def process_append_thread(self, node: HarnessNode) -> None:
         """Run one write of the append thread."""
         if not node.append_work:
             self.output.print("no append work to perform")
@@ -174,7 +174,7 @@ class Bench:
             ),
         )
 
-    def process_apply_thread(self, node: BenchNode) -> None:
+    def process_apply_thread(self, node: HarnessNode) -> None:
         """Run one batch of the apply thread."""
         if not node.apply_work:
             self.output.print("no apply work to perform")
@@ -198,19 +198,19 @@ class Bench:
         self.output.print("Responses:\n")
         for response in message.responses:
             self.output.print(describe_message(response) + "\n")
-        self.pile.extend(message.responses)
+        self.in_flight.extend(message.responses)
 
     def deliver(self, node: int, kind: int | None = None, *, drop: bool = False) -> int:
         """Deliver or drop the pending messages for ``node``, and return their number."""
         chosen: list[Message] = []
         rest: list[Message] = []
-        for message in self.pile:
+        for message in self.in_flight:
             wanted = message.to == node and (kind is None or message.type == kind)
             if wanted and not (drop and _is_local(message)):
                 chosen.append(message)
             else:
                 rest.append(message)
-        self.pile = rest
+        self.in_flight = rest
 
         for message in chosen:
             self.output.print(("dropped: " if drop else "") + describe_message(message) + "\n")
@@ -222,7 +222,7 @@ class Bench:
                 self.output.print(f"{error}\n")
         return len(chosen)
 
-    def stabilize(self, nodes: list[BenchNode]) -> None:
+    def stabilize(self, nodes: list[HarnessNode]) -> None:
         """Process Readys, messages and storage work until there is none left."""
         busy = True
         while busy:
@@ -232,7 +232,7 @@ class Bench:
                     busy = True
                     self._run_under_header("handling Ready", node, self.process_ready)
             for node in nodes:
-                if any(message.to == node.options.id for message in self.pile):
+                if any(message.to == node.options.id for message in self.in_flight):
                     busy = True
                     self._run_under_header("receiving messages", node, self._receive)
             for node in nodes:
@@ -244,14 +244,14 @@ class Bench:
                     busy = True
                     self._run_under_header("processing apply thread", node, self._drain_applies)
 
-    def _receive(self, node: BenchNode) -> None:
+    def _receive(self, node: HarnessNode) -> None:
         self.deliver(node.options.id)
 
-    def _drain_appends(self, node: BenchNode) -> None:
+    def _drain_appends(self, node: HarnessNode) -> None:
         while node.append_work:
             self.process_append_thread(node)
 
-    def _drain_applies(self, node: BenchNode) -> None:
+    def _drain_applies(self, node: HarnessNode) -> None:
         while node.apply_work:
             self.process_apply_thread(node)
 

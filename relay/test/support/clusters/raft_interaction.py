@@ -25,7 +25,7 @@ from relay.cluster.raft.types import (
 )
 from relay.errors import RelayError
 from relay.test.support.clusters.raft_datadriven import Argument, Directive, ScenarioError, parse_command
-from relay.test.support.clusters.raft_harness import Bench, BenchNode, BenchStorage, node_ids
+from relay.test.support.clusters.raft_harness import HarnessNode, HarnessStorage, RaftHarness, node_ids
 from relay.test.support.clusters.raft_text import (
     describe_entries,
     describe_message,
@@ -45,7 +45,7 @@ TRUE = {"1", "t", "T", "true", "TRUE", "True"}
 FALSE = {"0", "f", "F", "false", "FALSE", "False"}
 
 
-def run(bench: Bench, directive: Directive) -> str:
+def run(bench: RaftHarness, directive: Directive) -> str:
     """Run a directive and return its output. Raise ``RaftInvariantError`` if a node violates an invariant."""
     bench.output.take()
     failure: str | None = None
@@ -67,7 +67,7 @@ def run(bench: Bench, directive: Directive) -> str:
     return bench.output.take() or "ok"
 
 
-def _run_all(bench: Bench, directive: Directive) -> None:
+def _run_all(bench: RaftHarness, directive: Directive) -> None:
     """Run the directive's command, then the commands in its input lines."""
     _run_one(bench, directive.command, directive.arguments)
     for line in directive.input.splitlines():
@@ -81,14 +81,14 @@ def _run_all(bench: Bench, directive: Directive) -> None:
             bench.output.print(str(error))
 
 
-def _run_one(bench: Bench, command: str, arguments: list[Argument]) -> None:
+def _run_one(bench: RaftHarness, command: str, arguments: list[Argument]) -> None:
     if command in COMMANDS:
         COMMANDS[command](bench, arguments)
     elif command != "_breakpoint":
         raise RaftError("unknown command")
 
 
-def _propose_conf_change(bench: Bench, arguments: list[Argument], text: str) -> None:
+def _propose_conf_change(bench: RaftHarness, arguments: list[Argument], text: str) -> None:
     is_v1 = False
     transition = TRANSITION_AUTO
     for argument in arguments[1:]:
@@ -112,11 +112,11 @@ def _propose_conf_change(bench: Bench, arguments: list[Argument], text: str) -> 
         node.propose_conf_change(ConfChange(changes[0].type, changes[0].node_id))
 
 
-def _node(bench: Bench, arguments: list[Argument]) -> BenchNode:
+def _node(bench: RaftHarness, arguments: list[Argument]) -> HarnessNode:
     return bench.by_id(int(arguments[0].key))
 
 
-def _add_nodes(bench: Bench, arguments: list[Argument]) -> None:
+def _add_nodes(bench: RaftHarness, arguments: list[Argument]) -> None:
     ids: dict[str, list[int]] = {"voters": [], "learners": []}
     options: dict[str, object] = {}
     index = 0
@@ -147,7 +147,7 @@ def _add_nodes(bench: Bench, arguments: list[Argument]) -> None:
     snapshot = Snapshot(content, index, 1 if bootstrap else 0, state)
 
     for _ in range(int(arguments[0].key)):
-        storage = BenchStorage(snapshot)
+        storage = HarnessStorage(snapshot)
         if bootstrap:
             storage.apply_snapshot(snapshot)
         defaults = {"message_size_max": NO_LIMIT, "inflight_max": INFLIGHT_MAX}
@@ -160,7 +160,7 @@ def _add_nodes(bench: Bench, arguments: list[Argument]) -> None:
             logger=bench.output,
             **(defaults | options),  # type: ignore[arg-type]  # the tables below give the values their types
         )
-        bench.nodes.append(BenchNode(node_options, storage))
+        bench.nodes.append(HarnessNode(node_options, storage))
 
 
 _NUMBERS = {"inflight": "inflight_max", "max-committed-size-per-ready": "committed_size_max"}
@@ -173,31 +173,31 @@ _SWITCHES = {
 }
 
 
-def _set_log_level(bench: Bench, arguments: list[Argument]) -> None:
+def _set_log_level(bench: RaftHarness, arguments: list[Argument]) -> None:
     name = arguments[0].key.upper()
     if name not in LEVEL_NAMES:
         raise RaftError(f"log levels must be either of [{' '.join(LEVEL_NAMES)}]")
     bench.output.level = LEVEL_NAMES.index(name)
 
 
-def _tick(bench: Bench, arguments: list[Argument], count: int) -> None:
+def _tick(bench: RaftHarness, arguments: list[Argument], count: int) -> None:
     for _ in range(count):
         _node(bench, arguments).raw.tick()
 
 
-def _set_timeout(bench: Bench, arguments: list[Argument]) -> None:
+def _set_timeout(bench: RaftHarness, arguments: list[Argument]) -> None:
     _node(bench, arguments).raw.raft.randomized_election_timeout = int(_argument_value(arguments, "timeout"))
 
 
-def _transfer(bench: Bench, arguments: list[Argument]) -> None:
+def _transfer(bench: RaftHarness, arguments: list[Argument]) -> None:
     bench.by_id(int(_argument_value(arguments, "from"))).raw.transfer_leadership(int(_argument_value(arguments, "to")))
 
 
-def _propose(bench: Bench, arguments: list[Argument]) -> None:
+def _propose(bench: RaftHarness, arguments: list[Argument]) -> None:
     _node(bench, arguments).raw.propose(arguments[1].key.encode())
 
 
-def _deliver(bench: Bench, arguments: list[Argument]) -> None:
+def _deliver(bench: RaftHarness, arguments: list[Argument]) -> None:
     kind: int | None = None
     receivers: list[tuple[int, bool]] = []
     for argument in arguments:
@@ -217,7 +217,7 @@ def _deliver(bench: Bench, arguments: list[Argument]) -> None:
         bench.output.print("no messages\n")
 
 
-def _stabilize(bench: Bench, arguments: list[Argument]) -> None:
+def _stabilize(bench: RaftHarness, arguments: list[Argument]) -> None:
     level = bench.output.level
     try:
         for argument in arguments:
@@ -229,7 +229,7 @@ def _stabilize(bench: Bench, arguments: list[Argument]) -> None:
         bench.output.level = level
 
 
-def _show_log(bench: Bench, arguments: list[Argument]) -> None:
+def _show_log(bench: RaftHarness, arguments: list[Argument]) -> None:
     storage = _node(bench, arguments).storage
     first = storage.first_index()
     last = storage.last_index()
@@ -239,7 +239,7 @@ def _show_log(bench: Bench, arguments: list[Argument]) -> None:
         bench.output.print(describe_entries(storage.entries(first, last + 1, NO_LIMIT)))
 
 
-def _show_state(bench: Bench, arguments: list[Argument]) -> None:
+def _show_state(bench: RaftHarness, arguments: list[Argument]) -> None:
     for node in bench.nodes:
         status = node.raw.status()
         voter = "(Voter)" if status.id in status.configuration.voters() else "(Non-Voter)"
@@ -249,43 +249,43 @@ def _show_state(bench: Bench, arguments: list[Argument]) -> None:
         )
 
 
-def _show_status(bench: Bench, arguments: list[Argument]) -> None:
+def _show_status(bench: RaftHarness, arguments: list[Argument]) -> None:
     bench.output.print(describe_progress(_node(bench, arguments).raw.status().progress))
 
 
-def _compact(bench: Bench, arguments: list[Argument]) -> None:
+def _compact(bench: RaftHarness, arguments: list[Argument]) -> None:
     _node(bench, arguments).storage.compact(int(arguments[1].key))
     _show_log(bench, arguments)
 
 
-def _send_snapshot(bench: Bench, arguments: list[Argument]) -> None:
+def _send_snapshot(bench: RaftHarness, arguments: list[Argument]) -> None:
     sender, receiver = node_ids(arguments)
     node = bench.by_id(sender)
     snapshot = node.storage.snapshot()
     message = Message(MSG_SNAP, receiver, sender, node.raw.status().hard_state.term, snapshot=snapshot)
-    bench.pile.append(message)
+    bench.in_flight.append(message)
     bench.output.print(describe_message(message))
 
 
-def _report_unreachable(bench: Bench, arguments: list[Argument]) -> None:
+def _report_unreachable(bench: RaftHarness, arguments: list[Argument]) -> None:
     reporter, lost = node_ids(arguments)
     bench.by_id(reporter).raw.report_unreachable(lost)
 
 
-COMMANDS: dict[str, Callable[[Bench, list[Argument]], None]] = {
+COMMANDS: dict[str, Callable[[RaftHarness, list[Argument]], None]] = {
     "add-nodes": _add_nodes,
     "campaign": lambda bench, arguments: _node(bench, arguments).raw.campaign(),
     "compact": _compact,
     "deliver-msgs": _deliver,
     "forget-leader": lambda bench, arguments: _node(bench, arguments).raw.forget_leader(),
     "log-level": _set_log_level,
-    "process-append-thread": lambda bench, arguments: bench.each(
+    "process-append-thread": lambda bench, arguments: bench.for_each_node(
         arguments, "processing append thread", bench.process_append_thread
     ),
-    "process-apply-thread": lambda bench, arguments: bench.each(
+    "process-apply-thread": lambda bench, arguments: bench.for_each_node(
         arguments, "processing apply thread", bench.process_apply_thread
     ),
-    "process-ready": lambda bench, arguments: bench.each(arguments, "handling Ready", bench.process_ready),
+    "process-ready": lambda bench, arguments: bench.for_each_node(arguments, "handling Ready", bench.process_ready),
     "propose": _propose,
     "raft-log": _show_log,
     "raft-state": _show_state,

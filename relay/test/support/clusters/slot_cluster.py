@@ -28,7 +28,7 @@ COMMAND_BYTES_MAX = 32_768
 SLOT_OPTIONS = SlotOptions(8.0, COMMAND_BYTES_MAX, 30.0, 1000, 4 << 20, 3600.0)
 
 
-class TimedView(SqliteReplica):
+class ClockDrivenReplica(SqliteReplica):
     """A SQLite replica that does its work on the cluster's clock instead of in threads."""
 
     later: Callable[..., object]
@@ -39,8 +39,8 @@ class TimedView(SqliteReplica):
         self._started = True
         self._call_in_loop = partial(self.later, 0)
 
-    def _buffer(self, op: EntryOp) -> bool:
-        return not self.held and super()._buffer(op)
+    def _try_buffer(self, op: EntryOp) -> bool:
+        return not self.held and super()._try_buffer(op)
 
     def submit(self, op: Op) -> None:
         super().submit(op)
@@ -64,16 +64,16 @@ class SlotNode:
         clock = cluster.groups.clock_of(member)
         machine: Any = member.machines[1]
         self.node = node
-        self.views: list[TimedView] = []
+        self.views: list[ClockDrivenReplica] = []
         self.told: defaultdict[str, list[tuple[int, bytes]]] = defaultdict(list)
-        self.on_told: list[Callable[[str, str, str, Publication], object]] = []
+        self.on_delivered: list[Callable[[str, str, str, Publication], object]] = []
         self.refused: list[str] = []
         self.keys = KeyValueClient(machine, member.group(), clock, write_timeout_s=8.0)
 
         self.time = ClusterClock(node, lambda: cluster.system_s(node), lambda: cluster.ahead_s)
 
         def compare_clocks() -> None:
-            self.time.compare(member.group().status().voters or cluster.groups.founders)
+            self.time.update_agreed_time(member.group().status().voters or cluster.groups.founders)
             for other in cluster.groups.members:
                 if other != node and cluster.groups.joined(node, other):
                     self.time.handshake_received(other, [f"clock {int(cluster.system_s(other) * 1000)}"])
@@ -81,9 +81,9 @@ class SlotNode:
 
         compare_clocks()
 
-        def open_replica(number: int) -> TimedView:
+        def open_replica(number: int) -> ClockDrivenReplica:
             path = os.path.join(cluster.directory, str(node), f"{number}.db")
-            view = TimedView(path, cluster.options, self.now_ms, on_fatal=member.fatal.append)
+            view = ClockDrivenReplica(path, cluster.options, self.now_ms, on_fatal=member.fatal.append)
             view.later = clock.callLater
             view.open()
             self.views.append(view)
@@ -91,10 +91,10 @@ class SlotNode:
 
         def told(realm: str, channel: str, epoch: str, publication: Publication) -> None:
             self.told[channel].append((publication.offset, publication.frame))
-            for observer in self.on_told:
+            for observer in self.on_delivered:
                 observer(realm, channel, epoch, publication)
 
-        rng = cluster.groups.dice
+        rng = cluster.groups.rng
         self.slots = SlotManager(
             clock,
             open_replica,

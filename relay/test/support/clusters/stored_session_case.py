@@ -10,7 +10,7 @@ from relay.test.support.clusters.whole_cluster import WholeCluster
 from relay.test.support.fixtures.mqtt import CONFIG, PUBACK, MqttClient, MqttNode, ack, subscribe
 
 
-class Case(SynchronousTestCase):
+class StoredSessionCase(SynchronousTestCase):
     """Three nodes; ``bob`` is a client of node 2."""
 
     def begin(self, **more: Any) -> None:
@@ -21,15 +21,15 @@ class Case(SynchronousTestCase):
     def connected(self, node: int, name: str, **more: Any) -> MqttClient:
         """Connect a client. The packets that followed its CONNACK are in its ``got``."""
         client = MqttNode(core=self.all.cores[node]).client(name, **more)
-        client.welcome, *client.got = self.all.until(client.heard)
-        client.got += self.said(client)
+        client.welcome, *client.inbox = self.all.until(client.receive)
+        client.inbox += self.exchange(client)
         return client
 
-    def said(self, client: MqttClient, *data: bytes) -> list[Any]:
+    def exchange(self, client: MqttClient, *data: bytes) -> list[Any]:
         """Send ``data``, and return the packets that come back."""
-        client.raw(*data)
+        client.send_raw(*data)
         self.all.run(0.15)
-        return client.heard()
+        return client.receive()
 
     def holders(self, device: str) -> list[int]:
         """Return the nodes that have a session for ``device``."""
@@ -38,18 +38,18 @@ class Case(SynchronousTestCase):
             node for node in cores if any(session.device == device for session in cores[node].hub.sessions.values())
         ]
 
-    def away(self, name: str = "ann", node: int = 1) -> None:
+    def subscribe_and_disconnect(self, name: str = "ann", node: int = 1) -> None:
         """Create a persistent session that is subscribed to ``t``, and disconnect its client."""
         client = self.connected(node, name, clean=False)
-        self.said(client, subscribe(1, "t", options=1))
+        self.exchange(client, subscribe(1, "t", options=1))
         client.lose()
         self.all.run(0.1)
 
     def payloads(self, client: MqttClient) -> list[bytes]:
         """Acknowledge publications until no more arrive, and return their payloads."""
         payloads = []
-        packets = client.got
+        packets = client.inbox
         while packets:
             payloads += [packet.payload for packet in packets]
-            packets = self.said(client, *[ack(PUBACK, packet.id) for packet in packets])
+            packets = self.exchange(client, *[ack(PUBACK, packet.id) for packet in packets])
         return payloads

@@ -49,12 +49,14 @@ class WholeCluster:
         exchange = self.messages.messages[node]
         memory: MemoryNode = MemoryNode(SlotLeaders(slots), exchange, core.histories, core.hub.wheel, clock)
         self.memories[node] = memory
-        stores = self.stores[node] = StoreFactory(self.config.store, "", clock, core.hub.wall, groups.dice.randbytes)
-        self.leaders[node] = memory.lead(slots, lambda: stores.transferable_history(core.hub.wall))
+        stores = self.stores[node] = StoreFactory(
+            self.config.store, "", clock, core.hub.unix_time, groups.rng.randbytes
+        )
+        self.leaders[node] = memory.create_leader(slots, lambda: stores.transferable_history(core.hub.unix_time))
         for slot in slots:
             slots.on_leader[-1](slot.number)  # these groups were already running
 
-        first = groups.dice.getrandbits(62)
+        first = groups.rng.getrandbits(62)
         store = SlotSessions(slots, exchange, core.clock, prefix, first, COMMAND_BYTES_MAX, self._own.get(node))
         replicated = ReplicatedSessions(core.hub, core.sessions, store)
         self.orphans[node] = store.serve(replicated)
@@ -66,10 +68,10 @@ class WholeCluster:
         """Store a node's durable histories in the slots, and make its migrations wait until it has caught up."""
         core, member = self.cores[node], self.slots.nodes[node]
         core.durable = member.history
-        core.set_clock(self.slots.now_ms() / 1000 - core.hub.wall())  # or the slots would trim publications as old
+        core.set_clock(self.slots.now_ms() / 1000 - core.hub.unix_time())  # or the slots would trim publications as old
         core.hub.clock_watch.check()  # or it would later shift the start times of new sessions too
-        member.on_told.append(core.histories.deliver_locally)
-        member.slots.on_skipped.append(core.histories.skipped)
+        member.on_delivered.append(core.histories.deliver_shared)
+        member.slots.on_skipped.append(core.histories.on_publications_missed)
 
         def catch_up(then: Callable[[bool], object]) -> None:
             results = []
@@ -85,7 +87,7 @@ class WholeCluster:
             for group in groups:
                 group.catch_up(done)
 
-        core.hub.migrations.share(lambda then: self.memories[node].settle(lambda: catch_up(then)))
+        core.hub.migrations.set_catch_up(lambda then: self.memories[node].when_flushed(lambda: catch_up(then)))
 
     def close(self) -> None:
         """Close all files."""
@@ -116,9 +118,9 @@ class WholeCluster:
         self.start(node)
         self.until(lambda: self.slots.ready(node))
 
-    def part(self, node: int) -> None:
+    def partition(self, node: int) -> None:
         """Partition ``node`` from all other nodes."""
-        self.messages.part(node)
+        self.messages.partition(node)
         for other in self.cores.keys() - {node}:
             self.slots.groups.cut(node, other)
 
@@ -126,4 +128,4 @@ class WholeCluster:
         """Reconnect ``node`` to all other nodes."""
         self.messages.join(node)
         for other in self.cores.keys() - {node}:
-            self.slots.groups.mend(node, other)
+            self.slots.groups.restore_link(node, other)

@@ -24,7 +24,7 @@ class Linked:
         with mock.patch.object(route_cache, "COMPILED", lane):
             self.cluster = MessageCluster(3, made=[side.core], queue_bytes_max=4000)
         self.exchange = self.cluster.messages[1]
-        self.eve = self.cluster.guest(2, "eve")
+        self.eve = self.cluster.connect(2, "eve")
         self.left: list[tuple[int, bytes]] = []
         self.told = 0
         transport = self.cluster.transports[1]
@@ -39,17 +39,17 @@ class Linked:
             return handle(*args)
 
         vars(transport)["send"] = sent
-        table = self.exchange.arrivals._handlers
+        table = self.exchange.inbound._handlers
         for op in (codec.EVENT, codec.TARGETED, codec.PULL, codec.REPLY):
             table[op] = partial(counted, table[op])
 
     def state(self) -> object:
         """Return the frames sent since the last call, and the state of the links."""
         left, self.left = self.left, []
-        delivery, calls = self.exchange.delivery, self.exchange.delivery.calls
+        delivery, calls = self.exchange.remote_nodes, self.exchange.remote_nodes.calls
         return (
             left,
-            self.exchange.arrivals.failed,
+            self.exchange.inbound.failed,
             dict(delivery.providers.in_flight),
             len(delivery.queries),
             [(number, each.node, each.load) for number, each in calls._outgoing.items()],

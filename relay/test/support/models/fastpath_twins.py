@@ -129,12 +129,12 @@ class Side:
         self._compiled = compiled
 
         def now_ms() -> int:
-            return int(core.hub.wall() * 1000)
+            return int(core.hub.unix_time() * 1000)
 
         self.memory = MemoryHistory(Store(), StorageQuota(1 << 28, 0), now_ms, bytes, AgeClock(now_ms, now_ms))
         vars(core)["memory"] = self.memory
         if not compiled:
-            core.gate.lane = None
+            core.gate.fast_path = None
         listener = Listener(address="tcp:0", protocols=("relay", "websocket", "mqtt"), name="test")
         listener_context = ListenerContext(
             listener, core.gate, core.flusher, core.hub.wheel, core.clock, config.limits, config.timing, config.slow
@@ -143,7 +143,7 @@ class Side:
         self.factory = ProtocolDetectorFactory(listener_context)
         self.application = Application(core.node, Handlers(running_max=20), core.clock, core.hub.metrics)
         self.application.add(Own(self))
-        core.hub.provide(self.application.providers())
+        core.hub.add_local_providers(self.application.providers())
         self.transports: list[WireTransport] = []
         self.waiting: list[Deferred[None]] = []
         self.routed = 0
@@ -188,7 +188,7 @@ class Side:
             "metrics": _slots(core.hub.metrics),
             "sessions": {name: _slots(each) for name, each in core.hub.sessions.items()},
             "heard": [each.heard for each in core.gate.connections],
-            "tokens": [_tokens(each._pace) for each in core.gate.connections],
+            "tokens": [_tokens(each._rate_limiter) for each in core.gate.connections],
             "wheel": {
                 slot: sorted(
                     (each.caller.id, each.seq) for each in bucket if isinstance(each, PendingCall) and each.caller
@@ -197,7 +197,7 @@ class Side:
             },
             "storing": (
                 core.histories.waiting_bytes,
-                [each.in_flight for each in core.router.behind.backlogs.values()],
+                [each.in_flight for each in core.router.sequencer.backlogs.values()],
             ),
             "stored": [(each.channel, each.frame, each.at_ms, each.offset) for each in core.durable.appended[-100:]],
             "remembered": self._remembered(),

@@ -24,7 +24,7 @@ from hypothesis import strategies as st
 
 from relay.config.queues import QueueRule
 from relay.core.queues.window import LEASED
-from relay.test.support.fixtures.core import Guest
+from relay.test.support.fixtures.core import FakeClient
 from relay.test.support.fixtures.queue import QueueCore
 from relay.test.support.servers.node_process import report
 from relay.wire import kinds
@@ -62,7 +62,7 @@ STEPS: Final = st.one_of(
 class Worker:
     """One consumer's session. ``held`` has its unsettled deliveries."""
 
-    def __init__(self, guest: Guest, welcome: Any) -> None:
+    def __init__(self, guest: FakeClient, welcome: Any) -> None:
         self.guest = guest
         self.welcome = welcome
         self.received = 0
@@ -78,7 +78,7 @@ class Run:
         self.core = QueueCore(RULE, later=True)
         self._store_all()
         self.workers: dict[int, Worker] = {}
-        self.producer = self.core.guest("ann")
+        self.producer = self.core.connect("ann")
         self.puts: dict[int, tuple[str, bool, int]] = {}  # unanswered puts, by seq
         self.known: dict[int, tuple[str, bool]] = {}  # by number: ordering key, and whether it was due immediately
         self.bodies = 0
@@ -101,7 +101,7 @@ class Run:
             self.bodies += 1
             more: dict[str, Any] = {"ordering_key": key} if key else {}
             if delay_s:
-                more["deliver_at"] = int(self.core.hub.wall() * 1000) + delay_s * 1000
+                more["deliver_at"] = int(self.core.hub.unix_time() * 1000) + delay_s * 1000
             body = str(self.bodies).encode()
             self.kinds[body] = (key, not delay_s)
             seq = self.producer.send(kinds.PUSH, "job", body, queue="jobs", priority=priority, **more)
@@ -110,7 +110,7 @@ class Run:
     def _consume(self, who: int, credits: int) -> None:
         worker = self.workers.get(who)
         if worker is None:
-            guest = Guest(self.core)
+            guest = FakeClient(self.core)
             welcome = guest.hello(user=f"w{who}", features=["resume"])
             worker = self.workers[who] = Worker(guest, welcome)
         if worker.guest.connection.session is not None:
@@ -132,13 +132,13 @@ class Run:
         worker = self.workers.get(who)
         if worker is not None and worker.guest.connection.session is not None:
             worker.away = {number for number in worker.held if self._is_holder(worker, number, leased=True)}
-            worker.guest.vanish()
+            worker.guest.disconnect()
 
     def _back(self, who: int) -> None:
         worker = self.workers.get(who)
         if worker is None or worker.guest.connection.session is not None:
             return
-        guest = Guest(self.core)
+        guest = FakeClient(self.core)
         guest.seq = worker.guest.seq
         resume = {"session": worker.welcome.session, "secret": worker.welcome.secret, "received": worker.received}
         welcome = guest.hello(user=f"w{who}", features=["resume"], resume=resume)
@@ -234,7 +234,7 @@ class Run:
         self._store_all()
         self.workers.clear()
         self.puts.clear()
-        self.producer = self.core.guest("ann")
+        self.producer = self.core.connect("ann")
         waiting, dead = self._stored(False), self._stored(True)
         self.counts = {each.number: each.deliveries for each in waiting}
         self.dead = {each.number for each in dead}
@@ -254,13 +254,13 @@ class Run:
     # --- checks ---------------------------------------------------------------------------------------------------
 
     def _look(self) -> None:
-        for message in self.producer.take():
+        for message in self.producer.receive():
             if message.kind == kinds.REPLY and message.seq in self.puts:
                 key, at_once, _ = self.puts.pop(message.seq)
                 self.known[message.get(kinds.OFFSET)] = (key, at_once)
             assert message.kind != kinds.ERROR, message
         for worker in list(self.workers.values()):
-            for message in worker.guest.take():
+            for message in worker.guest.receive():
                 worker.received += message.kind >= kinds.SESSION_KIND_MIN
                 if message.kind == kinds.PUSH:
                     self._delivered(worker, message)
@@ -330,8 +330,8 @@ class Run:
         assert (queue.waiting, queue.dead, queue.settling, queue.putting) == (0, len(dead), 0, 0), queue.waiting
         assert self.core.queues.registry.settling == self.core.queues.registry.putting == 0
         window = queue.window
-        assert window is not None and not window.entries and not window.settling and not window.bytes
-        assert not window.total and not self.core.queues.registry.memory.bytes
+        assert window is not None and not window.entries and not window.settling and not window.ready_bytes
+        assert not window.total_bytes and not self.core.queues.registry.memory.bytes
 
 
 def _body(item: Any) -> bytes:

@@ -69,7 +69,7 @@ def drain(log: WriteAheadLog) -> None:
 def fill(log: WriteAheadLog, group: int, count: int, size: int = 500) -> None:
     """Append ``count`` entries to ``group``, one write each."""
     for _ in range(count):
-        log.submit([GroupWrite(group, entries(log.group(group).tail + 1, 1, size))])
+        log.submit([GroupWrite(group, entries(log.group(group).submitted_index + 1, 1, size))])
         log.run_once()
 
 
@@ -201,7 +201,7 @@ class Workload:
             snapshot = Snapshot(b"", base, stored.term(base), self._conf_state())
             return GroupWrite(number, snapshot=snapshot, compact=base), replace(group, base=base)
         if chance < 0.35:
-            if not stored.pending:  # otherwise the stored entries may be about to be overwritten
+            if not stored.pending_writes:  # otherwise the stored entries may be about to be overwritten
                 group = replace(group, commit=dice.randint(group.commit, group.last))
             return GroupWrite(number, hard_state=HardState(group.term, dice.randrange(4), group.commit)), group
         return self._append(number, group)

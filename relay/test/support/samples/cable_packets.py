@@ -17,4 +17,6 @@ NORMAL, KICKED, DUPLICATE, INVALID = (bytes((0x70, 2, code, 0)) for code in (0, 
 
 def connect(user: str, client: str = "c") -> bytes:
     """Its packet."""
-    return packets.packet(packets.CONNECT, b"\x01%b%b\0\0" % (packets.text(user), packets.text(client)))
+    return packets.encode_packet(
+        packets.CONNECT, b"\x01%b%b\0\0" % (packets.encode_text(user), packets.encode_text(client))
+    )

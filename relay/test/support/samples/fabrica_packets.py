@@ -8,7 +8,7 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
 from relay.compat.fabrica.protocol import packets
-from relay.compat.fabrica.protocol.keys import sealed
+from relay.compat.fabrica.protocol.keys import encrypt
 from relay.compat.fabrica.protocol.packets import Packet
 from relay.config.fabrica import Janus
 
@@ -35,7 +35,7 @@ def framed(pack: bytes) -> bytes:
 
 def secret(packet: Packet) -> bytes:
     """Sealed by the key of the vectors."""
-    return framed(sealed(SHARED, bytes(12), packets.to_protobuf(packet)))
+    return framed(encrypt(SHARED, bytes(12), packets.to_protobuf(packet)))
 
 
 def example(mod: int, index: int, data: bytes) -> bytes:

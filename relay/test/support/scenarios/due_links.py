@@ -27,13 +27,15 @@ HERE = IPv4Address("TCP", "127.0.0.1", 40_000)
 
 def member_of(core: Core, config: Config, reactor: Any) -> service.DueService:
     """Return a ``DueService`` that runs on ``core``."""
-    parts = SimpleNamespace(hub=core.hub, access=core.node, flusher=core.flusher, gate=core.gate, node_id="relay")
+    parts = SimpleNamespace(
+        hub=core.hub, node_api=core.node, flusher=core.flusher, admission=core.gate, node_id="relay"
+    )
     node = type("Node", (), {"config": config, "reactor": reactor, "__getitem__": lambda *_: parts})
     return service.DueService(node())
 
 
 class LinkedCase(FramedCase):
-    """Links a node to the due instance ``other``. ``theirs`` is its link to relay, and ``ours`` are relay's to it."""
+    """Links a node to the due instance ``other``. ``incoming_link`` is its link to relay, and ``outgoing_links`` are relay's to it."""
 
     protocol = "due"
     role: Literal["gate", "node"]
@@ -42,7 +44,7 @@ class LinkedCase(FramedCase):
     def join(self, limits: Limits | None = None, **section: Any) -> None:
         """Start a new node with these ``due_cluster`` settings."""
         self.use(config=Config(limits=limits or Limits()))
-        self.ours: list[WireTransport] = []
+        self.outgoing_links: list[WireTransport] = []
         self.reachable = True
         self.patch(service, "HostnameEndpoint", lambda *_: self)
         self.core.clock.listenTCP = lambda port, links, *_: setattr(self, "links", links)  # type: ignore[attr-defined]
@@ -54,7 +56,7 @@ class LinkedCase(FramedCase):
         )
         self.member = member_of(self.core, config, self.core.clock)
         self.member.startService()
-        self.theirs = self.linked()
+        self.incoming_link = self.open_link()
 
     def setUp(self) -> None:
         super().setUp()
@@ -64,38 +66,38 @@ class LinkedCase(FramedCase):
         """Act as the endpoint through which relay opens its links."""
         if not self.reachable:
             return fail(Refused())
-        self.ours.append(self.attached(factory))
-        return succeed(self.ours[-1].protocol)
+        self.outgoing_links.append(self.attach(factory))
+        return succeed(self.outgoing_links[-1].protocol)
 
-    def attached(self, factory: Any) -> WireTransport:
+    def attach(self, factory: Any) -> WireTransport:
         transport = WireTransport(HERE)
         transport.protocol = factory.buildProtocol(HERE)
         transport.protocol.makeConnection(transport)
         return transport
 
-    def linked(self) -> WireTransport:
+    def open_link(self) -> WireTransport:
         """Open another link from ``other``, and complete its handshake."""
-        transport = self.attached(self.links)
+        transport = self.attach(self.links)
         kind = link.NODE if self.role == "gate" else link.GATE
         transport.feed(link.write(Request(link.HANDSHAKE, 1, kind, text="other")))
         self.assertEqual(transport.take(), bytes.fromhex("0000000c 00 01 0000000000000001 0000"))
         return transport
 
-    def heard(self) -> list[Request]:
+    def receive_requests(self) -> list[Request]:
         """Return the requests that relay has sent since the last call, answering any handshake."""
         requests: list[Request] = []
-        while self.ours and (data := self.ours[-1].take()):
+        while self.outgoing_links and (data := self.outgoing_links[-1].take()):
             for request in map(link.read, link.LinkFrameDecoder(1000).receive(data)):
                 if request.route == link.HANDSHAKE:
                     self.assertEqual((request.kind, request.text), (1 if self.role == "gate" else 2, "relay"))
-                    self.ours[-1].feed(link.reply(request, link.OK))
+                    self.outgoing_links[-1].feed(link.encode_reply(request, link.OK))
                 else:
                     requests.append(request)
         return requests
 
-    def ask(self, route: int, *parts: Any, **more: Any) -> str:
+    def send_request(self, route: int, *parts: Any, **more: Any) -> str:
         """Send a request, and return the reply's code and result in hexadecimal."""
-        self.theirs.feed(link.write(Request(route, 9, *parts, **more)))
-        answer = self.theirs.take()
+        self.incoming_link.feed(link.write(Request(route, 9, *parts, **more)))
+        answer = self.incoming_link.take()
         self.assertEqual(link.HEAD.unpack_from(answer), (len(answer) - 4, 0, route, 9))
         return answer[link.HEAD.size :].hex()

@@ -19,11 +19,11 @@ from relay.interfaces import IRaftReceiver
 from relay.test.support.polling import until_twisted
 from relay.test.support.servers.redis_process import RedisProcess
 
-ROOM = 100_000
+QUEUE_BYTES_MAX = 100_000
 
 
 @implementer(IRaftReceiver)
-class Listening:
+class RecordingReceiver:
     """Records a node's link events and received frames."""
 
     def __init__(self) -> None:
@@ -61,13 +61,13 @@ class LinksTestCase(TestCase):
         silent_s: float = 5.0,
         endpoint: Any = None,
         nodes_max: int = 64,
-    ) -> tuple[RedisTransport, Listening]:
+    ) -> tuple[RedisTransport, RecordingReceiver]:
         """Start a node's transport, and return it with its receiver."""
         endpoint = endpoint or clientFromString(reactor, self.redis.address)
         connect = partial(RedisConnection, endpoint, login or RedisCredentials(), OutageLog("test"), reactor)
-        links = RedisTransport(number, connect, "test:0", reactor, os.urandom, ROOM, silent_s, nodes_max)
-        receiver = Listening()
-        links.use(receiver)
+        links = RedisTransport(number, connect, "test:0", reactor, os.urandom, QUEUE_BYTES_MAX, silent_s, nodes_max)
+        receiver = RecordingReceiver()
+        links.set_receiver(receiver)
         links.start()
         self.addCleanup(links.stop)
         return links, receiver

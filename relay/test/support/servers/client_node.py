@@ -10,7 +10,7 @@ from typing import Any
 from twisted.internet.defer import Deferred
 
 from relay.admin.metrics import MetricsEndpoint
-from relay.admin.site import site
+from relay.admin.site import build_site
 from relay.bench.certificates import make_certificate
 from relay.config import Config, Listener, Secure, Tls
 from relay.config.auth import EVERYTHING, Permit
@@ -101,7 +101,7 @@ class ClientNode:
             secure = Tls(certificate=self.certificate, key=key)
             listeners.append(Listener(name="quic", address=datagrams, transport="quic", tls=secure))
             listeners.append(Listener(name="tls", address=local, protocols=("relay", "websocket"), tls=secure))
-        pages = site((), MetricsEndpoint(self.gate).serve, self._fine, self._fine)
+        pages = build_site((), MetricsEndpoint(self.gate).serve, self._fine, self._fine)
         self.hub.start()
         self.router.queues.open(self.queue_store)
         for listener in listeners:
@@ -118,7 +118,7 @@ class ClientNode:
             )
             service.listener_context.identity = IDENTITY if listener.secure is not None else b""
             await service.listen()
-        self.gate.listeners(tuple(listeners))
+        self.gate.set_listeners(tuple(listeners))
         self.proxy = SwallowingProxy(self.reactor, self.services["tcp"].port())
         await self.proxy.start()
 
@@ -174,7 +174,7 @@ class ClientNode:
             self.config.limits,
             self.config.timing,
             self.config.slow,
-            site((), MetricsEndpoint(self.gate).serve, self._fine, self._fine),
+            build_site((), MetricsEndpoint(self.gate).serve, self._fine, self._fine),
         )
         return service.listen()
 

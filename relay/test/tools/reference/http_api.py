@@ -177,7 +177,7 @@ def page() -> str:
 
 
 def _subject(operation: Operation[Any, Any]) -> str:
-    return operation.name.partition(".")[0].title() if "." in operation.name or operation.follows else "Message"
+    return operation.name.partition(".")[0].title() if "." in operation.name or operation.is_streaming else "Message"
 
 
 def _operation(operation: Operation[Any, Any], objects: Objects) -> Iterator[str]:
@@ -187,9 +187,9 @@ def _operation(operation: Operation[Any, Any], objects: Objects) -> Iterator[str
     yield operation.about
     yield (
         f"Requires the role `{operation.permission}`."
-        + " Also accepts `GET`." * operation.reads
-        + " Safe to retry." * operation.repeatable
-        + " The response is a stream of server-sent events, each with an object like this one." * operation.follows
+        + " Also accepts `GET`." * operation.is_read_only
+        + " Safe to retry." * operation.is_idempotent
+        + " The response is a stream of server-sent events, each with an object like this one." * operation.is_streaming
     )
     sent = {each.encode_name: _sample(each.encode_name, each.type) for each in request.fields if each.required}
     sent |= REQUESTS.get(operation.name, {})

@@ -18,18 +18,18 @@ from relay.store.memory.store import MemoryStore
 from relay.store.sqlite import reader
 from relay.store.sqlite.store import SqliteStore
 from relay.test.support.fixtures.api import ApiCase, key
-from relay.test.support.fixtures.fastpath import PUSH, SAFE, LaneCase
+from relay.test.support.fixtures.fastpath import PUSH, SAFE, FastPathCase
 from relay.wire import kinds
 from relay.wire.message import Message
 
 
-class FastPathRateTests(LaneCase):
+class FastPathRateTests(FastPathCase):
     """The same frames are sent to a node with the fast path and to one without."""
 
     def test_both_paths_count_the_same(self):
         """Batches count towards their own channels, and other frames count towards none."""
         cores = [side.core for side in self.twins.sides]
-        activities = [ChannelActivity(core.hub, core.gate.lane) for core in cores]
+        activities = [ChannelActivity(core.hub, core.gate.fast_path) for core in cores]
         for tracker in activities:
             tracker.watch()
 
@@ -60,11 +60,11 @@ class ChannelListTests(ApiCase):
             core.hub,
             core.router,
             core.sessions.memberships,
-            self.asking,
+            self.requester,
             lambda: (self.memory.history, self.sqlite.history),
         ).activity
         self.use(Api(this_machine="read"))
-        self.guest = core.guest("ann")
+        self.guest = core.connect("ann")
 
     def store(self, store, *names, realm="default"):
         store.history.append([HistoryAppend(realm, name, b"x", 1, Retention()) for name in names], lambda _: None)

@@ -33,7 +33,7 @@ from relay.core.permissions import permissions_for
 from relay.core.rpc.system_access import SystemProcedureGuard
 from relay.errors import ConfigError, LimitExceeded, Unauthenticated, Unavailable
 from relay.test.support.fakes_app import FakeNode
-from relay.test.support.fixtures.core import Core, Guest
+from relay.test.support.fixtures.core import Core, FakeClient
 from relay.wire import kinds
 from relay.wire.message import Message
 
@@ -80,7 +80,7 @@ class OperationsCase(SynchronousTestCase):
         SessionOperations(self.dispatcher, self.core.hub, self.core.sessions, self.revocations)
 
     def open_revocations(self) -> Revocations:
-        return Revocations(self.folder, self.core.hub.wall, maybeDeferred)
+        return Revocations(self.folder, self.core.hub.unix_time, maybeDeferred)
 
     def identify(self, hello: Any) -> Identity:
         identity = Identity(
@@ -89,7 +89,7 @@ class OperationsCase(SynchronousTestCase):
             permissions_for(self.core.permit, hello.user),
             "jwt" if hello.token else "anonymous",
             token_id=hello.token,
-            issued_at=self.core.hub.wall(),
+            issued_at=self.core.hub.unix_time(),
         )
         self.revocations.check(identity)
         return identity
@@ -110,10 +110,10 @@ class OperationsCase(SynchronousTestCase):
         )
         return str(failure.value)
 
-    def guest(self, user: str, address: str = "", **hello: Any) -> Guest:
-        guest = Guest(self.core, address)
+    def guest(self, user: str, address: str = "", **hello: Any) -> FakeClient:
+        guest = FakeClient(self.core, address)
         guest.hello(user=user, **hello)
-        guest.got.clear()
+        guest.inbox.clear()
         return guest
 
 
@@ -210,7 +210,7 @@ class SessionTests(OperationsCase):
         bob = self.guest("bob", token="t2")
         request = RefreshSessions(method="jwt", within_s=20)
         self.assertEqual(self.ask(operations.REFRESH_SESSIONS, request).sessions, 2)
-        (refresh,) = ann.take(kinds.REFRESH)
+        (refresh,) = ann.receive(kinds.REFRESH)
         self.assertEqual(msgspec.json.decode(refresh.body), {"expires_in_ms": 20_000})
 
         ann.send(kinds.REFRESH, "", {"token": "t3"})
@@ -229,7 +229,7 @@ class RevocationTests(OperationsCase):
         self.assertEqual((thief.goodbye().reason, honest.peer.closed), (kinds.REVOKED, None))
 
         for _ in range(2):
-            again = Guest(self.core)
+            again = FakeClient(self.core)
             again.send(kinds.HELLO, "", {"user": "ann", "token": "stolen"}, seq=0)
             self.assertEqual(again.goodbye().reason, kinds.UNAUTHORIZED)
             self.guest("ann", token="own")
@@ -251,7 +251,7 @@ class RevocationTests(OperationsCase):
         self.rejection(errors.BadBody, operations.REVOKE_TOKEN, RevokeToken(token="a", user="b"))
 
     def test_revocations_are_limited_and_expire(self):
-        now = int(self.core.hub.wall())
+        now = int(self.core.hub.unix_time())
         for name in "abc":
             self.ask(operations.REVOKE_TOKEN, RevokeToken(token=name, expires_at=now + 10))
         message = self.rejection(LimitExceeded, operations.REVOKE_TOKEN, RevokeToken(token="d"))
@@ -312,14 +312,14 @@ class ProcedureTests(OperationsCase):
         super().setUp()
         application = Application(FakeNode(), Handlers(), self.core.clock, self.core.hub.metrics)
         add_procedures(application, self.dispatcher, ApiKeySessions(self.core.hub.config.api))
-        self.core.hub.local.update(application.providers())
-        self.guard = self.core.hub.guards[PREFIX] = SystemProcedureGuard(PREFIX, False)
+        self.core.hub.local_providers.update(application.providers())
+        self.guard = self.core.hub.system_procedure_guards[PREFIX] = SystemProcedureGuard(PREFIX, False)
 
     def call_with_permissions(self, permit: Permit, name: str) -> Message:
         self.core.permit = permit
         guest = self.guest("ops")
         guest.peer.transport = "tcp"
-        return guest.answer(guest.send(kinds.PULL, f"{PREFIX}.{name}", {}))
+        return guest.reply_to(guest.send(kinds.PULL, f"{PREFIX}.{name}", {}))
 
     def test_admin_permission_must_be_explicit(self):
         """The pattern ``**`` does not cover ``$admin``."""
@@ -333,6 +333,6 @@ class ProcedureTests(OperationsCase):
             self.assertEqual({session.user for session in page.sessions}, {"ops"})
 
     def test_local_client_is_admin_while_anonymous_is_allowed(self):
-        self.guard.local = True
+        self.guard.allows_local = True
         self.assertEqual(self.call_with_permissions(Permit(call=("**",)), "session.list").kind, kinds.REPLY)
         self.assertEqual(self.call_with_permissions(Permit(call=("room.**",)), "session.list").kind, kinds.ERROR)

@@ -17,9 +17,9 @@ from twisted.trial.unittest import SynchronousTestCase
 from relay import errors
 from relay.admin.dispatcher import Caller
 from relay.admin.fanout.coordinator import FanoutCoordinator
-from relay.admin.fanout.merge import merged
-from relay.admin.fanout.merge_pages import Answers, join
-from relay.admin.pagination import keys_to_scan, page
+from relay.admin.fanout.merge import merge_replies
+from relay.admin.fanout.merge_pages import Answers, merge_node_pages
+from relay.admin.pagination import keys_to_scan, select_page
 from relay.admin.schema.base import FromNodes
 from relay.admin.schema.catalog import OPERATIONS
 from relay.admin.schema.channels import LIST_CHANNELS, ChannelPage, ChannelShown, ListChannels
@@ -28,9 +28,9 @@ from relay.admin.schema.traces import TraceShown
 from relay.admin.schema.users import UserSeen
 from relay.config.auth import Permit
 from relay.core.permissions import permissions_for
-from relay.test.support.clusters.admin_requests import OPERATOR, Desks
+from relay.test.support.clusters.admin_requests import OPERATOR, ClusterDispatchers
 from relay.test.support.clusters.message_cluster import MessageCluster
-from relay.test.support.fixtures.core import Guest
+from relay.test.support.fixtures.core import FakeClient
 from relay.wire import kinds
 from relay.wire.handshake import SubscribeOptions
 
@@ -45,28 +45,28 @@ class TableTests(SynchronousTestCase):
                     self.assertIn("node", operation.request.__struct_fields__)
                 if operation.pages is not None:
                     shape: Any = msgspec.inspect.type_info(operation.reply)
-                    rows = {field.name: field.type.type for field in shape.fields}[operation.pages.rows]
+                    rows = {field.name: field.type.type for field in shape.fields}[operation.pages.rows_field]
                     columns = rows.item_type.cls.__struct_fields__
-                    self.assertLessEqual(set(operation.pages.ranks.values()), set(columns))
+                    self.assertLessEqual(set(operation.pages.rank_columns.values()), set(columns))
 
     def test_replies_are_merged_across_nodes(self):
         """Counts are summed, maximums are kept, time series align at their ends, and rows with one key are combined."""
         rows = ChannelShown(channel="a", members=2, nodes=("1",)), ChannelShown(channel="b", members=1)
         one = ChannelPage(channels=rows)
         two = ChannelPage(channels=(ChannelShown(channel="a", members=3, nodes=("2",)),))
-        summary = [(row.channel, row.members, row.nodes) for row in merged([one, two]).channels]
+        summary = [(row.channel, row.members, row.nodes) for row in merge_replies([one, two]).channels]
         self.assertEqual(summary, [("a", 5, ("1", "2")), ("b", 1, ())])
 
         columns = ("sent", "errors", "refused", "sessions", "connections", "waiting_bytes")
         empty: dict[str, Any] = dict.fromkeys(columns, ())
         old = FiguresShown(step_s=1, end_at_ms=5, received=(1, 2, 3), lag_ms=(9, 1, 1), **empty)
         new = FiguresShown(step_s=1, end_at_ms=7, received=(10, 20), lag_ms=(2, 2), **empty)
-        combined = merged([new, old])
+        combined = merge_replies([new, old])
         self.assertEqual((combined.received, combined.lag_ms, combined.end_at_ms), ((1, 12, 23), (9, 2, 2), 7))
 
         here = UserSeen(online=True, sessions=1, last_seen_at_ms=0, memberships=(), inbox=0, inbox_dead=0)
         away = UserSeen(online=False, sessions=0, last_seen_at_ms=5, memberships=(), inbox=2, inbox_dead=0)
-        user = merged([away, here]).finalized()
+        user = merge_replies([away, here]).finalized()
         self.assertEqual((user.online, user.last_seen_at_ms, user.inbox), (True, 0, 2))
 
 
@@ -75,18 +75,18 @@ class ClusterCase(SynchronousTestCase):
 
     def setUp(self) -> None:
         self.cluster = MessageCluster(self.nodes)
-        self.desks = Desks(self.cluster)
+        self.desks = ClusterDispatchers(self.cluster)
 
-    def guest(self, node: int, user: str, *channels: str) -> Guest:
+    def guest(self, node: int, user: str, *channels: str) -> FakeClient:
         self.cluster.settle(0.05)
-        guest = self.cluster.guest(node, user)
+        guest = self.cluster.connect(node, user)
         for channel in channels:
             guest.send(kinds.SUBSCRIBE, channel)
         self.cluster.settle()
-        guest.got.clear()
+        guest.inbox.clear()
         return guest
 
-    def session_id(self, guest: Guest) -> str:
+    def session_id(self, guest: FakeClient) -> str:
         return str(guest.connection.session.id)
 
 
@@ -183,7 +183,7 @@ class PageTests(SynchronousTestCase):
         async def answer(node: int, request: ListChannels, only: tuple[str, ...] = ()) -> ChannelPage:
             members = nodes[node]
             rank = members.__getitem__ if request.order == "members" else None
-            names, next_ = await page(
+            names, next_ = await select_page(
                 Clock(), keys_to_scan(members, "", only), bool, request.after, request.limit, rank
             )
             rows = tuple(ChannelShown(channel=name, members=members[name]) for name in names)
@@ -197,7 +197,7 @@ class PageTests(SynchronousTestCase):
             while after:
                 request = ListChannels(limit=limit, order=order, after="" if after == "start" else after)
                 answers = await ask(dict.fromkeys(range(3), (request, ())))
-                combined = await join(pages_of, request, answers, ask, partial(succeed, None))
+                combined = await merge_node_pages(pages_of, request, answers, ask, partial(succeed, None))
                 after = combined.next
                 yield combined
 
@@ -224,9 +224,9 @@ class OneTests(ClusterCase):
             self.assertEqual((details.session.user, details.session.node, details.channels), ("bob", "2", ("news",)))
 
         self.assertEqual(self.desks.ask(3, "push", name="hi", session=session_id, text="you").reached, 1)
-        self.assertEqual([push.body for push in bob.take(kinds.PUSH)], [b"you"])
+        self.assertEqual([push.body for push in bob.receive(kinds.PUSH)], [b"you"])
         self.assertEqual(self.desks.ask(3, "session.refresh", session=session_id, within_s=5).sessions, 1)
-        self.assertEqual(len(bob.take(kinds.REFRESH)), 1)
+        self.assertEqual(len(bob.receive(kinds.REFRESH)), 1)
 
         for caller in (Caller(name="test", realm="other"), Caller(name="test")):  # the second one belongs to no realm
             count = self.desks.ask(1, "session.end", caller, session=session_id).sessions
@@ -259,7 +259,7 @@ class MissingTests(ClusterCase):
         return reply, {row.node: row.why for row in reply.missing}
 
     def test_unlinked_node_is_reported_immediately(self):
-        self.cluster.part(3)
+        self.cluster.partition(3)
         page, missing = self.missing(1, "session.list")
         self.assertEqual([row.user for row in page.sessions], ["u2", "u1"])
         self.assertEqual(missing, {"3": "this node has no link to it"})
@@ -290,7 +290,7 @@ class OlderTests(ClusterCase):
         peers = self.cluster.messages[3].peers
         about = peers._local_info
         self.patch(peers, "_local_info", lambda link: msgspec.structs.replace(about(link), knows=()))
-        self.cluster.part(3)
+        self.cluster.partition(3)
         self.cluster.join(3)
         self.cluster.settle(1)
 
@@ -343,7 +343,7 @@ class TraceTests(ClusterCase):
         traces = self.follow(3, user="ann")
         ann.send(kinds.PULL, "price")
         self.cluster.settle(1)
-        (request,) = bob.take(kinds.PULL)
+        (request,) = bob.receive(kinds.PULL)
         bob.send(kinds.REPLY, "", b"5", seq=request.seq)
         ann.send(kinds.PUSH, "hi", user="bob")
         self.cluster.settle(0.1)
@@ -374,7 +374,7 @@ class TraceTests(ClusterCase):
             self.assertEqual((core.hub.on_accepted, core.hub.on_delivered, core.hub.on_sent), (None, None, ()))
 
     def test_unreachable_node_is_reported_and_followed_later(self):
-        self.cluster.part(2)
+        self.cluster.partition(2)
         traces = self.follow(1)
         ann = self.guest(1, "ann")
         bob = self.guest(2, "bob")
@@ -391,7 +391,7 @@ class TraceTests(ClusterCase):
     def test_followed_node_is_followed_again_after_return(self):
         traces = self.follow(1, node="2")
         bob = self.guest(2, "bob")
-        self.cluster.part(2)
+        self.cluster.partition(2)
         gone = self.patch(FanoutCoordinator, "select_nodes", Mock(side_effect=errors.NotFound("there is no node 2")))
         self.cluster.settle(3)
 
@@ -412,8 +412,8 @@ class TraceTests(ClusterCase):
             raise ValueError
             yield
 
-        self.patch(self.desks.by_node[2], "follow", others)
-        self.patch(self.desks.by_node[3], "follow", broken)
+        self.patch(self.desks.by_node[2], "start_stream", others)
+        self.patch(self.desks.by_node[3], "start_stream", broken)
         traces = self.follow(1)
         ann = self.guest(1, "ann")
         self.cluster.settle(1.5)

@@ -6,8 +6,8 @@ from relay.http.message import Response, RouteLimits
 from relay.http.resource import STALL_S
 from relay.http.site import Route
 from relay.test.support.fakes import WireTransport
-from relay.test.support.fixtures.admin_resource import ResourceTalk
-from relay.test.support.fixtures.http import Later, mirror
+from relay.test.support.fixtures.admin_resource import ResourceConversation
+from relay.test.support.fixtures.http import DeferredHandler, mirror
 
 
 def get(path, method="GET"):
@@ -16,11 +16,11 @@ def get(path, method="GET"):
 
 class ResourceTests(SynchronousTestCase):
     def test_routes_see_the_path_below_the_prefix_undecoded(self):
-        (answer,) = ResourceTalk(Route("GET", "/a/*", mirror)).ask(get("/a/b%2Fc?d=1"))
+        (answer,) = ResourceConversation(Route("GET", "/a/*", mirror)).ask(get("/a/b%2Fc?d=1"))
         self.assertEqual(answer.body, b"GET /a/b%2Fc d=1 localhost ")
 
     def test_root_redirects_to_the_console(self):
-        conversation = ResourceTalk()
+        conversation = ResourceConversation()
         (with_slash,) = conversation.ask(get("/"))
         WireTransport.feed(conversation.transport, get("/tools/relay"))
         (without_slash,) = conversation.ask(b"")
@@ -30,11 +30,11 @@ class ResourceTests(SynchronousTestCase):
         )
 
     def test_body_over_the_limit_is_rejected(self):
-        conversation = ResourceTalk(Route("POST", "/a", mirror, RouteLimits(body_bytes_max=3)))
+        conversation = ResourceConversation(Route("POST", "/a", mirror, RouteLimits(body_bytes_max=3)))
         self.assertEqual(conversation.status(b"POST /a HTTP/1.1\r\nHost: h\r\nContent-Length: 4\r\n\r\nabcd"), 413)
 
     def test_slow_handler_times_out(self):
-        conversation = ResourceTalk(Route("GET", "/a", Later(), RouteLimits(answer_s=5)))
+        conversation = ResourceConversation(Route("GET", "/a", DeferredHandler(), RouteLimits(answer_s=5)))
         self.assertEqual(conversation.ask(get("/a")), [])
         conversation.clock.advance(5)
         self.assertEqual(conversation.status(b""), 503)
@@ -43,7 +43,7 @@ class ResourceTests(SynchronousTestCase):
         async def broken(request):
             raise ZeroDivisionError
 
-        self.assertEqual(ResourceTalk(Route("GET", "/a", broken)).status(get("/a")), 500)
+        self.assertEqual(ResourceConversation(Route("GET", "/a", broken)).status(get("/a")), 500)
         self.assertEqual(len(self.flushLoggedErrors(ZeroDivisionError)), 1)
 
     def test_pipelined_requests_wait_for_a_client_that_does_not_read(self):
@@ -53,7 +53,7 @@ class ResourceTests(SynchronousTestCase):
             served.append(request)
             return Response(b"page")
 
-        conversation = ResourceTalk(Route("GET", "/a", page))
+        conversation = ResourceConversation(Route("GET", "/a", page))
         channel = conversation.transport.protocol
         aborted = []
         channel = getattr(channel, "_channel", channel)
@@ -76,14 +76,14 @@ class ResourceTests(SynchronousTestCase):
         async def pieces():
             try:
                 yield b"first"
-                await Later()(None)
+                await DeferredHandler()(None)
             finally:
                 closed.append(True)
 
         async def stream(request):
             return Response(pieces(), heartbeat=(15, b"beat"))
 
-        conversation = ResourceTalk(Route("GET", "/a", stream))
+        conversation = ResourceConversation(Route("GET", "/a", stream))
         conversation.transport.feed(get("/a"))
         conversation.clock.advance(15)
         self.assertRegex(conversation.transport.take(), rb"(?s)first.*beat")

@@ -20,13 +20,13 @@ from relay.wire import kinds
 
 class MessageTests(ApiCase):
     def test_publish_reaches_members_and_returns_count(self):
-        client = self.core.guest("ann")
+        client = self.core.connect("ann")
         client.send(kinds.SUBSCRIBE, "room.1")
-        client.take()
+        client.receive()
 
         body = b'{"channel": "room.1", "body": {"a": [1, "\\u00fc"]}, "metadata": {"k": "v"}, "ttl_ms": 5000}'
         self.assertEqual(self.json("publish", body), {"reached": 1})
-        (event,) = client.take(kinds.EVENT)
+        (event,) = client.receive(kinds.EVENT)
         self.assertEqual((event.name, event.codec), ("room.1", kinds.JSON))
         self.assertEqual(msgspec.json.decode(event.body), {"a": [1, "ü"]})
         self.assertEqual((event.get(kinds.METADATA), event.get(kinds.TTL_MS)), ({"k": "v"}, 5000))
@@ -34,7 +34,7 @@ class MessageTests(ApiCase):
 
     def test_short_form_publishes_body_unchanged(self):
         """curl sends the form content type by default, so relay detects the codec from the body instead."""
-        client = self.core.guest("ann")
+        client = self.core.connect("ann")
         client.send(kinds.SUBSCRIBE, "**")
         for content_type, body, codec in (
             (FORM, b'{"text": "hi"}', kinds.JSON),
@@ -49,13 +49,13 @@ class MessageTests(ApiCase):
             ("image/png", b"\x89PNG", kinds.RAW),
             ("application/cloudevents+json", b"{}", kinds.JSON),
         ):
-            client.take()
+            client.receive()
             self.assertEqual(self.json("publish/room/1%20%C3%BC", body, Content_Type=content_type), {"reached": 1})
-            (event,) = client.take(kinds.EVENT)
+            (event,) = client.receive(kinds.EVENT)
             self.assertEqual((event.name, event.body, event.codec), ("room/1 ü", body, codec), content_type)
 
         self.json("publish/room.1?ttl_ms=700&conflation_key=k", b"x")
-        (event,) = client.take(kinds.EVENT)
+        (event,) = client.receive(kinds.EVENT)
         self.assertEqual((event.get(kinds.TTL_MS), event.get(kinds.CONFLATION_KEY)), (700, "k"))
 
     def test_body_must_match_content_type(self):
@@ -69,7 +69,7 @@ class MessageTests(ApiCase):
 
     def test_publish_returns_history_position(self):
         """A durable channel responds only after the write. A repeated idempotency key returns the same position."""
-        self.core.guest("ann")
+        self.core.connect("ann")
         for name in ("kept.1", "durable.1"):
             for number, repeated in ((1, False), (2, False), (2, True)):
                 self.send("publish", b'{"channel": "%b", "idempotency_key": "%d"}' % (name.encode(), number))
@@ -82,8 +82,8 @@ class MessageTests(ApiCase):
                 self.assertEqual((result["offset"], result.get("repeated", False)), (number, repeated), answer)
 
     def test_push_reaches_each_kind_of_target(self):
-        client = self.core.guest("ann", device="phone")
-        other = self.core.guest("bob")
+        client = self.core.connect("ann", device="phone")
+        other = self.core.connect("bob")
         for fields, reached in (
             ({"user": "ann"}, 1),
             ({"user": "ann", "device": "phone"}, 1),
@@ -91,17 +91,17 @@ class MessageTests(ApiCase):
         ):
             body = msgspec.json.encode({"name": "order.ready", "text": "17", **fields})
             self.assertEqual(self.json("push", body), {"addressed": reached, "reached": reached})
-            self.assertEqual([message.body for message in client.take(kinds.PUSH)], [b"17"])
-        self.assertEqual(len(other.take(kinds.PUSH)), 1)
+            self.assertEqual([message.body for message in client.receive(kinds.PUSH)], [b"17"])
+        self.assertEqual(len(other.receive(kinds.PUSH)), 1)
 
         self.assertEqual(self.problem(404, "push", b'{"name":"x","user":"zoe"}')["type"], "urn:relay:error:no_receiver")
         for target in (b'"user":"ann","queue":"a"', b'"everybody":true,"user":"ann"', b'"device":"phone"'):
             self.problem(422, "push", b'{"name":"x",%s}' % target)
 
     def test_call_returns_provider_result(self):
-        client = self.core.guest("ann")
+        client = self.core.connect("ann")
         client.send(kinds.REGISTER, "price.of")
-        client.take()
+        client.receive()
         for codec, body, answer in (
             (kinds.JSON, b'{"cents": 5}', {"body": {"cents": 5}}),
             (kinds.TEXT, b"5", {"text": "5"}),
@@ -110,55 +110,55 @@ class MessageTests(ApiCase):
             (kinds.CBOR, b"\x01", {"data": "AQ==", "codec": "cbor"}),
         ):
             self.send("call/price.of", b'{"item": "tea"}')
-            (call,) = client.take(kinds.PULL)
+            (call,) = client.receive(kinds.PULL)
             self.assertEqual((call.name, call.body, call.codec), ("price.of", b'{"item": "tea"}', kinds.JSON))
             client.send(kinds.REPLY, "", body, codec=codec, seq=call.seq)
             self.assertEqual(msgspec.json.decode(self.answer().body), answer)
 
     def test_call_reports_errors_timeouts_and_cancellation(self):
-        client = self.core.guest("ann")
+        client = self.core.connect("ann")
         client.send(kinds.REGISTER, "slow")
-        client.take()
+        client.receive()
         self.send("call", b'{"name": "slow", "deadline_ms": 1000}')
         self.core.pass_time(1.5)
         answer = self.answer()
         self.assertEqual((answer.status, b'"outcome":"unknown"' in answer.body), (504, True))
 
-        client.take()
+        client.receive()
         self.send("call/slow")
-        (call,) = client.take(kinds.PULL)
+        (call,) = client.receive(kinds.PULL)
         self.talk.transport.lose()
-        (cancelled,) = client.take(kinds.CANCEL)
+        (cancelled,) = client.receive(kinds.CANCEL)
         self.assertEqual(cancelled.seq, call.seq)
         self.assertEqual(self.flushLoggedErrors(), [])
 
     def test_msgpack_request_gets_msgpack_response(self):
-        client = self.core.guest("ann")
+        client = self.core.connect("ann")
         client.send(kinds.SUBSCRIBE, "room.1")
-        client.take()
+        client.receive()
         body = msgspec.msgpack.encode({"channel": "room.1", "body": {"a": 1}})
         answer = self.ask("publish", body, Content_Type="application/msgpack")
         self.assertEqual(answer.headers[b"content-type"], b"application/msgpack")
         self.assertEqual(msgspec.msgpack.decode(answer.body), {"reached": 1})
-        self.assertEqual(client.take(kinds.EVENT)[0].body, b'{"a":1}')
+        self.assertEqual(client.receive(kinds.EVENT)[0].body, b'{"a":1}')
         self.problem(400, "publish", b"\xc1", Content_Type="application/msgpack")
 
 
 class ManyTests(ApiCase):
     def test_broadcast_continues_past_refusing_channel(self):
-        client = self.core.guest("ann")
+        client = self.core.connect("ann")
         client.send(kinds.SUBSCRIBE, "**")
-        client.take()
+        client.receive()
         result = self.json("broadcast", b'{"channels":["a","kept.1","$no","b"],"text":"hi"}')
         self.assertEqual((result["reached"], [miss["channel"] for miss in result["missed"]]), (3, ["$no"]))
         self.assertEqual(result["missed"][0]["error"]["error"], "denied")
-        self.assertEqual([message.name for message in client.take(kinds.EVENT)], ["a", "kept.1", "b"])
+        self.assertEqual([message.name for message in client.receive(kinds.EVENT)], ["a", "kept.1", "b"])
         self.problem(422, "broadcast", b'{"channels":[],"text":"hi"}')
 
     def test_batch_replies_are_ordered_and_independent(self):
-        client = self.core.guest("ann")
+        client = self.core.connect("ann")
         client.send(kinds.REGISTER, "price")
-        client.take()
+        client.receive()
         steps = [
             {"call": {"name": "price"}},
             {"publish": {"channel": "durable.1", "text": "a"}},
@@ -169,7 +169,7 @@ class ManyTests(ApiCase):
         ]
 
         self.send("batch", msgspec.json.encode({"steps": steps}))
-        (call,) = client.take(kinds.PULL)
+        (call,) = client.receive(kinds.PULL)
         client.send(kinds.REPLY, "", b"5", codec=kinds.JSON, seq=call.seq)
         self.core.pass_time(0.05)
         self.core.store()
@@ -191,17 +191,17 @@ class ManyTests(ApiCase):
 
     def test_large_batch_yields_between_parts(self):
         """A disconnect cancels the remaining steps."""
-        client = self.core.guest("ann")
+        client = self.core.connect("ann")
         client.send(kinds.REGISTER, "price")
-        client.take()
+        client.receive()
         steps = msgspec.json.encode({"steps": [{"call": {"name": "price"}}] * 120})
         self.send("batch", steps)
-        self.assertEqual(len(client.take(kinds.PULL)), 50)
+        self.assertEqual(len(client.receive(kinds.PULL)), 50)
 
         self.talk.transport.lose()
-        self.assertEqual(len(client.take(kinds.CANCEL)), 50)
+        self.assertEqual(len(client.receive(kinds.CANCEL)), 50)
         self.core.pass_time(1)
-        self.assertEqual((client.take(kinds.PULL), self.flushLoggedErrors()), ([], []))
+        self.assertEqual((client.receive(kinds.PULL), self.flushLoggedErrors()), ([], []))
 
         self.use(ApiConfig(this_machine="publish"))
         self.problem(422, "batch", msgspec.json.encode({"steps": [{}] * 1001}))
@@ -260,9 +260,9 @@ class DocumentTests(ApiCase):
         document = msgspec.json.decode(answer.body)
         self.assertEqual(document["openapi"], "3.1.0")
         for name, operation in OPERATIONS.items():
-            if operation.follows:
+            if operation.is_streaming:
                 methods = set()
-            elif operation.reads:
+            elif operation.is_read_only:
                 methods = {"get", "post"}
             else:
                 methods = {"post"}
@@ -289,13 +289,13 @@ class DocumentTests(ApiCase):
             self.assertIn(f"| {link} | `{operation.permission}` | {operation.about} |\n", page)
 
     def test_document_examples_are_accepted(self):
-        client = self.core.guest("ann")
+        client = self.core.connect("ann")
         client.send(kinds.REGISTER, "price.of")
         for name in ("publish", "push"):
             self.json(name, msgspec.json.encode(EXAMPLES[name]))
-        client.take()
+        client.receive()
         self.send("call", msgspec.json.encode(EXAMPLES["call"]))
-        self.assertEqual(len(client.take(kinds.PULL)), 1)
+        self.assertEqual(len(client.receive(kinds.PULL)), 1)
 
 
 class MessageTestsOverResource(OverResource, MessageTests):

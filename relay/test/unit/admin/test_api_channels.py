@@ -16,8 +16,8 @@ class ChannelTests(ApiCase):
         self.use(ApiConfig(this_machine="operate"))
 
     def test_channels_are_paged_by_name(self):
-        client = self.core.guest("ann")
-        other = self.core.guest("bob")
+        client = self.core.connect("ann")
+        other = self.core.connect("bob")
         for name in ("c", "room.2", "room.1", "a", "room.*"):
             client.send(kinds.SUBSCRIBE, name)
         other.send(kinds.SUBSCRIBE, "a")
@@ -34,7 +34,7 @@ class ChannelTests(ApiCase):
         self.assertEqual([row["channel"] for row in page["channels"]], ["room.*", "room.1", "room.2"])
 
     def test_listing_many_channels_yields_to_reactor(self):
-        client = self.core.guest("ann")
+        client = self.core.connect("ann")
         for number in range(5000):
             client.send(kinds.SUBSCRIBE, f"c.{number:04}")
         self.send("channel.list", b'{"after":"c.4000","limit":3}')
@@ -45,7 +45,7 @@ class ChannelTests(ApiCase):
         self.assertEqual([row["channel"] for row in page["channels"]], ["c.4001", "c.4002", "c.4003"])
 
     def test_presence_lists_members_with_info(self):
-        client = self.core.guest("ann", device="phone")
+        client = self.core.connect("ann", device="phone")
         client.send(kinds.SUBSCRIBE, "room.1", {"info": {"mood": "good"}, "role": "host"})
         presence = self.json("channel.presence?channel=room.1", method="GET")
         (member,) = presence["members"]
@@ -56,7 +56,7 @@ class ChannelTests(ApiCase):
         self.assertEqual(presence, {"count": 1, "members": []})
 
     def test_history_is_paged(self):
-        client = self.core.guest("ann")
+        client = self.core.connect("ann")
         client.send(kinds.PUBLISH, "kept.1", {"n": 1}, metadata={"a": "b"})
         self.json("publish/kept.1", b"two")
         self.json("publish/kept.1", b"\xff")
@@ -83,12 +83,12 @@ class ChannelTests(ApiCase):
         self.assertIn("no history", self.problem(409, "channel.purge", b'{"channel":"a"}')["detail"])
 
     def test_user_can_be_added_and_removed_as_member(self):
-        client = self.core.guest("ann")
+        client = self.core.connect("ann")
         request = b'{"channel":"room.1","user":"ann"}'
         self.assertEqual(self.json("channel.subscribe", request), {"changed": True})
         self.assertEqual(self.json("channel.subscribe", request), {"changed": False})
         self.assertEqual(self.json("publish/room.1", b"x"), {"reached": 1})
-        self.assertEqual(len(client.take(kinds.EVENT)), 1)
+        self.assertEqual(len(client.receive(kinds.EVENT)), 1)
 
         self.assertEqual(self.json("channel.unsubscribe", request), {"changed": True})
         self.assertEqual(self.json("channel.unsubscribe", request), {"changed": False})

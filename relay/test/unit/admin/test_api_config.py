@@ -14,7 +14,7 @@ from relay.config.types import Sent
 from relay.core.auth.jwt import jwt_authenticator
 from relay.core.identity import Identity
 from relay.errors import ConfigError
-from relay.node.config_view import settings
+from relay.node.config_view import list_settings
 from relay.test.support.fixtures.admin_resource import OverResource
 from relay.test.support.fixtures.api import ApiCase
 from relay.wire.handshake import Hello
@@ -49,12 +49,12 @@ class ConfigTests(ApiCase):
         rule = ChannelRule(pattern="kept.*", history=ChannelHistory(messages_max=5))
         self.config = Config(auth=Auth(jwt=(ISSUER,)), channels=(rule,))
         self.file = FakeFile()
-        ConfigOperations(self.dispatcher, lambda: settings(self.config), self.file)
-        TokenOperations(self.dispatcher, lambda: self.config.auth.jwt, self.identify, self.core.hub.wall)
+        ConfigOperations(self.dispatcher, lambda: list_settings(self.config), self.file)
+        TokenOperations(self.dispatcher, lambda: self.config.auth.jwt, self.identify, self.core.hub.unix_time)
         self.use(ApiConfig(this_machine="admin"))
 
     async def identify(self, token: str) -> Identity:
-        authenticator = jwt_authenticator(ISSUER, agent=None, clock=self.core.clock, unix_time=self.core.hub.wall)
+        authenticator = jwt_authenticator(ISSUER, agent=None, clock=self.core.clock, unix_time=self.core.hub.unix_time)
         identity = authenticator.identify(Hello(token=token))
         assert isinstance(identity, Identity)
         return attrs.evolve(identity, realm="default")

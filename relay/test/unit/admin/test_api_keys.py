@@ -8,7 +8,7 @@ import attrs
 from jwt import encode
 from twisted.logger import capturedLogs
 
-from relay.admin.auth import WRONG_KEY_S, WRONG_KEYS_MAX, ApiKeyAuthenticator
+from relay.admin.auth import WRONG_KEY_DELAY_S, WRONG_KEYS_MAX, ApiKeyAuthenticator
 from relay.admin.dispatcher import Caller
 from relay.admin.rest.api import RestApi
 from relay.config.api import Api as ApiConfig
@@ -18,7 +18,7 @@ from relay.core.auth.jwt import JwtAuthenticator, jwt_authenticator
 from relay.core.identity import Identity
 from relay.http.message import HttpPeer
 from relay.test.support.fixtures.admin_resource import OverResource
-from relay.test.support.fixtures.api import AWAY, HERE, ApiCase, key
+from relay.test.support.fixtures.api import LOCAL_CLIENT, REMOTE_CLIENT, ApiCase, key
 from relay.wire import kinds
 from relay.wire.handshake import Hello
 
@@ -29,7 +29,7 @@ class WhoTests(ApiCase):
         self.json("publish/a", b"x", Origin="http://localhost")
         for headers in ({"Origin": "https://evil.example"}, {"Host": "evil.example"}, {"X-Forwarded-For": "192.0.2.7"}):
             self.assertIn("API key", self.problem(401, "publish/a", b"x", **headers)["detail"])
-        self.use(ApiConfig(this_machine="publish"), AWAY)
+        self.use(ApiConfig(this_machine="publish"), REMOTE_CLIENT)
         self.problem(401, "publish/a", b"x")
         self.use(ApiConfig())
         self.assertIn("api.this_machine", self.problem(401, "publish/a", b"x")["detail"])
@@ -37,14 +37,14 @@ class WhoTests(ApiCase):
     def test_default_node_lets_local_programs_only_publish(self):
         keys = ApiKeyAuthenticator(ApiConfig(), self.core.hub.wheel, unconfigured=True)
         self.talk = self.connection_class(
-            *RestApi(self.dispatcher, keys, 1000).routes(), client=HERE, wheel=self.core.hub.wheel
+            *RestApi(self.dispatcher, keys, 1000).routes(), client=LOCAL_CLIENT, wheel=self.core.hub.wheel
         )
         self.json("publish/a", b"x")
         self.problem(403, "session.list", method="GET")
 
     def test_key_is_limited_by_role_realm_and_names(self):
         keys = (key("p", names=("room.*",)), key("r", role="read"), key("t", realm="tenant"))
-        self.use(ApiConfig(keys=keys), AWAY)
+        self.use(ApiConfig(keys=keys), REMOTE_CLIENT)
         self.json("publish/room.1", b"x", Authorization="Bearer p")
         self.json("publish/room.1", b"x", Authorization="bearer  p")
         self.assertEqual(self.problem(403, "publish/a", b"x", Authorization="Bearer p")["code"], 21)
@@ -52,7 +52,7 @@ class WhoTests(ApiCase):
         self.assertIn("publish", self.problem(403, "publish/room.1", b"x", Authorization="Bearer r")["detail"])
         self.problem(403, "session.list", method="GET", Authorization="Bearer p")
 
-        guest = self.core.guest("ann")
+        guest = self.core.connect("ann")
         guest.send(kinds.SUBSCRIBE, "room.1")
         self.assertEqual(self.json("publish/room.1", b"x", Authorization="Bearer t"), {"reached": 0})
 
@@ -61,14 +61,15 @@ class WhoTests(ApiCase):
         self.use(ApiConfig(keys=(key("good"),), this_machine="publish"))
         for value in ("Bearer bad", "Basic good", "good"):
             self.send("publish/a", b"x", Authorization=value)
-            self.core.pass_time(WRONG_KEY_S / 2)
+            self.core.pass_time(WRONG_KEY_DELAY_S / 2)
             self.assertEqual(self.talk.transport.value(), b"")
-            self.core.pass_time(WRONG_KEY_S)
+            self.core.pass_time(WRONG_KEY_DELAY_S)
             answer = self.answer()
             self.assertEqual((answer.status, answer.headers[b"www-authenticate"]), (401, b'Bearer realm="relay"'))
 
         conversations = [
-            self.connection_class(*self.api.routes(), client=AWAY, wheel=self.talk.wheel) for _ in range(WRONG_KEYS_MAX)
+            self.connection_class(*self.api.routes(), client=REMOTE_CLIENT, wheel=self.talk.wheel)
+            for _ in range(WRONG_KEYS_MAX)
         ]
         request = b"POST /api/v1/publish/a HTTP/1.1\r\nHost: x\r\nAuthorization: Bearer bad\r\n\r\n"
         for conversation in conversations:
@@ -82,7 +83,7 @@ class WhoTests(ApiCase):
         self.assertEqual(self.talk.transport.value(), b"")
 
     def test_login_issues_expiring_key(self):
-        self.use(ApiConfig(keys=(key("k", role="read", realm="tenant"),), login_s=60.0, logins_max=2), AWAY)
+        self.use(ApiConfig(keys=(key("k", role="read", realm="tenant"),), login_s=60.0, logins_max=2), REMOTE_CLIENT)
         response = self.json("login", Authorization="Bearer k")
         self.assertEqual((response["who"], response["may"]), ("key k", ["read"]))
         login = f"Bearer {response['key']}"
@@ -92,20 +93,20 @@ class WhoTests(ApiCase):
         self.api.keys.configure(ApiConfig(keys=(key("k", role="read", realm="tenant"),), logins_max=2))
         self.json("channel.list", method="GET", Authorization=login)
 
-        once = f"Bearer {self.api.keys.issue(Caller(name='link'), once=True)}"
+        once = f"Bearer {self.api.keys.issue_key(Caller(name='link'), once=True)}"
         response = self.json("login", Authorization=once)
         self.assertEqual(response["may"], ["admin", "operate", "publish", "read"])
 
         self.core.pass_time(61)
-        self.talk = self.connection_class(*self.api.routes(), client=AWAY, wheel=self.core.hub.wheel)
+        self.talk = self.connection_class(*self.api.routes(), client=REMOTE_CLIENT, wheel=self.core.hub.wheel)
         for value in (once, login):
             self.send("login", Authorization=value)
-            self.core.pass_time(2 * WRONG_KEY_S)
+            self.core.pass_time(2 * WRONG_KEY_DELAY_S)
             self.assertEqual(self.answer().status, 401, value)
 
     def test_login_ends_with_its_key(self):
         """A login follows changes to its key's role, and cannot be renewed."""
-        self.use(ApiConfig(keys=(key("k", role="admin"),), this_machine="read"), HERE)
+        self.use(ApiConfig(keys=(key("k", role="admin"),), this_machine="read"), LOCAL_CLIENT)
         login = f"Bearer {self.json('login', Authorization='Bearer k')['key']}"
         local_login = f"Bearer {self.json('login')['key']}"
         self.assertEqual(f"Bearer {self.json('login', Authorization=login)['key']}", login)
@@ -118,38 +119,38 @@ class WhoTests(ApiCase):
         self.api.keys.configure(ApiConfig(keys=(key("other"),)))
         for value in (login, local_login):
             self.send("login", Authorization=value)
-            self.core.pass_time(2 * WRONG_KEY_S)
+            self.core.pass_time(2 * WRONG_KEY_DELAY_S)
             self.assertEqual(self.answer().status, 401)
 
     def test_oldest_login_ends_at_limit(self):
-        self.use(ApiConfig(logins_max=2), AWAY)
-        first, second, third = (f"Bearer {self.api.keys.issue(Caller(name='x'))}" for _ in range(3))
+        self.use(ApiConfig(logins_max=2), REMOTE_CLIENT)
+        first, second, third = (f"Bearer {self.api.keys.issue_key(Caller(name='x'))}" for _ in range(3))
         self.json("channel.list", method="GET", Authorization=second)
         self.json("channel.list", method="GET", Authorization=third)
         self.send("channel.list", method="GET", Authorization=first)
-        self.core.pass_time(2 * WRONG_KEY_S)
+        self.core.pass_time(2 * WRONG_KEY_DELAY_S)
         self.assertEqual(self.answer().status, 401)
 
     def test_tickets_do_not_evict_logins(self):
-        self.use(ApiConfig(logins_max=2), AWAY)
-        login = self.api.keys.issue(Caller(name="operator"))
-        ticket = self.api.keys.issue(Caller(name="ann"), once=True)
+        self.use(ApiConfig(logins_max=2), REMOTE_CLIENT)
+        login = self.api.keys.issue_key(Caller(name="operator"))
+        ticket = self.api.keys.issue_key(Caller(name="ann"), once=True)
         for _ in range(5):
-            self.api.keys.issue(Caller(name="bob"), once=True)
+            self.api.keys.issue_key(Caller(name="bob"), once=True)
         self.json("channel.list", method="GET", Authorization=f"Bearer {login}")
         self.json(f"channel.list?ticket={ticket}", method="GET")
 
     def test_keys_can_change_at_run_time(self):
         keys = ApiKeyAuthenticator(ApiConfig(keys=(key("old"),)), self.core.hub.wheel)
         self.talk = self.connection_class(
-            *RestApi(self.dispatcher, keys, 1000).routes(), client=AWAY, wheel=self.core.hub.wheel
+            *RestApi(self.dispatcher, keys, 1000).routes(), client=REMOTE_CLIENT, wheel=self.core.hub.wheel
         )
         self.json("publish/a", b"x", Authorization="Bearer old")
 
         keys.configure(ApiConfig(keys=(key("new"),)))
         self.json("publish/a", b"x", Authorization="Bearer new")
         self.send("publish/a", b"x", Authorization="Bearer old")
-        self.core.pass_time(2 * WRONG_KEY_S)
+        self.core.pass_time(2 * WRONG_KEY_DELAY_S)
         self.assertEqual(self.answer().status, 401)
 
     def test_audit_log_is_throttled_and_omits_bodies(self):
@@ -170,23 +171,23 @@ class WhoTests(ApiCase):
 
     def test_ticket_in_url_works_once(self):
         """Tickets are for clients that cannot send headers. No other credential is accepted in a URL."""
-        self.use(ApiConfig(keys=(key("k", role="read"),)), AWAY)
+        self.use(ApiConfig(keys=(key("k", role="read"),)), REMOTE_CLIENT)
         response = self.json("ticket", Authorization="Bearer k")
         self.json(f"channel.list?limit=5&ticket={response['ticket']}", method="GET")
 
         late = self.json("ticket", Authorization="Bearer k")["ticket"]
         login = self.json("login", Authorization="Bearer k")["key"]
         self.core.pass_time(response["expires_in_s"] + 1)
-        self.talk = self.connection_class(*self.api.routes(), client=AWAY, wheel=self.core.hub.wheel)
+        self.talk = self.connection_class(*self.api.routes(), client=REMOTE_CLIENT, wheel=self.core.hub.wheel)
         for value in (response["ticket"], late, login):
             self.send(f"channel.list?ticket={value}", method="GET")
-            self.core.pass_time(2 * WRONG_KEY_S)
+            self.core.pass_time(2 * WRONG_KEY_DELAY_S)
             answer = self.answer()
             self.assertEqual(answer.status, 401)
             self.assertIn(b"ticket", answer.body)
 
     def test_client_token_opens_api_if_issuer_allows(self):
-        self.use(ApiConfig(), AWAY)
+        self.use(ApiConfig(), REMOTE_CLIENT)
         config = Jwt(algorithms=("HS256",), secret="s" * 32, role_claim="relay")
         authenticator = jwt_authenticator(config, agent=None, clock=self.core.clock, unix_time=time.time)
         self.use_keys(
@@ -200,7 +201,7 @@ class WhoTests(ApiCase):
         self.problem(403, "publish/other", b"x", Authorization=f"Bearer {token}")
 
         self.send("publish/room.1", b"x", Authorization=f"Bearer {token[:-3]}abc")
-        self.core.pass_time(2 * WRONG_KEY_S)
+        self.core.pass_time(2 * WRONG_KEY_DELAY_S)
         self.assertEqual(self.answer().status, 401)
 
     def test_client_certificate_authenticates_except_cross_site(self):
@@ -215,7 +216,7 @@ class WhoTests(ApiCase):
 
     def use_keys(self, keys: ApiKeyAuthenticator) -> None:
         self.talk = self.connection_class(
-            *RestApi(self.dispatcher, keys, 1000).routes(), client=AWAY, wheel=self.core.hub.wheel
+            *RestApi(self.dispatcher, keys, 1000).routes(), client=REMOTE_CLIENT, wheel=self.core.hub.wheel
         )
 
 

@@ -15,7 +15,7 @@ from twisted.internet.task import Clock
 from relay.admin.handlers.procedures import ProcedureOperations
 from relay.admin.handlers.sessions import SessionOperations
 from relay.admin.handlers.users import UserOperations
-from relay.admin.pagination import SCAN_BATCH_SIZE, page
+from relay.admin.pagination import SCAN_BATCH_SIZE, select_page
 from relay.config.api import Api as ApiConfig
 from relay.core.auth.revocations import Revocations
 from relay.test.support.fixtures.admin_resource import OverResource
@@ -50,14 +50,16 @@ class ListTests(ApiCase):
         core = self.core
         folder = Path(tempfile.mkdtemp(prefix="relay"))
         self.addCleanup(shutil.rmtree, folder)
-        SessionOperations(self.dispatcher, core.hub, core.sessions, Revocations(folder, core.hub.wall, maybeDeferred))
+        SessionOperations(
+            self.dispatcher, core.hub, core.sessions, Revocations(folder, core.hub.unix_time, maybeDeferred)
+        )
         UserOperations(self.dispatcher, core.hub, core.router, core.sessions.memberships)
         ProcedureOperations(self.dispatcher, core.hub)
         self.use(ApiConfig(this_machine="read"))
 
     def test_users_are_sorted_and_searched(self):
         for user in ("Ann", "bob", "ann.2", "bob", "eve"):
-            self.core.guest(user)
+            self.core.connect(user)
         names = [row["user"] for row in self.json("user.list", method="GET")["users"]]
         self.assertEqual(names, ["Ann", "ann.2", "bob", "eve"])
 
@@ -70,7 +72,7 @@ class ListTests(ApiCase):
         self.assertEqual([row["user"] for row in result["users"]], ["Ann", "ann.2", "eve"])
 
     def test_user_details_online_and_offline(self):
-        self.core.guest("ann")
+        self.core.connect("ann")
         self.core.sessions.memberships.join("default", "ann", "news", "editor")
         result = self.json("user.show?user=ann", method="GET")
         self.assertEqual((result["online"], result["sessions"]), (True, 1))
@@ -78,8 +80,8 @@ class ListTests(ApiCase):
         self.assertEqual(self.json("user.show?user=nobody", method="GET")["online"], False)
 
     def test_sessions_are_searched_and_shown(self):
-        guest = self.core.guest("ann", device="Phone")
-        self.core.guest("bob")
+        guest = self.core.connect("ann", device="Phone")
+        self.core.connect("bob")
         guest.send(kinds.SUBSCRIBE, "news")
         guest.send(kinds.REGISTER, "price.of")
 
@@ -99,14 +101,14 @@ class ListTests(ApiCase):
         self.assertIn("ended", self.problem(404, "session.show?session=s-99", method="GET")["detail"])
 
     def test_slowest_sessions_are_listed_first(self):
-        guests = [self.core.guest(f"u{number}") for number in range(5)]
+        guests = [self.core.connect(f"u{number}") for number in range(5)]
         for number, size in ((2, 50), (4, 7)):
             self.patch(guests[number].peer, "queued_bytes", lambda size=size: size)
         result = self.json("session.list?order=waiting&limit=2", method="GET")["sessions"]
         self.assertEqual([(row["user"], row["queued_bytes"]) for row in result], [("u2", 50), ("u4", 7)])
 
     def test_channels_are_sorted_and_searched(self):
-        guests = [self.core.guest(f"u{number}") for number in range(3)]
+        guests = [self.core.connect(f"u{number}") for number in range(3)]
         for number, guest in enumerate(guests):
             for name in ("a.One", "b.two", "c.one")[number:]:
                 guest.send(kinds.SUBSCRIBE, name)
@@ -117,8 +119,8 @@ class ListTests(ApiCase):
         self.assertEqual([row["channel"] for row in result], ["a.One", "c.one"])
 
     def test_procedures_show_providers_and_pending_calls(self):
-        guest = self.core.guest("ann")
-        other = self.core.guest("bob")
+        guest = self.core.connect("ann")
+        other = self.core.connect("bob")
         for name in ("price.b", "price.a", "other"):
             guest.send(kinds.REGISTER, name, {"policy": "round_robin"})
         other.send(kinds.REGISTER, "price.a", {"policy": "round_robin"})
@@ -146,7 +148,7 @@ class ListTests(ApiCase):
             for _ in range(3):
                 clock.durations.clear()
                 result: Deferred[tuple[list[str], str]] = Deferred.fromCoroutine(
-                    page(clock, names, lambda name: "9" in name, "", 1000, rank)
+                    select_page(clock, names, lambda name: "9" in name, "", 1000, rank)
                 )
                 clock.advance(0)
                 self.assertEqual(len(self.successResultOf(result)[0]), 1000)

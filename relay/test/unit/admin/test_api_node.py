@@ -17,7 +17,7 @@ from relay.config.auth import Permit
 from relay.errors import Unauthenticated
 from relay.test.support.fixtures.admin_resource import OverResource
 from relay.test.support.fixtures.api import ApiCase, key
-from relay.test.support.fixtures.core import Guest
+from relay.test.support.fixtures.core import FakeClient
 from relay.wire import kinds
 
 WEB = Listener(name="web", address="tcp:80", protocols=("http",))
@@ -32,7 +32,7 @@ class NodeTests(ApiCase):
         super().setUp()
         gate = self.core.gate
         hub = self.core.hub
-        self.refusals = RejectionLog(hub.wall, 3)
+        self.refusals = RejectionLog(hub.unix_time, 3)
         hub.on_refused = self.refusals.request
         gate.on_closed = self.refusals.connection
         self.lines = LogBuffer(5, lambda event: True)
@@ -42,7 +42,7 @@ class NodeTests(ApiCase):
         self.use(ApiConfig(this_machine="read"))
 
     def test_show_reports_totals(self):
-        guest = self.core.guest("ann")
+        guest = self.core.connect("ann")
         guest.send(kinds.SUBSCRIBE, "a")
         guest.send(kinds.REGISTER, "p")
         response = self.json("node.show", method="GET")
@@ -53,7 +53,7 @@ class NodeTests(ApiCase):
         self.assertGreater(response["resident_bytes"], 1_000_000)
 
     def test_statistics_are_reported_per_second(self):
-        guest = self.core.guest("ann")
+        guest = self.core.connect("ann")
         self.node.time_series.record()
         for count in (3, 0, 1):
             for _ in range(count):
@@ -66,7 +66,7 @@ class NodeTests(ApiCase):
 
     def test_messages_bytes_and_paths_are_reported(self):
         """Control frames are not messages, and the paths cover only the last minute."""
-        guest = self.core.guest("ann")
+        guest = self.core.connect("ann")
         self.node.time_series.record()
         guest.send(kinds.SUBSCRIBE, "a")
         for _ in range(2):
@@ -84,7 +84,7 @@ class NodeTests(ApiCase):
 
     def test_refusals_are_grouped_and_bounded(self):
         self.core.permit = Permit(publish=("a",))
-        guest = self.core.guest("ann")
+        guest = self.core.connect("ann")
         for name in ("b", "b", "c", "c", "d", "b"):
             guest.send(kinds.PUBLISH, name)
 
@@ -96,7 +96,7 @@ class NodeTests(ApiCase):
         self.assertIn("permissions", rejections[0]["cure"])
 
         self.core.identify = lambda hello, peer: refuse()
-        Guest(self.core, "192.0.2.9").send(kinds.HELLO, "", {}, seq=0)
+        FakeClient(self.core, "192.0.2.9").send(kinds.HELLO, "", {}, seq=0)
         rejections = self.json("node.refusals?what=connection&search=192.0.2", method="GET")["refusals"]
         self.assertEqual([(row["text"], row["address"]) for row in rejections], [("no such user", "192.0.2.9")])
 

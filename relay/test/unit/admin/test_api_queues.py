@@ -24,7 +24,7 @@ class QueueTests(ApiCase):
 
     def setUp(self) -> None:
         super().setUp()
-        self.activity = QueueOperations(self.dispatcher, self.core.hub, self.core.queues, self.asking).activity
+        self.activity = QueueOperations(self.dispatcher, self.core.hub, self.core.queues, self.requester).activity
         self.use(ApiConfig(this_machine="admin"))
 
     def execute(self, path: str, **fields: Any) -> Any:
@@ -109,8 +109,8 @@ class QueueTests(ApiCase):
         (message,) = self.execute("queue.peek", queue=queue["queue"])["messages"]
         self.assertEqual((queue["queue"], message["text"]), ("$inbox.ann", "one"))
 
-        guest = self.core.guest("eve")
-        refused = guest.answer(guest.send(kinds.QUEUE_KIND, "$inbox.ann", {"op": "purge"}))
+        guest = self.core.connect("eve")
+        refused = guest.reply_to(guest.send(kinds.QUEUE_KIND, "$inbox.ann", {"op": "purge"}))
         self.assertEqual((refused.kind, b"reserved" in refused.body), (kinds.ERROR, True))
         self.assertEqual(self.execute("queue.purge", queue="$inbox.ann"), {"messages": 1})
 

@@ -7,15 +7,15 @@ import json
 from relay.compat.centrifuge import api
 from relay.config import Api
 from relay.test.support.fixtures.api import ApiCase, key
-from relay.test.support.fixtures.http import Talk
+from relay.test.support.fixtures.http import HttpConversation
 
 
 class RequestTests(ApiCase):
     def post(self, path, body):
         self.use(Api(keys=(key("k", role="operate"),)))
-        routes = api.CentrifugoApi(self.dispatcher, self.api.keys, 2**21, self.core.hub.wall).routes()
+        routes = api.CentrifugoApi(self.dispatcher, self.api.keys, 2**21, self.core.hub.unix_time).routes()
         head = f"POST {path} HTTP/1.1\r\nHost: x\r\nX-API-Key: k\r\nContent-Length: {len(body)}\r\n\r\n"
-        (answer,) = Talk(*routes, wheel=self.core.hub.wheel).ask((head + body).encode())
+        (answer,) = HttpConversation(*routes, wheel=self.core.hub.wheel).ask((head + body).encode())
         self.assertEqual(answer.status, 200, answer.body)
         return json.loads(answer.body)
 

@@ -10,7 +10,7 @@ import cbor2
 from twisted.internet.defer import CancelledError, Deferred
 from twisted.trial.unittest import SynchronousTestCase
 
-from relay.admin.auth import WRONG_KEY_S
+from relay.admin.auth import WRONG_KEY_DELAY_S
 from relay.admin.monitoring.rejection_log import RejectionLog
 from relay.compat.cable import api as cable_api
 from relay.compat.centrifuge.api import CentrifugoApi
@@ -28,7 +28,7 @@ from relay.dialects.wamp.serializers import CBOR
 from relay.errors import BadBody, BadName, Unauthenticated
 from relay.test.support.fixtures.api import ApiCase, key
 from relay.test.support.fixtures.centrifuge import CentrifugeClient, CentrifugeNode
-from relay.test.support.fixtures.http import Talk
+from relay.test.support.fixtures.http import HttpConversation
 from relay.wire import names
 
 
@@ -84,8 +84,8 @@ class LongNameTests(SynchronousTestCase):
 
         def attempt(frame):
             client = CentrifugeClient(node)
-            client.raw(frame)
-            client.heard()
+            client.send_raw(frame)
+            client.receive()
             client.transport.lose()
 
         node = CentrifugeNode()
@@ -119,16 +119,16 @@ class KeyBeforeBodyTests(ApiCase):
         """Send the headers of a large request, and return the connection and the statuses received so far."""
         keys = self.api.keys
         cable = cable_api.CableContext(self.dispatcher, keys, Config(), dict)
-        conversation = Talk(
+        conversation = HttpConversation(
             *self.api.routes(),
-            *CentrifugoApi(self.dispatcher, keys, 2**21, self.core.hub.wall).routes(),
+            *CentrifugoApi(self.dispatcher, keys, 2**21, self.core.hub.unix_time).routes(),
             *cable_api.routes(cable, lambda: True),
             wheel=self.core.hub.wheel,
         )
         conversation.transport.feed(
             f"POST {path} HTTP/1.1\r\nHost: x\r\nContent-Length: 100000\r\n{header}\r\n".encode()
         )
-        self.core.pass_time(WRONG_KEY_S + 0.2)
+        self.core.pass_time(WRONG_KEY_DELAY_S + 0.2)
         return conversation, [response.status for response in conversation.ask(b"")]
 
     def test_request_is_rejected_without_its_body(self):

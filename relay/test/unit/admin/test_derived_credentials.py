@@ -6,18 +6,18 @@ import json
 
 from twisted.internet.defer import Deferred
 
-from relay.admin.auth import WRONG_KEY_S, hash_of
+from relay.admin.auth import WRONG_KEY_DELAY_S, hash_of
 from relay.admin.grpc.service import GrpcAdminService
 from relay.admin.rest.api import RestApi
 from relay.admin.schema import traces
 from relay.config.api import Api, ApiKey
 from relay.http.site import Route
 from relay.http2.status import UNAUTHENTICATED, GrpcError
-from relay.test.support.fixtures.api import AWAY, ApiCase
+from relay.test.support.fixtures.api import REMOTE_CLIENT, ApiCase
 from relay.test.support.fixtures.core import Core
 from relay.test.support.fixtures.credentials import CONFIG, Credentials, token
 from relay.test.support.fixtures.events import KEYS, READER, EventsNode
-from relay.test.support.fixtures.http import Later, Talk
+from relay.test.support.fixtures.http import DeferredHandler, HttpConversation
 from relay.test.support.fixtures.majula_web import WebCase
 
 KEY = "relay_" + "k" * 43
@@ -36,7 +36,7 @@ class DerivedCredentialTests(ApiCase):
         self.connect()
 
     def connect(self):
-        self.talk = Talk(*self.api.routes(), client=AWAY, wheel=self.core.hub.wheel)
+        self.talk = HttpConversation(*self.api.routes(), client=REMOTE_CLIENT, wheel=self.core.hub.wheel)
 
     def ticket(self, credential):
         return self.json("ticket", Authorization=f"Bearer {credential}")["ticket"]
@@ -47,7 +47,7 @@ class DerivedCredentialTests(ApiCase):
     def status(self, credential):
         self.connect()
         self.send("channel.list", method="GET", Authorization=f"Bearer {credential}")
-        self.core.pass_time(1.5 * WRONG_KEY_S)
+        self.core.pass_time(1.5 * WRONG_KEY_DELAY_S)
         return self.answer().status
 
     def test_login_and_ticket_end_with_a_revoked_token(self):
@@ -59,7 +59,7 @@ class DerivedCredentialTests(ApiCase):
         self.assertEqual((self.status(key), self.status(unused)), (401, 401))
 
     def test_login_ends_with_an_expired_token(self):
-        key = self.login(self.ticket(token("ann", role="admin", exp=self.core.hub.wall() + 5)))
+        key = self.login(self.ticket(token("ann", role="admin", exp=self.core.hub.unix_time() + 5)))
         self.core.pass_time(6)
         self.assertEqual(self.status(key), 401)
 
@@ -73,12 +73,12 @@ class DerivedCredentialTests(ApiCase):
 
     def test_subscription_token_gets_no_ticket(self):
         self.send("ticket", Authorization=f"Bearer {token('ann', channel='a', role='admin')}")
-        self.core.pass_time(1.5 * WRONG_KEY_S)
+        self.core.pass_time(1.5 * WRONG_KEY_DELAY_S)
         self.assertEqual(self.answer().status, 401)
 
     def test_trace_ends_with_its_credential(self):
         closed = []
-        now = self.core.hub.wall
+        now = self.core.hub.unix_time
 
         async def idle(request, caller):
             try:
@@ -119,8 +119,8 @@ class DerivedCredentialTests(ApiCase):
             (token("ann", role="read", jti="one"), lambda: self.node.revoke(token="one")),
             (KEY, lambda: self.node.reload(api=Api())),
         ):
-            parsed = Later()
-            self.talk = Talk(Route("GET", "/api/v1/trace", parsed), client=AWAY)
+            parsed = DeferredHandler()
+            self.talk = HttpConversation(Route("GET", "/api/v1/trace", parsed), client=REMOTE_CLIENT)
             self.send("trace", method="GET", Authorization=f"Bearer {credential}")
             waiting = Deferred.fromCoroutine(first(follow(parsed.requests[0], b"")))
             self.core.pass_time(3)
@@ -136,7 +136,7 @@ class DerivedCredentialTests(ApiCase):
         for keys, sessions in ((KEYS, 1), (KEYS[1:], 0)):
             events.keys.configure(Api(keys=keys))
             events.core.sessions.rights.review_all()
-            received = listener.heard()
+            received = listener.receive()
             self.assertEqual(len(events.core.hub.sessions), sessions)
         self.assertIn(b"the API key was changed or removed", received)
 

@@ -32,7 +32,7 @@ REGENERATE_HINT = "`python -m relay.test.tools.make_proto` writes it"
 
 class SchemaTests(SynchronousTestCase):
     def test_released_schema_is_preserved(self):
-        self.assertEqual(broken(json.loads(RECORD.read_text()), dict(declared(schema.file()))), [])
+        self.assertEqual(broken(json.loads(RECORD.read_text()), dict(declared(schema.build_proto_file()))), [])
 
     def test_reused_field_number_is_detected(self):
         now = {"Publish 1": "string channel = 1", "Publish 2": "string text = 2"}
@@ -44,24 +44,24 @@ class SchemaTests(SynchronousTestCase):
 
     def test_proto_file_matches_operation_table(self):
         if PROTO.parent.exists():
-            self.assertEqual(PROTO.read_text("utf-8"), text(schema.file()), REGENERATE_HINT)
+            self.assertEqual(PROTO.read_text("utf-8"), text(schema.build_proto_file()), REGENERATE_HINT)
 
     def test_protoc_agrees_with_reflection(self):
         with tempfile.TemporaryDirectory() as folder:
-            (Path(folder) / "relay.proto").write_text(text(schema.file()))
+            (Path(folder) / "relay.proto").write_text(text(schema.build_proto_file()))
             output = Path(folder) / "made"
             self.assertEqual(protoc.main(["", f"-I{folder}", f"--descriptor_set_out={output}", "relay.proto"]), 0)
             (decoded,) = FileDescriptorSet.FromString(output.read_bytes()).file
-        self.assertEqual(decoded, descriptor(schema.file()))
+        self.assertEqual(decoded, descriptor(schema.build_proto_file()))
 
 
 class ValuesTests(SynchronousTestCase):
     def setUp(self) -> None:
-        self.classes = GeneratedClasses(schema.file())
+        self.classes = GeneratedClasses(schema.build_proto_file())
         self.values = ProtobufConverter(self.classes)
 
     def read(self, struct: Any, **fields: Any) -> Any:
-        return self.values.reader(struct)(self.classes[struct.__name__](**fields).SerializeToString())
+        return self.values.make_decoder(struct)(self.classes[struct.__name__](**fields).SerializeToString())
 
     def test_requests_convert_with_defaults(self):
         self.assertEqual(self.read(channels.ListChannels), channels.ListChannels())
@@ -78,7 +78,7 @@ class ValuesTests(SynchronousTestCase):
 
     def test_invalid_messages_are_refused(self):
         for data, words in ((b"\xff", "relay.v1.Publish"), (b"\xa2\x01\x01a\xf8\x07\x01", "no field 127")):
-            error = self.assertRaises(BadBody, self.values.reader(messages.Publish), data)
+            error = self.assertRaises(BadBody, self.values.make_decoder(messages.Publish), data)
             self.assertIn(words, str(error))
         error = self.assertRaises(BadBody, self.read, messages.Publish, channel="a", body="hello")
         self.assertIn("the field text", str(error))
@@ -87,9 +87,9 @@ class ValuesTests(SynchronousTestCase):
 
     def test_replies_convert_with_nested_values(self):
         seen = tokens.TokenSeen(valid=True, permissions={"publish": ("a", "b")})
-        decoded = self.classes["TokenSeen"].FromString(self.values.writer(tokens.TokenSeen)(seen))
+        decoded = self.classes["TokenSeen"].FromString(self.values.make_encoder(tokens.TokenSeen)(seen))
         self.assertEqual((decoded.valid, list(decoded.permissions["publish"].texts)), (True, ["a", "b"]))
-        called = self.values.writer(messages.Called)(messages.Called(body={"a": None}))
+        called = self.values.make_encoder(messages.Called)(messages.Called(body={"a": None}))
         self.assertEqual(self.classes["Called"].FromString(called).body, '{"a":null}')
 
 

@@ -43,12 +43,12 @@ class KeySessionTests(SynchronousTestCase):
         core.identify = lambda hello, peer: self.keys.identify(hello, peer.listener) or chain(hello, peer)
         application = Application(FakeNode(), Handlers(), core.clock, core.hub.metrics)
         add_procedures(application, self.credentials.dispatcher, self.keys)
-        core.hub.local.update(application.providers())
-        core.hub.guards[PREFIX] = SystemProcedureGuard(PREFIX, False)
+        core.hub.local_providers.update(application.providers())
+        core.hub.system_procedure_guards[PREFIX] = SystemProcedureGuard(PREFIX, False)
 
     def answer(self, name, kind, target, body=None, **hello):
-        guest = self.core.guest(token=f"relay_{name}", **hello)
-        return guest.answer(guest.send(kind, target, body))
+        guest = self.core.connect(token=f"relay_{name}", **hello)
+        return guest.reply_to(guest.send(kind, target, body))
 
     def allowed(self, kind, target, body=None, names=ROLES):
         """Return the names of the keys whose request succeeds. The others must be denied."""
@@ -72,11 +72,11 @@ class KeySessionTests(SynchronousTestCase):
     def test_cluster_procedures_need_node_wide_admin_key(self):
         for segment in ("$raft", "$backup", "$config"):
             guard = SystemProcedureGuard(segment, False)
-            opened = [api_key.name for api_key in KEYS if guard.opens_to(self.identity(api_key.name), None)]
+            opened = [api_key.name for api_key in KEYS if guard.admits(self.identity(api_key.name), None)]
             self.assertEqual(opened, ["admin", "everywhere"])
 
     def test_key_is_limited_to_its_realm(self):
-        self.core.guest(token="relay_read")
+        self.core.connect(token="relay_read")
         for name, hello in (("shop", {}), ("everywhere", {"realm": "shop"})):
             page = msgspec.json.decode(self.answer(name, kinds.PULL, "$admin.session.list", {}, **hello).body)
             self.assertEqual({session["realm"] for session in page["sessions"]}, {"shop"})
@@ -102,8 +102,8 @@ class KeySessionTests(SynchronousTestCase):
         changes = ((), (key("admin", "operate"),), (key("admin", "admin", ("other",)),))
         for changed in changes:
             self.keys.configure(CONFIG.api)
-            kept = self.core.guest(token="relay_read")
-            ended = self.core.guest(token="relay_admin")
+            kept = self.core.connect(token="relay_read")
+            ended = self.core.connect(token="relay_admin")
             identity = self.identity("admin")
             self.keys.configure(Api(keys=(KEYS[0], *changed)))
             self.assertRaises(errors.Unauthenticated, self.keys.caller_of, identity)

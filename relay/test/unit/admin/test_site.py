@@ -10,9 +10,9 @@ from prometheus_client.parser import text_string_to_metric_families as plain_tex
 from twisted.trial.unittest import SynchronousTestCase
 
 from relay.admin.metrics import MetricsEndpoint
-from relay.admin.site import BROWSER_CLIENT, CONSOLE_PAGES, DEMO, STATIC, site
+from relay.admin.site import BROWSER_CLIENT, CONSOLE_PAGES, DEMO, STATIC, build_site
 from relay.test.support.fixtures.core import Core
-from relay.test.support.fixtures.http import Answer, Talk
+from relay.test.support.fixtures.http import HttpConversation, ParsedResponse
 
 ALL_PAGES = (BROWSER_CLIENT, DEMO, CONSOLE_PAGES)
 
@@ -21,13 +21,15 @@ class SiteTests(SynchronousTestCase):
     def setUp(self) -> None:
         core = Core()
         self.addCleanup(core.hub.wheel.stop)
-        core.guest("ann")
+        core.connect("ann")
         self.ready = (200, {"status": "ready"})
-        pages = site(ALL_PAGES, MetricsEndpoint(core.gate).serve, lambda: (200, {"status": "ok"}), lambda _: self.ready)
-        self.talk = Talk()
+        pages = build_site(
+            ALL_PAGES, MetricsEndpoint(core.gate).serve, lambda: (200, {"status": "ok"}), lambda _: self.ready
+        )
+        self.talk = HttpConversation()
         self.talk.factory.site = pages
 
-    def get(self, path: str, **headers: str) -> Answer:
+    def get(self, path: str, **headers: str) -> ParsedResponse:
         fields = "".join(f"{name.replace('_', '-')}: {value}\r\n" for name, value in headers.items())
         (answer,) = self.talk.ask(f"GET {path} HTTP/1.1\r\nHost: x\r\n{fields}\r\n".encode())
         return answer
@@ -45,7 +47,7 @@ class SiteTests(SynchronousTestCase):
         """The path is relative, so that it works under a proxy's prefix."""
         self.assertIn(b'const WEBSOCKET = "./ws";', self.get("/relay.js").body)
         for path in ("/live/socket", "/"):
-            self.talk.factory.site = site(ALL_PAGES, None, lambda: (200, {}), lambda _: (200, {}), websocket=path)
+            self.talk.factory.site = build_site(ALL_PAGES, None, lambda: (200, {}), lambda _: (200, {}), websocket=path)
             self.assertIn(f'const WEBSOCKET = ".{path}";'.encode(), self.get("/relay.js").body)
 
     def test_released_urls_are_preserved(self):

@@ -42,8 +42,8 @@ class TraceTests(ApiCase):
         super().setUp()
         self.traces = TraceOperations(self.dispatcher, self.core.hub, ApiConfig(traces_max=2, traced_per_s_max=20))
         self.use(ApiConfig(this_machine="operate"))
-        self.ann = self.core.guest("ann")
-        self.bob = self.core.guest("bob")
+        self.ann = self.core.connect("ann")
+        self.bob = self.core.connect("bob")
 
     def follow(self, **filters: str) -> Follower:
         follower = Follower(self.traces, **filters)
@@ -67,7 +67,7 @@ class TraceTests(ApiCase):
         self.assertEqual((first.body, first.size), ({"text": "hi"}, 13))
         self.assertEqual(self.steps(second), [("accepted", 0), ("delivered", 1)])
 
-        (event, _) = self.bob.take(kinds.EVENT)
+        (event, _) = self.bob.receive(kinds.EVENT)
         self.assertEqual(event.body, b'{"text":"hi"}')
         self.assertEqual(set(event.fields or ()), {kinds.FROM_USER, kinds.FROM_SESSION})
 
@@ -114,7 +114,7 @@ class TraceTests(ApiCase):
         follower = self.follow(procedure="price")
         provider = self.follow(user="bob")
         self.ann.send(kinds.PULL, "price")
-        (call,) = self.bob.take(kinds.PULL)
+        (call,) = self.bob.receive(kinds.PULL)
         self.bob.send(kinds.REPLY, "", b"5", seq=call.seq)
         self.ann.send(kinds.PULL, "price", deadline_ms=60_000)
         self.core.pass_time(0.1)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from relay.cli.admin_run import table
+from relay.cli.admin_run import format_table
 from relay.config.api import Api
 from relay.test.campaigns.fuzz_targets import subscribe_bystanders
 from relay.test.support.fixtures.api import ApiCase
@@ -12,7 +12,7 @@ from relay.wire import kinds
 class UnusualBodyTests(ApiCase):
     def test_deeply_nested_body_is_shown_as_bytes(self):
         self.use(Api(this_machine="read"))
-        ann = self.core.guest("ann")
+        ann = self.core.connect("ann")
         for depth in (3, 900, 1500):
             ann.send(kinds.PUBLISH, "kept.a", b"[" * depth + b"]" * depth, codec=kinds.JSON)
         messages = self.json("channel.history", b'{"channel":"kept.a"}')["messages"]
@@ -22,8 +22,8 @@ class UnusualBodyTests(ApiCase):
 
     def test_body_that_wamp_cannot_encode_reaches_later_subscribers(self):
         subscribe_bystanders(self.core)
-        ann = self.core.guest("ann")
-        bob = self.core.guest("bob")
+        ann = self.core.connect("ann")
+        bob = self.core.connect("bob")
         bob.send(kinds.SUBSCRIBE, "g.room")
         for body, codec in (
             (b"18446744073709551616", kinds.JSON),
@@ -34,8 +34,8 @@ class UnusualBodyTests(ApiCase):
             (b'{"args":' + b"[" * 1500 + b"]" * 1500 + b"}", kinds.WAMP),
         ):
             ann.send(kinds.PUBLISH, "g.room", body, codec=codec)
-            self.assertEqual([message.body for message in bob.take(kinds.EVENT)], [body])
+            self.assertEqual([message.body for message in bob.receive(kinds.EVENT)], [body])
 
     def test_table_has_the_columns_of_all_rows(self):
-        lines = table([{"offset": 1, "text": "hi"}, {"offset": 2, "device": "phone"}])
+        lines = format_table([{"offset": 1, "text": "hi"}, {"offset": 2, "device": "phone"}])
         self.assertEqual(lines, ["offset  text  device", "1       hi", "2             phone"])

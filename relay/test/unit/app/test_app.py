@@ -112,7 +112,7 @@ class ErrorTests(AppTestCase):
                 self.handlers.gate.callback(None)
                 self.assertIsInstance(answer.error, InternalError, (name, kind))
                 self.clock.advance(2)  # so that each is logged
-            self.assertRaises(InternalError, self.told, "fails.exits", str(which).encode())
+            self.assertRaises(InternalError, self.push, "fails.exits", str(which).encode())
             self.clock.advance(2)
             self.assertEqual(len(self.flushLoggedErrors(kind)), 5)
 
@@ -125,7 +125,7 @@ class ErrorTests(AppTestCase):
         self.error("broken")
         self.assertEqual(len(self.flushLoggedErrors(KeyError)), 1)
         self.assertEqual(self.app.errors["fails.broken"], 101)
-        self.assertEqual(len(self.texts("99 more suppressed")), 1)
+        self.assertEqual(len(self.log_lines("99 more suppressed")), 1)
 
     def test_endless_recursion_fails_the_call(self):
         self.assertIsInstance(self.error("deep"), InternalError)
@@ -136,12 +136,12 @@ class ErrorTests(AppTestCase):
         self.assertEqual(len(self.flushLoggedErrors(CancelledError)), 1)
 
     def test_only_immediate_error_refuses_push(self):
-        self.assertRaises(Denied, self.told, "fails.denied")
-        self.assertRaises(InternalError, self.told, "fails.broken")
+        self.assertRaises(Denied, self.push, "fails.denied")
+        self.assertRaises(InternalError, self.push, "fails.broken")
         self.assertEqual(len(self.flushLoggedErrors(KeyError)), 1)
 
-        self.told("fails.later_broken")
-        self.told("fails.later_own")
+        self.push("fails.later_broken")
+        self.push("fails.later_own")
         self.handlers.gate.callback(None)
         self.assertEqual(len(self.flushLoggedErrors(KeyError)), 1)
         self.assertEqual((self.app.errors["fails.later_broken"], self.app.running), (1, 0))
@@ -240,7 +240,7 @@ class WaitingTests(AppTestCase):
         error = self.call("waits.at_once").error
         assert isinstance(error, Unavailable)
         self.assertEqual((error.temporary, error.outcome), (True, "not_done"))
-        self.assertRaises(Unavailable, self.told, "waits.at_once")
+        self.assertRaises(Unavailable, self.push, "waits.at_once")
 
         answers[0].cancel()
         self.handlers.gate = Deferred()
@@ -275,7 +275,7 @@ class WaitingTests(AppTestCase):
         """Cancelling a handler also cancels the call that it produced to its caller."""
         answer = self.call("waits.asks")
         answer.cancel()
-        self.assertEqual(self.node.taken_back, [self.node.pulled[0][3]])
+        self.assertEqual(self.node.cancelled_calls, [self.node.pulled[0][3]])
 
     def test_sleeping_handler_blocks_nothing(self):
         answer = self.call("waits.sleeps", b"1.5")
@@ -285,16 +285,16 @@ class WaitingTests(AppTestCase):
 
     def test_blocking_handler_is_reported(self):
         self.call("waits.blocks")
-        self.assertEqual(len(self.texts("slow: waits.blocks took 250 ms, and blocked the node for 250 ms")), 1)
+        self.assertEqual(len(self.log_lines("slow: waits.blocks took 250 ms, and blocked the node for 250 ms")), 1)
 
         self.call("waits.sleeps", b"3")
         self.clock.advance(3)
-        self.assertEqual(self.texts("waits.sleeps"), [])
+        self.assertEqual(self.log_lines("waits.sleeps"), [])
 
         self.call("waits.blocks_then_waits")
         self.clock.advance(1)
         warning = "slow: waits.blocks_then_waits took 250 ms, and blocked the node for 250 ms"
-        self.assertEqual(len(self.texts(warning)), 1)
+        self.assertEqual(len(self.log_lines(warning)), 1)
 
     def test_calls_and_time_are_counted_by_route(self):
         for _ in range(3):
@@ -347,7 +347,7 @@ class StreamTests(AppTestCase):
         self.assertEqual(answer.replies, [(b"", kinds.RAW, False)])
 
     def test_only_calls_can_stream_replies(self):
-        self.assertRaises(NoProvider, self.told, "streams.count", b"2")
+        self.assertRaises(NoProvider, self.push, "streams.count", b"2")
 
     def test_cancel_closes_the_generator(self):
         answer = self.call("streams.paced")
@@ -356,7 +356,7 @@ class StreamTests(AppTestCase):
 
         answer.cancel()
         self.assertEqual((self.handlers.closed, self.app.running), (["paced"], 0))
-        self.assertEqual(self.texts("slow: streams.paced took"), [], "a stream may last")
+        self.assertEqual(self.log_lines("slow: streams.paced took"), [], "a stream may last")
 
     def test_endless_generator_yields_to_reactor(self):
         answer = self.call("streams.endless")
@@ -426,7 +426,7 @@ class ContextTests(AppTestCase):
         )
         self.assertEqual((second.body, second.codec, second.sender), (b"raw", kinds.RAW, self.session.sender))
 
-        realm, user, device, message = self.node.told[0]
+        realm, user, device, message = self.node.pushed_to_users[0]
         self.assertEqual(
             (realm, user, device, message.name, message.body), ("default", "bob", "phone", "told", b"null")
         )

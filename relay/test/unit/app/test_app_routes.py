@@ -9,7 +9,7 @@ from zope.interface.verify import verifyObject
 from relay.app import Context, alias, call, pull, push, route, unknown
 from relay.errors import ConfigError, NoProvider
 from relay.interfaces import ILocalProvider, IResponder
-from relay.test.support.fakes_app import FakeAnswer
+from relay.test.support.fakes_app import FakeResponder
 from relay.test.support.fixtures.app import AppTestCase
 from relay.wire import kinds
 from relay.wire.message import Message
@@ -116,19 +116,19 @@ class RouteTests(AppTestCase):
         ]:
             self.assertEqual(self.result(name), expected)
         verifyObject(ILocalProvider, self.provider("old.name"))
-        verifyObject(IResponder, FakeAnswer())
+        verifyObject(IResponder, FakeResponder())
 
     def test_calls_and_pushes_have_separate_routes(self):
         self.assertEqual(self.result("group.home.both"), "pulled")
-        self.told("group.home.both")
-        self.told("group.home.only_push")
+        self.push("group.home.both")
+        self.push("group.home.only_push")
         self.assertEqual(self.home._seen, ["pushed", "only push"])
 
         error = self.call("group.home.only_push").error
         self.assertIsInstance(error, NoProvider)
         assert error is not None
         self.assertFalse(error.temporary)
-        self.assertRaises(NoProvider, self.told, "group.home.only_pull")
+        self.assertRaises(NoProvider, self.push, "group.home.only_pull")
 
     def test_class_prefix_can_be_changed_or_omitted(self):
         self.app.add(Renamed(), "a")
@@ -218,12 +218,12 @@ class UnknownTests(AppTestCase):
         self.assertEqual(self.result("p.unknowns.known"), "known")
         self.assertEqual(self.result("p.unknowns.x.y"), "unknown p.unknowns.x.y")
         self.assertEqual(self.result("p.unknowns.only_push"), "unknown p.unknowns.only_push")
-        self.told("p.unknowns.z")
+        self.push("p.unknowns.z")
         self.assertEqual(handlers.seen, ["p.unknowns.z"])
 
         for name in ("p.unknowns", "p.unknownsx", "q", "p.other.x"):
             self.assertIsInstance(self.call(name).error, NoProvider)
-            self.assertRaises(NoProvider, self.told, name)
+            self.assertRaises(NoProvider, self.push, name)
 
     def test_longest_fallback_prefix_wins(self):
         self.app.add(Everything())
@@ -236,7 +236,7 @@ class UnknownTests(AppTestCase):
 
     def test_requested_procedure_name_counts(self):
         self.app.add(Unknowns())
-        answer = FakeAnswer()
+        answer = FakeResponder()
         provider = self.app.unknown()
         assert provider is not None
         provider.pull(self.session, Message(kinds.PULL, "seen", fields={kinds.PROCEDURE: "unknowns.x"}), answer)

@@ -375,7 +375,7 @@ class SlowTests(HooksTestCase):
 
 
 class RunTests(SynchronousTestCase):
-    """``coroutines.run`` is ``Deferred.fromCoroutine`` without the Deferred, where none is needed."""
+    """``coroutines.run_eagerly`` is ``Deferred.fromCoroutine`` without the Deferred, where none is needed."""
 
     def test_result_and_error_at_once(self):
         async def result() -> int:
@@ -384,8 +384,8 @@ class RunTests(SynchronousTestCase):
         async def error() -> int:
             raise KeyError("x")
 
-        self.assertEqual(coroutines.run(result()), 5)
-        self.assertRaises(KeyError, coroutines.run, error())
+        self.assertEqual(coroutines.run_eagerly(result()), 5)
+        self.assertRaises(KeyError, coroutines.run_eagerly, error())
 
     def test_agrees_with_twisted(self):
         async def body(first: Deferred[int], second: Deferred[int], seen: list[Any]) -> Any:
@@ -416,7 +416,7 @@ class RunTests(SynchronousTestCase):
 
         for script in (value, failure, cancel, cancel_first):
             outcomes = []
-            for start in (Deferred.fromCoroutine, coroutines.run):
+            for start in (Deferred.fromCoroutine, coroutines.run_eagerly):
                 first: Deferred[int] = Deferred()
                 second: Deferred[int] = Deferred()
                 seen: list[Any] = []

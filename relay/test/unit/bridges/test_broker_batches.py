@@ -32,7 +32,7 @@ class IsolationTests(SynchronousTestCase):
 
         async def write(part):
             if len(part) > limit or any(record.value == b"bad" for record in part):
-                return [RecordRejection("no", final=True, collective=True)] * len(part)
+                return [RecordRejection("no", is_permanent=True, is_for_batch=True)] * len(part)
             stored.extend(part)
             return [None] * len(part)
 
@@ -48,7 +48,7 @@ class IsolationTests(SynchronousTestCase):
         async def write(part):
             for item in part:
                 if item.value == b"bad":
-                    return [RecordRejection("no", collective=True, maybe_stored=True)] * len(part)
+                    return [RecordRejection("no", is_for_batch=True, maybe_stored=True)] * len(part)
                 stored[item.id] += 1
             return [None] * len(part)
 

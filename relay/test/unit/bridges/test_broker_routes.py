@@ -103,7 +103,7 @@ class BridgeHarness:
         self.bridge = bridges.Bridge(kind=kind, servers=("127.0.0.1:1",))
         self.site = ConnectionParams(self.core.clock, self.bridge, "r", "n1")
         self.counts = DeliveryCounts()
-        self.guest = self.core.guest("ann")
+        self.guest = self.core.connect("ann")
 
     def source(self, **settings: Any) -> BridgeHarness:
         core = self.core
@@ -125,7 +125,7 @@ class BridgeHarness:
                 config,
                 core.queue_store,
                 core.hub.wheel,
-                now_ms=lambda: int(core.hub.wall() * 1000),
+                now_ms=lambda: int(core.hub.unix_time() * 1000),
                 random=lambda: 1,
                 later=partial(core.clock.callLater, 0),
                 counts=self.counts,
@@ -137,10 +137,10 @@ class BridgeHarness:
             outbox.start()
 
             def published(realm: str, event: Message) -> None:
-                if record := outgoing.published(realm, event):
-                    outbox_feed.add(record, int(core.hub.wall() * 1000), sender_of(event))
+                if record := outgoing.convert_publication(realm, event):
+                    outbox_feed.add(record, int(core.hub.unix_time() * 1000), sender_of(event))
 
-            core.router.channels.groups.tap(published)
+            core.router.channels.shared_subscriptions.tap(published)
         Sink(config, self.site, self.broker, feed, wakeup, self.counts).startService()
         return self
 
@@ -156,7 +156,7 @@ class BridgeHarness:
 
 
 def bodies(guest: Any, kind: int = kinds.PUSH) -> list[bytes]:
-    return [message.body for message in guest.take(kind)]
+    return [message.body for message in guest.receive(kind)]
 
 
 class SourceTests(SynchronousTestCase):
@@ -194,7 +194,7 @@ class SourceTests(SynchronousTestCase):
         self.assertEqual((harness.broker.committed, harness.counts.waiting), (["1"], 1))
 
         worker = harness.core.worker()
-        worker.send(kinds.ACK, "jobs", offset=worker.take(kinds.PUSH)[0].get(kinds.OFFSET))
+        worker.send(kinds.ACK, "jobs", offset=worker.receive(kinds.PUSH)[0].get(kinds.OFFSET))
         harness.core.pass_time(6)
         self.assertEqual((harness.broker.committed, bodies(worker)), (["1", "2"], [b"b"]))
 
@@ -204,7 +204,7 @@ class SourceTests(SynchronousTestCase):
         harness.guest.send(kinds.SUBSCRIBE, "**")
         harness.receive_records(BrokerRecord("a/b.c", b"", "x.*"), BrokerRecord("$SYS/x", b"", "k"))
         self.assertEqual(
-            [message.name for message in harness.guest.take(kinds.EVENT)], ["a.b%2Ec.x%2E%2A", "%24SYS.x.k"]
+            [message.name for message in harness.guest.receive(kinds.EVENT)], ["a.b%2Ec.x%2E%2A", "%24SYS.x.k"]
         )
 
     def test_poison_record_is_counted_and_committed(self):
@@ -249,7 +249,7 @@ class SourceTests(SynchronousTestCase):
         globalLogPublisher.addObserver(events.append)
         self.addCleanup(globalLogPublisher.removeObserver, events.append)
         harness = BridgeHarness().source(channel="{key}", dead_topic="dead")
-        harness.broker.refuse = lambda record: RecordRejection("too large", final=True)
+        harness.broker.refuse = lambda record: RecordRejection("too large", is_permanent=True)
         harness.receive_records(BrokerRecord("t", b"a", id="1"))
         self.assertEqual((harness.broker.committed, harness.counts.dropped["refused"]), (["1"], 1))
         self.assertIn("is dropped, because dead_topic dead rejected it: too large", formatEvent(events[-1]))
@@ -281,7 +281,7 @@ class SourceTests(SynchronousTestCase):
         self.assertEqual(harness.broker.opened, 1)
 
         worker = harness.core.worker()
-        worker.send(kinds.ACK, "jobs", offset=worker.take(kinds.PUSH)[0].get(kinds.OFFSET))
+        worker.send(kinds.ACK, "jobs", offset=worker.receive(kinds.PUSH)[0].get(kinds.OFFSET))
         harness.core.pass_time(7)
         self.assertEqual((harness.broker.opened, bodies(worker)), (2, [b"b"]))
 
@@ -317,12 +317,12 @@ class SinkTests(SynchronousTestCase):
             harness = BridgeHarness().sink(channel="a", **limit)
             harness.broker.away = True
             for user in ("ann", "ann", "bob"):
-                harness.guest = harness.core.guest(user)
+                harness.guest = harness.core.connect(user)
                 harness.publish("a", *[user.encode().ljust(10_000)] * 12)
 
             harness.broker.away = False
             harness.core.pass_time(6)
-            harness.guest = harness.core.guest("ann")
+            harness.guest = harness.core.connect("ann")
             harness.publish("a", b"ann")
             harness.core.pass_time(1)
             self.assertEqual([value.strip() for value in harness.broker.values()], [*[b"ann"] * 9, b"bob", b"ann"])
@@ -369,7 +369,7 @@ class SinkTests(SynchronousTestCase):
         harness = BridgeHarness(QueueCore(QueueRule(pattern="jobs", deliveries_max=2))).sink(queue="jobs")
         for failure in ("silent", "away"):
             setattr(harness.broker, failure, True)
-            harness.core.put(harness.core.guest(), body=failure.encode())
+            harness.core.put(harness.core.connect(), body=failure.encode())
             harness.core.pass_time(70)
             setattr(harness.broker, failure, False)
             harness.core.pass_time(16)
@@ -390,7 +390,7 @@ class SinkTests(SynchronousTestCase):
 
     def test_rejected_message_is_dead_lettered(self):
         harness = BridgeHarness().sink(queue="jobs")
-        harness.broker.refuse = lambda record: RecordRejection("too large", final=True)
+        harness.broker.refuse = lambda record: RecordRejection("too large", is_permanent=True)
         harness.core.put(harness.guest)
         harness.core.pass_time(1)
         self.assertEqual(harness.core.queues.registry.get("default", "jobs").dead, 1)

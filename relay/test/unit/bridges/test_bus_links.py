@@ -12,7 +12,7 @@ from twisted.internet.testing import StringTransport
 from twisted.trial.unittest import SynchronousTestCase
 from zope.interface.verify import verifyObject
 
-from relay.bridges.brokers.bus_transport import PACKET_BYTES_MAX, PIECE_BYTES_MAX, BusTransport
+from relay.bridges.brokers.bus_transport import FRAGMENT_BYTES_MAX, PACKET_BYTES_MAX, BusTransport
 from relay.bridges.brokers.interfaces import ALL, ConnectionParams
 from relay.bridges.brokers.nats_protocol import LINE_BYTES_MAX, NatsMessage, NatsProtocol
 from relay.config.bridges import Bus
@@ -34,7 +34,7 @@ class BusNode:
         self.links = BusTransport(
             node, bus.publish, lambda: bus.now, self.warnings.append, BUFFER_BYTES_MAX, SILENT_S, nodes_max
         )
-        self.links.use(self)  # type: ignore[arg-type]
+        self.links.set_receiver(self)  # type: ignore[arg-type]
 
     def send(self, to: int, frame: bytes) -> bool:
         accepted = self.links.send(to, 1, frame)
@@ -97,7 +97,7 @@ class LinkTests(SynchronousTestCase):
             in_flight = bus.in_flight
             draw = rng.random()
             if draw < 0.25:
-                end.send(3 - node, b"%d" % number * (PIECE_BYTES_MAX // 2 if draw < 0.005 else 1))
+                end.send(3 - node, b"%d" % number * (FRAGMENT_BYTES_MAX // 2 if draw < 0.005 else 1))
             elif draw < 0.33:
                 bus.now += rng.choice((0, 0, 0, SILENT_S + 1)) if silences else 0
                 end.links.poll()

@@ -21,7 +21,7 @@ from relay.config import Config, Log
 from relay.config.log_export import OtlpHeader, OtlpLogs, Syslog
 from relay.errors import Unavailable
 from relay.node.checks.config import problems
-from relay.node.process.logs import MESSAGES, json_entry
+from relay.node.process.logs import SYSLOG_FORMATS, json_entry
 
 
 def record(text, **more):
@@ -107,7 +107,7 @@ class ExporterTests(SynchronousTestCase):
 class EncodingTests(SynchronousTestCase):
     def syslog(self, address, text, form="text"):
         section = Syslog(address=address, facility="local3", service="my game")
-        return SyslogSink(section, MESSAGES[form], None).encode(record(text))
+        return SyslogSink(section, SYSLOG_FORMATS[form], None).encode(record(text))
 
     def test_syslog_format_depends_on_the_transport(self):
         pid = os.getpid()

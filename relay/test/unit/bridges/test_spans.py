@@ -11,13 +11,13 @@ from relay.app import Application, Context
 from relay.bridges.otel.spans import RESPONSE_TIMEOUT_S, SpanRecorder
 from relay.config import Handlers
 from relay.config.tracing import Tracing
-from relay.core.lifecycle_events import in_trace
-from relay.core.observers import CURRENT
+from relay.core.lifecycle_events import with_current_trace
+from relay.core.observers import CURRENT_TRACE
 from relay.errors import ApplicationError
 from relay.test.support.clusters.message_cluster import MessageCluster
 from relay.test.support.fixtures.api import ApiCase
 from relay.test.support.fixtures.queue import QueueCore
-from relay.test.support.fixtures.spans import CALLER, NOT_SAMPLED, SAMPLED, TRACE, Memory, id_of, parent_of
+from relay.test.support.fixtures.spans import CALLER, NOT_SAMPLED, SAMPLED, TRACE, InMemoryCollector, id_of, parent_of
 from relay.wire import kinds
 from relay.wire.message import Message
 from relay.wire.trace_context import read_parent
@@ -38,14 +38,14 @@ class Shop:
 class ClusterTests(SynchronousTestCase):
     def test_remote_delivery_is_child_span(self):
         cluster = MessageCluster(2)
-        memories: list[Any] = [Memory(), Memory()]
+        memories: list[Any] = [InMemoryCollector(), InMemoryCollector()]
         for core, memory in zip(cluster.cores.values(), memories, strict=True):
             spans = SpanRecorder(Tracing(url="http://127.0.0.1:1/", one_in=1), memory, core.hub, lambda: 0.0)
-            spans.begin()
-            self.addCleanup(spans.end)
+            spans.install()
+            self.addCleanup(spans.uninstall)
 
-        ann = cluster.guest(1, "ann")
-        bob = cluster.guest(2, "bob")
+        ann = cluster.connect(1, "ann")
+        bob = cluster.connect(2, "bob")
         bob.send(kinds.SUBSCRIBE, "a")
         cluster.settle()
         ann.send(kinds.PUBLISH, "a", b"x")
@@ -54,24 +54,24 @@ class ClusterTests(SynchronousTestCase):
         local, remote = (memory.take() for memory in memories)
         accepted = local["accept publish"][0]
         self.assertEqual((local["link"][1], remote["deliver"][1]), (accepted, accepted))
-        (event,) = bob.take(kinds.EVENT)
+        (event,) = bob.receive(kinds.EVENT)
         self.assertIn(accepted, event.get(kinds.TRACEPARENT))
 
 
 class QueueTests(SynchronousTestCase):
     def test_queued_message_stays_in_its_trace(self):
         core = QueueCore()
-        memory: Any = Memory()
+        memory: Any = InMemoryCollector()
         spans = SpanRecorder(Tracing(url="http://127.0.0.1:1/", one_in=0), memory, core.hub, lambda: 0.0)
-        spans.begin()
-        self.addCleanup(spans.end)
-        core.put(core.guest("ann"), traceparent=SAMPLED)
+        spans.install()
+        self.addCleanup(spans.uninstall)
+        core.put(core.connect("ann"), traceparent=SAMPLED)
         recorded = memory.take()
         accepted = recorded["accept push"][0]
         self.assertEqual((recorded["accept push"][1], recorded["store"][1]), (CALLER, accepted))
 
         bob = core.worker(user="bob")
-        (message,) = bob.take(kinds.PUSH)
+        (message,) = bob.receive(kinds.PUSH)
         self.assertEqual(message.get(kinds.TRACEPARENT), f"00-{TRACE}-{accepted}-01")
         self.assertEqual(memory.take()["deliver"][1], accepted)
 
@@ -79,22 +79,22 @@ class QueueTests(SynchronousTestCase):
 class SpanTests(ApiCase):
     def setUp(self) -> None:
         super().setUp()
-        self.memory = Memory()
-        self.ann = self.core.guest("ann")
-        self.bob = self.core.guest("bob")
+        self.memory = InMemoryCollector()
+        self.ann = self.core.connect("ann")
+        self.bob = self.core.connect("bob")
 
     def start_recording(self, **settings: Any) -> SpanRecorder:
         config = Tracing(url="http://127.0.0.1:1/", **{"one_in": 1, **settings})
         memory: Any = self.memory
         spans = SpanRecorder(config, memory, self.core.hub, self.core.rng.random)
-        spans.begin()
-        self.addCleanup(spans.end)
+        spans.install()
+        self.addCleanup(spans.uninstall)
         return spans
 
     def test_publish_span_links_sender_and_receiver(self):
         self.start_recording()
         self.bob.send(kinds.SUBSCRIBE, "kept.1")
-        self.bob.take()
+        self.bob.receive()
         self.ann.send(kinds.PUBLISH, "kept.1", b"x", traceparent=SAMPLED, tracestate="a=1")
         spans = self.memory.take()
         accepted = spans["accept publish"][0]
@@ -106,7 +106,7 @@ class SpanTests(ApiCase):
             },
         )
 
-        (event,) = self.bob.take(kinds.EVENT)
+        (event,) = self.bob.receive(kinds.EVENT)
         self.assertEqual(event.get(kinds.TRACEPARENT), f"00-{TRACE}-{accepted}-01")
         self.assertEqual(event.get(kinds.TRACESTATE), "a=1")
 
@@ -115,7 +115,7 @@ class SpanTests(ApiCase):
         self.bob.send(kinds.REGISTER, "price")
         self.ann.send(kinds.PULL, "price")
         self.assertEqual(self.memory.names(), ["deliver"])
-        (call,) = self.bob.take(kinds.PULL)
+        (call,) = self.bob.receive(kinds.PULL)
         self.bob.send(kinds.REPLY, "", b"5", seq=call.seq)
         (answered,) = self.memory.exporter.get_finished_spans()
         parent = read_parent(call.get(kinds.TRACEPARENT))
@@ -130,24 +130,24 @@ class SpanTests(ApiCase):
     def test_handler_messages_are_child_spans(self):
         application = Application(self.core.node, Handlers(), self.core.clock, self.core.hub.metrics)
         application.add(Shop())
-        self.core.hub.provide(application.providers())
-        before = dict(self.core.hub.local)
+        self.core.hub.add_local_providers(application.providers())
+        before = dict(self.core.hub.local_providers)
         spans = self.start_recording()
 
         self.bob.send(kinds.SUBSCRIBE, "sold")
         seq = self.ann.send(kinds.PULL, "shop.buy", "tea")
-        self.assertEqual(self.ann.answer(seq).body, b'"ok"')
+        self.assertEqual(self.ann.reply_to(seq).body, b'"ok"')
         recorded = self.memory.take()
         self.assertEqual(recorded["handler shop.buy"][1], recorded["accept call"][0])
         self.assertEqual(recorded["deliver"][1], recorded["handler shop.buy"][0])
 
         seq = self.ann.send(kinds.PULL, "shop.fail")
-        self.assertEqual(self.ann.answer(seq).get(kinds.ERROR_CODE), 1001)
+        self.assertEqual(self.ann.reply_to(seq).get(kinds.ERROR_CODE), 1001)
         failed = next(span for span in self.memory.exporter.get_finished_spans() if span.name == "handler shop.fail")
         self.assertEqual(failed.status.description, "sold out")
 
-        spans.end()
-        self.assertEqual(self.core.hub.local, before)
+        spans.uninstall()
+        self.assertEqual(self.core.hub.local_providers, before)
 
     def test_api_headers_continue_trace(self):
         self.start_recording(one_in=0)
@@ -156,7 +156,7 @@ class SpanTests(ApiCase):
         self.assertEqual(self.memory.take()["accept publish"][1], CALLER)
         self.json("publish/a", b"2", traceparent=SAMPLED.upper(), tracestate="a=1")
         self.assertEqual(self.memory.take(), {})
-        first, second = self.bob.take(kinds.EVENT)
+        first, second = self.bob.receive(kinds.EVENT)
         self.assertEqual(first.get(kinds.TRACESTATE), "a=1")
         self.assertEqual(second.get(kinds.TRACEPARENT), None)
         self.assertEqual(second.get(kinds.TRACESTATE), None)
@@ -167,14 +167,17 @@ class SpanTests(ApiCase):
         for _ in range(20):
             self.ann.send(kinds.PUBLISH, "a", traceparent=NOT_SAMPLED)
         self.assertEqual(self.memory.names(), [])
-        self.assertEqual({event.get(kinds.TRACEPARENT) for event in self.bob.take(kinds.EVENT)}, {NOT_SAMPLED})
+        self.assertEqual({event.get(kinds.TRACEPARENT) for event in self.bob.receive(kinds.EVENT)}, {NOT_SAMPLED})
 
         for _ in range(150):
             self.ann.send(kinds.PUBLISH, "a")
         sampled = self.memory.names().count("accept publish")
         self.assertTrue(5 <= sampled <= 30, sampled)
         self.assertEqual(
-            sum(event.fields is not None and kinds.TRACEPARENT in event.fields for event in self.bob.take(kinds.EVENT)),
+            sum(
+                event.fields is not None and kinds.TRACEPARENT in event.fields
+                for event in self.bob.receive(kinds.EVENT)
+            ),
             sampled,
         )
 
@@ -182,8 +185,8 @@ class SpanTests(ApiCase):
         self.start_recording(one_in=0)
         self.bob.send(kinds.SUBSCRIBE, "a")
         seq = self.ann.send(kinds.PUBLISH, "a", b"x", traceparent=INVALID_TRACEPARENT, tracestate="a=1", ttl_ms=9)
-        self.assertEqual(self.ann.answer(seq).kind, kinds.REPLY)
-        (event,) = self.bob.take(kinds.EVENT)
+        self.assertEqual(self.ann.reply_to(seq).kind, kinds.REPLY)
+        (event,) = self.bob.receive(kinds.EVENT)
         fields = {field for field in event.fields or () if field in kinds.FIELDS}
         self.assertEqual(fields & {kinds.TRACEPARENT, kinds.TRACESTATE, kinds.TTL_MS}, {kinds.TTL_MS})
         self.assertEqual(self.memory.names(), [])
@@ -200,7 +203,7 @@ class SpanTests(ApiCase):
         self.ann.send(kinds.PUBLISH, "a", b"x", traceparent=SAMPLED)
         recorded = self.memory.take()
         self.assertEqual(recorded["hook loud.before_publish"][1], recorded["accept publish"][0])
-        (event,) = self.bob.take(kinds.EVENT)
+        (event,) = self.bob.receive(kinds.EVENT)
         accepted = f"00-{TRACE}-{recorded['accept publish'][0]}-01"
         self.assertEqual((event.body, event.get(kinds.TRACEPARENT)), (b"X", accepted))
 
@@ -209,7 +212,9 @@ class SpanTests(ApiCase):
         plugin = type("Plugin", (), {"name": "slow", "before_subscribe": staticmethod(lambda *args: waiting)})()
         self.core.hooks.use([plugin])
         happened: list[str] = []
-        self.core.hub.on_lifecycle_event = lambda occurrence: happened.append(in_trace(occurrence).traceparent)
+        self.core.hub.on_lifecycle_event = lambda occurrence: happened.append(
+            with_current_trace(occurrence).traceparent
+        )
         self.start_recording(one_in=0)
         self.bob.send(kinds.SUBSCRIBE, "a", traceparent=SAMPLED)
         self.assertEqual(happened, [])
@@ -217,7 +222,7 @@ class SpanTests(ApiCase):
         waiting.callback(None)
         accepted = self.memory.take()["accept subscribe"][0]
         self.assertEqual(set(happened), {f"00-{TRACE}-{accepted}-01"})
-        self.assertEqual(CURRENT.get(), "")
+        self.assertEqual(CURRENT_TRACE.get(), "")
 
     def test_delivery_continues_other_nodes_trace(self):
         self.start_recording(one_in=0)
@@ -233,7 +238,7 @@ class SpanTests(ApiCase):
         for _ in range(5):
             self.ann.send(kinds.PUBLISH, "a", traceparent=SAMPLED)
         self.assertEqual(self.memory.names().count("accept publish"), 3)
-        self.assertEqual([event.get(kinds.TRACEPARENT) for event in self.bob.take(kinds.EVENT)][3:], [SAMPLED] * 2)
+        self.assertEqual([event.get(kinds.TRACEPARENT) for event in self.bob.receive(kinds.EVENT)][3:], [SAMPLED] * 2)
 
         spans.tick()
         self.memory.paused = True
@@ -258,13 +263,13 @@ class SpanTests(ApiCase):
         for _ in range(int(RESPONSE_TIMEOUT_S)):
             spans.tick()
         self.assertEqual(self.memory.names(), ["accept call"])
-        self.assertEqual((spans._open, spans._pending), ({}, {}))
+        self.assertEqual((spans._open_spans, spans._pending), ({}, {}))
 
     def test_traceparent_passes_through_when_off(self):
         spans = self.start_recording()
-        spans.end()
+        spans.uninstall()
         self.assertFalse(any(getattr(self.core.hub, name) for name in TRACE_HOOKS))
         self.bob.send(kinds.SUBSCRIBE, "a")
         self.ann.send(kinds.PUBLISH, "a", traceparent=SAMPLED, tracestate="a=1")
-        (event,) = self.bob.take(kinds.EVENT)
+        (event,) = self.bob.receive(kinds.EVENT)
         self.assertEqual((event.get(kinds.TRACEPARENT), event.get(kinds.TRACESTATE)), (SAMPLED, "a=1"))

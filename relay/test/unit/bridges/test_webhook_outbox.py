@@ -63,7 +63,7 @@ class OutboxHarness:
         self.clock.advance(0)
 
     def next(self, **more: bool) -> OutboxBatch:
-        group = self.outbox.next(**more)
+        group = self.outbox.next_batch(**more)
         assert group is not None
         return group
 
@@ -88,10 +88,10 @@ class OrderTests(SynchronousTestCase):
         harness.add_events("a3", "d1")
         third = harness.next()
         self.assertEqual(events_of(third), ["d1"])
-        self.assertIsNone(harness.outbox.next())
+        self.assertIsNone(harness.outbox.next_batch())
 
         harness.outbox.delivered(second)
-        self.assertIsNone(harness.outbox.next())
+        self.assertIsNone(harness.outbox.next_batch())
         harness.outbox.delivered(first)
         self.assertEqual(events_of(harness.next()), ["a3", "b2"])
         self.assertEqual(harness.stored_events(), ["b2", "a3", "d1"])
@@ -105,7 +105,7 @@ class OrderTests(SynchronousTestCase):
         self.assertEqual(batches, [])
         harness.clock.advance(0)
         self.assertEqual([len(stored_batch) for stored_batch in batches], [2])
-        self.assertIsNone(harness.outbox.next())
+        self.assertIsNone(harness.outbox.next_batch())
         self.assertEqual({(entry.queue, entry.ordering_key) for entry in batches[0]}, {("$webhook.w", "a")})
 
     def test_rejected_event_is_isolated_by_splitting(self):
@@ -115,7 +115,7 @@ class OrderTests(SynchronousTestCase):
 
         delivered: list[str] = []
         requests = 0
-        while (group := harness.outbox.next()) is not None:
+        while (group := harness.outbox.next_batch()) is not None:
             requests += 1
             if "c2" in events_of(group):
                 harness.outbox.failed(group, refused=True)
@@ -136,9 +136,9 @@ class OrderTests(SynchronousTestCase):
 
     def test_backoff_doubles_with_jitter(self):
         harness = OutboxHarness(retry_s_min=1.0, retry_s_max=60.0)
-        self.assertEqual([harness.outbox.wait_s(n) for n in (1, 2, 3, 7, 1000)], [1.0, 2.0, 4.0, 60.0, 60.0])
+        self.assertEqual([harness.outbox.retry_delay_s(n) for n in (1, 2, 3, 7, 1000)], [1.0, 2.0, 4.0, 60.0, 60.0])
         self.patch(harness.outbox, "_random", lambda: 0.0)
-        self.assertEqual(harness.outbox.wait_s(3), 2.0)
+        self.assertEqual(harness.outbox.retry_delay_s(3), 2.0)
 
     def test_group_is_resent_after_connection_failure(self):
         harness = OutboxHarness()
@@ -148,7 +148,7 @@ class OrderTests(SynchronousTestCase):
         harness.add_events("a2", "c1")
         self.assertEqual(events_of(harness.next(new=True)), ["c1"])
         self.assertEqual(events_of(harness.next(new=True)), ["a1", "b1"])
-        self.assertIsNone(harness.outbox.next())
+        self.assertIsNone(harness.outbox.next_batch())
         harness.outbox.requeue(group)
         self.assertEqual(events_of(harness.next()), ["a1", "b1"])
 
@@ -251,7 +251,7 @@ class RestartTests(SynchronousTestCase):
         harness.outbox.failed(harness.next(), refused=False)
 
         harness.outbox.stop()
-        self.assertIsNone(harness.outbox.next())
+        self.assertIsNone(harness.outbox.next_batch())
         harness.start()
         harness.add_events("a4")
         self.assertEqual(harness.counts.waiting, 3)
@@ -272,7 +272,7 @@ class RestartTests(SynchronousTestCase):
         harness.add_events(*["ab"[number % 2] + "x" for number in range(count)])
         harness.outbox.stop()
         harness.start()
-        self.assertIsNone(harness.outbox.next())
+        self.assertIsNone(harness.outbox.next_batch())
         harness.clock.advance(0)
         self.assertEqual(harness.counts.waiting, count)
         self.assertEqual(len(events_of(harness.next())), 100)
@@ -301,7 +301,7 @@ class RestartTests(SynchronousTestCase):
         self.patch(harness.store, "load", fails)
         harness.start()
         harness.add_events("a2")
-        self.assertIsNone(harness.outbox.next())
+        self.assertIsNone(harness.outbox.next_batch())
         self.assertEqual(len(self.flushLoggedErrors()), 0)
 
         self.patch(harness.store, "load", load)
@@ -338,7 +338,7 @@ class RestartTests(SynchronousTestCase):
 
         self.patch(harness.store, "settle", settle)
         harness.outbox.delivered(harness.next())
-        self.assertIsNone(harness.outbox.next())
+        self.assertIsNone(harness.outbox.next_batch())
         harness.start()
         self.assertEqual(events_of(harness.next()), ["a1"])
 
@@ -374,7 +374,7 @@ class ModelTests(SynchronousTestCase):
                 harness.outbox.add(value, event, harness.now_ms())
                 harness.clock.advance(0)
             elif action == "send":
-                group = harness.outbox.next(new=value > 2)
+                group = harness.outbox.next_batch(new=value > 2)
                 if group is not None:
                     sent.append(group)
             elif action == "wait":
@@ -398,7 +398,7 @@ class ModelTests(SynchronousTestCase):
         for group in sent:
             deliver(group)
         for _ in range(12):
-            while (group := harness.outbox.next()) is not None:
+            while (group := harness.outbox.next_batch()) is not None:
                 deliver(group)
             harness.clock.pump([1.0] * 30)
 

@@ -47,7 +47,7 @@ class TellingTests(SynchronousTestCase):
             agent=lambda: self.agent,
             clock=core.clock,
             wheel=core.hub.wheel,
-            unix_time=core.hub.wall,
+            unix_time=core.hub.unix_time,
             random=lambda: 1.0,
             random_bytes=lambda size: b"\x01" * size,
             metrics=core.hub.metrics,
@@ -69,14 +69,14 @@ class TellingTests(SynchronousTestCase):
 
     def test_events_are_posted_with_identifying_headers(self):
         self.start_webhooks(webhook(events=("user_online", "joined", "left")))
-        ann = self.core.guest("ann", device="phone")
+        ann = self.core.connect("ann", device="phone")
         ann.send(kinds.SUBSCRIBE, "room.1", {"info": {"x": 1}})
         self.turn()
 
         ((method, url, headers, body),) = self.agent.seen
         self.assertEqual((method, url), (b"POST", b"http://127.0.0.1:1/hook"))
         payload = json.loads(body)
-        at = int(self.core.hub.wall() * 1000)
+        at = int(self.core.hub.unix_time() * 1000)
         session = ann.connection.session.id
         common = {"realm": "default", "at": at, "user": "ann"}
         self.assertEqual(
@@ -96,7 +96,7 @@ class TellingTests(SynchronousTestCase):
             ],
         )
 
-        stamp = str(int(self.core.hub.wall())).encode()
+        stamp = str(int(self.core.hub.unix_time())).encode()
         digest = hmac.new(SECRET.encode(), stamp + b"." + body, hashlib.sha256).hexdigest()
         for name, value in (
             ("Content-Type", "application/json"),
@@ -112,8 +112,8 @@ class TellingTests(SynchronousTestCase):
             webhook(events=("joined", "left", "session_ended"), channels=("room.*", "hall")),
             webhook(name="other", realm="tenant", events=("user_online",)),
         )
-        ann = self.core.guest("ann")
-        tenant = self.core.guest("eve", realm="tenant")
+        ann = self.core.connect("ann")
+        tenant = self.core.connect("eve", realm="tenant")
         for guest in (ann, tenant):
             for name in ("room.1", "hall", "kitchen"):
                 guest.send(kinds.SUBSCRIBE, name)
@@ -124,15 +124,15 @@ class TellingTests(SynchronousTestCase):
 
         for _ in range(2):
             self.agent.answer(200)
-        ann.vanish()
+        ann.disconnect()
         self.turn()
         self.assertEqual(self.sent_events()[2:], [[("left", "room.1"), ("left", "hall"), ("session_ended", "ann")]])
 
     def test_every_configurable_event_is_sent(self):
         self.start_webhooks(webhook(parallel_max=1))
-        ann = self.core.guest("ann")
+        ann = self.core.connect("ann")
         ann.send(kinds.SUBSCRIBE, "c")
-        ann.vanish()
+        ann.disconnect()
         self.turn()
         self.assertEqual({event for event, _ in self.sent_events()[0]}, set(OCCURRENCES))
 
@@ -140,7 +140,7 @@ class TellingTests(SynchronousTestCase):
         """A retry has the same IDs and a new signature."""
         self.start_webhooks(webhook(retry_s_min=1.0))
         counts = self.core.hub.metrics.webhooks["w"]
-        self.core.guest("ann")
+        self.core.connect("ann")
         self.turn()
         for failures, fail in enumerate(
             (
@@ -173,7 +173,9 @@ class TellingTests(SynchronousTestCase):
     def test_unreachable_receiver_is_retried_with_backoff(self):
         self.start_webhooks(webhook(batch_max=2, parallel_max=3, retry_s_min=1.0, retry_s_max=4.0))
         for number in range(8):
-            self.webhooks.enqueue(LifecycleEvent("joined", "default", int(self.core.hub.wall() * 1000), f"c{number}"))
+            self.webhooks.enqueue(
+                LifecycleEvent("joined", "default", int(self.core.hub.unix_time() * 1000), f"c{number}")
+            )
         self.turn()
         self.assertEqual(len(self.agent.asked), 3)
 
@@ -201,7 +203,7 @@ class TellingTests(SynchronousTestCase):
     def test_operator_can_retry_immediately(self):
         self.start_webhooks(webhook(retry_s_min=100.0))
         for number in range(2):
-            self.core.guest(f"u{number}")
+            self.core.connect(f"u{number}")
         self.turn()
         self.agent.fail(ConnectionRefusedError("nobody there"))
         (hook,) = self.webhooks
@@ -212,11 +214,11 @@ class TellingTests(SynchronousTestCase):
         hook.retry_now()
         self.assertEqual((len(self.agent.asked), hook.pause_remaining_s), (1, 0))
         self.agent.answer(200)
-        self.assertEqual(hook.delivered_at, self.core.hub.wall())
+        self.assertEqual(hook.delivered_at, self.core.hub.unix_time())
 
     def test_operator_can_retry_rejected_event(self):
         self.start_webhooks(webhook(events=("user_online",), retry_s_min=100.0))
-        self.core.guest("ann")
+        self.core.connect("ann")
         self.turn()
         self.agent.answer(400)
         self.core.pass_time(1)
@@ -229,7 +231,9 @@ class TellingTests(SynchronousTestCase):
         """The delay is capped, and an invalid header is ignored."""
         self.start_webhooks(webhook(batch_max=1, parallel_max=2, retry_s_max=4.0))
         for number in range(3):
-            self.webhooks.enqueue(LifecycleEvent("joined", "default", int(self.core.hub.wall() * 1000), f"c{number}"))
+            self.webhooks.enqueue(
+                LifecycleEvent("joined", "default", int(self.core.hub.unix_time() * 1000), f"c{number}")
+            )
         self.turn()
         self.agent.answer(503)
         self.agent.answer(429, Retry_After="100")
@@ -237,7 +241,7 @@ class TellingTests(SynchronousTestCase):
         self.assertEqual(self.agent.asked, [])
 
         self.core.pass_time(2)
-        date = formatdate(self.core.hub.wall() + 60, usegmt=True)
+        date = formatdate(self.core.hub.unix_time() + 60, usegmt=True)
         self.agent.answer(503, Retry_After=date)
         self.core.pass_time(57)
         self.assertEqual(self.agent.asked, [])
@@ -264,7 +268,7 @@ class TellingTests(SynchronousTestCase):
             ),
             1,
         ):
-            self.webhooks.enqueue(LifecycleEvent("joined", "default", int(self.core.hub.wall() * 1000), "c"))
+            self.webhooks.enqueue(LifecycleEvent("joined", "default", int(self.core.hub.unix_time() * 1000), "c"))
             self.turn()
             answer()
             self.core.pass_time(6)
@@ -273,7 +277,9 @@ class TellingTests(SynchronousTestCase):
     def test_rejecting_everything_stops_batch_splitting(self):
         self.start_webhooks(webhook(batch_max=64, parallel_max=1, retry_s_max=2.0))
         for number in range(64):
-            self.webhooks.enqueue(LifecycleEvent("joined", "default", int(self.core.hub.wall() * 1000), f"c{number}"))
+            self.webhooks.enqueue(
+                LifecycleEvent("joined", "default", int(self.core.hub.unix_time() * 1000), f"c{number}")
+            )
         self.turn()
         requests = 0
         while self.agent.asked:
@@ -287,7 +293,7 @@ class TellingTests(SynchronousTestCase):
         self.start_webhooks(webhook(parallel_max=1))
         for channel in ("a", "bad", "c"):
             for event in ("occupied", "joined"):
-                self.webhooks.enqueue(LifecycleEvent(event, "default", int(self.core.hub.wall() * 1000), channel))
+                self.webhooks.enqueue(LifecycleEvent(event, "default", int(self.core.hub.unix_time() * 1000), channel))
         self.turn()
         accepted: list[tuple[str, str]] = []
         while self.agent.asked:
@@ -306,7 +312,7 @@ class TellingTests(SynchronousTestCase):
 
     def test_undelivered_events_are_sent_after_restart(self):
         self.start_webhooks(webhook())
-        self.core.guest("ann")
+        self.core.connect("ann")
         self.turn()
         self.webhooks.stopService()
         self.assertEqual((self.agent.cancelled, self.agent.asked), (1, []))
@@ -324,20 +330,22 @@ class TellingTests(SynchronousTestCase):
                 webhook(name="new", events=("user_offline",)),
             )
         )
-        ann = self.core.guest("ann")
-        ann.vanish()
+        ann = self.core.connect("ann")
+        ann.disconnect()
         self.turn()
         self.assertEqual(self.sent_events(), [[("user_online", "ann")], [("user_offline", "ann")]])
         _, url, headers, body = self.agent.seen[0]
         self.assertEqual(url, b"http://127.0.0.1:2/")
-        expected = signature(b"t" * 16, int(self.core.hub.wall()), body)
+        expected = signature(b"t" * 16, int(self.core.hub.unix_time()), body)
         self.assertEqual(headers.getRawHeaders("Relay-Signature"), [expected])
         self.assertEqual(sorted(self.core.hub.metrics.webhooks), ["new", "w"])
 
     def test_metrics_count_deliveries_and_failures(self):
         self.start_webhooks(webhook(pending_max=2, events=("joined",)))
         for number in range(3):
-            self.webhooks.enqueue(LifecycleEvent("joined", "default", int(self.core.hub.wall() * 1000), f"c{number}"))
+            self.webhooks.enqueue(
+                LifecycleEvent("joined", "default", int(self.core.hub.unix_time() * 1000), f"c{number}")
+            )
         self.turn()
         self.agent.answer(503)
 

@@ -128,7 +128,7 @@ class WalCommandTests(unittest.TestCase):
                 self.log.submit([GroupWrite(7, entries(4, 1, 2000))])
                 self.log.run_once()
                 while self.log.counters.segments_begun == 0:
-                    self.log.submit([GroupWrite(7, entries(self.log.group(7).tail + 1, 1, 2000))])
+                    self.log.submit([GroupWrite(7, entries(self.log.group(7).submitted_index + 1, 1, 2000))])
                     self.log.run_once()
             raise LogDamaged("x", 0, "seems so")
 

@@ -7,7 +7,7 @@ from twisted.trial.unittest import SynchronousTestCase
 
 from relay import errors
 from relay.client.protocol import effects
-from relay.test.support.fixtures.client import Bench
+from relay.test.support.fixtures.client import ClientHarness
 from relay.wire import kinds
 from relay.wire.message import Message
 
@@ -19,7 +19,7 @@ def delivery(offset, queue="jobs"):
 
 class ConsumerTests(SynchronousTestCase):
     def setUp(self):
-        self.bench = Bench().start()
+        self.bench = ClientHarness().start()
         self.consumers = self.bench.core.consumers
 
     def consume(self, queue="jobs"):
@@ -27,14 +27,14 @@ class ConsumerTests(SynchronousTestCase):
         entry = self.consumers.join(queue, "listener", {kinds.CREDITS: 3}, self.bench.now)
         request = self.bench.last(kinds.CONSUME)
         self.assertEqual((request.name, request.fields), (queue, {kinds.CREDITS: 3}))
-        self.bench.say(Message(kinds.REPLY, seq=request.seq))
+        self.bench.deliver(Message(kinds.REPLY, seq=request.seq))
         self.assertEqual(self.bench.result("listener").kind, kinds.REPLY)
         self.bench.clear()
         return entry
 
     def test_delivery_goes_to_consumer_or_is_returned(self):
         self.consume()
-        self.bench.say(delivery(1), delivery(2, "other"))
+        self.bench.deliver(delivery(1), delivery(2, "other"))
         self.assertEqual(self.bench.delivered(), [(("listener",), b"x")])
         nack = self.bench.last(kinds.NACK)
         self.assertEqual(
@@ -47,7 +47,7 @@ class ConsumerTests(SynchronousTestCase):
 
         self.consumers.join("other", "refused", {}, self.bench.now)
         fields = {kinds.ERROR_CODE: errors.Denied.code, kinds.OUTCOME: "not_done"}
-        self.bench.say(Message(kinds.ERROR, seq=self.bench.last(kinds.CONSUME).seq, fields=fields))
+        self.bench.deliver(Message(kinds.ERROR, seq=self.bench.last(kinds.CONSUME).seq, fields=fields))
         self.assertIsInstance(self.bench.result("refused"), errors.Denied)
         self.consumers.join("other", "again", {}, self.bench.now)
 
@@ -71,7 +71,7 @@ class ConsumerTests(SynchronousTestCase):
         """Messages that were delivered to the old session can no longer be acknowledged."""
         entry = self.consume()
         old_generation = entry.generation
-        self.bench.say(delivery(1))
+        self.bench.deliver(delivery(1))
         self.start_new_session()
         self.assertEqual(self.bench.last(kinds.CONSUME).fields, {kinds.CREDITS: 3})
 
@@ -93,29 +93,29 @@ class ConsumerTests(SynchronousTestCase):
             fields = {kinds.ERROR_CODE: code, kinds.OUTCOME: "not_done"}
             if temporary:
                 fields[kinds.TEMPORARY] = True
-            self.bench.say(Message(kinds.ERROR, seq=seq, fields=fields))
+            self.bench.deliver(Message(kinds.ERROR, seq=seq, fields=fields))
             self.bench.now += 1.1
             self.bench.core.timer(self.bench.now)
             self.assertEqual(self.bench.last(kinds.CONSUME).seq != seq, temporary)
 
-        (ended,) = self.bench.of(effects.Ended)
+        (ended,) = self.bench.effects_of(effects.Ended)
         self.assertIsInstance(ended.error, errors.Denied)
 
     def test_close_waits_for_handlers(self):
         entry = self.consume()
-        self.bench.say(delivery(1))
+        self.bench.deliver(delivery(1))
         self.consumers.busy += 1
 
         self.bench.core.close(self.bench.now)
         unconsume = self.bench.last(kinds.UNCONSUME)
-        self.bench.say(Message(kinds.REPLY, seq=unconsume.seq))
-        self.assertEqual(self.bench.of(effects.Closed), [])
+        self.bench.deliver(Message(kinds.REPLY, seq=unconsume.seq))
+        self.assertEqual(self.bench.effects_of(effects.Closed), [])
 
         ack = Message(kinds.ACK, "jobs", fields={kinds.OFFSET: 1})
         self.consumers.settle(entry, entry.generation, ack, None, self.bench.now)
         self.consumers.busy -= 1
         sent = len([message for message in self.bench.sent if message.kind >= kinds.SESSION_KIND_MIN]) + 1
-        self.bench.say(Message(kinds.PONG, fields={kinds.RECEIVED: sent}))
-        self.assertEqual(len(self.bench.of(effects.Closed)), 1)
-        self.assertEqual([effect.listener for effect in self.bench.of(effects.Ended)], ["listener"])
+        self.bench.deliver(Message(kinds.PONG, fields={kinds.RECEIVED: sent}))
+        self.assertEqual(len(self.bench.effects_of(effects.Closed)), 1)
+        self.assertEqual([effect.listener for effect in self.bench.effects_of(effects.Ended)], ["listener"])
         self.assertRaises(errors.ConnectionClosed, self.consumers.join, "jobs", "late", {}, self.bench.now)

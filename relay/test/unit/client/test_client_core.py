@@ -20,7 +20,7 @@ from relay.errors import (
     NoProvider,
     Unauthenticated,
 )
-from relay.test.support.fixtures.client import Bench, event
+from relay.test.support.fixtures.client import ClientHarness, event
 from relay.wire import handshake, kinds
 from relay.wire.message import Message
 
@@ -32,46 +32,46 @@ class AttemptTests(unittest.TestCase):
 
     def test_starts_at_a_random_address_and_goes_on_to_the_next(self) -> None:
         for draw, expected in ((0.1, ["tcp://one:1", "tcp://two:2"]), (0.6, ["tcp://two:2", "tcp://one:1"])):
-            bench = Bench(*TWO_SERVERS, draw=draw)
+            bench = ClientHarness(*TWO_SERVERS, draw=draw)
             bench.core.link.start(bench.now)
             bench.take()
             bench.lose()
             self.assertEqual(bench.attempts, expected)
 
     def test_first_connection_is_given_up_after_its_rounds(self) -> None:
-        bench = Bench(*TWO_SERVERS)
+        bench = ClientHarness(*TWO_SERVERS)
         bench.core.link.start(bench.now)
         bench.take()
         bench.lose()
         bench.lose("refused by two")
-        (closed,) = bench.of(effects.Closed)
+        (closed,) = bench.effects_of(effects.Closed)
         self.assertIsInstance(closed.error, CannotConnect)
         self.assertIn("tcp://one:1: refused by two", str(closed.error))
         self.assertEqual(bench.core.next_timer(), float("inf"))
 
     def test_back_off_is_a_random_part_of_a_growing_span(self) -> None:
         """The delay before round n is drawn from ``backoff_s_min * 2**n``, capped at ``backoff_s_max``."""
-        bench = Bench(draw=0.5, connect_rounds_max=0, backoff_s_min=1.0, backoff_s_max=5.0)
+        bench = ClientHarness(draw=0.5, connect_rounds_max=0, backoff_s_min=1.0, backoff_s_max=5.0)
         bench.core.link.start(bench.now)
         for _ in range(5):
             bench.take()
             bench.lose()
             bench.retry()
-        waits = [effect.wait_s for effect in bench.of(effects.Changed) if effect.state == "waiting"]
+        waits = [effect.wait_s for effect in bench.effects_of(effects.Changed) if effect.state == "waiting"]
         self.assertEqual(waits, [1.0, 2.0, 2.5, 2.5, 2.5])
 
     def test_a_silent_attempt_is_given_up(self) -> None:
-        bench = Bench(*TWO_SERVERS, connect_timeout_s=3.0)
+        bench = ClientHarness(*TWO_SERVERS, connect_timeout_s=3.0)
         bench.core.link.start(bench.now)
         bench.open()
         bench.wait(2.9)
-        self.assertEqual(bench.of(effects.Hangup), [])
+        self.assertEqual(bench.effects_of(effects.Hangup), [])
         bench.wait(0.2)
-        self.assertEqual(bench.of(effects.Hangup), [effects.Hangup(1, True)])
+        self.assertEqual(bench.effects_of(effects.Hangup), [effects.Hangup(1, True)])
         self.assertEqual(len(bench.attempts), 2)
 
     def test_what_an_older_attempt_reports_is_ignored(self) -> None:
-        bench = Bench(*TWO_SERVERS)
+        bench = ClientHarness(*TWO_SERVERS)
         bench.core.link.start(bench.now)
         bench.take()
         bench.lose()
@@ -83,7 +83,9 @@ class AttemptTests(unittest.TestCase):
         self.assertEqual(bench.states[-1], "ready")
 
     def test_hello_carries_identity_and_features(self) -> None:
-        bench = Bench(identity=Identity(realm="r", user="u", device="d", token="t", password="p", info={"a": 1}))
+        bench = ClientHarness(
+            identity=Identity(realm="r", user="u", device="d", token="t", password="p", info={"a": 1})
+        )
         bench.core.link.start(bench.now)
         hello = bench.open()
         self.assertEqual(
@@ -93,7 +95,7 @@ class AttemptTests(unittest.TestCase):
 
     def test_addresses_of_the_welcome_are_tried_too(self) -> None:
         """Addresses that are invalid or would drop TLS are ignored."""
-        bench = Bench("tls://one:1").start(addresses=("tls://two:2", "tcp://three:3", "junk"))
+        bench = ClientHarness("tls://one:1").start(addresses=("tls://two:2", "tcp://three:3", "junk"))
         bench.lose()
         bench.wait(1)
         bench.lose()
@@ -101,13 +103,13 @@ class AttemptTests(unittest.TestCase):
         self.assertEqual(bench.attempts, ["tls://one:1", "tls://two:2"])
 
     def test_a_session_frame_before_the_welcome_breaks_the_protocol(self) -> None:
-        bench = Bench()
+        bench = ClientHarness()
         bench.core.link.start(bench.now)
         bench.open()
-        bench.say(event("a"))
+        bench.deliver(event("a"))
         goodbye = handshake.read(bench.last(kinds.GOODBYE), handshake.Goodbye)
         self.assertEqual(goodbye.reason, kinds.PROTOCOL)
-        self.assertIsInstance(bench.of(effects.Closed)[0].error, CannotConnect)
+        self.assertIsInstance(bench.effects_of(effects.Closed)[0].error, CannotConnect)
 
 
 class GoodbyeTests(unittest.TestCase):
@@ -119,18 +121,18 @@ class GoodbyeTests(unittest.TestCase):
             (kinds.UNAUTHORIZED, Unauthenticated),
             (kinds.EXPIRED, Expired),
         ):
-            bench = Bench().start()
+            bench = ClientHarness().start()
             bench.ask(kinds.PUBLISH, "c", "w")
             bench.goodbye(reason, False, text="go")
-            (closed,) = bench.of(effects.Closed)
+            (closed,) = bench.effects_of(effects.Closed)
             self.assertIsInstance(closed.error, type_)
             self.assertIn("go", str(closed.error))
             self.assertEqual(bench.result("w").outcome, "unknown")
 
     def test_drain_names_the_time_and_the_place(self) -> None:
-        bench = Bench(*TWO_SERVERS, draw=0.0, backoff_s_min=1.0).start()
+        bench = ClientHarness(*TWO_SERVERS, draw=0.0, backoff_s_min=1.0).start()
         bench.goodbye(kinds.DRAIN, True, reconnect_after_ms=4000, reconnect_to="tcp://three:3")
-        self.assertEqual(bench.of(effects.Hangup), [effects.Hangup(1, False)])
+        self.assertEqual(bench.effects_of(effects.Hangup), [effects.Hangup(1, False)])
         bench.wait(3.9)
         self.assertEqual(bench.attempts, [])
         bench.wait(0.2)
@@ -141,30 +143,30 @@ class GoodbyeTests(unittest.TestCase):
 
     def test_a_first_hello_may_be_sent_elsewhere_but_not_for_ever(self) -> None:
         """A limited number of redirects before the welcome do not count as failed attempts."""
-        bench = Bench()
+        bench = ClientHarness()
         bench.core.link.start(bench.now)
         for _ in range(5):
             bench.open()
             bench.goodbye(kinds.UNAVAILABLE, True, reconnect_to="tcp://there:1")
         self.assertEqual(bench.attempts, ["tcp://one:1"] + 4 * ["tcp://there:1"] + ["tcp://one:1"])
         bench.lose()
-        self.assertEqual(len(bench.of(effects.Closed)), 1)
+        self.assertEqual(len(bench.effects_of(effects.Closed)), 1)
 
     def test_an_unknown_reason_is_judged_by_its_reconnect(self) -> None:
         for reconnect in (False, True):
-            bench = Bench().start()
+            bench = ClientHarness().start()
             body = handshake.Goodbye(200, "novel", reconnect)
-            bench.say(handshake.write(kinds.GOODBYE, body))
-            self.assertEqual(len(bench.of(effects.Closed)), not reconnect)
+            bench.deliver(handshake.write(kinds.GOODBYE, body))
+            self.assertEqual(len(bench.effects_of(effects.Closed)), not reconnect)
 
     def test_the_client_gives_up_when_it_is_told_to(self) -> None:
         """The client stops reconnecting after ``reconnect_timeout_s``."""
-        bench = Bench(reconnect_timeout_s=10.0, backoff_s_max=3.0).start()
+        bench = ClientHarness(reconnect_timeout_s=10.0, backoff_s_max=3.0).start()
         bench.lose()
         for _ in range(20):
             bench.wait(3)
             bench.lose()
-        (closed,) = bench.of(effects.Closed)
+        (closed,) = bench.effects_of(effects.Closed)
         self.assertIsInstance(closed.error, ConnectionClosed)
 
 
@@ -172,40 +174,40 @@ class TokenTests(unittest.TestCase):
     """Tokens that the application supplies on demand."""
 
     def test_the_token_is_asked_for_before_connecting(self) -> None:
-        bench = Bench(identity=Identity(token_wanted=True))
+        bench = ClientHarness(identity=Identity(token_wanted=True))
         bench.core.link.start(bench.now)
-        self.assertEqual(len(bench.of(effects.WantToken)), 1)
+        self.assertEqual(len(bench.effects_of(effects.WantToken)), 1)
         self.assertEqual(bench.attempts, [])
         bench.core.token("t1", bench.now)
         self.assertEqual(bench.open().token, "t1")
 
     def test_an_expired_session_comes_back_with_a_new_token(self) -> None:
-        bench = Bench(identity=Identity(token_wanted=True))
+        bench = ClientHarness(identity=Identity(token_wanted=True))
         bench.core.link.start(bench.now)
         bench.core.token("t1", bench.now)
         bench.accept()
 
         bench.goodbye(kinds.EXPIRED, False)
         bench.wait(1)
-        self.assertEqual(len(bench.of(effects.WantToken)), 2)
+        self.assertEqual(len(bench.effects_of(effects.WantToken)), 2)
 
         bench.core.token("t2", bench.now)
         hello = bench.open()
         self.assertEqual((hello.token, hello.resume), ("t2", None))
 
     def test_a_new_token_that_is_refused_ends_the_client(self) -> None:
-        bench = Bench(identity=Identity(token_wanted=True))
+        bench = ClientHarness(identity=Identity(token_wanted=True))
         bench.core.link.start(bench.now)
         bench.core.token("t1", bench.now)
         bench.open()
         bench.goodbye(kinds.UNAUTHORIZED, False)
-        self.assertIsInstance(bench.of(effects.Closed)[0].error, Unauthenticated)
+        self.assertIsInstance(bench.effects_of(effects.Closed)[0].error, Unauthenticated)
 
     def test_the_server_asks_for_a_new_token(self) -> None:
-        bench = Bench(identity=Identity(token_wanted=True, token="old")).start()
-        bench.say(handshake.write(kinds.REFRESH, {"expires_in_ms": 5000}, 7))
+        bench = ClientHarness(identity=Identity(token_wanted=True, token="old")).start()
+        bench.deliver(handshake.write(kinds.REFRESH, {"expires_in_ms": 5000}, 7))
         self.assertEqual([(message.kind, message.seq) for message in bench.sent], [(kinds.REPLY, 7)])
-        self.assertEqual(len(bench.of(effects.WantToken)), 1)
+        self.assertEqual(len(bench.effects_of(effects.WantToken)), 1)
 
         bench.core.token("new", bench.now)
         refresh = bench.last(kinds.REFRESH)
@@ -213,24 +215,24 @@ class TokenTests(unittest.TestCase):
 
         bench.reply(refresh, {"expires_in_ms": 60_000})
         bench.lose()
-        self.assertEqual(bench.come_back().token, "new")
+        self.assertEqual(bench.reconnect().token, "new")
 
     def test_an_application_without_token_is_told_and_asked_again(self) -> None:
         """A temporary failure of the token callback is retried. A permanent one closes the client."""
-        bench = Bench(identity=Identity(token_wanted=True), connect_rounds_max=0)
+        bench = ClientHarness(identity=Identity(token_wanted=True), connect_rounds_max=0)
         bench.core.link.start(bench.now)
         bench.core.token_failed(NoProvider("no"), bench.now)
-        self.assertEqual(len(bench.of(effects.Notice)), 1)
+        self.assertEqual(len(bench.effects_of(effects.Notice)), 1)
         bench.wait(1)
-        self.assertEqual(len(bench.of(effects.WantToken)), 2)
+        self.assertEqual(len(bench.effects_of(effects.WantToken)), 2)
 
         bench.core.token_failed(Unauthenticated("never"), bench.now)
-        self.assertEqual(str(bench.of(effects.Closed)[0].error), "never")
+        self.assertEqual(str(bench.effects_of(effects.Closed)[0].error), "never")
 
 
 class RequestTests(unittest.TestCase):
     def test_an_answer_settles_its_request(self) -> None:
-        bench = Bench().start()
+        bench = ClientHarness().start()
         first = bench.ask(kinds.PUBLISH, "c", "first")
         second = bench.ask(kinds.PUBLISH, "c", "second")
         self.assertNotEqual(first.seq, second.seq)
@@ -243,7 +245,7 @@ class RequestTests(unittest.TestCase):
         self.assertEqual((str(error), error.outcome), ("no", "not_done"))
 
     def test_a_pull_carries_its_deadline_and_is_cancelled_at_it(self) -> None:
-        bench = Bench().start()
+        bench = ClientHarness().start()
         pull = bench.ask(kinds.PULL, "p", "w", timeout_s=2.0)
         self.assertEqual(pull.get(kinds.DEADLINE_MS), 2000)
 
@@ -258,7 +260,7 @@ class RequestTests(unittest.TestCase):
 
     def test_a_caller_who_gives_up_takes_a_pull_back(self) -> None:
         """An abandoned call is cancelled if it was sent, and otherwise never sent."""
-        bench = Bench().start()
+        bench = ClientHarness().start()
         pull = bench.ask(kinds.PULL, "p", "w")
         bench.core.requests.abandon("w", bench.now)
         self.assertEqual(bench.last(kinds.CANCEL).seq, pull.seq)
@@ -266,23 +268,23 @@ class RequestTests(unittest.TestCase):
         bench.lose()
         bench.ask(kinds.PULL, "q", "v")
         bench.core.requests.abandon("v", bench.now)
-        bench.come_back()
+        bench.reconnect()
         self.assertNotIn("pull", bench.sent_kinds())
-        self.assertTrue(bench.unsettled("w") and bench.unsettled("v"))
+        self.assertTrue(bench.is_pending("w") and bench.is_pending("v"))
 
     def test_progressive_replies_are_streamed(self) -> None:
         for stream, expected in ((True, [b"1", b"2"]), (False, [])):
-            bench = Bench().start()
+            bench = ClientHarness().start()
             pull = bench.ask(kinds.PULL, "p", "w", stream=stream)
             for body in (b"1", b"2"):
-                bench.say(Message(kinds.REPLY, "", body, flags=kinds.MORE, seq=pull.seq))
-            self.assertTrue(bench.unsettled("w"))
+                bench.deliver(Message(kinds.REPLY, "", body, flags=kinds.MORE, seq=pull.seq))
+            self.assertTrue(bench.is_pending("w"))
             bench.reply(pull)
-            self.assertEqual([effect.message.body for effect in bench.of(effects.Progress)], expected)
+            self.assertEqual([effect.message.body for effect in bench.effects_of(effects.Progress)], expected)
             self.assertEqual(bench.result("w").body, b"" if stream else b"2")
 
     def test_not_connected_in_time_is_not_done(self) -> None:
-        bench = Bench(request_timeout_s=5.0).start()
+        bench = ClientHarness(request_timeout_s=5.0).start()
         bench.lose()
         bench.ask(kinds.PUBLISH, "c", "w")
         bench.core.link.wake(bench.now)
@@ -293,53 +295,53 @@ class RequestTests(unittest.TestCase):
         self.assertNotIn("publish", bench.sent_kinds())
 
     def test_the_queue_is_bounded(self) -> None:
-        bench = Bench(queue_frames_max=4).start()
+        bench = ClientHarness(queue_frames_max=4).start()
         bench.lose()
         for _ in range(4):
             bench.tell(kinds.PUBLISH, "c")
         self.assertRaises(Full, bench.tell, kinds.PUBLISH, "c")
         bench.core.room("room", bench.now)
-        self.assertTrue(bench.unsettled("room"))
+        self.assertTrue(bench.is_pending("room"))
 
-        bench.come_back(resumed=True, session="s1")
+        bench.reconnect(resumed=True, session="s1")
         self.assertEqual(bench.sent_kinds().count("publish"), 4)
         self.assertIsNone(bench.result("room"))
 
     def test_the_queue_is_bounded_in_bytes(self) -> None:
-        bench = Bench(queue_bytes_max=1000).start()
+        bench = ClientHarness(queue_bytes_max=1000).start()
         bench.lose()
         bench.tell(kinds.PUBLISH, "c", bytes(900))
         self.assertRaises(Full, bench.tell, kinds.PUBLISH, "c", bytes(900))
 
     def test_pending_requests_are_bounded(self) -> None:
-        bench = Bench(pending_max=2).start()
+        bench = ClientHarness(pending_max=2).start()
         bench.ask(kinds.PUBLISH, "c", 1)
         bench.ask(kinds.PUBLISH, "c", 2)
         self.assertRaises(Full, bench.ask, kinds.PUBLISH, "c", 3)
 
     def test_what_cannot_be_written_fails_at_the_call(self) -> None:
-        bench = Bench().start()
+        bench = ClientHarness().start()
         self.assertRaises(BadName, bench.tell, kinds.PUBLISH, "x" * 256)
         self.assertEqual(bench.core.outbound.queued_frames, 0)
         bench.core.link.ping()
         self.assertEqual(bench.sent_kinds(), ["ping"])
 
     def test_a_frame_over_the_servers_limit_is_not_sent(self) -> None:
-        bench = Bench().start(limits=handshake.Limits(frame_bytes_max=1000))
+        bench = ClientHarness().start(limits=handshake.Limits(frame_bytes_max=1000))
         bench.ask(kinds.PUBLISH, "c", "w", bytes(2000))
         bench.tell(kinds.PUBLISH, "c", bytes(2000))
         self.assertIsInstance(bench.result("w"), FrameTooLarge)
-        self.assertIsInstance(bench.of(effects.Notice)[0].error, FrameTooLarge)
+        self.assertIsInstance(bench.effects_of(effects.Notice)[0].error, FrameTooLarge)
         self.assertEqual(bench.sent, [])
 
     def test_a_refused_message_without_answer_is_noticed(self) -> None:
-        bench = Bench().start()
+        bench = ClientHarness().start()
         bench.refuse(Message(kinds.PUBLISH, "secret"), Denied("no"))
-        (notice,) = bench.of(effects.Notice)
+        (notice,) = bench.effects_of(effects.Notice)
         self.assertEqual((notice.name, type(notice.error)), ("secret", Denied))
 
     def test_a_full_transport_holds_frames_back(self) -> None:
-        bench = Bench().start()
+        bench = ClientHarness().start()
         bench.core.outbound.writable(False, bench.now)
         bench.tell(kinds.PUBLISH, "c")
         self.assertEqual(bench.sent, [])
@@ -349,7 +351,7 @@ class RequestTests(unittest.TestCase):
 
 class DeadlineTests(unittest.TestCase):
     def test_non_numeric_deadline_is_refused(self) -> None:
-        bench = Bench().start()
+        bench = ClientHarness().start()
         self.assertRaises(BadBody, bench.ask, kinds.PULL, "a", "one", timeout_s=float("nan"))
         bench.ask(kinds.PULL, "b", "two", timeout_s=5)
         bench.wait(5)
@@ -380,7 +382,7 @@ class DeadlineTests(unittest.TestCase):
 
 class ClosingTests(unittest.TestCase):
     def test_close_waits_for_answers_and_acknowledgements(self) -> None:
-        bench = Bench().start()
+        bench = ClientHarness().start()
         publish = bench.ask(kinds.PUBLISH, "c", "w")
         bench.tell(kinds.PUBLISH, "c")
         bench.core.close(bench.now)
@@ -389,30 +391,30 @@ class ClosingTests(unittest.TestCase):
         bench.reply(publish)
         self.assertNotIn("goodbye", bench.sent_kinds())
 
-        bench.say(Message(kinds.PONG, seq=bench.last(kinds.PING).seq, fields={kinds.RECEIVED: 2}))
+        bench.deliver(Message(kinds.PONG, seq=bench.last(kinds.PING).seq, fields={kinds.RECEIVED: 2}))
         self.assertEqual(bench.sent_kinds()[-1], "goodbye")
-        self.assertEqual(bench.of(effects.Closed), [effects.Closed(None)])
+        self.assertEqual(bench.effects_of(effects.Closed), [effects.Closed(None)])
 
     def test_close_does_not_wait_for_ever(self) -> None:
-        bench = Bench(close_timeout_s=2.0).start()
+        bench = ClientHarness(close_timeout_s=2.0).start()
         bench.ask(kinds.PULL, "p", "w")
         bench.core.close(bench.now)
         bench.wait(2)
-        self.assertEqual(len(bench.of(effects.Closed)), 1)
+        self.assertEqual(len(bench.effects_of(effects.Closed)), 1)
         self.assertIsInstance(bench.result("w"), ConnectionClosed)
 
     def test_closing_twice_closes_at_once(self) -> None:
-        bench = Bench().start()
+        bench = ClientHarness().start()
         bench.ask(kinds.PULL, "p", "w")
         bench.core.close(bench.now)
         bench.core.close(bench.now)
-        self.assertEqual(bench.of(effects.Closed), [effects.Closed(None)])
+        self.assertEqual(bench.effects_of(effects.Closed), [effects.Closed(None)])
         self.assertEqual(bench.result("w").outcome, "unknown")
 
     def test_call_after_close_fails_as_not_done(self) -> None:
-        bench = Bench().start()
+        bench = ClientHarness().start()
         bench.core.close(bench.now)
-        self.assertEqual(len(bench.of(effects.Closed)), 1)
+        self.assertEqual(len(bench.effects_of(effects.Closed)), 1)
         error = self.assertRaises(ConnectionClosed, bench.ask, kinds.PUBLISH, "c", "w")
         self.assertEqual(error.outcome, "not_done")
         self.assertRaises(ConnectionClosed, bench.join, "c", "l")

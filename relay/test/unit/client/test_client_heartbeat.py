@@ -5,7 +5,7 @@ from __future__ import annotations
 from twisted.trial import unittest
 
 from relay.client.protocol import effects
-from relay.test.support.fixtures.client import Bench, event
+from relay.test.support.fixtures.client import ClientHarness, event
 from relay.wire import handshake, kinds
 from relay.wire.message import Message
 
@@ -13,7 +13,7 @@ from relay.wire.message import Message
 class HeartbeatTests(unittest.TestCase):
     def test_silence_is_asked_then_closed(self) -> None:
         """The client pings after one silent heartbeat interval, and disconnects after two and a half."""
-        bench = Bench().start(heartbeat_ms=10_000)
+        bench = ClientHarness().start(heartbeat_ms=10_000)
         bench.wait(9.9)
         self.assertEqual(bench.sent, [])
 
@@ -23,9 +23,9 @@ class HeartbeatTests(unittest.TestCase):
         self.assertEqual(ping.fields, {kinds.RECEIVED: 0})
 
         bench.wait(14.8)
-        self.assertEqual(bench.of(effects.Hangup), [])
+        self.assertEqual(bench.effects_of(effects.Hangup), [])
         bench.wait(0.2)
-        self.assertEqual(bench.of(effects.Hangup), [effects.Hangup(1, True)])
+        self.assertEqual(bench.effects_of(effects.Hangup), [effects.Hangup(1, True)])
         self.assertIn("waiting", bench.states)
 
     def test_a_busy_stream_falls_silent(self) -> None:
@@ -33,10 +33,10 @@ class HeartbeatTests(unittest.TestCase):
 
         It then starts overlapping attempts, and resumes on the first that connects.
         """
-        bench = Bench().start(heartbeat_ms=25_000)
+        bench = ClientHarness().start(heartbeat_ms=25_000)
         for _ in range(25):
             bench.wait(0.5)
-            bench.say(event("state"))
+            bench.deliver(event("state"))
 
         bench.wait(1.9)
         self.assertEqual(bench.sent, [])
@@ -44,80 +44,82 @@ class HeartbeatTests(unittest.TestCase):
         self.assertEqual(bench.sent_kinds(), ["ping"])
 
         bench.wait(5)
-        self.assertEqual(bench.of(effects.Hangup), [effects.Hangup(1, True)])
+        self.assertEqual(bench.effects_of(effects.Hangup), [effects.Hangup(1, True)])
 
         bench.wait(5.1)
-        first, second, third = bench.of(effects.Connect)
+        first, second, third = bench.effects_of(effects.Connect)
         self.assertEqual(bench.states, ["waiting", "connecting"])
 
         bench.core.link.connected(second.attempt, bench.now)
         bench.take()
-        self.assertEqual({hangup.attempt for hangup in bench.of(effects.Hangup)}, {1, first.attempt, third.attempt})
+        self.assertEqual(
+            {hangup.attempt for hangup in bench.effects_of(effects.Hangup)}, {1, first.attempt, third.attempt}
+        )
         hello = handshake.read(bench.last(kinds.HELLO), handshake.Hello)
         assert hello.resume is not None
         self.assertEqual(hello.resume.received, 25)
 
     def test_a_quiet_stream_is_left_alone(self) -> None:
-        bench = Bench().start(heartbeat_ms=25_000)
+        bench = ClientHarness().start(heartbeat_ms=25_000)
         for _ in range(20):
             bench.wait(3)
-            bench.say(event("chat"))
+            bench.deliver(event("chat"))
         bench.wait(24)
         self.assertEqual(bench.sent, [])
 
     def test_datagrams_end_by_silence(self) -> None:
         """UDP does not report a lost server, so the client pings at growing intervals and waits ten seconds."""
-        bench = Bench("udp://one:1").start(heartbeat_ms=15_000)
+        bench = ClientHarness("udp://one:1").start(heartbeat_ms=15_000)
         ping_delays_s = []
         for _ in range(5):
             before = bench.now
             while not bench.sent:
                 bench.wait(0.5)
             ping_delays_s.append(bench.now - before)
-            bench.say(Message(kinds.PONG, seq=bench.last(kinds.PING).seq))
+            bench.deliver(Message(kinds.PONG, seq=bench.last(kinds.PING).seq))
             bench.clear()
         self.assertEqual(ping_delays_s, [2, 4, 8, 15, 15])
 
-        bench.say(event("a"))
+        bench.deliver(event("a"))
         bench.wait(2)
         self.assertEqual(len(bench.sent), 1)
 
         bench.wait(9.9)
-        self.assertEqual(bench.of(effects.Hangup), [])
+        self.assertEqual(bench.effects_of(effects.Hangup), [])
         bench.wait(0.2)
-        self.assertEqual(bench.of(effects.Hangup), [effects.Hangup(1, True)])
+        self.assertEqual(bench.effects_of(effects.Hangup), [effects.Hangup(1, True)])
 
     def test_network_error_triggers_server_probe(self) -> None:
-        bench = Bench("kcp://one:1").start(heartbeat_ms=15_000)
+        bench = ClientHarness("kcp://one:1").start(heartbeat_ms=15_000)
         for server_responds in (True, False):
             for _ in range(3):
                 bench.core.link.told(1, (), bench.now)
             self.assertEqual([message.kind for message in bench.sent], [kinds.PING])
             if server_responds:
-                bench.say(Message(kinds.PONG, seq=bench.last(kinds.PING).seq))
+                bench.deliver(Message(kinds.PONG, seq=bench.last(kinds.PING).seq))
                 bench.wait(1.5)
-                self.assertEqual(bench.of(effects.Hangup), [])
+                self.assertEqual(bench.effects_of(effects.Hangup), [])
                 bench.clear()
 
         bench.wait(1.1)
-        self.assertEqual(bench.of(effects.Hangup), [effects.Hangup(1, True)])
+        self.assertEqual(bench.effects_of(effects.Hangup), [effects.Hangup(1, True)])
 
     def test_any_frame_is_a_sign_of_life(self) -> None:
-        bench = Bench().start(heartbeat_ms=10_000)
+        bench = ClientHarness().start(heartbeat_ms=10_000)
         for _ in range(5):
             bench.wait(9)
-            bench.say(event("a"))
+            bench.deliver(event("a"))
         self.assertEqual(bench.sent, [])
 
     def test_a_ping_is_answered_with_its_seq_and_the_count(self) -> None:
-        bench = Bench().start()
-        bench.say(event("a"), event("b"), Message(kinds.PING, seq=9))
+        bench = ClientHarness().start()
+        bench.deliver(event("a"), event("b"), Message(kinds.PING, seq=9))
         self.assertEqual(bench.sent, [Message(kinds.PONG, seq=9, fields={kinds.RECEIVED: 2})])
 
     def test_the_count_is_reported_after_so_many_bytes(self) -> None:
-        bench = Bench().start(resume_ack_bytes=1000)
+        bench = ClientHarness().start(resume_ack_bytes=1000)
         for _ in range(10):
-            bench.say(event("a", bytes(200)))
+            bench.deliver(event("a", bytes(200)))
         reports = [message.get(kinds.RECEIVED) for message in bench.sent]
         self.assertGreaterEqual(len(reports), 2)
         self.assertTrue(all(later - earlier <= 5 for earlier, later in zip([0, *reports], reports, strict=False)))

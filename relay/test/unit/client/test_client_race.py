@@ -15,7 +15,7 @@ from relay.client.protocol.core import ClientCore
 from relay.client.protocol.reconnect import FENCED, OPEN, PROVED, REMEMBER_S, Address, ReconnectPolicy, parse, preferred
 from relay.client.transports.datagram import in_turn
 from relay.errors import ConfigError
-from relay.test.support.fixtures.client import Bench
+from relay.test.support.fixtures.client import ClientHarness
 from relay.wire import handshake, kinds
 
 KEY = "SHA256:" + "A" * 43
@@ -25,7 +25,7 @@ WELCOME = handshake.write(
 )
 
 
-class RaceHarness(Bench):
+class RaceHarness(ClientHarness):
     """A client harness whose one server has several alternative addresses."""
 
     def __init__(self, *ways: str, **options: Any) -> None:
@@ -38,20 +38,20 @@ class RaceHarness(Bench):
 
     def number(self, way: str) -> int:
         """Return the number of the latest attempt to connect to ``way``."""
-        return int([effect.attempt for effect in self.of(effects.Connect) if str(effect.address) == way][-1])
+        return int([effect.attempt for effect in self.effects_of(effects.Connect) if str(effect.address) == way][-1])
 
     def hellos(self) -> list[int]:
         """Return the attempts on which a hello was sent, with 0 for the winner."""
-        return [effect.attempt for effect in self.of(effects.Send) if effect.message.kind == kinds.HELLO]
+        return [effect.attempt for effect in self.effects_of(effects.Send) if effect.message.kind == kinds.HELLO]
 
     def aborted(self) -> list[int]:
         """Return the attempts that were aborted."""
-        return [effect.attempt for effect in self.of(effects.Hangup)]
+        return [effect.attempt for effect in self.effects_of(effects.Hangup)]
 
     @property
     def chosen(self) -> list[int]:
         """The attempts that were chosen."""
-        return [effect.attempt for effect in self.of(effects.Chosen)]
+        return [effect.attempt for effect in self.effects_of(effects.Chosen)]
 
 
 class RaceTests(unittest.TestCase):
@@ -75,14 +75,14 @@ class RaceTests(unittest.TestCase):
         race.wait(0.3)
 
         def resolved_hosts() -> list[str]:
-            return [effect.address.at for effect in race.of(effects.Connect)]
+            return [effect.address.at for effect in race.effects_of(effects.Connect)]
 
         self.assertEqual(resolved_hosts(), ["", "127.0.0.1", "127.0.0.2"])
         race.wait(0.25)
         self.assertEqual(race.attempts, ["udp://one:1"] * 3 + ["tcp://one:3"])
 
         race.link.connected(2, race.now)
-        race.say(WELCOME)
+        race.deliver(WELCOME)
         self.assertEqual(race.aborted(), [3, 4])
 
         race.link.lost(2, "broken", race.now)
@@ -98,7 +98,7 @@ class RaceTests(unittest.TestCase):
         race = RaceHarness(*ALTERNATIVES)
         race.link.connected(race.number("udp://one:1"), race.now)
         race.wait(3)
-        race.say(WELCOME)
+        race.deliver(WELCOME)
         self.assertEqual((race.attempts, race.hellos(), race.link.state), (["udp://one:1"], [0], "ready"))
 
     def test_the_first_answer_wins(self) -> None:
@@ -109,8 +109,8 @@ class RaceTests(unittest.TestCase):
 
         race.link.connected(1, race.now)
         race.link.lost(2, "late", race.now)
-        race.say(WELCOME)
-        (ready,) = [effect for effect in race.of(effects.Changed) if effect.state == "ready"]
+        race.deliver(WELCOME)
+        (ready,) = [effect for effect in race.effects_of(effects.Changed) if effect.state == "ready"]
         self.assertEqual((str(ready.address), race.hellos()), ("tcp://one:3", [0]))
 
     def test_a_failure_begins_the_next_at_once(self) -> None:
@@ -118,7 +118,7 @@ class RaceTests(unittest.TestCase):
         for number, reason in enumerate(("refused", "no cipher", "unreachable"), 1):
             self.assertEqual(len(race.attempts), number)
             race.link.lost(number, reason, race.now)
-        (closed,) = race.of(effects.Closed)
+        (closed,) = race.effects_of(effects.Closed)
         self.assertIsInstance(closed.error, CannotConnect)
         for text in ("udp://one:1: refused", "kcp://one:2: no cipher", "tcp://one:3: unreachable"):
             self.assertIn(text, str(closed.error))
@@ -132,7 +132,7 @@ class RaceTests(unittest.TestCase):
         self.assertEqual(len(race.attempts), 2)
 
         race.link.connected(1, race.now)
-        race.say(WELCOME)
+        race.deliver(WELCOME)
         self.assertEqual((race.hellos(), race.chosen, race.aborted()), ([1], [1], [2]))
         self.assertEqual(race.link.state, "ready")
 
@@ -160,29 +160,29 @@ class RaceTests(unittest.TestCase):
             elif failure == "silence":
                 race.wait(11)
             else:
-                race.say(handshake.write(kinds.REFRESH, {}))
+                race.deliver(handshake.write(kinds.REFRESH, {}))
             self.assertEqual(race.attempts[:3], ["udp://one:1", "kcp://one:2", "udp://one:1"], failure)
 
             race.link.lost(3, "refused", race.now)
             self.assertEqual(race.attempts[3:], ["tcp://one:3"], failure)
             race.link.connected(4, race.now)
-            race.say(WELCOME)
+            race.deliver(WELCOME)
             self.assertEqual(race.link.state, "ready", failure)
 
     def test_timeout_ends_all_silent_attempts(self) -> None:
         race = RaceHarness(*ALTERNATIVES, connect_timeout_s=2.0)
         race.wait(2.4)
-        self.assertEqual(race.of(effects.Closed), [])
+        self.assertEqual(race.effects_of(effects.Closed), [])
         race.wait(0.2)
         self.assertEqual(sorted(race.aborted()), [1, 2, 3])
-        self.assertEqual(len(race.of(effects.Closed)), 1)
+        self.assertEqual(len(race.effects_of(effects.Closed)), 1)
         self.assertEqual(race.core.next_timer(), float("inf"))
 
     def test_long_fallback_delay_serializes_attempts(self) -> None:
         race = RaceHarness(*ALTERNATIVES, connect_timeout_s=1.0, fallback_delay_s=5.0)
         race.wait(3.5)
         self.assertEqual(race.attempts, list(ALTERNATIVES))
-        self.assertEqual(len(race.of(effects.Closed)), 1)
+        self.assertEqual(len(race.effects_of(effects.Closed)), 1)
 
     def test_finishing_ends_them_all(self) -> None:
         race = RaceHarness(*ALTERNATIVES)
@@ -196,14 +196,14 @@ class RaceTests(unittest.TestCase):
         race = RaceHarness(*ALTERNATIVES, backoff_s_min=0.001)
         race.wait(0.6)
         race.link.connected(3, race.now)
-        race.say(WELCOME)
+        race.deliver(WELCOME)
 
         race.lose()
         race.retry()
         self.assertEqual(race.attempts[3:], ["tcp://one:3"])
 
         race.link.connected(4, race.now)
-        race.say(handshake.write(kinds.WELCOME, handshake.Welcome(session="s1", resumed=True)))
+        race.deliver(handshake.write(kinds.WELCOME, handshake.Welcome(session="s1", resumed=True)))
         race.now += REMEMBER_S
         race.lose()
         race.retry()

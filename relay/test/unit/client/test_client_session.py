@@ -8,7 +8,7 @@ from twisted.trial import unittest
 
 from relay.client.protocol import effects
 from relay.errors import ConnectionClosed, DeadlineExceeded, Denied, Unavailable
-from relay.test.support.fixtures.client import Bench, event
+from relay.test.support.fixtures.client import ClientHarness, event
 from relay.wire import handshake, kinds
 from relay.wire.message import Message
 
@@ -22,39 +22,39 @@ class ResumeTests(unittest.TestCase):
     """Resuming a session (section 6 of the protocol)."""
 
     def test_resume_resends_missing_frames_in_order(self) -> None:
-        bench = Bench().start(secret="shh")
+        bench = ClientHarness().start(secret="shh")
         for body in (b"1", b"2", b"3"):
             bench.tell(kinds.PUBLISH, "c", body)
         waiting = bench.ask(kinds.PULL, "p", "w", b"4")
-        bench.say(event("a"), event("b"))
+        bench.deliver(event("a"), event("b"))
 
         bench.lose()
         bench.tell(kinds.PUBLISH, "c", b"5")
-        hello = bench.come_back(resumed=True, session="s1", received=2)
+        hello = bench.reconnect(resumed=True, session="s1", received=2)
         self.assertEqual(hello.resume, handshake.Resume("s1", "shh", 2))
         self.assertEqual([message.body for message in bench.sent[1:]], [b"3", b"4", b"5"])
-        self.assertTrue(bench.of(effects.Changed)[-1].resumed)
+        self.assertTrue(bench.effects_of(effects.Changed)[-1].resumed)
 
         bench.reply(waiting)
         self.assertEqual(bench.result("w").kind, kinds.REPLY)
 
     def test_a_goodbye_that_invites_back_resumes_too(self) -> None:
-        bench = Bench().start()
+        bench = ClientHarness().start()
         bench.goodbye(kinds.DRAIN, True)
-        resume = bench.come_back(resumed=True, session="s1").resume
+        resume = bench.reconnect(resumed=True, session="s1").resume
         assert resume is not None
         self.assertEqual(resume.session, "s1")
 
     def test_a_new_session_fails_what_was_sent_and_sends_what_was_not(self) -> None:
         """Read-only requests are safe to repeat, so they are sent again."""
-        bench = Bench().start()
+        bench = ClientHarness().start()
         bench.ask(kinds.PUBLISH, "c", "sent")
         bench.ask(kinds.PRESENCE, "c", "reading", fate="again")
         bench.tell(kinds.PUBLISH, "c", b"told")
 
         bench.lose()
         bench.ask(kinds.PUBLISH, "c", "unsent", b"unsent")
-        bench.come_back()
+        bench.reconnect()
 
         error = bench.result("sent")
         self.assertIsInstance(error, ConnectionClosed)
@@ -63,63 +63,63 @@ class ResumeTests(unittest.TestCase):
             [(kinds.KINDS[message.kind], message.body) for message in bench.sent[1:]],
             [("presence", b""), ("publish", b"unsent")],
         )
-        self.assertEqual(bench.of(effects.Changed)[-1].lost, 1)
+        self.assertEqual(bench.effects_of(effects.Changed)[-1].lost, 1)
 
         bench.reply(bench.last(kinds.PRESENCE))
         bench.reply(bench.last(kinds.PUBLISH))
         self.assertEqual((bench.result("reading").kind, bench.result("unsent").kind), (kinds.REPLY, kinds.REPLY))
 
     def test_without_the_feature_nothing_is_kept(self) -> None:
-        bench = Bench().start(features=(), secret="")
+        bench = ClientHarness().start(features=(), secret="")
         bench.tell(kinds.PUBLISH, "c")
         bench.core.link.ping()
         self.assertEqual(bench.last(kinds.PING).fields, None)
         bench.lose()
-        self.assertEqual(bench.come_back(features=()).resume, None)
+        self.assertEqual(bench.reconnect(features=()).resume, None)
         self.assertNotIn("publish", bench.sent_kinds())
 
     def test_the_window_bounds_what_is_kept(self) -> None:
-        bench = Bench(unacked_bytes_max=1000).start()
+        bench = ClientHarness(unacked_bytes_max=1000).start()
         for _ in range(5):
             bench.tell(kinds.PUBLISH, "c", bytes(400))
         self.assertEqual(bench.sent_kinds(), ["publish", "publish", "ping"])
-        bench.say(Message(kinds.PONG, seq=1, fields={kinds.RECEIVED: 2}))
+        bench.deliver(Message(kinds.PONG, seq=1, fields={kinds.RECEIVED: 2}))
         self.assertEqual(bench.sent_kinds()[3:], ["publish", "publish", "ping"])
 
     def test_an_impossible_count_ends_the_session(self) -> None:
-        bench = Bench().start()
+        bench = ClientHarness().start()
         bench.tell(kinds.PUBLISH, "c")
-        bench.say(Message(kinds.PONG, fields={kinds.RECEIVED: 2}))
+        bench.deliver(Message(kinds.PONG, fields={kinds.RECEIVED: 2}))
         self.assertEqual(bench.sent_kinds()[-1], "goodbye")
-        self.assertIsNone(bench.come_back().resume)
+        self.assertIsNone(bench.reconnect().resume)
 
     def test_a_resume_that_was_not_asked_for_ends_the_session(self) -> None:
-        bench = Bench()
+        bench = ClientHarness()
         bench.core.link.start(bench.now)
         bench.accept(resumed=True)
         self.assertEqual(bench.sent_kinds()[-1], "goodbye")
 
-        bench = Bench().start()
+        bench = ClientHarness().start()
         bench.lose()
-        bench.come_back(resumed=True, session="another")
+        bench.reconnect(resumed=True, session="another")
         self.assertEqual(bench.sent_kinds()[-1], "goodbye")
-        self.assertIsNone(bench.come_back().resume)
+        self.assertIsNone(bench.reconnect().resume)
 
     def test_skipped_frames_are_counted_and_reported(self) -> None:
-        bench = Bench().start()
-        bench.say(event("a"), Message(kinds.PONG, fields={kinds.SKIPPED: 5}), event("b"))
-        self.assertEqual(bench.of(effects.Gap), [effects.Gap(5)])
+        bench = ClientHarness().start()
+        bench.deliver(event("a"), Message(kinds.PONG, fields={kinds.SKIPPED: 5}), event("b"))
+        self.assertEqual(bench.effects_of(effects.Gap), [effects.Gap(5)])
         bench.lose()
-        resume = bench.come_back(resumed=True, session="s1").resume
+        resume = bench.reconnect(resumed=True, session="s1").resume
         assert resume is not None
         self.assertEqual(resume.received, 7)
 
     def test_what_is_of_an_unknown_kind_counts(self) -> None:
-        bench = Bench().start()
-        bench.say(Message(200), Message(201, seq=4), Message(9))
+        bench = ClientHarness().start()
+        bench.deliver(Message(200), Message(201, seq=4), Message(9))
         self.assertEqual([(message.kind, message.seq) for message in bench.sent], [(kinds.ERROR, 4)])
         bench.lose()
-        resume = bench.come_back(resumed=True, session="s1").resume
+        resume = bench.reconnect(resumed=True, session="s1").resume
         assert resume is not None
         self.assertEqual(resume.received, 2)
 
@@ -128,7 +128,7 @@ class LossyWire:
     """A client core and a minimal server that exchange numbered frames over a connection that can break."""
 
     def __init__(self) -> None:
-        self.bench = Bench(unacked_bytes_max=400).start()
+        self.bench = ClientHarness(unacked_bytes_max=400).start()
         self.up: list[Message] = []  # sent by the client, not yet arrived
         self.down: list[Message] = []
         self.client_sent_count = 0
@@ -175,7 +175,7 @@ class LossyWire:
         """Deliver up to ``count`` frames in flight to the client."""
         part = self.down[:count]
         del self.down[:count]
-        self.bench.say(*part)
+        self.bench.deliver(*part)
         self.collect_effects()
 
     def break_and_resume(self) -> None:
@@ -196,7 +196,7 @@ class LossyWire:
             resume_ack_bytes=100,
             features=("resume",),
         )
-        self.bench.say(handshake.write(kinds.WELCOME, welcome))
+        self.bench.deliver(handshake.write(kinds.WELCOME, welcome))
         self.down += self.server_sent[resume.received :]
         self.collect_effects()
 
@@ -235,7 +235,7 @@ class SettlingTests(unittest.TestCase):
     @given(st.data())
     def test_every_question_is_settled_once(self, data: st.DataObject) -> None:
         """Each request that is not abandoned completes exactly once, and none is sent in two sessions."""
-        bench = Bench(request_timeout_s=3.0, backoff_s_max=0.2).start()
+        bench = ClientHarness(request_timeout_s=3.0, backoff_s_max=0.2).start()
         request_count = 0
         abandoned: set[int] = set()
         sessions_of: dict[str, set[int]] = {}  # question -> the sessions that it was sent in
@@ -244,7 +244,7 @@ class SettlingTests(unittest.TestCase):
         for step in data.draw(st.lists(st.sampled_from(REQUEST_STEPS), max_size=40)):
             ledger = bench.core.outbound.ledger
             assert ledger is not None
-            pending = [message for message in bench.sent if message.name[:1] == "q" and bench.unsettled(message.name)]
+            pending = [message for message in bench.sent if message.name[:1] == "q" and bench.is_pending(message.name)]
             if step == "ask":
                 request_count += 1
                 bench.ask(
@@ -269,7 +269,7 @@ class SettlingTests(unittest.TestCase):
                 bench.wait(data.draw(st.sampled_from([0.1, 1.0, 3.0])))
             elif step == "abandon" and request_count:
                 number = data.draw(st.integers(1, request_count))
-                if bench.unsettled(f"q{number}"):
+                if bench.is_pending(f"q{number}"):
                     abandoned.add(number)
                 bench.core.requests.abandon(f"q{number}", bench.now)
 
@@ -281,7 +281,7 @@ class SettlingTests(unittest.TestCase):
         self.assertTrue(all(len(sessions) == 1 for name, sessions in sessions_of.items() if name))
         for number in range(1, request_count + 1):
             if number in abandoned:
-                self.assertTrue(bench.unsettled(f"q{number}"))
+                self.assertTrue(bench.is_pending(f"q{number}"))
             else:
                 bench.result(f"q{number}")
         self.assertEqual(len(bench.core.requests), 0)
@@ -290,7 +290,7 @@ class SettlingTests(unittest.TestCase):
 
 class SubscriptionTests(unittest.TestCase):
     def test_listeners_share_one_subscription(self) -> None:
-        bench = Bench().start()
+        bench = ClientHarness().start()
         bench.join("c", "one")
         bench.reply(bench.last(kinds.SUBSCRIBE))
         bench.join("c", "two")
@@ -301,20 +301,20 @@ class SubscriptionTests(unittest.TestCase):
         self.assertEqual(bench.sent_kinds(), ["subscribe"])
 
         bench.leave("c", "two", "gone")
-        self.assertTrue(bench.unsettled("gone"))
+        self.assertTrue(bench.is_pending("gone"))
         bench.reply(bench.last(kinds.UNSUBSCRIBE))
         self.assertIsNone(bench.result("gone"))
 
     def test_an_event_reaches_each_matching_listener_once(self) -> None:
-        bench = Bench().start()
+        bench = ClientHarness().start()
         for name, listener in (("room.1", "a"), ("room.1", "b"), ("room.*", "c"), ("**", "d"), ("room.2", "e")):
             bench.join(name, listener)
-        bench.say(event("room.1", b"x"))
+        bench.deliver(event("room.1", b"x"))
         ((listeners, body),) = bench.delivered()
         self.assertEqual((sorted(listeners), body), (["a", "b", "c", "d"], b"x"))
 
     def test_presence_is_asked_for_when_one_wants_it(self) -> None:
-        bench = Bench().start()
+        bench = ClientHarness().start()
         bench.join("c", "plain", role="r")
         bench.reply(bench.last(kinds.SUBSCRIBE))
 
@@ -324,100 +324,100 @@ class SubscriptionTests(unittest.TestCase):
         self.assertIn(b"s9", bench.result("curious").body)
 
         presence_kinds = (kinds.JOINED, kinds.LEFT, kinds.OCCUPIED, kinds.VACATED)
-        bench.say(*(Message(kind, "c") for kind in presence_kinds))
+        bench.deliver(*(Message(kind, "c") for kind in presence_kinds))
         self.assertEqual([listeners for listeners, _ in bench.delivered()], [("curious",)] * 4)
 
     def test_a_refusal_reaches_its_listener_alone(self) -> None:
-        bench = Bench().start()
+        bench = ClientHarness().start()
         bench.join("c", "plain")
         bench.reply(bench.last(kinds.SUBSCRIBE))
         bench.join("c", "curious", presence=True)
         bench.refuse(bench.last(kinds.SUBSCRIBE), Denied("no permission `presence` for channel c"))
         self.assertIsInstance(bench.result("curious"), Denied)
-        bench.say(event("c"))
+        bench.deliver(event("c"))
         self.assertEqual(bench.delivered(), [(("plain",), b"")])
-        self.assertEqual(bench.of(effects.Ended), [])
+        self.assertEqual(bench.effects_of(effects.Ended), [])
 
     def test_a_new_session_subscribes_again(self) -> None:
-        bench = Bench().start()
+        bench = ClientHarness().start()
         for name in ("a", "b"):
             bench.join(name, f"on {name}")
             bench.reply(bench.last(kinds.SUBSCRIBE))
 
         bench.lose()
         bench.join("c", "on c")
-        bench.come_back()
+        bench.reconnect()
         requests = [message for message in bench.sent if message.kind == kinds.SUBSCRIBE]
         self.assertEqual([message.name for message in requests], ["a", "b", "c"])
 
         bench.reply(requests[0])
         bench.refuse(requests[1], Denied("no more"))
         bench.reply(requests[2])
-        (ended,) = bench.of(effects.Ended)
+        (ended,) = bench.effects_of(effects.Ended)
         self.assertEqual((ended.listener, type(ended.error)), ("on b", Denied))
         self.assertEqual(bench.result("on c").kind, kinds.REPLY)
 
-        bench.say(event("a"), event("b"))
+        bench.deliver(event("a"), event("b"))
         self.assertEqual([listeners for listeners, _ in bench.delivered()], [("on a",), ()])
 
     def test_subscription_survives_leaderless_cluster(self) -> None:
-        bench = Bench().start()
+        bench = ClientHarness().start()
         bench.join("a", "on a")
         bench.reply(bench.last(kinds.SUBSCRIBE))
 
         bench.lose()
-        bench.come_back()
+        bench.reconnect()
         first = bench.last(kinds.SUBSCRIBE)
         fields = {kinds.ERROR_CODE: Unavailable.code, kinds.TEMPORARY: True}
-        bench.say(Message(kinds.ERROR, "a", b"no leader is known", kinds.TEXT, 0, first.seq, fields))
+        bench.deliver(Message(kinds.ERROR, "a", b"no leader is known", kinds.TEXT, 0, first.seq, fields))
         bench.wait(1.0)
         self.assertNotEqual(bench.last(kinds.SUBSCRIBE).seq, first.seq)
 
         bench.reply(bench.last(kinds.SUBSCRIBE))
-        bench.say(event("a"))
+        bench.deliver(event("a"))
         self.assertEqual(
-            (bench.of(effects.Ended), [listeners for listeners, _ in bench.delivered()]), ([], [("on a",)])
+            (bench.effects_of(effects.Ended), [listeners for listeners, _ in bench.delivered()]), ([], [("on a",)])
         )
 
     def test_resumed_session_does_not_resubscribe(self) -> None:
-        bench = Bench().start()
+        bench = ClientHarness().start()
         bench.join("a", "on a")
         bench.reply(bench.last(kinds.SUBSCRIBE))
         bench.lose()
-        bench.come_back(resumed=True, session="s1", received=1)
+        bench.reconnect(resumed=True, session="s1", received=1)
         self.assertNotIn("subscribe", bench.sent_kinds())
 
     def test_an_unanswered_subscription_is_given_up(self) -> None:
         """The client also unsubscribes, in case the server did process the request."""
-        bench = Bench(request_timeout_s=3.0).start()
+        bench = ClientHarness(request_timeout_s=3.0).start()
         bench.join("a", "on a")
         bench.wait(3)
         self.assertIsInstance(bench.result("on a"), DeadlineExceeded)
         self.assertEqual(bench.sent_kinds(), ["subscribe", "unsubscribe"])
 
     def test_one_that_was_taken_back_unsent_is_never_sent(self) -> None:
-        bench = Bench().start()
+        bench = ClientHarness().start()
         bench.lose()
         bench.join("a", "on a")
         bench.leave("a", "on a", "left")
         self.assertIsNone(bench.result("left"))
-        bench.come_back(resumed=True, session="s1")
+        bench.reconnect(resumed=True, session="s1")
         self.assertEqual(bench.sent_kinds(), ["hello"])
 
     def test_closing_client_ends_subscriptions(self) -> None:
-        bench = Bench().start()
+        bench = ClientHarness().start()
         bench.join("a", "on a")
         bench.reply(bench.last(kinds.SUBSCRIBE))
         bench.join("b", "on b")
         bench.goodbye(kinds.KICKED, False)
-        self.assertEqual([effect.listener for effect in bench.of(effects.Ended)], ["on a"])
+        self.assertEqual([effect.listener for effect in bench.effects_of(effects.Ended)], ["on a"])
         self.assertIsInstance(bench.result("on b"), ConnectionClosed)
 
     @settings(max_examples=60, deadline=None)
     @given(st.data())
     def test_any_order_of_joins_and_leaves_ends_right(self, data: st.DataObject) -> None:
         """The server ends up with exactly the channels that have listeners, and each listener is answered once."""
-        bench = Bench(backoff_s_max=0.1).start()  # no deadline passes meanwhile
+        bench = ClientHarness(backoff_s_max=0.1).start()  # no deadline passes meanwhile
         listeners_by_name: dict[str, set[int]] = {"a": set(), "b": set()}
         server: set[str] = set()
         unanswered: list[Message] = []
@@ -463,12 +463,12 @@ class SubscriptionTests(unittest.TestCase):
             for listener in active:
                 bench.result(listener)
 
-    def _sent_frames(self, bench: Bench) -> int:
+    def _sent_frames(self, bench: ClientHarness) -> int:
         ledger = bench.core.outbound.ledger
         assert ledger is not None
         return ledger.sent
 
-    def _answer(self, bench: Bench, unanswered: list[Message], server: set[str]) -> None:
+    def _answer(self, bench: ClientHarness, unanswered: list[Message], server: set[str]) -> None:
         if not unanswered:
             return
         message = unanswered.pop(0)
@@ -482,7 +482,7 @@ class SubscriptionTests(unittest.TestCase):
 
 class BindTests(unittest.TestCase):
     def test_a_new_session_is_bound_again_first(self) -> None:
-        bench = Bench().start()
+        bench = ClientHarness().start()
         bench.core.bind(handshake.BindOptions(user="ann"), "w", bench.now)
         bench.reply(bench.last(kinds.BIND), {"user": "ann"})
         self.assertEqual(bench.result("w").body, b'{"user":"ann"}')
@@ -490,14 +490,14 @@ class BindTests(unittest.TestCase):
         bench.join("c", "on c")
         bench.lose()
         bench.tell(kinds.PUBLISH, "c")
-        bench.come_back()
+        bench.reconnect()
         self.assertEqual(bench.sent_kinds(), ["hello", "bind", "subscribe"])
         bench.reply(bench.last(kinds.BIND), {"user": "ann"})
         self.assertEqual(bench.sent_kinds(), ["hello", "bind", "subscribe", "publish"])
 
         bench.lose()
         bench.tell(kinds.PUBLISH, "c")
-        bench.come_back()
+        bench.reconnect()
         bench.refuse(bench.last(kinds.BIND), Denied("no"))
         self.assertEqual(bench.sent_kinds(), ["hello", "bind", "subscribe"])
-        self.assertEqual([notice.name for notice in bench.of(effects.Notice)], ["bind", "user"])
+        self.assertEqual([notice.name for notice in bench.effects_of(effects.Notice)], ["bind", "user"])

@@ -14,8 +14,8 @@ from relay.client.events import Event
 from relay.client.options import ClientOptions
 from relay.client.tracing import Tracing
 from relay.test.support.fixtures.core import Core
-from relay.test.support.fixtures.in_memory_client import JoinedClient
-from relay.test.support.fixtures.spans import CALLER, SAMPLED, TRACE, Memory, id_of, parent_of
+from relay.test.support.fixtures.in_memory_client import InMemoryClient
+from relay.test.support.fixtures.spans import CALLER, SAMPLED, TRACE, InMemoryCollector, id_of, parent_of
 from relay.wire import kinds
 from relay.wire.message import Message
 
@@ -27,7 +27,7 @@ def event(traceparent: str = SAMPLED) -> Event:
 
 class HandlerTests(SynchronousTestCase):
     def setUp(self) -> None:
-        self.memory = Memory()
+        self.memory = InMemoryCollector()
         self.tracing = Tracing(self.memory.tracer)
 
     def take_span(self) -> ReadableSpan:
@@ -118,11 +118,11 @@ class HandlerTests(SynchronousTestCase):
 
 class SendTests(SynchronousTestCase):
     def test_requests_carry_current_trace(self):
-        memory = Memory()
+        memory = InMemoryCollector()
         server = Core()
-        bob = server.guest("bob")
+        bob = server.connect("bob")
         bob.send(kinds.SUBSCRIBE, "a")
-        client = JoinedClient(server, tracing=Tracing(memory.tracer))
+        client = InMemoryClient(server, tracing=Tracing(memory.tracer))
 
         client.publish("a", b"1")
         with memory.tracer.start_as_current_span("work") as span:
@@ -131,7 +131,7 @@ class SendTests(SynchronousTestCase):
             client.client.requests.tell(other, server.now)
             client.pump()
 
-        traceparents = [message.get(kinds.TRACEPARENT, "") for message in bob.take(kinds.EVENT)]
+        traceparents = [message.get(kinds.TRACEPARENT, "") for message in bob.receive(kinds.EVENT)]
         self.assertEqual([traceparents[0], traceparents[2]], ["", SAMPLED])
         self.assertIn(f"{span.get_span_context().span_id:016x}", traceparents[1])
 

@@ -15,7 +15,7 @@ from relay.client.direct.webrtc import may_probe
 from relay.errors import RemoteProtocolError
 from relay.nat.ice import hole_punch, stun
 from relay.nat.ice.hole_punch import HolePuncher, PeerCandidates, PunchPlan, PunchSignal, candidate_addresses
-from relay.nat.ice.nat_detection import TICK_S, NatProfile, profile_of
+from relay.nat.ice.nat_detection import TICK_S, NatProfile, classify_nat
 from relay.nat.ice.strategies import Method
 from relay.nat.ice.stun import HostPort
 from relay.test.support.strategies import runs
@@ -163,11 +163,13 @@ class PuncherTests(SynchronousTestCase):
         for word, signals in (("opened", ["opened"]), ("done", ["opened", "many", "done"]), ("missed", None)):
             for _ in range(500):
                 puncher.tick()
-            self.assertEqual((outlet.signals, puncher.missed), (signals or ["opened", "many", "done", "missed"], False))
+            self.assertEqual(
+                (outlet.signals, puncher.has_failed), (signals or ["opened", "many", "done", "missed"], False)
+            )
             if word == "opened":
                 self.assertEqual([life for *_, life in outlet.sent], [2])
             puncher.signal_received(word)  # type: ignore[arg-type]  # they are words
-        self.assertTrue(puncher.missed)
+        self.assertTrue(puncher.has_failed)
 
     def test_birthday_probes_are_rate_limited(self):
         puncher, outlet = self.start_puncher("birthday-callee", side(PEER_HOST, "random"), PEER_HOST, "opened", "many")
@@ -189,13 +191,13 @@ class PuncherTests(SynchronousTestCase):
             puncher.tick()
         answer = stun.encode(stun.StunMessage(stun.BINDING, stun.SUCCESS, transaction), PEER_HOST.encode())
         puncher.receive(0, answer, (PEER_HOST, 5000))
-        self.assertEqual(puncher.found, hole_punch.PunchResult(0, (PEER_HOST, 5000), "birthday"))
+        self.assertEqual(puncher.result, hole_punch.PunchResult(0, (PEER_HOST, 5000), "birthday"))
 
     def test_miss_probability_matches_documentation(self):
         ports = hole_punch.PORT_MAX + 1 - hole_punch.PORT_MIN
         chance = 1.0
         for tried in range(hole_punch.PROBES_MAX):
-            chance *= 1 - hole_punch.SOCKETS / (ports - tried)
+            chance *= 1 - hole_punch.BIRTHDAY_SOCKETS / (ports - tried)
         self.assertLess(chance, 1 / 470)
 
     def test_unverified_address_gets_no_port_scan(self):
@@ -227,14 +229,14 @@ class PuncherTests(SynchronousTestCase):
         transaction = stun.decode(outlet.sent.pop()[1]).transaction
         for kind in (stun.REQUEST, stun.SUCCESS):
             puncher.receive(0, stun.encode(stun.StunMessage(stun.BINDING, kind, transaction), b"wrong"), (PEER_HOST, 7))
-        self.assertEqual((outlet.sent, puncher.found), ([], None))
+        self.assertEqual((outlet.sent, puncher.result), ([], None))
 
         puncher.receive(
             0,
             stun.encode(stun.StunMessage(stun.BINDING, stun.SUCCESS, transaction), PEER_HOST.encode()),
             (PEER_HOST, 7),
         )
-        self.assertEqual(puncher.found, hole_punch.PunchResult(0, (PEER_HOST, 7), "dial"))
+        self.assertEqual(puncher.result, hole_punch.PunchResult(0, (PEER_HOST, 7), "dial"))
 
     def test_nat_type_follows_observed_ports(self):
         expected = {
@@ -247,5 +249,5 @@ class PuncherTests(SynchronousTestCase):
             (5, 7, 6): "random",
         }
         self.assertEqual(
-            {ports: profile_of([(LOCAL_HOST, port) for port in ports]).kind for ports in expected}, expected
+            {ports: classify_nat([(LOCAL_HOST, port) for port in ports]).kind for ports in expected}, expected
         )

@@ -8,10 +8,10 @@ from twisted.trial.unittest import SynchronousTestCase
 
 from relay.cluster.kv.commands import Txn
 from relay.cluster.raft.types import MSG_APP, Entry, Message
-from relay.cluster.routing.remote_history import HistoryServer, PageRow, page_of
+from relay.cluster.routing.remote_history import HistoryServer, PageRow, decode_page
 from relay.errors import Unavailable
 from relay.interfaces.records import HistoryQuery
-from relay.node.cluster.health import FIRST, ClusterHealth
+from relay.node.cluster.health import REFERENCE_GROUP, ClusterHealth
 from relay.test.support.clusters.slot_cluster import SlotCluster
 
 UNREADY_AFTER_S = 5.0
@@ -62,7 +62,7 @@ class ClusterHealthTests(SynchronousTestCase):
         self.assertEqual([self.problem_kinds(node) for node in (1, 2, 3)], [[], [], ["majority"]])
 
         self.cluster.publish(1, "c", b"2")
-        self.set_links(groups.mend)
+        self.set_links(groups.restore_link)
         self.cluster.until(lambda: not self.problem_kinds(3))
         self.assertEqual(self.cluster.nodes[3].told["c"], [(1, b"1"), (2, b"2")])
 
@@ -97,7 +97,7 @@ class ClusterHealthTests(SynchronousTestCase):
     def test_node_without_its_first_entries_returns_no_empty_history(self):
         cluster = self.cluster
         cluster.groups.call(cluster.groups.elect().group().add_learner, 4)
-        cluster.until(lambda: cluster.nodes[4].slots.table)
+        cluster.until(lambda: cluster.nodes[4].slots.group_numbers)
         for other in (1, 2, 3):
             cluster.groups.cut(4, other)
         for limit in (0, 10):
@@ -109,7 +109,7 @@ class ClusterHealthTests(SynchronousTestCase):
         groups = self.cluster.groups
         leader = cluster.nodes[1].keys.group.leader
         victim = leader % 3 + 1
-        replica = groups[victim].groups.replicas[FIRST]
+        replica = groups[victim].groups.replicas[REFERENCE_GROUP]
         log = replica.raw.raft.log
         term = replica.raw.raft.term
         index = log.last_index
@@ -119,7 +119,7 @@ class ClusterHealthTests(SynchronousTestCase):
         replica.receive(Message(MSG_APP, victim, leader, term, term, index, entries, index + len(entries)))
         groups.run(0.02)
 
-        groups.mend(victim, leader)
+        groups.restore_link(victim, leader)
         cluster.nodes[leader].keys.propose_unnumbered(Txn(()), lambda result, error: None)
         cluster.until(lambda: self.problem_kinds(victim))
         self.assertEqual(
@@ -152,5 +152,5 @@ class ClusterHealthTests(SynchronousTestCase):
             server = HistoryServer(self.cluster.nodes[node].history, None, lambda who, version, then: then())
             server.handle_read(1, (0, HistoryQuery("r", "c", limit=10)), lambda row, error: rows.append(row))
             self.cluster.groups.run(1.0)
-        pages = [page_of(msgspec.msgpack.decode(msgspec.msgpack.encode(row), type=PageRow), None) for row in rows]
+        pages = [decode_page(msgspec.msgpack.decode(msgspec.msgpack.encode(row), type=PageRow), None) for row in rows]
         self.assertEqual(([page.stale for page in pages], len(rows[0])), ([False, True], 7))

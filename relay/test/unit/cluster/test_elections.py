@@ -18,7 +18,7 @@ from relay.cluster.kv.commands import CloseSession
 from relay.errors import BadName, Conflict, LimitExceeded, RelayError, RemoteProtocolError
 from relay.interfaces import ICandidacy, IElections, IRaftGroup
 from relay.test.support.fakes_raft import FakeCluster
-from relay.test.support.fixtures.kv import GIVE_UP_S
+from relay.test.support.fixtures.kv import HANDOVER_S_MAX
 
 
 class RaftElectionTests(SynchronousTestCase):
@@ -75,7 +75,7 @@ class RaftElectionTests(SynchronousTestCase):
         first.give_up()
         self.assertEqual(first.state, OUT)
         while second.state != ELECTED:
-            self.assertLess(self.clock.seconds() - began_s, GIVE_UP_S)
+            self.assertLess(self.clock.seconds() - began_s, HANDOVER_S_MAX)
             self.clock.advance(0.001)
         tokens.append(second.token)
         self.assertEqual((third.state, third.duty), (STANDBY, "n2"))
@@ -279,7 +279,7 @@ class HeartbeatElectionTests(SynchronousTestCase):
         self.assertEqual(candidacies[0].state, OUT)
         began_s = self.clock.seconds()
         while candidacies[1].state != ELECTED:
-            self.assertLess(self.clock.seconds() - began_s, GIVE_UP_S)
+            self.assertLess(self.clock.seconds() - began_s, HANDOVER_S_MAX)
             self.clock.advance(0.001)
         self.run_for(3)
         self.assertEqual(self.states(candidacies), [OUT, ELECTED, STANDBY])
@@ -318,7 +318,7 @@ class HeartbeatElectionTests(SynchronousTestCase):
         self.assertRaises(LimitExceeded, elections.campaign, "other", print)
 
     def test_candidates_over_limit_are_ignored(self) -> None:
-        self.patch(heartbeat_elections, "OTHERS_MAX", 2)
+        self.patch(heartbeat_elections, "RIVALS_MAX", 2)
         candidacy: Any = self.elections["a"].campaign("job", id)
         for number in range(5):
             beat = heartbeat_elections.CandidateHeartbeat(1, "job", f"other{number}", 0, "busy")

@@ -218,7 +218,7 @@ class SnapshotTests(SynchronousTestCase):
         cluster.until(lambda: len([sent for sent in cluster.frames[first:] if sent[2] == SNAPSHOT]) > 10)
 
         cluster.cut(leader.node, follower.node)
-        cluster.mend(leader.node, follower.node)
+        cluster.restore_link(leader.node, follower.node)
         cluster.until(lambda: cluster.commands(follower.node) == cluster.commands(leader.node))
         numbers = [decode_chunk(frame).number for *_, lane, frame in cluster.frames[first:] if lane == SNAPSHOT]
         self.assertEqual(numbers.count(0), 2)
@@ -351,7 +351,7 @@ class InboundTests(SynchronousTestCase):
         assert self.groups is not None
         self.groups.received(2, encode_raft([raft_part(77, encode_message(Message(MSG_APP_RESP, 1, 2, 5)))]))
         self.groups.received(2, frames.encode_heartbeats([Heartbeat(77, 1, 0, b"", False)]))
-        self.assertEqual(self.groups.inbound.unknown, 2)
+        self.assertEqual(self.groups.inbound.unknown_group_count, 2)
 
     @given(st.integers(0, 9), st.binary(max_size=64))
     def test_garbage_never_stops_node(self, kind: int, rest: bytes) -> None:

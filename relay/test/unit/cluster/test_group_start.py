@@ -11,7 +11,7 @@ from typing import Any
 
 from twisted.trial.unittest import SynchronousTestCase
 
-from relay.cluster.identity import FILE, KNOWN_MAX, load_identity
+from relay.cluster.identity import FILE, KNOWN_NODES_MAX, load_identity
 from relay.cluster.multiraft.interfaces import RaftStores
 from relay.cluster.multiraft.requests import (
     ForwardedProposalFilter,
@@ -20,7 +20,14 @@ from relay.cluster.multiraft.requests import (
     PendingReads,
     Proposals,
 )
-from relay.cluster.multiraft.startup import FOUNDING_INDEX, MARKER, audit, begin, mark_log, prepare
+from relay.cluster.multiraft.startup import (
+    FOUNDING_INDEX,
+    MARKER_GROUP,
+    check_configured_voters,
+    mark_log,
+    prepare_log,
+    restore_group,
+)
 from relay.cluster.raft.codec import encode_conf_change
 from relay.cluster.raft.types import ADD_LEARNER_NODE, ADD_NODE, REMOVE_NODE, ConfChange, ConfState, Entry, HardState
 from relay.errors import ConfigError
@@ -81,12 +88,12 @@ class PrepareTests(SynchronousTestCase):
 
     def prepare(self, founders: tuple[int, ...] = VOTERS) -> int:
         """Prepare the group, persist the resulting writes, and return their number."""
-        writes = prepare(self.disk.stores, 1, founders)
+        writes = prepare_log(self.disk.stores, 1, founders)
         self.disk.write(*writes)
         return len(writes)
 
     def assert_refused(self, *words: str) -> None:
-        error = str(self.assertRaises(ConfigError, prepare, self.disk.stores, 1, VOTERS))
+        error = str(self.assertRaises(ConfigError, prepare_log, self.disk.stores, 1, VOTERS))
         self.assertNotIn("\n", error)
         for word in words:
             self.assertIn(word, error)
@@ -95,13 +102,13 @@ class PrepareTests(SynchronousTestCase):
         self.assertEqual(self.prepare(), 1)
         self.disk.reopen()
         self.assertEqual(self.prepare(), 0)
-        start = begin(self.disk.stores, 1, ListMachine())
+        start = restore_group(self.disk.stores, 1, ListMachine())
         self.assertEqual((start.applied, start.conf_state.voters), (FOUNDING_INDEX, VOTERS))
         self.assertEqual(self.disk.log.group(1).term(FOUNDING_INDEX), 1)
 
     def test_non_founder_starts_empty(self):
         self.assertEqual(self.prepare(()), 0)
-        start = begin(self.disk.stores, 1, ListMachine())
+        start = restore_group(self.disk.stores, 1, ListMachine())
         self.assertEqual((start.applied, start.conf_state), (0, ConfState()))
 
     def test_state_is_restored_from_newest_snapshot(self):
@@ -112,7 +119,7 @@ class PrepareTests(SynchronousTestCase):
 
         self.assertEqual(self.prepare(), 0)
         machine = ListMachine()
-        start = begin(self.disk.stores, 1, machine)
+        start = restore_group(self.disk.stores, 1, machine)
         self.assertEqual((start.applied, machine.commands, start.conf_state.voters), (8, [b"s"], VOTERS))
 
     def test_damaged_snapshot_falls_back_to_previous(self):
@@ -127,7 +134,7 @@ class PrepareTests(SynchronousTestCase):
         self.disk.files.damage(name, bytes(content))
 
         self.assertEqual(self.prepare(), 0)
-        start = begin(self.disk.stores, 1, ListMachine())
+        start = restore_group(self.disk.stores, 1, ListMachine())
         self.assertEqual((start.applied, start.conf_state.voters), (5, (1, 2)))
 
     def test_received_snapshot_replaces_log_after_crash(self):
@@ -139,7 +146,7 @@ class PrepareTests(SynchronousTestCase):
         self.disk.reopen()
         log = self.disk.log.group(1)
         self.assertEqual((log.first_index(), log.last_index(), log.initial_state()[0]), (51, 50, HardState(7, 0, 50)))
-        self.assertEqual(begin(self.disk.stores, 1, ListMachine()).applied, 50)
+        self.assertEqual(restore_group(self.disk.stores, 1, ListMachine()).applied, 50)
 
     def test_received_inside_of_a_tail(self):
         """A received snapshot also replaces an uncommitted tail from a former leader."""
@@ -153,7 +160,7 @@ class PrepareTests(SynchronousTestCase):
         self.disk.reopen()
         log = self.disk.log.group(1)
         self.assertEqual((log.first_index(), log.last_index(), log.initial_state()[0]), (9, 8, HardState(3, 0, 8)))
-        self.assertEqual(begin(self.disk.stores, 1, ListMachine()).applied, 8)
+        self.assertEqual(restore_group(self.disk.stores, 1, ListMachine()).applied, 8)
 
     def test_received_snapshot_survives_later_power_cut(self):
         """The process is killed before the snapshot's directory entry is durable, and the power fails later."""
@@ -175,7 +182,7 @@ class PrepareTests(SynchronousTestCase):
             self.assertEqual(self.prepare(), 1)
             self.disk.reopen()
             self.assertEqual(self.prepare(), 0)
-            self.assertEqual(begin(self.disk.stores, 1, ListMachine()).applied, 50)
+            self.assertEqual(restore_group(self.disk.stores, 1, ListMachine()).applied, 50)
 
     def test_received_keeps_the_vote(self):
         """Adopting a received snapshot preserves a vote of the same or a later term."""
@@ -210,7 +217,7 @@ class MarkTests(SynchronousTestCase):
         self.disk.write(*mark_log(self.disk.stores, 1, 1 << 100, used=False))
         self.disk.reopen()
         self.assertEqual(mark_log(self.disk.stores, 1, 1 << 100, used=True), [])
-        self.assertEqual(self.disk.log.group(MARKER).last_index(), 0)
+        self.assertEqual(self.disk.log.group(MARKER_GROUP).last_index(), 0)
 
     def test_foreign_log_is_refused(self):
         self.disk.write(*mark_log(self.disk.stores, 1, 5, used=False))
@@ -228,11 +235,11 @@ class AuditTests(SynchronousTestCase):
 
     def setUp(self) -> None:
         self.disk = Disk()
-        self.disk.write(*prepare(self.disk.stores, 1, VOTERS))
+        self.disk.write(*prepare_log(self.disk.stores, 1, VOTERS))
 
     def audit(self, *file: int) -> None:
-        start = begin(self.disk.stores, 1, ListMachine())
-        audit(1, self.disk.log.group(1), start.conf_state, start.applied, file=file)
+        start = restore_group(self.disk.stores, 1, ListMachine())
+        check_configured_voters(1, self.disk.log.group(1), start.conf_state, start.applied, file=file)
 
     def test_matching_voter_list_is_accepted(self):
         self.audit(1, 2, 3)
@@ -313,7 +320,7 @@ class IdentityTests(SynchronousTestCase):
 
     def test_known_nodes_are_limited(self):
         identity = self.load()
-        identity.peer_incarnations = dict.fromkeys(range(2, KNOWN_MAX + 2), b"x" * 16)
+        identity.peer_incarnations = dict.fromkeys(range(2, KNOWN_NODES_MAX + 2), b"x" * 16)
         self.assertIn("known", identity.refusal(1000, b"x" * 16))
 
 
@@ -372,7 +379,7 @@ class ProposalTests(SynchronousTestCase):
 
     def test_entries_skipped_by_snapshot_are_unknown(self):
         self.proposals.appended(5, 2, self.add(1, 2, 3), 0)
-        self.proposals.skipped(6)
+        self.proposals.snapshot_restored(6)
         self.run_callbacks()
         self.apply(7, 2)
         self.assertEqual(self.results, [(1, None, "unknown"), (2, None, "unknown"), (3, "r7", "")])
@@ -441,7 +448,7 @@ class ForwarderTests(SynchronousTestCase):
     def test_replaced_membership_change_is_not_done(self):
         outcomes: list[Outcome] = []
         changes = PendingConfChanges(outcomes)
-        changes.proposed(5, 2, lambda result, error: None)
+        changes.track_change(5, 2, lambda result, error: None)
         changes.applied(Entry(0, 2, 4), None)
         self.assertEqual(outcomes, [])
         changes.applied(Entry(0, 3, 5), None)

@@ -141,7 +141,7 @@ class CommitTests(SynchronousTestCase):
         self.assertEqual(lost, [])
 
         for other in others(cluster, leader):
-            cluster.mend(leader.node, other.node)
+            cluster.restore_link(leader.node, other.node)
         cluster.until(lambda: lost)
         self.assertEqual((lost[0], lost[1].outcome), (None, "not_done"))
         cluster.until(lambda: cluster.commands(leader.node) == [b"kept"])
@@ -381,4 +381,4 @@ class LeaderTests(SynchronousTestCase):
             groups.unreachable(leader.node)
             cluster.run(0.01)
             groups.batcher.replicas[1].raw.raft.lead = leader.node
-        self.assertLessEqual(groups.campaigns.started, groups.options.campaigns)
+        self.assertLessEqual(groups.failover.started, groups.options.campaigns)

@@ -149,7 +149,7 @@ class KeyTests(MachineTests):
         self.put("d")
         history = self.machine.state.keys.history
         self.assertEqual([event.pair.key for event in history.events()], ["c", "d"])
-        self.assertRaises(Gone, history.since, 1, "", 10)
+        self.assertRaises(Gone, history.events_since, 1, "", 10)
 
         self.limit(history_bytes_max=300)
         self.put("e", b"x" * 150)

@@ -19,7 +19,7 @@ from relay.cluster.raft.codec import encode_message
 from relay.cluster.raft.types import MSG_READ_INDEX, MSG_VOTE, Entry, Message
 from relay.errors import RelayError, RemoteProtocolError
 from relay.test.support.clusters import group_cluster
-from relay.test.support.fixtures.kv import GIVE_UP_S, digest
+from relay.test.support.fixtures.kv import HANDOVER_S_MAX, digest
 
 
 class GroupTests(SynchronousTestCase):
@@ -68,7 +68,7 @@ class GroupTests(SynchronousTestCase):
         for number, node in enumerate((*self.others, self.leader)):
             self.assertTrue(self.wait(self.put(node, f"k{number}", b"v")).succeeded)
             for other in self.keys:
-                self.wait(self.keys[other].barrier())
+                self.wait(self.keys[other].read_barrier())
                 self.assertIsNotNone(self.keys[other].state.keys.get(f"k{number}"))
         self.assertEqual(len(self.digests()), 1)
 
@@ -131,7 +131,7 @@ class GroupTests(SynchronousTestCase):
         began_s = self.cluster.clock.seconds()
         first.give_up()
         self.cluster.until(lambda: second.state == ELECTED)
-        self.assertLess(self.cluster.clock.seconds() - began_s, GIVE_UP_S)
+        self.assertLess(self.cluster.clock.seconds() - began_s, HANDOVER_S_MAX)
         self.assertGreater(second.token, token)
 
     def test_heartbeat_elections_use_node_links(self) -> None:
@@ -147,7 +147,7 @@ class GroupTests(SynchronousTestCase):
         began_s = self.cluster.clock.seconds()
         candidacies[0].give_up()
         self.cluster.until(lambda: candidacies[1].state == ELECTED)
-        self.assertLess(self.cluster.clock.seconds() - began_s, GIVE_UP_S)
+        self.assertLess(self.cluster.clock.seconds() - began_s, HANDOVER_S_MAX)
 
         groups = self.cluster[3].groups
         assert groups is not None
@@ -182,5 +182,5 @@ class GroupTests(SynchronousTestCase):
         for other in (self.leader, self.others[1]):
             self.cluster.cut(node, other)
         self.assertIsInstance(self.wait(self.put(node, "lost")).value, RelayError)
-        self.assertIsInstance(self.wait(self.keys[node].barrier()).value, RelayError)
+        self.assertIsInstance(self.wait(self.keys[node].read_barrier()).value, RelayError)
         self.assertIsNotNone(self.keys[node].state.keys.get("k"))

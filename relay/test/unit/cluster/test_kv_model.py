@@ -222,7 +222,7 @@ class ModelTests(SynchronousTestCase):
             self.assertEqual(machine.state.keys.pairs(), [model.pairs[key] for key in sorted(model.pairs)])
 
         for revision in range(1, model.revision + 2):
-            events, following, _ = machine.state.keys.history.since(revision, "a", 1000)
+            events, following, _ = machine.state.keys.history.events_since(revision, "a", 1000)
             expected_events = [
                 event for event in model.events if event.revision >= revision and event.pair.key.startswith("a")
             ]
@@ -257,13 +257,13 @@ class ModelTests(SynchronousTestCase):
 
         history = machine.state.keys.history
         self.assertLessEqual(len(history), kept)
-        self.assertRaises(Gone, history.since, history.compacted, "", events_max)
+        self.assertRaises(Gone, history.events_since, history.compacted, "", events_max)
 
         following = history.compacted + 1
         skip = 0
         events = []
         while following <= machine.state.keys.revision:
-            page, following, skip = history.since(following, "", events_max, 200, skip)
+            page, following, skip = history.events_since(following, "", events_max, 200, skip)
             self.assertLessEqual(len(page), events_max)
             events += page
         self.assertEqual(events, [event for event in seen if event.revision > history.compacted])

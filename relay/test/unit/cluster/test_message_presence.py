@@ -10,7 +10,7 @@ from relay.cluster.routing import exchange
 from relay.core.lifecycle_events import LifecycleEvent
 from relay.test.support.clusters.message_cases import MessageTestCase
 from relay.test.support.clusters.message_cluster import MessageCluster
-from relay.test.support.fixtures.core import Guest
+from relay.test.support.fixtures.core import FakeClient
 from relay.wire import internode, kinds
 from relay.wire.handshake import Member, Members, UserPresence, read
 from relay.wire.message import Message
@@ -18,7 +18,7 @@ from relay.wire.message import Message
 WATCHED = {"presence": True}
 
 
-def kick(guest: Guest) -> None:
+def kick(guest: FakeClient) -> None:
     """End the client's session permanently."""
     guest.core.sessions.close(guest.connection.session, kinds.KICKED)
 
@@ -28,18 +28,18 @@ class PresenceTestCase(MessageTestCase):
 
     def setUp(self):
         self.cluster()
-        self.ann = self.all.guest(1, "ann")
+        self.ann = self.all.connect(1, "ann")
 
-    def list_users(self, guest: Guest, name: str = "room") -> list[str]:
+    def list_users(self, guest: FakeClient, name: str = "room") -> list[str]:
         """Request the members of a channel, check their count, and return their user names."""
         members = read(self.ask(guest, kinds.PRESENCE, name), Members)
         self.assertEqual(members.count, len(members.members))
         return sorted(member.user for member in members.members)
 
-    def presence_events(self, guest: Guest) -> list[tuple[str, str]]:
+    def presence_events(self, guest: FakeClient) -> list[tuple[str, str]]:
         """Return the presence events received, as (kind, user or channel)."""
         events = []
-        for message in guest.take(kinds.JOINED, kinds.LEFT, kinds.OCCUPIED, kinds.VACATED):
+        for message in guest.receive(kinds.JOINED, kinds.LEFT, kinds.OCCUPIED, kinds.VACATED):
             body = msgspec.json.decode(message.body) if message.body else {}
             events.append((kinds.KINDS[message.kind], body.get("user", message.name)))
         return events
@@ -49,13 +49,13 @@ class UpdateTests(MessageTestCase):
     """A member changes its info by subscribing again."""
 
     def watch(self, node, name="room", updates=True):
-        watcher = self.all.guest(node, "watcher")
+        watcher = self.all.connect(node, "watcher")
         self.ask(watcher, kinds.SUBSCRIBE, name, {"presence": True, "updates": updates})
         return watcher
 
     def change_info(self, watchers):
         """Change a member's info on node 1, and return the kind and info of the events that each watcher receives."""
-        bob = self.all.guest(1, "bob")
+        bob = self.all.connect(1, "bob")
         self.ask(bob, kinds.SUBSCRIBE, "room", {"info": "here"})
         for watcher in watchers:
             watcher.take()
@@ -84,7 +84,7 @@ class UpdateTests(MessageTestCase):
 class MemberTests(PresenceTestCase):
     def test_member_list_covers_all_nodes(self):
         for node, user in ((1, "a"), (2, "b"), (3, "c")):
-            self.ask(self.all.guest(node, user), kinds.SUBSCRIBE, "room")
+            self.ask(self.all.connect(node, user), kinds.SUBSCRIBE, "room")
         self.assertEqual(self.list_users(self.ann), ["a", "b", "c"])
         answer = self.ask(self.ann, kinds.SUBSCRIBE, "room", WATCHED)
         body = msgspec.json.decode(answer.body)
@@ -92,12 +92,12 @@ class MemberTests(PresenceTestCase):
         self.assertEqual(sorted(member["user"] for member in body["presence"]), ["a", "ann", "b", "c"])
 
     def test_remote_watchers_see_joins_and_leaves(self):
-        eve = self.all.guest(3, "eve")
+        eve = self.all.connect(3, "eve")
         self.ask(self.ann, kinds.SUBSCRIBE, "room", WATCHED)
         self.ask(eve, kinds.SUBSCRIBE, "*", WATCHED)
-        self.ann.take()
+        self.ann.receive()
 
-        bob = self.all.guest(2, "bob")
+        bob = self.all.connect(2, "bob")
         self.ask(bob, kinds.SUBSCRIBE, "room", WATCHED)
         self.assertEqual(self.presence_events(self.ann), [("joined", "bob")])
         self.assertEqual(self.presence_events(eve), [("joined", "bob")])
@@ -109,7 +109,7 @@ class MemberTests(PresenceTestCase):
 
     def test_changes_during_the_answer(self):
         """Members join and leave while the list is being collected from the other nodes."""
-        bob, eve = self.all.guest(2, "bob"), self.all.guest(3, "eve")
+        bob, eve = self.all.connect(2, "bob"), self.all.connect(3, "eve")
         for guest in (bob, eve):
             self.ask(guest, kinds.SUBSCRIBE, "room")
 
@@ -118,21 +118,21 @@ class MemberTests(PresenceTestCase):
         self.all.settle(0.3)
         self.ask(bob, kinds.UNSUBSCRIBE, "room")
         kick(bob)
-        tom = self.all.guest(2, "tom")
+        tom = self.all.connect(2, "tom")
         self.ask(tom, kinds.SUBSCRIBE, "room")
 
         self.all.transports[3].held.clear()
         self.all.transports[3].carry(1)
         self.all.settle()
-        users = sorted(member["user"] for member in msgspec.json.decode(self.ann.answer(seq).body)["presence"])
+        users = sorted(member["user"] for member in msgspec.json.decode(self.ann.reply_to(seq).body)["presence"])
         self.assertIn(users, (["ann", "eve", "tom"], ["ann", "bob", "eve", "tom"]))
 
     def test_occupied_and_vacated_are_reported_once(self):
-        watcher = self.all.guest(3, "w")
+        watcher = self.all.connect(3, "w")
         self.ask(watcher, kinds.SUBSCRIBE, "room.*", WATCHED)
         self.ask(self.ann, kinds.SUBSCRIBE, "room.*", WATCHED)
 
-        one, two = self.all.guest(1, "one"), self.all.guest(2, "two")
+        one, two = self.all.connect(1, "one"), self.all.connect(2, "two")
         self.ask(one, kinds.SUBSCRIBE, "room.1")
         self.ask(two, kinds.SUBSCRIBE, "room.1")
         expected = [("occupied", "room.1"), ("joined", "one"), ("joined", "two")]
@@ -150,11 +150,11 @@ class MemberTests(PresenceTestCase):
 
     def test_dead_nodes_members_leave(self):
         """They disappear from lists at once, but leave events are sent only after a grace period."""
-        bob = self.all.guest(2, "bob")
+        bob = self.all.connect(2, "bob")
         self.ask(bob, kinds.SUBSCRIBE, "room")
         self.ask(self.ann, kinds.SUBSCRIBE, "room", WATCHED)
 
-        self.all.part(2)
+        self.all.partition(2)
         self.assertEqual(self.list_users(self.ann), ["ann"])
         self.all.settle(5)
         self.assertEqual(self.presence_events(self.ann), [])
@@ -163,14 +163,14 @@ class MemberTests(PresenceTestCase):
 
     def test_links_break_for_a_moment(self):
         """After the link recovers, only the members that joined or left meanwhile are reported."""
-        bob, eve = self.all.guest(2, "bob"), self.all.guest(2, "eve")
+        bob, eve = self.all.connect(2, "bob"), self.all.connect(2, "eve")
         for guest in (bob, eve):
             self.ask(guest, kinds.SUBSCRIBE, "room")
         self.ask(self.ann, kinds.SUBSCRIBE, "room", WATCHED)
 
-        self.all.part(2)
+        self.all.partition(2)
         kick(eve)
-        self.ask(self.all.guest(2, "tom"), kinds.SUBSCRIBE, "room")
+        self.ask(self.all.connect(2, "tom"), kinds.SUBSCRIBE, "room")
         self.all.join(2)
         self.all.settle(0.2)
         self.assertEqual(sorted(self.presence_events(self.ann)), [("joined", "tom"), ("left", "eve")])
@@ -200,14 +200,14 @@ class UserTests(PresenceTestCase):
         return presence.online, presence.sessions
 
     def test_sessions_are_counted_across_nodes(self):
-        bobs = [self.all.guest(node, "bob") for node in (2, 2, 3)]
+        bobs = [self.all.connect(node, "bob") for node in (2, 2, 3)]
         self.assertEqual(self.user_presence(self.ask(self.ann, kinds.PRESENCE, "", user="bob")), (True, 3))
         self.assertEqual(self.user_presence(self.ask(self.ann, kinds.PRESENCE, "", user="eve")), (False, 0))
         self.assertEqual(self.user_presence(self.ask(bobs[0], kinds.PRESENCE, "", user="ann")), (True, 1))
 
     def test_user_is_online_while_any_node_has_a_session(self):
         self.assertEqual(self.user_presence(self.ask(self.ann, kinds.SUBSCRIBE, "$user.bob")), (False, 0))
-        bobs = [self.all.guest(node, "bob") for node in (2, 3)]
+        bobs = [self.all.connect(node, "bob") for node in (2, 3)]
         self.assertEqual(self.presence_events(self.ann), [("occupied", "$user.bob")])
         for guest in bobs:
             self.assertEqual(self.presence_events(self.ann), [])

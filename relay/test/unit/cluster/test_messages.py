@@ -12,9 +12,9 @@ from relay.config import Config
 from relay.config.auth import Auth, Permit
 from relay.core.permissions import permissions_for
 from relay.interfaces import IDirectory, ILocalNode, INodeTransport, IRaftReceiver, IRemoteNodes
-from relay.test.support.clusters.admin_requests import Desks
-from relay.test.support.clusters.message_cases import KEPT, MessageTestCase
-from relay.test.support.fixtures.core import Guest
+from relay.test.support.clusters.admin_requests import ClusterDispatchers
+from relay.test.support.clusters.message_cases import HISTORY_CONFIG, MessageTestCase
+from relay.test.support.fixtures.core import FakeClient
 from relay.wire import kinds
 from relay.wire.internode import USER, Target
 from relay.wire.message import Message
@@ -25,8 +25,8 @@ class PublishTests(MessageTestCase):
 
     def test_components_provide_their_interfaces(self):
         messages = self.cluster(2).messages[1]
-        verifyObject(IRemoteNodes, messages.delivery)
-        verifyObject(IDirectory, messages.announcements)
+        verifyObject(IRemoteNodes, messages.remote_nodes)
+        verifyObject(IDirectory, messages.announcer)
         verifyObject(ILocalNode, messages.local_node)
         verifyObject(IRaftReceiver, messages.peers)
         verifyObject(INodeTransport, self.all.transports[1])
@@ -34,7 +34,7 @@ class PublishTests(MessageTestCase):
     def test_only_nodes_with_members(self):
         """A publication is one frame to each node with members or a pattern that matches, and none to the others."""
         cluster = self.cluster(4)
-        ann, bob, eve = (cluster.guest(node, user) for node, user in ((1, "ann"), (2, "bob"), (3, "eve")))
+        ann, bob, eve = (cluster.connect(node, user) for node, user in ((1, "ann"), (2, "bob"), (3, "eve")))
         self.ask(bob, kinds.SUBSCRIBE, "room.1")
         self.ask(eve, kinds.SUBSCRIBE, "room.*")
 
@@ -44,7 +44,7 @@ class PublishTests(MessageTestCase):
         self.assertEqual(answer.get(kinds.REACHED), 2)
         self.assertEqual({node: ops[node, EVENT] for node in (2, 3, 4)}, {2: 1, 3: 1, 4: 0})
         for guest in (bob, eve):
-            (event,) = guest.take(kinds.EVENT)
+            (event,) = guest.receive(kinds.EVENT)
             self.assertEqual((event.name, event.body, event.get(kinds.FROM_USER)), ("room.1", b"hello", "ann"))
             self.assertEqual(event.get(kinds.FROM_SESSION), ann.connection.session.id)
 
@@ -53,7 +53,7 @@ class PublishTests(MessageTestCase):
 
     def test_publications_arrive_once_in_order(self):
         cluster = self.cluster()
-        ann, bob = cluster.guest(1, "ann"), cluster.guest(2, "bob")
+        ann, bob = cluster.connect(1, "ann"), cluster.connect(2, "bob")
         self.ask(bob, kinds.SUBSCRIBE, "a")
         self.ask(bob, kinds.SUBSCRIBE, "**")
         for number in range(50):
@@ -64,18 +64,18 @@ class PublishTests(MessageTestCase):
     def test_member_is_known_at_once(self):
         """Once a subscription is confirmed, publications from every node reach it."""
         cluster = self.cluster()
-        ann, bob = cluster.guest(1, "ann"), cluster.guest(2, "bob")
+        ann, bob = cluster.connect(1, "ann"), cluster.connect(2, "bob")
         seq = bob.send(kinds.SUBSCRIBE, "new")
-        self.assertEqual(bob.got, [])  # the others do not know yet
+        self.assertEqual(bob.inbox, [])  # the others do not know yet
         cluster.settle()
-        self.assertEqual(bob.answer(seq).kind, kinds.REPLY)
+        self.assertEqual(bob.reply_to(seq).kind, kinds.REPLY)
         ann.send(kinds.PUBLISH, "new", b"x", seq=0)
         cluster.settle()
         self.assertEqual(self.bodies(bob, kinds.EVENT), [b"x"])
 
     def test_publisher_gets_own_event_at_most_once(self):
         cluster = self.cluster(2)
-        ann, bob = cluster.guest(1, "ann"), cluster.guest(2, "bob")
+        ann, bob = cluster.connect(1, "ann"), cluster.connect(2, "bob")
         for guest in (ann, bob):
             self.ask(guest, kinds.SUBSCRIBE, "a")
         self.ask(ann, kinds.PUBLISH, "a", b"1")
@@ -85,10 +85,10 @@ class PublishTests(MessageTestCase):
     def test_nodes_that_come_and_go(self):
         """A new node reuses the bit of a forgotten node, but does not inherit its subscriptions."""
         cluster = self.cluster()
-        old = cluster.guest(3, "eve")
+        old = cluster.connect(3, "eve")
         self.ask(old, kinds.SUBSCRIBE, "a")
 
-        cluster.part(3)
+        cluster.partition(3)
         cluster.settle(12.0)
         cluster.begin(4)
         cluster.transports[4].link(1)
@@ -96,7 +96,7 @@ class PublishTests(MessageTestCase):
         cluster.settle()
         self.assertEqual([peer.node for peer in cluster.messages[1].peers.all], [2, 4])
 
-        ann, new = cluster.guest(1, "ann"), cluster.guest(4, "new")
+        ann, new = cluster.connect(1, "ann"), cluster.connect(4, "new")
         self.assertEqual(self.ask(ann, kinds.PUBLISH, "a", b"1").get(kinds.REACHED), 0)
         self.ask(new, kinds.SUBSCRIBE, "a")
         self.assertEqual(self.ask(ann, kinds.PUBLISH, "a", b"2").get(kinds.REACHED), 1)
@@ -104,7 +104,7 @@ class PublishTests(MessageTestCase):
 
     def test_node_without_subscribers_gets_nothing(self):
         cluster = self.cluster(2)
-        ann, bob = cluster.guest(1, "ann"), cluster.guest(2, "bob")
+        ann, bob = cluster.connect(1, "ann"), cluster.connect(2, "bob")
         self.ask(bob, kinds.SUBSCRIBE, "a")
         self.ask(bob, kinds.UNSUBSCRIBE, "a")
         cluster.transports[1].ops.clear()
@@ -113,16 +113,16 @@ class PublishTests(MessageTestCase):
 
     def test_lost_node_is_reported_as_unsure(self):
         cluster = self.cluster()
-        ann, bob, eve = (cluster.guest(node, user) for node, user in ((1, "ann"), (2, "bob"), (3, "eve")))
+        ann, bob, eve = (cluster.connect(node, user) for node, user in ((1, "ann"), (2, "bob"), (3, "eve")))
         for guest in (bob, eve):
             self.ask(guest, kinds.SUBSCRIBE, "a")
 
         cluster.transports[1].held.add(2)
         seq = ann.send(kinds.PUBLISH, "a", b"1")
         cluster.settle()
-        self.assertEqual(ann.got, [])
-        cluster.part(2)
-        answer = ann.answer(seq)
+        self.assertEqual(ann.inbox, [])
+        cluster.partition(2)
+        answer = ann.reply_to(seq)
         self.assertEqual((answer.get(kinds.REACHED), answer.get(kinds.UNSURE)), (1, 1))
 
         answer = self.ask(ann, kinds.PUBLISH, "a", b"2")
@@ -130,21 +130,21 @@ class PublishTests(MessageTestCase):
 
     def test_silent_node_is_not_waited_for(self):
         cluster = self.cluster(2)
-        ann, bob = cluster.guest(1, "ann"), cluster.guest(2, "bob")
+        ann, bob = cluster.connect(1, "ann"), cluster.connect(2, "bob")
         self.ask(bob, kinds.SUBSCRIBE, "a")
         cluster.transports[2].held.add(1)
         seq = ann.send(kinds.PUBLISH, "a", b"1")
         cluster.settle(2)
-        self.assertEqual(ann.answer(seq).get(kinds.UNSURE), 1)
-        self.assertEqual(len(cluster.messages[1].delivery.queries), 0)
+        self.assertEqual(ann.reply_to(seq).get(kinds.UNSURE), 1)
+        self.assertEqual(len(cluster.messages[1].remote_nodes.queries), 0)
 
     def test_handler_publication_reaches_all_nodes(self):
         cluster = self.cluster(2)
-        bob = cluster.guest(2, "bob")
+        bob = cluster.connect(2, "bob")
         self.ask(bob, kinds.SUBSCRIBE, "a")
         self.assertEqual(cluster.cores[1].node.publish("default", Message(kinds.PUBLISH, "a", b"1")), 0)
         cluster.settle()
-        (event,) = bob.take(kinds.EVENT)
+        (event,) = bob.receive(kinds.EVENT)
         self.assertEqual((event.body, event.fields), (b"1", None))
 
 
@@ -152,7 +152,7 @@ class PushTests(MessageTestCase):
     def setUp(self):
         self.cluster()
         self.ann, self.bob, self.bob2 = (
-            self.all.guest(node, user) for node, user in ((1, "ann"), (2, "bob"), (3, "bob"))
+            self.all.connect(node, user) for node, user in ((1, "ann"), (2, "bob"), (3, "bob"))
         )
 
     def counts(self, answer: Message) -> tuple[Any, Any]:
@@ -169,19 +169,19 @@ class PushTests(MessageTestCase):
         self.assertEqual(self.all.transports[1].ops[2, TARGETED], 1)
 
     def test_welcomed_client_is_reachable_from_every_node(self):
-        eve = Guest(self.all.cores[2])
+        eve = FakeClient(self.all.cores[2])
         eve.send(kinds.HELLO, "", {"user": "eve"}, seq=0)
-        self.assertEqual(eve.got, [])
+        self.assertEqual(eve.inbox, [])
         self.all.settle()
-        self.assertEqual([message.kind for message in eve.got], [kinds.WELCOME])
+        self.assertEqual([message.kind for message in eve.inbox], [kinds.WELCOME])
         self.assertEqual(self.counts(self.ask(self.ann, kinds.PUSH, "hi", b"x", user="eve")), (1, 1))
 
     def test_leaving_before_welcome_leaves_no_state(self):
-        eve = Guest(self.all.cores[2])
+        eve = FakeClient(self.all.cores[2])
         eve.send(kinds.HELLO, "", {"user": "eve"}, seq=0)
-        eve.vanish()
+        eve.disconnect()
         self.all.settle()
-        self.assertEqual(self.all.messages[1].delivery.find("default", Target(USER, "eve")), 0)
+        self.assertEqual(self.all.messages[1].remote_nodes.find("default", Target(USER, "eve")), 0)
         self.assertEqual(len(self.all.cores[2].hub.sessions), 1)
 
     def test_session_push_is_authorized_by_its_node(self):
@@ -198,14 +198,14 @@ class PushTests(MessageTestCase):
             self.assertEqual(answer.get(kinds.ERROR_CODE), None if allowed else errors.Denied.code)
 
     def test_broadcast_reaches_whole_realm(self):
-        other = self.all.guest(3, "eve", realm="other")
+        other = self.all.connect(3, "eve", realm="other")
         self.assertEqual(self.counts(self.ask(self.ann, kinds.PUSH, "hi", b"x", all=True)), (3, 3))
         self.assertEqual((self.bodies(self.bob2), self.bodies(other)), ([b"x"], []))
 
     def test_operator_ends_sessions_on_any_node(self):
-        dispatchers = Desks(self.all)
-        first = self.all.guest(3, "eve")
-        eves = [self.all.guest(node, "eve") for node in (1, 2)]
+        dispatchers = ClusterDispatchers(self.all)
+        first = self.all.connect(3, "eve")
+        eves = [self.all.connect(node, "eve") for node in (1, 2)]
         for selector, count in (({"session": first.connection.session.id}, 1), ({"user": "eve"}, 2)):
             self.assertEqual(dispatchers.ask(1, "session.end", **selector).sessions, count)
         self.assertEqual([client.peer.closed for client in (first, *eves)], [kinds.KICKED] * 3)
@@ -214,11 +214,11 @@ class PushTests(MessageTestCase):
             self.assertEqual(dispatchers.ask(1, "session.end", method=method).sessions, count)
 
     def test_operator_refreshes_sessions_on_any_node(self):
-        dispatchers = Desks(self.all)
-        eves = [self.all.guest(node, "eve") for node in (1, 2, 3)]
+        dispatchers = ClusterDispatchers(self.all)
+        eves = [self.all.connect(node, "eve") for node in (1, 2, 3)]
         for user, count in (("eve", 3), ("zoe", 0)):
             self.assertEqual(dispatchers.ask(1, "session.refresh", user=user, within_s=5).sessions, count)
-        self.assertEqual([len(client.take(kinds.REFRESH)) for client in (*eves, self.bob)], [1, 1, 1, 0])
+        self.assertEqual([len(client.receive(kinds.REFRESH)) for client in (*eves, self.bob)], [1, 1, 1, 0])
 
     def test_handler_push_counts_remote_node_as_one(self):
         push = Message(kinds.PUSH, "hi", b"x")
@@ -230,9 +230,9 @@ class PushTests(MessageTestCase):
 class DeviceTests(MessageTestCase):
     """A device has at most one session in the cluster."""
 
-    def connect(self, node: int, device: str = "phone") -> Guest:
+    def connect(self, node: int, device: str = "phone") -> FakeClient:
         """Connect one of Ann's devices to ``node``."""
-        guest = Guest(self.all.cores[node])
+        guest = FakeClient(self.all.cores[node])
         guest.send(kinds.HELLO, "", {"user": "ann", "device": device}, seq=0)
         return guest
 
@@ -273,7 +273,7 @@ class DeviceTests(MessageTestCase):
         self.all.settle()
         self.assertEqual((one.peer.closed, two.goodbye().reason), (None, kinds.UNAUTHORIZED))
 
-        one.vanish()
+        one.disconnect()
         self.connect(2)
         self.all.settle()
         self.assertIn(2, self.sessions())
@@ -284,12 +284,12 @@ class DeviceTests(MessageTestCase):
         self.all.settle()
         self.assertEqual(sum(client.peer.closed is None for client in guests), 1)
         self.assertEqual(len(self.sessions()), 1)
-        self.assertEqual([len(exchange.delivery.claims) for exchange in self.all.messages.values()], [0, 0, 0])
+        self.assertEqual([len(exchange.remote_nodes.claims) for exchange in self.all.messages.values()], [0, 0, 0])
 
     def test_newer_session_wins_after_partition(self):
         self.cluster()
         one = self.connect(1)
-        self.all.part(2)
+        self.all.partition(2)
         self.all.settle(0.5)
         two = self.connect(2)
         self.all.settle(0.5)
@@ -304,7 +304,7 @@ class DeviceTests(MessageTestCase):
         cluster = self.cluster(2)
         for source, target in ((1, 2), (2, 1)):
             cluster.transports[source].held.add(target)
-            cluster.guest(source, f"early{source}")
+            cluster.connect(source, f"early{source}")
         cluster.settle(7)
 
         one = self.connect(1)
@@ -324,8 +324,8 @@ class HistoryTests(MessageTestCase):
 
     def test_publication_is_stored_on_every_node(self):
         for name in ("mem.a", "disk.a"):
-            cluster = self.cluster(config=KEPT)
-            ann, bob = cluster.guest(1, "ann"), cluster.guest(2, "bob")
+            cluster = self.cluster(config=HISTORY_CONFIG)
+            ann, bob = cluster.connect(1, "ann"), cluster.connect(2, "bob")
             self.ask(bob, kinds.SUBSCRIBE, name)
             seqs = [ann.send(kinds.PUBLISH, name, body, idempotency_key="k") for body in (b"1", b"1")]
             for _ in range(3):
@@ -333,27 +333,27 @@ class HistoryTests(MessageTestCase):
                     core.store()
                 cluster.settle()
 
-            answer = ann.answer(seqs[0])
+            answer = ann.reply_to(seqs[0])
             self.assertEqual((answer.get(kinds.REACHED), answer.get(kinds.OFFSET)), (1, 1), name)
-            self.assertEqual(ann.answer(seqs[1]).get(kinds.OFFSET), 1)
-            (event,) = bob.take(kinds.EVENT)
+            self.assertEqual(ann.reply_to(seqs[1]).get(kinds.OFFSET), 1)
+            (event,) = bob.receive(kinds.EVENT)
             self.assertEqual((event.body, event.get(kinds.OFFSET), event.get(kinds.FROM_USER)), (b"1", 1, "ann"))
 
-            late = cluster.guest(3, "late")
+            late = cluster.connect(3, "late")
             seq = late.send(kinds.HISTORY, name)
             cluster.settle()
             cluster.cores[3].store()
-            replies = [message.body for message in late.got if message.seq == seq and message.flags & kinds.MORE]
+            replies = [message.body for message in late.inbox if message.seq == seq and message.flags & kinds.MORE]
             self.assertEqual(replies, [b"1"], name)
 
 
 class LinkTests(MessageTestCase):
     def test_nodes_resynchronize_after_partition(self):
         cluster = self.cluster()
-        ann, bob, eve = (cluster.guest(node, user) for node, user in ((1, "ann"), (2, "bob"), (3, "eve")))
+        ann, bob, eve = (cluster.connect(node, user) for node, user in ((1, "ann"), (2, "bob"), (3, "eve")))
         self.ask(bob, kinds.SUBSCRIBE, "old")
 
-        cluster.part(1)
+        cluster.partition(1)
         self.ask(bob, kinds.UNSUBSCRIBE, "old")
         self.ask(bob, kinds.SUBSCRIBE, "new")
         self.assertEqual(self.ask(ann, kinds.PUBLISH, "new", b"1").get(kinds.REACHED), 0)
@@ -369,10 +369,10 @@ class LinkTests(MessageTestCase):
         cluster = self.cluster(2)
         for source, target in ((1, 2), (2, 1)):
             cluster.transports[source].held.add(target)
-            cluster.guest(source, f"early{source}")
+            cluster.connect(source, f"early{source}")
         cluster.settle(7)
         for node in (1, 2):
-            self.ask(cluster.guest(node, f"provider{node}"), kinds.REGISTER, "add", {"policy": "single"})
+            self.ask(cluster.connect(node, f"provider{node}"), kinds.REGISTER, "add", {"policy": "single"})
 
         for source, target in ((1, 2), (2, 1)):
             cluster.transports[source].held.clear()
@@ -383,7 +383,7 @@ class LinkTests(MessageTestCase):
     def test_forgotten_node_returns_after_its_bit_was_reused(self):
         """Node 2's link to node 1 stays up, so it does not introduce itself again."""
         cluster = self.cluster(2)
-        ann, bob = cluster.guest(1, "ann"), cluster.guest(2, "bob")
+        ann, bob = cluster.connect(1, "ann"), cluster.connect(2, "bob")
 
         cluster.transports[1].cut(2)
         cluster.transports[2].held.add(1)
@@ -402,23 +402,23 @@ class LinkTests(MessageTestCase):
 
     def test_restarted_node_is_resynchronized(self):
         cluster = self.cluster()
-        bob = cluster.guest(2, "bob")
-        eve = cluster.guest(3, "eve")
+        bob = cluster.connect(2, "bob")
+        eve = cluster.connect(3, "eve")
         for guest in (bob, eve):
             self.ask(guest, kinds.SUBSCRIBE, "a")
 
-        cluster.part(2)
+        cluster.partition(2)
         cluster.begin(2)
         cluster.join(2)
         cluster.settle()
-        ann = cluster.guest(2, "ann")
+        ann = cluster.connect(2, "ann")
         self.assertEqual(self.ask(ann, kinds.PUBLISH, "a", b"1").get(kinds.REACHED), 1)
         cluster.settle(0.2)
         self.assert_directories_agree()
 
     def test_silent_node_is_unused_until_it_responds(self):
         cluster = self.cluster(2)
-        ann, bob = cluster.guest(1, "ann"), cluster.guest(2, "bob")
+        ann, bob = cluster.connect(1, "ann"), cluster.connect(2, "bob")
         self.ask(bob, kinds.SUBSCRIBE, "a")
         cluster.transports[2].held.add(1)
         cluster.settle(7)
@@ -431,7 +431,7 @@ class LinkTests(MessageTestCase):
     def test_updates_from_dropped_node_are_discarded(self):
         """Nothing would ever remove them."""
         cluster = self.cluster(2)
-        cluster.guest(2, "bob")
+        cluster.connect(2, "bob")
         cluster.transports[1].cut(2)
         cluster.settle(12)
         cluster.transports[2].held.add(1)
@@ -448,11 +448,11 @@ class LinkTests(MessageTestCase):
         for messages in self.all.messages.values():
             for peer in messages.peers.all:
                 theirs = self.all.messages[peer.node].interest
-                self.assertEqual(peer.interest.bits, theirs.bits)
+                self.assertEqual(peer.interest.flags_by_key, theirs.flags_by_key)
 
     def test_congestion_keeps_the_latest_message_for_each_target(self):
         cluster = self.cluster(2, queue_bytes_max=10_000)
-        ann, receivers = cluster.guest(1, "ann"), {user: cluster.guest(2, user) for user in ("bob", "eve")}
+        ann, receivers = cluster.connect(1, "ann"), {user: cluster.connect(2, user) for user in ("bob", "eve")}
         cluster.transports[1].held.add(2)
         for number in range(30):
             for user in receivers:
@@ -466,7 +466,7 @@ class LinkTests(MessageTestCase):
 
     def test_full_link_slows_senders_then_drops_events(self):
         cluster = self.cluster(2, queue_bytes_max=10_000)
-        ann, bob = cluster.guest(1, "ann"), cluster.guest(2, "bob")
+        ann, bob = cluster.connect(1, "ann"), cluster.connect(2, "bob")
         self.ask(bob, kinds.SUBSCRIBE, "a")
 
         cluster.transports[1].held.add(2)
@@ -478,7 +478,7 @@ class LinkTests(MessageTestCase):
 
         seq = ann.send(kinds.PUSH, "hi", bytes(1000), user="bob")
         cluster.settle(0.1)
-        answer = ann.answer(seq)
+        answer = ann.reply_to(seq)
         self.assertEqual(answer.get(kinds.ERROR_CODE), errors.Unavailable.code)
         self.assertEqual(answer.get(kinds.OUTCOME), "not_done")
 

@@ -13,7 +13,7 @@ from twisted.trial.unittest import SynchronousTestCase
 from zope.interface import implementer
 from zope.interface.verify import verifyObject
 
-from relay.cluster.routing.codec import frame_of, plain_record, records_of
+from relay.cluster.routing.codec import iter_records, join_records, plain_record
 from relay.cluster.routing.multihop import codec
 from relay.cluster.routing.multihop.router import FORGET_POLLS, MultiHopRouter
 from relay.errors import RemoteProtocolError
@@ -55,7 +55,7 @@ class Node:
     def send_next(self, node: int) -> bool:
         """Send the next numbered frame to ``node``, and return whether it was accepted."""
         path = self.paths.get(node)
-        if path is None or not self.routes.send(node, 0, frame_of([plain_record(1, f"{path[0]} {path[1]}")])):
+        if path is None or not self.routes.send(node, 0, join_records([plain_record(1, f"{path[0]} {path[1]}")])):
             return False
         path[1] += 1
         return True
@@ -287,7 +287,7 @@ class Bytes(SynchronousTestCase):
     def test_skipped_by_older_nodes(self):
         """Each routing frame is a batch of one record, which older nodes skip as unknown."""
         for frame in (codec.forwarded_frame(1, 2, 3, (4, 5, 6), b"inner"), codec.control_frame(codec.ECHO, 1.5)):
-            self.assertEqual([(op, end) for op, _, _, end in records_of(frame)], [(frame[codec.OP_AT], len(frame))])
+            self.assertEqual([(op, end) for op, _, _, end in iter_records(frame)], [(frame[codec.OP_AT], len(frame))])
         self.assertEqual(len(codec.forwarded_frame(1, 2, 3, (4, 5, 6, 7), b"")), codec.FORWARDED_HEADER_BYTES_MAX)
 
     def test_invalid_record_ends_link(self):

@@ -10,7 +10,7 @@ from relay.core.queues.cluster.leader import QueueLeader
 from relay.core.queues.cluster.proxy import QueueProxy
 from relay.interfaces import IQueueRouting
 from relay.test.support.clusters.message_cluster import MemoryTransport, MessageCluster
-from relay.test.support.fixtures.core import Guest
+from relay.test.support.fixtures.core import FakeClient
 from relay.test.support.fixtures.queue import QueueCore
 from relay.wire import kinds
 
@@ -45,7 +45,7 @@ class Cluster(MessageCluster):
         super().__init__(2, made=cores, queue_bytes_max=QUEUE_BYTES)
         for node, core in enumerate(cores, 1):
             nodes = FixedLeaderTransport(node, self.messages[node])
-            clients = QueueProxy(core.hub, nodes, core.queues.hosted, core.router.behind, f"s{node}")
+            clients = QueueProxy(core.hub, nodes, core.queues.hosted, core.router.sequencer, f"s{node}")
             host = QueueLeader(core.hub, nodes, core.queues)
             nodes.attach(host, clients, core.hub.wheel)
             core.queues.join(clients)
@@ -59,8 +59,8 @@ class Links(SynchronousTestCase):
 
     def setUp(self) -> None:
         self.cluster = Cluster()
-        self.ann = self.cluster.guest(1, "ann")
-        self.bob = self.cluster.guest(2, "bob")
+        self.ann = self.cluster.connect(1, "ann")
+        self.bob = self.cluster.connect(2, "bob")
 
     def stall(self, node: int, seconds: float) -> None:
         """Stall the link from ``node`` for ``seconds``, and then let it catch up."""
@@ -71,7 +71,7 @@ class Links(SynchronousTestCase):
         transport.carry(3 - node)
         self.cluster.settle(3.0)
 
-    def put(self, guest: Guest, count: int) -> list[int]:
+    def put(self, guest: FakeClient, count: int) -> list[int]:
         """Enqueue ``count`` messages, one per reactor iteration, and return their sequence numbers."""
         seqs = []
         for _ in range(count):
@@ -85,13 +85,13 @@ class Links(SynchronousTestCase):
 
     def delivered_offsets(self) -> list[int]:
         """Return the offsets of the messages that Bob received."""
-        return [message.get(kinds.OFFSET) for message in self.bob.take(kinds.PUSH)]
+        return [message.get(kinds.OFFSET) for message in self.bob.receive(kinds.PUSH)]
 
     def test_puts_survive_congested_link(self):
         self.cluster.transports[2].held.add(1)
         seqs = self.put(self.bob, 20)
         self.stall(2, 0.2)
-        self.assertEqual([self.bob.answer(seq).get(kinds.OFFSET) for seq in seqs], list(range(1, 21)))
+        self.assertEqual([self.bob.reply_to(seq).get(kinds.OFFSET) for seq in seqs], list(range(1, 21)))
 
     def test_deliveries_survive_congested_link(self):
         self.consume()
@@ -126,4 +126,4 @@ class Links(SynchronousTestCase):
         self.stall(1, 11.0)
         self.ann.send(kinds.CONSUME, "jobs")
         self.cluster.settle(6.0)
-        self.assertEqual(len(self.ann.take(kinds.PUSH)), 1)
+        self.assertEqual(len(self.ann.receive(kinds.PUSH)), 1)

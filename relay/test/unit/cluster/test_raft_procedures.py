@@ -21,7 +21,7 @@ from relay.config.auth import EVERYTHING, Permit
 from relay.core.metrics import Metrics
 from relay.core.rpc.system_access import SystemProcedureGuard
 from relay.test.support.fakes_raft import FakeCluster
-from relay.test.support.fixtures.core import Core, Guest
+from relay.test.support.fixtures.core import Core, FakeClient
 from relay.wire import kinds
 from relay.wire.bodies import decode_body
 
@@ -146,12 +146,12 @@ class AccessTests(SynchronousTestCase):
             (client,) = self.successResultOf(self.run_for(0.1, self.start(self.keys.execute(OpenSession())))).ids
 
             self.cluster.lose_proposals = 1
-            waiting = self.start(self.keys.execute_for(Txn((Put("a", b""),)), client, 2, 0))
+            waiting = self.start(self.keys.execute_in_session(Txn((Put("a", b""),)), client, 2, 0))
             self.cluster.run(0.004)
             if session_state == "gone":
                 self.cluster.keys[1].propose_unnumbered(CloseSession(client), lambda *_: None)
             else:
-                self.start(self.cluster.keys[1].execute_for(Txn((Put("b", b""),)), client, 1, 0))
+                self.start(self.cluster.keys[1].execute_in_session(Txn((Put("b", b""),)), client, 1, 0))
             error = self.failureResultOf(self.run_for(0.5, waiting), errors.RelayError).value
             self.assertEqual(
                 (error.label, error.outcome), ("not_found" if session_state == "gone" else "full", "unknown")
@@ -161,7 +161,7 @@ class AccessTests(SynchronousTestCase):
         for _ in range(5):
             self.successResultOf(self.run_for(0.1, self.put()))
         (session,) = self.cluster.keys[1].state.sessions.all()
-        self.assertEqual((len(session.results), session.floor), (1, 4))
+        self.assertEqual((len(session.results), session.acknowledged_seq), (1, 4))
 
     def test_concurrent_writes_are_limited(self) -> None:
         self.successResultOf(self.run_for(0.1, self.put()))
@@ -273,23 +273,23 @@ class ProcedureTests(SynchronousTestCase):
         self.level = FeatureLevel()
         self.application.add(KeyValueProcedures(keys, self.level), own=True)
         self.application.add(ClusterProcedures(keys, lambda: {"node": 2}), own=True)
-        self.core.hub.local.update(self.application.providers())
-        self.core.hub.guards["$raft"] = SystemProcedureGuard("$raft", local=True)
+        self.core.hub.local_providers.update(self.application.providers())
+        self.core.hub.system_procedure_guards["$raft"] = SystemProcedureGuard("$raft", local=True)
         self.guest = self.member()
 
-    def member(self, transport: str = "tcp", **more: Any) -> Guest:
+    def member(self, transport: str = "tcp", **more: Any) -> FakeClient:
         """Connect a client over ``transport``."""
-        guest = Guest(self.core)
+        guest = FakeClient(self.core)
         guest.peer.transport = transport
         guest.hello(**more)
         return guest
 
-    def call(self, name: str, guest: Guest | None = None, **arguments: Any) -> Any:
+    def call(self, name: str, guest: FakeClient | None = None, **arguments: Any) -> Any:
         """Call a ``$raft`` procedure, and return its result or the label of its error."""
         guest = guest or self.guest
         seq = guest.send(kinds.PULL, f"$raft.{name}", arguments)
         self.cluster.run(0.1)
-        answer = guest.answer(seq)
+        answer = guest.reply_to(seq)
         if answer.kind == kinds.ERROR:
             return errors.BY_CODE[answer.get(kinds.ERROR_CODE)].label
         return decode_body(answer.body, answer.codec, Any)
@@ -401,7 +401,7 @@ class ProcedureTests(SynchronousTestCase):
         self.call("put", key="b", value="2")
         self.call("delete", key="a/1")
 
-        answers = [decode_body(message.body, message.codec, Any) for message in self.guest.got if message.seq == seq]
+        answers = [decode_body(message.body, message.codec, Any) for message in self.guest.inbox if message.seq == seq]
         events = [event for answer in answers for event in answer["events"]]
         self.assertEqual(answers[0], {"revision": 1, "events": []})
         self.assertEqual(
@@ -422,7 +422,7 @@ class ProcedureTests(SynchronousTestCase):
 
         self.cluster.members[2].machine.state.keys.history.compacted = 3
         seq = self.guest.send(kinds.PULL, "$raft.watch", {"prefix": "a/", "revision": 3})
-        failures = [message for message in self.guest.got if message.seq == seq and message.kind == kinds.ERROR]
+        failures = [message for message in self.guest.inbox if message.seq == seq and message.kind == kinds.ERROR]
         self.assertEqual(failures[0].get(kinds.ERROR_CODE), errors.Gone.code)
 
     def test_large_revision_is_split_across_watch_replies(self) -> None:
@@ -430,7 +430,7 @@ class ProcedureTests(SynchronousTestCase):
         seq = self.guest.send(kinds.PULL, "$raft.watch", {"prefix": "", "revision": 1})
         steps = [{"do": "put", "key": f"k{number:02}", "value": "x" * 300} for number in range(20)]
         self.call("txn", then=steps)
-        bodies = [message.body for message in self.guest.got if message.seq == seq]
+        bodies = [message.body for message in self.guest.inbox if message.seq == seq]
         self.assertLess(max(map(len, bodies)), 2000)
         answers = [decode_body(body, kinds.JSON, Any) for body in bodies]
         self.assertEqual(
@@ -520,7 +520,7 @@ class ProcedureTests(SynchronousTestCase):
         self.assertEqual(self.call("status", self.member()), "denied")
 
     def test_raft_permission_must_be_explicit(self) -> None:
-        self.core.hub.guards["$raft"] = SystemProcedureGuard("$raft", local=False)
+        self.core.hub.system_procedure_guards["$raft"] = SystemProcedureGuard("$raft", local=False)
         self.core.permit = EVERYTHING
         self.assertEqual(self.call("status", self.member()), "denied")
 
@@ -547,6 +547,6 @@ class ProcedureTests(SynchronousTestCase):
             (kinds.PUBLISH, "$raft.more", {}),
         ):
             seq = self.guest.send(kind, name, **fields)
-            answer = self.guest.answer(seq)
+            answer = self.guest.reply_to(seq)
             codes.append(errors.BY_CODE[answer.get(kinds.ERROR_CODE)].label)
         self.assertEqual(codes, ["denied"] * 5 + ["no_provider"] + ["denied"] * 3)

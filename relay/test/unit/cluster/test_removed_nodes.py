@@ -7,14 +7,14 @@ from typing import Any
 from twisted.internet.testing import StringTransport
 from twisted.trial.unittest import SynchronousTestCase
 
-from relay.cluster.links.frames import NOTHING
+from relay.cluster.links.frames import KEEPALIVE
 from relay.cluster.links.handshake import HELLO_BYTES_MAX
 from relay.cluster.links.link import Deframer
 from relay.cluster.links.transport import AcceptFactory, TcpTransport
 from relay.cluster.membership.removed_nodes import RemovedNodes
 from relay.test.support.clusters.group_cluster import GroupCluster, Member, others
-from relay.test.support.fixtures.cluster_metrics import seen, transport
-from relay.test.support.fixtures.links import anybody, framed, hello_of, lines_said, side
+from relay.test.support.fixtures.cluster_metrics import scrape_member, transport
+from relay.test.support.fixtures.links import accept_any_hello, capture_log_lines, framed, handshake_side, hello_factory
 
 
 class MembershipTests(SynchronousTestCase):
@@ -27,7 +27,7 @@ class MembershipTests(SynchronousTestCase):
         if self.removed.node > 3 or self.remaining.node > 3:
             self.fail("founders first")
         self.links, self.membership = self.start_links(self.leader)
-        self.lines = lines_said(self)
+        self.lines = capture_log_lines(self)
 
     def start_links(self, member: Member, *founders: int) -> tuple[TcpTransport, RemovedNodes]:
         """Start a transport for ``member`` that is configured with all five nodes."""
@@ -50,7 +50,7 @@ class MembershipTests(SynchronousTestCase):
         link: Any = AcceptFactory(self.links).buildProtocol(None)
         wire = StringTransport()
         link.makeConnection(wire)
-        dialler = side(b"", hello_of(node), anybody, self.leader.node)
+        dialler = handshake_side(b"", hello_factory(node), accept_any_hello, self.leader.node)
         deframer = Deframer(HELLO_BYTES_MAX)
         link.dataReceived(framed(dialler.begin()))
         for _ in range(2):
@@ -71,7 +71,7 @@ class MembershipTests(SynchronousTestCase):
 
         self.change("remove", self.removed.node)
         self.assertEqual(self.dialled(), all_peers - {self.removed.node})
-        peers = {name for name in seen(self.leader, links=self.links) if f'peer="{self.removed.node}"' in name}
+        peers = {name for name in scrape_member(self.leader, links=self.links) if f'peer="{self.removed.node}"' in name}
         self.assertEqual({name for name in peers if "silent" not in name}, set())
         self.assertIn(f"node {self.removed.node} was removed from the cluster", self.lines[-1])
         self.assertEqual(self.dialled(), all_peers - {self.removed.node})
@@ -100,7 +100,7 @@ class MembershipTests(SynchronousTestCase):
         self.dialled()
 
         link = self.accept_link(node)
-        link.dataReceived(framed(NOTHING))
+        link.dataReceived(framed(KEEPALIVE))
         self.assertNotIn(node, self.dialled())
 
         link.dataReceived(framed(b"may I lead?"))

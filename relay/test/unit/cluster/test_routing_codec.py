@@ -19,14 +19,14 @@ from relay.cluster.routing.codec import (
     TARGETED,
     OriginCache,
     counts_record,
-    frame_of,
     interest_record,
+    iter_records,
+    join_records,
     message_record,
     numbered_record,
     read_counts,
     read_interest,
     read_number,
-    records_of,
 )
 from relay.cluster.routing.directory import InterestDirectory, PeerInterest
 from relay.cluster.routing.interest import CHANNEL, HERE, OCCUPIED, USER, WATCHED, InterestCursor, Key, LocalInterest
@@ -61,8 +61,8 @@ class BatchTests(SynchronousTestCase):
 
         origins = OriginCache()
         decoded = []
-        frame = frame_of(records)
-        for op, _, at, end in records_of(frame):
+        frame = join_records(records)
+        for op, _, at, end in iter_records(frame):
             self.assertEqual(op, TARGETED if target else EVENT)
             decoded_number, realm, message, to = origins.read(frame, at, end)
             self.assertEqual((decoded_number, realm, to), (number, "r", target))
@@ -71,16 +71,16 @@ class BatchTests(SynchronousTestCase):
 
     def test_sender_is_shared(self):
         record = message_record(b"r", Message(kinds.EVENT, "a", sender=SENDER))
-        frame = frame_of([record, record])
+        frame = join_records([record, record])
         origins = OriginCache()
-        one, two = (origins.read(frame, at, end)[2].sender for _, _, at, end in records_of(frame))
+        one, two = (origins.read(frame, at, end)[2].sender for _, _, at, end in iter_records(frame))
         self.assertIs(one, two)
         self.assertEqual(one, SENDER)
 
     def test_other_records_decode_and_unknown_ops_are_skipped(self):
         changes = [(CHANNEL, "r", "a", HERE), (USER, "r", "ann", 0)]
         unknown = b"\x05\x00\x00\x00\xfa\x00abc"
-        frame = frame_of(
+        frame = join_records(
             [
                 counts_record([(1, 2, 3), (4, 5, 6)]),
                 unknown,
@@ -88,7 +88,7 @@ class BatchTests(SynchronousTestCase):
                 numbered_record(ASK, 8, 9),
             ]
         )
-        (_, _, *counts), (op, *_), (_, flags, *interest), (_, _, *ask) = records_of(frame)
+        (_, _, *counts), (op, *_), (_, flags, *interest), (_, _, *ask) = iter_records(frame)
         self.assertEqual(read_counts(frame, *counts), [(1, 2, 3), (4, 5, 6)])
         self.assertEqual(op, 0xFA)
         self.assertEqual((flags, read_interest(frame, *interest)), (1, (7, changes)))
@@ -99,7 +99,7 @@ class BatchTests(SynchronousTestCase):
     @given(st.binary(max_size=60))
     def test_garbage_decodes_or_raises_protocol_error(self, data: bytes) -> None:
         with contextlib.suppress(RemoteProtocolError):
-            list(records_of(b"\x10" + data))
+            list(iter_records(b"\x10" + data))
         for read in READERS:
             with contextlib.suppress(RemoteProtocolError):
                 read(data, 0, len(data))
@@ -138,9 +138,9 @@ class InterestTests(SynchronousTestCase):
                 if isinstance(step, tuple):
                     local.set(*step)
                 elif step == "tell":
-                    directory.apply_changes(replica, *cursor.next(2))
+                    directory.apply_changes(replica, *cursor.next_changes(2))
                 elif step == "lose":
-                    cursor.next(2)  # on its way when the link broke
+                    cursor.next_changes(2)  # on its way when the link broke
                     cursor = InterestCursor(local, replica.boot, replica.version)
                 elif step == "restart":
                     boot += 1
@@ -156,21 +156,25 @@ class InterestTests(SynchronousTestCase):
                 elif replica.version:
                     directory.sweep(replica, 1)
 
-            while not cursor.done:
-                directory.apply_changes(replica, *cursor.next(2))
+            while not cursor.is_caught_up:
+                directory.apply_changes(replica, *cursor.next_changes(2))
             while directory.sweep(replica, 3):
                 pass
 
-        self.assertEqual(replica.bits, local.bits)
-        self.assertEqual(occupied, {key for key, bits in local.bits.items() if bits & OCCUPIED and key[0] == CHANNEL})
+        self.assertEqual(replica.flags_by_key, local.flags_by_key)
+        self.assertEqual(
+            occupied, {key for key, bits in local.flags_by_key.items() if bits & OCCUPIED and key[0] == CHANNEL}
+        )
 
     def test_journal_is_bounded_by_number_of_names(self) -> None:
         local, names = LocalInterest(1), 2 * interest_module.CHANGES_MIN
         for number in range(10 * names):
             local.put((CHANNEL, "r", str(number)), HERE)
             local.put((CHANNEL, "r", str(number - names)), 0)
-        self.assertIn(local.version - local.oldest, range(names, 2 * names + 2))
-        self.assertEqual(local.since(local.version - 1, 1), (local.version, [(CHANNEL, "r", str(9 * names - 1), 0)]))
+        self.assertIn(local.version - local.oldest_version, range(names, 2 * names + 2))
+        self.assertEqual(
+            local.changes_since(local.version - 1, 1), (local.version, [(CHANNEL, "r", str(9 * names - 1), 0)])
+        )
 
     @given(st.lists(st.tuples(PATTERNS, st.integers(0, 2)), max_size=12), NAMES)
     def test_lookup_finds_nodes_by_name_and_pattern(self, subscriptions: list[tuple[str, int]], name: str) -> None:
@@ -181,7 +185,7 @@ class InterestTests(SynchronousTestCase):
         expected = 0
         for pattern, node in subscriptions:
             expected |= (1 << node) if matches(pattern, name) else 0
-        self.assertEqual(directory.members("r", name), expected)
+        self.assertEqual(directory.nodes_with_subscribers("r", name), expected)
 
 
 class PartedTests(SynchronousTestCase):

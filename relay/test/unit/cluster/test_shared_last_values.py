@@ -15,7 +15,12 @@ from relay.interfaces import ILastValues
 from relay.interfaces.records import LastValue, Publication
 from relay.test.support.clusters.slot_cluster import COMMAND_BYTES_MAX, NOW_MS, SlotCluster
 from relay.test.support.fixtures.core import Core
-from relay.test.support.fixtures.last_values import Disk, asked, core_of, keep
+from relay.test.support.fixtures.last_values import (
+    FakeLastValueStore,
+    core_with_last_values,
+    publish_retained,
+    request_last_values,
+)
 from relay.wire import kinds
 from relay.wire.binary import encode_frame
 from relay.wire.message import Message
@@ -32,7 +37,7 @@ class Node:
 
     def begin(self) -> Node:
         """Start receiving the stored values."""
-        self.values.begin(self.values_stored, self.values_loaded, lambda: self.begun.append(True))
+        self.values.start_reporting(self.values_stored, self.values_loaded, lambda: self.begun.append(True))
         return self
 
     def values_loaded(self, values: Sequence[LastValue], done: Callable[[], None]) -> None:
@@ -117,28 +122,28 @@ class Learning(SynchronousTestCase):
     """Reconciling values from the log with values that arrived live."""
 
     def setUp(self) -> None:
-        self.disk = Disk()
-        self.core = core_of()
+        self.disk = FakeLastValueStore()
+        self.core = core_with_last_values()
         table = self.core.router.last_values
         table.load(self.disk, 1000)
         self.replicated = ReplicatedLastValues(self.core.hub, table)
-        self.ann = self.core.guest("ann")
+        self.ann = self.core.connect("ann")
 
     def stored(self, channel: str, body: bytes, since_ms: int = 0) -> LastValue:
         """Return a value as another node would have stored it."""
         frame = encode_frame(Message(kinds.EVENT, channel, body)) if body else b""
-        return LastValue("default", channel, frame, int(self.core.hub.wall() * 1000) - since_ms)
+        return LastValue("default", channel, frame, int(self.core.hub.unix_time() * 1000) - since_ms)
 
     def visible_values(self) -> dict[str, bytes]:
         """Return the last values that a new client receives."""
-        return asked(self.core, self.core.guest("bob"), "*")[0]
+        return request_last_values(self.core, self.core.connect("bob"), "*")[0]
 
     def test_live_value_stands_until_log_is_quiet(self) -> None:
-        self.replicated.learn([self.stored("a", b"1"), self.stored("b", b"1")])
+        self.replicated.apply_committed([self.stored("a", b"1"), self.stored("b", b"1")])
         self.assertEqual(self.visible_values(), {"a": b"1", "b": b"1"})
 
-        keep(self.ann, "a", b"live")
-        self.replicated.learn([self.stored("a", b"older"), self.stored("b", b"")])
+        publish_retained(self.ann, "a", b"live")
+        self.replicated.apply_committed([self.stored("a", b"older"), self.stored("b", b"")])
         self.core.clock.advance(QUIET_MS / 1000 - 1)
         self.assertEqual(self.visible_values()["a"], b"live")
         self.core.clock.pump([1.0] * 3)
@@ -146,32 +151,32 @@ class Learning(SynchronousTestCase):
 
     def test_stale_load_does_not_overwrite_newer_value(self) -> None:
         old = [self.stored(name, b"old", since_ms=10) for name in ("a", "b", "c")]
-        self.replicated.learn([self.stored("a", b"new"), self.stored("b", b"")])
+        self.replicated.apply_committed([self.stored("a", b"new"), self.stored("b", b"")])
         done: list[bool] = []
-        self.replicated.found(old, lambda: done.append(True))
+        self.replicated.merge_stored(old, lambda: done.append(True))
         self.assertEqual(done, [True])
         self.assertEqual(self.visible_values(), {"a": b"new", "c": b"old"})
 
     def test_local_values_move_to_cluster(self) -> None:
-        before = Disk()
+        before = FakeLastValueStore()
         before.values = {("default", name): self.stored(name, b"before") for name in ("a", "b")}
-        self.replicated.learn([self.stored("a", b"1")])
+        self.replicated.apply_committed([self.stored("a", b"1")])
         self.replicated.import_local(before)
         self.assertEqual(self.visible_values(), {"a": b"1", "b": b"before"})
 
         self.core.clock.advance(1)
         self.assertEqual([entry.channel for batch, _ in self.disk.waiting for entry in batch], ["b"])
         self.core.clock.advance(DELETE_IMPORTED_S)
-        before.work()
+        before.complete_writes()
         self.assertEqual(before.values, {})
 
     def test_only_publishers_node_writes(self) -> None:
         self.core.router.last_values.publish("default", Message(kinds.EVENT, "a", b"1"), arrived=True)
-        keep(self.ann, "b", b"1", ttl_ms=5000)
+        publish_retained(self.ann, "b", b"1", ttl_ms=5000)
         self.core.clock.pump([0.5] * 3)
         self.assertEqual([entry.channel for batch, _ in self.disk.waiting for entry in batch], ["b"])
 
-        self.disk.work()
+        self.disk.complete_writes()
         self.core.clock.advance(5)
         self.core.router.last_values.sweep()
         self.core.clock.advance(1)
@@ -179,56 +184,56 @@ class Learning(SynchronousTestCase):
         self.assertEqual((tombstone.channel, tombstone.frame, tombstone.expires_ms > 0), ("b", b"", True))
 
     def test_oversized_value_is_rejected_alone(self) -> None:
-        large = keep(self.ann, "a", bytes(1000))
-        small = keep(self.ann, "b", b"1")
+        large = publish_retained(self.ann, "a", bytes(1000))
+        small = publish_retained(self.ann, "b", b"1")
         self.core.clock.advance(0)
-        self.disk.work()
-        self.assertIn(b"cluster.proposal_bytes_max", self.ann.answer(large).body)
-        self.assertEqual(self.ann.answer(small).kind, kinds.REPLY)
+        self.disk.complete_writes()
+        self.assertIn(b"cluster.proposal_bytes_max", self.ann.reply_to(large).body)
+        self.assertEqual(self.ann.reply_to(small).kind, kinds.REPLY)
         self.assertEqual(self.visible_values(), {"b": b"1"})
 
     def test_expired_unwritten_value_removes_its_predecessor(self) -> None:
-        keep(self.ann, "a", b"1")
+        publish_retained(self.ann, "a", b"1")
         self.core.clock.advance(1)
-        self.disk.work()
+        self.disk.complete_writes()
 
-        keep(self.ann, "a", b"2", ttl_ms=100, seq=0)
+        publish_retained(self.ann, "a", b"2", ttl_ms=100, seq=0)
         self.core.clock.advance(0.5)
         self.core.router.last_values.sweep()
         self.core.clock.advance(1)
         ((tombstone,),) = (batch for batch, _ in self.disk.waiting)
         self.assertEqual((tombstone.frame, tombstone.expires_ms), (b"", 0))
 
-        self.disk.work()
-        keep(self.ann, "a", b"", ttl_ms=100)
+        self.disk.complete_writes()
+        publish_retained(self.ann, "a", b"", ttl_ms=100)
         self.core.clock.advance(1)
         ((tombstone,),) = (batch for batch, _ in self.disk.waiting)
         self.assertEqual((tombstone.frame, tombstone.expires_ms), (b"", 0))
 
     def test_subscribers_reconnect_after_snapshot_gap(self) -> None:
         core: Core = self.core
-        ann, bob = core.guest("ann"), core.guest("bob")
+        ann, bob = core.connect("ann"), core.connect("bob")
         ann.send(kinds.SUBSCRIBE, "disk.1")
         bob.send(kinds.SUBSCRIBE, "disk.2")
         core.pass_time(0.1)
         core.durable.complete()
         core.pass_time(0.1)
 
-        core.router.histories.skipped(lambda realm, name: (realm, name) == ("default", "disk.1"))
+        core.router.histories.on_publications_missed(lambda realm, name: (realm, name) == ("default", "disk.1"))
         for name in ("disk.1", "disk.2"):
             frame = encode_frame(Message(kinds.EVENT, name, b"late"))
-            core.router.histories.deliver_locally(
-                "default", name, "e", Publication(9, int(core.hub.wall() * 1000), 0, frame)
+            core.router.histories.deliver_shared(
+                "default", name, "e", Publication(9, int(core.hub.unix_time() * 1000), 0, frame)
             )
         core.pass_time(0.1)
 
-        self.assertEqual((ann.goodbye().reason, ann.take(kinds.EVENT)), (kinds.UNAVAILABLE, []))
-        self.assertEqual([message.name for message in bob.take(kinds.EVENT, kinds.GOODBYE)], ["disk.2"])
+        self.assertEqual((ann.goodbye().reason, ann.receive(kinds.EVENT)), (kinds.UNAVAILABLE, []))
+        self.assertEqual([message.name for message in bob.receive(kinds.EVENT, kinds.GOODBYE)], ["disk.2"])
 
     def test_patterns_find_values_of_shared_history(self) -> None:
         core: Core = self.core
         for offset, (retained, body) in enumerate(((True, b"1"), (False, b"2")), 1):
             frame = encode_frame(Message(kinds.EVENT, "disk.1", body))
-            deliver = partial(core.router.histories.deliver_locally, "default", "disk.1", "e")
-            deliver(Publication(offset, int(core.hub.wall() * 1000), 0, frame, retained))
-        self.assertEqual(asked(core, core.guest("bob"), "disk.*")[0], {"disk.1": b"1"})
+            deliver = partial(core.router.histories.deliver_shared, "default", "disk.1", "e")
+            deliver(Publication(offset, int(core.hub.unix_time() * 1000), 0, frame, retained))
+        self.assertEqual(request_last_values(core, core.connect("bob"), "disk.*")[0], {"disk.1": b"1"})

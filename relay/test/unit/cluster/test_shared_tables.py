@@ -45,7 +45,7 @@ class SharedTests(SynchronousTestCase):
         core = self.cores[node] = Core()
         directory = Path(self.mktemp())
         directory.mkdir()
-        self.revocations[node] = Revocations(directory, core.hub.wall, maybeDeferred)
+        self.revocations[node] = Revocations(directory, core.hub.unix_time, maybeDeferred)
         shared = self.shared[node] = ReplicatedTables(
             clock, SharedTableSync(core.hub, core.sessions, self.revocations[node]).tables
         )
@@ -95,15 +95,15 @@ class SharedTests(SynchronousTestCase):
         self.assertEqual(self.members(others[0]), {})
 
         for other in others:
-            self.cluster.mend(other, self.leader)
+            self.cluster.restore_link(other, self.leader)
         self.until_members({"news": ""})
 
     def test_revocation_applies_on_all_nodes(self) -> None:
         identity = Identity("ann", "default", permissions_for(EVERYTHING, "ann"), "jwt", token_id="t1")
-        unaffected = [core.guest("bob") for core in self.cores.values()]
+        unaffected = [core.connect("bob") for core in self.cores.values()]
         for core in self.cores.values():
             core.identify = lambda hello, peer: identity
-        guests = [core.guest() for core in self.cores.values()]
+        guests = [core.connect() for core in self.cores.values()]
 
         revocation = msgspec.json.encode(Revocation(realm="default", token="t1"))
         self.assertIsNone(self.wait(self.shared[1].put("revoked", "t1", revocation)))
@@ -114,17 +114,17 @@ class SharedTests(SynchronousTestCase):
 
     def test_revoked_subscription_token_ends_subscriptions_everywhere(self) -> None:
         identity = Identity("ann", "default", permissions_for(EVERYTHING, "ann"), "jwt", token_id="t1", channel="a")
-        guests = [core.guest("ann") for core in self.cores.values()]
+        guests = [core.connect("ann") for core in self.cores.values()]
         for guest, (node, core) in zip(guests, self.cores.items(), strict=True):
             core.identify = lambda hello, peer: identity
             core.sessions.rights.reviewers[""] = lambda token, node=node: self.revocations[node].check(token) or token
-            self.assertEqual(guest.answer(guest.send(kinds.SUBSCRIBE, "a", {"token": "t"})).kind, kinds.REPLY)
+            self.assertEqual(guest.reply_to(guest.send(kinds.SUBSCRIBE, "a", {"token": "t"})).kind, kinds.REPLY)
 
         revocation = msgspec.json.encode(Revocation(realm="default", token="t1"))
         self.assertIsNone(self.wait(self.shared[1].put("revoked", "t1", revocation)))
-        self.cluster.until(lambda: all(guest.got[-1].kind == kinds.UNSUBSCRIBE for guest in guests))
+        self.cluster.until(lambda: all(guest.inbox[-1].kind == kinds.UNSUBSCRIBE for guest in guests))
         self.assertEqual(
-            [(client.got[-1].kind, client.peer.closed) for client in guests], [(kinds.UNSUBSCRIBE, None)] * 3
+            [(client.inbox[-1].kind, client.peer.closed) for client in guests], [(kinds.UNSUBSCRIBE, None)] * 3
         )
 
     def test_writes_wait_until_cluster_starts(self) -> None:

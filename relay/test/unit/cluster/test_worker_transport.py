@@ -10,7 +10,7 @@ from typing import Any
 from twisted.internet.task import Clock
 from twisted.trial.unittest import SynchronousTestCase
 
-from relay.cluster.routing.codec import WORKER_TABLE, frame_of, plain_record
+from relay.cluster.routing.codec import WORKER_TABLE, join_records, plain_record
 from relay.cluster.routing.worker_transport import (
     SILENT_S,
     PrimaryWorkerTransport,
@@ -76,7 +76,9 @@ class Process:
 
     def send_next(self, process: int) -> None:
         path = self.paths.get(process)
-        if path is not None and self.transport.send(process, 0, frame_of([plain_record(1, f"{path[0]} {path[1]}")])):
+        if path is not None and self.transport.send(
+            process, 0, join_records([plain_record(1, f"{path[0]} {path[1]}")])
+        ):
             path[1] += 1
 
 
@@ -185,6 +187,6 @@ class ProcessTests(SynchronousTestCase):
         for frame in (
             forwarded_frame(3, 1, 0, b"x"),
             forwarded_frame(2, 1, 0, b""),
-            frame_of([plain_record(WORKER_TABLE, "text")]),
+            join_records([plain_record(WORKER_TABLE, "text")]),
         ):
             self.assertRaises(RemoteProtocolError, nodes.received, 2, frame)

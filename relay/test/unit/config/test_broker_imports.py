@@ -16,7 +16,7 @@ from relay.errors import ConfigError, Denied
 from relay.http.site import Site
 from relay.node.checks.config import problems
 from relay.test.support.fixtures.core import Core
-from relay.test.support.fixtures.listener import Door, request_head
+from relay.test.support.fixtures.listener import ListenerHarness, request_head
 from relay.test.support.fixtures.payloads import Socket
 from relay.test.support.scenarios.config_commands import CommandCase
 from relay.wire import kinds
@@ -32,7 +32,7 @@ SECRET = "s" * 32
 
 
 def harness_for(listener, **options):
-    return Door(*listener.protocols, websocket=listener.websocket, centrifuge=listener.centrifuge, **options)
+    return ListenerHarness(*listener.protocols, websocket=listener.websocket, centrifuge=listener.centrifuge, **options)
 
 
 def accepted_upgrades(listener):
@@ -168,7 +168,7 @@ class MosquittoTests(ImportCase):
     def test_local_clients_need_a_rule_for_statistics(self):
         def subscribe(config):
             core = Core(config)
-            session = core.guest().connection.session
+            session = core.connect().connection.session
             session.peer.local = True
             SystemTopics(core.hub, lambda: "1", {}).subscribe(session, True)
 
@@ -284,10 +284,10 @@ class CentrifugoTests(ImportCase):
             harness.listener_context.gate = core.gate
 
             client = Socket(harness, "/connection/websocket", "")
-            client.say({"id": 1, "connect": {}})
-            client.say({"id": 2, "history": {"channel": "n:a", "limit": -1}})
+            client.send({"id": 1, "connect": {}})
+            client.send({"id": 2, "history": {"channel": "n:a", "limit": -1}})
             core.clock.advance(0)
-            self.assertEqual(client.heard()[-1].keys(), {"id", key})
+            self.assertEqual(client.receive()[-1].keys(), {"id", key})
 
     def test_unconverted_restriction_closes_the_listener(self):
         for key, value in (

@@ -72,19 +72,19 @@ class CoercionTests(ConfigCase):
             self.assertEqual(read_listener("a", settings, {}).address, address)
 
     def test_value_out_of_range_is_quoted_as_written(self):
-        self.assertIn('got "1B"', self.sentence("limits: {frame_bytes_max: 1B}"))
+        self.assertIn('got "1B"', self.load_error("limits: {frame_bytes_max: 1B}"))
 
     def test_show_reports_an_invalid_address(self):
         self.assertIn("listeners[0].address", conflicts(self.file("listeners: [{address: nowhere}]"), {})[0])
 
     def test_guessed_name_lists_the_sections_settings(self):
-        self.assertIn("the settings of redis are address, ", self.sentence("redis: {url: x}"))
+        self.assertIn("the settings of redis are address, ", self.load_error("redis: {url: x}"))
 
     def test_misspelling_is_corrected_even_if_other_sections_have_that_name(self):
-        self.assertIn("did you mean keys?", self.sentence("api: {key: x}"))
+        self.assertIn("did you mean keys?", self.load_error("api: {key: x}"))
 
     def test_misplaced_listener_setting_has_one_home(self):
-        error = self.sentence("listeners: [{address: 'tcp:1', native: false}]")
+        error = self.load_error("listeners: [{address: 'tcp:1', native: false}]")
         self.assertTrue(error.endswith("it belongs to listeners[].websocket"), error)
 
 

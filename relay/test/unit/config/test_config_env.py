@@ -93,39 +93,40 @@ class EnvironmentTests(ConfigCase):
 
     def test_unknown_variable_suggests_nearest(self):
         self.assertEqual(
-            self.variable(RELAY_LIMITS__FRAME_BYTE_MAX="5"),
+            self.environment_error(RELAY_LIMITS__FRAME_BYTE_MAX="5"),
             "RELAY_LIMITS__FRAME_BYTE_MAX: limits.frame_byte_max: there is no such setting; did you mean "
             "frame_bytes_max?",
         )
         self.assertEqual(
-            self.variable(RELAY_LIMTS__X="5"),
+            self.environment_error(RELAY_LIMTS__X="5"),
             "RELAY_LIMTS__X: limts: there is no such setting; did you mean limits?",
         )
 
     def test_wrong_value_names_its_variable(self):
         self.assertEqual(
-            self.sentence("limits: {channels_max: 3}", RELAY_LIMITS__CHANNELS_MAX="none"),
+            self.load_error("limits: {channels_max: 3}", RELAY_LIMITS__CHANNELS_MAX="none"),
             'RELAY_LIMITS__CHANNELS_MAX: limits.channels_max: expected a whole number above 0, got "none"',
         )
         self.assertEqual(
-            self.variable(RELAY_LISTENERS__2__NAME="x"), "RELAY_LISTENERS__2__NAME: listeners[2]: address is missing"
+            self.environment_error(RELAY_LISTENERS__2__NAME="x"),
+            "RELAY_LISTENERS__2__NAME: listeners[2]: address is missing",
         )
 
     def test_path_into_scalar_or_past_list_is_rejected(self):
         self.assertEqual(
-            self.variable(RELAY_DATA__X="5"),
+            self.environment_error(RELAY_DATA__X="5"),
             "RELAY_DATA__X: data is text that is not empty: there is nothing in it to set",
         )
         self.assertEqual(
-            self.variable(RELAY_LISTENERS__3__NAME="5"),
+            self.environment_error(RELAY_LISTENERS__3__NAME="5"),
             "RELAY_LISTENERS__3__NAME: listeners is a list of 2: expected a number from 0 to 2, got 3",
         )
         self.assertEqual(
-            self.variable(RELAY_LISTENERS__WEB__NAME="5"),
+            self.environment_error(RELAY_LISTENERS__WEB__NAME="5"),
             "RELAY_LISTENERS__WEB__NAME: listeners is a list of 2: expected a number from 0 to 2, got web",
         )
         self.assertEqual(
-            self.sentence("limits: 5", RELAY_LIMITS__CHANNELS_MAX="3"),
+            self.load_error("limits: 5", RELAY_LIMITS__CHANNELS_MAX="3"),
             "RELAY_LIMITS__CHANNELS_MAX: limits: expected a section of settings, got 5",
         )
 

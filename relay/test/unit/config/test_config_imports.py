@@ -162,12 +162,12 @@ class Imports(CommandCase):
 
         metadata = {kinds.METADATA: {"toUser": "bob", "fromUser": "forged"}}
         event = Message(kinds.EVENT, copy.channel, b"hi", kinds.TEXT, 0, 0, metadata | {kinds.FROM_USER: "ann"})
-        record = exporter.published("default", event)
+        record = exporter.convert_publication("default", event)
         self.assertEqual((bridge.servers, record.topic, record.value), (("10.0.0.6:9092",), "chat", b"hi"))
         self.assertLessEqual({"messageKind": "\0", "toUser": "bob", "fromUser": "ann"}.items(), record.headers.items())
 
         event.fields = metadata
-        self.assertNotIn("fromUser", exporter.published("default", event).headers)
+        self.assertNotIn("fromUser", exporter.convert_publication("default", event).headers)
 
     def test_cable_readme_format_is_converted(self) -> None:
         """Messages go where their properties say, and Redis and Kafka are used without an ``enabled`` setting."""

@@ -11,7 +11,7 @@ import yaml
 from hypothesis import given
 from hypothesis import strategies as st
 
-from relay.cli.config import dump_yaml, tree
+from relay.cli.config import dump_yaml, to_plain_data
 from relay.config import Config, Limits, Listener, Log, Slow, Timing, Tls, WebSocket
 from relay.config.auth import Anonymous, Auth, Jwt, Permit, StaticUser
 from relay.config.loader import load as config_load
@@ -57,40 +57,40 @@ class FileTests(ConfigCase):
         error = self.assertRaises(ConfigError, config_load.load, str(directory), {})
         self.assertEqual(str(error), f"{directory}: Is a directory")
 
-        self.assertEqual(self.sentence(b"data: \xff\n"), "FILE: not UTF-8 (byte 6, line 1); save the file as UTF-8")
+        self.assertEqual(self.load_error(b"data: \xff\n"), "FILE: not UTF-8 (byte 6, line 1); save the file as UTF-8")
         error = self.assertRaises(ConfigError, config_load.load, "a\0.yaml", {})
         self.assertIn("null byte", str(error))
 
     def test_extension_must_identify_format(self):
         self.assertEqual(
-            self.sentence("", "relay.conf"), "FILE: a name that ends in .yaml, .yml, .json, .toml, .xml is expected"
+            self.load_error("", "relay.conf"), "FILE: a name that ends in .yaml, .yml, .json, .toml, .xml is expected"
         )
 
     def test_oversized_file_is_rejected(self):
-        self.assertEqual(self.sentence("#" * (4 * 1024 * 1024 + 1)), "FILE: the file has more than 4194304 bytes")
+        self.assertEqual(self.load_error("#" * (4 * 1024 * 1024 + 1)), "FILE: the file has more than 4194304 bytes")
 
     def test_syntax_error_names_its_line(self):
         self.assertEqual(
-            self.sentence("a: 1\nb: [\n"),
+            self.load_error("a: 1\nb: [\n"),
             "FILE:3: while parsing a flow node, expected the node content, but found '<stream end>'",
         )
-        self.assertEqual(self.sentence('{\n"a" 1}', "a.json"), "FILE:2: Expecting ':' delimiter")
-        self.assertEqual(self.sentence("a = 1\na = = 2", "a.toml"), "FILE: Invalid value (at line 2, column 5)")
+        self.assertEqual(self.load_error('{\n"a" 1}', "a.json"), "FILE:2: Expecting ':' delimiter")
+        self.assertEqual(self.load_error("a = 1\na = = 2", "a.toml"), "FILE: Invalid value (at line 2, column 5)")
         self.assertEqual(
-            self.sentence("a: 1\n--- {}\n"),
+            self.load_error("a: 1\n--- {}\n"),
             "FILE:2: expected a single document in the stream, but found another document",
         )
-        self.assertIn("invisible character (U+0000, control character)", self.sentence("a: \0"))
+        self.assertIn("invisible character (U+0000, control character)", self.load_error("a: \0"))
 
     def test_duplicate_key_is_rejected(self):
         self.assertEqual(
-            self.sentence("limits:\n  frame_bytes_max: 2048\n  frame_bytes_max: 4096\n"),
+            self.load_error("limits:\n  frame_bytes_max: 2048\n  frame_bytes_max: 4096\n"),
             "FILE:3: frame_bytes_max is given twice, first in line 2",
         )
         self.assertEqual(
-            self.sentence('{"log": {"level": "info", "level": "warn"}}', "a.json"), "FILE: level is given twice"
+            self.load_error('{"log": {"level": "info", "level": "warn"}}', "a.json"), "FILE: level is given twice"
         )
-        self.assertIn("Cannot overwrite a value", self.sentence("data = 'a'\ndata = 'b'\n", "a.toml"))
+        self.assertIn("Cannot overwrite a value", self.load_error("data = 'a'\ndata = 'b'\n", "a.toml"))
 
     def test_yaml_merge_is_not_a_duplicate_key(self):
         loaded = self.load(
@@ -100,10 +100,10 @@ class FileTests(ConfigCase):
         self.assertEqual(loaded.listeners[0].slow, Slow(policy="disconnect", stalled_s_max=3))
 
     def test_unrepresentable_values_give_clear_errors(self):
-        self.assertEqual(self.sentence("data: 2020-99-99"), "FILE: month must be in 1..12")
-        self.assertIn("FILE: Exceeds the limit", self.sentence(f"data: {'9' * 5000}"))
-        self.assertEqual(self.sentence("data: " + "[" * 5000), "FILE: nested too deeply")
-        self.assertIn("FILE", self.sentence("data: &a [*a]"))
+        self.assertEqual(self.load_error("data: 2020-99-99"), "FILE: month must be in 1..12")
+        self.assertIn("FILE: Exceeds the limit", self.load_error(f"data: {'9' * 5000}"))
+        self.assertEqual(self.load_error("data: " + "[" * 5000), "FILE: nested too deeply")
+        self.assertIn("FILE", self.load_error("data: &a [*a]"))
 
     @given(st.text() | st.binary().map(lambda data: data.decode("latin-1")))
     @PROPERTY
@@ -121,19 +121,19 @@ class SentenceTests(ConfigCase):
 
     def test_unknown_name_suggests_nearest(self):
         self.assertEqual(
-            self.sentence("data: x\nlimits:\n  frame_byte_max: 3\n"),
+            self.load_error("data: x\nlimits:\n  frame_byte_max: 3\n"),
             "FILE:3: limits.frame_byte_max: there is no such setting; did you mean frame_bytes_max?",
         )
-        self.assertEqual(self.sentence("limts: {}"), "FILE:1: limts: there is no such setting; did you mean limits?")
+        self.assertEqual(self.load_error("limts: {}"), "FILE:1: limts: there is no such setting; did you mean limits?")
         self.assertEqual(
-            self.sentence('{"timing": {"drain-s": 1}}', "a.json"),
+            self.load_error('{"timing": {"drain-s": 1}}', "a.json"),
             "FILE: timing.drain-s: there is no such setting; did you mean drain_s?",
         )
 
     def test_unknown_name_without_a_near_one(self):
         """The valid names are listed instead of a suggestion."""
         self.assertEqual(
-            self.sentence("slow: {xyzzy: 1}"),
+            self.load_error("slow: {xyzzy: 1}"),
             "FILE:1: slow.xyzzy: there is no such setting; the valid names are policy, queue_bytes_max, stalled_s_max",
         )
 
@@ -163,69 +163,71 @@ class SentenceTests(ConfigCase):
             ("listeners:", "listeners: expected a list, got null"),
             ("log: {levels: [a]}", 'log.levels: expected a section of settings, got ["a"]'),
         ):
-            self.assertEqual(self.sentence(text), f"FILE:1: {expected}")
+            self.assertEqual(self.load_error(text), f"FILE:1: {expected}")
 
     def test_top_level_must_be_a_mapping(self):
-        self.assertEqual(self.sentence("[1, 2]"), "FILE: expected a section of settings, got [1, 2]")
-        self.assertEqual(self.sentence("relay"), 'FILE: expected a section of settings, got "relay"')
+        self.assertEqual(self.load_error("[1, 2]"), "FILE: expected a section of settings, got [1, 2]")
+        self.assertEqual(self.load_error("relay"), 'FILE: expected a section of settings, got "relay"')
 
     def test_out_of_range_number_names_bounds(self):
         self.assertEqual(
-            self.sentence("limits:\n  frame_bytes_max: 5"),
+            self.load_error("limits:\n  frame_bytes_max: 5"),
             "FILE:2: limits.frame_bytes_max: expected a whole number of at least 1024 and at most 2147483647, got 5",
         )
         self.assertEqual(
-            self.sentence("timing: {heartbeat_s: 0}"),
+            self.load_error("timing: {heartbeat_s: 0}"),
             "FILE:1: timing.heartbeat_s: expected a number above 0 and at most 31622400, got 0",
         )
         self.assertEqual(
-            self.sentence("listeners: [{address: ''}]"),
+            self.load_error("listeners: [{address: ''}]"),
             'FILE:1: listeners[0].address: expected text that is not empty, got ""',
         )
         self.assertEqual(
-            self.sentence("listeners: [{address: a, protocols: []}]"),
+            self.load_error("listeners: [{address: a, protocols: []}]"),
             "FILE:1: listeners[0].protocols: expected a list with at least one entry, got []",
         )
         self.assertEqual(
-            self.sentence("listeners: [{address: a, websocket: {path: ws}}]"),
+            self.load_error("listeners: [{address: a, websocket: {path: ws}}]"),
             'FILE:1: listeners[0].websocket.path: expected text that matches ^/[^?#\\s]*$, got "ws"',
         )
-        self.assertIn("expected text of 1 to 255 characters", self.sentence(f"channels: [{{pattern: {'x' * 256}}}]"))
+        self.assertIn("expected text of 1 to 255 characters", self.load_error(f"channels: [{{pattern: {'x' * 256}}}]"))
 
     def test_wrong_choice_suggests_nearest(self):
         self.assertEqual(
-            self.sentence("listeners:\n- address: a\n  protocols:\n  - relay\n  - websockets\n"),
+            self.load_error("listeners:\n- address: a\n  protocols:\n  - relay\n  - websockets\n"),
             f'FILE:5: listeners[0].protocols[1]: expected one of {", ".join(sorted(protocols()))}, got "websockets"; '
             "did you mean websocket?",
         )
         self.assertEqual(
-            self.sentence("log: {levels: {a: info, b: debgu}}"),
+            self.load_error("log: {levels: {a: info, b: debgu}}"),
             'FILE:1: log.levels.b: expected one of critical, debug, error, info, warn, got "debgu"; did you mean '
             "debug?",
         )
         self.assertEqual(
-            self.sentence("slow: {policy: 5}"),
+            self.load_error("slow: {policy: 5}"),
             "FILE:1: slow.policy: expected one of disconnect, drop_oldest, latest, got 5",
         )
 
     def test_missing_required_setting_is_reported(self):
-        self.assertEqual(self.sentence("listeners:\n- name: web\n"), "FILE:2: listeners[0]: address is missing")
-        self.assertEqual(self.sentence('{"auth": {"jwt": [{}]}}', "a.json"), "FILE: auth.jwt[0]: algorithms is missing")
+        self.assertEqual(self.load_error("listeners:\n- name: web\n"), "FILE:2: listeners[0]: address is missing")
+        self.assertEqual(
+            self.load_error('{"auth": {"jwt": [{}]}}', "a.json"), "FILE: auth.jwt[0]: algorithms is missing"
+        )
 
     def test_names_that_are_no_text(self):
         """YAML allows keys that are numbers or Booleans, but setting names must be strings."""
-        self.assertEqual(self.sentence("1: 2"), "FILE: the name of a setting must be text, got 1; put it in quotes")
+        self.assertEqual(self.load_error("1: 2"), "FILE: the name of a setting must be text, got 1; put it in quotes")
         self.assertEqual(
-            self.sentence("log: {levels: {1: info}}"),
+            self.load_error("log: {levels: {1: info}}"),
             "FILE:1: log.levels: the name of a setting must be text, got 1; put it in quotes",
         )
         self.assertEqual(
-            self.sentence("limits: {on: 1}"),
+            self.load_error("limits: {on: 1}"),
             "FILE:1: limits: the name of a setting must be text, got true; put it in quotes",
         )
 
     def test_long_values_are_cut(self):
-        self.assertLess(len(self.sentence(f"timing: {{drain_s: {'x' * 3000}}}")), 200)
+        self.assertLess(len(self.load_error(f"timing: {{drain_s: {'x' * 3000}}}")), 200)
 
     def test_secrets_are_not_shown(self):
         for text in (
@@ -233,11 +235,11 @@ class SentenceTests(ConfigCase):
             "auth: {static: [{name: ann, password_scrypt: [hunter2]}]}",
             "auth: {static: [{name: ann, password_scrypt: hunter2, realm: 5}]}",
         ):
-            message = self.sentence(text)
+            message = self.load_error(text)
             self.assertNotIn("hunter2", message)
             self.assertNotIn("123456789", message)
         self.assertEqual(
-            self.sentence("auth: {static: [{name: ann, password_scrypt: 5}]}"),
+            self.load_error("auth: {static: [{name: ann, password_scrypt: 5}]}"),
             "FILE:1: auth.static[0].password_scrypt: expected text, {file: PATH} or {env: NAME}",
         )
 
@@ -264,7 +266,7 @@ class SecretTests(ConfigCase):
             ("{}", "give either file or env"),
             ("{env: A, file: b}", "give either file or env"),
         ):
-            self.assertEqual(self.sentence(self.config(text)), f"FILE: auth.jwt[0].secret: {expected}")
+            self.assertEqual(self.load_error(self.config(text)), f"FILE: auth.jwt[0].secret: {expected}")
 
     def test_printed_configuration_omits_secrets(self):
         self.assertNotIn("hunter2", repr(self.load(self.config("hunter2"))))
@@ -284,19 +286,19 @@ class PropertyTests(ConfigCase):
     @given(configs())
     @PROPERTY
     def test_any_config_round_trips_through_yaml(self, config):
-        self.assertEqual(config_load.read(self.file(dump_yaml(tree(config))), {}), config)
+        self.assertEqual(config_load.read(self.file(dump_yaml(to_plain_data(config))), {}), config)
 
     @given(configs())
     @PROPERTY
     def test_any_config_round_trips_through_json(self, config):
-        self.assertEqual(config_load.read(self.file(json.dumps(tree(config)), "a.json"), {}), config)
+        self.assertEqual(config_load.read(self.file(json.dumps(to_plain_data(config)), "a.json"), {}), config)
 
     @given(configs())
     @PROPERTY
     def test_any_config_round_trips_through_environment(self, config):
         environ = {
             f"RELAY_{name.upper()}": value if isinstance(value, str) else json.dumps(value)
-            for name, value in tree(config).items()
+            for name, value in to_plain_data(config).items()
         }
         self.assertEqual(config_load.read(None, environ), config)
 

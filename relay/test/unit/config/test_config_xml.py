@@ -91,4 +91,6 @@ class XmlTests(SynchronousTestCase):
         xml = """<etc><packet seqBytes="4"/><network><ws><server addr=":1"><origins>https://a</origins>
                  </server></ws></network></etc>"""
         toml = "[packet]\nseqBytes = 4\n[network.ws.server]\naddr = ':1'\norigins = ['https://a']"
-        self.assertEqual(*(convert_file(path, due.imported) for path in (self.file(xml), self.file(toml, ".toml"))))
+        self.assertEqual(
+            *(convert_file(path, due.convert_settings) for path in (self.file(xml), self.file(toml, ".toml")))
+        )

@@ -6,15 +6,15 @@ import msgspec
 from twisted.trial.unittest import SynchronousTestCase
 
 from relay.compat.majula.check import check_majula
-from relay.compat.majula.importer import imported
+from relay.compat.majula.importer import convert_settings
 from relay.config import Config
 from relay.config.imports.source_file import ForeignConfig
-from relay.nat.proxy.validation import of_address
+from relay.nat.proxy.validation import address_problem
 
 
 class ImportTests(SynchronousTestCase):
     def section(self, **settings):
-        return imported(ForeignConfig({"node_id": "n1", "token": "t", **settings}))["majula"]
+        return convert_settings(ForeignConfig({"node_id": "n1", "token": "t", **settings}))["majula"]
 
     def test_client_channel_with_certificate_uses_tls(self):
         channels = [
@@ -50,6 +50,6 @@ class CheckTests(SynchronousTestCase):
 
     def test_backend_address_is_validated(self):
         for address in ("majula://n1/[::1]:80", "majula://a/b/host:80", "majula:80"):
-            self.assertEqual(of_address(address), "")
+            self.assertEqual(address_problem(address), "")
         for address in ("majula://n1", "majula:///host:80", "majula://n1/host", "majula://n\n/host:80"):
-            self.assertIn("majula://NODE/HOST:PORT", of_address(address))
+            self.assertIn("majula://NODE/HOST:PORT", address_problem(address))

@@ -15,7 +15,7 @@ from relay.admin.monitoring.rejection_log import RejectionLog
 from relay.config.loader.error_messages import shown
 from relay.config.loader.load import load, mask_secrets, read
 from relay.errors import ConfigError
-from relay.node.config_view import settings
+from relay.node.config_view import list_settings
 from relay.node.process.logs import json_line, text_line
 from relay.util.redaction import redact
 
@@ -49,7 +49,7 @@ class RedactTests(SynchronousTestCase):
         recent = LogBuffer(1, lambda event: True)
         rejections = RejectionLog(lambda: 0.0, 1)
         recent(event)
-        rejections.key("", URL)
+        rejections.record_invalid_key("", URL)
 
         for text in (text_line(event), json_line(event), str(recent._lines), str(list(rejections)), shown([URL])):
             self.assertIn("hooks.example", text)
@@ -80,6 +80,6 @@ class ConfigTests(SynchronousTestCase):
         broker = {"kind": "kafka", "servers": ["k:1"], "options": options}
         path = self.file(auth={"jwt": [{"algorithms": ["RS256"], "jwks_url": URL}]}, bridges=[broker])
         config = read(path, {})
-        for text in (str(mask_secrets(config)), str(list(settings(config)))):
+        for text in (str(mask_secrets(config)), str(list(list_settings(config)))):
             self.assertNotIn("hunter2", text)
             self.assertIn("PLAIN", text)

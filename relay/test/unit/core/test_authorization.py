@@ -13,7 +13,7 @@ from relay.config import ChannelHistory, ChannelRule, Config
 from relay.config.auth import EVERYTHING, Permit
 from relay.config.tunnels import Tunnels
 from relay.core.authorization import authorize_async
-from relay.core.internode.outbound import addressed, target_of
+from relay.core.internode.outbound import resolve_remote_target, target_of
 from relay.core.permissions import permissions_for
 from relay.core.rooms.gateway import RoomProcedures
 from relay.dialects.mqtt import codec
@@ -35,13 +35,15 @@ SENDS = ((kinds.PULL, "call"), (kinds.PUSH, "push"))
 
 def guest(core, user, permit):
     core.permit = permit
-    return core.guest(user)
+    return core.connect(user)
 
 
 def denial(client, seq):
     """Return the text of the error for ``seq`` if it was denied, and otherwise None."""
     replies = [
-        message for message in client.got if message.seq == seq and message.get(kinds.ERROR_CODE) == errors.Denied.code
+        message
+        for message in client.inbox
+        if message.seq == seq and message.get(kinds.ERROR_CODE) == errors.Denied.code
     ]
     return replies[0].body.decode() if replies else None
 
@@ -51,10 +53,10 @@ class ProcedureNameTests(SynchronousTestCase):
 
     def setUp(self):
         self.core = Core()
-        self.shop = self.core.guest("shop")
+        self.shop = self.core.connect("shop")
         for name in ("shop.price", "shop.refund", "bank.*"):
             self.shop.send(kinds.REGISTER, name)
-        self.shop.take()
+        self.shop.receive()
         self.addresses = ({"user": "shop"}, {"session": self.shop.connection.session.id})
 
     def test_procedure_field_does_not_authorize_the_name(self):
@@ -62,7 +64,7 @@ class ProcedureNameTests(SynchronousTestCase):
             eve = guest(self.core, "eve", Permit(**{action: ("shop.price",)}))
             self.assertIn("procedure shop.refund", denial(eve, eve.send(kind, "shop.refund", procedure="shop.price")))
             self.assertIn("procedure shop.refund", denial(eve, eve.send(kind, "shop.price", procedure="shop.refund")))
-            self.assertEqual(self.shop.take(), [])
+            self.assertEqual(self.shop.receive(), [])
 
     def test_permission_for_a_user_does_not_cover_its_procedures(self):
         for kind, action in SENDS:
@@ -72,7 +74,7 @@ class ProcedureNameTests(SynchronousTestCase):
                     self.assertIn(f"`{action}` for procedure {name}", denial(eve, eve.send(kind, name, **address)))
                 for name in ("shop.price", "hello"):
                     eve.send(kind, name, **address)
-                self.assertEqual([message.name for message in self.shop.take()], ["shop.price", "hello"])
+                self.assertEqual([message.name for message in self.shop.receive()], ["shop.price", "hello"])
 
     def test_the_receiving_node_checks_a_remote_sender(self):
         realm = self.shop.connection.session.realm
@@ -81,8 +83,10 @@ class ProcedureNameTests(SynchronousTestCase):
             for address in self.addresses:
                 fields = {kinds.FIELD_NUMBERS[name]: value for name, value in address.items()}
                 target = target_of(eve, Message(kind, fields=fields), action)
-                self.assertEqual(len(addressed(self.core.hub, realm, target, action, "hello")), 1)
-                error = self.assertRaises(errors.Denied, addressed, self.core.hub, realm, target, action, "shop.refund")
+                self.assertEqual(len(resolve_remote_target(self.core.hub, realm, target, action, "hello")), 1)
+                error = self.assertRaises(
+                    errors.Denied, resolve_remote_target, self.core.hub, realm, target, action, "shop.refund"
+                )
                 self.assertIn(f"`{action}` for procedure shop.refund", str(error))
 
     def test_a_denied_remote_call_names_the_call_permission(self):
@@ -101,8 +105,8 @@ class ExternalAuthorizerTests(SynchronousTestCase):
         self.authorizer = Authorizer(self.core)
         self.boss = guest(self.core, "boss", EVERYTHING)
         self.boss.send(kinds.SUBSCRIBE, "door")
-        self.boss.take()
-        self.eve = self.core.guest("")
+        self.boss.receive()
+        self.eve = self.core.connect("")
 
     def test_query_describes_the_target(self):
         for kind, name, fields, expected in (
@@ -133,7 +137,7 @@ class ExternalAuthorizerTests(SynchronousTestCase):
             AppConfig(None, None),
         ):
             application.add(procedures, own=True)
-        hub.provide(application.providers())
+        hub.add_local_providers(application.providers())
 
         tunnel = {"number": 1, "wanted": {"kind": "tcp", "name": "db"}}
         offer = {"to": "boss", "name": "a.txt", "size": 1, "root": "0" * 64}
@@ -144,10 +148,10 @@ class ExternalAuthorizerTests(SynchronousTestCase):
             ("$direct.call", {"user": "boss"}, ("boss", "direct", {"user": "boss"})),
             ("$config.get", {"name": "db"}, ("config.db", "subscribe", {})),
         ):
-            hub.guards[name.partition(".")[0]] = lambda session, name: None
+            hub.system_procedure_guards[name.partition(".")[0]] = lambda session, name: None
             seq = self.eve.send(kinds.PULL, name, body)
             queries = self.authorizer.answer(lambda uri, name=name: uri == name[1:])
-            self.assertEqual(queries, [(name[1:], "call", {}), expected], self.eve.answer(seq).body)
+            self.assertEqual(queries, [(name[1:], "call", {}), expected], self.eve.reply_to(seq).body)
             self.assertIn("the authorizer does not allow", denial(self.eve, seq))
 
     def test_host_of_a_tunnel(self):
@@ -168,14 +172,14 @@ class ExternalAuthorizerTests(SynchronousTestCase):
 
     def test_will_is_authorized_again_after_its_session_has_ended(self):
         for allow in (False, True):
-            client = self.core.guest("")
+            client = self.core.connect("")
             client.send(kinds.WILL, "door", b"gone")
             self.authorizer.answer(True)
             session = client.connection.session
-            client.vanish()
+            client.disconnect()
             self.assertTrue(session.ended)
             self.assertEqual(self.authorizer.answer(allow), [("door", "publish", {})])
-            self.assertEqual([message.body for message in self.boss.take(kinds.EVENT)], [b"gone"] * allow)
+            self.assertEqual([message.body for message in self.boss.receive(kinds.EVENT)], [b"gone"] * allow)
 
     def test_cached_results_end_with_the_identity(self):
         for expected in (1, 0):
@@ -191,16 +195,16 @@ class WillHookTests(SynchronousTestCase):
     def test_will_passes_through_hooks_that_suspend(self):
         core = Core()
         waiting = Deferred()
-        boss, eve = core.guest("boss"), core.guest("eve")
+        boss, eve = core.connect("boss"), core.connect("eve")
         boss.send(kinds.SUBSCRIBE, "door")
         eve.send(kinds.WILL, "door", b"gone")
         core.hooks.before_message = lambda session, message: Message(message.kind, message.name, b"seen")
         core.hooks.before_publish = lambda session, message: waiting.addCallback(lambda _: message)
 
-        eve.vanish()
-        self.assertEqual(boss.take(kinds.EVENT), [])
+        eve.disconnect()
+        self.assertEqual(boss.receive(kinds.EVENT), [])
         waiting.callback(None)
-        self.assertEqual([message.body for message in boss.take(kinds.EVENT)], [b"seen"])
+        self.assertEqual([message.body for message in boss.receive(kinds.EVENT)], [b"seen"])
 
 
 class ChosenReceiverTests(SynchronousTestCase):
@@ -216,31 +220,31 @@ class ChosenReceiverTests(SynchronousTestCase):
     def test_others_cannot_read_it_later(self):
         for kind in ("memory", "durable"):
             core = self.core(kind)
-            ann, bob, eve = (core.guest(user) for user in ("ann", "bob", "eve"))
+            ann, bob, eve = (core.connect(user) for user in ("ann", "bob", "eve"))
             bob.send(kinds.SUBSCRIBE, "news")
             core.store()
             ann.send(kinds.PUBLISH, "news", b"public")
             self.publish_to_bob(ann)
             core.store()
-            self.assertEqual([message.body for message in bob.take(kinds.EVENT)], [b"public", b"private"])
+            self.assertEqual([message.body for message in bob.receive(kinds.EVENT)], [b"public", b"private"])
 
             eve.send(kinds.HISTORY, "news")
             eve.send(kinds.LAST_VALUES, "news")
             eve.send(kinds.SUBSCRIBE, "news", {"last": 10})
             core.store()
             core.pass_time(0.2)
-            seen = b"".join(message.body for message in eve.take())
+            seen = b"".join(message.body for message in eve.receive())
             self.assertIn(b"public", seen)
             self.assertNotIn(b"private", seen)
 
     def test_receiver_that_is_still_recovering_gets_it(self):
         core = self.core("durable")
-        ann, bob = core.guest("ann"), core.guest("bob")
+        ann, bob = core.connect("ann"), core.connect("bob")
         bob.send(kinds.SUBSCRIBE, "news", {"last": 10})
         self.publish_to_bob(ann)
-        self.assertEqual(bob.take(kinds.EVENT), [])
+        self.assertEqual(bob.receive(kinds.EVENT), [])
         core.store()
-        self.assertEqual([message.body for message in bob.take(kinds.EVENT)], [b"private"])
+        self.assertEqual([message.body for message in bob.receive(kinds.EVENT)], [b"private"])
 
 
 class ResponseTopicTests(SynchronousTestCase):
@@ -249,15 +253,15 @@ class ResponseTopicTests(SynchronousTestCase):
     def setUp(self):
         self.node = MqttNode()
         self.owner = self.node.connected("owner", V5, properties={codec.REQUEST_RESPONSE_INFO: 1})
-        self.topic = self.owner.welcome[3][codec.RESPONSES] + "x"
+        self.topic = self.owner.welcome[3][codec.RESPONSE_INFO] + "x"
         self.owner.subscribe(self.topic.removesuffix("x") + "#")
 
     def respond(self):
         self.node.connected("service", V5).publish(self.topic, b"secret", retain=True)
-        self.assertEqual(self.owner.heard(), [Published(self.topic, b"secret")])
+        self.assertEqual(self.owner.receive(), [Published(self.topic, b"secret")])
 
     def test_patterns_of_the_native_protocol(self):
-        eve = self.node.core.guest("eve")
+        eve = self.node.core.connect("eve")
         patterns = ("**", "*.*.x", "%24answer.**", "%24answer.*.x")
         for pattern in patterns:
             eve.send(kinds.SUBSCRIBE, pattern)
@@ -267,7 +271,7 @@ class ResponseTopicTests(SynchronousTestCase):
             eve.send(kinds.LAST_VALUES, pattern)
             eve.send(kinds.SUBSCRIBE, pattern, {"retained": True})
         self.node.core.pass_time(0.2)
-        got = eve.take()
+        got = eve.receive()
         self.assertEqual({message.kind for message in got}, {kinds.REPLY})
         self.assertNotIn("secret", json.dumps([message.body.decode("latin-1") for message in got]))
 
@@ -278,4 +282,4 @@ class ResponseTopicTests(SynchronousTestCase):
         service = self.node.connected("other", V5)
         service.publish("$private/x", b"hidden from wildcards")
         service.publish("public", b"1")
-        self.assertEqual(eve.heard(), [Published("public", b"1")])
+        self.assertEqual(eve.receive(), [Published("public", b"1")])

@@ -7,7 +7,7 @@ from twisted.trial.unittest import SynchronousTestCase
 from relay import errors
 from relay.config_auth import Permit
 from relay.test.support.fixtures.core import Core
-from relay.test.support.fixtures.procedures import asked, code
+from relay.test.support.fixtures.procedures import error_code_of, receive_call
 from relay.wire import kinds
 
 
@@ -15,10 +15,10 @@ class Asking(SynchronousTestCase):
     def test_calling_needs_call_permission(self):
         for permit, expected in ((Permit(call=("bob",)), None), (Permit(push=("bob",)), errors.Denied.code)):
             core = Core(permit=permit)
-            ann, bob = core.guest("ann"), core.guest("bob")
+            ann, bob = core.connect("ann"), core.connect("bob")
             for target in ({"user": "bob"}, {"session": "s-2"}):
                 seq = ann.send(kinds.PULL, "name?", b"", **target)
                 if expected is None:
-                    self.assertEqual(asked(bob).name, "name?")
+                    self.assertEqual(receive_call(bob).name, "name?")
                 else:
-                    self.assertEqual(code(ann.answer(seq)), expected)
+                    self.assertEqual(error_code_of(ann.reply_to(seq)), expected)

@@ -11,16 +11,16 @@ from twisted.trial.unittest import SynchronousTestCase
 
 from relay.client.protocol.effects import Send
 from relay.config import Config, Limits
-from relay.test.support.fixtures.client import Bench
-from relay.test.support.fixtures.core import Core, FakePeer, Guest
-from relay.test.support.fixtures.resuming_client import Device
+from relay.test.support.fixtures.client import ClientHarness
+from relay.test.support.fixtures.core import Core, FakeClient, FakePeer
+from relay.test.support.fixtures.resuming_client import ResumingClient
 from relay.wire import kinds
 from relay.wire.binary import decode_frame
 from relay.wire.filters import wrap
 from relay.wire.message import Message
 
 
-class LossyClient(Guest):
+class LossyClient(FakeClient):
     """A client on a lossy transport. ``loose`` has the out-of-band frames with their keys."""
 
     def __init__(self, core: Core, address: str = "", apart: int = kinds.UNRELIABLE) -> None:
@@ -43,11 +43,11 @@ class OutOfBandClient(LossyClient):
         super().__init__(core, address, kinds.UNRELIABLE | kinds.INDEPENDENT)
 
 
-class LossyDevice(Device):
+class LossyDevice(ResumingClient):
     guest_of = LossyClient
 
 
-class OutOfBandDevice(Device):
+class OutOfBandDevice(ResumingClient):
     guest_of = OutOfBandClient
 
 
@@ -67,12 +67,12 @@ class Counting(SynchronousTestCase):
     @settings(max_examples=150, deadline=None)
     def test_nothing_counted_is_lost_or_done_twice(self, steps: Any, device_of: Any):
         core = Core()
-        other = core.guest("other")
+        other = core.connect("other")
         device = device_of(core, "device")
-        apart = device.guest.peer.apart
+        apart = device.client.peer.apart
         device.send([Message(kinds.SUBSCRIBE, "down", seq=9999)], None)
         other.send(kinds.SUBSCRIBE, "up")
-        other.take()
+        other.receive()
 
         up: list[bytes] = []
         down: list[bytes] = []
@@ -90,7 +90,7 @@ class Counting(SynchronousTestCase):
                 self.assertTrue(device.break_and_resume(noticed).resumed)
             elif step == "up" and loose:
                 if reach:  # it was not lost
-                    device.guest.connection.receive(Message(kinds.PUBLISH, "up", b"loose", flags=flags))
+                    device.client.connection.receive(Message(kinds.PUBLISH, "up", b"loose", flags=flags))
             elif step == "up":
                 up.append(body)
                 message = device.publish("up", body)
@@ -105,7 +105,7 @@ class Counting(SynchronousTestCase):
                 other.send(kinds.PUBLISH, "down", body, seq=0, flags=flags)
 
         device.read(None)
-        self.assertEqual([frame.body for frame in other.take(kinds.EVENT) if frame.body != b"loose"], up)
+        self.assertEqual([frame.body for frame in other.receive(kinds.EVENT) if frame.body != b"loose"], up)
         self.assertEqual([frame.body for frame in device.arrived if frame.kind == kinds.EVENT], down)
 
     def test_only_unreliable_unacknowledged_frames_go_out_of_band(self):
@@ -113,7 +113,7 @@ class Counting(SynchronousTestCase):
         guest = LossyClient(core)
         guest.hello(user="ann", features=["resume"])
         guest.send(kinds.SUBSCRIBE, "c")
-        plain = core.guest("bob")
+        plain = core.connect("bob")
         plain.send(kinds.SUBSCRIBE, "c")
 
         for flags, fields in (
@@ -122,11 +122,11 @@ class Counting(SynchronousTestCase):
             (kinds.UNRELIABLE | kinds.LATEST, {"conflation_key": "k"}),
         ):
             seq = plain.send(kinds.PUBLISH, "c", b"x", flags=flags, **fields)
-            self.assertEqual(plain.answer(seq).get(kinds.REACHED), 2)
+            self.assertEqual(plain.reply_to(seq).get(kinds.REACHED), 2)
 
         self.assertEqual([key for _, key in guest.loose], [None, f"{kinds.EVENT} c\nk"])
-        self.assertEqual(len([frame for frame in guest.got if frame.kind == kinds.EVENT]), 1)
-        self.assertEqual(len([frame for frame in plain.got if frame.kind == kinds.EVENT]), 3)
+        self.assertEqual(len([frame for frame in guest.inbox if frame.kind == kinds.EVENT]), 1)
+        self.assertEqual(len([frame for frame in plain.inbox if frame.kind == kinds.EVENT]), 3)
         session = guest.connection.session
         self.assertEqual((session.sent, len(session.unacked)), (2, 2))
 
@@ -137,11 +137,11 @@ class Counting(SynchronousTestCase):
         guest.hello(user="ann", features=["resume"])
         guest.send(kinds.SUBSCRIBE, "c")
         guest.peer.loose = lambda frame, key: len(frame) < 100
-        bob = core.guest("bob")
+        bob = core.connect("bob")
         for body in (b"small", b"x" * 100):
             seq = bob.send(kinds.PUBLISH, "c", body, flags=kinds.UNRELIABLE)
-            self.assertEqual(bob.answer(seq).get(kinds.REACHED), 1)
-        self.assertEqual([frame.body for frame in guest.got if frame.kind == kinds.EVENT], [b"x" * 100])
+            self.assertEqual(bob.reply_to(seq).get(kinds.REACHED), 1)
+        self.assertEqual([frame.body for frame in guest.inbox if frame.kind == kinds.EVENT], [b"x" * 100])
         self.assertEqual(guest.connection.session.sent, 2)
 
     def test_filters_are_decoded_for_receiver(self):
@@ -151,11 +151,11 @@ class Counting(SynchronousTestCase):
         unable.hello(user="bob")
         for guest in (able, unable):
             guest.send(kinds.SUBSCRIBE, "c")
-        bob = core.guest("bob")
+        bob = core.connect("bob")
         wrapped = wrap(b"x" * 100, [kinds.GZIP])
         for body, reached in ((wrapped, 2), (b"junk", None)):
             seq = bob.send(kinds.PUBLISH, "c", body, flags=kinds.UNRELIABLE, filters=(kinds.GZIP,))
-            self.assertEqual(bob.answer(seq).get(kinds.REACHED), reached)
+            self.assertEqual(bob.reply_to(seq).get(kinds.REACHED), reached)
         self.assertEqual([frame.body for frame, _ in able.loose + unable.loose], [wrapped, b"x" * 100])
 
     def test_unreliable_frames_before_welcome_are_dropped(self):
@@ -185,15 +185,15 @@ class Clients(SynchronousTestCase):
             ("quic://h:1", kinds.INDEPENDENT, 0),
             ("quic://h:1?form=json", kinds.UNRELIABLE | kinds.INDEPENDENT, 1),
         ):
-            bench = Bench(url).start()
+            bench = ClientHarness(url).start()
             bench.core.requests.tell(Message(kinds.PUBLISH, "c", b"x", flags=flags), bench.now)
-            bench.say(Message(kinds.EVENT, "c", b"y", flags=flags))
+            bench.deliver(Message(kinds.EVENT, "c", b"y", flags=flags))
             ledger = bench.core.outbound.ledger
             assert ledger is not None
             self.assertEqual((ledger.sent, ledger.received), (kept, kept), url)
 
     def test_counted_frame_stays_counted_when_resent(self):
-        bench = Bench("tcp://h:1").start()
+        bench = ClientHarness("tcp://h:1").start()
         outbound = bench.core.outbound
         bench.core.requests.tell(Message(kinds.PUBLISH, "c", b"x", flags=kinds.UNRELIABLE | kinds.NO_ECHO), bench.now)
         bench.core.take(bench.now)

@@ -15,8 +15,8 @@ from relay.config import Config, Limits
 from relay.config.auth import Auth, Permit, Procedures
 from relay.core.auth.dynamic import ProcedureAuthorizer
 from relay.interfaces import ILocalProvider, INode, IResponder
-from relay.test.support.fixtures.core import Core, Guest
-from relay.test.support.fixtures.procedures import asked, code
+from relay.test.support.fixtures.core import Core, FakeClient
+from relay.test.support.fixtures.procedures import error_code_of, receive_call
 from relay.wire import kinds
 from relay.wire.contracts import DISCLOSE
 from relay.wire.filters import wrap
@@ -26,33 +26,33 @@ from relay.wire.message import Message
 class Pulling(SynchronousTestCase):
     def setUp(self):
         self.core = Core()
-        self.ann, self.bob = self.core.guest("ann"), self.core.guest("bob")
+        self.ann, self.bob = self.core.connect("ann"), self.core.connect("bob")
         self.bob.send(kinds.REGISTER, "add")
-        self.bob.take()
+        self.bob.receive()
 
     def test_call_reaches_provider_and_reply_returns(self):
         seq = self.ann.send(kinds.PULL, "add", [1, 2], ordering_key="k", metadata={"a": "b"})
-        pull = asked(self.bob)
+        pull = receive_call(self.bob)
         self.assertEqual((pull.name, pull.body, pull.codec), ("add", b"[1,2]", kinds.JSON))
         self.assertEqual(pull.get(kinds.FROM_USER), "ann")
         self.assertEqual(pull.get(kinds.METADATA), {"a": "b"})
 
         self.bob.send(kinds.REPLY, "", 3, seq=pull.seq, metadata={"c": "d"})
-        reply = self.ann.answer(seq)
+        reply = self.ann.reply_to(seq)
         self.assertEqual((reply.body, reply.get(kinds.METADATA)), (b"3", {"c": "d"}))
 
         self.bob.send(kinds.REPLY, "", 4, seq=pull.seq)
-        self.assertEqual(self.core.hub.metrics.orphans, 1)
-        self.assertEqual(len(self.ann.take()), 1)
+        self.assertEqual(self.core.hub.metrics.orphan_replies, 1)
+        self.assertEqual(len(self.ann.receive()), 1)
 
     def test_progressive_replies_arrive_in_order(self):
         seq = self.ann.send(kinds.PULL, "add")
-        pull = asked(self.bob)
+        pull = receive_call(self.bob)
         for number in range(3):
             self.bob.send(kinds.REPLY, "", number, seq=pull.seq, flags=kinds.MORE)
         self.bob.send(kinds.REPLY, "", 3, seq=pull.seq)
         self.bob.send(kinds.REPLY, "", 4, seq=pull.seq)
-        got = self.ann.take()
+        got = self.ann.receive()
         self.assertEqual(
             [(message.seq, message.body, message.flags) for message in got],
             [(seq, b"%d" % n, kinds.MORE if n < 3 else 0) for n in range(4)],
@@ -64,122 +64,128 @@ class Pulling(SynchronousTestCase):
             kinds.ERROR,
             "",
             {"message": "no", "data": 7},
-            seq=asked(self.bob).seq,
+            seq=receive_call(self.bob).seq,
             error=1234,
             outcome="not_done",
             temporary=True,
         )
-        error = self.ann.answer(seq)
-        self.assertEqual((code(error), error.get(kinds.OUTCOME), error.get(kinds.TEMPORARY)), (1234, "not_done", True))
+        error = self.ann.reply_to(seq)
+        self.assertEqual(
+            (error_code_of(error), error.get(kinds.OUTCOME), error.get(kinds.TEMPORARY)), (1234, "not_done", True)
+        )
 
         seq = self.ann.send(kinds.PULL, "add")
-        self.bob.send(kinds.ERROR, "", b"x", seq=asked(self.bob).seq)
-        self.assertEqual(code(self.ann.answer(seq)), errors.ApplicationError.code)
+        self.bob.send(kinds.ERROR, "", b"x", seq=receive_call(self.bob).seq)
+        self.assertEqual(error_code_of(self.ann.reply_to(seq)), errors.ApplicationError.code)
 
     def test_timeout_fails_call_and_cancels_provider(self):
         seq = self.ann.send(kinds.PULL, "add", deadline_ms=1000)
-        pull = asked(self.bob)
+        pull = receive_call(self.bob)
         self.core.pass_time(0.9)
-        self.assertEqual(self.ann.take(), [])
+        self.assertEqual(self.ann.receive(), [])
 
         self.core.pass_time(0.3)
-        error = self.ann.answer(seq)
-        self.assertEqual((code(error), error.get(kinds.OUTCOME)), (errors.DeadlineExceeded.code, "unknown"))
-        self.assertEqual([(message.kind, message.seq) for message in self.bob.take()], [(kinds.CANCEL, pull.seq)])
+        error = self.ann.reply_to(seq)
+        self.assertEqual((error_code_of(error), error.get(kinds.OUTCOME)), (errors.DeadlineExceeded.code, "unknown"))
+        self.assertEqual([(message.kind, message.seq) for message in self.bob.receive()], [(kinds.CANCEL, pull.seq)])
         self.assertEqual(len(self.core.hub.wheel), 2)  # the heartbeats of two connections
 
     def test_cancel_reaches_both_ends(self):
         seq = self.ann.send(kinds.PULL, "add")
-        pull = asked(self.bob)
+        pull = receive_call(self.bob)
         self.ann.send(kinds.CANCEL, seq=seq)
         self.ann.send(kinds.CANCEL, seq=seq)
-        self.assertEqual([code(message) for message in self.ann.take()], [errors.Cancelled.code])
-        self.assertEqual([(message.kind, message.seq) for message in self.bob.take()], [(kinds.CANCEL, pull.seq)])
+        self.assertEqual([error_code_of(message) for message in self.ann.receive()], [errors.Cancelled.code])
+        self.assertEqual([(message.kind, message.seq) for message in self.bob.receive()], [(kinds.CANCEL, pull.seq)])
 
     def test_leaving_caller_cancels_call(self):
         self.ann.send(kinds.PULL, "add")
-        pull = asked(self.bob)
-        self.ann.vanish()
-        self.assertEqual([(message.kind, message.seq) for message in self.bob.take()], [(kinds.CANCEL, pull.seq)])
+        pull = receive_call(self.bob)
+        self.ann.disconnect()
+        self.assertEqual([(message.kind, message.seq) for message in self.bob.receive()], [(kinds.CANCEL, pull.seq)])
         self.bob.send(kinds.REPLY, "", 1, seq=pull.seq)
-        self.assertEqual(self.bob.take(), [])
+        self.assertEqual(self.bob.receive(), [])
 
     def test_leaving_provider_fails_call(self):
         """The outcome is "unknown" for a call that was sent, and "not_done" for one that was still queued."""
         sent = self.ann.send(kinds.PULL, "add")
         unsent = self.ann.send(kinds.PULL, "add")
         self.bob.peer.held = 1
-        self.bob.vanish()
-        first, second = self.ann.answer(sent), self.ann.answer(unsent)
-        self.assertEqual((code(first), first.get(kinds.OUTCOME)), (errors.ProviderLost.code, "unknown"))
-        self.assertEqual((code(second), second.get(kinds.OUTCOME)), (errors.NoProvider.code, "not_done"))
-        self.assertEqual(code(self.ann.answer(self.ann.send(kinds.PULL, "add"))), errors.NoProvider.code)
+        self.bob.disconnect()
+        first, second = self.ann.reply_to(sent), self.ann.reply_to(unsent)
+        self.assertEqual((error_code_of(first), first.get(kinds.OUTCOME)), (errors.ProviderLost.code, "unknown"))
+        self.assertEqual((error_code_of(second), second.get(kinds.OUTCOME)), (errors.NoProvider.code, "not_done"))
+        self.assertEqual(error_code_of(self.ann.reply_to(self.ann.send(kinds.PULL, "add"))), errors.NoProvider.code)
 
     def test_connected_session_is_preferred_to_disconnected(self):
-        away = self.core.guest("eve", features=["resume"])
-        away.vanish()
+        away = self.core.connect("eve", features=["resume"])
+        away.disconnect()
         seq = self.ann.send(kinds.PULL, "q", user="eve", deadline_ms=100_000)
-        self.assertEqual(self.ann.take(), [])
+        self.assertEqual(self.ann.receive(), [])
 
-        connected = self.core.guest("eve")
-        newer = self.core.guest("eve", features=["resume"])
-        newer.vanish()
+        connected = self.core.connect("eve")
+        newer = self.core.connect("eve", features=["resume"])
+        newer.disconnect()
         self.ann.send(kinds.PULL, "q", user="eve")
-        self.assertEqual(len(connected.take(kinds.PULL)), 1)
+        self.assertEqual(len(connected.receive(kinds.PULL)), 1)
 
         self.core.pass_time(31)
-        error = next(message for message in self.ann.take() if message.seq == seq)
-        self.assertEqual((code(error), error.get(kinds.OUTCOME)), (errors.NoProvider.code, "not_done"))
+        error = next(message for message in self.ann.receive() if message.seq == seq)
+        self.assertEqual((error_code_of(error), error.get(kinds.OUTCOME)), (errors.NoProvider.code, "not_done"))
 
     def test_a_provider_that_is_thrown_out(self):
         """A kicked provider may already have executed the call."""
         seq = self.ann.send(kinds.PULL, "add")
         session = next(session for session in self.core.hub.sessions.values() if session.user == "bob")
         self.core.sessions.close(session, kinds.KICKED)
-        self.assertEqual(self.ann.answer(seq).get(kinds.OUTCOME), "unknown")
+        self.assertEqual(self.ann.reply_to(seq).get(kinds.OUTCOME), "unknown")
 
     def test_invalid_calls_are_refused(self):
         core = Core(Config(limits=Limits(pending_pulls_max=2)), Permit(call=("ok",), register=("**",)))
-        ann, bob = core.guest("ann"), core.guest("bob")
+        ann, bob = core.connect("ann"), core.connect("bob")
         bob.send(kinds.REGISTER, "ok")
-        self.assertEqual(code(ann.answer(ann.send(kinds.PULL, "other"))), errors.Denied.code)
-        self.assertEqual(code(ann.answer(ann.send(kinds.PULL, "ok", seq=0))), errors.BadBody.code)
+        self.assertEqual(error_code_of(ann.reply_to(ann.send(kinds.PULL, "other"))), errors.Denied.code)
+        self.assertEqual(error_code_of(ann.reply_to(ann.send(kinds.PULL, "ok", seq=0))), errors.BadBody.code)
         first = ann.send(kinds.PULL, "ok")
         ann.send(kinds.PULL, "ok", seq=first)
-        self.assertEqual(code(ann.answer(first)), errors.Conflict.code)
+        self.assertEqual(error_code_of(ann.reply_to(first)), errors.Conflict.code)
         ann.send(kinds.PULL, "ok")
-        self.assertEqual(code(ann.answer(ann.send(kinds.PULL, "ok"))), errors.LimitExceeded.code)
+        self.assertEqual(error_code_of(ann.reply_to(ann.send(kinds.PULL, "ok"))), errors.LimitExceeded.code)
 
     def test_a_client_is_asked_directly(self):
-        phone = self.core.guest("bob", device="phone")
+        phone = self.core.connect("bob", device="phone")
         session = next(session for session in self.core.hub.sessions.values() if session.device == "phone")
         for target in ({"user": "bob"}, {"user": "bob", "device": "phone"}, {"session": session.id}):
             seq = self.ann.send(kinds.PULL, "how.are.you", **target)
-            pull = asked(phone)
+            pull = receive_call(phone)
             phone.send(kinds.REPLY, "", b"fine", seq=pull.seq)
-            self.assertEqual(self.ann.answer(seq).body, b"fine")
-        self.assertEqual(code(self.ann.answer(self.ann.send(kinds.PULL, "x", user="nobody"))), errors.NoReceiver.code)
+            self.assertEqual(self.ann.reply_to(seq).body, b"fine")
+        self.assertEqual(
+            error_code_of(self.ann.reply_to(self.ann.send(kinds.PULL, "x", user="nobody"))), errors.NoReceiver.code
+        )
 
 
 class Registering(SynchronousTestCase):
-    def share(self, policy: str, count: int = 3, **options: Any) -> tuple[Core, Guest, list[Guest]]:
+    def share(self, policy: str, count: int = 3, **options: Any) -> tuple[Core, FakeClient, list[FakeClient]]:
         """Return a core, a caller, and providers that share ``job`` under ``policy``."""
         core = Core()
-        providers = [core.guest(f"p{number}") for number in range(count)]
+        providers = [core.connect(f"p{number}") for number in range(count)]
         for number, guest in enumerate(providers):
             weight = options.get("weights", [1] * count)[number]
             seq = guest.send(kinds.REGISTER, "job", {"policy": policy, "weight": weight})
-            assert guest.answer(seq).kind == kinds.REPLY
-            guest.take()
-        return core, core.guest("ann"), providers
+            assert guest.reply_to(seq).kind == kinds.REPLY
+            guest.receive()
+        return core, core.connect("ann"), providers
 
-    def load(self, caller: Guest, providers: list[Guest], pulls: int, answer: bool = True, **fields: str) -> list[int]:
+    def load(
+        self, caller: FakeClient, providers: list[FakeClient], pulls: int, answer: bool = True, **fields: str
+    ) -> list[int]:
         """Make calls, and return how many each provider received."""
         counts = [0] * len(providers)
         for _ in range(pulls):
             caller.send(kinds.PULL, "job", **fields)
             for number, guest in enumerate(providers):
-                for pull in guest.take(kinds.PULL):
+                for pull in guest.receive(kinds.PULL):
                     counts[number] += 1
                     if answer:
                         guest.send(kinds.REPLY, "", b"", seq=pull.seq)
@@ -205,24 +211,24 @@ class Registering(SynchronousTestCase):
             provider_by_key[key] = counts.index(3)
         self.assertEqual(len(Counter(provider_by_key.values())), 3)
 
-        providers[0].vanish()
+        providers[0].disconnect()
         for key, number in provider_by_key.items():
             if number != 0:
                 self.assertEqual(self.load(ann, providers[1:], 1, ordering_key=key)[number - 1], 1)
 
     def test_one_that_leaves_gets_nothing_more(self):
         core = Core()
-        ann, eve = core.guest("ann"), core.guest("eve")
-        bob = core.guest("bob", features=["resume"])
+        ann, eve = core.connect("ann"), core.connect("eve")
+        bob = core.connect("bob", features=["resume"])
         for guest in (bob, eve):
             guest.send(kinds.REGISTER, "job", {"policy": "round_robin"})
-            guest.take()
-        bob.vanish()
+            guest.receive()
+        bob.disconnect()
         self.assertEqual(self.load(ann, [eve], 10), [10])
 
     def test_conflicting_registrations_are_refused(self):
         core = Core()
-        ann, bob = core.guest("ann"), core.guest("bob")
+        ann, bob = core.connect("ann"), core.connect("bob")
         ann.send(kinds.REGISTER, "one")
         ann.send(kinds.REGISTER, "many", {"policy": "random"})
         for guest, name, options, expected in (
@@ -234,20 +240,22 @@ class Registering(SynchronousTestCase):
             (bob, "$x", {}, errors.Denied.code),
             (bob, "", {}, errors.BadName.code),
         ):
-            self.assertEqual(code(guest.answer(guest.send(kinds.REGISTER, name, options))), expected, (name, options))
+            self.assertEqual(
+                error_code_of(guest.reply_to(guest.send(kinds.REGISTER, name, options))), expected, (name, options)
+            )
 
         ann.send(kinds.UNREGISTER, "one")
-        self.assertIsNone(code(bob.answer(bob.send(kinds.REGISTER, "one"))))
-        self.assertEqual(code(ann.answer(ann.send(kinds.UNREGISTER, "one"))), errors.NotFound.code)
+        self.assertIsNone(error_code_of(bob.reply_to(bob.send(kinds.REGISTER, "one"))))
+        self.assertEqual(error_code_of(ann.reply_to(ann.send(kinds.UNREGISTER, "one"))), errors.NotFound.code)
 
     def test_registration_over_limit_is_refused(self):
         core = Core(Config(limits=Limits(registrations_max=1)))
-        ann = core.guest("ann")
+        ann = core.connect("ann")
         ann.send(kinds.REGISTER, "a")
-        self.assertEqual(code(ann.answer(ann.send(kinds.REGISTER, "b"))), errors.LimitExceeded.code)
+        self.assertEqual(error_code_of(ann.reply_to(ann.send(kinds.REGISTER, "b"))), errors.LimitExceeded.code)
 
     def test_pattern_registrations_are_limited(self):
-        ann = Core(Config(limits=Limits(patterns_max=2))).guest("ann")
+        ann = Core(Config(limits=Limits(patterns_max=2))).connect("ann")
         for kind, name, expected in (
             (kinds.REGISTER, "a.*", None),
             (kinds.REGISTER, "b.**", None),
@@ -259,19 +267,19 @@ class Registering(SynchronousTestCase):
             (kinds.REGISTER, "c.*", None),
             (kinds.REGISTER, "a.*", errors.LimitExceeded.code),
         ):
-            self.assertEqual(code(ann.answer(ann.send(kind, name))), expected, (kind, name))
+            self.assertEqual(error_code_of(ann.reply_to(ann.send(kind, name))), expected, (kind, name))
 
     def test_most_specific_registration_wins(self):
         core = Core()
-        ann = core.guest("ann")
+        ann = core.connect("ann")
         names = ("a.b", "a.*", "*.*", "**")
-        guests = {name: core.guest(name) for name in names}
+        guests = {name: core.connect(name) for name in names}
         for name, guest in guests.items():
             guest.send(kinds.REGISTER, name)
-            guest.take()
+            guest.receive()
         for wanted, expected in (("a.b", "a.b"), ("a.c", "a.*"), ("b.c", "*.*"), ("z", "**")):
             ann.send(kinds.PULL, wanted)
-            self.assertEqual([name for name in names if guests[name].take(kinds.PULL)], [expected])
+            self.assertEqual([name for name in names if guests[name].receive(kinds.PULL)], [expected])
 
 
 @implementer(ILocalProvider)
@@ -298,23 +306,25 @@ class Local(SynchronousTestCase):
     def setUp(self):
         self.core = Core()
         self.upper = UpperCaseHandler()
-        self.core.hub.local["upper"] = self.upper
-        self.ann = self.core.guest("ann")
+        self.core.hub.local_providers["upper"] = self.upper
+        self.ann = self.core.connect("ann")
 
     def test_handler_receives_calls_and_pushes(self):
-        self.assertEqual(self.ann.answer(self.ann.send(kinds.PULL, "upper", b"hi")).body, b"HI")
-        reply = self.ann.answer(self.ann.send(kinds.PUSH, "upper", b"x"))
+        self.assertEqual(self.ann.reply_to(self.ann.send(kinds.PULL, "upper", b"hi")).body, b"HI")
+        reply = self.ann.reply_to(self.ann.send(kinds.PUSH, "upper", b"x"))
         self.assertEqual(reply.fields, {kinds.ADDRESSED: 1, kinds.REACHED: 1})
-        self.assertEqual(code(self.ann.answer(self.ann.send(kinds.PUSH, "upper", b"bad"))), errors.Refused.code)
+        self.assertEqual(
+            error_code_of(self.ann.reply_to(self.ann.send(kinds.PUSH, "upper", b"bad"))), errors.Refused.code
+        )
         self.assertEqual(self.upper.pushed, [b"x"])
-        self.assertEqual(code(self.ann.answer(self.ann.send(kinds.REGISTER, "upper"))), errors.Conflict.code)
+        self.assertEqual(error_code_of(self.ann.reply_to(self.ann.send(kinds.REGISTER, "upper"))), errors.Conflict.code)
 
     def test_handlers_refuse_streamed_calls(self):
-        self.core.hub.guards["$own"] = lambda session, name: None
-        self.core.hub.local["$own.upper"] = self.upper
+        self.core.hub.system_procedure_guards["$own"] = lambda session, name: None
+        self.core.hub.local_providers["$own.upper"] = self.upper
         for name in ("upper", "$own.upper"):
-            answer = self.ann.answer(self.ann.send(kinds.PULL, name, b"hi", flags=kinds.MORE))
-            self.assertEqual(code(answer), errors.Unsupported.code)
+            answer = self.ann.reply_to(self.ann.send(kinds.PULL, name, b"hi", flags=kinds.MORE))
+            self.assertEqual(error_code_of(answer), errors.Unsupported.code)
 
     def test_reply_after_cancel_is_dropped(self):
         seq = self.ann.send(kinds.PULL, "upper", b"wait")
@@ -326,7 +336,7 @@ class Local(SynchronousTestCase):
         answer.reply(b"late", 0)
         answer.fail(errors.Refused())
         self.assertEqual((cancellations, answer.done), ([1], True))
-        self.assertEqual([code(message) for message in self.ann.take()], [errors.Cancelled.code])
+        self.assertEqual([error_code_of(message) for message in self.ann.receive()], [errors.Cancelled.code])
 
     def test_slow_handler_is_cancelled_at_deadline(self):
         seq = self.ann.send(kinds.PULL, "upper", b"wait", deadline_ms=1000)
@@ -334,41 +344,44 @@ class Local(SynchronousTestCase):
         cancellations: list[int] = []
         answer.on_cancel = lambda: cancellations.append(1)
         self.core.pass_time(0.9)
-        self.assertEqual((self.ann.take(), cancellations), ([], []))
+        self.assertEqual((self.ann.receive(), cancellations), ([], []))
         self.core.pass_time(0.3)
-        self.assertEqual((code(self.ann.answer(seq)), cancellations), (errors.DeadlineExceeded.code, [1]))
+        self.assertEqual((error_code_of(self.ann.reply_to(seq)), cancellations), (errors.DeadlineExceeded.code, [1]))
 
     def test_an_answer_at_once_leaves_no_deadline(self):
         before = len(self.core.hub.wheel)
-        self.ann.answer(self.ann.send(kinds.PULL, "upper", b"hi"))
+        self.ann.reply_to(self.ann.send(kinds.PULL, "upper", b"hi"))
         self.assertEqual(len(self.core.hub.wheel), before)
 
     def test_handler_gets_unfiltered_body_and_valid_metadata(self):
         wrapped = wrap(b"hi", [kinds.GZIP])
         for kind in (kinds.PULL, kinds.PUSH):
-            self.assertIsNone(code(self.ann.answer(self.ann.send(kind, "upper", wrapped, filters=(kinds.GZIP,)))))
+            self.assertIsNone(
+                error_code_of(self.ann.reply_to(self.ann.send(kind, "upper", wrapped, filters=(kinds.GZIP,))))
+            )
             self.assertEqual(
-                code(self.ann.answer(self.ann.send(kind, "upper", b"x", filters=(kinds.GZIP,)))),
+                error_code_of(self.ann.reply_to(self.ann.send(kind, "upper", b"x", filters=(kinds.GZIP,)))),
                 errors.FilterError.code,
             )
             self.assertEqual(
-                code(self.ann.answer(self.ann.send(kind, "upper", b"x", metadata={"relay.a": ""}))), errors.BadBody.code
+                error_code_of(self.ann.reply_to(self.ann.send(kind, "upper", b"x", metadata={"relay.a": ""}))),
+                errors.BadBody.code,
             )
         self.assertEqual(self.upper.pushed, [b"hi"])
 
     def test_fallback_handler_gets_unknown_names(self):
-        self.core.hub.local_unknown = self.upper
-        self.assertEqual(self.ann.answer(self.ann.send(kinds.PULL, "anything", b"x")).body, b"X")
+        self.core.hub.fallback_provider = self.upper
+        self.assertEqual(self.ann.reply_to(self.ann.send(kinds.PULL, "anything", b"x")).body, b"X")
 
 
 class Pushing(SynchronousTestCase):
     def test_push_reaches_its_target_and_reports_count(self):
         core = Core()
-        ann = core.guest("ann")
-        phone = core.guest("bob", device="phone")
-        laptop = core.guest("bob", device="laptop")
+        ann = core.connect("ann")
+        phone = core.connect("bob", device="phone")
+        laptop = core.connect("bob", device="laptop")
         laptop.send(kinds.REGISTER, "job")
-        laptop.take()
+        laptop.receive()
         session = next(session.id for session in core.hub.sessions.values() if session.device == "phone")
 
         for target, phones, laptops in (
@@ -377,20 +390,20 @@ class Pushing(SynchronousTestCase):
             ({"session": session}, 1, 0),
             ({"procedure": "job"}, 0, 1),
         ):
-            reply = ann.answer(ann.send(kinds.PUSH, "note", b"x", **target))
+            reply = ann.reply_to(ann.send(kinds.PUSH, "note", b"x", **target))
             total = phones + laptops
             self.assertEqual(reply.fields, {kinds.ADDRESSED: total, kinds.REACHED: total}, target)
-            got = [len(guest.take(kinds.PUSH)) for guest in (phone, laptop)]
+            got = [len(guest.receive(kinds.PUSH)) for guest in (phone, laptop)]
             self.assertEqual(got, [phones, laptops], target)
 
-        reply = ann.answer(ann.send(kinds.PUSH, "note", b"x", all=True, flags=kinds.NO_ECHO))
+        reply = ann.reply_to(ann.send(kinds.PUSH, "note", b"x", all=True, flags=kinds.NO_ECHO))
         self.assertEqual(reply.fields, {kinds.ADDRESSED: 3, kinds.REACHED: 2})
-        self.assertEqual([message.name for message in phone.take(kinds.PUSH)], ["note"])
+        self.assertEqual([message.name for message in phone.receive(kinds.PUSH)], ["note"])
 
     def test_denied_or_undeliverable_push_is_refused(self):
         core = Core(permit=Permit(push=("bob", "{user}"), broadcast=("news",)))
-        ann = core.guest("ann")
-        core.guest("eve")
+        ann = core.connect("ann")
+        core.connect("eve")
         for target, expected in (
             ({"user": "eve"}, errors.Denied.code),
             ({"user": "bob"}, errors.NoReceiver.code),
@@ -398,13 +411,13 @@ class Pushing(SynchronousTestCase):
             ({"all": True}, errors.Denied.code),
             ({"procedure": "x"}, errors.Denied.code),
         ):
-            self.assertEqual(code(ann.answer(ann.send(kinds.PUSH, "note", b"", **target))), expected, target)
-        self.assertIsNone(code(ann.answer(ann.send(kinds.PUSH, "news", b"", all=True))))
-        self.assertIsNone(code(ann.answer(ann.send(kinds.PUSH, "note", b"", user="ann"))))
+            self.assertEqual(error_code_of(ann.reply_to(ann.send(kinds.PUSH, "note", b"", **target))), expected, target)
+        self.assertIsNone(error_code_of(ann.reply_to(ann.send(kinds.PUSH, "news", b"", all=True))))
+        self.assertIsNone(error_code_of(ann.reply_to(ann.send(kinds.PUSH, "note", b"", user="ann"))))
 
     def test_route_must_be_valid_name(self):
         core = Core()
-        ann = core.guest("ann")
+        ann = core.connect("ann")
         for kind in (kinds.PUSH, kinds.PULL):
             for target in ({}, {"user": "ann"}, {"procedure": "p"}):
                 for name, expected in (
@@ -412,31 +425,33 @@ class Pushing(SynchronousTestCase):
                     ("a\nb", errors.BadName.code),
                     ("a.*", errors.BadName.code),
                 ):
-                    self.assertEqual(code(ann.answer(ann.send(kind, name, b"", **target))), expected, (name, target))
-            self.assertEqual(code(ann.answer(ann.send(kind, "n", b"", procedure="$p"))), errors.Denied.code)
+                    self.assertEqual(
+                        error_code_of(ann.reply_to(ann.send(kind, name, b"", **target))), expected, (name, target)
+                    )
+            self.assertEqual(error_code_of(ann.reply_to(ann.send(kind, "n", b"", procedure="$p"))), errors.Denied.code)
 
     def test_no_echo_to_oneself(self):
         core = Core()
-        one, two = core.guest("ann"), core.guest("ann")
+        one, two = core.connect("ann"), core.connect("ann")
         one.send(kinds.PUSH, "n", b"", user="ann", flags=kinds.NO_ECHO)
-        self.assertEqual((len(one.take(kinds.PUSH)), len(two.take(kinds.PUSH))), (0, 1))
+        self.assertEqual((len(one.receive(kinds.PUSH)), len(two.receive(kinds.PUSH))), (0, 1))
 
     def test_unknown_kind_is_unsupported(self):
         core = Core()
-        ann = core.guest("ann")
+        ann = core.connect("ann")
         for kind in (kinds.LINK_KIND_MIN, 200):
-            self.assertEqual(code(ann.answer(ann.send(kind, "x"))), errors.Unsupported.code)
-            ann.take()
+            self.assertEqual(error_code_of(ann.reply_to(ann.send(kind, "x"))), errors.Unsupported.code)
+            ann.receive()
             ann.send(kind, "x", seq=0)
-            self.assertEqual(ann.take(), [])
+            self.assertEqual(ann.receive(), [])
         seq = ann.send(kinds.PUBLISH, "x", b"")
-        self.assertIsNone(code(ann.answer(seq)))
+        self.assertIsNone(error_code_of(ann.reply_to(seq)))
 
 
 class NodeAsks(SynchronousTestCase):
     def setUp(self):
         self.core = Core()
-        self.ann = self.core.guest("ann")
+        self.ann = self.core.connect("ann")
         (self.session,) = self.core.hub.sessions.values()
 
     def test_node_provides_its_interface(self):
@@ -444,37 +459,37 @@ class NodeAsks(SynchronousTestCase):
 
     def test_call_result_error_timeout_and_cancel(self):
         waiting = self.core.node.pull_session(self.session, Message(kinds.PULL, "q"), None)
-        self.ann.send(kinds.REPLY, "", b"yes", seq=asked(self.ann).seq)
+        self.ann.send(kinds.REPLY, "", b"yes", seq=receive_call(self.ann).seq)
         self.assertEqual(self.successResultOf(waiting).body, b"yes")
 
         waiting = self.core.node.pull_session(self.session, Message(kinds.PULL, "q"), None)
-        self.ann.send(kinds.ERROR, "", b"no", seq=asked(self.ann).seq, error=errors.Denied.code)
+        self.ann.send(kinds.ERROR, "", b"no", seq=receive_call(self.ann).seq, error=errors.Denied.code)
         self.failureResultOf(waiting, errors.Denied)
 
         waiting = self.core.node.pull_session(self.session, Message(kinds.PULL, "q"), 0.5)
         self.core.pass_time(1)
         self.failureResultOf(waiting, errors.DeadlineExceeded)
 
-        self.ann.take()
+        self.ann.receive()
         waiting = self.core.node.pull_session(self.session, Message(kinds.PULL, "q"), None)
         waiting.cancel()
         self.failureResultOf(waiting, CancelledError)
-        self.assertEqual([message.kind for message in self.ann.take()], [kinds.PULL, kinds.CANCEL])
+        self.assertEqual([message.kind for message in self.ann.receive()], [kinds.PULL, kinds.CANCEL])
 
         waiting = self.core.node.pull_session(self.session, Message(kinds.PULL, "q"), None)
-        self.ann.vanish()
+        self.ann.disconnect()
         self.failureResultOf(waiting, errors.ProviderLost)
         with self.assertRaises(errors.NoReceiver):
             self.core.node.pull_session(self.session, Message(kinds.PULL, "q"), None)
 
     def test_node_can_push_publish_and_bind(self):
         self.ann.send(kinds.SUBSCRIBE, "c")
-        self.ann.take()
+        self.ann.receive()
         self.assertEqual(self.core.node.publish("default", Message(kinds.PUBLISH, "c", b"1")), 1)
         self.assertEqual(self.core.node.publish("other", Message(kinds.PUBLISH, "c", b"1")), 0)
         self.assertEqual(self.core.node.push_user("default", "ann", "", Message(kinds.PUSH, "n", b"2")), (1, 1))
         self.core.node.push_session(self.session, Message(kinds.PUSH, "n", b"3"))
-        self.assertEqual([message.body for message in self.ann.take()], [b"1", b"2", b"3"])
+        self.assertEqual([message.body for message in self.ann.receive()], [b"1", b"2", b"3"])
 
         self.core.node.bind(self.session, "eve")
         self.assertEqual(self.core.node.push_user("default", "ann", "", Message(kinds.PUSH, "n")), (0, 0))
@@ -489,7 +504,7 @@ class NodeAsks(SynchronousTestCase):
             {"a": "host", "b.*": "guest"},
         )
 
-        later = Guest(self.core)
+        later = FakeClient(self.core)
         self.assertEqual(later.hello(user="ann").subscriptions, ("b.*",))
         node.bind(self.session, "eve")
         self.assertEqual(list(self.session.subscriptions), ["a"])
@@ -517,7 +532,7 @@ class Deciding(SynchronousTestCase):
     def test_deciding_procedures_need_explicit_permission(self):
         procedures = Procedures(authenticator="com.example.authenticate", authorizer="com.example.authorize")
         core = Core(Config(auth=Auth(procedures=procedures)))
-        ann = core.guest("ann")
+        ann = core.connect("ann")
         for name, allowed in (
             ("com.example.authenticate", False),
             ("com.example.authorize", False),
@@ -526,12 +541,12 @@ class Deciding(SynchronousTestCase):
             ("com.example.other", True),
             ("com.*", True),
         ):
-            answer = ann.answer(ann.send(kinds.REGISTER, name))
-            self.assertEqual(code(answer), None if allowed else errors.Denied.code, name)
+            answer = ann.reply_to(ann.send(kinds.REGISTER, name))
+            self.assertEqual(error_code_of(answer), None if allowed else errors.Denied.code, name)
 
         core.permit = Permit(register=("**", "com.example.authenticate"))
-        named = core.guest("backend")
-        self.assertIsNone(code(named.answer(named.send(kinds.REGISTER, "com.example.authenticate"))))
+        named = core.connect("backend")
+        self.assertIsNone(error_code_of(named.reply_to(named.send(kinds.REGISTER, "com.example.authenticate"))))
 
     def test_authorizer_is_asked_about_actual_action(self):
         procedures = Procedures(authorizer="com.example.authorize", authorized_roles=("user",))
@@ -544,8 +559,8 @@ class Deciding(SynchronousTestCase):
                 return True
 
         authorizer: Any = ProcedureAuthorizer(core.hub, AllowingCaller())  # type: ignore[arg-type]  # all that it needs
-        core.guest("bob").send(kinds.REGISTER, "slow")
-        ann = core.guest("ann")
+        core.connect("bob").send(kinds.REGISTER, "slow")
+        ann = core.connect("ann")
         seq = ann.send(kinds.PULL, "slow")
         for message in (
             Message(kinds.PULL, "slow", seq=seq),
@@ -564,11 +579,11 @@ class Disclosed(SynchronousTestCase):
 
     def test_sender_role_is_disclosed(self):
         core = Core()
-        ann, bob = core.guest("ann"), core.guest("bob")
+        ann, bob = core.connect("ann"), core.connect("bob")
         bob.send(kinds.REGISTER, "add")
         bob.send(kinds.SUBSCRIBE, "add")
-        bob.take()
+        bob.receive()
         for kind, more in ((kinds.PULL, {}), (kinds.PUSH, {"user": "bob"}), (kinds.PUBLISH, {})):
             ann.send(kind, "add", metadata={DISCLOSE: "admin", "a": "b"}, **more)
-            (message,) = bob.take(kinds.PULL, kinds.PUSH, kinds.EVENT)
+            (message,) = bob.receive(kinds.PULL, kinds.PUSH, kinds.EVENT)
             self.assertEqual(message.get(kinds.METADATA), {DISCLOSE: "user", "a": "b"})

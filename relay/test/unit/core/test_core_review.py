@@ -15,7 +15,7 @@ from relay.core.identity import Identity
 from relay.core.permissions import permissions_for
 from relay.core.sessions.outbox import Outbox
 from relay.core.sessions.session import Session
-from relay.test.support.fixtures.core import Core, Guest
+from relay.test.support.fixtures.core import Core, FakeClient
 from relay.wire import kinds
 from relay.wire.message import Message
 
@@ -26,9 +26,9 @@ def error_code(message: Message) -> int | None:
 
 
 class Resuming(SynchronousTestCase):
-    def connect_resumable(self, core: Core, **more: Any) -> tuple[Guest, dict[str, Any]]:
+    def connect_resumable(self, core: Core, **more: Any) -> tuple[FakeClient, dict[str, Any]]:
         """Return a resumable client, and the ``resume`` field for its next hello."""
-        guest = Guest(core)
+        guest = FakeClient(core)
         welcome = guest.hello(user="p", features=["resume"], **more)
         return guest, {"session": welcome.session, "secret": welcome.secret, "received": 0}
 
@@ -37,21 +37,21 @@ class Resuming(SynchronousTestCase):
         core = Core()
         guest, resume = self.connect_resumable(core)
         guest.send(kinds.REGISTER, "work")
-        guest.vanish()
-        other = core.guest("x")
+        guest.disconnect()
+        other = core.connect("x")
         for _ in range(12):
             other.send(kinds.PUSH, "r", b"z" * 100_000, user="p")
 
-        again = Guest(core)
+        again = FakeClient(core)
         welcome = again.hello(user="p", features=["resume"], resume=resume)
         self.assertFalse(welcome.resumed)
-        self.assertIsNone(error_code(again.answer(again.send(kinds.REGISTER, "work"))))
-        self.assertEqual(core.sessions.detached, 0)
+        self.assertIsNone(error_code(again.reply_to(again.send(kinds.REGISTER, "work"))))
+        self.assertEqual(core.sessions.detached_count, 0)
 
     def test_a_wrong_secret_ends_nothing(self):
         core = Core()
         guest, resume = self.connect_resumable(core)
-        Guest(core).hello(user="p", resume={**resume, "secret": "guess", "received": 99})
+        FakeClient(core).hello(user="p", resume={**resume, "secret": "guess", "received": 99})
         self.assertIsNone(guest.peer.closed)
         self.assertIn(resume["session"], core.hub.sessions)
 
@@ -61,7 +61,7 @@ class Resuming(SynchronousTestCase):
         guest, _ = self.connect_resumable(core)
         session = guest.connection.session
         metadata = {f"{number:x}": "v" for number in range(1000)}
-        other = core.guest("x")
+        other = core.connect("x")
         for _ in range(20):
             other.send(kinds.PUSH, "r", user="p", metadata=metadata)
         self.assertLess(len(session.unacked), 10)
@@ -72,19 +72,19 @@ class Resuming(SynchronousTestCase):
         core = Core(Config(limits=Limits(provider_grace_s=10)))
         guest, resume = self.connect_resumable(core)
         guest.send(kinds.REGISTER, "work")
-        caller = core.guest("x")
+        caller = core.connect("x")
         seq = caller.send(kinds.PULL, "work")
 
-        guest.vanish()
+        guest.disconnect()
         core.pass_time(8)
-        again = Guest(core)
+        again = FakeClient(core)
         self.assertTrue(again.hello(resume=resume).resumed)
 
-        again.vanish()
+        again.disconnect()
         core.pass_time(8)
-        self.assertEqual(caller.take(kinds.ERROR), [])
+        self.assertEqual(caller.receive(kinds.ERROR), [])
         core.pass_time(3)
-        self.assertEqual(error_code(caller.answer(seq)), errors.ProviderLost.code)
+        self.assertEqual(error_code(caller.reply_to(seq)), errors.ProviderLost.code)
 
     def test_closing_writes_a_pull_that_was_not_refused(self):
         """Closing flushes the queued call to the provider, so its outcome must not be "not_done"."""
@@ -100,30 +100,30 @@ class Resuming(SynchronousTestCase):
         guest.send(kinds.REGISTER, "work")
         outbox.flush()
         outbox.pauseProducing()
-        caller = core.guest("x")
+        caller = core.connect("x")
         seq = caller.send(kinds.PULL, "work", b"do it once")
 
         guest.connection.close(kinds.SLOW_CONSUMER)
         self.assertIn(b"do it once", b"".join(written))
         core.pass_time(1)
-        self.assertEqual(error_code(caller.answer(seq)), errors.ProviderLost.code)
+        self.assertEqual(error_code(caller.reply_to(seq)), errors.ProviderLost.code)
 
     def test_too_many_server_subscriptions_leave_nothing(self):
         core = Core(Config(limits=Limits(subscriptions_max=1)))
         core.identify = lambda hello, peer: Identity(
             "p", "default", permissions_for(Permit(), "p"), "test", subscriptions=("a", "b")
         )
-        guest = Guest(core)
+        guest = FakeClient(core)
         guest.send(kinds.HELLO, "", {"features": ["resume"]}, seq=0)
         self.assertEqual(guest.peer.closed, kinds.LIMIT)
-        self.assertEqual((core.hub.sessions, core.hub.realms, core.sessions.detached), ({}, {}, 0))
+        self.assertEqual((core.hub.sessions, core.hub.realms, core.sessions.detached_count), ({}, {}, 0))
 
 
 class Conversations(SynchronousTestCase):
     def test_frame_that_exceeds_rate_leaves_no_state(self):
         core = Core(Config(limits=Limits(frames_per_s_max=1, rate_delay_s_max=1.0)))
-        core.guest("keeps the realm")
-        guest = core.guest("ann")
+        core.connect("keeps the realm")
+        guest = core.connect("ann")
         realm = guest.connection.session.realm
         for number in range(20):
             if guest.peer.closed is None:
@@ -134,7 +134,7 @@ class Conversations(SynchronousTestCase):
     def test_impossible_frame_count_is_rejected(self):
         """A client cannot claim so many frames that their number fits no field."""
         core = Core()
-        guest = core.guest("ann")
+        guest = core.connect("ann")
         guest.send(kinds.PONG, seq=0, skipped=2**64 - 1)
         self.assertEqual(guest.peer.closed, kinds.PROTOCOL)
 
@@ -142,13 +142,13 @@ class Conversations(SynchronousTestCase):
         for admit in (True, False):
             answer: Deferred[None] = Deferred()
             core = Core(accept=lambda peer, answer=answer: answer)
-            guest = Guest(core)
+            guest = FakeClient(core)
             guest.send(kinds.HELLO, "", {"user": "ann"}, seq=0)
             guest.send(kinds.SUBSCRIBE, "room")
-            self.assertEqual((core.hub.sessions, guest.got), ({}, []))
+            self.assertEqual((core.hub.sessions, guest.inbox), ({}, []))
             if admit:
                 answer.callback(None)
-                self.assertEqual([message.kind for message in guest.got], [kinds.WELCOME, kinds.REPLY])
+                self.assertEqual([message.kind for message in guest.inbox], [kinds.WELCOME, kinds.REPLY])
                 self.assertEqual(core.hub.metrics.frames_in[kinds.HELLO], 1)
             else:
                 answer.errback(errors.Denied("not you"))
@@ -158,20 +158,20 @@ class Conversations(SynchronousTestCase):
         """If routing fails after a suspended hook, the frames that waited are still handled."""
         answer: Deferred[Message] = Deferred()
         core = Core(before_publish=lambda session, message: answer)
-        guest = core.guest("ann")
+        guest = core.connect("ann")
         self.patch(Hub, "deliver", lambda *_: 1 / 0)
         first = guest.send(kinds.PUBLISH, "room")
         second = guest.send(kinds.SUBSCRIBE, "room")
         answer.callback(Message(kinds.PUBLISH, "room", seq=first))
         self.assertEqual(len(self.flushLoggedErrors(ZeroDivisionError)), 1)
-        self.assertEqual(error_code(guest.answer(first)), errors.InternalError.code)
-        self.assertIsNone(error_code(guest.answer(second)))
+        self.assertEqual(error_code(guest.reply_to(first)), errors.InternalError.code)
+        self.assertIsNone(error_code(guest.reply_to(second)))
         self.assertEqual(guest.peer.pauses, set())
 
     def test_message_is_dropped_if_hook_closes_session(self):
         core = Core()
-        core.guest("keeps the realm")
-        guest = core.guest("ann")
+        core.connect("keeps the realm")
+        guest = core.connect("ann")
         session = guest.connection.session
 
         def kick(session: Session, message: Message) -> Message:
@@ -185,19 +185,19 @@ class Conversations(SynchronousTestCase):
     def test_handshake_during_drain_gets_goodbye(self):
         core = Core()
         core.gate.drain()
-        guest = Guest(core)
+        guest = FakeClient(core)
         core.pass_time(0.1)
         self.assertEqual(guest.goodbye().reason, kinds.DRAIN)
 
     def test_resumed_session_waits_for_running_hook(self):
         answer: Deferred[Message] = Deferred()
         core = Core(before_message=lambda session, message: answer if message.name == "slow" else message)
-        guest = Guest(core)
+        guest = FakeClient(core)
         welcome = guest.hello(user="ann", features=["resume"])
         guest.send(kinds.SUBSCRIBE, "slow")
 
-        guest.vanish()
-        again = Guest(core)
+        guest.disconnect()
+        again = FakeClient(core)
         again.hello(resume={"session": welcome.session, "secret": welcome.secret, "received": 0})
         self.assertEqual(again.peer.pauses, {"hook"})
         answer.callback(Message(kinds.SUBSCRIBE, "slow", seq=1))
@@ -206,12 +206,12 @@ class Conversations(SynchronousTestCase):
     def test_closed_with_frames_left_out(self):
         """A slow consumer that is closed is still told about the dropped frames."""
         core = Core()
-        guest = core.guest("slow")
+        guest = core.connect("slow")
         written: list[bytes] = []
         outbox = Outbox(core.flusher, written.append, Slow(policy="drop_oldest", queue_bytes_max=1000), lambda: None)
         peer = guest.peer
         connection = guest.connection
-        outbox.on_overflow = connection.overflowed
+        outbox.on_overflow = connection.on_overflow
         assert peer.skip_frame is not None
         outbox.skip_frame = peer.skip_frame
         closed: list[int] = []
@@ -224,7 +224,7 @@ class Conversations(SynchronousTestCase):
         peer.close = close  # type: ignore[method-assign]
 
         outbox.pauseProducing()
-        other = core.guest("x")
+        other = core.connect("x")
         for _ in range(20):
             other.send(kinds.PUSH, "r", b"z" * 100, user="slow")
         connection.close(kinds.KICKED)
@@ -236,31 +236,33 @@ class Conversations(SynchronousTestCase):
 class Permissions(SynchronousTestCase):
     def test_presence_that_is_off(self):
         core = Core(Config(channels=(ChannelRule(pattern="secret.*", presence=False),)))
-        core.guest("ann").send(kinds.SUBSCRIBE, "secret.1")
-        bob = core.guest("bob")
-        answer = bob.answer(bob.send(kinds.SUBSCRIBE, "secret.1", {"presence": True}))
+        core.connect("ann").send(kinds.SUBSCRIBE, "secret.1")
+        bob = core.connect("bob")
+        answer = bob.reply_to(bob.send(kinds.SUBSCRIBE, "secret.1", {"presence": True}))
         self.assertEqual(error_code(answer), errors.Unsupported.code)
         self.assertNotIn(b"ann", answer.body)
 
     def test_roles_are_short(self):
         core = Core()
-        guest = core.guest("ann")
+        guest = core.connect("ann")
         for role in ("r" * 256, "a\nb"):
-            answer = guest.answer(guest.send(kinds.SUBSCRIBE, "room", {"role": role}))
+            answer = guest.reply_to(guest.send(kinds.SUBSCRIBE, "room", {"role": role}))
             self.assertEqual(error_code(answer), errors.BadName.code)
 
     def test_bind_to_what_is_no_user(self):
         core = Core(permit=Permit(bind=("**",)))
-        guest = core.guest("ann")
+        guest = core.connect("ann")
         for user in ("u" * 256, "a\nb"):
-            self.assertEqual(error_code(guest.answer(guest.send(kinds.BIND, "", {"user": user}))), errors.BadName.code)
+            self.assertEqual(
+                error_code(guest.reply_to(guest.send(kinds.BIND, "", {"user": user}))), errors.BadName.code
+            )
         self.assertEqual(guest.connection.session.user, "ann")
 
     def test_own_name_is_not_its_escape(self):
         """For the user ``ann.x``, ``{user}`` must not match the user ``ann%2Ex``."""
         core = Core(permit=Permit(push=("{user}",)))
-        other = core.guest("ann%2Ex")
-        guest = core.guest("ann.x")
-        self.assertEqual(error_code(guest.answer(guest.send(kinds.PUSH, "r", user="ann%2Ex"))), errors.Denied.code)
-        self.assertIsNone(error_code(guest.answer(guest.send(kinds.PUSH, "r", user="ann.x"))))
-        self.assertEqual(other.take(), [])
+        other = core.connect("ann%2Ex")
+        guest = core.connect("ann.x")
+        self.assertEqual(error_code(guest.reply_to(guest.send(kinds.PUSH, "r", user="ann%2Ex"))), errors.Denied.code)
+        self.assertIsNone(error_code(guest.reply_to(guest.send(kinds.PUSH, "r", user="ann.x"))))
+        self.assertEqual(other.receive(), [])

@@ -16,8 +16,8 @@ from relay.core.identity import Identity
 from relay.core.permissions import permissions_for
 from relay.core.sessions.admission import GOODBYES_S_MAX
 from relay.interfaces import IAdmission, IConnection
-from relay.test.support.fixtures.core import Core, Guest
-from relay.test.support.fixtures.procedures import code
+from relay.test.support.fixtures.core import Core, FakeClient
+from relay.test.support.fixtures.procedures import error_code_of
 from relay.wire import kinds
 from relay.wire.handshake import Hello
 from relay.wire.message import Message
@@ -31,18 +31,18 @@ class Handshake(SynchronousTestCase):
     def test_gate_and_connection_provide_their_interfaces(self):
         core = Core()
         self.assertTrue(verifyObject(IAdmission, core.gate))
-        self.assertTrue(verifyObject(IConnection, core.guest().connection))
+        self.assertTrue(verifyObject(IConnection, core.connect().connection))
 
     def test_welcome_reports_identity_limits_and_timing(self):
         core = Core(Config(limits=Limits(frame_bytes_max=5000), addresses=("tcp://a:1",)))
-        welcome = Guest(core).hello(user="ann", device="phone", features=["resume", "unheard"], heartbeat_ms=5000)
+        welcome = FakeClient(core).hello(user="ann", device="phone", features=["resume", "unheard"], heartbeat_ms=5000)
         self.assertEqual((welcome.user, welcome.device, welcome.realm), ("ann", "phone", "default"))
         self.assertEqual((welcome.features, welcome.resumed, welcome.received), (("resume",), False, 0))
         self.assertEqual((welcome.heartbeat_ms, welcome.resume_window_ms), (5000, 30000))
         self.assertEqual((welcome.limits.frame_bytes_max, welcome.addresses), (5000, ("tcp://a:1",)))
         self.assertGreaterEqual(len(welcome.secret), 20)
 
-        plain = Guest(core).hello()
+        plain = FakeClient(core).hello()
         self.assertEqual((plain.secret, plain.resume_window_ms, plain.features), ("", 0, ()))
         self.assertNotEqual(plain.session, welcome.session)
 
@@ -50,7 +50,7 @@ class Handshake(SynchronousTestCase):
         web = Listener(name="web", address="tcp:0", websocket=WebSocket(message_bytes_max=2000))
         core = Core(Config(limits=Limits(frame_bytes_max=5000), listeners=(web,)))
         for transport, expected in (("tcp", 5000), ("ws", 2000)):
-            guest = Guest(core)
+            guest = FakeClient(core)
             guest.peer.transport = transport
             guest.peer.listener = "web"
             self.assertEqual(guest.hello().limits.frame_bytes_max, expected)
@@ -63,36 +63,36 @@ class Handshake(SynchronousTestCase):
             (kinds.HELLO, {"user": 7}, kinds.PROTOCOL),
             (kinds.HELLO, {"version": "2.0"}, kinds.VERSION_MISMATCH),
         ):
-            guest = Guest(Core())
+            guest = FakeClient(Core())
             guest.send(kind, "", body, codec=kinds.JSON, seq=0)
             self.assertEqual((guest.goodbye().reason, guest.peer.closed), (reason, reason), (kind, body))
-        self.assertEqual(Guest(Core()).hello(version="1.9", user="x").version, "1.0")
+        self.assertEqual(FakeClient(Core()).hello(version="1.9", user="x").version, "1.0")
 
     def test_silent_connections_close_at_handshake_timeout(self):
         core = Core(Config(timing=Timing(handshake_timeout_s=5)))
-        guests = [Guest(core) for _ in range(10_000)]
+        guests = [FakeClient(core) for _ in range(10_000)]
         core.pass_time(4.9)
         self.assertTrue(all(guest.peer.closed is None for guest in guests))
         core.pass_time(0.3)
         self.assertTrue(all(guest.peer.closed == kinds.HANDSHAKE_TIMEOUT for guest in guests))
 
         for guest in guests:
-            guest.vanish()
+            guest.disconnect()
         self.assertEqual((len(core.gate.connections), len(core.hub.wheel), len(core.hub.sessions)), (0, 0, 0))
 
     def test_frames_before_the_welcome_wait(self):
         core = Core()
         answer: Deferred[Identity] = Deferred()
         core.identify = lambda hello, peer: answer
-        guest = Guest(core)
+        guest = FakeClient(core)
         guest.send(kinds.HELLO, "", {"user": "ann"}, seq=0)
         guest.send(kinds.SUBSCRIBE, "c")
         guest.send(kinds.PUBLISH, "c", b"x")
-        self.assertEqual((guest.got, guest.peer.pauses), ([], {"auth"}))
+        self.assertEqual((guest.inbox, guest.peer.pauses), ([], {"auth"}))
 
         answer.callback(Identity("ann", "default", permissions_for(core.permit, "ann"), "test"))
         self.assertEqual(
-            [message.kind for message in guest.got], [kinds.WELCOME, kinds.REPLY, kinds.EVENT, kinds.REPLY]
+            [message.kind for message in guest.inbox], [kinds.WELCOME, kinds.REPLY, kinds.EVENT, kinds.REPLY]
         )
         self.assertEqual(guest.peer.pauses, set())
         self.assertEqual(core.hub.metrics.frames_in[kinds.PUBLISH], 1)
@@ -115,7 +115,7 @@ class Handshake(SynchronousTestCase):
                     return failed
 
                 core.identify = identify
-                guest = Guest(core)
+                guest = FakeClient(core)
                 guest.send(kinds.HELLO, seq=0)
                 self.assertEqual(guest.goodbye().reason, reason)
                 self.assertEqual(len(core.hub.sessions), 0)
@@ -123,22 +123,22 @@ class Handshake(SynchronousTestCase):
         core = Core()
         broken: Deferred[Identity] = Deferred()
         core.identify = lambda hello, peer: broken
-        guest = Guest(core)
+        guest = FakeClient(core)
         guest.send(kinds.HELLO, seq=0)
         broken.errback(ZeroDivisionError())
         self.assertEqual(guest.goodbye().reason, kinds.INTERNAL)
         self.assertEqual(len(self.flushLoggedErrors(ZeroDivisionError)), 1)
 
     def test_leaving_peer_cancels_authentication(self):
-        def out_of_time(guest: Guest) -> None:
+        def out_of_time(guest: FakeClient) -> None:
             guest.core.pass_time(11)
 
-        for leave in (Guest.vanish, out_of_time):
+        for leave in (FakeClient.disconnect, out_of_time):
             core = Core()
             cancelled: list[Any] = []
             waiting: Deferred[Identity] = Deferred(cancelled.append)
             core.identify = partial(identify_with, waiting)
-            guest = Guest(core)
+            guest = FakeClient(core)
             guest.send(kinds.HELLO, seq=0)
             leave(guest)
             self.assertEqual((cancelled, len(core.hub.sessions)), ([waiting], 0))
@@ -147,11 +147,11 @@ class Handshake(SynchronousTestCase):
         def refuse(peer: Any) -> None:
             raise errors.Refused("not you")
 
-        guest = Guest(Core(accept=refuse))
+        guest = FakeClient(Core(accept=refuse))
         self.assertEqual(guest.goodbye().text, "not you")
 
         later: Deferred[None] = Deferred()
-        guest = Guest(Core(accept=lambda peer: later))
+        guest = FakeClient(Core(accept=lambda peer: later))
         self.assertEqual(guest.peer.pauses, {"accept"})
         later.callback(None)
         self.assertEqual(guest.peer.pauses, set())
@@ -161,13 +161,13 @@ class Handshake(SynchronousTestCase):
 class Alive(SynchronousTestCase):
     def test_silence_causes_ping_then_close(self):
         core = Core()
-        guest = core.guest("ann", heartbeat_ms=10_000)
+        guest = core.connect("ann", heartbeat_ms=10_000)
         core.pass_time(16)
-        self.assertEqual([message.kind for message in guest.take()], [kinds.PING])
+        self.assertEqual([message.kind for message in guest.receive()], [kinds.PING])
 
         guest.send(kinds.PONG, seq=0, received=0)
         core.pass_time(16)
-        self.assertEqual([message.kind for message in guest.take()], [kinds.PING])
+        self.assertEqual([message.kind for message in guest.receive()], [kinds.PING])
         core.pass_time(10)
         self.assertIsNone(guest.peer.closed)
         core.pass_time(10)
@@ -175,35 +175,35 @@ class Alive(SynchronousTestCase):
         self.assertTrue(guest.goodbye().reconnect)
 
     def test_ping_is_answered_immediately(self):
-        guest = Core().guest("ann")
+        guest = Core().connect("ann")
         guest.send(kinds.PUBLISH, "c", b"", seq=0)
         guest.send(kinds.PING, seq=9)
-        (pong,) = guest.take()
+        (pong,) = guest.receive()
         self.assertEqual((pong.kind, pong.seq, pong.fields), (kinds.PONG, 9, {kinds.RECEIVED: 1}))
 
     def test_a_count_that_cannot_be(self):
         """Acknowledging more frames than were sent is a protocol error."""
-        guest = Core().guest("ann")
+        guest = Core().connect("ann")
         guest.send(kinds.PONG, seq=0, received=1)
         self.assertEqual(guest.goodbye().reason, kinds.PROTOCOL)
 
     def test_second_hello_is_refused_and_unknown_kinds_ignored(self):
-        guest = Core().guest("ann")
+        guest = Core().connect("ann")
         guest.send(9, seq=0)
-        self.assertEqual(guest.take(), [])
+        self.assertEqual(guest.receive(), [])
         guest.send(kinds.HELLO, seq=0)
         self.assertEqual(guest.goodbye().reason, kinds.PROTOCOL)
 
     def test_unparsable_input_closes_connection(self):
         broken = errors.RemoteProtocolError("x")
         for error, reason in ((broken, kinds.PROTOCOL), (errors.FrameTooLarge(), kinds.TOO_LARGE)):
-            guest = Core().guest("ann")
+            guest = Core().connect("ann")
             guest.connection.failed(error)
             self.assertEqual((guest.goodbye().reason, guest.peer.closed), (reason, reason))
 
     def test_rate_limit_pauses_then_closes(self):
         core = Core(Config(limits=Limits(frames_per_s_max=10, rate_burst_s=1, rate_delay_s_max=2)))
-        guest = core.guest("ann")
+        guest = core.connect("ann")
         for _ in range(15):
             guest.send(kinds.PUBLISH, "c", b"", seq=0)
         self.assertEqual(guest.peer.pauses, {"rate"})
@@ -217,13 +217,13 @@ class Alive(SynchronousTestCase):
         self.assertEqual(guest.goodbye().reason, kinds.RATE)
 
         core = Core(Config(limits=Limits(bytes_per_s_max=1000, rate_burst_s=1)))
-        guest = core.guest("ann")
+        guest = core.connect("ann")
         guest.send(kinds.PUBLISH, "c", b"x" * 2000, seq=0)
         self.assertEqual(guest.peer.pauses, {"rate"})
 
     def test_overflow_goodbye_follows_delivery(self):
         core = Core()
-        guest = core.guest("ann")
+        guest = core.connect("ann")
         assert guest.peer.overflowed is not None
         guest.peer.overflowed()
         self.assertIsNone(guest.peer.closed)
@@ -234,30 +234,30 @@ class Alive(SynchronousTestCase):
 class Admission(SynchronousTestCase):
     def test_connections_are_limited_in_total_and_per_address(self):
         core = Core(Config(limits=Limits(connections_max=4, connections_per_address_max=2)))
-        first = Guest(core, "192.0.2.1")
-        Guest(core, "192.0.2.1")
+        first = FakeClient(core, "192.0.2.1")
+        FakeClient(core, "192.0.2.1")
         self.assertEqual(core.gate.admit("192.0.2.1", "test"), kinds.LIMIT)
         self.assertEqual(core.gate.admit("192.0.2.2", "test"), 0)
-        first.vanish()
+        first.disconnect()
         self.assertEqual(core.gate.admit("192.0.2.1", "test"), 0)
         for _ in range(3):
-            Guest(core, "127.0.0.1")
+            FakeClient(core, "127.0.0.1")
         self.assertEqual(core.gate.admit("127.0.0.1", "test"), kinds.LIMIT)
 
     def test_network_lists_apply_per_listener(self):
         core = Core()
-        core.gate.listeners((Listener(name="a", address="tcp:1", deny=("192.0.2.0/24",)),))
+        core.gate.set_listeners((Listener(name="a", address="tcp:1", deny=("192.0.2.0/24",)),))
         self.assertEqual(core.gate.admit("192.0.2.9", "a"), kinds.UNAUTHORIZED)
         self.assertEqual(core.gate.admit("192.0.2.9", "b"), 0)
-        core.gate.listeners((Listener(address="tcp:1", deny=("192.0.2.0/24",)),))
+        core.gate.set_listeners((Listener(address="tcp:1", deny=("192.0.2.0/24",)),))
         self.assertEqual(core.gate.admit("192.0.2.9", "tcp:1"), kinds.UNAUTHORIZED)
 
     def test_sessions_per_user_are_limited(self):
         core = Core(Config(limits=Limits(sessions_per_user_max=2)))
-        core.guest("ann")
-        core.guest("ann")
-        core.guest("bob")
-        guest = Guest(core)
+        core.connect("ann")
+        core.connect("ann")
+        core.connect("bob")
+        guest = FakeClient(core)
         guest.send(kinds.HELLO, "", {"user": "ann"}, seq=0)
         self.assertEqual(guest.goodbye().reason, kinds.LIMIT)
 
@@ -265,23 +265,23 @@ class Admission(SynchronousTestCase):
         """Replacing the only session of a realm must leave the new one reachable."""
         core = Core()
         for _ in range(2):
-            ann = core.guest("ann", device="phone")
-        bob = core.guest("bob")
-        answer = bob.answer(bob.send(kinds.PUSH, "hi", user="ann"))
-        self.assertEqual((answer.get(kinds.REACHED), len(ann.take(kinds.PUSH))), (1, 1))
+            ann = core.connect("ann", device="phone")
+        bob = core.connect("bob")
+        answer = bob.reply_to(bob.send(kinds.PUSH, "hi", user="ann"))
+        self.assertEqual((answer.get(kinds.REACHED), len(ann.receive(kinds.PUSH))), (1, 1))
 
     def test_same_device_replaces_session_or_is_refused(self):
         core = Core()
-        old = core.guest("ann", device="phone")
-        core.guest("ann", device="phone")
-        core.guest("ann", device="laptop")
-        core.guest("bob", device="phone")
+        old = core.connect("ann", device="phone")
+        core.connect("ann", device="phone")
+        core.connect("ann", device="laptop")
+        core.connect("bob", device="phone")
         self.assertEqual((old.goodbye().reason, old.goodbye().reconnect), (kinds.REPLACED, False))
         self.assertEqual(len(core.hub.sessions), 3)
 
         core = Core(Config(auth=Auth(duplicate_device="refuse")))
-        old = core.guest("ann", device="phone")
-        new = Guest(core)
+        old = core.connect("ann", device="phone")
+        new = FakeClient(core)
         new.send(kinds.HELLO, "", {"user": "ann", "device": "phone"}, seq=0)
         self.assertEqual(new.goodbye().reason, kinds.UNAUTHORIZED)
         self.assertIsNone(old.peer.closed)
@@ -289,14 +289,14 @@ class Admission(SynchronousTestCase):
     def test_drain_is_paced_by_default(self):
         for count, within_s in ((10, 0.1), (2000, GOODBYES_S_MAX + 0.1)):
             core = Core()
-            guests = [core.guest(f"u{number}") for number in range(count)]
+            guests = [core.connect(f"u{number}") for number in range(count)]
             core.gate.drain()
             core.pass_time(within_s)
             self.assertTrue(all(guest.peer.closed is not None for guest in guests))
 
     def test_zero_drain_time_closes_all_at_once(self) -> None:
         core = Core(Config(timing=Timing(drain_s=0)))
-        guests = [core.guest(f"u{number}") for number in range(200)]
+        guests = [core.connect(f"u{number}") for number in range(200)]
         core.gate.drain()
         core.pass_time(0.05)
         self.assertTrue(all(guest.peer.closed is not None for guest in guests))
@@ -306,7 +306,7 @@ class Admission(SynchronousTestCase):
         self.assertTrue(core.gate.drain().called)  # nobody there: no wait
 
         core = Core(Config(timing=Timing(drain_s=4)))
-        guests = [core.guest(f"u{number}") for number in range(4)]
+        guests = [core.connect(f"u{number}") for number in range(4)]
         done = core.gate.drain()
         self.assertEqual(core.gate.admit("", "test"), kinds.UNAVAILABLE)
 
@@ -321,7 +321,7 @@ class Admission(SynchronousTestCase):
 
         self.assertNoResult(done)
         for guest in guests:
-            guest.vanish()
+            guest.disconnect()
         core.pass_time(0.1)
         self.successResultOf(done)
 
@@ -334,29 +334,33 @@ class Identities(SynchronousTestCase):
     def test_bind_by_name_needs_permission(self):
         core = Core()
         core.identify = lambda hello, peer: self.identity(hello.user)
-        guest = core.guest("")
-        self.assertEqual(code(guest.answer(guest.send(kinds.BIND, "", {"user": "eve"}))), errors.Denied.code)
-        self.assertIsNone(code(guest.answer(guest.send(kinds.BIND, "", {"user": "bob"}))))
-        self.assertIsNone(code(guest.answer(guest.send(kinds.PUBLISH, "bob", b""))))
+        guest = core.connect("")
+        self.assertEqual(error_code_of(guest.reply_to(guest.send(kinds.BIND, "", {"user": "eve"}))), errors.Denied.code)
+        self.assertIsNone(error_code_of(guest.reply_to(guest.send(kinds.BIND, "", {"user": "bob"}))))
+        self.assertIsNone(error_code_of(guest.reply_to(guest.send(kinds.PUBLISH, "bob", b""))))
         self.assertEqual(list(core.hub.realms["default"].users), ["bob"])
-        self.assertIsNone(code(guest.answer(guest.send(kinds.BIND, "", {}))))
+        self.assertIsNone(error_code_of(guest.reply_to(guest.send(kinds.BIND, "", {}))))
         self.assertEqual(list(core.hub.realms["default"].users), [])
 
     def test_bind_and_refresh_by_token(self):
         core = Core()
         core.identify = lambda hello, peer: self.identity(hello.token, token_id=f"id-{hello.token}")
-        guest = core.guest("", token="ann")
-        self.assertEqual(code(guest.answer(guest.send(kinds.REFRESH, "", {"token": "eve"}))), errors.Denied.code)
-        self.assertEqual(code(guest.answer(guest.send(kinds.REFRESH, "", {"token": ""}))), errors.BadBody.code)
+        guest = core.connect("", token="ann")
+        self.assertEqual(
+            error_code_of(guest.reply_to(guest.send(kinds.REFRESH, "", {"token": "eve"}))), errors.Denied.code
+        )
+        self.assertEqual(
+            error_code_of(guest.reply_to(guest.send(kinds.REFRESH, "", {"token": ""}))), errors.BadBody.code
+        )
 
         answer: Deferred[Identity] = Deferred()
         core.identify = lambda hello, peer: answer
-        guest.take()
+        guest.receive()
         seq = guest.send(kinds.BIND, "", {"token": "bob"})
         publish = guest.send(kinds.PUBLISH, "bob", b"")
-        self.assertEqual(guest.take(), [])
+        self.assertEqual(guest.receive(), [])
         answer.callback(self.identity("bob", token_id="t2"))
-        self.assertEqual([message.seq for message in guest.take()], [seq, publish])
+        self.assertEqual([message.seq for message in guest.receive()], [seq, publish])
 
         self.assertEqual(core.sessions.revoke("default", "id-ann"), 0)
         self.assertEqual(core.sessions.revoke("default", "t2"), 1)
@@ -365,19 +369,21 @@ class Identities(SynchronousTestCase):
     def test_token_cannot_change_realm(self):
         core = Core()
         core.identify = lambda hello, peer: self.identity("x", realm=hello.token or "default")
-        guest = core.guest("")
-        self.assertEqual(code(guest.answer(guest.send(kinds.BIND, "", {"token": "other"}))), errors.Denied.code)
+        guest = core.connect("")
+        self.assertEqual(
+            error_code_of(guest.reply_to(guest.send(kinds.BIND, "", {"token": "other"}))), errors.Denied.code
+        )
 
     def test_session_expires_without_refresh(self):
         core = Core()
-        core.identify = lambda hello, peer: self.identity("ann", expires_at=core.hub.wall() + 100)
-        guest = core.guest("", heartbeat_ms=10_000_000)
+        core.identify = lambda hello, peer: self.identity("ann", expires_at=core.hub.unix_time() + 100)
+        guest = core.connect("", heartbeat_ms=10_000_000)
         lifetime_s = 100
         core.pass_time(lifetime_s - 30 + 1)
-        (request,) = guest.take(kinds.REFRESH)
+        (request,) = guest.receive(kinds.REFRESH)
         self.assertEqual(request.kind, kinds.REFRESH)
 
-        self.assertIsNone(code(guest.answer(guest.send(kinds.REFRESH, "", {"token": "new"}))))
+        self.assertIsNone(error_code_of(guest.reply_to(guest.send(kinds.REFRESH, "", {"token": "new"}))))
         guest.send(kinds.PING, seq=0)
         core.pass_time(50)
         self.assertIsNone(guest.peer.closed)
@@ -389,26 +395,26 @@ class Identities(SynchronousTestCase):
 
     def test_short_lived_tokens_are_refreshed_at_half_of_their_lifetime(self):
         core = Core()
-        core.identify = lambda hello, peer: self.identity("ann", expires_at=core.hub.wall() + 10)
-        guest = core.guest("", heartbeat_ms=10_000_000)
+        core.identify = lambda hello, peer: self.identity("ann", expires_at=core.hub.unix_time() + 10)
+        guest = core.connect("", heartbeat_ms=10_000_000)
         for _ in range(2):
             core.pass_time(4.5)
-            self.assertEqual(guest.take(kinds.REFRESH), [])
+            self.assertEqual(guest.receive(kinds.REFRESH), [])
             core.pass_time(1)
-            self.assertEqual(len(guest.take(kinds.REFRESH)), 1)
+            self.assertEqual(len(guest.receive(kinds.REFRESH)), 1)
             guest.send(kinds.REFRESH, "", {"token": "new"})
 
     def test_server_side_subscriptions_are_listed_in_welcome(self):
         core = Core(Config(channels=(ChannelRule(pattern="staff", subscribe_for=("ann",)),)))
         core.identify = lambda hello, peer: self.identity("ann", subscriptions=("news.*",))
-        guest = Guest(core)
+        guest = FakeClient(core)
         self.assertEqual(guest.hello().subscriptions, ("news.*", "staff"))
         self.assertEqual(core.node.publish("default", Message(kinds.PUBLISH, "staff")), 1)
         self.assertEqual(core.node.publish("default", Message(kinds.PUBLISH, "news.1")), 1)
 
     def test_kick_closes_session_permanently(self):
         core = Core()
-        guest = core.guest("ann", features=["resume"])
+        guest = core.connect("ann", features=["resume"])
         (session,) = core.hub.sessions.values()
         core.sessions.close(session, kinds.KICKED, "bye")
         self.assertEqual((guest.goodbye().reason, len(core.hub.sessions)), (kinds.KICKED, 0))
@@ -422,12 +428,12 @@ class Hooks(SynchronousTestCase):
             return Message(message.kind, message.name, message.body.upper(), seq=message.seq)
 
         core = Core(before_publish=before)
-        ann, bob = core.guest("ann"), core.guest("bob")
+        ann, bob = core.connect("ann"), core.connect("bob")
         bob.send(kinds.SUBSCRIBE, "c")
-        bob.take()
-        self.assertEqual(code(ann.answer(ann.send(kinds.PUBLISH, "c", b"bad"))), errors.Refused.code)
+        bob.receive()
+        self.assertEqual(error_code_of(ann.reply_to(ann.send(kinds.PUBLISH, "c", b"bad"))), errors.Refused.code)
         ann.send(kinds.PUBLISH, "c", b"good")
-        self.assertEqual([message.body for message in bob.take()], [b"GOOD"])
+        self.assertEqual([message.body for message in bob.receive()], [b"GOOD"])
 
     def test_frames_wait_in_order_for_slow_hook(self):
         waiting: list[Deferred[Any]] = []
@@ -442,25 +448,25 @@ class Hooks(SynchronousTestCase):
             waiting.clear()
             core = Core(Config(limits=Limits(held_frames_max=3)))
             setattr(core.hooks, hook, before)
-            ann, bob = core.guest("ann"), core.guest("bob")
+            ann, bob = core.connect("ann"), core.connect("bob")
             bob.send(kinds.SUBSCRIBE, "c")
-            bob.take()
+            bob.receive()
 
             ann.send(kinds.PUBLISH, "c", b"slow")
             for body in (b"1", b"slow", b"2"):
                 ann.send(kinds.PUBLISH, "c", body)
-            self.assertEqual(code(ann.answer(ann.send(kinds.PUBLISH, "c", b"3"))), errors.RateExceeded.code)
+            self.assertEqual(error_code_of(ann.reply_to(ann.send(kinds.PUBLISH, "c", b"3"))), errors.RateExceeded.code)
             self.assertEqual(ann.peer.pauses, {"hook"})
             bob.send(kinds.PUBLISH, "c", b"b", seq=0)
-            self.assertEqual([message.body for message in bob.take()], [b"b"])
+            self.assertEqual([message.body for message in bob.receive()], [b"b"])
 
             waiting[0].callback(Message(kinds.PUBLISH, "c", b"slow!"))
-            self.assertEqual([message.body for message in bob.take()], [b"slow!", b"1"])
+            self.assertEqual([message.body for message in bob.receive()], [b"slow!", b"1"])
             self.assertEqual(ann.peer.pauses, {"hook"})
 
             waiting[1].errback(errors.Refused("no"))
-            self.assertEqual([message.body for message in bob.take()], [b"2"])
-            self.assertEqual((ann.peer.pauses, core.router.held), (set(), {}))
+            self.assertEqual([message.body for message in bob.receive()], [b"2"])
+            self.assertEqual((ann.peer.pauses, core.router.suspended), (set(), {}))
 
     def test_after_message_runs_once_per_message(self):
         after: list[bytes] = []
@@ -475,7 +481,7 @@ class Hooks(SynchronousTestCase):
         for hook in ("before_message", "before_publish"):
             core = Core(after_message=lambda session, message: after.append(message.body))
             setattr(core.hooks, hook, before)
-            ann = core.guest("ann")
+            ann = core.connect("ann")
             for body in (b"1", b"slow", b"2"):
                 ann.send(kinds.PUBLISH, "c", body)
             self.assertEqual(after, [b"1"], hook)
@@ -486,17 +492,17 @@ class Hooks(SynchronousTestCase):
     def test_hook_result_is_ignored_after_session_ends(self):
         later: Deferred[Any] = Deferred()
         core = Core(before_message=lambda session, message: later)
-        ann = core.guest("ann")
+        ann = core.connect("ann")
         ann.send(kinds.PUBLISH, "c", b"")
         ann.send(kinds.PUBLISH, "c", b"")
-        ann.vanish()
+        ann.disconnect()
         later.callback(None)
-        self.assertEqual(core.router.held, {})
+        self.assertEqual(core.router.suspended, {})
 
     def test_routing_bug_fails_only_its_message(self):
         core = Core()
-        ann = core.guest("ann")
-        core.router.table[kinds.PUBLISH] = lambda session, message: 1 / 0
-        self.assertEqual(code(ann.answer(ann.send(kinds.PUBLISH, "c", b""))), errors.InternalError.code)
+        ann = core.connect("ann")
+        core.router.handlers[kinds.PUBLISH] = lambda session, message: 1 / 0
+        self.assertEqual(error_code_of(ann.reply_to(ann.send(kinds.PUBLISH, "c", b""))), errors.InternalError.code)
         self.assertEqual(len(self.flushLoggedErrors(ZeroDivisionError)), 1)
-        self.assertIsNone(code(ann.answer(ann.send(kinds.SUBSCRIBE, "c"))))
+        self.assertIsNone(error_code_of(ann.reply_to(ann.send(kinds.SUBSCRIBE, "c"))))

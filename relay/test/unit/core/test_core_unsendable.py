@@ -11,7 +11,7 @@ from relay.app import Application, Reply
 from relay.config import ChannelRule, Config, Handlers, Limits, Slow
 from relay.config.history import ChannelHistory
 from relay.core.sessions.outbox import Flusher, Outbox
-from relay.test.support.fixtures.core import Core, Guest
+from relay.test.support.fixtures.core import Core, FakeClient
 from relay.wire import kinds
 from relay.wire.binary import decode_frame
 from relay.wire.message import Message
@@ -41,30 +41,30 @@ def core_with_handlers(**hooks: Any) -> Core:
     core = Core(Config(limits=Limits(frame_bytes_max=4096)), **hooks)
     application = Application(core.node, Handlers(), core.clock, core.hub.metrics)
     application.add(Bad())
-    core.hub.local.update(application.providers())
+    core.hub.local_providers.update(application.providers())
     return core
 
 
-def resumable(core: Core, user: str) -> tuple[Guest, dict[str, Any]]:
+def resumable(core: Core, user: str) -> tuple[FakeClient, dict[str, Any]]:
     """Return a resumable client, and the ``resume`` field for its next hello."""
-    guest = Guest(core)
+    guest = FakeClient(core)
     welcome = guest.hello(user=user, features=["resume"])
-    guest.got.clear()
+    guest.inbox.clear()
     return guest, {"session": welcome.session, "secret": welcome.secret}
 
 
 class Unsendable(SynchronousTestCase):
-    def assert_resumes_cleanly(self, core: Core, guest: Guest, resume: dict[str, Any]) -> None:
+    def assert_resumes_cleanly(self, core: Core, guest: FakeClient, resume: dict[str, Any]) -> None:
         """Assert that a resume delivers exactly the frames that were missed."""
-        received = sum(message.kind >= kinds.SESSION_KIND_MIN for message in guest.got)
+        received = sum(message.kind >= kinds.SESSION_KIND_MIN for message in guest.inbox)
         session = guest.connection.session
         self.assertEqual(session.sent, received)
 
-        guest.vanish()
+        guest.disconnect()
         core.node.push_session(session, Message(kinds.PUSH, "later"))
-        again = Guest(core)
+        again = FakeClient(core)
         self.assertTrue(again.hello(features=["resume"], resume={**resume, "received": received}).resumed)
-        self.assertEqual([message.name for message in again.take()], ["later"])
+        self.assertEqual([message.name for message in again.receive()], ["later"])
 
     def test_unsendable_handler_reply_becomes_error(self):
         for name, number in (
@@ -78,12 +78,12 @@ class Unsendable(SynchronousTestCase):
             seq = ann.send(kinds.PULL, f"bad.{name}")
             core.pass_time(0.1)
 
-            answers = [message for message in ann.got if message.seq == seq and not message.flags & kinds.MORE]
+            answers = [message for message in ann.inbox if message.seq == seq and not message.flags & kinds.MORE]
             self.assertEqual(
                 [(reply.kind, reply.get(kinds.ERROR_CODE)) for reply in answers], [(kinds.ERROR, number)], name
             )
             self.assertEqual(answers[0].get(kinds.OUTCOME), "unknown")
-            self.assertEqual(ann.connection.session.calls, {})
+            self.assertEqual(ann.connection.session.outgoing_calls, {})
             self.assert_resumes_cleanly(core, ann, resume)
             self.flushLoggedErrors()
 
@@ -107,14 +107,14 @@ class Unsendable(SynchronousTestCase):
                     node.pull_session(session, bad, None)
                 with self.assertRaises((errors.RelayError, AttributeError)):
                     node.publish("default", bad)
-                self.assertEqual(session.pending, {})
+                self.assertEqual(session.incoming_calls, {})
                 if not away:
                     self.assertEqual(session.sent, 1)
-                    ann.vanish()
+                    ann.disconnect()
 
-            again = Guest(core)
+            again = FakeClient(core)
             again.hello(features=["resume"], resume={**resume, "received": 1})
-            self.assertEqual(again.take(), [])
+            self.assertEqual(again.receive(), [])
 
     def test_unsendable_hook_result_is_refused(self):
         for hook in ("before_message", "before_publish"):
@@ -126,11 +126,11 @@ class Unsendable(SynchronousTestCase):
                     return Message(kinds.PUBLISH, message.name, seq=message.seq, **overrides)
 
                 core = core_with_handlers(**{hook: rewrite})
-                ann = core.guest("ann")
+                ann = core.connect("ann")
                 (bob, resume) = resumable(core, "bob")
                 bob.send(kinds.SUBSCRIBE, "c")
                 seq = ann.send(kinds.PUBLISH, "c", b"")
-                self.assertEqual(ann.answer(seq).kind, kinds.ERROR)
+                self.assertEqual(ann.reply_to(seq).kind, kinds.ERROR)
                 self.assert_resumes_cleanly(core, bob, resume)
 
     def test_a_providers_answer_that_a_hook_spoils(self):
@@ -143,12 +143,12 @@ class Unsendable(SynchronousTestCase):
                 return message if message.kind != kinds.REPLY else Message(kinds.REPLY, seq=message.seq, **spoiled)
 
             core = core_with_handlers(before_message=rewrite)
-            ann, bob = core.guest("ann"), core.guest("bob")
+            ann, bob = core.connect("ann"), core.connect("bob")
             bob.send(kinds.REGISTER, "work")
-            bob.take()
+            bob.receive()
             seq = ann.send(kinds.PULL, "work")
-            bob.send(kinds.REPLY, seq=bob.take()[0].seq)
-            self.assertEqual(ann.answer(seq).get(kinds.ERROR_CODE), errors.ProviderLost.code)
+            bob.send(kinds.REPLY, seq=bob.receive()[0].seq)
+            self.assertEqual(ann.reply_to(seq).get(kinds.ERROR_CODE), errors.ProviderLost.code)
             self.flushLoggedErrors()
 
 
@@ -157,7 +157,7 @@ class Conflating(SynchronousTestCase):
         """A conflation key is scoped to its channel and frame kind."""
         rules = (ChannelRule(pattern="kept", history=ChannelHistory()),)
         core = Core(Config(channels=rules))
-        ann, bob = core.guest("ann"), core.guest("bob")
+        ann, bob = core.connect("ann"), core.connect("bob")
         bob.send(kinds.SUBSCRIBE, "**")
         bob.send(kinds.SUBSCRIBE, "kept")
         bob.peer.sent.clear()

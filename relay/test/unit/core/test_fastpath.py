@@ -24,19 +24,19 @@ from relay.core.permissions import permissions_for
 from relay.core.sessions.connection import Connection
 from relay.core.sessions.session import NO_RESUME_BUFFER
 from relay.test.campaigns.fastpath_fuzz import Walk, mutate
-from relay.test.support.fixtures.fastpath import ALL, PUBLISH, PUSH, SAFE, LaneCase, asking, session_of
+from relay.test.support.fixtures.fastpath import ALL, PUBLISH, PUSH, SAFE, FastPathCase, request_with, session_of
 from relay.test.support.models.fastpath_twins import Side, slots_of
 from relay.wire import kinds
 from relay.wire.message import Message
 
 
-class TakenTests(LaneCase):
+class TakenTests(FastPathCase):
     """After each read, the nodes with and without the fast path must have the same output and state."""
 
     def test_common_frames_take_fast_path(self) -> None:
         for ann, bob, resume in (("tcp", "ws", True), ("ws", "joined", True), ("joined", "ws", False)):
-            self.meet(ann, bob, resume)
-            self.assertEqual(self.long_ways(), set())
+            self.connect_clients(ann, bob, resume)
+            self.assertEqual(self.python_path_kinds(), set())
             self.assertEqual([message.kind for message in self.bob.got], [kinds.PULL, kinds.PUSH, kinds.EVENT])
             self.assertEqual(self.bob.send(*self.answers(self.bob)), 0)
             self.assertEqual([message.body for message in self.ann.take()], [b"1", b"2"])
@@ -57,7 +57,7 @@ class TakenTests(LaneCase):
     def test_several_providers_take_turns(self) -> None:
         others = [self.twins.client(form) for form in ("tcp", "json")]
         for provider in others:
-            provider.send(asking(kinds.REGISTER, "many", policy="round_robin"))
+            provider.send(request_with(kinds.REGISTER, "many", policy="round_robin"))
         self.assertEqual(self.ann.send(*(self.pull("many") for _ in range(4))), 0)
         self.assertEqual([len(self.answers(provider)) for provider in others], [2, 2])
 
@@ -80,7 +80,7 @@ class TakenTests(LaneCase):
     def test_slow_handler_is_answered_and_reported(self) -> None:
         self.assertEqual(self.ann.send(self.pull("own.slow")), 0)
         self.assertEqual([message.body for message in self.ann.take()], [b"1"])
-        self.assertEqual([side.application._timer.slow for side in self.twins.sides], [1, 1])
+        self.assertEqual([side.application._timer.slow_calls for side in self.twins.sides], [1, 1])
 
     def test_python_path_frame_keeps_its_place(self) -> None:
         odd = Message(kinds.PUSH, "m", b"odd", fields={kinds.USER: "bob", kinds.TTL_MS: 5000})
@@ -89,7 +89,7 @@ class TakenTests(LaneCase):
 
     def test_only_split_frame_leaves_fast_path(self) -> None:
         for form in ("tcp", "ws"):
-            self.meet(form)
+            self.connect_clients(form)
             large = msgspec.structs.replace(PUSH, body=b"x" * 130)
             data = self.ann.written(large, large, large)
             for cut in range(9, len(data) // 3):
@@ -101,7 +101,7 @@ class TakenTests(LaneCase):
 
     def test_received_frames_are_acknowledged_once_per_iteration(self) -> None:
         """Once ``resume_ack_bytes`` have arrived, one pong covers all the frames of that reactor iteration."""
-        self.meet(config=Config(timing=Timing(resume_ack_bytes=500)))
+        self.connect_clients(config=Config(timing=Timing(resume_ack_bytes=500)))
         self.assertEqual(self.ann.send(*[PUSH] * 9, *(self.pull(name) for name in ("add", "own.echo") * 4)), 0)
         for _ in range(5):
             self.assertEqual(self.ann.send(PUSH), 0)
@@ -130,11 +130,13 @@ class TakenTests(LaneCase):
     def test_acknowledgements_release_buffered_frames(self):
         """Pongs that only acknowledge frames are handled in C, also between other frames, with Python's results."""
         in_python = []
-        handle = Connection._connection_frame
-        self.patch(Connection, "_connection_frame", lambda *args: (in_python.append(args[0].session), handle(*args)))
+        handle = Connection._handle_control_frame
+        self.patch(
+            Connection, "_handle_control_frame", lambda *args: (in_python.append(args[0].session), handle(*args))
+        )
 
         for form in ("tcp", "ws", "browser"):
-            self.meet(bob=form)
+            self.connect_clients(bob=form)
             self.ann.send(PUSH, PUSH, PUSH)
             pongs = [Message(kinds.PONG, fields={kinds.RECEIVED: self.bob.received - left}) for left in (2, 1)]
             self.bob.send(pongs[0], PUBLISH, pongs[1], PUBLISH)
@@ -152,14 +154,14 @@ class TakenTests(LaneCase):
 
     def test_impossible_acknowledgement_closes_connection(self):
         for count in (1000, 2**56 - 1, 2**64 - 1):
-            self.meet()
+            self.connect_clients()
             self.bob.send(Message(kinds.PONG, fields={kinds.RECEIVED: count}))
             self.assertEqual([message.kind for message in self.bob.take()], [kinds.GOODBYE])
 
     def test_routes_are_bounded(self) -> None:
-        with mock.patch.object(route_cache, "NAMES_KNOWN_MAX", 10):
+        with mock.patch.object(route_cache, "RULE_CACHE_MAX", 10):
             self.ann.send(*(Message(kinds.PUBLISH, f"c{number}") for number in range(25)))
-        lane = self.twins.sides[0].core.gate.lane
+        lane = self.twins.sides[0].core.gate.fast_path
         assert lane is not None
         self.assertEqual(len(lane.routes), 5)
 
@@ -173,19 +175,19 @@ class TakenTests(LaneCase):
         self.assertLess(routed[0], routed[1] * 0.8)
 
 
-class ChangeTests(LaneCase):
+class ChangeTests(FastPathCase):
     """The fast path's cached decisions must not survive a change."""
 
     def after(self, change: Callable[[Side], object]) -> set[str]:
         """Warm the caches, apply ``change``, and return the kinds of frames that then take the Python path."""
-        self.assertEqual(self.long_ways(), set())
+        self.assertEqual(self.python_path_kinds(), set())
         self.twins.both(change)
-        return self.long_ways()
+        return self.python_path_kinds()
 
     def after_reload(self, **sections: Any) -> set[str]:
         def reload(side: Side) -> None:
             side.core.hub.reconfigure(msgspec.structs.replace(side.core.hub.config, **sections))
-            side.core.gate.reconfigured()
+            side.core.gate.apply_rate_limits()
 
         return self.after(reload)
 
@@ -207,14 +209,14 @@ class ChangeTests(LaneCase):
         self.assertEqual([message.get(kinds.ERROR_NAME) for message in self.ann.take()[-4:]], ["denied"] * 4)
 
     def test_cached_permissions_are_not_shared(self) -> None:
-        self.long_ways()
+        self.python_path_kinds()
         self.twins.both(lambda side: setattr(side.core, "permit", Permit(push=("ann",))))
         self.ann = self.twins.client("tcp", "eve")
         self.assertEqual(self.ann.send(Message(kinds.PUSH, "m", fields={kinds.USER: "ann"}), PUSH), 1)
-        self.assertEqual(self.long_ways(), ALL)
+        self.assertEqual(self.python_path_kinds(), ALL)
 
     def test_frames_after_bind_have_new_sender(self) -> None:
-        self.twins.client().send(PUSH, asking(kinds.BIND, "", user="eve"), PUSH)
+        self.twins.client().send(PUSH, request_with(kinds.BIND, "", user="eve"), PUSH)
         self.assertEqual([message.get(kinds.FROM_USER) for message in self.bob.take()], [None, "eve"])
 
     def test_changed_channel_and_push_rules_apply(self) -> None:
@@ -230,11 +232,11 @@ class ChangeTests(LaneCase):
         self.assertEqual(self.after_reload(limits=Limits(frames_per_s_max=1, rate_burst_s=1)), ALL - {"pull"})
 
     def test_python_evicts_from_resume_buffer(self) -> None:
-        self.meet(config=Config(timing=Timing(resume_bytes_max=1000, resume_ack_bytes=500)))
+        self.connect_clients(config=Config(timing=Timing(resume_bytes_max=1000, resume_ack_bytes=500)))
         for _ in range(5):
-            self.long_ways()
+            self.python_path_kinds()
         self.assertLessEqual(session_of(self.twins.sides[0], "bob").unacked_bytes, 1000)
-        self.assertIn("pull", self.long_ways())
+        self.assertIn("pull", self.python_path_kinds())
 
     def test_message_hooks_are_honoured(self) -> None:
         hooks: dict[str, tuple[Any, set[str]]] = {
@@ -243,14 +245,14 @@ class ChangeTests(LaneCase):
             "before_publish": (lambda session, message: message, {"publish"}),
         }
         for name, (hook, expected) in hooks.items():
-            self.meet()
+            self.connect_clients()
             self.assertEqual(self.after(lambda side: setattr(side.core.hooks, name, hook)), expected)  # noqa: B023
 
     def test_tracing_applies_only_while_observed(self) -> None:
         observer = MessageObserver()
         self.assertEqual(self.after(lambda side: side.core.hub.observers.add(observer)), ALL)
         self.twins.both(lambda side: side.core.hub.observers.remove(observer))
-        self.assertEqual(self.long_ways(), set())
+        self.assertEqual(self.python_path_kinds(), set())
 
     def test_frames_wait_for_durable_publication(self) -> None:
         for behind in (PUSH, PUBLISH, self.pull()):
@@ -259,37 +261,44 @@ class ChangeTests(LaneCase):
             self.twins.both(lambda side: side.core.store())
             self.twins.agree()
             self.assertEqual(len(self.bob.take()), 1)
-        self.assertEqual(self.long_ways(), set())
+        self.assertEqual(self.python_path_kinds(), set())
 
     def test_fast_path_works_in_cluster(self) -> None:
         """Messages stay on the fast path in a cluster, which asks where else they must go."""
         results = {"candidates": 0, "push_route": None, "event_route": None, "choose": 0, "find": 0, "publish": 0}
-        remote_nodes = mock.Mock(grouped=False, **{f"{name}.return_value": result for name, result in results.items()})
+        remote_nodes = mock.Mock(
+            may_have_shared_subscriptions=False, **{f"{name}.return_value": result for name, result in results.items()}
+        )
         self.assertEqual(self.after(lambda side: side.core.add_collaborators(remote_nodes=remote_nodes)), set())
         self.assertEqual([getattr(remote_nodes, name).call_count for name in results], [1] * 6)
 
     def test_migrating_sessions_use_python_path(self) -> None:
         for user, expected in (("ann", ALL), ("bob", ALL - {"handler"})):
-            self.meet()
-            self.assertEqual(self.after(lambda side: setattr(session_of(side, user), "moving", mock.Mock())), expected)  # noqa: B023
+            self.connect_clients()
+            self.assertEqual(
+                self.after(lambda side: setattr(session_of(side, user), "migration", mock.Mock())), expected
+            )
 
     def test_departed_member_or_provider_gets_nothing(self) -> None:
-        self.long_ways()
-        self.bob.send(asking(kinds.UNREGISTER, "add"), asking(kinds.UNSUBSCRIBE, "room"))
+        self.python_path_kinds()
+        self.bob.send(request_with(kinds.UNREGISTER, "add"), request_with(kinds.UNSUBSCRIBE, "room"))
         self.bob.take()
-        self.assertEqual(self.long_ways(), {"pull"})
+        self.assertEqual(self.python_path_kinds(), {"pull"})
         self.assertEqual([message.kind for message in self.bob.take()], [kinds.PUSH])
 
     def test_shared_and_filtered_subscriptions_apply(self) -> None:
-        for request in (asking(kinds.SUBSCRIBE, "$group.g.room"), asking(kinds.SUBSCRIBE, "*", skip_own=True)):
-            self.meet()
-            self.long_ways()
+        for request in (
+            request_with(kinds.SUBSCRIBE, "$group.g.room"),
+            request_with(kinds.SUBSCRIBE, "*", skip_own=True),
+        ):
+            self.connect_clients()
+            self.python_path_kinds()
             self.ann.send(request)
-            self.assertEqual(self.long_ways(), {"publish"})
+            self.assertEqual(self.python_path_kinds(), {"publish"})
 
     def test_replaced_handler_is_used(self) -> None:
         other = mock.Mock()
-        taken = self.after(lambda side: side.core.hub.provide({"own.echo": other, "add": other}))
+        taken = self.after(lambda side: side.core.hub.add_local_providers({"own.echo": other, "add": other}))
         self.assertEqual((taken, other.pull.call_count), ({"pull", "handler"}, 4))
 
     def test_stopped_handlers_are_not_called(self) -> None:
@@ -307,7 +316,7 @@ class ChangeTests(LaneCase):
             lambda side: session_of(side, "bob").close(kinds.EXPIRED),
         )
         for end in ends:
-            self.meet()
+            self.connect_clients()
             self.assertLessEqual({"pull", "push"}, self.after(end))
 
     def test_frames_after_sender_ends_are_dropped(self) -> None:
@@ -317,14 +326,14 @@ class ChangeTests(LaneCase):
         )
 
 
-class SafetyTests(LaneCase):
+class SafetyTests(FastPathCase):
     """The C code validates its input and does not leak."""
 
     def test_wrong_arguments_raise_type_error(self) -> None:
         assert extension.spread is not None and extension.release is not None
         gate = self.twins.sides[0].core.gate
         calls: Any = (
-            (extension.run, (gate.lane, next(iter(gate.connections)), b"", 10, False), range(5)),
+            (extension.run, (gate.fast_path, next(iter(gate.connections)), b"", 10, False), range(5)),
             (extension.spread, (PUSH, {}, None, None, 0, len, 10, {}, []), (1, 7, 8)),
             (extension.release, (deque(), 0, len), (0, 1)),
         )
@@ -335,18 +344,18 @@ class SafetyTests(LaneCase):
                 self.assertRaises(TypeError, function, *valid_args[:position], object(), *valid_args[position + 1 :])
 
     def test_invalid_slot_value_at_most_raises(self) -> None:
-        self.meet(alone=True)
-        self.long_ways()
+        self.connect_clients(alone=True)
+        self.python_path_kinds()
         core = self.twins.sides[0].core
         ann, bob = (session_of(self.twins.sides[0], user) for user in ("ann", "bob"))
-        assert core.gate.lane is not None
+        assert core.gate.fast_path is not None
         peer: Any = bob.peer
-        self.pending: Any = bob.pending[1]
+        self.pending: Any = bob.incoming_calls[1]
         instances: Any = (
             core.hub,
             core.hub.metrics,
-            *core.gate.lane.routes.values(),
-            core.gate.lane,
+            *core.gate.fast_path.routes.values(),
+            core.gate.fast_path,
             *core.gate.connections,
             ann,
             bob,
@@ -368,12 +377,12 @@ class SafetyTests(LaneCase):
     def run_with_invalid_slot(self, instance: Any, name: str, replacement: Any) -> None:
         """Run the fast path while a slot holds the one item of ``replacement``, or is unset if that is empty."""
         gate = self.twins.sides[0].core.gate
-        lane = gate.lane
+        lane = gate.fast_path
         (ann, bob) = gate.connections
         pending = self.pending
         pending.done = False
-        pending.caller.calls = {pending.seq: pending}
-        pending.provider.pending = {1: pending}
+        pending.caller.outgoing_calls = {pending.seq: pending}
+        pending.provider.incoming_calls = {1: pending}
         for session in (pending.caller, pending.provider):
             session.unacked = deque()
             session.unacked_bytes = session.received_bytes = 0
@@ -397,7 +406,7 @@ class SafetyTests(LaneCase):
             setattr(instance, name, *before)
 
     def test_dialect_bug_loses_only_one_message(self) -> None:
-        self.meet(bob="json", alone=True)
+        self.connect_clients(bob="json", alone=True)
         side = self.twins.sides[0]
         peer: Any = session_of(side, "bob").peer
         encode = peer.encode
@@ -408,7 +417,7 @@ class SafetyTests(LaneCase):
             return encode(message)
 
         peer.encode = failing_encode
-        self.ann.send(asking(kinds.SUBSCRIBE, "room"))
+        self.ann.send(request_with(kinds.SUBSCRIBE, "room"))
         self.assertEqual(self.ann.send(*(Message(kinds.PUBLISH, "room", body) for body in (b"a", b"bad", b"b"))), 0)
         self.assertEqual(len(self.flushLoggedErrors(ZeroDivisionError)), 1)
         self.assertEqual([message.body for message in self.bob.take()], [b"a", b"b"])
@@ -418,10 +427,12 @@ class SafetyTests(LaneCase):
         self.assertGreater(mutate(1, 1500), 3000)
 
     def test_no_leak(self) -> None:
-        self.meet(alone=True, config=Config(limits=Limits(frames_per_s_max=10**6, bytes_per_s_max=10**9)))
+        self.connect_clients(alone=True, config=Config(limits=Limits(frames_per_s_max=10**6, bytes_per_s_max=10**9)))
         members = [self.bob, *(self.twins.client(form) for form in ("tcp", "browser", "json", "json"))]
         for member in members:
-            member.send(asking(kinds.SUBSCRIBE, "room"), asking(kinds.REGISTER, "many", policy="round_robin"))
+            member.send(
+                request_with(kinds.SUBSCRIBE, "room"), request_with(kinds.REGISTER, "many", policy="round_robin")
+            )
 
         def round_() -> None:
             names = ("add", "add", "many", "many", "own.echo", "own.upper", "own.refuses", "a..b")

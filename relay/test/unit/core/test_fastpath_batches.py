@@ -12,19 +12,19 @@ from relay.config import Config, Timing
 from relay.config.history import HistoryLimits
 from relay.core.sessions.session import NO_RESUME_BUFFER
 from relay.interfaces import ISharedHistory
-from relay.test.support.fixtures.fastpath import SAFE, LaneCase, asking, session_of
+from relay.test.support.fixtures.fastpath import SAFE, FastPathCase, request_with, session_of
 from relay.test.support.models.fastpath_twins import Side
 from relay.wire import kinds
 from relay.wire.message import Message
 
 
-class SeriesTests(LaneCase):
+class SeriesTests(FastPathCase):
     """Ann publishes to the durable channel ``safe``. Both implementations must agree after each step."""
 
     def test_durable_batch_is_delivered_after_storing(self) -> None:
         for members in ((), (self.bob,)):
             for member in members:
-                member.send(asking(kinds.SUBSCRIBE, "safe"))
+                member.send(request_with(kinds.SUBSCRIBE, "safe"))
             self.stored()
             self.assertEqual(self.ann.send(*SAFE) + self.ann.send(*SAFE), 0 if members else 3)
             self.assertEqual(self.ann.take() + self.bob.take(), [])
@@ -40,13 +40,13 @@ class SeriesTests(LaneCase):
 
     def test_history_shared_by_a_cluster(self) -> None:
         """Subscribers are counted but left to the store to notify. A shared subscription is served from here."""
-        remote_nodes = mock.Mock(grouped=False)
+        remote_nodes = mock.Mock(may_have_shared_subscriptions=False)
         self.twins.both(lambda side: alsoProvides(side.core.durable, ISharedHistory))
         self.twins.both(lambda side: side.core.add_collaborators(remote_nodes=remote_nodes))
         self.publish_batch()
 
         for reached, name in ((0, "other"), (1, "safe"), (2, "$group.workers.safe")):
-            self.bob.send(asking(kinds.SUBSCRIBE, name))
+            self.bob.send(request_with(kinds.SUBSCRIBE, name))
             self.stored()
             self.assertEqual(self.ann.send(*SAFE), 0)
             self.twins.both(lambda side: side.core.store())
@@ -57,7 +57,7 @@ class SeriesTests(LaneCase):
 
     def test_history_of_one_node_is_forwarded(self) -> None:
         """If the store is not shared, the other nodes get each publication once it is stored."""
-        remote_nodes = mock.Mock(grouped=False)
+        remote_nodes = mock.Mock(may_have_shared_subscriptions=False)
         self.twins.both(lambda side: side.core.add_collaborators(remote_nodes=remote_nodes))
         self.publish_batch()
         self.publish_batch()
@@ -65,7 +65,7 @@ class SeriesTests(LaneCase):
         self.assertEqual(forwarded, [message.body for message in SAFE] * 4)
 
     def test_store_error_reaches_each_publication(self) -> None:
-        self.meet(config=Config(history=HistoryLimits(waiting_bytes_max=70)))
+        self.connect_clients(config=Config(history=HistoryLimits(waiting_bytes_max=70)))
         self.ann.send(SAFE[0])
         self.stored()
 
@@ -78,7 +78,7 @@ class SeriesTests(LaneCase):
 
     def test_batched_replies_match_single_ones(self) -> None:
         for form, resume in (("tcp", True), ("joined", True), ("ws", True), ("tcp", False)):
-            self.meet(form, resume=resume)
+            self.connect_clients(form, resume=resume)
             self.assertEqual(self.publish_batch(), [1, 3])
             self.assertEqual(self.publish_batch(), [4, 6])
 
@@ -92,7 +92,7 @@ class SeriesTests(LaneCase):
         self.assertEqual((self.ann.send(SAFE[1], SAFE[1]), self.stored()), (0, []))
 
     def test_older_replies_are_evicted_from_resume_buffer(self) -> None:
-        self.meet(config=Config(timing=Timing(resume_bytes_max=1000, resume_ack_bytes=500)))
+        self.connect_clients(config=Config(timing=Timing(resume_bytes_max=1000, resume_ack_bytes=500)))
         for _ in range(6):
             self.assertEqual(len(self.publish_batch()), 2)
         self.assertLessEqual(session_of(self.twins.sides[0], "ann").unacked_bytes, 1000)
@@ -104,7 +104,7 @@ class SeriesTests(LaneCase):
             lambda side: session_of(side, "ann").close(kinds.EXPIRED),
         )
         for change in changes:
-            self.meet()
+            self.connect_clients()
             self.publish_batch()
             self.assertEqual(self.ann.send(*SAFE), 0)
             self.twins.both(change)

@@ -14,7 +14,7 @@ from relay.config.api import Api
 from relay.core.rpc import procedures
 from relay.node.plugins import _check_plugin
 from relay.test.campaigns.fastpath_fuzz import Sampler
-from relay.test.support.fixtures.fastpath import ALL, PUBLISH, PUSH, SAFE, CallsCase, LaneCase
+from relay.test.support.fixtures.fastpath import ALL, PUBLISH, PUSH, SAFE, CallsCase, FastPathCase
 from relay.wire import kinds
 
 
@@ -50,7 +50,7 @@ def stream(first):
     return [msgspec.structs.replace(first, name=name, flags=flags) for name, flags in parts]
 
 
-class ScopedHookTests(LaneCase):
+class ScopedHookTests(FastPathCase):
     def add(self, *patterns):
         plugins = [Censor(patterns) for _ in self.twins.sides]
         for side, plugin in zip(self.twins.sides, plugins, strict=True):
@@ -58,10 +58,10 @@ class ScopedHookTests(LaneCase):
         return plugins
 
     def test_only_matching_messages_reach_the_hook(self):
-        self.assertEqual(self.long_ways(), set())  # so that the routes are cached
+        self.assertEqual(self.python_path_kinds(), set())  # so that the routes are cached
         self.bob.take()
         plugins = self.add("room", "own.*")
-        self.assertEqual(self.long_ways(), {"publish", "handler"})
+        self.assertEqual(self.python_path_kinds(), {"publish", "handler"})
         self.assertEqual([message.body for message in self.bob.got], [b"1", b"hi", b"***"])
         self.assertEqual(self.bob.send(*self.answers(self.bob)), 0)
         self.assertEqual([plugin.seen for plugin in plugins], [["own.echo", "room"]] * 2)
@@ -69,7 +69,7 @@ class ScopedHookTests(LaneCase):
     def test_plugin_without_patterns_still_sees_everything(self):
         self.add("other")
         self.twins.both(lambda side: side.core.hooks.add(Censor(None)))
-        self.assertEqual(self.long_ways(), ALL)
+        self.assertEqual(self.python_path_kinds(), ALL)
         self.assertEqual(self.bob.send(*self.answers(self.bob)), 1)
 
     def test_procedure_field_does_not_avoid_the_hook(self):
@@ -79,7 +79,7 @@ class ScopedHookTests(LaneCase):
         self.assertEqual([message.body for message in self.bob.take() + self.ann.take()], [b"***"] * 3)
 
     def test_hooks_see_every_part_of_a_streamed_call(self):
-        self.meet(alone=True)
+        self.connect_clients(alone=True)
         auditor = Auditor("add")
         self.twins.sides[0].core.hooks.add(auditor)
         with mock.patch.object(procedures, "check_supported"):  # only WAMP providers accept such calls
@@ -103,14 +103,14 @@ class ScopedHookTests(LaneCase):
 
 class RemoteScopedHookTests(CallsCase):
     def test_hook_sees_every_part_of_a_streamed_call(self):
-        self.meet(alone=True)
+        self.connect_clients(alone=True)
         plugin = Censor(["far"])
         self.twins.sides[0].core.hooks.add(plugin)
-        self.sends(*stream(self.pull("far")))
+        self.ann_sends(*stream(self.pull("far")))
         self.assertEqual(plugin.seen, ["far"] * 3)
 
 
-class LiveTraceTests(LaneCase):
+class LiveTraceTests(FastPathCase):
     def follow(self, tracer, **request):
         side = self.twins.sides[0]
         caller = Caller(name="test")
@@ -119,24 +119,24 @@ class LiveTraceTests(LaneCase):
         return subscriber
 
     def test_only_traced_names_leave_the_fast_path(self):
-        self.meet(alone=True)
+        self.connect_clients(alone=True)
         tracer = MessageTracer(self.twins.sides[0].core.hub, Api(), lambda: 0.0)
         self.follow(tracer, channel="other")
-        self.assertEqual(self.long_ways(), set())
+        self.assertEqual(self.python_path_kinds(), set())
         self.bob.take()
         room = self.follow(tracer, channel="room")
         add = self.follow(tracer, procedure="add")
-        self.assertEqual(self.long_ways(), {"publish", "pull"})
+        self.assertEqual(self.python_path_kinds(), {"publish", "pull"})
         self.assertEqual(self.bob.send(*self.answers(self.bob)), 1)
         self.assertEqual(
             [[trace.steps[-1].step for trace in subscriber.traces] for subscriber in (room, add)],
             [["delivered"], ["answered"]],
         )
         tracer.remove_subscriber(room)
-        self.assertEqual(self.long_ways(), {"pull"})
+        self.assertEqual(self.python_path_kinds(), {"pull"})
 
 
-class SamplingTests(LaneCase):
+class SamplingTests(FastPathCase):
     def test_both_paths_sample_the_same_messages(self):
         samplers = [Sampler(side.core.hub) for side in self.twins.sides]
         messages = [msgspec.structs.replace((PUBLISH, PUSH)[n // 7 % 2], body=b"%d" % n) for n in range(1, 23)]
@@ -144,7 +144,7 @@ class SamplingTests(LaneCase):
         self.assertEqual([sampler.sampled for sampler in samplers], [[b"5", b"10", b"15", b"20"]] * 2)
 
     def test_reply_to_a_sampled_call_is_observed(self):
-        self.meet(alone=True)
+        self.connect_clients(alone=True)
         Sampler(self.twins.sides[0].core.hub)
         self.assertEqual(self.ann.send(*(self.pull() for _ in range(9))), 1)
         self.assertEqual(self.bob.send(*self.answers(self.bob)), 1)

@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 
 from relay.config import Config, Limits
 from relay.core.fastpath.route_cache import PATHS
-from relay.test.support.fixtures.fastpath import PUBLISH, PUSH, LaneCase, asking
+from relay.test.support.fixtures.fastpath import PUBLISH, PUSH, FastPathCase, request_with
 from relay.wire import kinds
 from relay.wire.message import Message
 
@@ -50,14 +50,14 @@ INVALID = (
 )
 
 
-class BrowserCase(LaneCase):
+class BrowserCase(FastPathCase):
     """Ann and Bob use JSON over WebSocket."""
 
-    def meet(self, ann="browser", bob="browser", resume=True, **options):
-        super().meet(ann, bob, resume, **options)
+    def connect_clients(self, ann="browser", bob="browser", resume=True, **options):
+        super().connect_clients(ann, bob, resume, **options)
 
     def paths(self):
-        counts = self.twins.sides[0].core.gate.lane.paths
+        counts = self.twins.sides[0].core.gate.fast_path.paths
         return {name: count for name, count in zip(PATHS, counts, strict=True) if count}
 
     def send_text(self, text):
@@ -72,8 +72,8 @@ class JsonTests(BrowserCase):
     @settings(max_examples=60, deadline=None)
     @given(HEADS, METADATA, BODIES, STYLES)
     def test_any_usual_message_takes_fast_path(self, head, metadata, body, style):
-        self.meet()
-        self.twins.client("tcp").send(asking(kinds.SUBSCRIBE, "room"))
+        self.connect_clients()
+        self.twins.client("tcp").send(request_with(kinds.SUBSCRIBE, "room"))
         message = head | ({"metadata": metadata} if metadata else {}) | body
         if metadata and "deadline_ms" in head:
             message["deadline_ms"] = message.pop("deadline_ms")  # after the metadata and the body
@@ -89,7 +89,7 @@ class JsonTests(BrowserCase):
     @settings(max_examples=60, deadline=None)
     @given(st.binary(max_size=20) | VALUES.map(msgspec.json.encode) | TEXT.map(str.encode), st.integers(0, 3))
     def test_any_binary_body_reaches_a_browser(self, body, codec):
-        self.meet(ann="tcp")
+        self.connect_clients(ann="tcp")
         self.assertEqual(self.ann.send(Message(kinds.PUBLISH, "room", body, codec)), 0)
         (received,) = self.bob.take()
         self.assertEqual((received.body.strip(), received.codec), (body.strip(), codec))
@@ -102,7 +102,7 @@ class JsonTests(BrowserCase):
     def test_message_split_between_reads_takes_fast_path(self):
         for size, steps in ((5, (1, 2, 30)), (200, (1, 3, 101)), (70_000, (16_384,))):
             for step in steps:
-                self.meet()
+                self.connect_clients()
                 data = self.ann.written(*[Message(kinds.PUBLISH, "room", b"1" * size, kinds.TEXT)] * 3)
                 self.ann.feed(data, step)
                 self.twins.agree()
@@ -115,13 +115,13 @@ class JsonTests(BrowserCase):
 
     def test_invalid_messages_are_left_to_python(self):
         for text in INVALID:
-            self.meet()
+            self.connect_clients()
             self.assertFalse(self.send_text(text), text)
             self.assertEqual(self.bob.take(), [])
 
     def test_pongs(self):
         for extra in (b'"received":2', b'"seq":0,"received":9', b'"received":1,"skipped":1', b'"user":"a"'):
-            self.meet()
+            self.connect_clients()
             self.bob.send(*[Message(kinds.PUSH, "m", fields={kinds.USER: "ann"})] * 3)
             self.assertFalse(self.send_text(b'{"kind":"pong",%b}' % extra))
 
@@ -133,7 +133,7 @@ class JsonTests(BrowserCase):
 
 class MetadataTests(BrowserCase):
     def test_calls_and_replies(self):
-        self.meet("tcp")
+        self.connect_clients("tcp")
         self.assertEqual(self.ann.send(self.pull(metadata={"a": "é"}, deadline_ms=100)), 0)
         (call,) = self.bob.take()
         self.assertEqual(self.bob.send(Message(kinds.REPLY, seq=call.seq, fields={kinds.METADATA: {"b": "c"}})), 0)
@@ -142,7 +142,7 @@ class MetadataTests(BrowserCase):
         )
 
     def test_python_checks_reserved_keys_and_the_limit(self):
-        self.meet("tcp", config=Config(limits=Limits(metadata_bytes_max=100)))
+        self.connect_clients("tcp", config=Config(limits=Limits(metadata_bytes_max=100)))
         cases = ({"a": "b" * 93}, {"a": "b" * 94}, {"relay.x": ""}, {"wamp.disclose": "admin"})
         slow = [
             self.ann.send(msgspec.structs.replace(PUBLISH, fields={kinds.METADATA: metadata})) for metadata in cases
@@ -154,7 +154,7 @@ class MetadataTests(BrowserCase):
 
 class AcknowledgementTests(BrowserCase):
     def test_replies_keep_their_order(self):
-        self.meet("tcp")
+        self.connect_clients("tcp")
         messages = [
             msgspec.structs.replace(message, seq=seq) for message in (PUBLISH, PUSH) for seq in (3, 0, 1, 2) * 20
         ]
@@ -162,7 +162,7 @@ class AcknowledgementTests(BrowserCase):
         self.assertEqual([message.seq for message in self.ann.take()], [3, 1, 2] * 40)
 
     def test_reply_follows_the_senders_own_event(self):
-        self.ann.send(asking(kinds.SUBSCRIBE, "room"))
+        self.ann.send(request_with(kinds.SUBSCRIBE, "room"))
         self.ann.take()
         self.assertEqual(self.ann.send(*(Message(kinds.PUBLISH, "room", seq=seq) for seq in (1, 2))), 0)
         self.assertEqual([message.kind for message in self.ann.take()], [kinds.EVENT, kinds.REPLY] * 2)
@@ -175,10 +175,10 @@ class MemoryHistoryTests(BrowserCase):
 
     def test_events_and_replies_have_their_positions(self):
         for form in ("tcp", "browser"):
-            self.meet(form, form)
+            self.connect_clients(form, form)
             slow = self.twins.client("json")
             for subscriber in (self.bob, slow):
-                subscriber.send(asking(kinds.SUBSCRIBE, "kept"))
+                subscriber.send(request_with(kinds.SUBSCRIBE, "kept"))
             self.ann.send(*self.events(1))  # creates the history
             self.assertEqual(self.ann.send(*self.events(300)), 0)
             for subscriber in (self.bob, slow):
@@ -187,7 +187,7 @@ class MemoryHistoryTests(BrowserCase):
             self.assertEqual(
                 [message.get(kinds.OFFSET) for message in self.ann.take()], [n + 2 for n in range(300) if n % 3]
             )
-            self.bob.send(asking(kinds.SUBSCRIBE, "kept", last=2))
+            self.bob.send(request_with(kinds.SUBSCRIBE, "kept", last=2))
             self.assertEqual(
                 [message.body for message in self.bob.take() if message.kind == kinds.EVENT], [b"298", b"299"]
             )
@@ -200,13 +200,15 @@ class MemoryHistoryTests(BrowserCase):
 class RateTests(BrowserCase):
     def test_only_frames_over_the_limit_leave_the_fast_path(self):
         for limits in (Limits(frames_per_s_max=10, rate_burst_s=1), Limits(bytes_per_s_max=220, rate_burst_s=1)):
-            self.meet("tcp", config=Config(limits=limits))
+            self.connect_clients("tcp", config=Config(limits=limits))
             self.assertEqual(self.ann.send(*[PUBLISH] * 12), 2)
             self.assertEqual(self.paths(), {"fast": 10, "rate": 2})
             self.assertEqual(self.twins.sides[0].transports[self.ann.number].producerState, "paused")
 
     def test_flood_in_one_read_is_cut_off(self):
-        self.meet("tcp", config=Config(limits=Limits(frames_per_s_max=10, rate_burst_s=1, rate_delay_s_max=1)))
+        self.connect_clients(
+            "tcp", config=Config(limits=Limits(frames_per_s_max=10, rate_burst_s=1, rate_delay_s_max=1))
+        )
         self.ann.send(*[PUBLISH] * 200)
         self.assertEqual(len(self.bob.take()), 20)
         self.assertEqual(self.ann.take()[-1].kind, kinds.GOODBYE)

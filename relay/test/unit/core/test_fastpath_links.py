@@ -14,13 +14,13 @@ from unittest import mock
 import msgspec
 
 from relay.cluster.routing import codec
-from relay.cluster.routing.codec import encode, frame_of, message_record, plain_record
+from relay.cluster.routing.codec import encode, join_records, message_record, plain_record
 from relay.cluster.routing.fastpath import DecodeCache
 from relay.config import Config, Timing
 from relay.core.fastpath import extension, route_cache
 from relay.core.observers import MessageObserver
 from relay.test.campaigns.fastpath_fuzz import NARROW
-from relay.test.support.fixtures.fastpath import PUBLISH, PUSH, TOLD, LinksCase, asking, session_of
+from relay.test.support.fixtures.fastpath import PUBLISH, PUSH, REMOTE_PUSH, LinksCase, request_with, session_of
 from relay.test.support.models.fastpath_twins import Side
 from relay.wire import internode, kinds
 from relay.wire.internode import Target
@@ -33,44 +33,46 @@ BOB = Target(internode.USER, "bob")
 
 def record(target: Target = BOB, number: int = 0, realm: bytes = b"default", **changes: Any) -> bytes:
     """Encode a push from Eve as her node would."""
-    return message_record(realm, msgspec.structs.replace(TOLD, **changes), encode(target), number)
+    return message_record(realm, msgspec.structs.replace(REMOTE_PUSH, **changes), encode(target), number)
 
 
 class LeavingTests(LinksCase):
     """Pushes from a client of this node."""
 
     def test_pushes_to_remote_users_stay_in_order(self) -> None:
-        others = [self.nodes[side].cluster.guest(node, "zoe") for side in self.twins.sides for node in (2, 3)]
+        others = [self.nodes[side].cluster.connect(node, "zoe") for side in self.twins.sides for node in (2, 3)]
         self.assertEqual(
-            self.sends(PUSH_TO_EVE, PUSH, msgspec.structs.replace(PUSH_TO_EVE, fields={kinds.USER: "zoe"})), 0
+            self.ann_sends(PUSH_TO_EVE, PUSH, msgspec.structs.replace(PUSH_TO_EVE, fields={kinds.USER: "zoe"})), 0
         )
-        self.assertEqual([len(client.take()) for client in (self.node.eve, *others)] + [len(self.bob.take())], [1] * 6)
+        self.assertEqual(
+            [len(client.receive()) for client in (self.node.eve, *others)] + [len(self.bob.take())], [1] * 6
+        )
 
         mixed = [msgspec.structs.replace(PUSH_TO_EVE, body=b"%d" % number, seq=number % 2) for number in range(4)]
-        self.assertEqual(self.sends(*mixed), 0)
-        got = [(message.body, message.get(kinds.FROM_USER)) for message in self.node.eve.take()]
+        self.assertEqual(self.ann_sends(*mixed), 0)
+        got = [(message.body, message.get(kinds.FROM_USER)) for message in self.node.eve.receive()]
         self.assertEqual(got, [(message.body, "ann") for message in mixed])
 
     def test_push_reaches_local_and_remote_sessions(self) -> None:
-        others = [node.cluster.guest(2, "bob") for node in self.nodes.values()]
-        self.assertEqual(self.sends(PUSH), 0)
-        self.assertEqual([len(self.bob.take()), *(len(client.take()) for client in others)], [1] * 3)
+        others = [node.cluster.connect(2, "bob") for node in self.nodes.values()]
+        self.assertEqual(self.ann_sends(PUSH), 0)
+        self.assertEqual([len(self.bob.take()), *(len(client.receive()) for client in others)], [1] * 3)
 
     def test_undeliverable_or_denied_push_is_refused(self) -> None:
-        self.sends(msgspec.structs.replace(PUSH_TO_EVE, fields={kinds.USER: "nobody"}))
+        self.ann_sends(msgspec.structs.replace(PUSH_TO_EVE, fields={kinds.USER: "nobody"}))
         self.twins.both(lambda side: setattr(side.core, "permit", NARROW))
         narrow = self.twins.client("tcp", "max")
         narrow.send(PUSH_TO_EVE)
-        self.twins.both(lambda side: self.nodes[side].cluster.part(2))
-        self.sends(PUSH_TO_EVE)
+        self.twins.both(lambda side: self.nodes[side].cluster.partition(2))
+        self.ann_sends(PUSH_TO_EVE)
         names = [message.get(kinds.ERROR_NAME) for message in (*self.ann.take(), narrow.take()[-1])]
-        self.assertEqual((names, self.node.eve.take()), (["no_receiver", "no_receiver", "denied"], []))
+        self.assertEqual((names, self.node.eve.receive()), (["no_receiver", "no_receiver", "denied"], []))
 
     def test_congested_link_slows_the_sender(self) -> None:
         self.twins.both(lambda side: self.nodes[side].cluster.transports[1].held.add(2))
         large = msgspec.structs.replace(PUSH_TO_EVE, body=b"1" * 1000)
-        self.assertEqual([self.sends(large), self.sends(large, large, large)], [0, 3])
-        delivery = self.node.exchange.delivery
+        self.assertEqual([self.ann_sends(large), self.ann_sends(large, large, large)], [0, 3])
+        delivery = self.node.exchange.remote_nodes
         neighbour = self.node.exchange.peers.by_node[2]
         self.assertEqual((delivery.backpressure.pause_count, neighbour.dropped), (1, 1))
 
@@ -78,12 +80,12 @@ class LeavingTests(LinksCase):
         """The other node would close the link if it received it."""
         for node in self.nodes.values():
             node.exchange.peers.by_node[2].frame_bytes_max = 500
-        self.assertEqual(self.sends(msgspec.structs.replace(PUSH_TO_EVE, body=b"1" * 500), PUSH_TO_EVE), 1)
-        self.assertEqual([message.body for message in self.node.eve.take()], [b"hi"])
+        self.assertEqual(self.ann_sends(msgspec.structs.replace(PUSH_TO_EVE, body=b"1" * 500), PUSH_TO_EVE), 1)
+        self.assertEqual([message.body for message in self.node.eve.receive()], [b"hi"])
 
     def test_pushes_are_counted_for_resume(self) -> None:
-        self.meet(config=Config(timing=Timing(resume_ack_bytes=500)))
-        self.assertEqual(self.sends(*[PUSH_TO_EVE] * 9), 0)
+        self.connect_clients(config=Config(timing=Timing(resume_ack_bytes=500)))
+        self.assertEqual(self.ann_sends(*[PUSH_TO_EVE] * 9), 0)
         self.assertEqual([message.get(kinds.RECEIVED) for message in self.ann.take()], [9])
 
 
@@ -92,7 +94,7 @@ class ArrivingTests(LinksCase):
 
     def test_push_reaches_every_session_of_user(self) -> None:
         for form, resume in (("ws", True), ("tcp", True), ("joined", False)):
-            self.meet(bob=form, resume=resume)
+            self.connect_clients(bob=form, resume=resume)
             second = self.twins.client("tcp", "bob")
             self.assertEqual(self.arrive(record(), record(body=b"1" * 70_000), record(name="n", body=b"")), 0)
             for client in (self.bob, second):
@@ -125,17 +127,17 @@ class ArrivingTests(LinksCase):
     def test_special_receivers_are_handled(self) -> None:
         """A migrating, disconnected, slow or JSON receiver takes the Python path, as does tracing."""
         changes: tuple[Callable[[Side], object], ...] = (
-            lambda side: setattr(session_of(side, "bob"), "moving", mock.Mock()),
+            lambda side: setattr(session_of(side, "bob"), "migration", mock.Mock()),
             lambda side: side.transports[self.bob.number].lose(),
             lambda side: side.transports[self.bob.number].producer.pauseProducing(),
             lambda side: side.core.hub.observers.add(MessageObserver()),
         )
         for change in changes:
-            self.meet()
+            self.connect_clients()
             self.twins.both(change)
             self.assertEqual(self.arrive(record()), 1)
 
-        self.meet()
+        self.connect_clients()
         self.twins.client("json", "bob")
         self.assertEqual(self.arrive(record()), 1)
 
@@ -151,7 +153,7 @@ class ArrivingTests(LinksCase):
             peer.send = mock.Mock(side_effect=ZeroDivisionError)
         self.assertEqual(self.arrive(record(), record(Target(internode.USER, "ann"))), 0)
         self.assertEqual(len(self.flushLoggedErrors(ZeroDivisionError)), 2)
-        self.assertEqual((self.node.exchange.arrivals.failed, len(self.ann.take())), (1, 1))
+        self.assertEqual((self.node.exchange.inbound.failed, len(self.ann.take())), (1, 1))
 
     def test_corrupted_records_have_the_same_effect(self) -> None:
         rng = random.Random(1)
@@ -168,7 +170,7 @@ class ArrivingTests(LinksCase):
     def test_readings_are_limited(self) -> None:
         """The cache of decoded origins and targets is bounded."""
         cache = DecodeCache(bytes.decode)
-        with mock.patch.object(codec, "ORIGINS_KNOWN_MAX", 2):
+        with mock.patch.object(codec, "CACHED_ORIGINS_MAX", 2):
             self.assertEqual([cache[key] for key in (b"a", b"b", b"c", b"\xff")], ["a", "b", "c", None])
         self.assertEqual(cache, {b"c": "c"})
 
@@ -178,20 +180,20 @@ class AcknowledgementTests(LinksCase):
 
     def test_sent_push_counts_all_nodes(self) -> None:
         for node in self.nodes.values():
-            node.cluster.guest(2, "bob")
+            node.cluster.connect(2, "bob")
         fields = {kinds.USER: "eve", kinds.METADATA: {"a": "b"}}
         pushes = msgspec.structs.replace(PUSH, seq=1), msgspec.structs.replace(PUSH_TO_EVE, seq=2, fields=fields)
-        self.assertEqual(self.sends(*pushes), 0)
+        self.assertEqual(self.ann_sends(*pushes), 0)
         got = [(message.seq, message.get(kinds.ADDRESSED), message.get(kinds.REACHED)) for message in self.ann.take()]
         self.assertEqual(got, [(1, 2, 2), (2, 1, 1)])
-        self.assertEqual([message.get(kinds.METADATA) for message in self.node.eve.take()], [{"a": "b"}])
+        self.assertEqual([message.get(kinds.METADATA) for message in self.node.eve.receive()], [{"a": "b"}])
 
     def test_received_push_is_counted(self) -> None:
         self.twins.client("browser", "bob")
         self.twins.both(lambda side: self.nodes[side].eve.send(kinds.PUSH, "m", b"", user="bob", metadata={"a": "b"}))
         self.agree()
         self.assertEqual(
-            [(message.get(kinds.ADDRESSED), message.get(kinds.REACHED)) for message in self.node.eve.got], [(2, 2)]
+            [(message.get(kinds.ADDRESSED), message.get(kinds.REACHED)) for message in self.node.eve.inbox], [(2, 2)]
         )
         self.assertEqual(self.node.told, 0)
 
@@ -199,12 +201,12 @@ class AcknowledgementTests(LinksCase):
 class PublicationTests(LinksCase):
     """Bob subscribes to ``room`` on node 1, and Eve on node 2."""
 
-    def meet(self, ann: str = "browser", bob: str = "browser", resume: bool = True, **options: Any) -> None:
-        super().meet(ann, bob, resume, **options)
-        self.bob.send(asking(kinds.SUBSCRIBE, "room"))
+    def connect_clients(self, ann: str = "browser", bob: str = "browser", resume: bool = True, **options: Any) -> None:
+        super().connect_clients(ann, bob, resume, **options)
+        self.bob.send(request_with(kinds.SUBSCRIBE, "room"))
         self.eve_sends(kinds.SUBSCRIBE, "room", {})
         self.bob.take()
-        self.node.eve.take()
+        self.node.eve.receive()
 
     def eve_sends(self, *args: Any, **more: Any) -> None:
         self.twins.both(lambda side: self.nodes[side].eve.send(*args, **more))
@@ -213,53 +215,59 @@ class PublicationTests(LinksCase):
     def test_in_memory_history_takes_the_python_path(self) -> None:
         """Other nodes must store these publications too, and the metric gives that as the reason."""
         self.eve_sends(kinds.SUBSCRIBE, "kept", {})
-        self.node.eve.take()
-        self.assertEqual(self.sends(*[Message(kinds.PUBLISH, "kept", b"1", kinds.JSON)] * 3), 3)
-        self.assertEqual(len(self.node.eve.take()), 3)
+        self.node.eve.receive()
+        self.assertEqual(self.ann_sends(*[Message(kinds.PUBLISH, "kept", b"1", kinds.JSON)] * 3), 3)
+        self.assertEqual(len(self.node.eve.receive()), 3)
         core = self.twins.sides[0].core
-        self.assertEqual(route_cache.count_paths(core.gate.lane, core.hub.metrics)["cluster"], 3)
+        self.assertEqual(route_cache.count_paths(core.gate.fast_path, core.hub.metrics)["cluster"], 3)
 
     def test_publications_reach_all_nodes_in_order(self) -> None:
         for node in self.nodes.values():
-            node.cluster.guest(3, "zoe").send(kinds.SUBSCRIBE, "*", {})
+            node.cluster.connect(3, "zoe").send(kinds.SUBSCRIBE, "*", {})
         self.agree()
 
         options = ((0, None), (5, None), (0, {kinds.METADATA: {"a": "b"}}), (6, None))
         sent = [Message(kinds.PUBLISH, "room", b"%d" % n, kinds.JSON, 0, *option) for n, option in enumerate(options)]
-        self.assertEqual(self.sends(*sent), 0)
+        self.assertEqual(self.ann_sends(*sent), 0)
         for receiver in (self.bob, self.node.eve):
-            self.assertEqual([message.body for message in receiver.take()], [message.body for message in sent])
+            self.assertEqual([message.body for message in receiver.receive()], [message.body for message in sent])
         self.assertEqual([(message.seq, message.get(kinds.REACHED)) for message in self.ann.take()], [(5, 3), (6, 3)])
 
     def test_publication_without_remote_subscribers(self) -> None:
-        self.assertEqual(self.sends(Message(kinds.PUBLISH, "empty", seq=5)), 0)
+        self.assertEqual(self.ann_sends(Message(kinds.PUBLISH, "empty", seq=5)), 0)
         self.assertEqual([message.get(kinds.REACHED) for message in self.ann.take()], [0])
 
     def test_lost_node_is_reported_as_unsure(self) -> None:
         self.twins.both(lambda side: self.nodes[side].cluster.transports[1].held.add(2))
-        self.assertEqual(self.sends(Message(kinds.PUBLISH, "room", seq=5)), 0)
-        self.twins.both(lambda side: self.nodes[side].cluster.part(2))
+        self.assertEqual(self.ann_sends(Message(kinds.PUBLISH, "room", seq=5)), 0)
+        self.twins.both(lambda side: self.nodes[side].cluster.partition(2))
         self.agree()
         self.assertEqual(
             [(message.get(kinds.REACHED), message.get(kinds.UNSURE)) for message in self.ann.take()], [(1, 1)]
         )
 
     def test_only_channels_with_a_shared_subscription_leave_the_fast_path(self) -> None:
-        self.meet("tcp")
+        self.connect_clients("tcp")
         self.eve_sends(kinds.SUBSCRIBE, "$group.g.jobs", {})
-        self.node.eve.take()
-        self.assertEqual((self.sends(PUBLISH), self.sends(Message(kinds.PUBLISH, "jobs"))), (0, 1))
-        self.assertEqual([message.name for message in self.node.eve.take()], ["room", "jobs"])
+        self.node.eve.receive()
+        self.assertEqual((self.ann_sends(PUBLISH), self.ann_sends(Message(kinds.PUBLISH, "jobs"))), (0, 1))
+        self.assertEqual([message.name for message in self.node.eve.receive()], ["room", "jobs"])
 
     def test_received_events_are_delivered_and_counted(self) -> None:
         other = self.twins.client("json", "max")
-        other.send(asking(kinds.SUBSCRIBE, "*"))
+        other.send(request_with(kinds.SUBSCRIBE, "*"))
         self.eve_sends(kinds.PUBLISH, "room", {"a": 1}, seq=9, metadata={"a": "b"})
-        self.assertEqual((self.node.told, self.node.eve.answer(9).get(kinds.REACHED)), (0, 3))
+        self.assertEqual((self.node.told, self.node.eve.reply_to(9).get(kinds.REACHED)), (0, 3))
         self.assertEqual([client.got[-1].get(kinds.METADATA) for client in (self.bob, other)], [{"a": "b"}] * 2)
 
     def test_events_keep_their_senders_and_order(self) -> None:
-        senders = [TOLD.sender, TOLD.sender, sender_of("default", "zoe", "s2-2", ""), None, TOLD.sender]
+        senders = [
+            REMOTE_PUSH.sender,
+            REMOTE_PUSH.sender,
+            sender_of("default", "zoe", "s2-2", ""),
+            None,
+            REMOTE_PUSH.sender,
+        ]
         events = [
             Message(kinds.EVENT, "room", b"%d" % n, kinds.JSON, sender=sender) for n, sender in enumerate(senders)
         ]
@@ -270,10 +278,10 @@ class PublicationTests(LinksCase):
 
 class SafetyTests(LinksCase):
     def test_wrong_arguments_raise_type_error(self) -> None:
-        batch = frame_of([record()])
-        link = self.node.exchange.delivery.calls.link_to(self.node.exchange.peers.by_node[2])
+        batch = join_records([record()])
+        link = self.node.exchange.remote_nodes.calls.link_to(self.node.exchange.peers.by_node[2])
         valid_args: Any = (
-            self.twins.sides[0].core.gate.lane,
+            self.twins.sides[0].core.gate.fast_path,
             link,
             batch,
             1,
@@ -287,16 +295,16 @@ class SafetyTests(LinksCase):
             self.assertRaises(TypeError, extension.arrive, *valid_args[:position], wrong, *valid_args[position + 1 :])
 
     def test_no_leak(self) -> None:
-        self.meet(resume=False, alone=True)
+        self.connect_clients(resume=False, alone=True)
         ann, bob = (session_of(self.twins.sides[0], user) for user in ("ann", "bob"))
         held = (ann, bob, ann.sender, ann.sender.binary, ann.realm.users["bob"], ann.hub, ann.hub.remote_nodes)
 
         def measure() -> tuple[int, list[int]]:
             for _ in range(4):
-                self.sends(*[PUSH_TO_EVE, PUSH] * 20)
+                self.ann_sends(*[PUSH_TO_EVE, PUSH] * 20)
                 self.arrive(*[record()] * 20, *[record(Target(internode.USER, "max"))] * 20)
                 self.bob.take()
-                self.node.eve.got.clear()
+                self.node.eve.inbox.clear()
                 self.node.eve.peer.sent.clear()
             gc.collect()
             return tracemalloc.get_traced_memory()[0], [sys.getrefcount(tracked) for tracked in held]

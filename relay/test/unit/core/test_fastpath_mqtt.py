@@ -10,13 +10,13 @@ from relay.config.auth import Permit
 from relay.dialects.mqtt import codec
 from relay.dialects.mqtt.packets import PUBACK
 from relay.test.campaigns.fastpath_fuzz_mqtt import Device, run_randomly
-from relay.test.support.fixtures.fastpath import LaneCase, asking
+from relay.test.support.fixtures.fastpath import FastPathCase, request_with
 from relay.test.support.fixtures.mqtt import V3, V5, Published, ack, publish, unsubscribe
 from relay.wire import kinds
 from relay.wire.message import Message
 
 
-class MqttTests(LaneCase):
+class MqttTests(FastPathCase):
     def pair(self, qos: int, level: int = V3, **options: Any) -> tuple[Device, Device]:
         """Return a publisher and a subscriber, after Python has validated the topic ``room``."""
         sender = Device(self.twins, level)
@@ -34,7 +34,7 @@ class MqttTests(LaneCase):
     def test_plain_packets_stay_in_compiled_code(self) -> None:
         for level in (V3, V5):
             for published, granted in ((0, 0), (0, 1), (1, 0), (1, 1), (1, 2)):
-                self.meet()
+                self.connect_clients()
                 sender, receiver = self.pair(granted, level)
                 self.forbid_python()
                 self.assertEqual(sender.write(*(publish("room", b"x", published, n, level=level) for n in (7, 8))), 0)
@@ -45,7 +45,7 @@ class MqttTests(LaneCase):
 
     def test_publications_cross_protocols(self) -> None:
         sender, receiver = self.pair(1)
-        self.bob.send(asking(kinds.SUBSCRIBE, "room"))
+        self.bob.send(request_with(kinds.SUBSCRIBE, "room"))
         self.bob.take()
         self.assertEqual(sender.write(publish("room", b"{}"), publish("room", b"a", 1, 1), publish("room", b"\0")), 0)
         self.assertEqual(
@@ -59,7 +59,7 @@ class MqttTests(LaneCase):
 
     def test_mqtt_5_reports_missing_subscribers(self) -> None:
         sender, receiver = self.pair(0, V5)
-        self.bob.send(asking(kinds.UNSUBSCRIBE, "room"))
+        self.bob.send(request_with(kinds.UNSUBSCRIBE, "room"))
         receiver.write(unsubscribe(2, "room", level=V5))
         self.assertEqual(sender.write(publish("room", b"x", 1, 9, level=V5)), 0)
         self.assertEqual(sender.read(), [(PUBACK, 9, 0x10)])
@@ -95,7 +95,7 @@ class MqttTests(LaneCase):
         sender.write(publish("room", b"x", 1, 1))
         for side in self.twins.sides:
             *_, last = side.core.gate.connections
-            vars(last.peer.machine)["_session_state"].window._last = 0xFFFE
+            vars(last.peer.machine)["_session_state"].window._last_number = 0xFFFE
         sender.write(publish("room", b"x", 1, 2), publish("room", b"x", 1, 3))
         self.assertEqual([message.id for message in receiver.read()], [1, 0xFFFF, 2])
 
@@ -119,7 +119,7 @@ class MqttTests(LaneCase):
             (V3, b"\x30\xff\xff\xff\xff\1"),
             (V3, publish("room", b"x" * 5000)),
         ):
-            self.meet(config=Config(limits=Limits(frame_bytes_max=4096)))
+            self.connect_clients(config=Config(limits=Limits(frame_bytes_max=4096)))
             sender, receiver = self.pair(0, level)
             good = publish("room", b"x", level=level)
             sender.write(good, packet, good)
@@ -130,7 +130,7 @@ class MqttTests(LaneCase):
         random = Random(1)
         for round_ in range(60):
             if round_ % 10 == 0:
-                self.meet()
+                self.connect_clients()
                 self.pair(1)
             level = random.choice((V3, V5))
             packets = publish("room", b"[1]", 1, 1, level=level), ack(PUBACK, 1), publish("room", b"x", level=level)
@@ -140,5 +140,7 @@ class MqttTests(LaneCase):
 
     def test_random_traffic(self) -> None:
         for seed in range(12):
-            self.meet("browser" if seed % 2 else "tcp", config=Config(limits=Limits(frames_per_s_max=seed % 3 * 300)))
+            self.connect_clients(
+                "browser" if seed % 2 else "tcp", config=Config(limits=Limits(frames_per_s_max=seed % 3 * 300))
+            )
             run_randomly(self.twins, self.ann, Random(seed))

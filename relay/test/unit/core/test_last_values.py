@@ -19,7 +19,12 @@ from relay.store.sqlite.schema import DOWNGRADES
 from relay.store.sqlite.store import SqliteStore
 from relay.test.support.faults.sqlite_faults import FileCase
 from relay.test.support.fixtures.history import outcome, settle, subscribe
-from relay.test.support.fixtures.last_values import Disk, asked, core_of, keep
+from relay.test.support.fixtures.last_values import (
+    FakeLastValueStore,
+    core_with_last_values,
+    publish_retained,
+    request_last_values,
+)
 from relay.wire import kinds
 from relay.wire.message import Message
 from relay.wire.name_table import NameTable
@@ -35,12 +40,12 @@ def retained_bodies(messages: list[Message]) -> dict[str, bytes]:
 
 class Subscribing(SynchronousTestCase):
     def test_last_value_precedes_live_events(self) -> None:
-        core = core_of()
-        ann, bob = core.guest("ann"), core.guest("bob")
+        core = core_with_last_values()
+        ann, bob = core.connect("ann"), core.connect("bob")
         for name in ("plain", "mem.1", "disk.1"):
-            at_ms = int(core.hub.wall() * 1000)
-            keep(ann, name, b"old")
-            keep(ann, name, b"new", metadata={"a": "b"})
+            at_ms = int(core.hub.unix_time() * 1000)
+            publish_retained(ann, name, b"old")
+            publish_retained(ann, name, b"new", metadata={"a": "b"})
             ann.send(kinds.PUBLISH, name, b"another")
             core.store()
 
@@ -48,89 +53,89 @@ class Subscribing(SynchronousTestCase):
             self.assertEqual((event.name, event.body, event.flags), (name, b"new", kinds.RETAINED))
             self.assertEqual((event.get(kinds.FROM_USER), event.get(kinds.METADATA)), ("ann", {"a": "b"}))
             self.assertEqual(event.get(kinds.ACCEPTED_AT), at_ms)
-            _, events = subscribe(core, core.guest("eve"), name)
+            _, events = subscribe(core, core.connect("eve"), name)
             self.assertEqual(events, [])
 
-        _, events = subscribe(core, core.guest("eve"), "**", retained=True)
+        _, events = subscribe(core, core.connect("eve"), "**", retained=True)
         self.assertEqual(retained_bodies(events), {"plain": b"new", "mem.1": b"new", "disk.1": b"new"})
 
-        bob.take()
+        bob.receive()
         ann.send(kinds.PUBLISH, "plain", b"live")
-        self.assertEqual([(message.body, message.flags) for message in bob.take()], [(b"live", 0)])
+        self.assertEqual([(message.body, message.flags) for message in bob.receive()], [(b"live", 0)])
 
     def test_retained_rule_needs_no_flag(self) -> None:
-        core = core_of()
-        ann = core.guest("ann")
+        core = core_with_last_values()
+        ann = core.connect("ann")
         for number in range(3):
             ann.send(kinds.PUBLISH, f"pos.{number}", b"here")
             ann.send(kinds.PUBLISH, f"other.{number}", b"here")
-        ann.take()
+        ann.receive()
         _, events = subscribe(core, ann, "**", retained=True)
         self.assertEqual(retained_bodies(events), {f"pos.{number}": b"here" for number in range(3)})
 
     def test_empty_value_clears_last_value(self) -> None:
-        core = core_of()
-        ann, bob = core.guest("ann"), core.guest("bob")
+        core = core_with_last_values()
+        ann, bob = core.connect("ann"), core.connect("bob")
         for name in ("plain", "mem.1", "disk.1"):
-            keep(ann, name, b"x")
+            publish_retained(ann, name, b"x")
             core.store()
             subscribe(core, bob, name)
-            keep(ann, name, b"")
+            publish_retained(ann, name, b"")
             core.store()
-            self.assertEqual([(message.body, message.flags) for message in bob.take()], [(b"", 0)])
+            self.assertEqual([(message.body, message.flags) for message in bob.receive()], [(b"", 0)])
             for pattern in (name, "**"):
-                self.assertEqual(subscribe(core, core.guest(), pattern, retained=True)[1], [], pattern)
+                self.assertEqual(subscribe(core, core.connect(), pattern, retained=True)[1], [], pattern)
         self.assertEqual((core.router.last_values.count, core.router.last_values.bytes), (0, 0))
 
     def test_changes_during_slow_read_arrive_once(self) -> None:
-        core = core_of(history=HistoryLimits(page_bytes_max=500))
-        ann, bob = core.guest("ann"), core.guest("bob")
+        core = core_with_last_values(history=HistoryLimits(page_bytes_max=500))
+        ann, bob = core.connect("ann"), core.connect("bob")
         for number in range(20):
-            keep(ann, f"a.{number}", b"old")
+            publish_retained(ann, f"a.{number}", b"old")
         bob.send(kinds.SUBSCRIBE, "a.*", {"retained": True})
-        first = retained_bodies(bob.take()[1:])
+        first = retained_bodies(bob.receive()[1:])
         self.assertGreater(20, len(first))
 
         late = next(name for name in (f"a.{number}" for number in range(20)) if name not in first)
-        keep(ann, late, b"new")
-        keep(ann, "a.20", b"new")
+        publish_retained(ann, late, b"new")
+        publish_retained(ann, "a.20", b"new")
         settle(core)
-        events = bob.take()
+        events = bob.receive()
         self.assertEqual([(message.name, message.flags) for message in events[:2]], [(late, 0), ("a.20", 0)])
         self.assertEqual({*first, *retained_bodies(events[2:])}, {f"a.{number}" for number in range(20)} - {late})
         self.assertEqual(len(first) + len(events), 21)
 
     def test_tags_filter_last_values(self) -> None:
-        core = core_of(history=HistoryLimits(page_bytes_max=1))
-        ann, bob = core.guest("ann"), core.guest("bob")
+        core = core_with_last_values(history=HistoryLimits(page_bytes_max=1))
+        ann, bob = core.connect("ann"), core.connect("bob")
         for number in range(4):
-            keep(ann, f"a.{number}", b"x", tags={"even": str(number % 2 == 0)})
+            publish_retained(ann, f"a.{number}", b"x", tags={"even": str(number % 2 == 0)})
         _, events = subscribe(core, bob, "a.*", retained=True, tags={"even": "True"})
         self.assertEqual(set(retained_bodies(events)), {"a.0", "a.2"})
 
         bob.send(kinds.SUBSCRIBE, "a.*", {"retained": True})
         bob.send(kinds.UNSUBSCRIBE, "a.*")
         settle(core)
-        self.assertEqual([message.kind for message in bob.take()], [kinds.REPLY, kinds.EVENT, kinds.REPLY])
+        self.assertEqual([message.kind for message in bob.receive()], [kinds.REPLY, kinds.EVENT, kinds.REPLY])
 
     def test_expired_value_is_dropped_and_frees_space(self) -> None:
-        core = core_of(values_max=1)
-        ann = core.guest("ann")
-        keep(ann, "a", b"x", ttl_ms=2000)
+        core = core_with_last_values(values_max=1)
+        ann = core.connect("ann")
+        publish_retained(ann, "a", b"x", ttl_ms=2000)
         core.pass_time(0.5)
-        ann.take()
+        ann.receive()
         _, (event,) = subscribe(core, ann, "a", retained=True)
         self.assertTrue(0 < event.get(kinds.TTL_MS) <= 1500)
 
         core.pass_time(2)
-        self.assertEqual(subscribe(core, core.guest(), "a", retained=True)[1], [])
-        self.assertEqual(ann.answer(keep(ann, "b", b"x")).kind, kinds.REPLY)
+        self.assertEqual(subscribe(core, core.connect(), "a", retained=True)[1], [])
+        self.assertEqual(ann.reply_to(publish_retained(ann, "b", b"x")).kind, kinds.REPLY)
 
     def test_replaced_expiry_times_do_not_accumulate(self) -> None:
-        core = core_of()
-        ann = core.guest("ann")
+        core = core_with_last_values()
+        ann = core.connect("ann")
         for _ in range(3 * last_values.STALE_EXPIRIES_MAX):
-            keep(ann, "a", b"x", ttl_ms=10**6, seq=0)
+            publish_retained(ann, "a", b"x", ttl_ms=10**6, seq=0)
         self.assertLessEqual(len(core.router.last_values._expiries), last_values.STALE_EXPIRIES_MAX + 2)
         core.pass_time(1001)
         core.router.last_values.sweep()
@@ -139,75 +144,75 @@ class Subscribing(SynchronousTestCase):
 
 class Limits(SynchronousTestCase):
     def test_value_over_channel_limit_is_refused(self) -> None:
-        core = core_of(values_max=2)
-        ann, bob = core.guest("ann"), core.guest("bob")
+        core = core_with_last_values(values_max=2)
+        ann, bob = core.connect("ann"), core.connect("bob")
         subscribe(core, bob, "**")
         for name in ("a", "b"):
-            keep(ann, name, b"x")
-        bob.take()
+            publish_retained(ann, name, b"x")
+        bob.receive()
 
-        refused = ann.answer(keep(ann, "c", b"x"))
+        refused = ann.reply_to(publish_retained(ann, "c", b"x"))
         self.assertEqual((outcome(refused)[0], refused.body.count(b"last_values.values_max")), (errors.Full.code, 1))
-        self.assertEqual(bob.take(), [])
+        self.assertEqual(bob.receive(), [])
 
-        self.assertEqual(ann.answer(keep(ann, "b", b"y")).kind, kinds.REPLY)
-        keep(ann, "a", b"")
-        self.assertEqual(ann.answer(keep(ann, "c", b"x")).kind, kinds.REPLY)
+        self.assertEqual(ann.reply_to(publish_retained(ann, "b", b"y")).kind, kinds.REPLY)
+        publish_retained(ann, "a", b"")
+        self.assertEqual(ann.reply_to(publish_retained(ann, "c", b"x")).kind, kinds.REPLY)
 
     def test_value_over_byte_limit_is_refused(self) -> None:
-        core = core_of(bytes_max=5000)
-        ann = core.guest("ann")
-        keep(ann, "a", b"x")
-        refused = ann.answer(keep(ann, "a", bytes(5000)))
+        core = core_with_last_values(bytes_max=5000)
+        ann = core.connect("ann")
+        publish_retained(ann, "a", b"x")
+        refused = ann.reply_to(publish_retained(ann, "a", bytes(5000)))
         self.assertEqual((outcome(refused)[0], refused.body.count(b"last_values.bytes_max")), (errors.Full.code, 1))
-        self.assertEqual(asked(core, ann, "a"), ({"a": b"x"}, ""))
+        self.assertEqual(request_last_values(core, ann, "a"), ({"a": b"x"}, ""))
 
     def test_publication_stored_in_history_is_not_refused(self) -> None:
         """The outdated last value is removed instead, so that a pattern does not find it."""
-        core = core_of(bytes_max=5000)
-        ann = core.guest("ann")
-        keep(ann, "mem.1", b"x")
-        self.assertEqual(ann.answer(keep(ann, "mem.1", bytes(5000))).kind, kinds.REPLY)
-        self.assertEqual(asked(core, ann, "mem.*"), ({}, ""))
+        core = core_with_last_values(bytes_max=5000)
+        ann = core.connect("ann")
+        publish_retained(ann, "mem.1", b"x")
+        self.assertEqual(ann.reply_to(publish_retained(ann, "mem.1", bytes(5000))).kind, kinds.REPLY)
+        self.assertEqual(request_last_values(core, ann, "mem.*"), ({}, ""))
         self.assertEqual(len(subscribe(core, ann, "mem.1", retained=True)[1]), 1)
         self.assertEqual(core.router.last_values.bytes, 0)
 
     def test_reading_needs_subscribe_permission(self) -> None:
-        core = core_of()
+        core = core_with_last_values()
         core.permit = Permit(publish=("**",), subscribe=("a.*",))
-        ann = core.guest("ann")
+        ann = core.connect("ann")
         wrong = {"b": errors.Denied, "**": errors.Denied, "$x": errors.Denied, "a.**.b": errors.BadName}
         for name, error in wrong.items():
-            answer = ann.answer(ann.send(kinds.LAST_VALUES, name))
+            answer = ann.reply_to(ann.send(kinds.LAST_VALUES, name))
             self.assertEqual(outcome(answer)[0], error.code, name)
-        self.assertEqual(asked(core, ann, "a.*"), ({}, ""))
+        self.assertEqual(request_last_values(core, ann, "a.*"), ({}, ""))
 
 
 class Asking(SynchronousTestCase):
     def test_last_values_are_paged_by_name(self) -> None:
-        core = core_of(history=HistoryLimits(page_messages_max=4))
-        ann = core.guest("ann")
+        core = core_with_last_values(history=HistoryLimits(page_messages_max=4))
+        ann = core.connect("ann")
         names = sorted(f"a.{number}" for number in range(11))
         for name in names:
-            keep(ann, name, name.encode())
+            publish_retained(ann, name, name.encode())
 
         listed: list[str] = []
         after = ""
         pages = 0
         while pages == 0 or after:
-            page, after = asked(core, ann, "a.*", after=after)
+            page, after = request_last_values(core, ann, "a.*", after=after)
             listed += page
             pages += 1
         self.assertEqual((listed, pages), (names, 3))
-        self.assertEqual(asked(core, ann, "a.*", limit=2), ({"a.0": b"a.0", "a.1": b"a.1"}, "a.1"))
-        self.assertEqual(asked(core, ann, "a.3"), ({"a.3": b"a.3"}, ""))
+        self.assertEqual(request_last_values(core, ann, "a.*", limit=2), ({"a.0": b"a.0", "a.1": b"a.1"}, "a.1"))
+        self.assertEqual(request_last_values(core, ann, "a.3"), ({"a.3": b"a.3"}, ""))
 
     def test_pages_share_one_name_listing(self) -> None:
-        self.patch(last_value_requests, "LISTED_S", 600.0)
-        core = core_of()
-        ann = core.guest("ann")
+        self.patch(last_value_requests, "NAME_CACHE_S", 600.0)
+        core = core_with_last_values()
+        ann = core.connect("ann")
         for number in range(10, 40):
-            keep(ann, f"a.{number}", b"old")
+            publish_retained(ann, f"a.{number}", b"old")
         table = core.router.last_values
         lookups: list[str] = []
         find = table.find
@@ -217,82 +222,82 @@ class Asking(SynchronousTestCase):
             return find(realm, pattern)
 
         self.patch(table, "find", recording_find)
-        values, after = asked(core, ann, "a.*", limit=10)
-        keep(ann, "a.20", b"new")
-        keep(ann, "a.21", b"")
+        values, after = request_last_values(core, ann, "a.*", limit=10)
+        publish_retained(ann, "a.20", b"new")
+        publish_retained(ann, "a.21", b"")
         while after:
-            more, after = asked(core, ann, "a.*", limit=10, after=after)
+            more, after = request_last_values(core, ann, "a.*", limit=10, after=after)
             values |= more
         self.assertEqual((len(values), values["a.20"], "a.21" in values, lookups), (29, b"new", False, ["a.*"]))
 
-        after = asked(core, ann, "a.*", limit=10)[1]
-        keep(ann, "a.99", b"late")
+        after = request_last_values(core, ann, "a.*", limit=10)[1]
+        publish_retained(ann, "a.99", b"late")
         core.pass_time(600)
-        self.assertIn("a.99", asked(core, core.guest("bob"), "a.*", after=after)[0])
+        self.assertIn("a.99", request_last_values(core, core.connect("bob"), "a.*", after=after)[0])
 
 
 class OnDisk(SynchronousTestCase):
     def test_publisher_is_acknowledged_after_storing(self) -> None:
-        disk = Disk()
+        disk = FakeLastValueStore()
         verifyObject(ILastValues, disk)
-        core = core_of(disk)
-        ann, bob = core.guest("ann"), core.guest("bob")
+        core = core_with_last_values(disk)
+        ann, bob = core.connect("ann"), core.connect("bob")
         subscribe(core, bob, "a")
-        first = keep(ann, "a", b"1")
+        first = publish_retained(ann, "a", b"1")
         second = ann.send(kinds.PUBLISH, "b", b"2")
-        self.assertEqual([message.body for message in bob.take()], [b"1"])
+        self.assertEqual([message.body for message in bob.receive()], [b"1"])
         core.clock.advance(0)
-        self.assertEqual(ann.take(), [])
+        self.assertEqual(ann.receive(), [])
 
-        self.assertEqual(disk.work(), 1)
+        self.assertEqual(disk.complete_writes(), 1)
         self.assertEqual(
-            [(message.seq, message.get(kinds.REACHED)) for message in ann.take()], [(first, 1), (second, 0)]
+            [(message.seq, message.get(kinds.REACHED)) for message in ann.receive()], [(first, 1), (second, 0)]
         )
 
     def test_full_disk_is_reported_to_publisher(self) -> None:
-        disk = Disk()
-        core = core_of(disk)
-        ann = core.guest("ann")
-        keep(ann, "a", b"1")
+        disk = FakeLastValueStore()
+        core = core_with_last_values(disk)
+        ann = core.connect("ann")
+        publish_retained(ann, "a", b"1")
         core.clock.advance(0)
-        disk.work(errors.Full("no room"))
-        (answer,) = ann.take()
+        disk.complete_writes(errors.Full("no room"))
+        (answer,) = ann.receive()
         self.assertEqual(outcome(answer), (errors.Full.code, True, "unknown"))
 
     def test_unacknowledged_values_are_written_within_a_second(self) -> None:
-        disk = Disk()
-        core = core_of(disk)
-        ann = core.guest("ann")
+        disk = FakeLastValueStore()
+        core = core_with_last_values(disk)
+        ann = core.connect("ann")
         for number in range(100):
-            keep(ann, f"a.{number % 2}", b"%d" % number, seq=0)
+            publish_retained(ann, f"a.{number % 2}", b"%d" % number, seq=0)
         core.pass_time(last_values.WRITE_S + 0.1)
-        self.assertEqual(disk.work(), 2)
+        self.assertEqual(disk.complete_writes(), 2)
 
-        keep(ann, "a.0", b"", seq=0)
+        publish_retained(ann, "a.0", b"", seq=0)
         core.router.last_values.submit()
-        disk.work()
+        disk.complete_writes()
         self.assertEqual([value.channel for value in disk.values.values()], ["a.1"])
 
     def test_unexpired_values_survive_restart(self) -> None:
-        disk = Disk()
-        core = core_of(disk)
-        ann = core.guest("ann")
-        keep(ann, "a", b"1", metadata={"k": "v"})
-        keep(ann, "short", b"2", ttl_ms=1)
+        disk = FakeLastValueStore()
+        core = core_with_last_values(disk)
+        ann = core.connect("ann")
+        publish_retained(ann, "a", b"1", metadata={"k": "v"})
+        publish_retained(ann, "short", b"2", ttl_ms=1)
         chosen = Message(kinds.PUBLISH, "chosen", b"3", 0, kinds.RETAINED, 0, {kinds.AUDIENCE: lambda session: True})
         ann.connection.receive(chosen)
         core.router.last_values.submit()
-        disk.work()
+        disk.complete_writes()
 
-        restarted = core_of()
+        restarted = core_with_last_values()
         restarted.clock.advance(1)
         restarted.router.last_values.load(disk)
-        _, (event,) = subscribe(restarted, restarted.guest("bob"), "**", retained=True)
+        _, (event,) = subscribe(restarted, restarted.connect("bob"), "**", retained=True)
         self.assertEqual((event.name, event.body, event.get(kinds.FROM_USER)), ("a", b"1", "ann"))
         self.assertEqual((event.get(kinds.METADATA), event.get(kinds.ACCEPTED_AT)), ({"k": "v"}, 10**12))
 
         restarted.router.last_values.submit()
-        disk.work()
+        disk.complete_writes()
         self.assertEqual(len(disk.values), 1)
 
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from relay.core.sessions.migration import presence
-from relay.test.support.clusters.migration import RaceTestCase, Traveller
+from relay.test.support.clusters.migration import MigratingClient, RaceTestCase
 from relay.wire import kinds
 from relay.wire.handshake import Member, write
 
@@ -13,8 +13,8 @@ class LateMessageTests(RaceTestCase):
 
     def ann_sends(self, *bodies):
         for body in bodies:
-            self.ann.guest.send(kinds.PUBLISH, "room", body, seq=0)
-            self.ann.guest.send(kinds.PUSH, "note", body, seq=0, user="bob")
+            self.ann.client.send(kinds.PUBLISH, "room", body, seq=0)
+            self.ann.client.send(kinds.PUSH, "note", body, seq=0, user="bob")
         self.all.settle()
 
     def bob_publishes(self, body):
@@ -25,26 +25,28 @@ class LateMessageTests(RaceTestCase):
         """Events and pushes that were stuck on the old node's link do not follow those from the new node."""
         self.ask(self.bob, kinds.SUBSCRIBE, "room")
         self.ann_sends(b"0")
-        release = self.hold(1, 2)
+        release = self.stall_link(1, 2)
         self.ann_sends(b"1", b"2")
-        self.ann.leave()
-        guest = self.knock(3)
+        self.ann.disconnect()
+        guest = self.start_resume(3)
         self.all.settle(3.5)
         self.assertEqual(self.resumed(guest), [True])
         self.ann_sends(b"3")
         release()
-        self.assertTrue(self.ann.go(1).resumed)
+        self.assertTrue(self.ann.migrate_to(1).resumed)
         self.ann_sends(b"4")
-        self.assertEqual([message.body for message in self.bob.take(kinds.EVENT, kinds.PUSH)], b"0 0 3 3 4 4".split())
+        self.assertEqual(
+            [message.body for message in self.bob.receive(kinds.EVENT, kinds.PUSH)], b"0 0 3 3 4 4".split()
+        )
 
     def test_backlog_is_not_delivered_again_to_a_migrated_subscriber(self):
         """An event that the old node delivered is not repeated when a stalled link brings it to the new node."""
-        self.ask(self.ann.guest, kinds.SUBSCRIBE, "room")
+        self.ask(self.ann.client, kinds.SUBSCRIBE, "room")
         self.ask(self.eve, kinds.SUBSCRIBE, "room")
-        release = self.hold(2, 3)
+        release = self.stall_link(2, 3)
         self.bob_publishes(b"1")
-        self.ann.leave()
-        guest = self.knock(3)
+        self.ann.disconnect()
+        guest = self.start_resume(3)
         self.all.settle(3.0)
         self.assertEqual(self.resumed(guest), [True])
         release()
@@ -54,10 +56,10 @@ class LateMessageTests(RaceTestCase):
 
     def test_withheld_leave_does_not_count_as_seen(self):
         """A leave that the old node left to the new one is undone in the list that it reports, in case it is lost."""
-        self.ask(self.ann.guest, kinds.SUBSCRIBE, "room", {"presence": True})
+        self.ask(self.ann.client, kinds.SUBSCRIBE, "room", {"presence": True})
         hub = self.all.cores[1].hub
         left = write(kinds.LEFT, Member("s2-1", "bob"), 0, "room")
-        seen = presence.seen(hub.migrations, hub.sessions[self.ann.welcome.session], [left])
+        seen = presence.seen_members(hub.migrations, hub.sessions[self.ann.welcome.session], [left])
         self.assertEqual(([member.user for member in seen["room"].members], seen["room"].count), (["ann", "bob"], 2))
 
 
@@ -66,9 +68,9 @@ class RivalProviderTests(RaceTestCase):
 
     def setUp(self):
         super().setUp()
-        self.all.part(1)
+        self.all.partition(1)
         self.all.settle(0.1)
-        self.ask(self.ann.guest, kinds.REGISTER, "only", {"policy": "single"})
+        self.ask(self.ann.client, kinds.REGISTER, "only", {"policy": "single"})
 
     def heal(self):
         self.all.join(1)
@@ -83,12 +85,12 @@ class RivalProviderTests(RaceTestCase):
         self.ask(self.bob, kinds.REGISTER, "only", {"policy": "single"})
         self.heal()
         self.assertEqual(self.providers(), ["bob"])
-        self.assertEqual([message.name for message in self.ann.guest.take(kinds.UNREGISTER)], ["only"])
+        self.assertEqual([message.name for message in self.ann.client.receive(kinds.UNREGISTER)], ["only"])
 
     def test_connected_provider_wins(self):
         """A provider whose client is disconnected gives way, whatever its node."""
-        tom = Traveller(self.all, 3, "tom")
-        self.ask(tom.guest, kinds.REGISTER, "only", {"policy": "single"})
-        tom.leave()
+        tom = MigratingClient(self.all, 3, "tom")
+        self.ask(tom.client, kinds.REGISTER, "only", {"policy": "single"})
+        tom.disconnect()
         self.heal()
         self.assertEqual(self.providers(), ["ann"])

@@ -11,8 +11,8 @@ from relay.cluster.routing.codec import TARGETED
 from relay.config import Config, Limits, Timing
 from relay.core.sessions import admission
 from relay.core.sessions.migration.barrier import MigrationBarrier
-from relay.test.support.clusters.migration import KEPT, RaceTestCase, Traveller, moves
-from relay.test.support.fixtures.core import Guest
+from relay.test.support.clusters.migration import KEPT, MigratingClient, RaceTestCase, migrations_of
+from relay.test.support.fixtures.core import FakeClient
 from relay.wire import kinds
 from relay.wire.handshake import Welcome
 from relay.wire.message import Message
@@ -24,16 +24,16 @@ class StartTests(RaceTestCase):
     def setUp(self):
         super().setUp()
         self.all.begin(4)
-        self.meeting = self.all.messages[4].delivery.meeting
+        self.meeting = self.all.messages[4].remote_nodes.meeting
         self.meeting.begin(lambda: (1, 2, 3), 3.0)
 
     def test_early_client_waits_for_links(self):
         self.ask(self.eve, kinds.SUBSCRIBE, "room")
-        self.ann.leave()
-        guest = self.knock(4)
+        self.ann.disconnect()
+        guest = self.start_resume(4)
         guest.send(kinds.PUBLISH, "room", b"early", seq=0)
         self.all.settle(1.0)
-        self.assertEqual((guest.got, guest.peer.pauses), ([], {"meeting"}))
+        self.assertEqual((guest.inbox, guest.peer.pauses), ([], {"meeting"}))
 
         self.all.join(4)
         self.all.settle(0.2)
@@ -41,10 +41,10 @@ class StartTests(RaceTestCase):
         self.assertEqual(self.bodies(self.eve, kinds.EVENT), [b"early"])
 
     def test_wait_for_unresponsive_nodes_is_limited(self):
-        gone, guest = Guest(self.all.cores[4]), Guest(self.all.cores[4])
+        gone, guest = FakeClient(self.all.cores[4]), FakeClient(self.all.cores[4])
         for client in (gone, guest):
             client.send(kinds.HELLO, "", {}, seq=0)
-        gone.vanish()
+        gone.disconnect()
         self.all.settle(2.9)
         self.assertFalse(self.meeting.over)
         self.all.settle(0.2)
@@ -68,7 +68,7 @@ class StartTests(RaceTestCase):
             raise errors.Denied("not you")
 
         self.all.cores[4].hooks.accept = refuse
-        guest = Guest(self.all.cores[4])
+        guest = FakeClient(self.all.cores[4])
         guest.send(kinds.HELLO, "", {}, seq=0)
         self.all.join(4)
         self.all.settle(0.2)
@@ -76,9 +76,9 @@ class StartTests(RaceTestCase):
 
     def test_starting_node_waits_for_running_migrations(self):
         """Otherwise, the migrating sessions would miss what its clients publish."""
-        self.ann.leave()
-        release = self.hold(3, 2)
-        guest = self.knock(2)
+        self.ann.disconnect()
+        release = self.stall_link(3, 2)
+        guest = self.start_resume(2)
         self.all.join(4)
         self.all.settle(0.3)
         self.assertFalse(self.meeting.over)
@@ -93,13 +93,13 @@ class StopTests(RaceTestCase):
 
     def leave_slowly(self, within_s: float) -> int:
         """Migrate one of nine sessions every 0.4 s, and return how many remained when the handover ended."""
-        others = [self.ann, *(Traveller(self.all, 1, f"user{number}") for number in range(8))]
+        others = [self.ann, *(MigratingClient(self.all, 1, f"user{number}") for number in range(8))]
         for client in others:
-            client.leave()
-        left = moves(self.all.cores[1]).hand_over(1.0, within_s)
+            client.disconnect()
+        left = migrations_of(self.all.cores[1]).hand_over(1.0, within_s)
         for client in others:
             self.all.settle(0.3)
-            self.assertTrue(client.come(2).resumed)
+            self.assertTrue(client.resume_on(2).resumed)
         self.all.settle(1.0)
         count: int = self.successResultOf(left)
         return count
@@ -112,7 +112,7 @@ class StopTests(RaceTestCase):
 
     def test_goodbyes_are_paced_by_migration_speed(self):
         self.patch(admission, "GOODBYES_PER_S", 1)
-        guests = [Guest(self.all.cores[1]) for _ in range(40)]
+        guests = [FakeClient(self.all.cores[1]) for _ in range(40)]
         for client in guests:
             client.send(kinds.HELLO, "", {"features": ["resume"], "heartbeat_s": 60}, seq=0)
 
@@ -123,11 +123,11 @@ class StopTests(RaceTestCase):
         self.assertEqual({client.goodbye().reconnect_after_ms for client in guests}, {0})
 
     def test_dead_nodes_take_over_no_sessions(self):
-        self.assertTrue(moves(self.all.cores[1]).has_successors())
+        self.assertTrue(migrations_of(self.all.cores[1]).has_successors())
         self.all.kill(2)
         self.all.kill(3)
         self.all.settle(0.1)
-        self.assertFalse(moves(self.all.cores[1]).has_successors())
+        self.assertFalse(migrations_of(self.all.cores[1]).has_successors())
 
     def test_migration_backlog_delays_further_disconnects(self):
         self.patch(admission, "GOODBYES_PER_S", 10)
@@ -136,11 +136,11 @@ class StopTests(RaceTestCase):
         timing = Timing(handover_s=10, handover_max_s=1)
         self.patch(admission, "GOODBYES_S_MAX", 1.5)
         core.hub.reconfigure(Config(channels=(KEPT,), limits=limits, timing=timing))
-        others = [Traveller(self.all, 1, f"user{number}").guest for number in range(4)]
+        others = [MigratingClient(self.all, 1, f"user{number}").client for number in range(4)]
 
         core.gate.drain()
-        self.hold(3, 1)
-        self.knock(2)
+        self.stall_link(3, 1)
+        self.start_resume(2)
         self.all.settle(1.0)
         self.assertEqual([client.peer.closed is not None for client in others], [True, False, False, False])
         self.all.settle(0.7)
@@ -151,22 +151,22 @@ class MeanwhileTests(RaceTestCase):
     """Messages that are sent while their sender or receiver migrates."""
 
     def test_barrier_requests_are_rate_limited(self):
-        self.ann.leave()
-        release = self.hold(3, 2)
-        self.knock(2)
+        self.ann.disconnect()
+        release = self.stall_link(3, 2)
+        self.start_resume(2)
         self.all.settle(0.3)
         requests_before = self.all.transports[2].ops[3, TARGETED]
         self.all.settle(1.0)
         self.assertIn(self.all.transports[2].ops[3, TARGETED] - requests_before, range(2, 6))
         release()
-        self.assertEqual(self.resumed(self.ann.guest), [True])
+        self.assertEqual(self.resumed(self.ann.client), [True])
 
     def test_new_node_does_not_overtake_slow_link(self):
         self.ask(self.eve, kinds.SUBSCRIBE, "room")
-        release = self.hold(1, 3)
-        self.ann.guest.send(kinds.PUBLISH, "room", b"1", seq=0)
-        self.ann.leave()
-        self.knock(2).send(kinds.PUBLISH, "room", b"2", seq=0)
+        release = self.stall_link(1, 3)
+        self.ann.client.send(kinds.PUBLISH, "room", b"1", seq=0)
+        self.ann.disconnect()
+        self.start_resume(2).send(kinds.PUBLISH, "room", b"2", seq=0)
         self.all.settle(0.5)
         release()
         self.assertEqual(self.bodies(self.eve, kinds.EVENT), [b"1", b"2"])
@@ -184,9 +184,9 @@ class MeanwhileTests(RaceTestCase):
     def late(self, kind: int, name: str, **more: Any) -> list[Message]:
         """Send a message from Eve that reaches Ann's old node after she has migrated. Return Ann's copies."""
         self.ann.read()
-        self.ann.guest.connection.close(kinds.DRAIN, "the node is stopping")
-        release = self.hold(3, 1)
-        self.knock(2)  # node 3 sends its barrier
+        self.ann.client.connection.close(kinds.DRAIN, "the node is stopping")
+        release = self.stall_link(3, 1)
+        self.start_resume(2)  # node 3 sends its barrier
         barrier_end = len(self.all.transports[3].links[1])
         self.eve.send(kind, name, b"x", **more)
         self.all.settle()
@@ -204,12 +204,12 @@ class MeanwhileTests(RaceTestCase):
         return [message for message in self.ann.read() if message.body == b"x"]
 
     def test_push_to_procedure_is_forwarded(self):
-        self.ask(self.ann.guest, kinds.REGISTER, "work")
+        self.ask(self.ann.client, kinds.REGISTER, "work")
         self.assertEqual(len(self.late(kinds.PUSH, "work")), 1)
-        self.assertEqual(self.eve.answer(self.eve.seq).get(kinds.REACHED), 1)
+        self.assertEqual(self.eve.reply_to(self.eve.seq).get(kinds.REACHED), 1)
 
     def test_shared_subscription_event_is_forwarded(self):
-        self.ask(self.ann.guest, kinds.SUBSCRIBE, "$group.all.jobs")
+        self.ask(self.ann.client, kinds.SUBSCRIBE, "$group.all.jobs")
         self.assertEqual(len(self.late(kinds.PUBLISH, "jobs")), 1)
 
     def test_call_to_user_reaches_new_node(self):
@@ -217,10 +217,10 @@ class MeanwhileTests(RaceTestCase):
 
     def test_push_to_a_session_that_goes_home(self):
         """A session on the node that created it is not announced, but the push must still find it."""
-        self.assertTrue(self.ann.go(2).resumed)
-        self.ann.leave()
-        release = self.hold(2, 3)
-        self.knock(1)
+        self.assertTrue(self.ann.migrate_to(2).resumed)
+        self.ann.disconnect()
+        release = self.stall_link(2, 3)
+        self.start_resume(1)
         self.eve.send(kinds.PUSH, "hi", b"x", session=self.ann.welcome.session)
         self.all.settle(0.1)
         release()
@@ -229,32 +229,32 @@ class MeanwhileTests(RaceTestCase):
     def test_call_numbers_stay_unique_across_migrations(self):
         self.bob.send(kinds.PULL, "work", b"1", user="ann")
         self.all.settle()
-        self.assertTrue(self.ann.go(2).resumed)
+        self.assertTrue(self.ann.migrate_to(2).resumed)
         numbers = {message.seq for message in self.ann.arrived}
-        self.assertTrue(self.ann.go(3).resumed)
-        self.assertGreater(self.ann.guest.connection.session.next_seq, max(numbers) + 1000)
+        self.assertTrue(self.ann.migrate_to(3).resumed)
+        self.assertGreater(self.ann.client.connection.session.next_seq, max(numbers) + 1000)
 
     def test_second_subscriber_waits_for_announcement(self):
         """Its reply waits until the other nodes know of the first subscriber's channel."""
-        release = self.hold(1, 2)
-        zoe = self.all.guest(1)
-        for guest in (self.ann.guest, zoe):
+        release = self.stall_link(1, 2)
+        zoe = self.all.connect(1)
+        for guest in (self.ann.client, zoe):
             guest.send(kinds.SUBSCRIBE, "room")
         self.all.settle(0.1)
-        self.assertEqual(zoe.got, [])
+        self.assertEqual(zoe.inbox, [])
         release()
-        self.assertEqual(zoe.answer(zoe.seq).kind, kinds.REPLY)
+        self.assertEqual(zoe.reply_to(zoe.seq).kind, kinds.REPLY)
 
 
 class HistoryTests(RaceTestCase):
     def setUp(self):
         super().setUp()
-        self.ann.guest.send(kinds.SUBSCRIBE, "kept")
+        self.ann.client.send(kinds.SUBSCRIBE, "kept")
         self.all.cores[1].store()
         self.all.settle(0.1)
         self.lagging: set[int] = set()
         for node, core in self.all.cores.items():
-            moves(core).share(partial(self.catch_up, node))
+            migrations_of(core).set_catch_up(partial(self.catch_up, node))
 
     def catch_up(self, node: int, then: Callable[[bool], object]) -> None:
         then(node not in self.lagging)
@@ -263,8 +263,8 @@ class HistoryTests(RaceTestCase):
         """If either node lagged, the session would miss publications or get them twice."""
         for node, lagging in ((2, 1), (3, 3)):
             self.lagging = {lagging}
-            self.ann.leave()
-            guest = self.knock(node)
+            self.ann.disconnect()
+            guest = self.start_resume(node)
             self.all.settle(1.5)
             self.assertEqual(self.resumed(guest), [])
 
@@ -274,16 +274,16 @@ class HistoryTests(RaceTestCase):
 
     def test_sessions_migrate_without_majority(self):
         self.lagging = {1, 2}
-        self.ann.leave()
-        guest = self.knock(2)
+        self.ann.disconnect()
+        guest = self.start_resume(2)
         self.all.settle(2.5)
         self.assertEqual(self.resumed(guest), [True])
 
     def test_a_call_behind_what_both_have(self):
         """Both nodes buffered the same event. The call's frame index must allow for the dropped duplicate."""
-        self.ann.leave()
-        release = self.hold(3, 1)
-        guest = self.knock(2)
+        self.ann.disconnect()
+        release = self.stall_link(3, 1)
+        guest = self.start_resume(2)
 
         event = Message(kinds.EVENT, "kept", b"x", fields={kinds.OFFSET: 1, kinds.EPOCH: "e"})
         for node in (1, 2):
@@ -294,22 +294,22 @@ class HistoryTests(RaceTestCase):
 
         session = guest.connection.session
         self.assertEqual([message.kind for message in self.ann.read()], [kinds.EVENT, kinds.PULL])
-        self.assertEqual([call.index for call in session.pending.values()], [session.sent])
+        self.assertEqual([call.frame_number for call in session.incoming_calls.values()], [session.sent])
 
 
 class FailureTests(RaceTestCase):
     def resume_after_new_node_dies(self, body: bytes) -> Welcome:
         """Kill node 2 while it is taking over the session, and resume on node 1."""
-        self.ask(self.ann.guest, kinds.SUBSCRIBE, "room")
-        self.ann.leave()
-        release = self.hold(3, 1)
-        self.knock(2)
+        self.ask(self.ann.client, kinds.SUBSCRIBE, "room")
+        self.ann.disconnect()
+        release = self.stall_link(3, 1)
+        self.start_resume(2)
         for _ in range(2):
             self.bob.send(kinds.PUBLISH, "room", body, seq=0)
         self.all.settle()
         self.all.kill(2)
         release()
-        return self.ann.come(1)
+        return self.ann.resume_on(1)
 
     def test_the_new_node_dies(self):
         """The old node has also buffered what was published during the migration."""
@@ -320,49 +320,49 @@ class FailureTests(RaceTestCase):
         self.assertFalse(self.resume_after_new_node_dies(bytes(60_000)).resumed)
 
     def test_call_is_unknown_if_new_node_dies_later(self):
-        self.ann.leave()
+        self.ann.disconnect()
         seq = self.eve.send(kinds.PULL, "work", b"?", user="ann")
         self.all.settle()
-        self.assertTrue(self.ann.come(2).resumed)
+        self.assertTrue(self.ann.resume_on(2).resumed)
         self.all.kill(2)
         self.all.settle()
-        self.assertEqual(self.eve.answer(seq).get(kinds.OUTCOME), "unknown")
+        self.assertEqual(self.eve.reply_to(seq).get(kinds.OUTCOME), "unknown")
 
     def test_it_dies_with_a_call_of_its_own(self):
         """The new node dies while it has a call to the session. The old node must clean up that call."""
-        self.ann.leave()
-        release = self.hold(1, 2)
-        self.knock(2)
+        self.ann.disconnect()
+        release = self.stall_link(1, 2)
+        self.start_resume(2)
         self.bob.send(kinds.PULL, "work", b"?", user="ann")
         self.all.settle()
         release()
         self.all.kill(2)
-        self.assertEqual(len(self.all.messages[1].delivery.calls), 0)
+        self.assertEqual(len(self.all.messages[1].remote_nodes.calls), 0)
 
     def test_earlier_hello_does_not_take_session(self):
-        self.ann.leave()
-        release = self.hold(2, 1)
-        earlier = self.knock(2)
-        later = self.knock(1)
+        self.ann.disconnect()
+        release = self.stall_link(2, 1)
+        earlier = self.start_resume(2)
+        later = self.start_resume(1)
         release()
-        earlier.vanish()
+        earlier.disconnect()
         self.all.settle(1.0)
         self.assertEqual((self.resumed(later), later.peer.closed), ([True], None))
 
     def test_an_earlier_hello_that_has_waited(self):
         """The older connection is closed, and does not take the session from the newer one."""
-        self.ann.leave()
-        moves(self.all.cores[2]).arriving[self.ann.welcome.session] = busy = object()  # type: ignore[assignment]
-        earlier = self.knock(2)
+        self.ann.disconnect()
+        migrations_of(self.all.cores[2]).arriving[self.ann.welcome.session] = busy = object()  # type: ignore[assignment]
+        earlier = self.start_resume(2)
         self.all.settle(0.2)
-        later = self.knock(1)
-        self.assertIs(moves(self.all.cores[2]).arriving.pop(self.ann.welcome.session), busy)
+        later = self.start_resume(1)
+        self.assertIs(migrations_of(self.all.cores[2]).arriving.pop(self.ann.welcome.session), busy)
         self.all.settle(1.0)
         self.assertEqual((earlier.goodbye().reason, later.peer.closed), (kinds.UNAVAILABLE, None))
 
     def test_drain_disconnects_client_waiting_for_migration(self):
-        self.hold(3, 2)
-        self.ann.leave()
-        guest = self.knock(2)
+        self.stall_link(3, 2)
+        self.ann.disconnect()
+        guest = self.start_resume(2)
         self.all.cores[2].gate.draining.start(0.0)
         self.assertEqual(guest.goodbye().reason, kinds.DRAIN)

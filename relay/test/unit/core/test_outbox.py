@@ -12,14 +12,14 @@ from zope.interface.verify import verifyObject
 
 from relay.config import Slow
 from relay.core.sessions.outbox import (
-    AHEAD,
     CONTROL,
     DROP_OLDEST,
     DROPPABLE,
+    EXPIRY_SHIFT,
     HAS_HISTORY,
     JOIN_BYTES_MAX,
     LATEST,
-    UNTIL_SHIFT,
+    LIMIT_EXEMPT,
     Flusher,
     Outbox,
     WriteThroughOutbox,
@@ -242,7 +242,7 @@ class SlowPeers(SynchronousTestCase):
         box._flusher.seconds = lambda: clock[0]
         box.pauseProducing()
         for until_ms in (5500, 6000, 0, 7000):
-            box.send(b"%d " % until_ms, None, DROPPABLE | until_ms << UNTIL_SHIFT)
+            box.send(b"%d " % until_ms, None, DROPPABLE | until_ms << EXPIRY_SHIFT)
 
         clock[0] = 6.0
         box.resumeProducing()
@@ -317,9 +317,9 @@ class SlowPeers(SynchronousTestCase):
         """Replayed frames are paced separately, so they do not use up the space for live ones."""
         box, turn, written, overflows = outbox(queue_bytes_max=100)
         box.pauseProducing()
-        box.send(b"h" * 5000, None, AHEAD)
+        box.send(b"h" * 5000, None, LIMIT_EXEMPT)
         box.send(b"1" * 60)
-        box.send(b"h" * 5000, None, AHEAD)
+        box.send(b"h" * 5000, None, LIMIT_EXEMPT)
         box.send(b"2" * 30)
         self.assertEqual((overflows, box.queued_bytes), ([], 10_090))
 
@@ -328,7 +328,7 @@ class SlowPeers(SynchronousTestCase):
         self.assertEqual(len(b"".join(written)), 10_090)
 
         box.pauseProducing()
-        box.send(b"h" * 5000, None, AHEAD)
+        box.send(b"h" * 5000, None, LIMIT_EXEMPT)
         box.send(b"3" * 101)
         self.assertEqual(overflows, ["overflow"])
 
@@ -346,7 +346,7 @@ class SlowPeers(SynchronousTestCase):
         box.pauseProducing()
         while not overflows:
             box.send(b"x" * 100, None, DROPPABLE)
-        self.patch(Outbox, "_drop", lambda *_: self.fail("looked at again"))
+        self.patch(Outbox, "_drop_oldest", lambda *_: self.fail("looked at again"))
         box.send(b"y", None, DROPPABLE)
         self.assertEqual(overflows, ["overflow"])
 

@@ -8,10 +8,10 @@ from twisted.trial.unittest import SynchronousTestCase
 
 from relay.config import Config, Limits, QueueRule, Slow
 from relay.test.support.fixtures.core import Core
-from relay.test.support.fixtures.listener import Door
+from relay.test.support.fixtures.listener import ListenerHarness
 from relay.test.support.fixtures.mqtt import PUBACK, MqttNode, Published, ack, subscribe
 from relay.test.support.fixtures.queue import QueueCore
-from relay.test.support.fixtures.session_store import Disk
+from relay.test.support.fixtures.session_store import FakeSessionStore
 from relay.wire import kinds
 
 
@@ -35,8 +35,8 @@ def drain(transport):
 
 class MqttPacingTests(SynchronousTestCase):
     def setUp(self):
-        self.node = MqttNode(Disk(), waiting_max=50)
-        self.eve = self.node.core.guest("eve")
+        self.node = MqttNode(FakeSessionStore(), waiting_max=50)
+        self.eve = self.node.core.connect("eve")
 
     def read(self, client, count):
         """Read and acknowledge over a slow link until ``count`` messages have arrived, and return their topics."""
@@ -44,9 +44,9 @@ class MqttPacingTests(SynchronousTestCase):
         for _ in range(1000):
             drain(client.transport)
             self.node.core.clock.advance(0.13)
-            packets = [packet for packet in client.heard() if isinstance(packet, Published)]
+            packets = [packet for packet in client.receive() if isinstance(packet, Published)]
             topics += [packet.topic for packet in packets]
-            client.raw(*[ack(PUBACK, packet.id) for packet in packets])
+            client.send_raw(*[ack(PUBACK, packet.id) for packet in packets])
             if len(topics) >= count or client.ended:
                 break
         self.assertFalse(client.ended)
@@ -76,7 +76,7 @@ class MqttPacingTests(SynchronousTestCase):
     def test_many_small_retained_messages(self):
         topics = self.publish(5000, 4, kinds.RETAINED)
         client = self.node.connected()
-        client.raw(subscribe(1, "cam/#", options=1))
+        client.send_raw(subscribe(1, "cam/#", options=1))
         self.assertEqual(sorted(self.read(client, 5000)), sorted(topics))
 
     def test_large_retained_messages_by_many_filters(self):
@@ -84,13 +84,13 @@ class MqttPacingTests(SynchronousTestCase):
         topics = self.publish(80, 200_000, kinds.RETAINED)
         client = self.node.connected(clean=False)
         throttle(client.transport)
-        client.raw(subscribe(1, *topics, options=1))
+        client.send_raw(subscribe(1, *topics, options=1))
         self.assertEqual(sorted(self.read(client, 80)), sorted(topics))
 
     def test_retained_messages_wait_for_a_disconnected_session(self):
         topics = self.publish(80, 200_000, kinds.RETAINED)
         client = self.node.connected(clean=False)
-        client.asked(subscribe(1, "cam/#", options=1))
+        client.exchange(subscribe(1, "cam/#", options=1))
         client.lose()
         self.node.core.pass_time(10)
         self.assertEqual(sorted(self.read(self.node.client(clean=False), 80)), sorted(topics))
@@ -101,7 +101,7 @@ class NativePacingTests(SynchronousTestCase):
 
     def connect(self, core):
         self.core = core
-        self.door = Door("relay", slow=Slow(queue_bytes_max=10_000))
+        self.door = ListenerHarness("relay", slow=Slow(queue_bytes_max=10_000))
         self.door.listener_context.gate = core.gate
         self.client = self.door.connect()
         self.send({"kind": "hello", "body": {"user": "ann"}})
@@ -128,7 +128,7 @@ class NativePacingTests(SynchronousTestCase):
     def test_queue_and_inbox(self):
         for queue, fields in (("jobs", {"queue": "jobs"}), ("$inbox", {"user": "ann"})):
             core = QueueCore(QueueRule(pattern="jobs"))
-            eve = core.guest("eve")
+            eve = core.connect("eve")
             for _ in range(40):
                 eve.send(kinds.PUSH, "job", b"x" * 50_000, level=1, **fields)
                 core.turn()
@@ -139,7 +139,7 @@ class NativePacingTests(SynchronousTestCase):
     def fill_channel(self, config=None):
         core = Core(config)
         for number in range(50):
-            core.guest(f"user{number}").send(kinds.SUBSCRIBE, "hall", {"info": "x" * 900})
+            core.connect(f"user{number}").send(kinds.SUBSCRIBE, "hall", {"info": "x" * 900})
         self.connect(core)
 
     def test_presence_lists(self):

@@ -15,7 +15,7 @@ from relay.config.auth import Permit
 from relay.core.rpc import procedures
 from relay.core.rpc.pending_calls import HandlerCall, PendingCall
 from relay.interfaces import ILocalProvider
-from relay.test.support.fixtures.core import Core, Guest
+from relay.test.support.fixtures.core import Core, FakeClient
 from relay.wire import kinds
 from relay.wire.message import Fields, Message
 
@@ -25,7 +25,7 @@ class ReferenceCall(HandlerCall):
 
     def __init__(self, hub: Any, caller: Any, seq: int) -> None:
         super().__init__(hub, caller, seq)
-        caller.calls[seq] = self
+        caller.outgoing_calls[seq] = self
         self.size = 0
         hub.wheel.add(self, hub.config.limits.deadline_s_default)
 
@@ -34,7 +34,7 @@ class ReferenceCall(HandlerCall):
 
     def reply(self, body: bytes, codec: int, more: bool = False, fields: Fields | None = None) -> None:
         flags = kinds.MORE if more else 0
-        self.answer(Message(kinds.REPLY, "", body, codec, flags, 0, fields))
+        self.forward_reply(Message(kinds.REPLY, "", body, codec, flags, 0, fields))
 
 
 @implementer(ILocalProvider)
@@ -86,8 +86,8 @@ def transcript(script: str, later: list[str], pull: type[HandlerCall], case: Syn
     """Run a script, and return what the caller received and what state remains."""
     core = Core(Config(limits=Limits(deadline_s_default=0.2)))
     handler = ScriptedHandler(core)
-    core.hub.local["do"] = handler
-    ann: Guest = core.guest("ann")
+    core.hub.local_providers["do"] = handler
+    ann: FakeClient = core.connect("ann")
     session = ann.connection.session
     before = len(core.hub.wheel)
     case.patch(procedures, "HandlerCall", pull)
@@ -102,9 +102,9 @@ def transcript(script: str, later: list[str], pull: type[HandlerCall], case: Syn
         else:
             core.pass_time(core.config.limits.deadline_s_default + 0.1)
 
-    left: list[PendingCall] = list(session.calls.values())
+    left: list[PendingCall] = list(session.outgoing_calls.values())
     return [
-        [(message.kind, message.body, message.flags, message.seq, message.fields) for message in ann.got],
+        [(message.kind, message.body, message.flags, message.seq, message.fields) for message in ann.inbox],
         [type(call).__name__ for call in left] and "waits",
         handler.cancelled,
         session.ended,
@@ -134,49 +134,49 @@ class Waiting(SynchronousTestCase):
         variants: tuple[Fields | None, ...] = (None, {})
         for fields in variants:
             core = Core(Config(limits=Limits(pending_pulls_max=2)), Permit(call=("do", "nobody", "$do")))
-            core.hub.local.update(dict.fromkeys(["do", "do.not"], ScriptedHandler(core)))
-            ann = core.guest("ann")
+            core.hub.local_providers.update(dict.fromkeys(["do", "do.not"], ScriptedHandler(core)))
+            ann = core.connect("ann")
             for name, seq, script in pulls:
                 ann.connection.receive(Message(kinds.PULL, name, script.encode(), kinds.RAW, 0, seq, fields))
             outcomes.append(
-                [(message.kind, message.seq, message.body, message.flags, message.fields) for message in ann.got]
+                [(message.kind, message.seq, message.body, message.flags, message.fields) for message in ann.inbox]
             )
         self.assertEqual(outcomes[0], outcomes[1])
 
     def test_nothing_is_kept_of_an_answer_at_once(self) -> None:
         core = Core()
         handler = ScriptedHandler(core)
-        core.hub.local["do"] = handler
-        ann = core.guest("ann")
+        core.hub.local_providers["do"] = handler
+        ann = core.connect("ann")
         before = len(core.hub.wheel)
         ann.send(kinds.PULL, "do", b"r")
-        self.assertEqual((ann.connection.session.calls, len(core.hub.wheel)), ({}, before))
+        self.assertEqual((ann.connection.session.outgoing_calls, len(core.hub.wheel)), ({}, before))
 
     def test_a_handler_that_ends_its_caller_is_cancelled(self) -> None:
         core = Core()
         handler = ScriptedHandler(core)
-        core.hub.local["do"] = handler
-        ann = core.guest("ann")
+        core.hub.local_providers["do"] = handler
+        ann = core.connect("ann")
         session = ann.connection.session
         ann.send(kinds.PULL, "do", b"ew")
-        self.assertEqual((handler.cancelled, session.calls, session.ended), (1, {}, True))
+        self.assertEqual((handler.cancelled, session.outgoing_calls, session.ended), (1, {}, True))
 
     def test_what_handlers_hold_is_bounded(self):
         core = Core(Config(limits=Limits(pending_bytes_max=10)))
         handler = ScriptedHandler(core)
-        core.hub.local["do"] = handler
-        ann = core.guest("ann")
+        core.hub.local_providers["do"] = handler
+        ann = core.connect("ann")
         for _ in range(3):
             ann.send(kinds.PULL, "do", b"wr", codec=kinds.TEXT)
         ann.send(kinds.PULL, "do", b"wwwr", codec=kinds.TEXT)
-        self.assertEqual(ann.take(), [])
+        self.assertEqual(ann.receive(), [])
 
-        refused = ann.answer(ann.send(kinds.PULL, "do", b"r"))
+        refused = ann.reply_to(ann.send(kinds.PULL, "do", b"r"))
         self.assertEqual(
             (refused.get(kinds.ERROR_CODE), refused.get(kinds.TEMPORARY)), (errors.LimitExceeded.code, True)
         )
 
         handler.then()
-        self.assertEqual(ann.answer(ann.send(kinds.PULL, "do", b"r")).body, b"reply")
+        self.assertEqual(ann.reply_to(ann.send(kinds.PULL, "do", b"r")).body, b"reply")
         core.pass_time(core.config.limits.deadline_s_default + 1)
-        self.assertEqual(ann.connection.session.asked_bytes, 0)
+        self.assertEqual(ann.connection.session.pending_call_bytes, 0)

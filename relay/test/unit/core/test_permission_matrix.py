@@ -44,7 +44,7 @@ from relay.config.majula import Majula
 from relay.config.mqtt import Mqtt
 from relay.config.teleport import Teleport
 from relay.config.tunnels import Tunnels
-from relay.core.authorization import AccessRequest, requests_of
+from relay.core.authorization import AccessRequest, access_requests_of
 from relay.core.fastpath import route_cache
 from relay.core.identity import Identity
 from relay.core.permissions import ACTIONS, permissions_for
@@ -59,8 +59,8 @@ from relay.nat.tunnels.registry import TunnelRegistry
 from relay.protocols.listener_context import ListenerContext
 from relay.test.support.fixtures import majula, mqtt
 from relay.test.support.fixtures.authorizer import Authorizer
-from relay.test.support.fixtures.listener import CLIENT, MASK, Door, binary_stream, json_lines, request_head
-from relay.test.support.fixtures.majula_web import HERE
+from relay.test.support.fixtures.listener import CLIENT, MASK, ListenerHarness, binary_stream, json_lines, request_head
+from relay.test.support.fixtures.majula_web import LOCAL_ADDRESS
 from relay.test.support.fixtures.queue import QueueCore
 from relay.test.support.models.fastpath_twins import Twins
 from relay.test.support.requirements import require
@@ -119,7 +119,7 @@ class World:
         core.identify = lambda hello, peer: Identity(
             hello.user, "default", permissions_for(core.permit, hello.user), "test", authrole="trusted"
         )
-        self.bob = core.guest("bob", device=registry.SIGNALING)  # Majula's invitations go only to this device
+        self.bob = core.connect("bob", device=registry.SIGNALING)  # Majula's invitations go only to this device
         self.bob.send(kinds.SUBSCRIBE, "**")
         self.bob.send(kinds.CONSUME, "jobs")
         for name in ("sum", "product", "fabrica.1.0", "janus.3.1"):
@@ -134,15 +134,15 @@ class World:
         core.hub.on_refused = lambda session, message, error: self.errors.append(error)
         core.identify = lambda hello, peer: Identity("eve", "default", permissions_for(permit, "eve"), "test")
         self.settle()
-        self.bob.take()
+        self.bob.receive()
 
     def connect(self, *protocols, address=CLIENT, **options):
         return self.listen(*protocols, **options).connect(address)
 
     def listen(self, *protocols, **options):
-        door = Door(*protocols, **options)
+        door = ListenerHarness(*protocols, **options)
         door.listener_context.gate = self.core.gate
-        door.listener_context.wall = self.core.hub.wall
+        door.listener_context.wall = self.core.hub.unix_time
         self.doors.append(door)
         return door
 
@@ -170,7 +170,7 @@ class World:
         if request.action == "register":
             return request.name in realm.procedures
         assert request.action in ("publish", "push", "call", "direct"), request
-        return bool(self.bob.take(kinds.EVENT, kinds.PUSH, kinds.PULL))
+        return bool(self.bob.receive(kinds.EVENT, kinds.PUSH, kinds.PULL))
 
 
 class Row(NamedTuple):
@@ -248,7 +248,7 @@ def native(encode, message):
         transport = world.connect("relay")
         hello = encode(write(kinds.HELLO, Hello()))
         replied = world.feed(transport, hello, encode(message).removeprefix(kinds.PREFACE))
-        received = world.bob.take(kinds.EVENT, kinds.PUSH, kinds.PULL)
+        received = world.bob.receive(kinds.EVENT, kinds.PUSH, kinds.PULL)
         return bool(received) or (bool(replied) and not world.errors)
 
     return perform
@@ -273,15 +273,15 @@ def tunnel(**wanted):
 
         application = Application(core.node, hub.config.handlers, core.clock, hub.metrics)
         application.add(TunnelProcedures(tunnels), own=True)
-        hub.provide(application.providers())
-        hub.guards["$tunnel"] = lambda session, name: None
+        hub.add_local_providers(application.providers())
+        hub.system_procedure_guards["$tunnel"] = lambda session, name: None
         world.case.addCleanup(application.stop)
 
-        eve = core.guest("eve")
+        eve = core.connect("eve")
         for name, body in (("$tunnel.carrier", b""), ("$tunnel.open", {"number": 1, "wanted": wanted})):
             eve.send(kinds.PULL, name, body)
             world.settle()
-        return bool(tunnels.names)
+        return bool(tunnels.endpoints)
 
     return perform
 
@@ -349,12 +349,12 @@ def teleport(route, type_=teleport_frames.CALL, **meta):
 
 
 def cable_message(scope, name):
-    body = bytes((0, 1, scope)) + cable.text(name) + b"hi"
-    return stream("cable", cable_packets.connect("eve"), cable.packet(cable.MESSAGE, body))
+    body = bytes((0, 1, scope)) + cable.encode_text(name) + b"hi"
+    return stream("cable", cable_packets.connect("eve"), cable.encode_packet(cable.MESSAGE, body))
 
 
 def janus(world):
-    world.core.ahead = fabrica_packets.NOW - world.core.hub.wall()
+    world.core.wall_offset_s = fabrica_packets.NOW - world.core.hub.unix_time()
     call = fabrica_packets.secret(Packet(3, 1, 0, 1, b"hi"))
     transport = world.connect("janus", janus=fabrica_packets.KEYS)
     world.case.patch(ListenerContext, "random_bytes", lambda _, size: b"\x02" * size)
@@ -367,7 +367,7 @@ def majula_link(type_, data, **more):
         door = world.listen("majula")
         options = Majula(node="relay", token=majula.TOKEN, permissions=world.permit)
         CoreAdapter(options, core.hub, door.listener_context, lambda name: None, maybeDeferred)
-        majula.Neighbour(SimpleNamespace(core=core, door=door, options=options), "n1").send(type_, data, **more)
+        majula.ScriptedPeer(SimpleNamespace(core=core, door=door, options=options), "n1").send(type_, data, **more)
         world.settle()
 
     return perform
@@ -383,12 +383,12 @@ def majula_http(world, protocol):
     core.add_collaborators(signaling=signaling)
     application = Application(core.node, hub.config.handlers, core.clock, hub.metrics)
     application.add(DirectProcedures(signaling, StrategyStats()), own=True)
-    hub.provide(application.providers())
+    hub.add_local_providers(application.providers())
     world.case.addCleanup(application.stop)
     access = ApiAccess(ApiKeyAuthenticator(hub.config.api, hub.wheel), lambda: hub.config)
     operations = MajulaOperations(hub, core.router, dispatcher, world.case.fail, world.case.fail)
-    routes = MajulaApi(operations, access).routes(4096) + SignalingApi(dispatcher, access, hub.wall).routes()
-    return world.connect(protocol, "http", address=HERE, site=Site(routes))
+    routes = MajulaApi(operations, access).routes(4096) + SignalingApi(dispatcher, access, hub.unix_time).routes()
+    return world.connect(protocol, "http", address=LOCAL_ADDRESS, site=Site(routes))
 
 
 def majula_socket(protocol, path, *messages):
@@ -450,7 +450,7 @@ PROTOCOLS = {
         "push_user": Row((PUSH_USER,), cable_message(1, "bob")),
         "publish": Row((PUBLISH,), cable_message(2, "news")),
         "call": Row(
-            (CALL,), stream("cable", cable_packets.connect("eve"), cable.packet(cable.REQUEST, b"\0\0\x03sum\0"))
+            (CALL,), stream("cable", cable_packets.connect("eve"), cable.encode_packet(cable.REQUEST, b"\0\0\x03sum\0"))
         ),
     },
     "fabrica": {
@@ -518,7 +518,7 @@ class FrameTargetTests(SynchronousTestCase):
         session = World(self, Permit()).bob.connection.session
         # For the authorizer, a channel's subscribers may also see its presence.
         expected = needs[:1] if message.kind == kinds.SUBSCRIBE else needs
-        self.assertEqual(requests_of(session, message), expected)
+        self.assertEqual(access_requests_of(session, message), expected)
 
 
 generate(FrameTargetTests, FRAMES)
@@ -612,11 +612,11 @@ class RoleTests(SynchronousTestCase):
         operation = OPERATIONS[name]
         dispatcher = AdminDispatcher(Clock())
         ran = set()
-        register = dispatcher.register_stream if operation.follows else dispatcher.register
+        register = dispatcher.register_stream if operation.is_streaming else dispatcher.register
         register(operation, lambda request, caller: succeed(ran.add(caller.name)))
         for role, permissions in PERMISSIONS.items():
             caller = Caller(name=role, permissions=permissions)
-            run = dispatcher.follow if operation.follows else dispatcher.execute
+            run = dispatcher.start_stream if operation.is_streaming else dispatcher.execute
             result = maybeDeferred(run, operation, Request(), caller)
             self.successResultOf(result.addErrback(lambda failure: failure.trap(errors.Denied)))
         self.assertEqual(ran, INCLUDED_IN[least])
@@ -644,7 +644,7 @@ class ApiKeyNameTests(SynchronousTestCase):
         results = []
         request = msgspec.convert(fields, operation.request)
         Deferred.fromCoroutine(dispatcher.execute(operation, request, caller)).addBoth(results.append)
-        for call in world.bob.take(kinds.PULL):
+        for call in world.bob.receive(kinds.PULL):
             world.bob.send(kinds.REPLY, seq=call.seq)
         core.turn()
         core.pass_time(0.3)
@@ -673,7 +673,7 @@ class CoverageTests(SynchronousTestCase):
 
     def test_every_frame_kind(self):
         covered = {message.kind for message, *_ in FRAMES.values()}
-        self.assertEqual(covered | NEEDS_NO_PERMISSION, set(World(self, Permit()).core.router.table))
+        self.assertEqual(covered | NEEDS_NO_PERMISSION, set(World(self, Permit()).core.router.handlers))
 
     def test_every_action(self):
         covered = {request.action for rows in PROTOCOLS.values() for row in rows.values() for request in row.needs}

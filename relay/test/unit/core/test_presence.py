@@ -18,7 +18,7 @@ from relay.core.lifecycle_events import LifecycleEvent
 from relay.errors import RelayError, Unavailable
 from relay.interfaces import IPresence
 from relay.test.support.fixtures.core import Core
-from relay.test.support.fixtures.presence import WATCHED, config, listed, told
+from relay.test.support.fixtures.presence import WATCHED, config, list_members, presence_events
 from relay.wire import kinds
 from relay.wire.handshake import Member, Members, UserPresence, read
 
@@ -49,140 +49,144 @@ class FakePresence:
 class GraceTests(SynchronousTestCase):
     def setUp(self):
         self.core = Core(config())
-        self.watcher = self.core.guest("w")
+        self.watcher = self.core.connect("w")
         self.watcher.send(kinds.SUBSCRIBE, "room.*", WATCHED)
 
     def test_reconnect_within_grace_causes_no_event(self):
-        ann = self.core.guest("ann", device="phone")
+        ann = self.core.connect("ann", device="phone")
         ann.send(kinds.SUBSCRIBE, "room.1")
         first = ann.connection.session.id
-        self.assertEqual(told(self.watcher), [("occupied", "room.1", ""), ("joined", "room.1", first)])
-        (since,) = (listed_member.since for listed_member in listed(self.watcher, "room.1").values())
+        self.assertEqual(presence_events(self.watcher), [("occupied", "room.1", ""), ("joined", "room.1", first)])
+        (since,) = (listed_member.since for listed_member in list_members(self.watcher, "room.1").values())
 
-        ann.vanish()
+        ann.disconnect()
         self.core.pass_time(1)
-        self.assertEqual(set(listed(self.watcher, "room.1")), {first})
+        self.assertEqual(set(list_members(self.watcher, "room.1")), {first})
 
-        again = self.core.guest("ann", device="phone")
+        again = self.core.connect("ann", device="phone")
         again.send(kinds.SUBSCRIBE, "room.1")
         self.core.pass_time(5)
-        self.assertEqual(told(self.watcher), [])
-        ((id_, member),) = listed(self.watcher, "room.1").items()
+        self.assertEqual(presence_events(self.watcher), [])
+        ((id_, member),) = list_members(self.watcher, "room.1").items()
         self.assertEqual((id_, member.session, member.since), (first, again.connection.session.id, since))
 
-        again.vanish()
+        again.disconnect()
         self.core.pass_time(2.1)
-        self.assertEqual(told(self.watcher), [("left", "room.1", first), ("vacated", "room.1", "")])
-        self.assertEqual(listed(self.watcher, "room.1"), {})
+        self.assertEqual(presence_events(self.watcher), [("left", "room.1", first), ("vacated", "room.1", "")])
+        self.assertEqual(list_members(self.watcher, "room.1"), {})
 
     def test_resubscribe_within_grace_causes_no_event(self):
-        ann = self.core.guest("")
+        ann = self.core.connect("")
         ann.send(kinds.SUBSCRIBE, "room.1")
         id_ = ann.connection.session.id
-        told(self.watcher)
+        presence_events(self.watcher)
 
         ann.send(kinds.UNSUBSCRIBE, "room.1")
         self.core.pass_time(1.9)
         ann.send(kinds.SUBSCRIBE, "room.1")
         ann.send(kinds.UNSUBSCRIBE, "room.1")
         self.core.pass_time(1.9)
-        self.assertEqual(told(self.watcher), [])
+        self.assertEqual(presence_events(self.watcher), [])
 
         self.core.pass_time(0.3)
         ann.send(kinds.SUBSCRIBE, "room.1")
         channel = "room.1"
         self.assertEqual(
-            told(self.watcher),
+            presence_events(self.watcher),
             [("left", channel, id_), ("vacated", channel, ""), ("occupied", channel, ""), ("joined", channel, id_)],
         )
 
     def test_others_do_not_take_the_place(self):
         """Another user, another device or a concurrent session is a separate member."""
-        ann = self.core.guest("ann", device="phone")
+        ann = self.core.connect("ann", device="phone")
         ann.send(kinds.SUBSCRIBE, "room.1")
         ann.send(kinds.UNSUBSCRIBE, "room.1")
-        told(self.watcher)
+        presence_events(self.watcher)
         for user, device in (("ann", "desk"), ("bob", "phone"), ("", "phone")):
-            other = self.core.guest(user, device=device)
+            other = self.core.connect(user, device=device)
             other.send(kinds.SUBSCRIBE, "room.1")
-            self.assertEqual(told(self.watcher), [("joined", "room.1", other.connection.session.id)])
-        self.assertEqual(len(listed(self.watcher, "room.1")), 4)
+            self.assertEqual(presence_events(self.watcher), [("joined", "room.1", other.connection.session.id)])
+        self.assertEqual(len(list_members(self.watcher, "room.1")), 4)
 
-        tablet = [self.core.guest("eve") for _ in range(2)]
+        tablet = [self.core.connect("eve") for _ in range(2)]
         tablet[0].send(kinds.SUBSCRIBE, "room.2")
         tablet[0].send(kinds.UNSUBSCRIBE, "room.2")
         tablet[1].send(kinds.SUBSCRIBE, "room.2")
-        self.assertEqual(len(listed(self.watcher, "room.2")), 2)
+        self.assertEqual(len(list_members(self.watcher, "room.2")), 2)
 
     def test_goodbye_kick_and_revocation_skip_grace(self):
         for leave in (
             lambda guest: guest.send(kinds.GOODBYE, "", {"reason": kinds.NORMAL}),
             lambda guest: self.core.sessions.close(guest.connection.session, kinds.KICKED, "out"),
         ):
-            ann = self.core.guest("ann")
+            ann = self.core.connect("ann")
             ann.send(kinds.SUBSCRIBE, "room.1")
-            told(self.watcher)
+            presence_events(self.watcher)
             leave(ann)
-            self.assertEqual([event[0] for event in told(self.watcher)], ["left", "vacated"])
+            self.assertEqual([event[0] for event in presence_events(self.watcher)], ["left", "vacated"])
 
-        ann = self.core.guest("ann", device="phone")
+        ann = self.core.connect("ann", device="phone")
         ann.send(kinds.SUBSCRIBE, "room.1")
-        told(self.watcher)
-        again = self.core.guest("ann", device="phone")
+        presence_events(self.watcher)
+        again = self.core.connect("ann", device="phone")
         again.send(kinds.SUBSCRIBE, "room.1")
         self.core.pass_time(5)
-        self.assertEqual(told(self.watcher), [])
+        self.assertEqual(presence_events(self.watcher), [])
 
     def test_resume_window_counts_towards_grace(self):
-        ann = self.core.guest("ann", features=["resume"])
+        ann = self.core.connect("ann", features=["resume"])
         ann.send(kinds.SUBSCRIBE, "room.1")
-        told(self.watcher)
-        ann.vanish()
+        presence_events(self.watcher)
+        ann.disconnect()
         self.core.pass_time(29)
-        self.assertEqual(told(self.watcher), [])
+        self.assertEqual(presence_events(self.watcher), [])
         self.core.pass_time(1.2)
-        self.assertEqual([event[0] for event in told(self.watcher)], ["left", "vacated"])
+        self.assertEqual([event[0] for event in presence_events(self.watcher)], ["left", "vacated"])
 
     def test_return_as_other_user_is_leave_and_join(self):
-        ann = self.core.guest("ann")
+        ann = self.core.connect("ann")
         session = ann.connection.session
         ann.send(kinds.SUBSCRIBE, "room.1")
-        self.watcher.take()
+        self.watcher.receive()
         ann.send(kinds.UNSUBSCRIBE, "room.1")
         self.core.sessions.bind(session, "bob")
         ann.send(kinds.SUBSCRIBE, "room.1")
         events = [
-            (message.kind, message.get(kinds.FROM_USER), read(message, Member).user) for message in self.watcher.take()
+            (message.kind, message.get(kinds.FROM_USER), read(message, Member).user)
+            for message in self.watcher.receive()
         ]
         self.assertEqual(events, [(kinds.LEFT, "ann", "ann"), (kinds.JOINED, "bob", "bob")])
 
     def test_rebinding_member_is_leave_and_join(self):
-        ann = self.core.guest("ann")
+        ann = self.core.connect("ann")
         ann.send(kinds.SUBSCRIBE, "room.1")
-        self.watcher.take()
+        self.watcher.receive()
         self.core.sessions.bind(ann.connection.session, "bob")
         events = [
-            (message.kind, message.get(kinds.FROM_USER), read(message, Member).user) for message in self.watcher.take()
+            (message.kind, message.get(kinds.FROM_USER), read(message, Member).user)
+            for message in self.watcher.receive()
         ]
         self.assertEqual(events, [(kinds.LEFT, "ann", "ann"), (kinds.JOINED, "bob", "bob")])
         self.core.sessions.bind(ann.connection.session, "bob")
-        self.assertEqual(self.watcher.take(), [])
+        self.assertEqual(self.watcher.receive(), [])
 
     def test_grace_is_skipped_over_absent_limit(self):
         core = Core(config(limits=Limits(absent_members_max=1)))
-        watcher = core.guest("w")
+        watcher = core.connect("w")
         watcher.send(kinds.SUBSCRIBE, "**", WATCHED)
         for user in ("ann", "bob"):
             watcher.send(kinds.SUBSCRIBE, f"$user.{user}")
-        guests = [core.guest(user) for user in ("ann", "bob")]
+        guests = [core.connect(user) for user in ("ann", "bob")]
         for guest in guests:
             guest.send(kinds.SUBSCRIBE, "c")
-        watcher.take()
+        watcher.receive()
 
         for guest in guests:
-            guest.vanish()
+            guest.disconnect()
         left = guests[1].connection.session or ""
-        self.assertEqual([event[:2] for event in told(watcher)], [("left", "c"), ("vacated", "$user.bob")], left)
+        self.assertEqual(
+            [event[:2] for event in presence_events(watcher)], [("left", "c"), ("vacated", "$user.bob")], left
+        )
         self.assertEqual(len(core.router.presence.absences), 1)
 
     def test_channel_grace_overrides_node_default(self):
@@ -192,7 +196,7 @@ class GraceTests(SynchronousTestCase):
             ChannelRule(pattern="dark.*", presence=False),
         )
         core = Core(config(channels=rules))
-        watcher, ann = core.guest("w"), core.guest("ann")
+        watcher, ann = core.connect("w"), core.connect("ann")
         watcher.send(kinds.SUBSCRIBE, "**", WATCHED)
         for name, events in (
             ("quick.1", ["occupied", "joined", "left", "vacated"]),
@@ -202,34 +206,34 @@ class GraceTests(SynchronousTestCase):
         ):
             ann.send(kinds.SUBSCRIBE, name)
             ann.send(kinds.UNSUBSCRIBE, name)
-            self.assertEqual([event[0] for event in told(watcher)], events, name)
+            self.assertEqual([event[0] for event in presence_events(watcher)], events, name)
 
     def test_count_includes_members_in_grace(self):
-        guests = [self.core.guest(f"u{number}") for number in range(3)]
+        guests = [self.core.connect(f"u{number}") for number in range(3)]
         for guest in guests:
             guest.send(kinds.SUBSCRIBE, "room.1")
-        guests[0].vanish()
+        guests[0].disconnect()
         seq = self.watcher.send(kinds.PRESENCE, "room.1", {"count_only": True})
-        self.assertEqual(read(self.watcher.answer(seq), Members), Members(3))
+        self.assertEqual(read(self.watcher.reply_to(seq), Members), Members(3))
         seq = self.watcher.send(kinds.PRESENCE, "nobody", {"count_only": True})
-        self.assertEqual(read(self.watcher.answer(seq), Members), Members(0))
+        self.assertEqual(read(self.watcher.reply_to(seq), Members), Members(0))
 
     def test_list_is_truncated_but_count_is_not(self):
         core = Core(config(limits=Limits(presence_list_max=2)))
-        guests = [core.guest(f"u{number}") for number in range(4)]
+        guests = [core.connect(f"u{number}") for number in range(4)]
         for guest in guests:
             guest.send(kinds.SUBSCRIBE, "c")
         for guest in guests[1:]:
-            guest.vanish()
-        members = read(guests[0].answer(guests[0].send(kinds.PRESENCE, "c")), Members)
+            guest.disconnect()
+        members = read(guests[0].reply_to(guests[0].send(kinds.PRESENCE, "c")), Members)
         self.assertEqual((members.count, len(members.members)), (4, 2))
 
     def test_list_fits_into_an_answer(self):
         core = Core(config(limits=Limits(frame_bytes_max=4096)))
-        guests = [core.guest(f"u{number}") for number in range(8)]
+        guests = [core.connect(f"u{number}") for number in range(8)]
         for guest in guests:
             guest.send(kinds.SUBSCRIBE, "c", {"info": "x" * 1000})
-        answer = guests[0].answer(guests[0].send(kinds.PRESENCE, "c"))
+        answer = guests[0].reply_to(guests[0].send(kinds.PRESENCE, "c"))
         self.assertLessEqual(len(answer.body), 4096)
         members = read(answer, Members)
         self.assertEqual((members.count, len(members.members)), (8, 3))
@@ -240,26 +244,26 @@ class UserTests(SynchronousTestCase):
         self.store = FakePresence()
         verifyObject(IPresence, self.store)
         self.core = Core(config(), seen=self.store)
-        self.ann = self.core.guest("ann")
+        self.ann = self.core.connect("ann")
 
     def ask(self, user: str) -> int:
         return self.ann.send(kinds.PRESENCE, user=user)
 
     def presence_in_reply(self, seq: int) -> UserPresence:
-        return read(self.ann.answer(seq), UserPresence)
+        return read(self.ann.reply_to(seq), UserPresence)
 
     def test_last_seen_follows_users_state(self):
-        bob = self.core.guest("bob")
+        bob = self.core.connect("bob")
         self.assertEqual(self.presence_in_reply(self.ask("bob")), UserPresence(True, 1))
 
         self.core.pass_time(1)
-        bob.vanish()
-        gone_at = int(self.core.hub.wall() * 1000)
+        bob.disconnect()
+        gone_at = int(self.core.hub.unix_time() * 1000)
         self.assertEqual(self.presence_in_reply(self.ask("bob")), UserPresence(True, 0))
 
         self.core.pass_time(10)
         seq = self.ask("bob")
-        self.assertRaises(StopIteration, self.ann.answer, seq)
+        self.assertRaises(StopIteration, self.ann.reply_to, seq)
         self.store.complete_reads()
         self.assertEqual(self.presence_in_reply(seq), UserPresence(False, 0, gone_at))
 
@@ -269,16 +273,18 @@ class UserTests(SynchronousTestCase):
 
     def test_unwritten_last_seen_is_served_from_memory(self):
         core = Core(config(0.0), seen=FakePresence())
-        ann, bob = core.guest("ann"), core.guest("bob")
-        bob.vanish()
+        ann, bob = core.connect("ann"), core.connect("bob")
+        bob.disconnect()
         seq = ann.send(kinds.PRESENCE, user="bob")
-        self.assertEqual(read(ann.answer(seq), UserPresence), UserPresence(False, 0, int(core.hub.wall() * 1000)))
+        self.assertEqual(
+            read(ann.reply_to(seq), UserPresence), UserPresence(False, 0, int(core.hub.unix_time() * 1000))
+        )
 
     def test_store_failure_leaves_last_seen_unknown(self):
         self.store.error = Unavailable("the store is stopping")
         seq = self.ask("bob")
         self.store.complete_reads()
-        self.assertEqual(self.ann.answer(seq).get(kinds.ERROR_CODE), Unavailable.code)
+        self.assertEqual(self.ann.reply_to(seq).get(kinds.ERROR_CODE), Unavailable.code)
 
     def test_last_seen_is_written_in_batches(self):
         self.assertEqual(self.store.batches, [])
@@ -286,7 +292,7 @@ class UserTests(SynchronousTestCase):
         self.assertEqual([[entry[:2] for entry in batch] for batch in self.store.batches], [[("default", "ann")]])
 
         for number in range(BATCH_MAX):
-            self.core.guest(f"u{number}")
+            self.core.connect(f"u{number}")
         self.assertEqual([len(batch) for batch in self.store.batches], [1, BATCH_MAX])
         self.core.router.presence.users.stop()
         self.assertEqual([len(batch) for batch in self.store.batches[2:]], [BATCH_MAX, 1])
@@ -295,28 +301,28 @@ class UserTests(SynchronousTestCase):
         seq = self.ann.send(kinds.SUBSCRIBE, "$user.bob")
         self.store.complete_reads()
         self.assertEqual(self.presence_in_reply(seq), UserPresence(False))
-        first = self.core.guest("bob")
-        second = self.core.guest("bob")
-        self.assertEqual(told(self.ann), [("occupied", "$user.bob", "")])
+        first = self.core.connect("bob")
+        second = self.core.connect("bob")
+        self.assertEqual(presence_events(self.ann), [("occupied", "$user.bob", "")])
 
-        first.vanish()
-        second.vanish()
+        first.disconnect()
+        second.disconnect()
         self.core.pass_time(1)
-        third = self.core.guest("bob")
+        third = self.core.connect("bob")
         self.core.pass_time(5)
-        self.assertEqual(told(self.ann), [])
+        self.assertEqual(presence_events(self.ann), [])
 
-        third.vanish()
+        third.disconnect()
         self.core.pass_time(2.2)
-        self.assertEqual(told(self.ann), [("vacated", "$user.bob", "")])
+        self.assertEqual(presence_events(self.ann), [("vacated", "$user.bob", "")])
 
         self.ann.send(kinds.UNSUBSCRIBE, "$user.bob")
-        self.core.guest("bob")
-        self.assertEqual(told(self.ann), [])
+        self.core.connect("bob")
+        self.assertEqual(presence_events(self.ann), [])
 
     def test_watching_user_needs_permission(self):
         core = Core(permit=Permit(subscribe=("**",), publish=("**",), presence=("team.*",)))
-        ann = core.guest("ann")
+        ann = core.connect("ann")
         for kind, name, code in (
             (kinds.SUBSCRIBE, "$user.team.bob", None),
             (kinds.SUBSCRIBE, "$user.bob", errors.Denied.code),
@@ -325,21 +331,23 @@ class UserTests(SynchronousTestCase):
             (kinds.SUBSCRIBE, "$user.", errors.Denied.code),
             (kinds.PUBLISH, "$user.team.bob", errors.Denied.code),
         ):
-            answer = ann.answer(ann.send(kind, name))
+            answer = ann.reply_to(ann.send(kind, name))
             self.assertEqual(answer.get(kinds.ERROR_CODE), code, name)
 
     def test_rebinding_session_updates_both_users(self):
         core = Core(config(0.0))
-        watcher = core.guest("w")
+        watcher = core.connect("w")
         for user in ("ann", "bob"):
             watcher.send(kinds.SUBSCRIBE, f"$user.{user}")
-        ann = core.guest("ann").connection.session
-        watcher.take()
+        ann = core.connect("ann").connection.session
+        watcher.receive()
         core.sessions.bind(ann, "bob")
         core.sessions.bind(ann, "bob")
-        self.assertEqual([event[:2] for event in told(watcher)], [("vacated", "$user.ann"), ("occupied", "$user.bob")])
+        self.assertEqual(
+            [event[:2] for event in presence_events(watcher)], [("vacated", "$user.ann"), ("occupied", "$user.bob")]
+        )
         core.sessions.bind(ann, "")
-        self.assertEqual([event[:2] for event in told(watcher)], [("vacated", "$user.bob")])
+        self.assertEqual([event[:2] for event in presence_events(watcher)], [("vacated", "$user.bob")])
 
 
 class OccurrenceTests(SynchronousTestCase):
@@ -347,11 +355,11 @@ class OccurrenceTests(SynchronousTestCase):
         core = Core()
         events: list[LifecycleEvent] = []
         core.hub.on_lifecycle_event = events.append
-        ann = core.guest("ann", device="phone")
+        ann = core.connect("ann", device="phone")
         session = ann.connection.session.id
         ann.send(kinds.SUBSCRIBE, "room.1", {"role": "host", "info": {"mood": "ok"}})
         core.pass_time(1)
-        ann.vanish()
+        ann.disconnect()
 
         self.assertEqual(
             [(event.event, event.channel) for event in events],
@@ -368,7 +376,7 @@ class OccurrenceTests(SynchronousTestCase):
         )
 
         left = events[4]
-        at = int(core.hub.wall() * 1000)
+        at = int(core.hub.unix_time() * 1000)
         self.assertEqual(
             msgspec.json.decode(msgspec.json.encode(left)),
             {

@@ -11,8 +11,8 @@ from hypothesis import strategies as st
 from twisted.trial.unittest import SynchronousTestCase
 
 from relay.config.auth import EVERYTHING
-from relay.test.support.fixtures.core import Core, Guest
-from relay.test.support.fixtures.presence import WATCHED, config, listed
+from relay.test.support.fixtures.core import Core, FakeClient
+from relay.test.support.fixtures.presence import WATCHED, config, list_members
 from relay.wire import kinds
 from relay.wire.handshake import Member, read
 from relay.wire.message import Message
@@ -26,25 +26,25 @@ class Subscribed(msgspec.Struct):
 class Watcher:
     """A watcher that maintains its own member lists from the events that it receives."""
 
-    guest: Guest
+    guest: FakeClient
     member_lists: dict[str, dict[str, Member]]
     occupied: set[str] = attrs.field(factory=set)
 
     @classmethod
-    def by_name(cls, guest: Guest, name: str) -> Watcher:
+    def by_name(cls, guest: FakeClient, name: str) -> Watcher:
         """Subscribe to one channel, starting from the member list in the reply."""
         seq = guest.send(kinds.SUBSCRIBE, name, WATCHED)
-        reply = msgspec.json.decode(guest.answer(seq).body, type=Subscribed)
-        guest.take()
+        reply = msgspec.json.decode(guest.reply_to(seq).body, type=Subscribed)
+        guest.receive()
         return cls(guest, {name: {member.key: member for member in reply.presence}})
 
     def apply_events(self) -> None:
-        for message in self.guest.take(kinds.JOINED, kinds.LEFT, kinds.OCCUPIED, kinds.VACATED):
+        for message in self.guest.receive(kinds.JOINED, kinds.LEFT, kinds.OCCUPIED, kinds.VACATED):
             self._apply_event(message)
 
     def matches_server(self, name: str) -> bool:
-        members = {id_: (member.user, member.device) for id_, member in listed(self.guest, name).items()}
-        self.guest.take()
+        members = {id_: (member.user, member.device) for id_, member in list_members(self.guest, name).items()}
+        self.guest.receive()
         return members == {id_: (member.user, member.device) for id_, member in self.member_lists[name].items()}
 
     def _apply_event(self, message: Message) -> None:
@@ -86,17 +86,17 @@ class ModelTests(SynchronousTestCase):
     @settings(max_examples=150, deadline=None)
     def test_events_reproduce_member_list(self, steps, grace_s):
         core = Core(config(grace_s), EVERYTHING)
-        watching = Watcher(core.guest("watcher"), {name: {} for name in CHANNELS})
+        watching = Watcher(core.connect("watcher"), {name: {} for name in CHANNELS})
         watching.guest.send(kinds.SUBSCRIBE, "room.*", WATCHED)
-        watching.guest.take()
-        guests: dict[int, Guest] = {}
+        watching.guest.receive()
+        guests: dict[int, FakeClient] = {}
         named: dict[str, Watcher] = {}
 
         for action, number, value in steps:
             if action == "watch":
                 # Also as a user who was a member a moment ago, and may be in the list still.
                 if value not in named:
-                    named[value] = Watcher.by_name(core.guest("ann"), value)
+                    named[value] = Watcher.by_name(core.connect("ann"), value)
             else:
                 self.step(core, guests, action, number, value)
 
@@ -112,10 +112,10 @@ class ModelTests(SynchronousTestCase):
         watching.apply_events()
         for name in CHANNELS:
             subscribed = {session.id for session in core.hub.sessions.values() if name in session.subscriptions}
-            self.assertEqual({member.session for member in listed(watching.guest, name).values()}, subscribed)
+            self.assertEqual({member.session for member in list_members(watching.guest, name).values()}, subscribed)
         self.assertEqual(len(core.router.presence.absences), 0)
 
-    def step(self, core: Core, guests: dict[int, Guest], action: str, number: int, value: Any) -> None:
+    def step(self, core: Core, guests: dict[int, FakeClient], action: str, number: int, value: Any) -> None:
         if action == "wait":
             core.pass_time(0.5 if value == "room.1" else 2.5)
             return
@@ -123,7 +123,7 @@ class ModelTests(SynchronousTestCase):
         guest = guests.get(number)
         if guest is None:
             user, device = IDENTITIES[number]
-            guest = guests[number] = core.guest(user, device=device)
+            guest = guests[number] = core.connect(user, device=device)
 
         if action in ("join", "part"):
             guest.send(kinds.SUBSCRIBE if action == "join" else kinds.UNSUBSCRIBE, value)
@@ -133,6 +133,6 @@ class ModelTests(SynchronousTestCase):
         else:
             del guests[number]
             if action == "vanish":
-                guest.vanish()
+                guest.disconnect()
             else:
                 guest.send(kinds.GOODBYE, "", {"reason": kinds.NORMAL})

@@ -11,8 +11,8 @@ from hypothesis import strategies as st
 from twisted.trial.unittest import SynchronousTestCase
 
 from relay.test.support.fakes_history import FakeHistory
-from relay.test.support.fixtures.history import core_of
-from relay.test.support.fixtures.in_memory_client import JoinedClient
+from relay.test.support.fixtures.history import core_with_history
+from relay.test.support.fixtures.in_memory_client import InMemoryClient
 from relay.wire import kinds
 from relay.wire.binary import decode_frame
 
@@ -39,8 +39,8 @@ class World:
     """A server and a client, with a record of what was published and lost."""
 
     def __init__(self, subscriptions: tuple[str, ...], page: int) -> None:
-        self.core = core_of(page_messages_max=page, live_bytes_max=600, recovery_messages_max=1000)
-        self.joined = JoinedClient(self.core, position_check_s=CHECK_S)
+        self.core = core_with_history(page_messages_max=page, live_bytes_max=600, recovery_messages_max=1000)
+        self.joined = InMemoryClient(self.core, position_check_s=CHECK_S)
         self.subscriptions = subscriptions
         for name in subscriptions:
             self.joined.subscribe(name)
@@ -56,12 +56,12 @@ class World:
         joined = self.joined
         self.steps.append((action, name, count))
         if action == "publish":
-            guest = core.guest("publisher")
+            guest = core.connect("publisher")
             for _ in range(count):
                 self.number += 1
                 guest.send(kinds.PUBLISH, name, b"%d" % self.number, seq=0)
             core.histories.submit()
-            guest.vanish()
+            guest.disconnect()
         elif action == "own":
             self.number += 1
             body = b"%d" % self.number
@@ -76,7 +76,7 @@ class World:
         elif action == "wait":
             joined.pass_time(count)
         elif action in ("left out", "swallowed"):
-            joined.lose_events, joined.told = count, action == "left out"
+            joined.lose_events, joined.reports_skips = count, action == "left out"
         else:
             store = core.durable if name.startswith("disk") else core.memory
             if action == "trim":

@@ -20,9 +20,9 @@ from relay.core.sessions.migration.incoming import IncomingMigration
 from relay.core.sessions.migration.outgoing import OutgoingMigration
 from relay.core.sessions.migration.pending_calls import LINGER_S
 from relay.test.support.clusters.message_cases import MessageTestCase
-from relay.test.support.clusters.migration import Traveller, moves
+from relay.test.support.clusters.migration import MigratingClient, migrations_of
 from relay.test.support.clusters.queue_cluster import Cluster
-from relay.test.support.fixtures.core import Guest
+from relay.test.support.fixtures.core import FakeClient
 from relay.test.support.fixtures.mqtt import (
     CONFIG,
     PUBREC,
@@ -34,7 +34,7 @@ from relay.test.support.fixtures.mqtt import (
     publish,
     subscribe,
 )
-from relay.test.support.fixtures.session_store import Disk
+from relay.test.support.fixtures.session_store import FakeSessionStore
 from relay.wire import kinds
 from relay.wire.handshake import Member, Members, Resume, Welcome, read, write
 from relay.wire.message import Message
@@ -45,9 +45,9 @@ class MoveTests(MessageTestCase):
 
     def setUp(self):
         self.cluster()
-        self.ann = Traveller(self.all, 1, "ann")
-        self.bob = self.all.guest(2, "bob")
-        self.eve = self.all.guest(3, "eve")
+        self.ann = MigratingClient(self.all, 1, "ann")
+        self.bob = self.all.connect(2, "bob")
+        self.eve = self.all.connect(3, "eve")
 
     def sessions(self) -> list[int]:
         """Return the number of sessions on each node."""
@@ -64,13 +64,13 @@ class MoveTests(MessageTestCase):
         self.ask(self.eve, kinds.REGISTER, "p")
         targets = []
         for node in (2, 1, 2, 1, 2, 1):
-            self.assertTrue(self.ann.go(node).resumed)
-            seq = self.ann.guest.send(kinds.PULL, "p")
+            self.assertTrue(self.ann.migrate_to(node).resumed)
+            seq = self.ann.client.send(kinds.PULL, "p")
             self.all.settle()
-            self.eve.send(kinds.REPLY, seq=self.eve.take(kinds.PULL)[0].seq)
+            self.eve.send(kinds.REPLY, seq=self.eve.receive(kinds.PULL)[0].seq)
             self.all.settle()
-            self.assertEqual(self.ann.guest.answer(seq).kind, kinds.REPLY)
-            targets.append(sum(len(node.arrivals._targets) for node in self.all.messages.values()))
+            self.assertEqual(self.ann.client.reply_to(seq).kind, kinds.REPLY)
+            targets.append(sum(len(node.inbound._targets) for node in self.all.messages.values()))
 
         self.all.settle(3 * LINGER_S)
         self.assertEqual(
@@ -84,10 +84,10 @@ class MoveTests(MessageTestCase):
         self.assertEqual(targets[-1], targets[2])
 
     def test_migrated_session_keeps_subscriptions_and_messages(self):
-        self.ask(self.ann.guest, kinds.SUBSCRIBE, "room")
-        self.ann.leave()
+        self.ask(self.ann.client, kinds.SUBSCRIBE, "room")
+        self.ann.disconnect()
         self.ask(self.bob, kinds.PUBLISH, "room", b"1")
-        welcome = self.ann.come(2)
+        welcome = self.ann.resume_on(2)
         self.assertTrue(welcome.resumed)
         self.assertEqual((welcome.session, welcome.user), (self.ann.welcome.session, "ann"))
         self.assertEqual(self.sessions(), [0, 2, 1])
@@ -99,28 +99,28 @@ class MoveTests(MessageTestCase):
 
     def test_migration_waits_for_pending_subscriptions(self):
         core = self.all.cores[1]
-        self.ask(self.all.guest(1, "zoe"), kinds.PUBLISH, "room", b"old", flags=kinds.RETAINED)
+        self.ask(self.all.connect(1, "zoe"), kinds.PUBLISH, "room", b"old", flags=kinds.RETAINED)
         callbacks: list[Any] = []
         self.patch(core.router.presence, "query_other_nodes", lambda *args, **more: callbacks.append(args[3]))
-        self.ann.guest.send(kinds.SUBSCRIBE, "room", {"presence": True, "retained": True})
-        self.ann.guest.send(kinds.SUBSCRIBE, "other")
+        self.ann.client.send(kinds.SUBSCRIBE, "room", {"presence": True, "retained": True})
+        self.ann.client.send(kinds.SUBSCRIBE, "other")
         self.all.settle(0.1)
         self.assertEqual(len(callbacks), 1)
 
-        self.ann.leave()
+        self.ann.disconnect()
         self.all.clock.callLater(0.5, lambda: callbacks[0](tuple, 0))
-        self.assertTrue(self.ann.come(2).resumed)
+        self.assertTrue(self.ann.resume_on(2).resumed)
         self.assertEqual(self.ann.bodies(), [b"old"])
 
     def test_session_migrates_from_unnoticed_disconnect(self):
-        self.assertTrue(self.ann.go(3, noticed=False).resumed)
+        self.assertTrue(self.ann.migrate_to(3, noticed=False).resumed)
         self.assertEqual(self.ann.old.goodbye().reason, kinds.REPLACED)
         self.assertEqual(self.sessions(), [0, 1, 2])
 
     def test_repeated_migrations_lose_nothing(self):
-        self.ask(self.ann.guest, kinds.SUBSCRIBE, "room")
-        self.ask(self.ann.guest, kinds.SUBSCRIBE, "other.*")
-        home = self.all.guest(1, "zoe")
+        self.ask(self.ann.client, kinds.SUBSCRIBE, "room")
+        self.ask(self.ann.client, kinds.SUBSCRIBE, "other.*")
+        home = self.all.connect(1, "zoe")
         sent: dict[bytes, int] = {}
 
         def publish() -> None:
@@ -135,7 +135,7 @@ class MoveTests(MessageTestCase):
 
         self.all.clock.callLater(0, publish)
         for node in (2, 3, 1, 2, 1, 3):
-            self.assertTrue(self.ann.go(node).resumed)
+            self.assertTrue(self.ann.migrate_to(node).resumed)
         self.all.settle(20.0)
 
         self.assertEqual(sent[b"bob"], 1000)
@@ -148,13 +148,13 @@ class MoveTests(MessageTestCase):
 
     def test_outgoing_calls_complete_after_migration(self):
         self.ask(self.bob, kinds.REGISTER, "work")
-        calls = [self.ann.guest.send(kinds.PULL, "work", b"%d" % number) for number in range(3)]
+        calls = [self.ann.client.send(kinds.PULL, "work", b"%d" % number) for number in range(3)]
         self.all.settle()
-        received_calls = self.bob.take(kinds.PULL)
+        received_calls = self.bob.receive(kinds.PULL)
 
-        self.ann.leave()
+        self.ann.disconnect()
         self.bob.send(kinds.REPLY, "", b"half", seq=received_calls[0].seq, flags=kinds.MORE)
-        self.assertTrue(self.ann.come(3).resumed)
+        self.assertTrue(self.ann.resume_on(3).resumed)
         self.bob.send(kinds.REPLY, "", b"whole", seq=received_calls[0].seq)
         self.bob.send(kinds.ERROR, "", b"no", seq=received_calls[1].seq)
         self.all.settle()
@@ -163,104 +163,104 @@ class MoveTests(MessageTestCase):
             [(kinds.REPLY, calls[0], b"half"), (kinds.REPLY, calls[0], b"whole"), (kinds.ERROR, calls[1], b"no")],
         )
 
-        self.ann.guest.send(kinds.CANCEL, seq=calls[2])
+        self.ann.client.send(kinds.CANCEL, seq=calls[2])
         self.all.settle()
-        self.assertEqual([message.seq for message in self.bob.take(kinds.CANCEL)], [received_calls[2].seq])
+        self.assertEqual([message.seq for message in self.bob.receive(kinds.CANCEL)], [received_calls[2].seq])
         self.assertEqual([(message.kind, message.seq) for message in self.ann.read()], [(kinds.ERROR, calls[2])])
 
         self.all.settle(6.0)
-        self.assertEqual([len(moves(core).departed) for core in self.all.cores.values()], [0, 0, 0])
-        self.assertEqual([len(node.delivery.calls) for node in self.all.messages.values()], [0, 0, 0])
+        self.assertEqual([len(migrations_of(core).departed) for core in self.all.cores.values()], [0, 0, 0])
+        self.assertEqual([len(node.remote_nodes.calls) for node in self.all.messages.values()], [0, 0, 0])
 
     def test_incoming_calls_follow_session(self):
-        self.ask(self.ann.guest, kinds.REGISTER, "work")
+        self.ask(self.ann.client, kinds.REGISTER, "work")
         calls = [guest.send(kinds.PULL, "work", b"?") for guest in (self.bob, self.eve)]
         self.all.settle()
         received_calls = [message for message in self.ann.read() if message.kind == kinds.PULL]
 
-        self.assertTrue(self.ann.go(2, noticed=False).resumed)
+        self.assertTrue(self.ann.migrate_to(2, noticed=False).resumed)
         for call in received_calls:
-            self.ann.guest.send(kinds.REPLY, "", b"!", seq=call.seq)
+            self.ann.client.send(kinds.REPLY, "", b"!", seq=call.seq)
         self.all.settle()
-        self.assertEqual([self.bob.answer(calls[0]).body, self.eve.answer(calls[1]).body], [b"!", b"!"])
+        self.assertEqual([self.bob.reply_to(calls[0]).body, self.eve.reply_to(calls[1]).body], [b"!", b"!"])
 
         seq = self.eve.send(kinds.PULL, "work", b"again")
         self.all.settle()
         (again,) = self.ann.read()
-        self.ann.guest.send(kinds.REPLY, "", b"yes", seq=again.seq)
+        self.ann.client.send(kinds.REPLY, "", b"yes", seq=again.seq)
         self.all.settle()
-        self.assertEqual(self.eve.answer(seq).body, b"yes")
+        self.assertEqual(self.eve.reply_to(seq).body, b"yes")
 
     def test_session_survives_later_death_of_old_node(self):
         self.ask(self.eve, kinds.REGISTER, "work")
-        seq = self.ann.guest.send(kinds.PULL, "work", b"?")
+        seq = self.ann.client.send(kinds.PULL, "work", b"?")
         self.all.settle()
-        self.assertTrue(self.ann.go(2).resumed)
+        self.assertTrue(self.ann.migrate_to(2).resumed)
         self.all.kill(1)
         self.all.settle()
         (lost,) = self.ann.read()
         self.assertEqual((lost.seq, lost.get(kinds.ERROR_CODE)), (seq, errors.ProviderLost.code))
-        self.assertTrue(self.ann.go(3).resumed)  # by its id alone nobody would find it
+        self.assertTrue(self.ann.migrate_to(3).resumed)  # by its id alone nobody would find it
 
     def test_dead_old_node_means_new_session(self):
-        self.ann.leave()
+        self.ann.disconnect()
         self.all.kill(1)
-        welcome = self.ann.come(2)
+        welcome = self.ann.resume_on(2)
         self.assertEqual((welcome.resumed, welcome.session == self.ann.welcome.session), (False, False))
 
     def test_old_node_death_leaves_no_partial_state(self):
-        self.ask(self.ann.guest, kinds.SUBSCRIBE, "room")
-        self.ann.leave()
+        self.ask(self.ann.client, kinds.SUBSCRIBE, "room")
+        self.ann.disconnect()
         self.all.transports[3].held.add(1)  # so it waits for a mark
         self.all.clock.callLater(0.02, self.all.kill, 1)
-        welcome = self.ann.come(2)
+        welcome = self.ann.resume_on(2)
         self.assertFalse(welcome.resumed)
         self.assertEqual(len(self.all.cores[2].hub.sessions), 2)
         self.assertEqual(self.ask(self.bob, kinds.PUBLISH, "room", b"1").get(kinds.REACHED), 0)
 
     def test_client_returns_to_old_node_if_new_one_dies(self):
-        self.ann.leave()
+        self.ann.disconnect()
         self.all.transports[3].held.add(1)
         self.all.clock.callLater(0.02, self.all.kill, 2)
-        self.ann.guest = Guest(self.all.cores[2])
+        self.ann.client = FakeClient(self.all.cores[2])
         resume = Resume(self.ann.welcome.session, self.ann.welcome.secret, self.ann.received)
-        self.ann.guest.send(kinds.HELLO, "", {"features": ["resume"], "resume": resume}, seq=0)
+        self.ann.client.send(kinds.HELLO, "", {"features": ["resume"], "resume": resume}, seq=0)
         self.all.settle(0.1)
         self.all.transports[3].held.clear()
-        self.assertTrue(self.ann.come(1).resumed)
+        self.assertTrue(self.ann.resume_on(1).resumed)
 
     def test_wrong_secret_does_not_migrate_session(self):
-        self.ann.leave()
+        self.ann.disconnect()
         self.ann.welcome = Welcome(session=self.ann.welcome.session, secret="guessed", version="1", node="n")
-        self.assertFalse(self.ann.come(2).resumed)
+        self.assertFalse(self.ann.resume_on(2).resumed)
         self.assertEqual(self.sessions(), [1, 2, 1])
 
     def test_watchers_see_no_leave_or_join(self):
         info = {"colour": "red"}
-        self.ask(self.ann.guest, kinds.SUBSCRIBE, "room", {"info": info})
+        self.ask(self.ann.client, kinds.SUBSCRIBE, "room", {"info": info})
         before = self.ask(self.eve, kinds.SUBSCRIBE, "room", {"presence": True}).body
         self.ask(self.bob, kinds.SUBSCRIBE, "room", {"presence": True})
         for guest in (self.eve, self.bob):
-            guest.got.clear()
+            guest.inbox.clear()
 
-        self.assertTrue(self.ann.go(2).resumed)
+        self.assertTrue(self.ann.migrate_to(2).resumed)
         self.all.kill(1)
         self.all.settle(15.0)
         for guest in (self.eve, self.bob):
-            self.assertEqual(guest.take(kinds.JOINED, kinds.LEFT, kinds.VACATED, kinds.OCCUPIED), [])
+            self.assertEqual(guest.receive(kinds.JOINED, kinds.LEFT, kinds.VACATED, kinds.OCCUPIED), [])
         after = self.ask(self.eve, kinds.PRESENCE, "room").body
         member = next(entry for entry in read(Message(0, "", before, kinds.JSON), dict)["presence"] if "info" in entry)
         self.assertIn(member, read(Message(0, "", after, kinds.JSON), dict)["members"])
 
-        self.ann.guest.send(kinds.GOODBYE, "", {"reason": kinds.NORMAL}, seq=0)
+        self.ann.client.send(kinds.GOODBYE, "", {"reason": kinds.NORMAL}, seq=0)
         self.all.settle(30.0)
-        self.assertEqual([len(guest.take(kinds.LEFT)) for guest in (self.eve, self.bob)], [1, 1])
+        self.assertEqual([len(guest.receive(kinds.LEFT)) for guest in (self.eve, self.bob)], [1, 1])
 
     def test_migrating_watcher_sees_member_leave(self):
-        phone = self.all.guest(2, "bob", device="phone")
+        phone = self.all.connect(2, "bob", device="phone")
         self.ask(phone, kinds.SUBSCRIBE, "room")
-        self.ask(self.ann.guest, kinds.SUBSCRIBE, "room", {"presence": True})
-        self.ann.leave()
+        self.ask(self.ann.client, kinds.SUBSCRIBE, "room", {"presence": True})
+        self.ann.disconnect()
         link = self.all.transports[2]
         clock = self.all.clock
         link.held.add(3)  # so that node 3 does not mark the moment yet
@@ -270,9 +270,9 @@ class MoveTests(MessageTestCase):
             link.carry(3)
 
         hello = {"user": "bob", "device": "phone"}
-        clock.callLater(0.01, lambda: Guest(self.all.cores[3]).send(kinds.HELLO, "", hello, seq=0))
+        clock.callLater(0.01, lambda: FakeClient(self.all.cores[3]).send(kinds.HELLO, "", hello, seq=0))
         clock.callLater(0.03, mark)
-        self.assertTrue(self.ann.come(2).resumed)
+        self.assertTrue(self.ann.resume_on(2).resumed)
         self.assertEqual(phone.goodbye().reason, kinds.REPLACED)
         self.ann.read()
         left = [message for message in self.ann.arrived if message.kind == kinds.LEFT]
@@ -285,10 +285,10 @@ class MoveTests(MessageTestCase):
         return {(message.kind, read(message, Member).user) for message in events}
 
     def test_watcher_catches_up_after_leaving_unlinked_node(self):
-        zoe = self.all.guest(3, "zoe")
+        zoe = self.all.connect(3, "zoe")
         self.ask(zoe, kinds.SUBSCRIBE, "room")
         self.ask(self.bob, kinds.SUBSCRIBE, "room")
-        self.ask(self.ann.guest, kinds.SUBSCRIBE, "room", {"presence": True})
+        self.ask(self.ann.client, kinds.SUBSCRIBE, "room", {"presence": True})
 
         self.all.transports[1].cut(3)
         self.all.transports[3].cut(1)
@@ -296,7 +296,7 @@ class MoveTests(MessageTestCase):
         self.ask(zoe, kinds.UNSUBSCRIBE, "room")
         self.assertEqual(self.changes(), set())
 
-        self.assertTrue(self.ann.go(2).resumed)
+        self.assertTrue(self.ann.migrate_to(2).resumed)
         self.all.settle(0.1)
         self.assertEqual(self.changes(), {(kinds.JOINED, "eve"), (kinds.LEFT, "zoe")})
 
@@ -304,13 +304,13 @@ class MoveTests(MessageTestCase):
         ann, bob, eve = map(Member, ("ann", "bob", "eve"))
         own = [write(kinds.JOINED, eve, 0, "room"), write(kinds.LEFT, ann, 0, "room"), write(kinds.JOINED, bob, 0, "x")]
         seen = {"room": Members(2, (ann, bob)), "large": Members(2, (ann,))}
-        self.assertEqual(presence.known(seen, own), {"room": {"bob": bob, "eve": eve}})
+        self.assertEqual(presence.index_members(seen, own), {"room": {"bob": bob, "eve": eve}})
 
     def test_a_member_dies_later(self):
         """The watcher learns that a member's node has died, although its new node had no watchers before."""
         self.ask(self.eve, kinds.SUBSCRIBE, "room")
-        self.ask(self.ann.guest, kinds.SUBSCRIBE, "room", {"presence": True})
-        self.assertTrue(self.ann.go(2).resumed)
+        self.ask(self.ann.client, kinds.SUBSCRIBE, "room", {"presence": True})
+        self.assertTrue(self.ann.migrate_to(2).resumed)
         self.all.settle(0.1)
         self.assertEqual(self.changes(), set())
 
@@ -319,21 +319,21 @@ class MoveTests(MessageTestCase):
         self.assertEqual(self.changes(), {(kinds.LEFT, "eve")})
 
     def test_shared_subscription_delivers_once_during_migration(self):
-        self.ask(self.ann.guest, kinds.SUBSCRIBE, "$group.all.jobs")
+        self.ask(self.ann.client, kinds.SUBSCRIBE, "$group.all.jobs")
         for number in range(300):
             self.all.clock.callLater(number / 1000, self.bob.send, kinds.PUBLISH, "jobs", b"%d" % number, seq=0)
         for node in (3, 2, 1):
-            self.assertTrue(self.ann.go(node).resumed)
+            self.assertTrue(self.ann.migrate_to(node).resumed)
         self.all.settle(1.0)
         self.assertEqual(sorted(map(int, self.ann.bodies())), list(range(300)))
 
     def test_pending_publications_are_acknowledged_on_new_node(self):
         self.cluster(config=Config(channels=(ChannelRule(pattern="kept.*", history=ChannelHistory(kind="durable")),)))
-        ann = Traveller(self.all, 1, "ann")
-        bob = self.all.guest(2, "bob")
+        ann = MigratingClient(self.all, 1, "ann")
+        bob = self.all.connect(2, "bob")
         self.ask(bob, kinds.SUBSCRIBE, "kept.1")
-        seq = ann.guest.send(kinds.PUBLISH, "kept.1", b"x")
-        self.assertTrue(ann.go(3).resumed)
+        seq = ann.client.send(kinds.PUBLISH, "kept.1", b"x")
+        self.assertTrue(ann.migrate_to(3).resumed)
         self.assertEqual(ann.read(), [])
 
         for _ in range(3):
@@ -345,11 +345,11 @@ class MoveTests(MessageTestCase):
         self.assertEqual(self.bodies(bob, kinds.EVENT), [b"x"])
 
     def test_new_device_session_ends_migrated_one(self):
-        phone = Traveller(self.all, 1, "zoe", device="phone")
-        self.assertTrue(phone.go(2).resumed)
-        Traveller(self.all, 3, "zoe", device="phone")
-        self.assertEqual(phone.guest.goodbye().reason, kinds.REPLACED)
-        self.assertFalse(phone.come(1).resumed)
+        phone = MigratingClient(self.all, 1, "zoe", device="phone")
+        self.assertTrue(phone.migrate_to(2).resumed)
+        MigratingClient(self.all, 3, "zoe", device="phone")
+        self.assertEqual(phone.client.goodbye().reason, kinds.REPLACED)
+        self.assertFalse(phone.resume_on(1).resumed)
 
     def test_all_session_state_is_migrated(self):
         core = self.all.cores[1]
@@ -360,7 +360,7 @@ class MoveTests(MessageTestCase):
             permissions_for(permit, "zoe"),
             "token",
             ("news",),
-            core.hub.wall() + 30,
+            core.hub.unix_time() + 30,
             "t1",
             "phone",
             True,
@@ -370,11 +370,11 @@ class MoveTests(MessageTestCase):
             {"a": [1]},
         )
         core.identify = lambda hello, peer: identity
-        zoe = Traveller(self.all, 1, "zoe")
-        self.ask(zoe.guest, kinds.REGISTER, "work", {"policy": "weighted", "weight": 3, "concurrency": 2})
+        zoe = MigratingClient(self.all, 1, "zoe")
+        self.ask(zoe.client, kinds.REGISTER, "work", {"policy": "weighted", "weight": 3, "concurrency": 2})
         before = core.hub.sessions[zoe.welcome.session]
 
-        self.assertTrue(zoe.go(2).resumed)
+        self.assertTrue(zoe.migrate_to(2).resumed)
         after = self.all.cores[2].hub.sessions[zoe.welcome.session]
         for field in attrs.fields(Identity):
             if field.name != "permissions":
@@ -385,36 +385,36 @@ class MoveTests(MessageTestCase):
         self.assertEqual((offer.procedure.policy, offer.weight, offer.pending_max), ("weighted", 3, 2))
 
         self.all.settle(35.0)
-        self.assertEqual(zoe.guest.goodbye().reason, kinds.EXPIRED)
+        self.assertEqual(zoe.client.goodbye().reason, kinds.EXPIRED)
 
     def test_migrations_over_limit_wait_their_turn(self):
-        clients = [Traveller(self.all, 1, f"user{number}") for number in range(5)]
+        clients = [MigratingClient(self.all, 1, f"user{number}") for number in range(5)]
         for node in self.all.cores.values():
             limits = node.config.limits.__class__(moving_sessions_max=2)
             node.hub.reconfigure(node.config.__class__(limits=limits))
-        arriving = moves(self.all.cores[2]).arriving
+        arriving = migrations_of(self.all.cores[2]).arriving
         concurrent: list[int] = []
         for number in range(100):
             self.all.clock.callLater(number / 1000, lambda: concurrent.append(len(arriving)))
 
         for client in clients:
-            client.leave()
-            client.guest = Guest(self.all.cores[2])
+            client.disconnect()
+            client.client = FakeClient(self.all.cores[2])
             resume = Resume(client.welcome.session, client.welcome.secret, client.received)
-            client.guest.send(kinds.HELLO, "", {"features": ["resume"], "resume": resume}, seq=0)
+            client.client.send(kinds.HELLO, "", {"features": ["resume"], "resume": resume}, seq=0)
         self.all.settle(1.0)
         self.assertEqual(max(concurrent), 2)
         for client in clients:
-            self.assertTrue(read(client.guest.got[0], Welcome).resumed)
+            self.assertTrue(read(client.client.inbox[0], Welcome).resumed)
 
     def test_stopping_node_hands_over_its_sessions(self):
-        others = [Traveller(self.all, 1, f"user{number}") for number in range(4)]
+        others = [MigratingClient(self.all, 1, f"user{number}") for number in range(4)]
         for client in (self.ann, *others):
-            self.ask(client.guest, kinds.SUBSCRIBE, "room")
-            client.leave()
+            self.ask(client.client, kinds.SUBSCRIBE, "room")
+            client.disconnect()
 
-        left = moves(self.all.cores[1]).hand_over(4.0)
-        self.assertTrue(self.ann.come(2).resumed)
+        left = migrations_of(self.all.cores[1]).hand_over(4.0)
+        self.assertTrue(self.ann.resume_on(2).resumed)
         self.all.settle(0.4)
         self.assertEqual(self.sessions(), [4, 2, 1])
         self.all.settle(0.9)
@@ -425,74 +425,74 @@ class MoveTests(MessageTestCase):
         self.all.settle()
         self.ask(self.bob, kinds.PUBLISH, "room", b"x")
         for client in others:
-            self.assertTrue(client.come(2).resumed)
+            self.assertTrue(client.resume_on(2).resumed)
             self.assertEqual(client.bodies(), [b"x"])
 
     def test_calls_wait_for_drained_session(self):
-        self.ask(self.ann.guest, kinds.REGISTER, "work")
+        self.ask(self.ann.client, kinds.REGISTER, "work")
         calls = [self.bob.send(kinds.PULL, "work", b"1")]
         self.all.settle()
         first_call = self.ann.read()[-1]
 
-        self.ann.guest.connection.close(kinds.DRAIN, "the node is stopping")
+        self.ann.client.connection.close(kinds.DRAIN, "the node is stopping")
         calls += [guest.send(kinds.PULL, "work", b"2") for guest in (self.bob, self.eve)]
         self.all.settle()
-        self.assertTrue(self.ann.come(2).resumed)
+        self.assertTrue(self.ann.resume_on(2).resumed)
         for call in (first_call, *self.ann.read()):
-            self.ann.guest.send(kinds.REPLY, "", b"!", seq=call.seq)
+            self.ann.client.send(kinds.REPLY, "", b"!", seq=call.seq)
         self.all.settle(0.3)
-        self.assertEqual([self.bob.answer(calls[0]).body, self.bob.answer(calls[1]).body], [b"!", b"!"])
-        self.assertEqual(self.eve.answer(calls[2]).body, b"!")
+        self.assertEqual([self.bob.reply_to(calls[0]).body, self.bob.reply_to(calls[1]).body], [b"!", b"!"])
+        self.assertEqual(self.eve.reply_to(calls[2]).body, b"!")
 
     def test_calls_fail_if_client_does_not_return(self):
-        self.ask(self.ann.guest, kinds.REGISTER, "work")
+        self.ask(self.ann.client, kinds.REGISTER, "work")
         calls = [self.bob.send(kinds.PULL, "work", b"1")]
         self.all.settle()
-        self.ann.guest.connection.close(kinds.DRAIN, "the node is stopping")
+        self.ann.client.connection.close(kinds.DRAIN, "the node is stopping")
         calls.append(self.bob.send(kinds.PULL, "work", b"2"))
         self.all.settle(5.0)
-        lost, refused = (self.bob.answer(call_seq) for call_seq in calls)
+        lost, refused = (self.bob.reply_to(call_seq) for call_seq in calls)
         self.assertEqual((lost.get(kinds.ERROR_CODE), lost.get(kinds.OUTCOME)), (errors.ProviderLost.code, "unknown"))
         self.assertEqual(refused.get(kinds.OUTCOME), "not_done")
 
         seq = self.bob.send(kinds.PULL, "work", b"3")
         self.all.settle()
-        self.assertEqual(self.bob.answer(seq).get(kinds.ERROR_CODE), errors.NoProvider.code)
+        self.assertEqual(self.bob.reply_to(seq).get(kinds.ERROR_CODE), errors.NoProvider.code)
 
     def test_callers_wait_as_long(self):
         """Callers wait the usual ``provider_grace_s`` for a session that was handed over."""
         for core in self.all.cores.values():
             limits = core.config.limits.__class__(provider_grace_s=10.0)
             core.hub.reconfigure(core.config.__class__(limits=limits))
-        zoe = Traveller(self.all, 1, "zoe")
-        self.ask(self.ann.guest, kinds.REGISTER, "work")
-        self.ask(zoe.guest, kinds.REGISTER, "play")
+        zoe = MigratingClient(self.all, 1, "zoe")
+        self.ask(self.ann.client, kinds.REGISTER, "work")
+        self.ask(zoe.client, kinds.REGISTER, "play")
         calls = [self.bob.send(kinds.PULL, name, b"?") for name in ("work", "play")]
         self.all.settle()
 
-        self.ann.guest.connection.close(kinds.DRAIN, "the node is stopping")
-        zoe.leave()
-        moves(self.all.cores[1]).hand_over(4.0)
+        self.ann.client.connection.close(kinds.DRAIN, "the node is stopping")
+        zoe.disconnect()
+        migrations_of(self.all.cores[1]).hand_over(4.0)
         self.all.settle(8.0)
-        self.assertEqual((self.sessions()[0], self.bob.take(kinds.ERROR)), (0, []))
+        self.assertEqual((self.sessions()[0], self.bob.receive(kinds.ERROR)), (0, []))
         self.all.settle(4.0)
-        lost = [self.bob.answer(call_seq).get(kinds.ERROR_CODE) for call_seq in calls]
+        lost = [self.bob.reply_to(call_seq).get(kinds.ERROR_CODE) for call_seq in calls]
         self.assertEqual(lost, [errors.ProviderLost.code] * 2)
 
     def test_node_without_successor_stops_in_time(self):
-        self.ann.leave()
+        self.ann.disconnect()
         self.all.transports[1].held.update((2, 3))
-        left = moves(self.all.cores[1]).hand_over(2.0)
+        left = migrations_of(self.all.cores[1]).hand_over(2.0)
         self.all.settle(1.5)
         self.assertNoResult(left)
         self.all.settle(1.0)
         self.assertEqual(self.successResultOf(left), 1)
-        self.all.part(1)
-        self.assertEqual(self.successResultOf(moves(self.all.cores[1]).hand_over(2.0)), 1)
+        self.all.partition(1)
+        self.assertEqual(self.successResultOf(migrations_of(self.all.cores[1]).hand_over(2.0)), 1)
 
     def test_nodes_stopping_together_do_not_wait_forever(self):
-        self.ann.leave()
-        left = [moves(core).hand_over(5.0) for core in self.all.cores.values()]
+        self.ann.disconnect()
+        left = [migrations_of(core).hand_over(5.0) for core in self.all.cores.values()]
         self.all.settle(0.25)
         self.assertEqual([self.successResultOf(handover) for handover in left], [1, 0, 0])
 
@@ -502,37 +502,37 @@ class QueueTests(MessageTestCase):
         rule = QueueRule(pattern="**", lease_s=5.0, backoff_s_min=0.0)
         self.queues = Cluster(3, rule, leader=2)
         self.cluster(made=[node.core for node in self.queues.nodes.values()])
-        self.ann = Traveller(self.all, 1, "ann")
-        self.bob = self.all.guest(3, "bob")
+        self.ann = MigratingClient(self.all, 1, "ann")
+        self.bob = self.all.connect(3, "bob")
 
     def put(self, *bodies: bytes) -> None:
         for body in bodies:
             self.assertEqual(self.ask(self.bob, kinds.PUSH, "job", body, queue="jobs").kind, kinds.REPLY)
 
     def test_consumer_keeps_its_messages(self):
-        self.ask(self.ann.guest, kinds.CONSUME, "jobs", credits=10)
+        self.ask(self.ann.client, kinds.CONSUME, "jobs", credits=10)
         self.put(b"1", b"2")
 
         for node in (3, 2, 1):
-            self.assertTrue(self.ann.go(node).resumed)
+            self.assertTrue(self.ann.migrate_to(node).resumed)
         self.put(b"3")
         self.all.settle(0.2)
         self.assertEqual(self.ann.bodies(), [b"1", b"2", b"3"])
 
         self.ask(self.bob, kinds.CONSUME, "jobs", credits=10)
         for message in [message for message in self.ann.arrived if message.kind == kinds.PUSH]:
-            answer = self.ask(self.ann.guest, kinds.ACK, "jobs", offset=message.get(kinds.OFFSET))
+            answer = self.ask(self.ann.client, kinds.ACK, "jobs", offset=message.get(kinds.OFFSET))
             self.assertEqual(answer.kind, kinds.REPLY, answer.body)
         self.all.settle(20.0)
-        self.assertEqual(self.bob.take(kinds.PUSH), [])
+        self.assertEqual(self.bob.receive(kinds.PUSH), [])
         self.assertEqual([len(node.host._proxies) for node in self.queues.nodes.values()], [0, 2, 0])
 
     def test_messages_return_if_consumer_does_not(self):
-        self.ask(self.ann.guest, kinds.CONSUME, "jobs")
+        self.ask(self.ann.client, kinds.CONSUME, "jobs")
         self.put(b"1")
-        self.assertTrue(self.ann.go(3).resumed)
+        self.assertTrue(self.ann.migrate_to(3).resumed)
         self.ask(self.bob, kinds.CONSUME, "jobs")
-        self.ann.leave()
+        self.ann.disconnect()
         self.all.settle(60.0)
         self.assertEqual(self.bodies(self.bob, kinds.PUSH), [b"1"])
 
@@ -542,22 +542,22 @@ class MqttTests(MessageTestCase):
 
     def setUp(self):
         self.cluster(config=CONFIG)
-        self.disks = {node: Disk() for node in self.all.cores}
+        self.disks = {node: FakeSessionStore() for node in self.all.cores}
         self.nodes = {node: MqttNode(self.disks[node], core=core) for node, core in self.all.cores.items()}
         self.bob = self.connected(2, "bob")
 
     def connected(self, node: int, name: str, within_s: float = 0.2, **more: Any) -> MqttClient:
         """Connect a client. The packets that followed its CONNACK are in its ``got``."""
         client = self.nodes[node].client(name, **more)
-        client.raw(b"")
+        client.send_raw(b"")
         self.all.settle(within_s)
-        client.welcome, *client.got = client.heard()
+        client.welcome, *client.inbox = client.receive()
         return client
 
     def exchange(self, client: MqttClient, *data: bytes) -> list[Any]:
-        client.raw(*data)
+        client.send_raw(*data)
         self.all.settle(0.1)
-        return client.heard()
+        return client.receive()
 
     def test_session_migrates_with_in_flight_state(self):
         receiver = self.connected(3, "r")
@@ -566,7 +566,7 @@ class MqttTests(MessageTestCase):
         self.exchange(ann, subscribe(1, "t", options=2))
         for number, qos in enumerate((1, 2, 2), 1):
             self.exchange(self.bob, publish("t", b"%d" % number, qos, number))
-        one, two, three = ann.heard()
+        one, two, three = ann.receive()
         self.assertEqual(self.exchange(ann, ack(PUBREC, two.id)), [(PUBREL, two.id, 0)])
         self.assertEqual(self.exchange(ann, publish("in", b"x", 2, 7)), [(PUBREC, 7, 0)])
 
@@ -574,7 +574,7 @@ class MqttTests(MessageTestCase):
         self.exchange(self.bob, publish("t", b"4", 1, 9))
         ann = self.connected(3, "ann", clean=False)
         self.assertEqual(ann.welcome[1], 1)
-        *again, new = ann.got
+        *again, new = ann.inbox
         self.assertEqual(
             again,
             [
@@ -586,9 +586,9 @@ class MqttTests(MessageTestCase):
         self.assertEqual((new.payload, new.again), (b"4", False))
 
         self.assertEqual(self.exchange(ann, publish("in", b"x", 2, 7, again=True)), [(PUBREC, 7, 0)])
-        self.assertEqual([message.payload for message in receiver.heard()], [b"x"])
+        self.assertEqual([message.payload for message in receiver.receive()], [b"x"])
         self.exchange(self.bob, publish("t", b"5", 1, 10))
-        self.assertEqual([message.payload for message in ann.heard()], [b"5"])
+        self.assertEqual([message.payload for message in ann.receive()], [b"5"])
 
     def test_session_is_stored_only_on_its_current_node(self):
         ann = self.connected(1, "ann", clean=False)
@@ -607,7 +607,7 @@ class MqttTests(MessageTestCase):
         (before,) = self.disks[1].take()
 
         self.patch(IncomingMigration, "_arrive", lambda *arguments: None)
-        self.nodes[2].client("ann", clean=False).raw(b"")  # it waits
+        self.nodes[2].client("ann", clean=False).send_raw(b"")  # it waits
         self.all.settle(1.0)
         (after,) = self.disks[1].take()
         self.assertEqual((after.parts, after.messages), (before.parts, before.messages))
@@ -629,8 +629,8 @@ class MqttTests(MessageTestCase):
         ann = self.connected(2, "ann", 3.0, clean=False)  # for so long the store is waited for
         self.assertEqual((ann.welcome[1], self.exchange(ann, publish("disk/t", b"x", 2, 7, again=True))), (1, []))
         self.store()
-        self.assertEqual(ann.heard(), [(PUBREC, 7, 0)])
-        self.assertEqual([message.payload for message in receiver.heard() if isinstance(message, Published)], [b"x"])
+        self.assertEqual(ann.receive(), [(PUBREC, 7, 0)])
+        self.assertEqual([message.payload for message in receiver.receive() if isinstance(message, Published)], [b"x"])
 
     def store(self) -> None:
         for _ in range(3):

@@ -6,7 +6,7 @@ from collections import deque
 
 from relay.config import Config, Timing
 from relay.core.sessions.migration import outgoing
-from relay.test.support.clusters.migration import RaceTestCase, moves
+from relay.test.support.clusters.migration import RaceTestCase, migrations_of
 from relay.wire import kinds
 
 
@@ -15,15 +15,15 @@ class BusySessionTests(RaceTestCase):
 
     def setUp(self):
         super().setUp()
-        self.ask(self.ann.guest, kinds.REGISTER, "work")
-        self.ask(self.ann.guest, kinds.SUBSCRIBE, "room")
-        self.ann.leave()
+        self.ask(self.ann.client, kinds.REGISTER, "work")
+        self.ask(self.ann.client, kinds.SUBSCRIBE, "room")
+        self.ann.disconnect()
         old = self.all.cores[1]
-        self.held = old.router.held
+        self.held = old.router.suspended
         self.held[old.hub.sessions[self.ann.welcome.session]] = deque()
 
     def assert_postponed(self):
-        guest = self.knock(2)
+        guest = self.start_resume(2)
         self.all.settle(6.5)
         self.assertEqual(self.resumed(guest), [])
         goodbye = guest.goodbye()
@@ -34,14 +34,14 @@ class BusySessionTests(RaceTestCase):
         self.assert_postponed()
         self.bob.send(kinds.PUBLISH, "room", b"meanwhile", seq=0)
         self.held.clear()
-        self.assertTrue(self.ann.come(2).resumed)
+        self.assertTrue(self.ann.resume_on(2).resumed)
         self.assertEqual(self.ann.bodies(), [b"meanwhile"])
 
     def test_late_session_does_not_block_new_one(self):
         """A client whose attempts keep failing gets a new session, and the old one does not conflict with it."""
         self.assert_postponed()
         self.assert_postponed()
-        guest = self.knock(2)
+        guest = self.start_resume(2)
         self.all.settle(7.0)
         self.assertEqual(self.resumed(guest), [False])
         self.assertEqual(self.ask(guest, kinds.REGISTER, "work").kind, kinds.REPLY)
@@ -50,10 +50,10 @@ class BusySessionTests(RaceTestCase):
         """A timeout long after an earlier one is not held against a session that has arrived in between."""
         self.assert_postponed()
         self.held.clear()
-        self.assertTrue(self.ann.come(2).resumed)
-        self.assertTrue(self.ann.go(1).resumed)
+        self.assertTrue(self.ann.resume_on(2).resumed)
+        self.assertTrue(self.ann.migrate_to(1).resumed)
         self.all.settle(6.0)
-        self.ann.leave()
+        self.ann.disconnect()
         self.held[self.all.cores[1].hub.sessions[self.ann.welcome.session]] = deque()
         self.assert_postponed()
 
@@ -65,12 +65,12 @@ class SlowLinkTests(RaceTestCase):
 
     def setUp(self):
         super().setUp()
-        self.ask(self.ann.guest, kinds.SUBSCRIBE, "room")
-        self.ann.leave()
+        self.ask(self.ann.client, kinds.SUBSCRIBE, "room")
+        self.ann.disconnect()
 
     def delay_requests(self, seconds):
         """Make node 1 handle takeover requests late."""
-        old = moves(self.all.cores[1])
+        old = migrations_of(self.all.cores[1])
         handle = old.handle_request
 
         def delayed(*arguments):
@@ -81,11 +81,11 @@ class SlowLinkTests(RaceTestCase):
     def test_unanswered_request_is_postponed(self):
         """A request that times out leaves the session on its node, and the client is asked to reconnect."""
         patch = self.delay_requests(30.0)
-        guest = self.knock(2)
+        guest = self.start_resume(2)
         self.all.settle(5.5)
         self.assertEqual(guest.goodbye().reason, kinds.UNAVAILABLE)
         patch.restore()
-        self.assertTrue(self.ann.come(2).resumed)
+        self.assertTrue(self.ann.resume_on(2).resumed)
 
     def test_slow_transfer_completes(self):
         """A resume buffer arrives whole, even if its parts are seconds apart because the link is congested."""
@@ -93,8 +93,8 @@ class SlowLinkTests(RaceTestCase):
         for body in bodies:
             self.bob.send(kinds.PUBLISH, "room", body, seq=0)
             self.all.settle()
-        self.patch(moves(self.all.cores[1]).remote_nodes, "crowded", lambda node: True)
-        guest = self.knock(2)
+        self.patch(migrations_of(self.all.cores[1]).remote_nodes, "crowded", lambda node: True)
+        guest = self.start_resume(2)
         self.patch(outgoing, "POLL_S", 7.0)
         self.all.settle(20.0)
         self.assertEqual(self.resumed(guest), [])
@@ -109,10 +109,10 @@ class RegistrationTests(RaceTestCase):
 
     def test_migrated_provider_is_not_its_own_rival(self):
         """The registration survives, although node 1 has not withdrawn its copy yet."""
-        self.ask(self.ann.guest, kinds.REGISTER, "only", {"policy": "single"})
-        self.assertTrue(self.ann.go(2).resumed)
-        self.ann.leave()
-        old = self.all.messages[1].announcements
+        self.ask(self.ann.client, kinds.REGISTER, "only", {"policy": "single"})
+        self.assertTrue(self.ann.migrate_to(2).resumed)
+        self.ann.disconnect()
+        old = self.all.messages[1].announcer
         old.providers_changed("default", "only", 1, "single")
         self.all.settle()
         self.all.begin(4)
@@ -125,10 +125,10 @@ class RegistrationTests(RaceTestCase):
 
     def test_rival_after_partition_still_wins(self):
         """A recent migration does not protect a disconnected provider from one that registered during a partition."""
-        self.ask(self.ann.guest, kinds.REGISTER, "only", {"policy": "single"})
-        self.ann.go(3)
-        self.ann.leave()
-        self.all.part(3)
+        self.ask(self.ann.client, kinds.REGISTER, "only", {"policy": "single"})
+        self.ann.migrate_to(3)
+        self.ann.disconnect()
+        self.all.partition(3)
         self.all.settle(1.0)
         self.assertEqual(self.ask(self.bob, kinds.REGISTER, "only", {"policy": "single"}).kind, kinds.REPLY)
         self.all.join(3)
@@ -138,6 +138,6 @@ class RegistrationTests(RaceTestCase):
 
     def test_ended_session_is_forgotten(self):
         """The time of a migration is kept only while the session is on the node."""
-        self.ann.go(2)
-        self.ann.go(3)
-        self.assertEqual([len(moves(core)._copies) for core in self.all.cores.values()], [0, 0, 1])
+        self.ann.migrate_to(2)
+        self.ann.migrate_to(3)
+        self.assertEqual([len(migrations_of(core)._copies) for core in self.all.cores.values()], [0, 0, 1])

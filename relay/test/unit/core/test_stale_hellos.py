@@ -8,8 +8,8 @@ from twisted.trial.unittest import SynchronousTestCase
 
 from relay.protocols.hang_up import has_hung_up
 from relay.test.support.clusters.message_cluster import MessageCluster
-from relay.test.support.clusters.migration import Traveller
-from relay.test.support.fixtures.core import Guest
+from relay.test.support.clusters.migration import MigratingClient
+from relay.test.support.fixtures.core import FakeClient
 from relay.wire import kinds
 from relay.wire.handshake import Resume
 
@@ -19,11 +19,11 @@ class StaleHelloTests(SynchronousTestCase):
 
     def setUp(self):
         self.all = MessageCluster()
-        self.ann = Traveller(self.all, 1, "ann", device="phone")
+        self.ann = MigratingClient(self.all, 1, "ann", device="phone")
         self.all.settle(6.0)
 
     def hello(self, node, *, closed, resumes=True):
-        guest = Guest(self.all.cores[node])
+        guest = FakeClient(self.all.cores[node])
         guest.peer.abandoned = closed
         body = {"user": "ann", "device": "phone", "features": ["resume"]}
         if resumes:
@@ -33,8 +33,8 @@ class StaleHelloTests(SynchronousTestCase):
         return guest
 
     def assert_rejected(self, guest):
-        self.assertIsNone(self.ann.guest.peer.closed)
-        self.assertEqual([message.kind for message in guest.got], [kinds.GOODBYE])
+        self.assertIsNone(self.ann.client.peer.closed)
+        self.assertEqual([message.kind for message in guest.inbox], [kinds.GOODBYE])
 
     def test_hello_on_closed_connection_is_ignored(self):
         """A hello on a closed connection neither takes nor replaces the session, on any node."""
@@ -56,17 +56,17 @@ class StaleHelloTests(SynchronousTestCase):
         """Node 2's request is stuck on its link while the client gives up and resumes on node 1."""
         link = self.all.transports[2]
         link.held.add(1)
-        self.ann.leave()
+        self.ann.disconnect()
         guest = self.hello(2, closed=False, resumes=resumes)
         guest.peer.abandoned = True
         if not guest.peer.pauses:
-            guest.vanish()
-        self.assertTrue(self.ann.come(1).resumed)
+            guest.disconnect()
+        self.assertTrue(self.ann.resume_on(1).resumed)
         self.all.settle(1.0)
         link.held.clear()
         link.carry(1)
         self.all.settle(1.0)
-        self.assertIsNone(self.ann.guest.peer.closed)
+        self.assertIsNone(self.ann.client.peer.closed)
         self.assertEqual([len(core.hub.sessions) for core in self.all.cores.values()], [1, 0, 0])
 
     def test_delayed_takeover_request_is_challenged(self):
@@ -79,9 +79,9 @@ class StaleHelloTests(SynchronousTestCase):
 
     def test_hello_with_older_count_is_rejected(self):
         """A hello that reports fewer frames than the client has acknowledged is rejected."""
-        self.ann.guest.send(kinds.SUBSCRIBE, "room")
+        self.ann.client.send(kinds.SUBSCRIBE, "room")
         self.all.settle()
-        self.ann.guest.send(kinds.PONG, seq=0, received=1)
+        self.ann.client.send(kinds.PONG, seq=0, received=1)
         for node in (1, 2):
             guest = self.hello(node, closed=False)
             self.assert_rejected(guest)
@@ -95,20 +95,20 @@ class StaleHelloTests(SynchronousTestCase):
             self.assert_rejected(guest)
             self.assertTrue(guest.goodbye().reconnect)
         self.all.settle(0.5)
-        self.assertTrue(self.ann.go(2).resumed)
+        self.assertTrue(self.ann.migrate_to(2).resumed)
 
     def test_slow_start_is_not_a_pause(self):
         """A node that was busy while it started does not reject its first clients."""
-        self.ann.leave()
+        self.ann.disconnect()
         self.all.clock.advance(3.0)
-        self.all.messages[2].delivery.meeting.begin(lambda: (1, 3), 3.0)
-        self.assertTrue(self.ann.come(2).resumed)
+        self.all.messages[2].remote_nodes.meeting.begin(lambda: (1, 3), 3.0)
+        self.assertTrue(self.ann.resume_on(2).resumed)
 
     def test_closed_connection_without_a_rival(self):
         """A client that closes without waiting for its welcome is admitted if its device is not connected."""
-        self.ann.leave()
+        self.ann.disconnect()
         guest = self.hello(2, closed=True, resumes=False)
-        self.assertEqual([message.kind for message in guest.got], [kinds.WELCOME])
+        self.assertEqual([message.kind for message in guest.inbox], [kinds.WELCOME])
 
 
 class HangUpTests(SynchronousTestCase):

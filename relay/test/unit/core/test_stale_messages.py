@@ -14,9 +14,9 @@ from twisted.trial.unittest import SynchronousTestCase
 from relay.client.protocol.effects import Send
 from relay.config import ChannelRule, Config, Timing
 from relay.config.history import ChannelHistory
-from relay.test.support.fixtures.client import Bench
+from relay.test.support.fixtures.client import ClientHarness
 from relay.test.support.fixtures.core import Core
-from relay.test.support.fixtures.resuming_client import Device
+from relay.test.support.fixtures.resuming_client import ResumingClient
 from relay.wire import kinds
 from relay.wire.message import Message
 
@@ -28,8 +28,8 @@ class Down(SynchronousTestCase):
 
     def setUp(self) -> None:
         self.core = Core(Config(channels=(KEPT,)))
-        self.other = self.core.guest("other")
-        self.device = Device(self.core, "device")
+        self.other = self.core.connect("other")
+        self.device = ResumingClient(self.core, "device")
         names = ("c", "kept")
         self.device.send([Message(kinds.SUBSCRIBE, name, seq=9000 + n) for n, name in enumerate(names)], None)
         self.device.read(None)
@@ -58,7 +58,7 @@ class Down(SynchronousTestCase):
             self.publish(b"b", conflation_key="b")
 
         self.assertTrue(self.device.break_and_resume(True, while_disconnected).resumed)
-        skipped = sum(message.get(kinds.SKIPPED, 0) for message in self.device.guest.got)
+        skipped = sum(message.get(kinds.SKIPPED, 0) for message in self.device.client.inbox)
         self.assertEqual((self.bodies(), skipped), ([b"first", b"between", b"98", b"b"], 98))
         self.assert_counts_agree()
 
@@ -144,53 +144,53 @@ class Down(SynchronousTestCase):
 class Up(SynchronousTestCase):
     """From a client that was disconnected to the server."""
 
-    def tell(self, bench: Bench, body: bytes, flags: int = 0, ttl_ms: int = 0) -> None:
+    def tell(self, bench: ClientHarness, body: bytes, flags: int = 0, ttl_ms: int = 0) -> None:
         message = Message(kinds.PUSH, "move", body, flags=flags, fields={kinds.TTL_MS: ttl_ms} if ttl_ms else None)
         bench.core.requests.tell(message, bench.now)
 
-    def sent(self, bench: Bench) -> list[bytes | int]:
+    def sent(self, bench: ClientHarness) -> list[bytes | int]:
         """Return the sent bodies, with a count in place of each run of skipped frames."""
-        messages = [effect.message for effect in bench.of(Send)]
+        messages = [effect.message for effect in bench.effects_of(Send)]
         items = [message.get(kinds.SKIPPED) if message.kind == kinds.PONG else message.body for message in messages]
         return [item for item, message in zip(items, messages, strict=True) if message.kind != kinds.HELLO and item]
 
     def test_stale_unreceived_messages_are_not_resent(self) -> None:
-        bench = Bench().start()
+        bench = ClientHarness().start()
         for body, flags, ttl_ms in ((b"1", kinds.LATEST, 0), (b"2", 0, 50), (b"3", 0, 0), (b"4", kinds.LATEST, 0)):
             self.tell(bench, body, flags, ttl_ms)
 
         bench.lose()
         bench.wait(0.06)
-        bench.come_back(resumed=True, session="s1", received=0)
+        bench.reconnect(resumed=True, session="s1", received=0)
         self.assertEqual(self.sent(bench), [2, b"3", b"4"])
-        bench.say(Message(kinds.PONG, fields={kinds.RECEIVED: 4}))
+        bench.deliver(Message(kinds.PONG, fields={kinds.RECEIVED: 4}))
         self.assertTrue(bench.core.outbound.idle)
 
     def test_stale_queued_messages_are_not_sent(self) -> None:
         for welcome in ({"resumed": True, "session": "s1"}, {}):
-            bench = Bench().start()
+            bench = ClientHarness().start()
             bench.lose()
             for number in range(5):
                 self.tell(bench, b"%d" % number, kinds.LATEST)
             self.tell(bench, b"late", ttl_ms=1)
             self.tell(bench, b"plain")
             bench.wait(0.01)
-            bench.come_back(**welcome)
+            bench.reconnect(**welcome)
             self.assertEqual(self.sent(bench), [b"4", b"plain"])
 
     def test_server_count_matches_client_after_resume(self) -> None:
         core = Core()
-        device = Device(core, "device")
+        device = ResumingClient(core, "device")
         device.send([Message(kinds.PUBLISH, "x", b"%d" % number) for number in range(4)], 1)
         device.read(None)
-        device.guest.vanish()
+        device.client.disconnect()
         (session,) = core.hub.sessions.values()
         self.assertEqual(session.received, 1)
 
-        device.kept.clear()
+        device.unacknowledged.clear()
         device.reported = 1
         device.break_and_resume(False)
-        device.guest.connection.receive(Message(kinds.PONG, fields={kinds.SKIPPED: 3}))
-        device.guest.connection.receive(Message(kinds.PING, seq=5))
-        pong = next(message for message in device.guest.got if message.kind == kinds.PONG and message.seq == 5)
+        device.client.connection.receive(Message(kinds.PONG, fields={kinds.SKIPPED: 3}))
+        device.client.connection.receive(Message(kinds.PING, seq=5))
+        pong = next(message for message in device.client.inbox if message.kind == kinds.PONG and message.seq == 5)
         self.assertEqual(pong.get(kinds.RECEIVED), 4)

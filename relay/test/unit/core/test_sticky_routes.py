@@ -8,22 +8,22 @@ import msgspec
 
 from relay import errors
 from relay.config import Config, Limits
-from relay.test.support.clusters.message_cases import PullTestCase
-from relay.test.support.fixtures.core import Guest
+from relay.test.support.clusters.message_cases import CallTestCase
+from relay.test.support.fixtures.core import FakeClient
 from relay.wire import kinds
 from relay.wire.message import Message
 
 SHARED = {"policy": "round_robin"}
 
 
-class RouteTests(PullTestCase):
-    def call_counts(self, providers: list[Guest], **more: Any) -> list[int]:
+class RouteTests(CallTestCase):
+    def call_counts(self, providers: list[FakeClient], **more: Any) -> list[int]:
         """Make twelve calls, and return how many each provider received."""
         for _ in range(12):
             self.pull(**more)
-        return [len(provider.take(kinds.PULL)) for provider in providers]
+        return [len(provider.receive(kinds.PULL)) for provider in providers]
 
-    def bind(self, guest: Guest, key: str = "42", action: str = "bind") -> Message:
+    def bind(self, guest: FakeClient, key: str = "42", action: str = "bind") -> Message:
         return self.ask(guest, kinds.PULL, f"$route.{action}", {"procedure": "add", "key": key})
 
     def test_labelled_call_reaches_only_matching_providers(self):
@@ -38,7 +38,7 @@ class RouteTests(PullTestCase):
 
         for provider in (providers[2], providers[5]):
             self.ask(provider, kinds.UNREGISTER, "add")
-        refused = self.ann.answer(self.pull(label="eu"))
+        refused = self.ann.reply_to(self.pull(label="eu"))
         self.assertEqual(self.code(refused), errors.NoProvider.code)
         self.assertIn(b"with the label eu", refused.body)
 
@@ -48,30 +48,30 @@ class RouteTests(PullTestCase):
         self.assertEqual(self.call_counts(providers, ordering_key="a"), [0, 12, 0, 0])
         self.assertEqual(self.call_counts(providers, ordering_key="b"), [0, 0, 0, 12])
         self.ask(self.ann, kinds.PUSH, "add", b"x", ordering_key="b")
-        self.assertEqual([len(provider.take(kinds.PUSH)) for provider in providers], [0, 0, 0, 1])
+        self.assertEqual([len(provider.receive(kinds.PUSH)) for provider in providers], [0, 0, 0, 1])
         self.assertEqual(self.call_counts(providers, ordering_key="c"), [3] * 4)
         self.assertEqual([self.code(self.bind(providers[at], "b")) for at in (0, 2)], [errors.Conflict.code] * 2)
 
         self.bind(providers[1], "a", "unbind")
         self.assertEqual(self.call_counts(providers, ordering_key="a"), [3] * 4)
 
-        providers[3].vanish()
+        providers[3].disconnect()
         self.all.settle()
         self.assertIsNone(self.code(self.bind(providers[0], "b")))
 
     def test_binding_survives_disconnect_and_migration(self):
         other = self.provider(1, **SHARED)
-        room = Guest(self.all.cores[2])
+        room = FakeClient(self.all.cores[2])
         room.send(kinds.HELLO, "", {"features": ["resume"]}, seq=0)
         self.all.settle()
-        welcome = msgspec.json.decode(room.got.pop().body)
+        welcome = msgspec.json.decode(room.inbox.pop().body)
         self.ask(room, kinds.REGISTER, "add", {"labels": ["new"], **SHARED})
         self.bind(room)
 
-        room.vanish()
-        self.assertEqual(self.code(self.ann.answer(self.pull(ordering_key="42"))), errors.Unavailable.code)
+        room.disconnect()
+        self.assertEqual(self.code(self.ann.reply_to(self.pull(ordering_key="42"))), errors.Unavailable.code)
 
-        back = Guest(self.all.cores[3])
+        back = FakeClient(self.all.cores[3])
         resume = {"session": welcome["session"], "secret": welcome["secret"], "received": 2}
         back.send(kinds.HELLO, "", {"features": ["resume"], "resume": resume}, seq=0)
         self.all.settle(0.2)
@@ -84,7 +84,7 @@ class RouteTests(PullTestCase):
         for kind, name, body in ((kinds.PULL, "$route.bind", route), (kinds.REGISTER, "one", {})):
             seqs = [provider.send(kind, name, body) for provider in providers]
             self.all.settle()
-            codes = [self.code(provider.answer(seq)) for provider, seq in zip(providers, seqs, strict=True)]
+            codes = [self.code(provider.reply_to(seq)) for provider, seq in zip(providers, seqs, strict=True)]
             self.assertEqual(codes, [errors.Conflict.code, errors.Conflict.code, None])
         self.assertEqual(self.call_counts(providers, ordering_key="42"), [0, 0, 12])
         self.assertEqual(self.call_counts(providers, name="one"), [0, 0, 12])
@@ -92,7 +92,7 @@ class RouteTests(PullTestCase):
     def test_newer_binding_wins_after_partition(self):
         providers = [self.provider(node, **SHARED) for node in (1, 2)]
         self.bind(providers[0])
-        self.all.part(1)
+        self.all.partition(1)
         self.all.settle(1)
         self.bind(providers[1])
         self.all.join(1)
@@ -103,7 +103,7 @@ class RouteTests(PullTestCase):
         self.cluster(config=Config(limits=Limits(routes_max=1)))
         room = self.provider(1)
         answers = [
-            self.bind(self.all.guest(1, "eve")),
+            self.bind(self.all.connect(1, "eve")),
             self.ask(room, kinds.PULL, "$route.bind", {"key": 1}),
             self.bind(room, "a", "unbind"),
             self.bind(room, "a"),

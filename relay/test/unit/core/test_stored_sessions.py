@@ -20,8 +20,8 @@ from relay.store.sqlite.store import SqliteStore
 from relay.test.support.fakes import WireTransport
 from relay.test.support.faults.sqlite_faults import FileCase
 from relay.test.support.fixtures.core import Core
-from relay.test.support.fixtures.listener import Door
-from relay.test.support.fixtures.session_store import Disk
+from relay.test.support.fixtures.listener import ListenerHarness
+from relay.test.support.fixtures.session_store import FakeSessionStore
 from relay.test.support.fixtures.toy_dialect import Toy
 from relay.wire import kinds
 
@@ -53,12 +53,12 @@ ROW = registry.DialectSpec(
 class Node:
     """One incarnation of a node that uses the store ``disk`` and starts ``at`` seconds into the test."""
 
-    def __init__(self, disk: Disk, at: float = 0.0, **options: Any) -> None:
+    def __init__(self, disk: FakeSessionStore, at: float = 0.0, **options: Any) -> None:
         self.core = Core(Config(stored_sessions=StoredSessions(**options)))
-        self.core.ahead = at
+        self.core.wall_offset_s = at
         self.disk = disk
-        self.core.sessions.stored.load(disk)
-        self.door = Door("patient")
+        self.core.sessions.persistence.load(disk)
+        self.door = ListenerHarness("patient")
         self.door.listener_context.gate = self.core.gate
 
     def client(self, name: str = "phone", user: str = "ann") -> WireTransport:
@@ -82,21 +82,21 @@ class Restarts(SynchronousTestCase):
     def setUp(self) -> None:
         registry.ROWS[ROW.name] = ROW
         self.addCleanup(registry.ROWS.pop, ROW.name)
-        self.disk = Disk()
+        self.disk = FakeSessionStore()
         verifyObject(ISessionStore, self.disk)
 
     def test_session_state_survives_restart(self) -> None:
         node = Node(self.disk)
         ann = node.client()
         self.assertEqual(node.exchange(ann, "subscribe 1 news/+"), ["hello new", "ok 1"])
-        eve = node.core.guest("eve")
+        eve = node.core.connect("eve")
         for text in (b"one", b"two", b"three", b"four"):
             eve.send(kinds.PUBLISH, "news.x", text)
         self.assertEqual(node.receive_lines(ann), ["event 1 news/x one", "event 2 news/x two", "event 3 news/x three"])
         self.assertEqual(node.exchange(ann, "ack 2"), ["event 4 news/x four"])
 
         again = Node(self.disk, 3600)  # the node was killed
-        again.core.guest("eve").send(kinds.PUBLISH, "news.y", b"five")
+        again.core.connect("eve").send(kinds.PUBLISH, "news.y", b"five")
         again.core.clock.advance(0)
 
         third = Node(self.disk, 7200)
@@ -116,11 +116,11 @@ class Restarts(SynchronousTestCase):
         node = Node(self.disk)
         ann = node.client()
         node.exchange(ann, "subscribe 1 a")
-        node.core.guest("eve").send(kinds.PUBLISH, "a", b"one")
+        node.core.connect("eve").send(kinds.PUBLISH, "a", b"one")
         self.assertEqual(node.exchange(ann, "subscribe 2 b"), ["event 1 a one", "ok 2"])
 
         again = Node(self.disk, 10)
-        again.core.guest("eve").send(kinds.PUBLISH, "a", b"two")
+        again.core.connect("eve").send(kinds.PUBLISH, "a", b"two")
         self.assertEqual(again.receive_lines(again.client()), ["hello known", "event 1 a one", "event 2 a two"])
 
     def test_session_expires_while_node_is_down(self) -> None:
@@ -165,7 +165,7 @@ class Restarts(SynchronousTestCase):
         node.exchange(ann, "subscribe 1 a")
         node.exchange(bob, "subscribe 1 a")
 
-        eve = node.core.guest("eve")
+        eve = node.core.connect("eve")
         eve.send(kinds.PUBLISH, "a", b"one", metadata={"much": "x" * 70_000})
         eve.send(kinds.PUBLISH, "a", b"two")
         self.assertEqual([node.receive_lines(ann), node.receive_lines(bob)], [["event 1 a one", "event 2 a two"]] * 2)
@@ -176,47 +176,47 @@ class Restarts(SynchronousTestCase):
         ann = node.client()
         node.exchange(ann, "will 40 gone ann", "subscribe 1 a")
         (session,) = node.core.hub.sessions.values()
-        node.core.router.channels.groups.join(session, "$group.g.b")
+        node.core.router.channels.shared_subscriptions.join(session, "$group.g.b")
         ann.lose()
         node.core.clock.advance(0)
 
         again = Node(self.disk, 20)
-        eve = again.core.guest("eve")
+        eve = again.core.connect("eve")
         eve.send(kinds.SUBSCRIBE, "gone")
-        self.assertEqual(eve.answer(eve.send(kinds.PUBLISH, "b", b"x")).get(kinds.REACHED), 1)
+        self.assertEqual(eve.reply_to(eve.send(kinds.PUBLISH, "b", b"x")).get(kinds.REACHED), 1)
         again.core.pass_time(19)
-        self.assertEqual(eve.take(kinds.EVENT), [])
+        self.assertEqual(eve.receive(kinds.EVENT), [])
         again.core.pass_time(2)
-        self.assertEqual([message.body for message in eve.take(kinds.EVENT)], [b"ann"])
+        self.assertEqual([message.body for message in eve.receive(kinds.EVENT)], [b"ann"])
         again.core.clock.advance(0)
 
         last = Node(self.disk, 100)
-        eve = last.core.guest("eve")
+        eve = last.core.connect("eve")
         eve.send(kinds.SUBSCRIBE, "gone")
         last.core.pass_time(60)
-        self.assertEqual(eve.take(kinds.EVENT), [])
+        self.assertEqual(eve.receive(kinds.EVENT), [])
 
     def test_stored_session_is_offline_in_presence(self) -> None:
         node = Node(self.disk)
-        eve = node.core.guest("eve")
+        eve = node.core.connect("eve")
         eve.send(kinds.SUBSCRIBE, "a", {"presence": True})
         eve.send(kinds.SUBSCRIBE, "$user.ann")
         ann = node.client()
         node.exchange(ann, "subscribe 1 a")
         ann.lose()
-        self.assertEqual([message.kind for message in eve.take()[2:]], [kinds.OCCUPIED, kinds.JOINED])
+        self.assertEqual([message.kind for message in eve.receive()[2:]], [kinds.OCCUPIED, kinds.JOINED])
         node.core.pass_time(31)
-        self.assertEqual([message.kind for message in eve.take()], [kinds.LEFT, kinds.VACATED])
-        counts = [eve.answer(eve.send(kinds.PRESENCE, "a")).body.count(b'"session"')]
+        self.assertEqual([message.kind for message in eve.receive()], [kinds.LEFT, kinds.VACATED])
+        counts = [eve.reply_to(eve.send(kinds.PRESENCE, "a")).body.count(b'"session"')]
 
         again = Node(self.disk)
-        eve = again.core.guest("eve")
+        eve = again.core.connect("eve")
         eve.send(kinds.SUBSCRIBE, "a", {"presence": True})
-        counts.append(eve.answer(eve.send(kinds.PRESENCE, "a")).body.count(b'"session"'))
+        counts.append(eve.reply_to(eve.send(kinds.PRESENCE, "a")).body.count(b'"session"'))
         self.assertEqual(counts, [1, 1])
-        eve.take()
+        eve.receive()
         again.client()
-        self.assertEqual([message.kind for message in eve.take()], [kinds.JOINED])
+        self.assertEqual([message.kind for message in eve.receive()], [kinds.JOINED])
 
     def test_nothing_is_sent_before_it_is_stored(self) -> None:
         node = Node(self.disk)
@@ -228,7 +228,7 @@ class Restarts(SynchronousTestCase):
         self.assertEqual(node.exchange(bob, "publish 7 a one", "publish 8 a two"), [])
         self.assertEqual(node.receive_lines(ann), [])
 
-        self.disk.work()
+        self.disk.complete_writes()
         self.assertEqual(
             (node.receive_lines(bob), node.receive_lines(ann)), (["ok 7", "ok 8"], ["event 1 a one", "event 2 a two"])
         )
@@ -236,13 +236,13 @@ class Restarts(SynchronousTestCase):
     def test_acknowledged_messages_survive_crashes(self) -> None:
         for seed in range(30):
             rng = random.Random(seed)
-            disk = Disk()
+            disk = FakeSessionStore()
             disk.at_once = False
             node = Node(disk)
             ann, bob = node.client(), node.client("pad", "bob")
-            disk.work()
+            disk.complete_writes()
             node.exchange(ann, "subscribe 1 a")
-            disk.work()
+            disk.complete_writes()
             self.assertEqual(node.receive_lines(ann)[-1:], ["ok 1"])
 
             answered: list[int] = []
@@ -254,7 +254,7 @@ class Restarts(SynchronousTestCase):
                     sent += 1
                     bob.feed(f"publish {sent} a {sent}\n".encode())
                 elif action == "work":
-                    disk.work()
+                    disk.complete_writes()
                 elif action == "lose":
                     ann.lose()
                     ann = node.client()
@@ -274,7 +274,7 @@ class Restarts(SynchronousTestCase):
                             ann.feed(f"ack {number}\n".encode())
 
             for _ in range(40):
-                disk.work()
+                disk.complete_writes()
                 if ann.ended:
                     ann = node.client()
                 for line in node.receive_lines(ann):
@@ -292,14 +292,14 @@ class Limits(SynchronousTestCase):
     def setUp(self) -> None:
         registry.ROWS[ROW.name] = ROW
         self.addCleanup(registry.ROWS.pop, ROW.name)
-        self.disk = Disk()
+        self.disk = FakeSessionStore()
 
     def test_oldest_messages_are_dropped_over_byte_limit(self) -> None:
         node = Node(self.disk, session_bytes_max=2000)
         ann = node.client()
         node.exchange(ann, "subscribe 1 a")
         ann.lose()
-        eve = node.core.guest("eve")
+        eve = node.core.connect("eve")
         for number in range(50):
             eve.send(kinds.PUBLISH, "a", b"%d" % number)
             node.core.clock.advance(0)
@@ -319,7 +319,7 @@ class Limits(SynchronousTestCase):
             self.assertEqual(node.receive_lines(node.client(name)), ["hello new"])
         self.assertEqual([session.device for session in self.disk.sessions.values()], ["one"])
 
-        disk = Disk()
+        disk = FakeSessionStore()
         node = Node(disk, away_s_min=AWAY_S + 1)
         self.assertEqual((node.receive_lines(node.client()), disk.sessions), (["hello new"], {}))
 
@@ -328,7 +328,7 @@ class Limits(SynchronousTestCase):
         ann = node.client()
         self.disk.failing = errors.Full("no room")
         self.assertEqual(node.exchange(ann, "subscribe 1 a"), ["hello new", "ok 1"])
-        eve = node.core.guest("eve")
+        eve = node.core.connect("eve")
         eve.send(kinds.PUBLISH, "a", b"one")
         self.assertEqual(node.receive_lines(ann), ["event 1 a one"])
 

@@ -12,7 +12,7 @@ from relay.config import ChannelHistory, ChannelRule, Config, LastValues, Limits
 from relay.config.auth import EVERYTHING, Permit
 from relay.core.permissions import permissions_for
 from relay.test.support.clusters.message_cluster import MessageCluster
-from relay.test.support.fixtures.core import Core, Guest
+from relay.test.support.fixtures.core import Core, FakeClient
 from relay.test.support.fixtures.history import outcome, subscribe
 from relay.wire import kinds
 from relay.wire.handshake import Goodbye
@@ -23,44 +23,44 @@ RULES = (
 )
 
 
-def bodies(guest: Guest) -> list[bytes]:
-    return [event.body for event in guest.take(kinds.EVENT)]
+def bodies(guest: FakeClient) -> list[bytes]:
+    return [event.body for event in guest.receive(kinds.EVENT)]
 
 
 class Groups(SynchronousTestCase):
     def test_one_member_gets_each(self) -> None:
         core = Core(Config(channels=RULES))
-        ann = core.guest("ann")
-        one, two, other, plain = (core.guest(f"user{number}") for number in range(4))
+        ann = core.connect("ann")
+        one, two, other, plain = (core.connect(f"user{number}") for number in range(4))
         for guest, name in ((one, "$group.g.**"), (two, "$group.g.**"), (other, "$group.h.**"), (plain, "**")):
-            self.assertEqual(guest.answer(guest.send(kinds.SUBSCRIBE, name)).kind, kinds.REPLY)
+            self.assertEqual(guest.reply_to(guest.send(kinds.SUBSCRIBE, name)).kind, kinds.REPLY)
 
         for channel in ("plain", "mem.1", "disk.1"):
             for guest in (one, two, other, plain):
-                guest.take()
+                guest.receive()
             for number in range(4):
                 seq = ann.send(kinds.PUBLISH, channel, b"%d" % number)
                 core.store()
-                self.assertEqual(ann.answer(seq).get(kinds.REACHED), 3)
-            events = one.take(kinds.EVENT)
+                self.assertEqual(ann.reply_to(seq).get(kinds.REACHED), 3)
+            events = one.receive(kinds.EVENT)
             self.assertEqual({(event.name, event.get(kinds.GROUP)) for event in events}, {(channel, "$group.g.**")})
             self.assertEqual(sorted([event.body for event in events] + bodies(two)), [b"0", b"1", b"2", b"3"])
             self.assertEqual(len(events), 2)
             self.assertEqual(
-                (bodies(other), [event.get(kinds.GROUP) for event in plain.take()]),
+                (bodies(other), [event.get(kinds.GROUP) for event in plain.receive()]),
                 ([b"0", b"1", b"2", b"3"], [None] * 4),
             )
 
     def test_disconnected_and_slow_members_are_skipped(self) -> None:
         core = Core()
-        ann = core.guest("ann")
-        one = core.guest("one", features=("resume",))
-        two = core.guest("two")
+        ann = core.connect("ann")
+        one = core.connect("one", features=("resume",))
+        two = core.connect("two")
         for guest in (one, two):
             guest.send(kinds.SUBSCRIBE, "$group.g.a")
-        two.take()
+        two.receive()
 
-        one.vanish()
+        one.disconnect()
         for _ in range(3):
             ann.send(kinds.PUBLISH, "a", b"x")
         self.assertEqual(len(bodies(two)), 3)
@@ -74,13 +74,16 @@ class Groups(SynchronousTestCase):
 
         two.send(kinds.GOODBYE, seq=0)
         seq = ann.send(kinds.PUBLISH, "a", b"nobody")
-        self.assertEqual(ann.answer(seq).get(kinds.REACHED), 0)
-        self.assertEqual((len(core.router.channels.groups), core.router.channels.groups._patterns), (0, {}))
+        self.assertEqual(ann.reply_to(seq).get(kinds.REACHED), 0)
+        self.assertEqual(
+            (len(core.router.channels.shared_subscriptions), core.router.channels.shared_subscriptions._patterns),
+            (0, {}),
+        )
 
     def test_invalid_shared_subscription_is_refused(self) -> None:
         core = Core(Config(limits=Limits(patterns_max=2)))
         core.permit = Permit(subscribe=("a.*",))
-        ann = core.guest("ann")
+        ann = core.connect("ann")
         wrong: tuple[tuple[str, Any, type[errors.RelayError]], ...] = (
             ("$group.g.b", None, errors.Denied),
             ("$group.g.$x", None, errors.Denied),
@@ -89,15 +92,15 @@ class Groups(SynchronousTestCase):
             ("$group.g.a.b", {"retained": True}, errors.Unsupported),
         )
         for name, options, error in wrong:
-            self.assertEqual(outcome(ann.answer(ann.send(kinds.SUBSCRIBE, name, options)))[0], error.code, name)
+            self.assertEqual(outcome(ann.reply_to(ann.send(kinds.SUBSCRIBE, name, options)))[0], error.code, name)
 
-        answers = [ann.answer(ann.send(kinds.SUBSCRIBE, f"$group.g.a.{number}")).kind for number in (1, 1, 2, 3)]
+        answers = [ann.reply_to(ann.send(kinds.SUBSCRIBE, f"$group.g.a.{number}")).kind for number in (1, 1, 2, 3)]
         self.assertEqual(answers, [kinds.REPLY] * 3 + [kinds.ERROR])
 
     def test_one_member_in_cluster_gets_each_message(self) -> None:
         cluster = MessageCluster(3)
-        ann = cluster.guest(1, "ann")
-        members = [cluster.guest(node, f"user{node}") for node in (1, 2, 3)]
+        ann = cluster.connect(1, "ann")
+        members = [cluster.connect(node, f"user{node}") for node in (1, 2, 3)]
         for guest in members:
             guest.send(kinds.SUBSCRIBE, "$group.g.*")
         cluster.settle()
@@ -111,7 +114,7 @@ class Groups(SynchronousTestCase):
         self.assertEqual([len(part) for part in received], [4, 4, 4])
 
         members[1].send(kinds.UNSUBSCRIBE, "$group.g.*")
-        cluster.part(3)
+        cluster.partition(3)
         cluster.settle()
         ann.send(kinds.PUBLISH, "a", b"x", seq=0)
         cluster.settle()
@@ -121,20 +124,20 @@ class Groups(SynchronousTestCase):
 class LastValuesOfNodes(SynchronousTestCase):
     def test_last_values_are_available_on_every_node(self) -> None:
         cluster = MessageCluster(3, Config(last_values=LastValues(kind="memory")))
-        ann, bob = cluster.guest(1, "ann"), cluster.guest(2, "bob")
+        ann, bob = cluster.connect(1, "ann"), cluster.connect(2, "bob")
         seq = ann.send(kinds.PUBLISH, "a", b"x", flags=kinds.RETAINED)
         cluster.settle()
-        self.assertEqual(ann.answer(seq).kind, kinds.REPLY)
+        self.assertEqual(ann.reply_to(seq).kind, kinds.REPLY)
         bob.send(kinds.SUBSCRIBE, "*", {"retained": True})
         cluster.settle()
-        (event,) = bob.take(kinds.EVENT)
+        (event,) = bob.receive(kinds.EVENT)
         self.assertEqual((event.body, event.get(kinds.FROM_USER)), (b"x", "ann"))
 
 
 class SkipOwn(SynchronousTestCase):
     def test_skip_own_omits_own_publications(self) -> None:
         core = Core(Config(channels=RULES))
-        ann, bob = core.guest("ann"), core.guest("bob")
+        ann, bob = core.connect("ann"), core.connect("bob")
         for channel in ("a", "mem.1"):
             subscribe(core, ann, channel, skip_own=True)
             ann.send(kinds.PUBLISH, channel, b"mine", flags=kinds.RETAINED)
@@ -145,16 +148,16 @@ class SkipOwn(SynchronousTestCase):
         self.assertEqual(subscribe(core, ann, "*", skip_own=True, retained=True)[1], [])
 
         subscribe(core, ann, "**")
-        ann.take()
+        ann.receive()
         ann.send(kinds.PUBLISH, "a", b"mine")
         self.assertEqual(bodies(ann), [b"mine"])
 
     def test_earlier_session_of_same_device_counts_as_own(self) -> None:
         core = Core(Config(channels=RULES))
-        first = core.guest("ann", device="pad")
+        first = core.connect("ann", device="pad")
         first.send(kinds.PUBLISH, "mem.1", b"mine")
         first.send(kinds.GOODBYE, seq=0)
-        again, other = core.guest("ann", device="pad"), core.guest("ann", device="tab")
+        again, other = core.connect("ann", device="pad"), core.connect("ann", device="tab")
         self.assertEqual(subscribe(core, again, "mem.1", skip_own=True, last=9)[1], [])
         self.assertEqual(len(subscribe(core, other, "mem.1", skip_own=True, last=9)[1]), 1)
 
@@ -163,7 +166,7 @@ class Tokens(SynchronousTestCase):
     def setUp(self) -> None:
         self.core = Core()
         self.core.permit = Permit(subscribe=("open",), publish=("**",))
-        self.ann = self.core.guest("ann")
+        self.ann = self.core.connect("ann")
         plain = self.core._identify
 
         def identify(hello: Any, peer: Any) -> Any:
@@ -171,30 +174,30 @@ class Tokens(SynchronousTestCase):
                 return plain(hello, peer)
             user, channel, seconds = hello.token.split()
             permissions = permissions_for(Permit(subscribe=(channel,)), user)
-            expires_at = self.core.hub.wall() + int(seconds)
+            expires_at = self.core.hub.unix_time() + int(seconds)
             return attrs.evolve(plain(hello, peer), user=user, permissions=permissions, expires_at=expires_at)
 
         self.core.identify = identify
 
     def subscribe_with_token(self, token: str, name: str = "room.1") -> Any:
-        return self.ann.answer(self.ann.send(kinds.SUBSCRIBE, name, {"token": token}))
+        return self.ann.reply_to(self.ann.send(kinds.SUBSCRIBE, name, {"token": token}))
 
     def test_subscription_ends_with_its_token(self) -> None:
-        self.assertEqual(outcome(self.ann.answer(self.ann.send(kinds.SUBSCRIBE, "room.1")))[0], errors.Denied.code)
+        self.assertEqual(outcome(self.ann.reply_to(self.ann.send(kinds.SUBSCRIBE, "room.1")))[0], errors.Denied.code)
         self.assertEqual(self.subscribe_with_token("ann room.1 10").kind, kinds.REPLY)
 
         self.core.pass_time(8)
         self.assertEqual(self.subscribe_with_token("ann room.1 10").kind, kinds.REPLY)
         self.core.pass_time(8)
-        self.ann.take()
+        self.ann.receive()
         self.ann.send(kinds.PUBLISH, "room.1", b"x", seq=0)
         self.assertEqual(bodies(self.ann), [b"x"])
 
         self.core.pass_time(3)
-        (notice,) = self.ann.take(kinds.UNSUBSCRIBE)
+        (notice,) = self.ann.receive(kinds.UNSUBSCRIBE)
         self.assertEqual((notice.name, notice.get(kinds.ERROR_CODE)), ("room.1", errors.Expired.code))
         self.ann.send(kinds.PUBLISH, "room.1", b"x", seq=0)
-        self.assertEqual((bodies(self.ann), len(self.core.router.channels.permits)), ([], 0))
+        self.assertEqual((bodies(self.ann), len(self.core.router.channels.grants)), ([], 0))
 
     def test_token_for_other_channel_or_user_is_refused(self) -> None:
         self.assertEqual(outcome(self.subscribe_with_token("ann room.2 10"))[0], errors.Denied.code)
@@ -202,26 +205,26 @@ class Tokens(SynchronousTestCase):
 
         self.subscribe_with_token("ann room.1 10")
         self.ann.send(kinds.UNSUBSCRIBE, "room.1")
-        self.ann.take()
+        self.ann.receive()
         self.core.pass_time(12)
-        self.assertEqual(self.ann.take(kinds.UNSUBSCRIBE), [])
+        self.assertEqual(self.ann.receive(kinds.UNSUBSCRIBE), [])
 
 
 class Wills(SynchronousTestCase):
     def setUp(self) -> None:
         self.core = Core(Config(limits=Limits(will_bytes_max=1000)))
 
-    def client_with_will(self, **more: Any) -> Guest:
+    def client_with_will(self, **more: Any) -> FakeClient:
         """Return a client that has a will. ``self.eve`` is subscribed to its channel."""
-        self.eve = self.core.guest("eve")
+        self.eve = self.core.connect("eve")
         self.eve.send(kinds.SUBSCRIBE, "gone")
-        ann = self.core.guest("ann", features=("resume",))
-        self.assertEqual(ann.answer(ann.send(kinds.WILL, "gone", b"ann", **more)).kind, kinds.REPLY)
+        ann = self.core.connect("ann", features=("resume",))
+        self.assertEqual(ann.reply_to(ann.send(kinds.WILL, "gone", b"ann", **more)).kind, kinds.REPLY)
         return ann
 
     def test_will_is_published_after_its_delay(self) -> None:
         for more, seconds in (({"delay_ms": 0}, 0.0), ({"delay_ms": 5000}, 5.2), ({}, 30.2)):
-            self.client_with_will(**more).vanish()
+            self.client_with_will(**more).disconnect()
             if seconds:
                 self.core.pass_time(seconds - 0.5)
                 self.assertEqual(bodies(self.eve), [], more)
@@ -239,17 +242,17 @@ class Wills(SynchronousTestCase):
 
         ann = self.client_with_will()
         ann.send(kinds.WILL)
-        ann.vanish()
+        ann.disconnect()
         self.core.pass_time(40)
-        self.assertEqual((bodies(self.eve), self.core.sessions.wills._left), ([], {}))
+        self.assertEqual((bodies(self.eve), self.core.sessions.wills._registered), ([], {}))
 
     def test_denied_or_oversized_will_is_refused(self) -> None:
-        ann = self.core.guest("ann")
-        refused = ann.answer(ann.send(kinds.WILL, "gone", bytes(1000)))
+        ann = self.core.connect("ann")
+        refused = ann.reply_to(ann.send(kinds.WILL, "gone", bytes(1000)))
         self.assertEqual(outcome(refused)[0], errors.LimitExceeded.code)
         self.assertIn(b"limits.will_bytes_max", refused.body)
 
         self.core.permit = Permit(publish=("a",))
-        ann = self.core.guest("ann")
-        self.assertEqual(outcome(ann.answer(ann.send(kinds.WILL, "gone", b"x")))[0], errors.Denied.code)
+        ann = self.core.connect("ann")
+        self.assertEqual(outcome(ann.reply_to(ann.send(kinds.WILL, "gone", b"x")))[0], errors.Denied.code)
         self.core.permit = EVERYTHING

@@ -22,11 +22,11 @@ from relay.config.api import Api
 from relay.config.due import Due, DueRoute
 from relay.http.site import Route
 from relay.http2.status import GrpcError
-from relay.test.support.fixtures.api import HERE, ApiCase
+from relay.test.support.fixtures.api import LOCAL_CLIENT, ApiCase
 from relay.test.support.fixtures.centrifuge import CentrifugeNode
 from relay.test.support.fixtures.core import Core
-from relay.test.support.fixtures.http import Later, Talk
-from relay.test.support.fixtures.listener import Door
+from relay.test.support.fixtures.http import DeferredHandler, HttpConversation
+from relay.test.support.fixtures.listener import ListenerHarness
 from relay.test.support.fixtures.majula_web import WebCase
 from relay.test.support.fixtures.mqtt import V3, V5, MqttNode, publish
 from relay.test.support.fixtures.wamp import WampNode
@@ -62,7 +62,7 @@ def verdict(answers, succeeded):
 
 def stream(core, protocol, first=b"", **options):
     """Connect to a stream listener and send ``first``. Return the transport and a function that reads from it."""
-    door = Door(protocol, **options)
+    door = ListenerHarness(protocol, **options)
     door.listener_context.gate = core.gate
     transport = door.connect()
     transport.feed(first)
@@ -77,19 +77,19 @@ def stream(core, protocol, first=b"", **options):
 
 def native(case):
     core = Core(CONFIG)
-    guest = core.guest()
+    guest = core.connect()
     guest.send(kinds.PUBLISH, "a", b"1")
-    return core, lambda: verdict(guest.take(), lambda answer: answer.kind == kinds.REPLY)
+    return core, lambda: verdict(guest.receive(), lambda answer: answer.kind == kinds.REPLY)
 
 
 def mqtt(level, qos, clean):
     def send(case):
         node = MqttNode(core=Core(CONFIG))
         client = node.connected(level=level, clean=clean)
-        client.raw(publish("a", b"1", qos, 1, level=level))
+        client.send_raw(publish("a", b"1", qos, 1, level=level))
 
         def client_outcome():
-            answers = client.heard()
+            answers = client.receive()
             return CLOSED if client.ended and not answers else verdict(answers, lambda answer: answer[2] < 0x80)
 
         return node.core, client_outcome
@@ -100,16 +100,16 @@ def mqtt(level, qos, clean):
 def wamp(case):
     node = WampNode(Core(CONFIG))
     client = node.client()
-    client.say(wamp_codes.PUBLISH, 1, {"acknowledge": True}, "a", [1])
-    return node.core, lambda: verdict(client.heard(), lambda answer: answer[0] == wamp_codes.PUBLISHED)
+    client.send(wamp_codes.PUBLISH, 1, {"acknowledge": True}, "a", [1])
+    return node.core, lambda: verdict(client.receive(), lambda answer: answer[0] == wamp_codes.PUBLISHED)
 
 
 def centrifuge(case):
     node = CentrifugeNode()
     node.core.hub.reconfigure(CONFIG)
     client = node.client()
-    client.say({"id": 9, "publish": {"channel": "a", "data": 1}})
-    return node.core, lambda: verdict(client.heard(), lambda answer: "error" not in answer)
+    client.send({"id": 9, "publish": {"channel": "a", "data": 1}})
+    return node.core, lambda: verdict(client.receive(), lambda answer: "error" not in answer)
 
 
 def teleport_call(case):
@@ -127,7 +127,7 @@ def teleport_call(case):
 
 def cable_message(case):
     core = Core(CONFIG)
-    transport, read = stream(core, "cable", cable.packet(cable.CONNECT, b"\x01\x01u\x01c\0\0"))
+    transport, read = stream(core, "cable", cable.encode_packet(cable.CONNECT, b"\x01\x01u\x01c\0\0"))
     transport.feed(bytes.fromhex("2008 01 01 02026331 6869"))
     return core, lambda: verdict(list(filter(None, [read()])), bool)
 
@@ -142,16 +142,16 @@ def due_frame(case):
 def fabrica_call(case):
     """Fabrica has only calls, so the publication is made by a provider, which passes on the result."""
     core = Core(CONFIG)
-    provider = core.guest()
+    provider = core.connect()
     provider.send(kinds.REGISTER, "fabrica.1.1")
     transport, read = stream(core, "fabrica")
     pack = json.dumps({"mod": 1, "seq": 1}).encode()
     transport.feed(len(pack).to_bytes(4) + pack)
-    (call,) = provider.take(kinds.PULL)
+    (call,) = provider.receive(kinds.PULL)
     provider.send(kinds.PUBLISH, "a", b"1")
 
     def client_outcome():
-        for answer in provider.take():
+        for answer in provider.receive():
             answer.seq = call.seq
             provider.connection.receive(answer)
         return verdict(list(filter(None, [read()])), bool)
@@ -205,9 +205,9 @@ def grpc(case):
         _services.append(GrpcAdminService(api_case.dispatcher, keys, 10_000, bool, api_case.core.hub.wheel, {}))
     (service,) = _services
     service._dispatcher = api_case.dispatcher
-    method = service.methods[schema.file().path("Publish")].args[0]
-    parsed = Later()
-    api_case.talk = Talk(Route("POST", "/api/v1/x", parsed), client=HERE)
+    method = service.methods[schema.build_proto_file().path("Publish")].args[0]
+    parsed = DeferredHandler()
+    api_case.talk = HttpConversation(Route("POST", "/api/v1/x", parsed), client=LOCAL_CLIENT)
     api_case.send("x")
     answers = []
     Deferred.fromCoroutine(method(parsed.requests[0], PUBLISH_TO_A)).addBoth(answers.append)
@@ -270,6 +270,6 @@ class AcknowledgementTests(SynchronousTestCase):
         node = MqttNode(core=Core(CONFIG))
         client = node.connected()
         node.core.durable.failing = errors.Unavailable()
-        client.raw(publish("a", b"1", 1, 1), publish("$invalid", b"2", 1, 2))
+        client.send_raw(publish("a", b"1", 1, 1), publish("$invalid", b"2", 1, 2))
         node.core.store()
-        self.assertEqual((client.heard(), client.ended), ([], True))
+        self.assertEqual((client.receive(), client.ended), ([], True))

@@ -40,13 +40,13 @@ class Numbers(SynchronousTestCase):
         written: list[int] = []  # on this connection
 
         def send_frame(index: int) -> None:
-            if window.full:
-                self.assertEqual((window.number(index), window.unnumbered()), ((0, False), False))
+            if window.has_overflowed:
+                self.assertEqual((window.assign_number(index), window.record_unnumbered()), ((0, False), False))
             elif not needs_ack[index]:
-                self.assertEqual(window.unnumbered(), not done[index])
+                self.assertEqual(window.record_unnumbered(), not done[index])
                 done[index] = True
             else:
-                number, again = window.number(index)
+                number, again = window.assign_number(index)
                 if number:
                     self.assertEqual((again, done[index]), (index in numbers, False))
                     numbers.setdefault(index, number)
@@ -68,7 +68,7 @@ class Numbers(SynchronousTestCase):
                 if acked_index is not None:
                     del numbers[acked_index]
                     done[acked_index] = True
-                for number, again, index in window.released():
+                for number, again, index in window.release_queued():
                     self.assertEqual((again, done[index]), (index in numbers, False))
                     numbers.setdefault(index, number)
                     written.append(index)
@@ -79,7 +79,7 @@ class Numbers(SynchronousTestCase):
             self.assertEqual(len(set(numbers.values())), len(numbers))
             self.assertEqual(window.received, [*done, False].index(False))
             due = [index for index, is_done in enumerate(done) if needs_ack[index] and not is_done]
-            if not window.full:
+            if not window.has_overflowed:
                 self.assertEqual(window.unacknowledged, len(due))
                 self.assertEqual(in_flight, due[: len(in_flight)])
                 self.assertEqual(len(in_flight), min(len(due), in_flight_max))

@@ -29,10 +29,10 @@ from relay.dialects import registry
 from relay.errors import ConfigError, Unauthenticated
 from relay.interfaces import IPeer
 from relay.test.support.fakes import WireTransport
-from relay.test.support.fixtures.core import Core, Guest
+from relay.test.support.fixtures.core import Core, FakeClient
 from relay.test.support.fixtures.kcp import Client as KcpClient
-from relay.test.support.fixtures.kcp import World
-from relay.test.support.fixtures.listener import MASK, Door, request_head
+from relay.test.support.fixtures.kcp import KcpHarness
+from relay.test.support.fixtures.listener import MASK, ListenerHarness, request_head
 from relay.test.support.fixtures.toy_dialect import Toy
 from relay.wire import kinds
 from relay.wire.handshake import Hello
@@ -55,7 +55,7 @@ class ToyTests(SynchronousTestCase):
         registry.ROWS[ROW.name] = ROW
         self.addCleanup(registry.ROWS.pop, ROW.name)
         self.core = Core(Config(timing=Timing(resume_window_s=30)))
-        self.door = Door("toy", "websocket")
+        self.door = ListenerHarness("toy", "websocket")
         self.door.listener_context.gate = self.core.gate
 
     def client(self, name: str = "phone", user: str = "ann") -> WireTransport:
@@ -79,15 +79,15 @@ class ToyTests(SynchronousTestCase):
     def test_publish_and_subscribe(self) -> None:
         ann = self.client()
         bob = self.client("pad", "bob")
-        native = self.core.guest("eve")
+        native = self.core.connect("eve")
         native.send(kinds.SUBSCRIBE, "news.**")
-        native.take()
+        native.receive()
 
         self.assertEqual(self.exchange(ann, "subscribe 1 news/+"), ["hello new", "ok 1"])
         answers = self.exchange(bob, "publish 7 news/a.b hi there", "publish 8 $x hi")
         self.assertEqual(answers, ["hello new", "ok 7", "ok 8"])
         self.assertEqual(self.receive_lines(ann), ["event 1 news/a.b hi there"])
-        (event,) = native.take(kinds.EVENT)
+        (event,) = native.receive(kinds.EVENT)
         self.assertEqual((event.name, event.body, event.get(kinds.FROM_USER)), ("news.a%2Eb", b"hi there", "bob"))
 
         native.send(kinds.PUBLISH, "news.c/d", b"from afar")
@@ -103,7 +103,7 @@ class ToyTests(SynchronousTestCase):
         bob = self.client("pad", "bob")
         for client in (ann, bob):
             self.exchange(client, "subscribe 1 news/#")
-        publisher = self.core.guest("eve")
+        publisher = self.core.connect("eve")
         for text in (b"one", b"two", b"three"):
             publisher.send(kinds.PUBLISH, "news.x", text)
         self.assertEqual(self.receive_lines(bob)[-1], "event 3 news/x three")
@@ -128,7 +128,7 @@ class ToyTests(SynchronousTestCase):
     def test_client_id_is_unique_among_anonymous_clients(self) -> None:
         """A native client with the same device name is not affected."""
         first = self.client(user="")
-        native = Guest(self.core)
+        native = FakeClient(self.core)
         native.hello(device="phone")
         self.exchange(first, "subscribe 1 x")
         self.assertEqual(self.receive_lines(self.client(user="")), ["hello known"])
@@ -138,7 +138,7 @@ class ToyTests(SynchronousTestCase):
     def test_unacknowledged_events_are_limited(self) -> None:
         """Further events wait. If too many wait, the connection closes but the session survives."""
         ann = self.client()
-        publisher = self.core.guest("eve")
+        publisher = self.core.connect("eve")
         self.exchange(ann, "subscribe 1 x")
 
         def publish(*texts: str) -> list[str]:
@@ -165,19 +165,19 @@ class ToyTests(SynchronousTestCase):
 
     def test_session_resumes_by_secret(self) -> None:
         """A session can be resumed only with the protocol that created it."""
-        native = Guest(self.core)
+        native = FakeClient(self.core)
         theirs = native.hello(user="eve", features=["resume"])
-        native.vanish()
+        native.disconnect()
         ann = self.client()
         self.exchange(ann, "subscribe 1 news/#")
         (session,) = self.core.hub.realms["default"].users["ann"]
         assert session.peer is not None and isinstance(session.peer.machine, Toy)
         own = session.peer.machine.welcome
         ann.lose()
-        self.core.guest("bob").send(kinds.PUBLISH, "news.x", b"one")
+        self.core.connect("bob").send(kinds.PUBLISH, "news.x", b"one")
 
         resume = {"session": own.session, "secret": own.secret, "received": 0}
-        self.assertFalse(Guest(self.core).hello(resume=resume).resumed)
+        self.assertFalse(FakeClient(self.core).hello(resume=resume).resumed)
         for welcome, expected in ((theirs, ["hello new"]), (own, ["hello known", "event 1 news/x one"])):
             transport = self.door.connect()
             self.assertEqual(self.exchange(transport, f"resume {welcome.session} {welcome.secret}"), expected)
@@ -207,45 +207,45 @@ class ToyTests(SynchronousTestCase):
         self.assertEqual(self.core.hub.sessions, {})
 
     def test_will_is_published_only_when_client_is_lost(self) -> None:
-        native = self.core.guest("eve")
+        native = self.core.connect("eve")
         native.send(kinds.SUBSCRIBE, "gone")
 
         def wills(delay: float, *then: str) -> list[bytes]:
-            native.take()
+            native.receive()
             transport = self.client()
             self.exchange(transport, f"will {delay} gone ann is", *then)
             if then:
                 self.assertEqual(transport.ended, "half")
             transport.lose()
-            return [event.body for event in native.take(kinds.EVENT)]
+            return [event.body for event in native.receive(kinds.EVENT)]
 
         self.assertEqual(wills(0), [b"ann is"])
         self.assertEqual(wills(0, "bye"), [])
 
         self.assertEqual(wills(5), [])
         self.core.pass_time(6)
-        self.assertEqual(len(native.take(kinds.EVENT)), 1)
+        self.assertEqual(len(native.receive(kinds.EVENT)), 1)
 
         self.assertEqual(wills(5), [])
         back = self.client()  # in time
         self.core.pass_time(6)
-        self.assertEqual(native.take(kinds.EVENT), [])
+        self.assertEqual(native.receive(kinds.EVENT), [])
         back.lose()
 
         self.assertEqual(wills(math.inf), [])
         self.core.pass_time(31)  # the end of the session
-        self.assertEqual(len(native.take(kinds.EVENT)), 1)
+        self.assertEqual(len(native.receive(kinds.EVENT)), 1)
 
         # Another connection of the same client takes the place of the first.
         self.exchange(self.client(), "will 0 gone ann was here")
         self.client()
-        self.assertEqual([event.body for event in native.take(kinds.EVENT)], [b"ann was here"])
+        self.assertEqual([event.body for event in native.receive(kinds.EVENT)], [b"ann was here"])
 
         # Closed by the server.
         self.exchange(self.client(), "will 0 gone ann was kicked")
         (session,) = self.core.hub.realms["default"].users["ann"]
         self.core.sessions.close(session, kinds.KICKED)
-        self.assertEqual([event.body for event in native.take(kinds.EVENT)], [b"ann was kicked"])
+        self.assertEqual([event.body for event in native.receive(kinds.EVENT)], [b"ann was kicked"])
         self.assertEqual(len(self.core.sessions.wills), 0)
 
     def test_calls_work_across_protocols(self) -> None:
@@ -257,10 +257,10 @@ class ToyTests(SynchronousTestCase):
         self.assertEqual(self.exchange(ann, "answer 1 3"), [])
         self.assertEqual(self.receive_lines(bob), ["result 5 3"])
 
-        native = self.core.guest("eve")
+        native = self.core.connect("eve")
         seq = native.send(kinds.PULL, "math.add", b"2 2")
         self.assertEqual(self.exchange(ann, "answer 2 4"), ["asked 2 math/add 2 2"])
-        self.assertEqual(native.answer(seq).body, b"4")
+        self.assertEqual(native.reply_to(seq).body, b"4")
 
     def test_dialect_works_over_websocket(self) -> None:
         for path, subprotocol in (("/ws", "toy.1"), ("/toy", ""), ("/toy", "toy.1")):
@@ -278,12 +278,14 @@ class ToyTests(SynchronousTestCase):
         self.assertIn(b"toy.1", refused.take())
 
     def test_dialect_works_over_kcp(self) -> None:
-        world = World()
-        world.listener_context.use(msgspec.structs.replace(world.listener_context.listener, protocols=("toy",)))
+        world = KcpHarness()
+        world.listener_context.apply_settings(
+            msgspec.structs.replace(world.listener_context.listener, protocols=("toy",))
+        )
         world.listener_context.gate = self.core.gate
         client = KcpClient(world)
-        client.say(b"hello phone ann\nsubscribe 1 x\n")
-        self.core.guest("bob").send(kinds.PUBLISH, "x", b"y" * 5000)
+        client.send(b"hello phone ann\nsubscribe 1 x\n")
+        self.core.connect("bob").send(kinds.PUBLISH, "x", b"y" * 5000)
         world.settle()
         self.assertEqual(client.got, b"hello new\nok 1\nevent 1 x " + b"y" * 5000 + b"\n")
 

@@ -40,15 +40,15 @@ class DueTests(FramedCase):
             client = self.door.connect()
             client.feed(frame)
             call = self.reply(body)
-            self.assertEqual((call.name, call.body, self.said(client)), (name, body, frame))
+            self.assertEqual((call.name, call.body, self.exchange(client)), (name, body, frame))
 
     def test_repeated_seq_gets_two_replies(self) -> None:
         self.provide("due.1")
         client = self.door.connect()
         client.feed(HELLO * 2)
-        for call in self.native.take(kinds.PULL):
+        for call in self.native.receive(kinds.PULL):
             self.native.send(kinds.REPLY, "", call.body, seq=call.seq)
-        self.assertEqual(self.said(client), HELLO * 2)
+        self.assertEqual(self.exchange(client), HELLO * 2)
 
     def test_route_table_maps_names_and_kinds(self) -> None:
         self.use(due=Due(routes=ROUTES, codec="text"))
@@ -58,10 +58,10 @@ class DueTests(FramedCase):
         self.core.node.subscribe(self.core.hub.sessions[self.session()], "room.1")
 
         published = bytes.fromhex("00000007 00 0003 0000 6869")
-        self.assertEqual(self.said(client, HELLO, EMPTY, published), published)
+        self.assertEqual(self.exchange(client, HELLO, EMPTY, published), published)
         received = [
             (message.kind, message.name, message.codec)
-            for message in self.native.take(kinds.PULL, kinds.PUSH, kinds.EVENT)
+            for message in self.native.receive(kinds.PULL, kinds.PUSH, kinds.EVENT)
         ]
         expected = [(kinds.PULL, "shop.buy"), (kinds.PUSH, "shop.log"), (kinds.EVENT, "room.1")]
         self.assertEqual(received, [(*message, kinds.TEXT) for message in expected])
@@ -84,28 +84,30 @@ class DueTests(FramedCase):
         self.native.send(kinds.PUSH, "news", b"hello world", session=self.session(), metadata=metadata)
         for name in ("news", "due.70000", "due.02"):
             self.native.send(kinds.PUSH, name, session=self.session())
-        self.assertEqual(self.said(client), EMPTY + HELLO)
+        self.assertEqual(self.exchange(client), EMPTY + HELLO)
         self.assert_logged("'news' has no route")
 
     def test_unroutable_frames_are_only_logged(self) -> None:
         client = self.door.connect()
-        self.assertEqual(self.said(client, bytes(4), SHORT, HELLO, HEARTBEAT), HEARTBEAT)
+        self.assertEqual(self.exchange(client, bytes(4), SHORT, HELLO, HEARTBEAT), HEARTBEAT)
         self.assert_logged("too short")
         self.assert_logged("due.1 is not answered: 'no provider")
 
         seq = self.native.send(kinds.PULL, "due.1", session=self.session())
         self.door.turn()
-        self.assertEqual(self.native.answer(seq).get(kinds.ERROR_CODE), Unsupported.code)
+        self.assertEqual(self.native.reply_to(seq).get(kinds.ERROR_CODE), Unsupported.code)
 
     def test_heartbeats_are_exchanged_and_silence_closes(self) -> None:
         self.use(due=Due(heartbeat_time=True))
-        self.assertEqual(self.said(self.door.connect(), HEARTBEAT), bytes.fromhex("00000009 80") + (10**18).to_bytes(8))
+        self.assertEqual(
+            self.exchange(self.door.connect(), HEARTBEAT), bytes.fromhex("00000009 80") + (10**18).to_bytes(8)
+        )
 
         self.use(due=Due(heartbeat="tick"))
         client = self.door.connect()
-        self.assertEqual(self.said(client, HEARTBEAT), b"")
+        self.assertEqual(self.exchange(client, HEARTBEAT), b"")
         self.pass_time(21)
-        self.assertEqual((self.said(client), client.ended), (HEARTBEAT * 2, ""))
+        self.assertEqual((self.exchange(client), client.ended), (HEARTBEAT * 2, ""))
         self.pass_time(10)
         self.assertNotEqual(client.ended, "")
 
@@ -115,18 +117,18 @@ class DueTests(FramedCase):
         beat = bytes.fromhex("01000000 80")
         for path in ("/", "/ws"):
             client = self.door.connect()
-            self.assertTrue(self.said(client, request_head(path, "")).startswith(b"HTTP/1.1 101 "))
-            self.assertEqual(self.said(client, client_frame(BINARY, beat, MASK)), server_frame(BINARY, beat))
-        self.assertEqual(self.said(self.door.connect(), b"G", bytes(3 + ord("G")), beat), beat)
+            self.assertTrue(self.exchange(client, request_head(path, "")).startswith(b"HTTP/1.1 101 "))
+            self.assertEqual(self.exchange(client, client_frame(BINARY, beat, MASK)), server_frame(BINARY, beat))
+        self.assertEqual(self.exchange(self.door.connect(), b"G", bytes(3 + ord("G")), beat), beat)
 
     @given(st.integers(-(2**15), 2**15 - 1), st.text("due.-0123"))
     @runs(200)
     def test_routes_and_names_map_one_to_one(self, route: int, name: str) -> None:
         layout = FrameLayout(Due(routes=ROUTES))
-        self.assertEqual(layout.route_of(layout.meaning(route)[1]), route)
+        self.assertEqual(layout.route_of(layout.kind_and_name_of(route)[1]), route)
         for candidate in (name, f"due.{name}"):
             mapped_route = layout.route_of(candidate)
-            self.assertTrue(mapped_route is None or layout.meaning(mapped_route)[1] == candidate)
+            self.assertTrue(mapped_route is None or layout.kind_and_name_of(mapped_route)[1] == candidate)
 
     def test_parser_handles_chunking_and_corruption(self) -> None:
         self.assert_parses(lambda: (HELLO, HEARTBEAT, bytes(4), EMPTY, SHORT, HELLO), b"\xff" * 4)

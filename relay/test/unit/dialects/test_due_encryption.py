@@ -64,7 +64,9 @@ class EncryptorTests(SynchronousTestCase):
         for options, _ in VECTORS:
             encryptor = encryptor_of(options)
             for body in (b"", b"x", bytes(range(256)) * 3):
-                self.assertEqual(encryptor.decrypt(encryptor.for_client(Message(kinds.PUSH, "", body), urandom)), body)
+                self.assertEqual(
+                    encryptor.decrypt(encryptor.encrypt_for_client(Message(kinds.PUSH, "", body), urandom)), body
+                )
 
     def test_damaged_payloads_are_rejected(self):
         for options, ciphertext in VECTORS:
@@ -83,8 +85,8 @@ class EncryptorTests(SynchronousTestCase):
         public = key.public_key().public_bytes(Encoding.PEM, PublicFormat.SubjectPublicKeyInfo).decode()
         server = encryptor_of(replace(ECC, public_key=public))
         client = encryptor_of(replace(ECC, private_key=pem(key)))
-        self.assertEqual(client.decrypt(server.for_client(Message(kinds.PUSH, "", b"hi"), urandom)), b"hi")
-        self.assertEqual(server.decrypt(server.for_node(b"hi", urandom)), b"hi")
+        self.assertEqual(client.decrypt(server.encrypt_for_client(Message(kinds.PUSH, "", b"hi"), urandom)), b"hi")
+        self.assertEqual(server.decrypt(server.encrypt_for_node(b"hi", urandom)), b"hi")
 
     def test_unusable_keys_are_reported(self):
         for changes, words in (
@@ -112,13 +114,13 @@ class ListenerTests(FramedCase):
         client = self.door.connect()
         client.feed(frame(b64decode(VECTORS[0][1])))
         self.assertEqual(self.reply(b"hello").body, b"hi")
-        reply = self.said(client)
+        reply = self.exchange(client)
         self.assertEqual((reply, encryptor_of(ECC).decrypt(reply[9:])), (frame(reply[9:]), b"hello"))
         self.core.hub.deliver(Message(kinds.PUSH, "due.2", b"news"), [self.core.hub.sessions[self.session()]])
-        self.assertEqual(encryptor_of(ECC).decrypt(self.said(client)[9:]), b"news")
+        self.assertEqual(encryptor_of(ECC).decrypt(self.exchange(client)[9:]), b"news")
 
     def test_undecryptable_payload_closes_the_connection(self):
         self.provide("due.1")
         client = self.door.connect()
-        self.said(client, frame(b"hi"))
-        self.assertEqual((bool(client.ended), self.native.take(kinds.PULL)), (True, []))
+        self.exchange(client, frame(b"hi"))
+        self.assertEqual((bool(client.ended), self.native.receive(kinds.PULL)), (True, []))

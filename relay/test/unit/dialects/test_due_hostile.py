@@ -20,17 +20,19 @@ class NodeTests(LinkedCase):
         data = b"".join(link.write(Request(link.DELIVER, target=3, frame=frame)) for frame in (large, HI))
         for step in (1, 1000, len(data)):
             for at in range(0, len(data), step):
-                self.theirs.feed(data[at : at + step])
-            self.assertEqual((self.theirs.ended, self.reply().body), ("", b"hi"))
+                self.incoming_link.feed(data[at : at + step])
+            self.assertEqual((self.incoming_link.ended, self.reply().body), ("", b"hi"))
         self.assert_logged("limits.frame_bytes_max")
 
     def test_reused_cid_gets_new_session(self) -> None:
         """A gate reuses connection IDs after it restarts."""
-        self.ask(link.TRIGGER, link.CONNECTED, 3)
+        self.send_request(link.TRIGGER, link.CONNECTED, 3)
         old = self.core.hub.sessions[self.session()]
         self.core.node.bind(old, "ann")
-        self.ask(link.TRIGGER, link.CONNECTED, 3)
-        self.assertEqual((old.ended, self.core.hub.sessions[self.session()].user, self.heard()), (True, "", []))
+        self.send_request(link.TRIGGER, link.CONNECTED, 3)
+        self.assertEqual(
+            (old.ended, self.core.hub.sessions[self.session()].user, self.receive_requests()), (True, "", [])
+        )
 
 
 class GateTests(LinkedCase):
@@ -40,8 +42,8 @@ class GateTests(LinkedCase):
 
     def test_link_to_removed_node_ends_even_if_unread(self) -> None:
         self.door.connect()
-        self.heard()
-        self.patch(self.ours[0], "loseConnection", lambda: None)
+        self.receive_requests()
+        self.patch(self.outgoing_links[0], "loseConnection", lambda: None)
         self.member._peers.update(())
         self.pass_time(3.1)
-        self.assertEqual(self.ours[0].ended, "aborted")
+        self.assertEqual(self.outgoing_links[0].ended, "aborted")

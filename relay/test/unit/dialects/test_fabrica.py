@@ -14,7 +14,7 @@ from hypothesis import strategies as st
 from relay import errors
 from relay.compat.fabrica.janus_auth import JanusAuthenticator
 from relay.compat.fabrica.protocol import packets
-from relay.compat.fabrica.protocol.keys import keys_of, unsealed
+from relay.compat.fabrica.protocol.keys import decrypt, load_keys
 from relay.compat.fabrica.protocol.packets import Packet
 from relay.config import Config, Listener
 from relay.config.auth import JanusTokens
@@ -60,12 +60,12 @@ class FabricaTests(FramedCase):
         self.native.send(kinds.PUSH, "fabrica.2.0", b"too early", session=self.session())
         call = self.reply(b"auth success")
         self.assertEqual((call.name, call.body, call.get(kinds.ORDERING_KEY)), ("fabrica.1.0", b"Hi! 100", "player:1"))
-        self.assertEqual(self.said(client, example(2, 5, b"Hello Alice!")), example(1, 0, b"auth success"))
+        self.assertEqual(self.exchange(client, example(2, 5, b"Hello Alice!")), example(1, 0, b"auth success"))
         self.assertEqual(self.reply(b"Hello Bob!").get(kinds.METADATA), {"obj": "1", "index": "5"})
 
         for name in ("fabrica.2.0", "other"):
             self.native.send(kinds.PUSH, name, b"news", session=self.session(), metadata={"obj": "1"})
-        self.assertEqual(self.said(client), example(2, 5, b"Hello Bob!") + example(2, 0, b"news"))
+        self.assertEqual(self.exchange(client), example(2, 5, b"Hello Bob!") + example(2, 0, b"news"))
         self.assert_logged("'other' is not a packet name")
 
     def test_failed_or_skipped_login_closes_connection(self) -> None:
@@ -74,11 +74,11 @@ class FabricaTests(FramedCase):
         hasty = self.door.connect()
         refused.feed(example(1, 0, b"wrong"))
         self.reply(b"no", kinds.ERROR, error=errors.Denied.code)
-        self.assertEqual((self.said(refused), refused.ended), (b"", "half"))
+        self.assertEqual((self.exchange(refused), refused.ended), (b"", "half"))
 
-        self.said(hasty, example(1, 0, b"") + example(2, 0, b""))
+        self.exchange(hasty, example(1, 0, b"") + example(2, 0, b""))
         self.assertEqual(
-            ([packet.name for packet in self.native.take(kinds.PULL)], hasty.ended), (["fabrica.1.0"], "half")
+            ([packet.name for packet in self.native.receive(kinds.PULL)], hasty.ended), (["fabrica.1.0"], "half")
         )
 
     def test_raw_packs_pass_through(self) -> None:
@@ -88,7 +88,7 @@ class FabricaTests(FramedCase):
         for name, answer in (("fabrica.auth", b"yes"), ("fabrica.pack", b""), ("fabrica.pack", bytes(16_385))):
             client.feed(framed(b"hi"))
             self.assertEqual(self.reply(answer).name, name)
-        self.assertEqual(self.said(client), framed(b"yes"))
+        self.assertEqual(self.exchange(client), framed(b"yes"))
         self.assert_logged("a pack of 16385 bytes was dropped")
 
         self.core.pass_time(59)
@@ -118,9 +118,9 @@ class JanusTests(FramedCase):
     def use(self, *more: str, config: Config | None = None, **options: Any) -> None:
         """Use the time, server key and tokens of the test vectors."""
         super().use(*more, config=config, **options)
-        self.core.ahead = NOW - self.core.hub.wall()
+        self.core.wall_offset_s = NOW - self.core.hub.unix_time()
         self.patch(ListenerContext, "random_bytes", lambda _, size: b"\x02" * size)
-        tokens = JanusAuthenticator(JanusTokens(key=TOKEN_KEY), self.core.hub.wall)
+        tokens = JanusAuthenticator(JanusTokens(key=TOKEN_KEY), self.core.hub.unix_time)
 
         def identify(hello: Hello, peer: Any) -> Identity:
             identity = tokens.authenticate(hello, peer)
@@ -132,14 +132,14 @@ class JanusTests(FramedCase):
 
     def client(self) -> WireTransport:
         transport = self.door.connect()
-        self.assertEqual(self.said(transport, HANDSHAKE), ANSWER)
+        self.assertEqual(self.exchange(transport, HANDSHAKE), ANSWER)
         return transport
 
     def packets(self, client: WireTransport, *data: bytes) -> Iterator[Packet]:
-        unread = self.said(client, *data)
+        unread = self.exchange(client, *data)
         while unread:
             end = 4 + int.from_bytes(unread[:4])
-            yield packets.from_protobuf(unsealed(SHARED, unread[4:end]) or b"", 10**6)
+            yield packets.from_protobuf(decrypt(SHARED, unread[4:end]) or b"", 10**6)
             unread = unread[end:]
 
     def test_heartbeat_is_answered_and_replay_closes(self) -> None:
@@ -172,25 +172,25 @@ class JanusTests(FramedCase):
             (HEARTBEAT, 0),
         ):
             self.use()
-            self.core.ahead += ahead_s
+            self.core.wall_offset_s += ahead_s
             client = self.door.connect()
-            self.assertEqual((self.said(client, data), client.ended), (b"", "half"))
+            self.assertEqual((self.exchange(client, data), client.ended), (b"", "half"))
 
     def test_unencrypted_mode_skips_keys_and_limits_size(self) -> None:
         self.use(janus=Janus(encrypted=False))
         client = self.door.connect()
-        answer = FlatMessage(packets.from_protobuf(self.said(client, HANDSHAKE)[4:], 0).data or b"")
+        answer = FlatMessage(packets.from_protobuf(self.exchange(client, HANDSHAKE)[4:], 0).data or b"")
         self.assertEqual((answer.data(1), answer.data(2)), (bytes(32), b""))
-        self.assertEqual(packets.from_protobuf(self.said(client, framed(flat((4, 1), (5, 2))))[4:], 0).seq, 2)
+        self.assertEqual(packets.from_protobuf(self.exchange(client, framed(flat((4, 1), (5, 2))))[4:], 0).seq, 2)
 
-        self.said(client, framed(flat((1, zlib.compress(bytes(2**21))), (20, 1))))
+        self.exchange(client, framed(flat((1, zlib.compress(bytes(2**21))), (20, 1))))
         self.assertEqual(client.ended, "half")
 
     def test_pem_keys_are_accepted_and_validated(self) -> None:
         client = CLIENT_SIGNS.public_key().public_bytes(Encoding.PEM, PublicFormat.SubjectPublicKeyInfo).decode()
         server = SERVER_SIGNS.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption()).decode()
-        keys = keys_of(Janus(client_key=client, server_key=server))
-        self.assertEqual((keys.client, keys.server.private_bytes_raw()), (keys_of(KEYS).client, b"\x04" * 32))
+        keys = load_keys(Janus(client_key=client, server_key=server))
+        self.assertEqual((keys.client, keys.server.private_bytes_raw()), (load_keys(KEYS).client, b"\x04" * 32))
 
         for options, words in (
             (Janus(), "are needed"),
@@ -199,7 +199,7 @@ class JanusTests(FramedCase):
         ):
             listener = Listener(address="tcp:0:interface=127.0.0.1", protocols=("janus",), janus=options)
             self.assertIn(words, "".join(problems(Config(listeners=(listener,)))))
-        self.assertRaises(errors.ConfigError, JanusAuthenticator, JanusTokens(key="short"), self.core.hub.wall)
+        self.assertRaises(errors.ConfigError, JanusAuthenticator, JanusTokens(key="short"), self.core.hub.unix_time)
 
     def test_parser_handles_chunking_and_corruption(self) -> None:
         self.assert_parses(lambda: (HANDSHAKE,), b"\xff" * 4)

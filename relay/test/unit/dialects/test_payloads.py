@@ -18,7 +18,7 @@ from relay.admin.monitoring.rejection_log import RejectionLog
 from relay.dialects.wamp import serializers
 from relay.test.support.fixtures import mqtt
 from relay.test.support.fixtures.events import EventsNode
-from relay.test.support.fixtures.listener import Door
+from relay.test.support.fixtures.listener import ListenerHarness
 from relay.test.support.fixtures.payloads import DUMP, Socket
 from relay.test.support.fixtures.wamp import ROLES, WampNode
 from relay.test.support.samples.wamp_codes import CALL, ERROR, HELLO, INVOCATION, PUBLISH, REGISTER, SUBSCRIBE, YIELD
@@ -63,27 +63,27 @@ class PayloadTests(SynchronousTestCase):
     def setUp(self):
         self.node = EventsNode()
         self.core = self.node.core
-        self.door = Door("relay", "mqtt", "wamp", "centrifuge", "websocket", "http")
+        self.door = ListenerHarness("relay", "mqtt", "wamp", "centrifuge", "websocket", "http")
         self.door.listener_context.gate = self.core.gate
 
     def wamp(self, form, *request):
         client = Socket(self.door, "/ws", f"wamp.2.{form}", form)
-        client.say([HELLO, "realm1", {"roles": ROLES}])
+        client.send([HELLO, "realm1", {"roles": ROLES}])
         if request:
-            client.say(request)
+            client.send(request)
         self.core.clock.advance(0)
-        client.first = client.heard()[2:]
+        client.first = client.receive()[2:]
         return client
 
     def subscribe_with_every_protocol(self, name):
         """Return a subscriber of ``name`` for each protocol, with those that convert bodies first."""
         clients = {form: self.wamp(form, SUBSCRIBE, 1, {}, name) for form in ("msgpack", "cbor", "json")}
         clients["centrifuge"] = client = Socket(self.door, "/connection/websocket", "")
-        client.say({"id": 1, "connect": {}})
-        client.say({"id": 2, "subscribe": {"channel": name.replace(".", ":")}})
+        client.send({"id": 1, "connect": {}})
+        client.send({"id": 2, "subscribe": {"channel": name.replace(".", ":")}})
         clients["relay"] = client = Socket(self.door, "/ws", kinds.SUBPROTOCOL_JSON)
-        client.say({"kind": "hello", "body": {}})
-        client.say({"kind": "subscribe", "name": name, "seq": 1})
+        client.send({"kind": "hello", "body": {}})
+        client.send({"kind": "subscribe", "name": name, "seq": 1})
         transports = {key: socket.transport for key, socket in clients.items()}
         transports["mqtt"] = self.door.connect()
         transports["mqtt"].feed(mqtt.connect("c") + mqtt.subscribe(1, name.replace(".", "/")))
@@ -103,18 +103,18 @@ class PayloadTests(SynchronousTestCase):
     def test_any_payload_from_any_protocol_to_all_protocols(self, payloads, name):
         self.setUp()
         clients, transports = self.subscribe_with_every_protocol(name)
-        native = self.core.guest("native")
+        native = self.core.connect("native")
         native.send(kinds.SUBSCRIBE, name)
 
         for sender, value in payloads:
             self.take(transports)
-            native.take()
+            native.receive()
             if sender in DUMP:
-                clients[sender].say([PUBLISH, 2, {"acknowledge": True, "exclude_me": False}, name, [value]])
+                clients[sender].send([PUBLISH, 2, {"acknowledge": True, "exclude_me": False}, name, [value]])
             elif sender == "centrifuge":
-                clients[sender].say({"id": 3, "publish": {"channel": name.replace(".", ":"), "data": value}})
+                clients[sender].send({"id": 3, "publish": {"channel": name.replace(".", ":"), "data": value}})
             elif sender == "relay":
-                clients[sender].say({"kind": "publish", "name": name, "body": value})
+                clients[sender].send({"kind": "publish", "name": name, "body": value})
             elif sender == "mqtt":
                 transports[sender].feed(mqtt.publish(name.replace(".", "/"), value))
             else:
@@ -124,7 +124,7 @@ class PayloadTests(SynchronousTestCase):
             if sender in UNCONVERTIBLE and DUMP[sender](UNCONVERTIBLE[sender]) in DUMP[sender](value):
                 self.assertTrue(received[sender])
             else:
-                self.assertEqual(len([message for message in native.take() if message.kind == kinds.EVENT]), 1)
+                self.assertEqual(len([message for message in native.receive() if message.kind == kinds.EVENT]), 1)
                 self.assertEqual([key for key in ("relay", "mqtt", "events") if not received[key]], [])
 
             native.send(kinds.PUBLISH, name, "marker")
@@ -135,16 +135,16 @@ class PayloadTests(SynchronousTestCase):
             sender = self.wamp(form)
             receiver = self.wamp(form, SUBSCRIBE, 1, {}, "news.a")
             for value in ODD[form]:
-                sender.say([PUBLISH, 1, {}, "news.a", [value], {"k": value}])
+                sender.send([PUBLISH, 1, {}, "news.a", [value], {"k": value}])
                 (frame,) = receiver.frames()
                 self.assertTrue(frame.endswith(DUMP[form]([[value], {"k": value}])[1:]), value)
 
     def test_undefined_arguments_are_not_forwarded(self):
         sender = self.wamp("cbor")
         receiver = self.wamp("cbor", SUBSCRIBE, 1, {}, "news.a")
-        sender.say([PUBLISH, 1, {}, "news.a", cbor2.undefined, {1: 2}])
-        sender.say([PUBLISH, 1, {}, "news.a", [{1: 2}], cbor2.undefined])
-        self.assertEqual([message[4:] for message in receiver.heard()], [[[], {1: 2}], [[{1: 2}]]])
+        sender.send([PUBLISH, 1, {}, "news.a", cbor2.undefined, {1: 2}])
+        sender.send([PUBLISH, 1, {}, "news.a", [{1: 2}], cbor2.undefined])
+        self.assertEqual([message[4:] for message in receiver.receive()], [[[], {1: 2}], [[{1: 2}]]])
 
     def test_same_serializer_gets_the_same_call_result_and_error(self):
         self.core = WampNode().core
@@ -154,11 +154,11 @@ class PayloadTests(SynchronousTestCase):
             caller = self.wamp(form)
             callee = self.wamp(form, REGISTER, 1, {}, form)
             for head in ([YIELD], [ERROR, INVOCATION]):
-                caller.say([CALL, 1, {}, form, [value]])
-                (invocation,) = callee.heard()
+                caller.send([CALL, 1, {}, form, [value]])
+                (invocation,) = callee.receive()
                 error_uri = ["app.failed"] if head[0] == ERROR else []
-                callee.say([*head, invocation[1], {}, *error_uri, [value]])
-                self.assertEqual((invocation[-1], caller.heard()[0][-1]), ([value], [value]))
+                callee.send([*head, invocation[1], {}, *error_uri, [value]])
+                self.assertEqual((invocation[-1], caller.receive()[0][-1]), ([value], [value]))
 
     def test_unconvertible_payload_fails_its_call(self):
         self.core = WampNode().core
@@ -166,26 +166,26 @@ class PayloadTests(SynchronousTestCase):
         for form, value in UNCONVERTIBLE.items():
             caller = self.wamp(form)
             callee = self.wamp(form, REGISTER, 1, {}, form)
-            caller.say([CALL, 1, {}, form, [value]])
-            caller.say([CALL, 2, {}, form])
-            callee.say([YIELD, callee.heard()[0][1], {}, [value]])
-            self.assertEqual([message[:3] for message in caller.heard()], [[ERROR, CALL, 1], [ERROR, CALL, 2]])
+            caller.send([CALL, 1, {}, form, [value]])
+            caller.send([CALL, 2, {}, form])
+            callee.send([YIELD, callee.receive()[0][1], {}, [value]])
+            self.assertEqual([message[:3] for message in caller.receive()], [[ERROR, CALL, 1], [ERROR, CALL, 2]])
 
         caller = self.wamp("msgpack")
         callee = self.wamp("json", REGISTER, 1, {}, "large")
-        caller.say([CALL, 1, {}, "large"])
-        callee.say([YIELD, callee.heard()[0][1], {}, [2**70]])
-        self.assertEqual([message[:3] for message in caller.heard()], [[ERROR, CALL, 1]])
+        caller.send([CALL, 1, {}, "large"])
+        callee.send([YIELD, callee.receive()[0][1], {}, [2**70]])
+        self.assertEqual([message[:3] for message in caller.receive()], [[ERROR, CALL, 1]])
 
     def test_original_is_retained_but_cannot_be_forged(self):
         self.wamp("cbor", PUBLISH, 1, {"retain": True}, "kept.a", [{1: math.inf}])
         receiver = self.wamp("cbor", SUBSCRIBE, 1, {"get_retained": True}, "kept.a")
         self.assertEqual(receiver.first[0][-1], [{1: math.inf}])
-        self.core.guest().send(kinds.PUBLISH, "kept.a", 1, metadata={"wamp.cbor": "gYH3"})
-        self.assertEqual(receiver.heard()[0][-1], [1])
+        self.core.connect().send(kinds.PUBLISH, "kept.a", 1, metadata={"wamp.cbor": "gYH3"})
+        self.assertEqual(receiver.receive()[0][-1], [1])
 
     def test_retained_value_that_cannot_be_encoded_holds_no_read_slot(self):
-        publisher = self.core.guest()
+        publisher = self.core.connect()
         publisher.send(kinds.PUBLISH, "room.1", b"[89490200001234567890]", codec=kinds.JSON, flags=kinds.RETAINED)
         publisher.send(kinds.PUBLISH, "room.2", "other", flags=kinds.RETAINED)
         for _ in range(self.core.config.history.recoveries_max + 1):
@@ -201,7 +201,7 @@ class PayloadTests(SynchronousTestCase):
 
     def test_every_skipped_delivery_is_recorded(self):
         log = self.rejections()
-        publisher = self.core.guest()
+        publisher = self.core.connect()
         body = b"[89490200001234567890]"
         publisher.send(kinds.SUBSCRIBE, "news.a")
         self.wamp("msgpack", SUBSCRIBE, 1, {}, "news.a")
@@ -215,32 +215,32 @@ class PayloadTests(SynchronousTestCase):
 
     def test_centrifuge_records_a_skipped_history_entry(self):
         log = self.rejections()
-        publisher = self.core.guest()
+        publisher = self.core.connect()
         for body in (b"{", b"1"):
             publisher.send(kinds.PUBLISH, "kept.a", body, codec=kinds.JSON)
         client = Socket(self.door, "/connection/websocket", "")
-        client.say({"id": 1, "connect": {}})
-        client.heard()
-        client.say({"id": 2, "history": {"channel": "kept:a", "limit": -1}})
+        client.send({"id": 1, "connect": {}})
+        client.receive()
+        client.send({"id": 2, "history": {"channel": "kept:a", "limit": -1}})
         self.core.clock.advance(0)
-        self.assertEqual([message["data"] for message in client.heard()[0]["history"]["publications"]], [1])
+        self.assertEqual([message["data"] for message in client.receive()[0]["history"]["publications"]], [1])
         self.assertEqual([(rejection.kind, rejection.name) for rejection in log], [("history", "kept.a")])
 
     def test_surrogate_in_a_name_fails_only_its_request(self):
         client = Socket(self.door, "/ws", kinds.SUBPROTOCOL_JSON)
-        client.say({"kind": "hello", "body": {}})
-        client.heard()
-        client.say({"kind": "publish", "seq": 1, "name": "news.\ud83d", "body": 1})
-        client.say({"kind": "publish", "seq": 2, "name": "news.\ufffd", "body": math.nan})
+        client.send({"kind": "hello", "body": {}})
+        client.receive()
+        client.send({"kind": "publish", "seq": 1, "name": "news.\ud83d", "body": 1})
+        client.send({"kind": "publish", "seq": 2, "name": "news.\ufffd", "body": math.nan})
         self.assertEqual(
-            [(message["kind"], message.get("seq")) for message in client.heard()], [("error", 1), ("reply", 2)]
+            [(message["kind"], message.get("seq")) for message in client.receive()], [("error", 1), ("reply", 2)]
         )
 
     def test_bug_in_an_encoder_affects_only_its_protocol(self):
         _, transports = self.subscribe_with_every_protocol("news.a")
         self.take(transports)
         self.patch(serializers.MsgPackSerializer, "tail", lambda self, parts: 1 / 0)
-        self.core.guest().send(kinds.PUBLISH, "news.a", "marker")
+        self.core.connect().send(kinds.PUBLISH, "news.a", "marker")
         self.assertEqual([key for key, data in self.take(transports).items() if not data], ["msgpack", "cbor"])
         self.assertTrue(self.flushLoggedErrors(ZeroDivisionError))
 
@@ -248,9 +248,9 @@ class PayloadTests(SynchronousTestCase):
         clients, transports = self.subscribe_with_every_protocol("news.a")
         self.take(transports)
         transports["mqtt"].feed(mqtt.publish("news/a", b"\0\0\0d"))
-        self.core.guest().send(kinds.PUBLISH, "news.a", b"\0\0\0d", codec=kinds.TEXT)
-        self.assertEqual([message[-1] for message in clients["json"].heard()], [["\0AAAAZA=="]] * 2)
-        self.assertEqual([message[-1] for message in clients["cbor"].heard()], [[b"\0\0\0d"]] * 2)
+        self.core.connect().send(kinds.PUBLISH, "news.a", b"\0\0\0d", codec=kinds.TEXT)
+        self.assertEqual([message[-1] for message in clients["json"].receive()], [["\0AAAAZA=="]] * 2)
+        self.assertEqual([message[-1] for message in clients["cbor"].receive()], [[b"\0\0\0d"]] * 2)
 
     def test_repair_changes_only_invalid_values(self):
         value = ["\ud83d", "😀", "\\ud83d", 'a "NaN', math.nan, -math.inf]
@@ -264,10 +264,10 @@ class PayloadTests(SynchronousTestCase):
         self.assertEqual(other.ask(CALL, {}, "wamp.session.get", [one.session])[3][0]["authid"], authid)
         one.subscribe("a")
         for option, count in (("eligible_authid", 1), ("exclude_authid", 0)):
-            other.say(PUBLISH, 9, {option: [authid]}, "a")
-            self.assertEqual(len(one.heard()), count)
+            other.send(PUBLISH, 9, {option: [authid]}, "a")
+            self.assertEqual(len(one.receive()), count)
 
     def test_large_tag_filter_is_rejected(self):
-        guest = self.core.guest()
+        guest = self.core.connect()
         seq = guest.send(kinds.SUBSCRIBE, "news.a", {"tags": {"k": "x" * 10_000}}, seq=5)
-        self.assertIn(b"limits.metadata_bytes_max", guest.answer(seq).body)
+        self.assertIn(b"limits.metadata_bytes_max", guest.reply_to(seq).body)

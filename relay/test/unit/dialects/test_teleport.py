@@ -66,7 +66,7 @@ class Frames(FramedCase):
             (V6, (ADD, STATUS, NOT_FOUND, BAD, AUTH, PASS, HEARTBEAT, SAY)),
         ):
             for data in samples:
-                self.assertIs(frames.version_of(data, BYTES_MAX), version)
+                self.assertIs(frames.detect_version(data, BYTES_MAX), version)
                 self.assertEqual(frames.write(version, read(data, version)), data)
         self.assertEqual(read(BAD).status, Status(400, "Bad Message", "unexpected EOF"))
         self.assertEqual(read(NOT_FOUND_3, V3).status, Status(404, "Not Found"))
@@ -84,10 +84,10 @@ class Frames(FramedCase):
     def test_round_trip(
         self, version: Version, seq: int, route: str, body: bytes, meta: dict[str, str], pipe: bytes, status: Any
     ) -> None:
-        frame = Frame(REPLY, version.seq_of(seq), route, JSON, body, meta or None, status, pipe)
+        frame = Frame(REPLY, version.encode_seq(seq), route, JSON, body, meta or None, status, pipe)
         data = frames.write(version, frame)
-        self.assertEqual((read(data, version), frames.version_of(data, BYTES_MAX)), (frame, version))
-        self.assertEqual(int(V6.seq_of(seq), 36), seq)
+        self.assertEqual((read(data, version), frames.detect_version(data, BYTES_MAX)), (frame, version))
+        self.assertEqual(int(V6.encode_seq(seq), 36), seq)
 
     def test_transfer_filters_are_validated(self) -> None:
         """A gzip stream without a trailer is accepted. Oversized output, a bad MD5 and unknown filters are not."""
@@ -111,7 +111,7 @@ class Frames(FramedCase):
         self.assertEqual(route_of(name_of(route), naming), route)
 
     def test_parser_handles_chunking_and_corruption(self) -> None:
-        packed = frames.write(V6, Frame(CALL, b"2", "/a", JSON, b"[]", pipe=b"mg"))
+        packed = frames.write(V6, Frame(CALL, b"2", "/a", JSON, b"[]", filters=b"mg"))
         self.assert_parses(lambda: (ADD, STATUS, HEARTBEAT, packed, BAD, AUTH), b"\xff" * 4)
         self.assert_parses(lambda: (PULL_3, PUSH_3, NOT_FOUND_3), b"\x01\0\0\0")
 
@@ -123,7 +123,7 @@ class FastPaths(SynchronousTestCase):
     @runs(300)
     def test_fast_codec_agrees(self, seq: bytes, route: str, codec: int, body: bytes, more: st.DataObject) -> None:
         reply = frames.write(V6, Frame(REPLY, seq, "", codec, body))
-        self.assertEqual(frames.plain_reply(seq, codec, len(body)) + body, reply)
+        self.assertEqual(frames.encode_plain_reply_header(seq, codec, len(body)) + body, reply)
 
         call = Frame(CALL, seq, route, codec, body)
         data = bytearray(frames.write(V6, call))
@@ -145,45 +145,45 @@ class Peers(FramedCase):
         old.feed(PULL_3)
         request = self.reply(b"\x08\x0c\x10\x08")
         self.assertEqual((request.codec, request.get(kinds.METADATA)), (kinds.PROTOBUF, {"a": "b"}))
-        self.assertEqual(self.said(old), REPLY_3)
+        self.assertEqual(self.exchange(old), REPLY_3)
 
         new.feed(ADD)
         self.assertEqual(self.reply(15, metadata={"x": "y"}).body, b"[1,2,3,4,5]")
-        self.assertEqual(read(self.said(new)), Frame(REPLY, b"1", "", JSON, b"15", {"x": "y"}))
+        self.assertEqual(read(self.exchange(new)), Frame(REPLY, b"1", "", JSON, b"15", {"x": "y"}))
 
         new.feed(SAY)
         self.assertEqual(len(self.reply(b"\x91\x01", codec=kinds.MSGPACK).body), 581)
-        self.assertEqual(read(self.said(new)), Frame(REPLY, b"1", "", JSON, b"[1]"))
+        self.assertEqual(read(self.exchange(new)), Frame(REPLY, b"1", "", JSON, b"[1]"))
 
     def test_errors_use_each_versions_format(self) -> None:
         for name, version in VERSIONS.items():
             self.use(teleport=Teleport(version=name))  # type: ignore[arg-type]
-            frame = Frame(CALL, version.seq_of(7), "/no/such", JSON, pipe=b"gm")
-            reply = read(self.said(self.door.connect(), frames.write(version, frame)), version)
+            frame = Frame(CALL, version.encode_seq(7), "/no/such", JSON, filters=b"gm")
+            reply = read(self.exchange(self.door.connect(), frames.write(version, frame)), version)
             expected = Status(404, "Not Found", "no provider is registered for procedure no.such")
-            self.assertEqual((reply.seq, reply.status, reply.pipe), (frame.seq, expected, b"gm"))
+            self.assertEqual((reply.seq, reply.status, reply.filters), (frame.seq, expected, b"gm"))
 
         self.provide("math.add")
         client = self.door.connect()
         client.feed(ADD)
         self.reply({"message": "too many", "data": 1}, kinds.ERROR, error=1404)
-        self.assertEqual(read(self.said(client)).status, Status(1404, "too many"))
+        self.assertEqual(read(self.exchange(client)).status, Status(1404, "too many"))
 
-        self.said(client, PULL_3)
+        self.exchange(client, PULL_3)
         self.assertNotEqual(client.ended, "")
 
     def test_pushes_work_both_ways(self) -> None:
         self.provide("push.*")
         old = self.door.connect()
         new = self.door.connect()
-        self.said(old, PUSH_3)
-        self.assertEqual(read(self.said(new, STATUS, HEARTBEAT)), Frame(REPLY, b"2", "", JSON, b"null"))
-        received = [(push.name, push.get(kinds.METADATA)) for push in self.native.take(kinds.PUSH)]
+        self.exchange(old, PUSH_3)
+        self.assertEqual(read(self.exchange(new, STATUS, HEARTBEAT)), Frame(REPLY, b"2", "", JSON, b"null"))
+        received = [(push.name, push.get(kinds.METADATA)) for push in self.native.receive(kinds.PUSH)]
         self.assertEqual(received, [("push.test", {"tag": "from home-test"}), ("push.status", None)])
 
         self.core.pass_time(300)
-        self.core.guest("bob").send(kinds.PUSH, "push.status", "x", session=list(self.core.hub.sessions)[-2])
-        self.assertEqual(self.said(new), STATUS)
+        self.core.connect("bob").send(kinds.PUSH, "push.status", "x", session=list(self.core.hub.sessions)[-2])
+        self.assertEqual(self.exchange(new), STATUS)
 
     def test_decompression_bomb_fails_only_its_message(self) -> None:
         large = b"a" * 500_000
@@ -191,26 +191,26 @@ class Peers(FramedCase):
             self.use(teleport=replace(options, provides=("math.add",)))
             self.provide("note")
             client = self.door.connect()
-            seq = version.seq_of(1)
+            seq = version.encode_seq(1)
             for pipe in (b"g", b"gm", b"mg"):
-                data = frames.write(version, Frame(CALL, seq, "/note", JSON, large, pipe=pipe))
-                reply = read(self.said(client, data), version)
+                data = frames.write(version, Frame(CALL, seq, "/note", JSON, large, filters=pipe))
+                reply = read(self.exchange(client, data), version)
                 self.assertEqual((reply.seq, reply.status.code), (seq, 400))
                 self.assertIn("limits.inflate_ratio_max", reply.status.cause)
 
-            push = Frame(PUSH, seq, "/note", JSON, large, pipe=b"g")
-            self.assertEqual((self.said(client, frames.write(version, push)), self.native.take()), (b"", []))
+            push = Frame(PUSH, seq, "/note", JSON, large, filters=b"g")
+            self.assertEqual((self.exchange(client, frames.write(version, push)), self.native.receive()), (b"", []))
 
             pending = self.native.send(kinds.PULL, "math.add", [1])
-            request = read(self.said(client), version)
-            client.feed(frames.write(version, Frame(REPLY, request.seq, "", JSON, large, pipe=b"g")))
-            self.assertEqual(self.native.answer(pending).get(kinds.ERROR_CODE), errors.BadBody.code)
+            request = read(self.exchange(client), version)
+            client.feed(frames.write(version, Frame(REPLY, request.seq, "", JSON, large, filters=b"g")))
+            self.assertEqual(self.native.reply_to(pending).get(kinds.ERROR_CODE), errors.BadBody.code)
             self.assertEqual(client.ended, "")
 
     def test_oversized_frame_before_login_closes_the_connection(self) -> None:
         self.use(teleport=Teleport(auth=True))
         client = self.door.connect()
-        self.said(client, frames.write(V6, Frame(CALL, b"1", "/a", JSON, bytes(500_000), pipe=b"g")))
+        self.exchange(client, frames.write(V6, Frame(CALL, b"1", "/a", JSON, bytes(500_000), filters=b"g")))
         self.assertEqual(client.ended, "half")
 
     def test_json_protocol_follows_erpc_escaping(self) -> None:
@@ -222,37 +222,37 @@ class Peers(FramedCase):
         request = self.reply(b'"a\\"\n"\xff', codec=kinds.RAW)
         self.assertEqual((request.body, request.get(kinds.METADATA)), (b'"a\\"b\\n"', {"k": "v w"}))
         header = b'{"seq":12,"mtype":2,"serviceMethod":"","status":"code=0","meta":"","bodyCodec":106,'
-        self.assertEqual(self.said(client), json_frame(header + b'"body":"\\"a\\\\\\"\\u000a\\"\xff"}'))
+        self.assertEqual(self.exchange(client), json_frame(header + b'"body":"\\"a\\\\\\"\\u000a\\"\xff"}'))
 
     def test_json_parser_handles_chunking_and_corruption(self) -> None:
         self.use(teleport=Teleport(protocol="json"))
-        packed = frames.write(frames.JSON, Frame(CALL, b"2", "/a", JSON, b"[]", pipe=b"mg"))
+        packed = frames.write(frames.JSON, Frame(CALL, b"2", "/a", JSON, b"[]", filters=b"mg"))
         self.assert_parses(lambda: (JSON_CALL, packed), b"\xff" * 4)
 
     def test_routes_and_metadata_address_channels_and_users(self) -> None:
         client = self.door.connect()
-        self.assertIsNone(read(self.said(client, call("/relay/subscribe", b"null", channel="room.*"))).status)
-        event = read(self.said(client, call("/relay/publish", b"[1]", PUSH, channel="room.1")))
+        self.assertIsNone(read(self.exchange(client, call("/relay/subscribe", b"null", channel="room.*"))).status)
+        event = read(self.exchange(client, call("/relay/publish", b"[1]", PUSH, channel="room.1")))
         self.assertEqual((event.type, event.route, event.body), (PUSH, "/room/1", b"[1]"))
-        self.said(client, call("/note", b"[2]", PUSH, user="eve"))
-        self.assertEqual([(push.name, push.body) for push in self.native.take(kinds.PUSH)], [("note", b"[2]")])
+        self.exchange(client, call("/note", b"[2]", PUSH, user="eve"))
+        self.assertEqual([(push.name, push.body) for push in self.native.receive(kinds.PUSH)], [("note", b"[2]")])
 
     def test_peers_can_provide_procedures(self) -> None:
         self.use(teleport=Teleport(provides=("Math.*",), naming="rpc"))
         client = self.door.connect()
         for status, code in ((None, None), (Status(404), errors.NotFound.code), (Status(1200, "no", "why"), 1200)):
             seq = self.native.send(kinds.PULL, "Math.Add", [1, 2])
-            request = read(self.said(client))
+            request = read(self.exchange(client))
             self.assertEqual((request.type, request.route, request.body), (CALL, "Math.Add", b"[1,2]"))
             client.feed(frames.write(V6, Frame(REPLY, request.seq, "", JSON, b"3", None, status)))
-            self.assertEqual(self.native.answer(seq).get(kinds.ERROR_CODE), code)
-        self.assertEqual(self.native.answer(seq).body, b"no: why")
+            self.assertEqual(self.native.reply_to(seq).get(kinds.ERROR_CODE), code)
+        self.assertEqual(self.native.reply_to(seq).body, b"no: why")
 
         seq = self.native.send(kinds.PULL, "Math.Add", b"\xc1", codec=kinds.MSGPACK)
-        self.assertEqual((self.said(client), self.native.answer(seq).kind), (b"", kinds.ERROR))
+        self.assertEqual((self.exchange(client), self.native.reply_to(seq).kind), (b"", kinds.ERROR))
 
     def test_auth_call_is_always_answered(self) -> None:
-        self.assertEqual(read(self.said(self.door.connect(), AUTH)).status.code, 401)  # type: ignore[union-attr]
+        self.assertEqual(read(self.exchange(self.door.connect(), AUTH)).status.code, 401)  # type: ignore[union-attr]
         self.use(teleport=Teleport(auth=True))
         identify = self.core.identify
 
@@ -262,13 +262,13 @@ class Peers(FramedCase):
             return identify(hello, peer)  # type: ignore[return-value]
 
         self.core.identify = checked
-        self.assertEqual(self.said(self.door.connect(), AUTH), PASS)
+        self.assertEqual(self.exchange(self.door.connect(), AUTH), PASS)
         login = frames.write(V6, Frame(frames.AUTH_CALL, b"1", "", JSON, b'"ann:se:cret"'))
-        self.assertEqual(read(self.said(self.door.connect(), login)).codec, PLAIN)
+        self.assertEqual(read(self.exchange(self.door.connect(), login)).codec, PLAIN)
         self.assertIn("ann", self.core.hub.realms["default"].users)
 
         for data, cause in ((AUTH[:-1] + b"6", "wrong"), (ADD, "AUTH_CALL is expected first (teleport.auth)")):
             client = self.door.connect()
-            reply = read(self.said(client, data))
+            reply = read(self.exchange(client, data))
             self.assertEqual((reply.type, reply.status), (frames.AUTH_REPLY, Status(401, "Unauthorized", cause)))
             self.assertNotEqual(client.ended, "")

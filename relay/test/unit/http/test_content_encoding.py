@@ -7,7 +7,7 @@ from twisted.trial.unittest import SynchronousTestCase
 
 from relay.http.message import Response, RouteLimits
 from relay.http.site import Route
-from relay.test.support.fixtures.http import Talk
+from relay.test.support.fixtures.http import HttpConversation
 
 
 async def echo_buffered(request):
@@ -21,7 +21,7 @@ async def echo_streamed(request):
 
 class ContentEncodingTests(SynchronousTestCase):
     def post(self, coding, body, handler=echo_buffered):
-        conversation = Talk(Route("POST", "/", handler, RouteLimits(1000)))
+        conversation = HttpConversation(Route("POST", "/", handler, RouteLimits(1000)))
         head = f"POST / HTTP/1.1\r\nHost: h\r\nContent-Encoding: {coding}\r\nContent-Length: {len(body)}\r\n\r\n"
         (answer,) = conversation.ask(head.encode() + body)
         return answer

@@ -11,7 +11,7 @@ from relay.http.message import Request, Response
 from relay.http.site import Route
 from relay.http.sse import HEARTBEAT, ServerSentEvent, encode, events
 from relay.http.static_memory import file
-from relay.test.support.fixtures.http import Talk
+from relay.test.support.fixtures.http import HttpConversation
 
 
 class EventTests(SynchronousTestCase):
@@ -39,7 +39,7 @@ class EventTests(SynchronousTestCase):
         async def follow(request: Request) -> Response:
             return events(source(), heartbeat_s=3.0)
 
-        conversation = Talk(Route("GET", "/", follow), idle_s=1.0)
+        conversation = HttpConversation(Route("GET", "/", follow), idle_s=1.0)
         conversation.transport.feed(b"GET / HTTP/1.1\r\nHost: x\r\n\r\n")
         head = conversation.transport.take()
         self.assertIn(b"Content-Type: text/event-stream\r\n", head)
@@ -56,7 +56,7 @@ class EventTests(SynchronousTestCase):
 
 class FileTests(SynchronousTestCase):
     def test_current_version_gets_no_body(self):
-        conversation = Talk(Route("GET", "/", file(b"text", "text/plain", [(b"X-A", b"b")])))
+        conversation = HttpConversation(Route("GET", "/", file(b"text", "text/plain", [(b"X-A", b"b")])))
         get = b"GET / HTTP/1.1\r\nHost: x\r\n%b\r\n"
         (answer,) = conversation.ask(get % b"")
         tag = answer.headers[b"etag"]

@@ -34,7 +34,7 @@ class HeadTests(SynchronousTestCase):
         self.assertTrue(head.keep_alive)
 
     def test_only_http_1_versions_are_accepted(self):
-        self.assertTrue(parse_head(b"GET / HTTP/1.0").old)
+        self.assertTrue(parse_head(b"GET / HTTP/1.0").is_http_10)
         for request_line in (b"GET / HTTP/0.9", b"GET / HTTP/2.0", b"GET /"):
             self.assertEqual(self.rejection_status(request_line), 505, request_line)
         for request_line in (
@@ -144,9 +144,11 @@ class HeadTests(SynchronousTestCase):
             self.assertEqual(parse_head(request_line, fields).keep_alive, keep, fields)
 
     def test_only_100_continue_is_accepted(self):
-        self.assertTrue(parse_head(fields=b"Expect: 100-Continue\r\nContent-Length: 5\r\n").expects)
-        self.assertFalse(parse_head(fields=b"Expect: 100-continue\r\n").expects)
-        self.assertFalse(parse_head(b"POST / HTTP/1.0", b"Expect: 100-continue\r\nContent-Length: 5\r\n").expects)
+        self.assertTrue(parse_head(fields=b"Expect: 100-Continue\r\nContent-Length: 5\r\n").expects_continue)
+        self.assertFalse(parse_head(fields=b"Expect: 100-continue\r\n").expects_continue)
+        self.assertFalse(
+            parse_head(b"POST / HTTP/1.0", b"Expect: 100-continue\r\nContent-Length: 5\r\n").expects_continue
+        )
         self.assertEqual(self.rejection_status(fields=b"Expect: the worst\r\n"), 417)
 
     @settings(max_examples=400, deadline=None)

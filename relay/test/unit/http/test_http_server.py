@@ -20,7 +20,7 @@ from relay.http.exchange import HttpExchange
 from relay.http.message import HttpError, Request, Response, RouteLimits
 from relay.http.response_writer import BYTES_PER_ITERATION_MAX, PIECE_BYTES_MAX
 from relay.http.site import Route
-from relay.test.support.fixtures.http import Later, Talk, answers, mirror, saying
+from relay.test.support.fixtures.http import DeferredHandler, HttpConversation, mirror, parse_responses, responding_with
 
 GET = b"GET / HTTP/1.1\r\nHost: x\r\n\r\n"
 POST = b"POST /mirror HTTP/1.1\r\nHost: x\r\n"
@@ -57,10 +57,10 @@ class Source:
 
 class RequestTests(SynchronousTestCase):
     def test_objects_provide_twisted_interfaces(self):
-        conversation = Talk()
+        conversation = HttpConversation()
         self.assertTrue(verifyObject(IProtocol, conversation.connection))
         self.assertTrue(verifyObject(IProtocolFactory, conversation.factory))
-        self.assertTrue(verifyObject(IPushProducer, conversation.connection.outlet))
+        self.assertTrue(verifyObject(IPushProducer, conversation.connection.writer))
 
     CONVERSATION = b"".join(
         [
@@ -78,14 +78,14 @@ class RequestTests(SynchronousTestCase):
     @settings(max_examples=200, deadline=None)
     @given(st.lists(st.integers(0, len(CONVERSATION)), max_size=10))
     def test_requests_are_independent_of_chunking(self, cuts):
-        conversation = Talk(MIRROR, Route("GET", "/", saying(b"page")))
+        conversation = HttpConversation(MIRROR, Route("GET", "/", responding_with(b"page")))
         offsets = [0, *sorted(cuts), len(self.CONVERSATION)]
         data = b""
         for start, end in itertools.pairwise(offsets):
             conversation.transport.feed(self.CONVERSATION[start:end])
             data += conversation.transport.take()
 
-        responses = answers(
+        responses = parse_responses(
             data.replace(b"HTTP/1.1 100 Continue\r\n\r\n", b""), ["POST", "GET", "POST", "HEAD", "GET", "POST", "GET"]
         )
         self.assertEqual(
@@ -128,43 +128,43 @@ class RequestTests(SynchronousTestCase):
         )
     )
     def test_garbage_raises_nothing(self, pieces):
-        conversation = Talk(MIRROR, Route("GET", "/", mirror))
+        conversation = HttpConversation(MIRROR, Route("GET", "/", mirror))
         for piece in pieces:
             conversation.ask(piece)
         self.assertEqual(self.flushLoggedErrors(), [])
         self.assertNotEqual(conversation.transport.ended, "aborted")
 
     def test_bare_line_feeds_are_rejected(self):
-        (answer,) = Talk().ask(b"GET / HTTP/1.1\nHost: x\n\n")
+        (answer,) = HttpConversation().ask(b"GET / HTTP/1.1\nHost: x\n\n")
         self.assertEqual((answer.status, answer.body), (400, b"request lines must end with CR LF\n"))
 
     def test_continue_is_sent_when_body_is_read(self):
-        conversation = Talk(MIRROR, Route("POST", "/", saying(b"no need")))
+        conversation = HttpConversation(MIRROR, Route("POST", "/", responding_with(b"no need")))
         conversation.transport.feed(POST + b"Expect: 100-continue\r\nContent-Length: 5\r\n\r\n")
         self.assertEqual(conversation.transport.take(), b"HTTP/1.1 100 Continue\r\n\r\n")
         self.assertEqual(conversation.ask(b"hello")[0].body, b"POST /mirror  x hello")
 
         for path, length, status in ((b"/mirror", 70_000, 413), (b"/", 5, 200), (b"/nothing", 5, 404)):
-            conversation = Talk(MIRROR, Route("POST", "/", saying(b"no need")))
+            conversation = HttpConversation(MIRROR, Route("POST", "/", responding_with(b"no need")))
             head = b"POST %b HTTP/1.1\r\nHost: x\r\nExpect: 100-continue\r\nContent-Length: %d\r\n\r\n"
             (answer,) = conversation.ask(head % (path, length))
             self.assertEqual((answer.status, answer.headers[b"connection"]), (status, b"close"))
 
     def test_oversized_chunked_body_is_refused(self):
-        conversation = Talk(Route("POST", "/mirror", mirror, RouteLimits(body_bytes_max=1000)))
+        conversation = HttpConversation(Route("POST", "/mirror", mirror, RouteLimits(body_bytes_max=1000)))
         (answer,) = conversation.ask(POST + chunked(b"x" * 600, b"y" * 401))
         self.assertEqual(answer.status, 413)
         self.assertIn(b"1000", answer.body)
 
     def test_malformed_chunks_are_refused(self):
-        conversation = Talk(MIRROR)
+        conversation = HttpConversation(MIRROR)
         conversation.ask(POST + b"Transfer-Encoding: chunked\r\n\r\n5\r\nhel")
         (answer,) = conversation.ask(b"lo!!\r\n0\r\n\r\n" + GET)
         self.assertEqual((answer.status, answer.headers[b"connection"]), (400, b"close"))
 
     def test_response_arrives_despite_unread_body(self):
         """The server half-closes, and discards the rest of the body up to a limit."""
-        conversation = Talk(Route("POST", "/", saying(b"done"), RouteLimits(body_bytes_max=10**9)))
+        conversation = HttpConversation(Route("POST", "/", responding_with(b"done"), RouteLimits(body_bytes_max=10**9)))
         (answer,) = conversation.ask(b"POST / HTTP/1.1\r\nHost: x\r\nContent-Length: 10000000\r\n\r\nxx")
         self.assertEqual((answer.headers[b"connection"], conversation.transport.ended), (b"close", "half"))
         conversation.transport.feed(b"x" * LINGER_BYTES_MAX)
@@ -183,7 +183,7 @@ class RequestTests(SynchronousTestCase):
                 await steps[-1]
             return Response(b"%d" % sum(sizes))
 
-        conversation = Talk(Route("PUT", "/", take, RouteLimits(body_bytes_max=10**9, body_s=None)))
+        conversation = HttpConversation(Route("PUT", "/", take, RouteLimits(body_bytes_max=10**9, body_s=None)))
         conversation.transport.feed(b"PUT / HTTP/1.1\r\nHost: x\r\nContent-Length: 1000000\r\n\r\n")
         sent = 0
         while sent < 1_000_000:
@@ -208,7 +208,7 @@ class RequestTests(SynchronousTestCase):
             (b"", 400, b"not JSON"),
             (b'{"n":"4"}', 422, b"$"),
         ):
-            (answer,) = Talk(Route("POST", "/", double)).ask(
+            (answer,) = HttpConversation(Route("POST", "/", double)).ask(
                 b"POST / HTTP/1.1\r\nHost: x\r\nContent-Length: %d\r\n\r\n%b" % (len(body), body)
             )
             self.assertEqual(answer.status, status)
@@ -222,7 +222,7 @@ class AnswerTests(SynchronousTestCase):
         async def give(request: Request) -> Response:
             return Response(source.give())
 
-        conversation = Talk(Route("GET", "/", give))
+        conversation = HttpConversation(Route("GET", "/", give))
         conversation.transport.feed(GET)
         self.assertEqual(source.pieces_read, BYTES_PER_ITERATION_MAX // PIECE_BYTES_MAX + 1)
 
@@ -247,13 +247,13 @@ class AnswerTests(SynchronousTestCase):
             (b"GET / HTTP/1.1", None, None),
             (b"GET / HTTP/1.0\r\nConnection: keep-alive", None, b"close"),
         ):
-            (answer,) = Talk(Route("GET", "/", give)).ask(head + b"\r\nHost: x\r\n\r\n")
+            (answer,) = HttpConversation(Route("GET", "/", give)).ask(head + b"\r\nHost: x\r\n\r\n")
             self.assertEqual(answer.body, b"x" * 10)
             header = answer.headers.get
             self.assertEqual((header(b"content-length"), header(b"connection")), (length, connection))
 
         for query in (b"9", b"11"):
-            conversation = Talk(Route("GET", "/", give))
+            conversation = HttpConversation(Route("GET", "/", give))
             conversation.transport.feed(b"GET /?%b HTTP/1.1\r\nHost: x\r\n\r\n" % query)
             self.assertEqual((conversation.transport.ended, len(self.flushLoggedErrors())), ("aborted", 1))
 
@@ -267,7 +267,7 @@ class AnswerTests(SynchronousTestCase):
         async def serve(request: Request) -> Response:
             return Response(give())
 
-        conversation = Talk(Route("GET", "/", serve))
+        conversation = HttpConversation(Route("GET", "/", serve))
         conversation.transport.feed(GET)
         self.assertEqual((conversation.transport.ended, len(self.flushLoggedErrors(ZeroDivisionError))), ("aborted", 1))
         self.assertFalse(conversation.transport.value().endswith(b"0\r\n\r\n"))
@@ -278,7 +278,7 @@ class AnswerTests(SynchronousTestCase):
         async def give(request: Request) -> Response:
             return Response(source.give())
 
-        conversation = Talk(Route("GET", "/", saying(b"page")), Route("GET", "/long", give))
+        conversation = HttpConversation(Route("GET", "/", responding_with(b"page")), Route("GET", "/long", give))
         first, second = conversation.ask(
             b"HEAD / HTTP/1.1\r\nHost: x\r\n\r\nHEAD /long HTTP/1.1\r\nHost: x\r\n\r\n", "HEAD", "HEAD"
         )
@@ -294,19 +294,23 @@ class AnswerTests(SynchronousTestCase):
             return Response(headers=[(b"content-length", b"5")])
 
         for handler in (split, twice):
-            (answer,) = Talk(Route("GET", "/", handler)).ask(GET)
+            (answer,) = HttpConversation(Route("GET", "/", handler)).ask(GET)
             self.assertEqual((answer.status, len(self.flushLoggedErrors(ValueError))), (500, 1))
             self.assertNotIn(b"set-cookie", answer.headers)
 
     def test_options_lists_allowed_methods(self):
         """Load balancers send OPTIONS as a health check, in HTTP/1.0 and without Host."""
-        conversation = Talk(Route("GET", "/", saying(b"")), Route("POST", "/", saying(b"")))
+        conversation = HttpConversation(
+            Route("GET", "/", responding_with(b"")), Route("POST", "/", responding_with(b""))
+        )
         for head in (b"OPTIONS * HTTP/1.1\r\nHost: x", b"OPTIONS / HTTP/1.1\r\nHost: x", b"OPTIONS / HTTP/1.0"):
             (answer,) = conversation.ask(head + b"\r\n\r\n")
             self.assertEqual(answer.status, 204)
         self.assertEqual(answer.headers[b"allow"], b"GET, HEAD, OPTIONS, POST")
 
-        (answer,) = Talk(Route("GET", "/", saying(b""))).ask(b"DELETE / HTTP/1.1\r\nHost: x\r\n\r\n")
+        (answer,) = HttpConversation(Route("GET", "/", responding_with(b""))).ask(
+            b"DELETE / HTTP/1.1\r\nHost: x\r\n\r\n"
+        )
         self.assertEqual((answer.status, answer.headers[b"allow"]), (405, b"GET, HEAD, OPTIONS"))
 
     def test_longest_path_matches(self):
@@ -314,8 +318,10 @@ class AnswerTests(SynchronousTestCase):
         async def rest(request: Request) -> Response:
             return Response(request.rest.encode())
 
-        conversation = Talk(
-            Route("GET", "/a/*", rest), Route("GET", "/a/b/*", saying(b"b")), Route("GET", "/a/b", saying(b"exact"))
+        conversation = HttpConversation(
+            Route("GET", "/a/*", rest),
+            Route("GET", "/a/b/*", responding_with(b"b")),
+            Route("GET", "/a/b", responding_with(b"exact")),
         )
         for path, status, body in (
             (b"/a/x%20y/%C3%BC%2F", 200, b"x y/\xc3\xbc/"),
@@ -334,13 +340,13 @@ class AnswerTests(SynchronousTestCase):
         def short(refused: HttpError) -> Response:
             return Response(b"no", refused.status)
 
-        conversation = Talk(Route("POST", "/mirror", mirror, RouteLimits(body_bytes_max=3), short))
+        conversation = HttpConversation(Route("POST", "/mirror", mirror, RouteLimits(body_bytes_max=3), short))
         for request, status in ((b"Content-Length: 4\r\n\r\nabcd", 413), (chunked(b"abcd"), 413)):
-            conversation = Talk(Route("POST", "/mirror", mirror, RouteLimits(body_bytes_max=3), short))
+            conversation = HttpConversation(Route("POST", "/mirror", mirror, RouteLimits(body_bytes_max=3), short))
             (answer,) = conversation.ask(POST + request)
             self.assertEqual((answer.status, answer.body), (status, b"no"))
 
-        conversation = Talk(Route("POST", "/mirror", mirror, refusal=short))
+        conversation = HttpConversation(Route("POST", "/mirror", mirror, refusal=short))
         (answer,) = conversation.ask(b"PUT /mirror HTTP/1.1\r\nHost: x\r\n\r\n")
         self.assertEqual((answer.status, answer.body), (405, b"no"))
 
@@ -350,7 +356,7 @@ class AnswerTests(SynchronousTestCase):
         async def connect(request: Request) -> Response:
             return Response(status=101, headers=[(b"Upgrade", b"chess")], tunnel=lambda *args: taken.append(args))
 
-        conversation = Talk(Route("GET", "/", connect))
+        conversation = HttpConversation(Route("GET", "/", connect))
         conversation.transport.feed(GET + b"e4")
         transport, data, lost = taken[0]
         head = conversation.transport.take()
@@ -365,7 +371,7 @@ class AnswerTests(SynchronousTestCase):
 
 class TimeTests(SynchronousTestCase):
     def test_slow_body_gives_408(self):
-        conversation = Talk(Route("POST", "/mirror", mirror, RouteLimits(body_s=3.0)))
+        conversation = HttpConversation(Route("POST", "/mirror", mirror, RouteLimits(body_s=3.0)))
         conversation.transport.feed(POST + b"Content-Length: 100\r\n\r\n")
         for _ in range(12):
             conversation.transport.feed(b"x")
@@ -374,7 +380,7 @@ class TimeTests(SynchronousTestCase):
         self.assertEqual(answer.status, 408)
 
     def test_steady_body_may_exceed_timeout(self):
-        conversation = Talk(Route("POST", "/mirror", mirror, RouteLimits(body_s=None)), idle_s=3.0)
+        conversation = HttpConversation(Route("POST", "/mirror", mirror, RouteLimits(body_s=None)), idle_s=3.0)
         conversation.transport.feed(POST + b"Content-Length: 100\r\n\r\n")
         for _ in range(99):
             conversation.transport.feed(b"x")
@@ -384,8 +390,8 @@ class TimeTests(SynchronousTestCase):
         self.assertEqual(conversation.ask(b"")[0].status, 408)
 
     def test_slow_handler_is_cancelled(self):
-        later = Later()
-        conversation = Talk(Route("GET", "/", later, RouteLimits(answer_s=3.0)))
+        later = DeferredHandler()
+        conversation = HttpConversation(Route("GET", "/", later, RouteLimits(answer_s=3.0)))
         conversation.transport.feed(GET)
         conversation.pass_time(2.5)
         self.assertEqual(conversation.transport.value(), b"")
@@ -411,7 +417,7 @@ class TimeTests(SynchronousTestCase):
             return Response(source.give())
 
         for handler in (wait, give):
-            conversation = Talk(Route("GET", "/", handler))
+            conversation = HttpConversation(Route("GET", "/", handler))
             conversation.transport.feed(GET)
             conversation.transport.lose()
             self.assertEqual((conversation.ends, len(conversation.wheel)), (1, 0))
@@ -429,7 +435,7 @@ class TimeTests(SynchronousTestCase):
         self.addCleanup(gc.enable)
         before = count_live_objects()
 
-        conversation = Talk(MIRROR)
+        conversation = HttpConversation(MIRROR)
         conversation.ask(POST + b"Content-Length: 5\r\n\r\n")
         self.assertEqual(conversation.ask(b"hello" + GET)[0].status, 200)
         self.assertEqual(count_live_objects(), before + 1)
@@ -446,7 +452,7 @@ class TimeTests(SynchronousTestCase):
         async def give(request: Request) -> Response:
             return Response(Source(300).give())
 
-        conversation = Talk(Route("GET", "/", give), idle_s=3.0)
+        conversation = HttpConversation(Route("GET", "/", give), idle_s=3.0)
         conversation.transport.feed(GET)
         for _ in range(5):
             conversation.transport.producer.pauseProducing()
@@ -459,7 +465,7 @@ class TimeTests(SynchronousTestCase):
         self.assertEqual((conversation.transport.ended, conversation.ends), ("aborted", 1))
 
     def test_rejected_client_that_stays_is_aborted(self):
-        conversation = Talk(idle_s=3.0)
+        conversation = HttpConversation(idle_s=3.0)
         self.assertEqual(conversation.status(b"nonsense\r\n\r\n"), 501)
         self.assertEqual((conversation.transport.ended, conversation.refused), ("lost", 1))
         for _ in range(80):

@@ -13,11 +13,11 @@ from twisted.trial.unittest import SynchronousTestCase
 
 from relay.admin.site import metrics_handler
 from relay.config import Http, Limits, Proxies, WebSocket
-from relay.http.client_address import PROXY_HEADERS, ClientAddress, ClientAddressResolver, Headers, on_this_machine
+from relay.http.client_address import PROXY_HEADERS, ClientAddress, ClientAddressResolver, Headers, is_local_client
 from relay.http.site import Route, Site
 from relay.test.support.fakes import WireTransport
-from relay.test.support.fixtures.http import saying
-from relay.test.support.fixtures.listener import Door, request_head
+from relay.test.support.fixtures.http import responding_with
+from relay.test.support.fixtures.listener import ListenerHarness, request_head
 from relay.wire import kinds
 
 HOST = (b"host", b"localhost:8080")
@@ -33,7 +33,7 @@ def resolve_client(proxies: Proxies, *values: str, address: str = "127.0.0.1") -
 
 class MachineTests(SynchronousTestCase):
     def assert_local(self, local: bool, *headers: tuple[bytes, bytes], address: str = "127.0.0.1") -> None:
-        self.assertIs(on_this_machine(address, headers), local, (address, headers))
+        self.assertIs(is_local_client(address, headers), local, (address, headers))
 
     def test_loopback_and_unix_sockets_are_local(self):
         for address, local in (
@@ -47,7 +47,7 @@ class MachineTests(SynchronousTestCase):
             ("nonsense", False),
         ):
             self.assert_local(local, HOST, address=address)
-            self.assertIs(on_this_machine(address, None), local)
+            self.assertIs(is_local_client(address, None), local)
 
     def test_host_header_must_name_this_host(self):
         for host, local in (
@@ -93,8 +93,8 @@ class MachineTests(SynchronousTestCase):
             (b"null", False, False),
         ):
             headers = (HOST, (b"origin", origin))
-            self.assertIs(on_this_machine("127.0.0.1", headers), local, origin)
-            self.assertIs(on_this_machine("127.0.0.1", headers, pages), listed, origin)
+            self.assertIs(is_local_client("127.0.0.1", headers), local, origin)
+            self.assertIs(is_local_client("127.0.0.1", headers, pages), listed, origin)
 
 
 class ProxiesTests(SynchronousTestCase):
@@ -160,16 +160,18 @@ class ProxiesTests(SynchronousTestCase):
 
 
 class ListenerTests(SynchronousTestCase):
-    def door(self, trusted: tuple[str, ...] = ("127.0.0.1",), **options: Any) -> Door:
-        site = Site([Route("GET", "/metrics", metrics_handler(Http(), None, saying(b"relay_sessions 1\n")))])
-        return Door("http", "websocket", site=site, proxies=Proxies(trusted=trusted), **options)
+    def door(self, trusted: tuple[str, ...] = ("127.0.0.1",), **options: Any) -> ListenerHarness:
+        site = Site([Route("GET", "/metrics", metrics_handler(Http(), None, responding_with(b"relay_sessions 1\n")))])
+        return ListenerHarness("http", "websocket", site=site, proxies=Proxies(trusted=trusted), **options)
 
-    def open_websocket(self, door: Door, headers: Mapping[str, str], at: IAddress = LOOPBACK) -> WireTransport:
+    def open_websocket(
+        self, door: ListenerHarness, headers: Mapping[str, str], at: IAddress = LOOPBACK
+    ) -> WireTransport:
         transport = door.connect(at)
         transport.feed(request_head(headers={"Host": "localhost:8080", **headers}))
         return transport
 
-    def metrics_status(self, door: Door, headers: Headers) -> bytes:
+    def metrics_status(self, door: ListenerHarness, headers: Headers) -> bytes:
         transport = door.connect(LOOPBACK)
         transport.feed(b"GET /metrics HTTP/1.1\r\n" + b"".join(b"%b: %b\r\n" % header for header in headers) + b"\r\n")
         return transport.take().partition(b"\r\n")[0]
@@ -239,7 +241,7 @@ class ListenerTests(SynchronousTestCase):
             self.open_websocket(door, {"X-Forwarded-For": "203.0.113.7"}).protocol.peer.address, "127.0.0.1"
         )
         trusting = self.door().listener_context.listener
-        door.listener_context.use(trusting)
+        door.listener_context.apply_settings(trusting)
         self.assertEqual(
             self.open_websocket(door, {"X-Forwarded-For": "203.0.113.7"}).protocol.peer.address, "203.0.113.7"
         )

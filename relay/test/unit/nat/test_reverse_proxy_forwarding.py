@@ -11,7 +11,7 @@ from relay import errors
 from relay.http.framing import ChunkedFraming
 from relay.nat.proxy.procedure_backend import ProcedureConnector
 from relay.nat.proxy.splice import CLOSE_S
-from relay.test.support.fixtures.reverse_proxy import OK, A, B, ProxyCase, Wire, status
+from relay.test.support.fixtures.reverse_proxy import OK, A, B, ProxyCase, RemoteEnd, status
 
 CHUNKED_HEAD = b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n"
 UPGRADE = ("Connection: keep-alive, Upgrade", "Upgrade: websocket")
@@ -38,7 +38,7 @@ class RequestTests(ProxyCase):
             address="2001:db8::1",
             secure=True,
         )
-        head, _, request_id = self.asked()[2].partition(b"X-Request-Id: ")
+        head, _, request_id = self.backend_request()[2].partition(b"X-Request-Id: ")
         self.assertEqual(
             head.decode().splitlines(),
             [
@@ -56,7 +56,7 @@ class RequestTests(ProxyCase):
     def test_trusted_proxys_client_address_is_used(self):
         lines = ("X-Forwarded-For: 1.1.1.1, 192.0.2.7", "X-Forwarded-Proto: https", "X-Request-Id: r1")
         self.get("/", *lines, address="10.9.9.9")
-        head = self.asked()[2]
+        head = self.backend_request()[2]
         for line in (b"X-Forwarded-For: 192.0.2.7\r\n", b"X-Forwarded-Proto: https\r\n", b"X-Request-Id: r1\r\n"):
             self.assertIn(line, head)
         self.assertEqual(status(self.get("/", "X-Forwarded-For: 192.0.2.66", address="10.9.9.9")), 403)
@@ -84,43 +84,43 @@ class RequestTests(ProxyCase):
 
     def test_malformed_chunk_aborts_backend_request(self):
         client = self.get("/", "Transfer-Encoding: chunked", method="POST")
-        client.say(b"2;x=y\r\nab\r\n")
-        _, backend, request = self.asked()
+        client.send(b"2;x=y\r\nab\r\n")
+        _, backend, request = self.backend_request()
         self.assertTrue(request.endswith(b"Transfer-Encoding: chunked\r\n\r\n2\r\nab\r\n"))
-        client.say(b"1\r\nab\r\n0\r\n\r\n")
+        client.send(b"1\r\nab\r\n0\r\n\r\n")
         self.assertEqual((status(client), backend.take(), backend.disconnected), (400, b"", True))
 
     def test_request_body_is_read_at_backends_pace(self):
         client = self.get("/", "Content-Length: 400000", "Expect: 100-continue", method="PUT")
         self.assertEqual(client.take(), b"HTTP/1.1 100 Continue\r\n\r\n")
-        _, backend, request = self.asked()
+        _, backend, request = self.backend_request()
         self.assertNotIn(b"xpect", request)
 
         backend.producer.pauseProducing()
-        client.say(b"x" * 100_000)
-        client.say(b"x" * 100_000)
+        client.send(b"x" * 100_000)
+        client.send(b"x" * 100_000)
         self.assertEqual((client.producerState, len(backend.value())), ("paused", 65_536))
 
         backend.producer.resumeProducing()
         self.assertEqual(client.producerState, "producing")
-        client.say(b"x" * 200_000)
+        client.send(b"x" * 200_000)
         self.assertEqual(backend.take(), b"x" * 400_000)
 
-        backend.say(OK)
+        backend.send(OK)
         self.assertEqual((client.take(), backend.producer, self.served(), len(self.places[A].wires)), (OK, None, A, 1))
 
     def test_oversized_body_is_rejected(self):
         self.pool(A, body_bytes_max=10)
         self.assertEqual(status(self.get("/", "Content-Length: 11", method="POST")), 413)
         client = self.get("/", "Transfer-Encoding: chunked", method="POST")
-        client.say(b"b\r\n" + b"x" * 11)
+        client.send(b"b\r\n" + b"x" * 11)
         self.assertEqual((status(client), self.proxy.in_flight()), (413, 0))
 
     def test_early_response_closes_both_connections(self):
         """Otherwise the rest of the body would be read as the next request."""
         client = self.get("/", "Content-Length: 50", method="POST")
-        _, backend, _ = self.asked()
-        backend.say(OK)
+        _, backend, _ = self.backend_request()
+        backend.send(OK)
         self.assertIn(b"Connection: close\r\n", client.take())
         self.assertEqual((backend.disconnected, client.disconnecting), (True, True))
 
@@ -128,23 +128,23 @@ class RequestTests(ProxyCase):
         client = self.client(
             b"POST /1 HTTP/1.1\r\nHost: h\r\nContent-Length: 1\r\n\r\nxGET /2 HTTP/1.1\r\nHost: h\r\n\r\n"
         )
-        _, backend, request = self.asked()
+        _, backend, request = self.backend_request()
         self.assertTrue(request.endswith(b"Content-Length: 1\r\n\r\nx"))
-        backend.say(OK)
+        backend.send(OK)
         self.assertTrue(backend.take().startswith(b"GET /2 "))
-        backend.say(OK)
+        backend.send(OK)
         self.assertEqual(client.take(), OK + OK)
 
     def test_client_disconnect_ends_backend_request(self):
         client = self.get()
         client.end()
-        self.assertEqual((self.asked()[1].disconnected, self.proxy.in_flight()), (True, 0))
+        self.assertEqual((self.backend_request()[1].disconnected, self.proxy.in_flight()), (True, 0))
 
 
 class AnswerTests(ProxyCase):
-    def start_request(self, *args, **more) -> tuple[Wire, Wire]:
+    def start_request(self, *args, **more) -> tuple[RemoteEnd, RemoteEnd]:
         """Send a request, and return the client's and the backend's connections."""
-        return self.get(*args, **more), self.asked()[1]
+        return self.get(*args, **more), self.backend_request()[1]
 
     @settings(max_examples=40, deadline=None, database=None, suppress_health_check=[HealthCheck.too_slow])
     @given(st.lists(st.integers(1, 30), min_size=1, max_size=8))
@@ -153,7 +153,7 @@ class AnswerTests(ProxyCase):
         data = b"HTTP/1.1 103 Hints\r\n\r\n" + CHUNKED_HEAD + b"3;a=b\r\nabc\r\n2\r\nde\r\n0\r\nTrailer: x\r\n\r\n"
         while data:
             sizes.append(sizes.pop(0))
-            backend.say(data[: sizes[0]])
+            backend.send(data[: sizes[0]])
             data = data[sizes[0] :]
         head, _, body = client.take().partition(b"\r\n\r\n")
         self.assertEqual(
@@ -163,7 +163,7 @@ class AnswerTests(ProxyCase):
 
     def test_hop_by_hop_headers_are_removed(self):
         client, backend = self.start_request()
-        backend.say(
+        backend.send(
             b"HTTP/1.0 404\r\nSet-Cookie: a\r\nConnection: X-B\r\nx-b: 1\r\nSet-Cookie: b\r\nContent-Length: 0\r\n\r\n"
         )
         self.assertEqual(client.take(), b"HTTP/1.1 404 \r\nSet-Cookie: a\r\nSet-Cookie: b\r\nContent-Length: 0\r\n\r\n")
@@ -186,14 +186,14 @@ class AnswerTests(ProxyCase):
             b"HTTP/1.1 100 Go\r\n\r\n" * 9,
         ):
             client, backend = self.start_request()
-            backend.say(data)
+            backend.send(data)
             self.assertEqual((status(client), backend.disconnected), (502, True), data[:80])
 
     def test_extra_bytes_do_not_reach_next_client(self):
         for parts in ([OK + OK], [OK, OK]):
             client, backend = self.start_request()
             for part in parts:
-                backend.say(part)
+                backend.send(part)
             self.assertEqual((client.take(), backend.disconnected), (OK, True))
         self.assertEqual((self.served(), len(self.places[A].wires)), (A, 3))
 
@@ -201,14 +201,14 @@ class AnswerTests(ProxyCase):
         for method, code in (("HEAD", b"200"), ("GET", b"304")):
             client, backend = self.start_request(method=method)
             head = b"HTTP/1.1 %b X\r\nContent-Length: 9\r\n\r\n" % code
-            backend.say(head)
+            backend.send(head)
             self.assertEqual((client.take(), self.proxy.in_flight()), (head, 0))
 
     def test_close_delimited_body_is_chunked(self):
         """The final chunk is sent only if the backend closed cleanly."""
         for clean in (True, False):
             client, backend = self.start_request()
-            backend.say(b"HTTP/1.1 200 OK\r\n\r\nab")
+            backend.send(b"HTTP/1.1 200 OK\r\n\r\nab")
             backend.end(clean)
             self.assertEqual(
                 (client.take(), client.disconnected), (CHUNKED_HEAD + b"2\r\nab\r\n" + b"0\r\n\r\n" * clean, not clean)
@@ -216,18 +216,18 @@ class AnswerTests(ProxyCase):
 
     def test_http_1_0_client_gets_no_chunks(self):
         client = self.client(b"GET / HTTP/1.0\r\n\r\n")
-        self.asked()[1].say(CHUNKED_HEAD + b"2\r\nab\r\n0\r\n\r\n")
+        self.backend_request()[1].send(CHUNKED_HEAD + b"2\r\nab\r\n0\r\n\r\n")
         self.assertEqual(
             (client.take(), client.disconnecting), (b"HTTP/1.1 200 OK\r\nConnection: close\r\n\r\nab", True)
         )
 
     def test_response_is_read_at_clients_pace(self):
         client, backend = self.start_request()
-        backend.say(CHUNKED_HEAD + b"1\r\na\r\n")
+        backend.send(CHUNKED_HEAD + b"1\r\na\r\n")
         self.assertEqual(client.take(), CHUNKED_HEAD + b"1\r\na\r\n")
 
         client.producer.pauseProducing()
-        backend.say(b"1\r\nb\r\n")
+        backend.send(b"1\r\nb\r\n")
         self.assertEqual(backend.producerState, "paused")
         client.producer.resumeProducing()
         self.assertEqual(backend.producerState, "producing")
@@ -240,11 +240,11 @@ class AnswerTests(ProxyCase):
         self.pool(A, answer_s=2, silence_s=5)
         late, _ = self.start_request()
         silent, backend = self.start_request()
-        backend.say(CHUNKED_HEAD)
+        backend.send(CHUNKED_HEAD)
         slow, _ = self.start_request("/", "Content-Length: 5", method="POST")
 
         self.wait(4)
-        backend.say(b"1\r\na\r\n")
+        backend.send(b"1\r\na\r\n")
         self.wait(4)
         self.assertEqual((status(late), silent.disconnected, status(slow)), (504, False, 0))
         self.wait(23)
@@ -265,17 +265,17 @@ class AgainTests(ProxyCase):
         client = self.get()
         self.pool(A, B)
         self.wait(5.25)
-        self.asked()[1].say(OK)
+        self.backend_request()[1].send(OK)
         self.assertEqual(client.take(), OK)
 
     def test_only_idempotent_request_is_retried(self):
         for method, is_retried in (("GET", True), ("POST", False)):
             self.served()
             client = self.get(method=method)
-            self.asked()[1].end()
+            self.backend_request()[1].end()
             if is_retried:
                 self.assertEqual(status(client), 0)
-                self.asked()[1].end()
+                self.backend_request()[1].end()
             self.assertEqual(status(client), 502)
 
     def test_idle_connections_are_limited(self):
@@ -284,21 +284,21 @@ class AgainTests(ProxyCase):
         self.get()
         wires = self.places[A].wires
         for backend in wires:
-            backend.say(OK)
+            backend.send(OK)
         self.assertEqual([connection.disconnecting for connection in wires], [False, True])
         self.wait(4.5)
         self.assertTrue(wires[0].disconnecting)
 
 
 class UpgradeTests(ProxyCase):
-    def upgrade(self) -> tuple[Wire, Wire]:
+    def upgrade(self) -> tuple[RemoteEnd, RemoteEnd]:
         """Complete an upgrade, and return the client's and the backend's connections."""
         client = self.get("/", *UPGRADE)
-        _, backend, request = self.asked()
+        _, backend, request = self.backend_request()
         self.assertTrue(request.endswith(b"Connection: upgrade\r\nUpgrade: websocket\r\n\r\n"))
-        client.say(b"early")
+        client.send(b"early")
         self.assertEqual(backend.take(), b"")
-        backend.say(SWITCHED + b"hello")
+        backend.send(SWITCHED + b"hello")
         self.assertTrue(client.take().endswith(b"X: y\r\nConnection: upgrade\r\nUpgrade: websocket\r\n\r\nhello"))
         self.assertEqual(backend.take(), b"early")
         return client, backend
@@ -306,8 +306,8 @@ class UpgradeTests(ProxyCase):
     def test_upgraded_connection_outlives_table_change(self):
         client, backend = self.upgrade()
         self.pool(B)
-        client.say(b"ping")
-        backend.say(b"pong")
+        client.send(b"ping")
+        backend.send(b"pong")
         self.assertEqual((backend.take(), client.take(), self.states()), (b"ping", b"pong", {A: "removed", B: "up"}))
 
         client.producer.pauseProducing()
@@ -328,7 +328,7 @@ class UpgradeTests(ProxyCase):
     def test_upgrade_to_http2_is_not_allowed(self):
         """Requests on the upgraded connection would bypass all routes."""
         self.get("/", "Connection: Upgrade, HTTP2-Settings", "Upgrade: h2c", "HTTP2-Settings: AA")
-        self.assertNotRegex(self.asked()[2], rb"(?i)upgrade|http2")
+        self.assertNotRegex(self.backend_request()[2], rb"(?i)upgrade|http2")
 
 
 class ProcedureTests(ProxyCase):
@@ -345,7 +345,7 @@ class ProcedureTests(ProxyCase):
         self.places["procedure:shop"] = ProcedureConnector("shop", call, self.clock, self.wheel, lambda: 10)
         self.pool("procedure:shop")
         client = self.get("/a?b=c", f"Content-Length: {len(body)}", method="POST")
-        client.say(body)
+        client.send(body)
         self.wait(1)
         return client.take()
 

@@ -76,7 +76,7 @@ class RouteTests(ProxyCase):
         self.routes({"path": "/api", "strip_prefix": True})
         for path, expected in (("/api", "/"), ("/api?a", "/?a"), ("/api/a%2Fb?c", "/a%2Fb?c"), ("/%61pi/%0a", "/%0A")):
             self.get(path)
-            self.assertEqual(self.asked()[2].split(b" ")[1].decode(), expected)
+            self.assertEqual(self.backend_request()[2].split(b" ")[1].decode(), expected)
 
     def test_https_only_redirects_except_acme_challenge(self):
         root = Path(self.mktemp())
@@ -94,11 +94,11 @@ class RouteTests(ProxyCase):
 
     def test_table_change_applies_to_next_request(self):
         client = self.get()
-        _, old, _ = self.asked()
+        _, old, _ = self.backend_request()
         self.pool(B)
-        old.say(OK)
-        client.say(b"GET / HTTP/1.1\r\nHost: h\r\n\r\n")
-        self.assertEqual((client.take(), old.disconnecting, self.asked()[0]), (OK, True, B))
+        old.send(OK)
+        client.send(b"GET / HTTP/1.1\r\nHost: h\r\n\r\n")
+        self.assertEqual((client.take(), old.disconnecting, self.backend_request()[0]), (OK, True, B))
 
 
 class PolicyTests(ProxyCase):
@@ -116,7 +116,7 @@ class PolicyTests(ProxyCase):
         for policy in ("least_connections", "two_choices"):
             self.pool(A, B, C, policy=policy)
             client = self.get()
-            stuck = self.asked()[0]
+            stuck = self.backend_request()[0]
             self.assertNotIn(stuck, self.shares(20))
             client.end()
 
@@ -136,7 +136,7 @@ class PolicyTests(ProxyCase):
     def test_cookie_keeps_client_on_its_backend(self):
         self.pool(A, policy="cookie")
         client = self.get(secure=True)
-        self.asked()[1].say(OK)
+        self.backend_request()[1].send(OK)
         (cookie,) = re.findall(
             r"Set-Cookie: (relay_backend=\w+); Path=/; HttpOnly; SameSite=Lax; Secure", str(client.take())
         )
@@ -178,13 +178,13 @@ class PolicyTests(ProxyCase):
         self.wait(0.25)
         states = []
         for answer in (b"HTTP/1.1 500 No\r\n", OK, b"HTTP/1.1 404 No\r\n", b"what", None, OK, b"HTTP/1.0 302 X\r\n"):
-            _, wire, request = self.asked()
+            _, wire, request = self.backend_request()
             self.assertTrue(request.startswith(b"GET /ok HTTP/1.1\r\nHost: localhost\r\n"))
             if answer is None:
                 self.wait(0.5)
                 self.assertEqual(status(self.get()), 503)
             else:
-                wire.say(answer)
+                wire.send(answer)
                 wire.end()
             states.append(self.states()[A])
             self.wait(1)
@@ -198,31 +198,33 @@ class OfferTests(ProxyCase):
     def test_tunnel_route_survives_table_changes(self):
         requests = []
         backend = DynamicBackend(
-            "one", self.place(B), shared=False, on_request=lambda *request: requests.append(request)
+            "one", self.place(B), reuses_connections=False, on_request=lambda *request: requests.append(request)
         )
-        self.proxy.offer("demo", [backend], Route(host="demo.example", pool="demo"))
+        self.proxy.add_dynamic_route("demo", [backend], Route(host="demo.example", pool="demo"))
         self.pool(C)
         self.assertEqual([self.served("/x", host=host) for host in ("demo.example", "h", "demo.example")], [B, C, B])
         self.assertEqual(requests, [("GET", "/x", 200, 0.0, "192.0.2.1")] * 2)
         self.assertEqual([client.host for client in self.places[B].clients], ["192.0.2.1"] * 2)
 
-        self.proxy.offer("demo", [], Route(host="demo.example", pool="demo"))
+        self.proxy.add_dynamic_route("demo", [], Route(host="demo.example", pool="demo"))
         self.assertEqual(status(self.get(host="demo.example")), 503)
-        self.proxy.withdraw("demo")
+        self.proxy.remove_dynamic_route("demo")
         self.assertEqual(self.served(host="demo.example"), C)
 
     def test_table_can_name_tunnel_as_backend(self):
         self.pool("tunnel:demo")
         self.assertEqual(status(self.get()), 503)
-        self.proxy.offer("demo", [DynamicBackend("one", self.place(A)), DynamicBackend("two", self.place(B))])
+        self.proxy.add_dynamic_route(
+            "demo", [DynamicBackend("one", self.place(A)), DynamicBackend("two", self.place(B))]
+        )
         self.assertEqual({self.served(), self.served()}, {A, B})
-        self.proxy.withdraw("demo")
+        self.proxy.remove_dynamic_route("demo")
         self.assertEqual((status(self.get()), self.places[A].wires[0].disconnecting), (503, True))
 
     def test_conflicting_or_excess_offer_is_refused(self):
         self.use([{"host": "a", "pool": "p"}, {"host": "b", "path": "/api", "pool": "p"}], [{"name": "p"}])
         self.options(routes_max=2)
-        self.proxy.offer("one", [], Route(host="b", path="/one", pool="one"))
+        self.proxy.add_dynamic_route("one", [], Route(host="b", path="/one", pool="one"))
         for host, path, error in (
             ("b", "/one/", errors.Conflict),
             ("a", "/", errors.Conflict),
@@ -231,12 +233,14 @@ class OfferTests(ProxyCase):
             ("-x", "/", errors.BadName),
             ("c", "/../x", errors.BadName),
         ):
-            self.assertRaises(error, self.proxy.offer, "two", [], Route(host=host, path=path, pool="two"))
-        self.proxy.offer("two", [])
-        self.assertRaises(errors.LimitExceeded, self.proxy.offer, "three", [])
+            self.assertRaises(error, self.proxy.add_dynamic_route, "two", [], Route(host=host, path=path, pool="two"))
+        self.proxy.add_dynamic_route("two", [])
+        self.assertRaises(errors.LimitExceeded, self.proxy.add_dynamic_route, "three", [])
 
     def test_table_takes_precedence_over_offer(self):
-        self.proxy.offer("demo", [DynamicBackend("one", self.place(B))], Route(host="h", path="/login", pool="demo"))
+        self.proxy.add_dynamic_route(
+            "demo", [DynamicBackend("one", self.place(B))], Route(host="h", path="/login", pool="demo")
+        )
         for host, expected in (("h", A), ("other", B)):
             self.use([{"host": host, "pool": "p"}], [{"name": "p", "backends": [{"address": A}]}])
             self.assertEqual(self.served("/login"), expected)

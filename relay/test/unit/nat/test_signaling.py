@@ -19,7 +19,7 @@ from relay.nat.ice.strategies import StrategyStats
 from relay.nat.procedures import RESULTS_MAX, DirectProcedures
 from relay.nat.signaling import SignalingService
 from relay.test.support.clusters.message_cluster import MessageCluster
-from relay.test.support.fixtures.core import Core, Guest
+from relay.test.support.fixtures.core import Core, FakeClient
 from relay.wire import kinds
 from relay.wire.message import Message
 
@@ -35,8 +35,8 @@ class CallTestCase(SynchronousTestCase):
             hello.user, "default", permissions_for(self.permits.get(hello.user, EVERYTHING), hello.user), "test"
         )
         self.calls = self.install(core)
-        self.ann = core.guest("ann")
-        self.bob = core.guest("bob")
+        self.ann = core.connect("ann")
+        self.bob = core.connect("bob")
 
     def install(self, core: Core, letter: str = "c") -> SignalingService:
         """Install a signaling service whose call IDs start with ``letter``."""
@@ -51,17 +51,17 @@ class CallTestCase(SynchronousTestCase):
         core.add_collaborators(signaling=calls)
         application = Application(core.node, core.config.handlers, core.clock, core.hub.metrics)
         application.add(DirectProcedures(calls, StrategyStats()), own=True)
-        core.hub.local.update(application.providers())
+        core.hub.local_providers.update(application.providers())
         self.addCleanup(application.stop)
         core.hooks.session_ended = calls.session_ended
         return calls
 
-    def call(self, caller: Guest, **target: Any) -> int:
+    def call(self, caller: FakeClient, **target: Any) -> int:
         return caller.send(kinds.PULL, "$direct.call", target)
 
-    def receive_invitation(self, guest: Guest) -> tuple[Message, Any]:
+    def receive_invitation(self, guest: FakeClient) -> tuple[Message, Any]:
         """Return the client's only invitation, and its decoded body."""
-        (invitation,) = [message for message in guest.take() if message.kind == kinds.PULL]
+        (invitation,) = [message for message in guest.receive() if message.kind == kinds.PULL]
         self.assertEqual(invitation.name, "$direct.ring")
         return invitation, msgspec.json.decode(invitation.body)
 
@@ -70,12 +70,12 @@ class CallTestCase(SynchronousTestCase):
         seq = self.call(self.ann, user="bob")
         invitation, ring = self.receive_invitation(self.bob)
         self.bob.send(kinds.REPLY, seq=invitation.seq)
-        self.assertEqual(msgspec.json.decode(self.ann.answer(seq).body)["call"], ring["call"])
-        self.ann.take()
+        self.assertEqual(msgspec.json.decode(self.ann.reply_to(seq).body)["call"], ring["call"])
+        self.ann.receive()
         return str(ring["call"])
 
-    def assert_rejected(self, guest: Guest, seq: int, error: type[RelayError]) -> str:
-        answer = guest.answer(seq)
+    def assert_rejected(self, guest: FakeClient, seq: int, error: type[RelayError]) -> str:
+        answer = guest.reply_to(seq)
         self.assertEqual((answer.kind, answer.get(kinds.ERROR_CODE)), (kinds.ERROR, error.code))
         return answer.body.decode()
 
@@ -85,28 +85,28 @@ class SignalingTests(CallTestCase):
         seq = self.call(self.ann, user="bob", info={"game": 7})
         invitation, ring = self.receive_invitation(self.bob)
         self.assertEqual((ring["user"], ring["info"], ring["stun"]), ("ann", {"game": 7}, ["stun:h:1"]))
-        self.assertEqual(self.ann.take(), [])
+        self.assertEqual(self.ann.receive(), [])
 
         self.bob.send(kinds.REPLY, seq=invitation.seq)
-        answer = msgspec.json.decode(self.ann.answer(seq).body)
+        answer = msgspec.json.decode(self.ann.reply_to(seq).body)
         self.assertEqual((answer["user"], answer["call"], answer["stun"]), ("bob", ring["call"], ["stun:h:1"]))
         self.assertNotIn("info", answer)
 
     def test_first_client_to_accept_gets_call(self):
-        other = self.core.guest("bob")
+        other = self.core.connect("bob")
         seq = self.call(self.ann, user="bob")
         (first, _) = self.receive_invitation(self.bob)
         (second, _) = self.receive_invitation(other)
         self.bob.send(kinds.ERROR, seq=first.seq, error=1000)
         other.send(kinds.REPLY, seq=second.seq)
-        answer = msgspec.json.decode(self.ann.answer(seq).body)
+        answer = msgspec.json.decode(self.ann.reply_to(seq).body)
         self.assertEqual(answer["session"], other.connection.session.id)
 
-        third = self.core.guest("bob")
+        third = self.core.connect("bob")
         self.call(self.ann, user="bob")
         invitations = [self.receive_invitation(client)[0] for client in (self.bob, other, third)]
         third.send(kinds.REPLY, seq=invitations[2].seq)
-        self.assertEqual([message.seq for message in self.bob.take(kinds.CANCEL)], [invitations[0].seq])
+        self.assertEqual([message.seq for message in self.bob.receive(kinds.CANCEL)], [invitations[0].seq])
 
     def test_signals_arrive_in_order_both_ways(self):
         seq = self.call(self.ann, user="bob")
@@ -115,26 +115,26 @@ class SignalingTests(CallTestCase):
         self.bob.send(kinds.REPLY, seq=invitation.seq)
         for text in (b" one", b" two"):
             self.bob.send(kinds.PULL, "$direct.signal", call_id + text)
-        self.ann.answer(seq)
+        self.ann.reply_to(seq)
 
-        pushes = self.ann.take(kinds.PUSH)
+        pushes = self.ann.receive(kinds.PUSH)
         self.assertEqual([message.name for message in pushes], ["$direct.signal"] * 2)
         self.assertEqual([message.body for message in pushes], [call_id + b" one", call_id + b" two"])
         self.assertEqual(pushes[0].get(kinds.FROM_USER), "bob")
 
         self.ann.send(kinds.PULL, "$direct.send", call_id + b" 1 0 {}")
         self.assertEqual(
-            [(message.name, message.body) for message in self.bob.take(kinds.PUSH)],
+            [(message.name, message.body) for message in self.bob.receive(kinds.PUSH)],
             [("$direct.frames", call_id + b" 1 0 {}")],
         )
 
     def test_third_party_cannot_use_or_end_call(self):
         call_id = self.establish_call()
-        eve = self.core.guest("eve")
+        eve = self.core.connect("eve")
         seq = eve.send(kinds.PULL, "$direct.send", call_id.encode() + b" 1 0 {}")
         self.assertIn("there is no call", self.assert_rejected(eve, seq, NoReceiver))
         eve.send(kinds.PULL, "$direct.end", call_id)
-        self.assertEqual(self.bob.take(kinds.PUSH) + self.ann.take(kinds.PUSH), [])
+        self.assertEqual(self.bob.receive(kinds.PUSH) + self.ann.receive(kinds.PUSH), [])
         self.assertEqual(len(self.calls), 1)
 
     def test_ending_call_notifies_other_side(self):
@@ -142,10 +142,10 @@ class SignalingTests(CallTestCase):
             call_id = self.establish_call()
             self.ann.send(kind, name, call_id if name else None)
             self.assertEqual(
-                [(message.name, message.body) for message in self.bob.take(kinds.PUSH)],
+                [(message.name, message.body) for message in self.bob.receive(kinds.PUSH)],
                 [("$direct.end", call_id.encode())],
             )
-            self.assertEqual((len(self.calls), self.calls._of), (0, {}))
+            self.assertEqual((len(self.calls), self.calls._legs_by_session), (0, {}))
 
     def test_reasons_for_unaccepted_call_are_distinguished(self):
         seq = self.call(self.ann, user="joe")
@@ -160,14 +160,14 @@ class SignalingTests(CallTestCase):
         seq = self.call(self.ann, user="bob")
         self.core.pass_time(31)
         self.assertIn("in time", self.assert_rejected(self.ann, seq, Refused))
-        self.assertEqual((len(self.calls), self.calls._of), (0, {}))
+        self.assertEqual((len(self.calls), self.calls._legs_by_session), (0, {}))
 
     def test_caller_gives_up(self):
         seq = self.call(self.ann, user="bob")
         invitation, _ = self.receive_invitation(self.bob)
         self.ann.send(kinds.CANCEL, seq=seq)
-        self.assertEqual([message.seq for message in self.bob.take(kinds.CANCEL)], [invitation.seq])
-        self.assertEqual((len(self.calls), self.calls._of), (0, {}))
+        self.assertEqual([message.seq for message in self.bob.receive(kinds.CANCEL)], [invitation.seq])
+        self.assertEqual((len(self.calls), self.calls._legs_by_session), (0, {}))
 
     def test_calls_are_limited(self):
         self.establish_call()
@@ -175,7 +175,7 @@ class SignalingTests(CallTestCase):
         seq = self.call(self.ann, user="bob")
         self.assertIn("direct.calls_per_session_max", self.assert_rejected(self.ann, seq, LimitExceeded))
 
-        joe = self.core.guest("joe")
+        joe = self.core.connect("joe")
         self.call(joe, user="bob")
         seq = self.call(joe, user="bob")
         self.assertIn("direct.calls_max", self.assert_rejected(joe, seq, LimitExceeded))
@@ -187,12 +187,12 @@ class PermissionTests(CallTestCase):
     permits = {"eve": Permit(call=("**",), push=("**",)), "joe": Permit(direct=("bob",))}
 
     def test_both_sides_need_permission(self):
-        eve = self.core.guest("eve")
-        joe = self.core.guest("joe")
+        eve = self.core.connect("eve")
+        joe = self.core.connect("joe")
         for caller, user in ((eve, "bob"), (self.ann, "eve"), (self.ann, "joe"), (joe, "ann")):
             seq = self.call(caller, user=user)
             self.assert_rejected(caller, seq, Denied)
-        self.assertEqual(eve.take(kinds.PULL) + joe.take(kinds.PULL), [])
+        self.assertEqual(eve.receive(kinds.PULL) + joe.receive(kinds.PULL), [])
         self.call(joe, user="bob")
         self.receive_invitation(self.bob)
 
@@ -200,7 +200,7 @@ class PermissionTests(CallTestCase):
 class ExperienceTests(CallTestCase):
     def plan(self) -> list[str]:
         seq = self.ann.send(kinds.PULL, "$direct.plan", {"caller": "easy", "callee": "stepping"})
-        return list(msgspec.json.decode(self.ann.answer(seq).body))
+        return list(msgspec.json.decode(self.ann.reply_to(seq).body))
 
     def report(self, call: str, times: int) -> None:
         """Report that prediction failed and that the birthday method worked."""
@@ -225,7 +225,7 @@ class AcrossNodes(CallTestCase):
     def setUp(self):
         self.cluster = MessageCluster(3)
         self.services = {node: self.install(core, f"n{node}c") for node, core in self.cluster.cores.items()}
-        self.ann, self.bob, self.phone = (self.cluster.guest(*at) for at in enumerate(("ann", "bob", "bob"), 1))
+        self.ann, self.bob, self.phone = (self.cluster.connect(*at) for at in enumerate(("ann", "bob", "bob"), 1))
 
     def establish_call(self) -> str:
         """Both of Bob's clients accept; that on node 2 is first."""
@@ -238,13 +238,13 @@ class AcrossNodes(CallTestCase):
         self.bob.send(kinds.REPLY, body={"ways": ["other"]}, seq=invitation.seq)
         self.phone.send(kinds.REPLY, seq=late.seq)
         self.cluster.settle()
-        self.assertEqual(msgspec.json.decode(self.ann.answer(seq).body)["ways"], ["other"])
-        self.ann.take()
+        self.assertEqual(msgspec.json.decode(self.ann.reply_to(seq).body)["ways"], ["other"])
+        self.ann.receive()
         return str(ring["call"])
 
-    def receive_pushes(self, guest: Guest) -> list[tuple[str, bytes]]:
+    def receive_pushes(self, guest: FakeClient) -> list[tuple[str, bytes]]:
         self.cluster.settle()
-        return [(push.name, push.body) for push in guest.take(kinds.PUSH)]
+        return [(push.name, push.body) for push in guest.receive(kinds.PUSH)]
 
     def test_frames_reach_only_accepting_client(self):
         call = self.establish_call().encode()
@@ -271,14 +271,14 @@ class AcrossNodes(CallTestCase):
         """Frames that may have been lost get a temporary error, so that the client resends them."""
         call = self.establish_call().encode()
         seq = self.ann.send(kinds.PULL, "$direct.send", call + b" x")
-        self.cluster.part(2)
+        self.cluster.partition(2)
         self.cluster.settle(10)
         self.assert_rejected(self.ann, seq, Unavailable)
 
     def test_other_node_is_gone(self):
         """The call ends, so it no longer counts against the limits."""
         call = self.establish_call().encode()
-        self.cluster.part(2)
+        self.cluster.partition(2)
         self.cluster.settle(20)
         self.assert_rejected(self.ann, self.ann.send(kinds.PULL, "$direct.send", call + b" x"), NoReceiver)
         self.assertEqual(len(self.services[1]), 0)

@@ -10,7 +10,7 @@ from twisted.trial.unittest import SynchronousTestCase
 
 from relay.errors import RemoteProtocolError
 from relay.nat.ice import stun
-from relay.nat.ice.binding import answer
+from relay.nat.ice.binding import answer_binding_request
 from relay.test.support.samples.stun_messages import REQUEST
 from relay.test.support.strategies import runs
 
@@ -102,7 +102,7 @@ class CodecTests(SynchronousTestCase):
             try:
                 stun.decode(datagram)
             except RemoteProtocolError:
-                self.assertIsNone(answer(datagram, ("192.0.2.1", 1)))
+                self.assertIsNone(answer_binding_request(datagram, ("192.0.2.1", 1)))
 
     def test_work_is_bounded(self):
         """The number of attributes is limited, and only one fingerprint is allowed."""
@@ -125,14 +125,14 @@ class AnswerTests(SynchronousTestCase):
         """The response is at most three times as large as the request."""
         for address in (("192.0.2.7", 4000), ("2001:db8::7", 4000)):
             request = stun.encode(stun.StunMessage(stun.BINDING, stun.REQUEST, TRANSACTION), fingerprint=False)
-            response = answer(request, address)
+            response = answer_binding_request(request, address)
             assert response is not None
             self.assertEqual(stun.decode(response).attributes, {stun.XOR_MAPPED_ADDRESS: address})
             self.assertLessEqual(len(response), 3 * len(request))
 
     def test_unknown_required_attribute_is_refused(self):
         request = stun.encode(stun.StunMessage(stun.BINDING, stun.REQUEST, TRANSACTION, {0x7FFF: b"", 0x8FFF: b""}))
-        response = answer(request, ("192.0.2.7", 4000))
+        response = answer_binding_request(request, ("192.0.2.7", 4000))
         assert response is not None
         decoded = stun.decode(response)
         self.assertEqual((decoded.kind, decoded.attributes[stun.ERROR_CODE][0]), (stun.ERROR, stun.UNKNOWN_ATTRIBUTE))
@@ -143,4 +143,4 @@ class AnswerTests(SynchronousTestCase):
             stun.StunMessage(stun.BINDING, stun.SUCCESS, TRANSACTION),
             stun.StunMessage(3, stun.REQUEST, TRANSACTION),
         ):
-            self.assertIsNone(answer(stun.encode(message), ("192.0.2.7", 4000)))
+            self.assertIsNone(answer_binding_request(stun.encode(message), ("192.0.2.7", 4000)))

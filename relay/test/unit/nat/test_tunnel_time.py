@@ -19,7 +19,7 @@ from relay.nat.tunnels.metered_stream import INBOUND, MeteredStream
 from relay.nat.tunnels.quotas import DAY_S
 from relay.nat.tunnels.registry import TunnelRegistry
 from relay.node.nat.tunnels import udp
-from relay.test.support.fixtures.tunnel_ends import End, Taker
+from relay.test.support.fixtures.tunnel_ends import MuxEnd, RecordingSink
 from relay.util.timer_wheel import TimerWheel
 from relay.wire.tunnels.frames import WELCOME
 from relay.wire.tunnels.messages import FlowWindows, TunnelRequest
@@ -61,7 +61,7 @@ class Timed(SynchronousTestCase):
         self.session = cast(Any, FakeSession())
         self.ticket = self.registry.lease(self.session, "").ticket
         self.mux_session = self.registry.mux_sessions[self.ticket]
-        self.client = End(FlowWindows(), self.clock.seconds)
+        self.client = MuxEnd(FlowWindows(), self.clock.seconds)
         self.connect()
         self.registry.open(self.session, 1, TunnelRequest(kind="tcp", name="demo", **options))
         self.tunnel = self.mux_session.tunnels[1]
@@ -92,12 +92,12 @@ class Timed(SynchronousTestCase):
                 if answer := self.client.take():
                     self.mux_session.receive(answer)
 
-    def open_stream(self) -> tuple[MeteredStream, Taker, Taker]:
+    def open_stream(self) -> tuple[MeteredStream, RecordingSink, RecordingSink]:
         """Open a stream. Return it, with the recorders at the external client and at the service."""
-        visitor = Taker()
+        visitor = RecordingSink()
         stream = self.tunnel.open(visitor)
         self.run_for(STEP_S)
-        return stream, visitor, self.client.takers[-1]
+        return stream, visitor, self.client.sinks[-1]
 
     def test_stream_survives_40_s_outage(self) -> None:
         self.open_tunnel()
@@ -125,7 +125,9 @@ class Timed(SynchronousTestCase):
         self.mux_session.cut()
         self.run_for(46)
         self.assertEqual(visitor.events, ["closed the client was disconnected for too long (tunnels.away_s)"])
-        self.assertEqual((self.registry.names, self.registry.mux_sessions, self.tunnel.account.streams), ({}, {}, 0))
+        self.assertEqual(
+            (self.registry.endpoints, self.registry.mux_sessions, self.tunnel.account.streams), ({}, {}, 0)
+        )
 
     def test_host_needs_its_permission_for_as_long_as_it_is_used(self) -> None:
         self.open_tunnel()
@@ -183,12 +185,12 @@ class Timed(SynchronousTestCase):
         self.patch(udp, "DatagramSocket", lambda *_: socket)
         wheel = TimerWheel(self.clock)
         wheel.start()
-        ingress = udp.UdpIngress(self.tunnel.name, 1, None, wheel, lambda: Tunnels(flow_idle_s=5))
+        ingress = udp.UdpIngress(self.tunnel.endpoint, 1, None, wheel, lambda: Tunnels(flow_idle_s=5))
 
         for visitor_sends, answer in ((True, b"a"), (True, b"b"), (False, b"c"), (False, b"d")):
             if visitor_sends:
                 ingress._receive([(b"?", ("192.0.2.1", 5))])
-            ingress.answer(self.tunnel, 1, answer)
+            ingress.send_datagram(self.tunnel, 1, answer)
             self.run_for(4)
         self.assertEqual(sent, [b"a", b"b", b"c"])
 
@@ -197,7 +199,7 @@ class Timed(SynchronousTestCase):
         stream, visitor, _ = self.open_stream()
         stream.write(bytes(11))
         self.assertIn("bytes_per_day_max", visitor.events[0])
-        self.assertRaises(errors.Full, self.tunnel.open, Taker())
+        self.assertRaises(errors.Full, self.tunnel.open, RecordingSink())
         self.registry.sweep(2 * DAY_S)
         self.open_stream()
 
@@ -205,5 +207,5 @@ class Timed(SynchronousTestCase):
         self.open_tunnel()
         self.session.identity = attrs.evolve(self.session.identity, permissions=Permissions(Permit(expose=("other",))))
         self.run_for(STEP_S)
-        self.assertEqual(self.registry.names, {})
+        self.assertEqual(self.registry.endpoints, {})
         self.assertIn(b"no permission `expose` for demo", self.pushed[0])

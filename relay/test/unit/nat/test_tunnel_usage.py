@@ -46,12 +46,12 @@ class HttpTunnelTests(ProxyCase):
     def offer(self, host_header="", **limits):
         backend = DynamicBackend("client", self.place("tunnel"), 1)
         route = Route(host="demo.example", pool="tunnel:demo")
-        self.proxy.offer("demo", [backend], route, "round_robin", Pool(name="demo", **limits), host_header)
+        self.proxy.add_dynamic_route("demo", [backend], route, "round_robin", Pool(name="demo", **limits), host_header)
 
     def test_host_is_rewritten(self):
         self.offer("localhost")
         self.get(host="demo.example")
-        request = self.asked()[2]
+        request = self.backend_request()[2]
         self.assertIn(b"\r\nHost: localhost\r\n", request)
         self.assertIn(b"\r\nX-Forwarded-Host: demo.example\r\n", request)
 
@@ -65,13 +65,13 @@ class HttpTunnelTests(ProxyCase):
     def test_half_closed_client_gets_its_response(self):
         client = self.get()
         client.protocol.readConnectionLost()
-        self.asked()[1].say(OK)
+        self.backend_request()[1].send(OK)
         self.assertEqual((status(client), client.disconnecting, client.disconnected), (200, True, False))
 
     def test_client_that_has_left_is_not_waited_for(self):
         waiting = self.get()
         reading = self.get()
-        self.places["a:1"].wires[1].say(OK[:-1])
+        self.places["a:1"].wires[1].send(OK[:-1])
         for client in (waiting, reading):
             client.protocol.readConnectionLost()
         self.assertEqual((waiting.disconnected, reading.disconnected), (False, True))

@@ -10,7 +10,7 @@ from twisted.trial.unittest import SynchronousTestCase
 
 from relay.errors import Full, RemoteProtocolError
 from relay.protocols import proxy_protocol
-from relay.test.support.fixtures.tunnel_ends import End, Taker
+from relay.test.support.fixtures.tunnel_ends import MuxEnd, RecordingSink
 from relay.wire.tunnels import datagram_path, frames, mux, proxy_header
 from relay.wire.tunnels.datagram_path import DatagramPath
 from relay.wire.tunnels.frames import HEAD, PAYLOAD_BYTES_MAX, WINDOW_BYTES, StreamOpenInfo
@@ -26,7 +26,7 @@ class Pair:
     def __init__(self, windows: FlowWindows | None = None, delay_s: float = 0.0) -> None:
         self.time = 100.0
         self.delay_s = delay_s
-        self.node, self.client = (End(windows or FlowWindows(), lambda: self.time) for _ in range(2))
+        self.node, self.client = (MuxEnd(windows or FlowWindows(), lambda: self.time) for _ in range(2))
         self.connect()
         self.settle()
 
@@ -49,11 +49,11 @@ class Pair:
         while self.step():
             pass
 
-    def stream(self) -> tuple[Taker, Taker]:
+    def stream(self) -> tuple[RecordingSink, RecordingSink]:
         """Open a stream, and return both of its ends."""
         opener = self.node.open()
         self.settle()
-        return opener, self.client.takers[-1]
+        return opener, self.client.sinks[-1]
 
 
 class Streams(SynchronousTestCase):

@@ -13,13 +13,13 @@ from twisted.trial.unittest import SynchronousTestCase
 from relay.config import Config, Listener
 from relay.config.direct import Direct, Turn
 from relay.nat.ice import stun
-from relay.nat.ice.binding import AlternateAddresses, answer_at
+from relay.nat.ice.binding import AlternateAddresses, build_binding_response
 from relay.nat.ice.stun import HostPort, StunMessage
 from relay.nat.ice.turn import accounts
 from relay.nat.ice.turn.allocation import Allocation
 from relay.nat.ice.turn.peer_policy import PeerPolicy
 from relay.node.checks.config import problems
-from relay.test.support.fixtures.turn import ALSO_OWN, OWN, SECRET, World, _ids
+from relay.test.support.fixtures.turn import ALSO_OWN, OWN, SECRET, TurnHarness, _ids
 from relay.test.support.strategies import runs
 
 PEER = ("93.184.1.1", 5000)
@@ -42,7 +42,7 @@ INSUFFICIENT_CAPACITY = 508
 class TurnClient:
     """A client that has been given a nonce."""
 
-    def __init__(self, harness: World, name: str = "ann", realm: str = "default") -> None:
+    def __init__(self, harness: TurnHarness, name: str = "ann", realm: str = "default") -> None:
         self.world = harness
         self.place = ("93.184.2.2", 2000 + next(_ids) % 60_000)
         self.username, self.password = harness.server.credentials(realm, name)
@@ -85,10 +85,10 @@ class TurnClient:
 
     def sent(self) -> list[tuple[bytes, HostPort]]:
         """Return the datagrams that were sent from the relayed port."""
-        return self.world.ports[self.allocation.relayed[1]].sent
+        return self.world.ports[self.allocation.relayed_address[1]].sent
 
 
-def allocated(harness: World, name: str = "ann", realm: str = "default") -> TurnClient:
+def allocated(harness: TurnHarness, name: str = "ann", realm: str = "default") -> TurnClient:
     user = TurnClient(harness, name, realm)
     assert user.allocate() == 0
     return user
@@ -96,13 +96,13 @@ def allocated(harness: World, name: str = "ann", realm: str = "default") -> Turn
 
 class RelayingTests(SynchronousTestCase):
     def setUp(self):
-        self.world = World()
+        self.world = TurnHarness()
         self.ann = allocated(self.world)
 
     def test_relaying_needs_permission(self):
         for _ in range(2):
             self.ann.send(PEER, b"out")
-            self.ann.allocation.from_peers([(b"in", PEER)])
+            self.ann.allocation.forward_to_client([(b"in", PEER)])
             self.assertEqual(self.ann.permit(PEER[0]), 0)
         self.assertEqual(self.ann.sent(), [(b"out", PEER)])
         ((datagram, _),) = self.world.got
@@ -111,8 +111,10 @@ class RelayingTests(SynchronousTestCase):
     def test_channel_data_is_validated(self):
         """Padding is removed, bad channel numbers and lengths are dropped, and a binding cannot be changed."""
         self.assertEqual(self.ann.bind(PEER), 0)
-        self.ann.allocation.channel_data([b"\x40\x00\x00\x01x\0\0\0", b"\x40\x01\x00\x01y", b"\x40\x00\x00\x09z"])
-        self.ann.allocation.from_peers([(b"in", PEER)])
+        self.ann.allocation.forward_channel_data(
+            [b"\x40\x00\x00\x01x\0\0\0", b"\x40\x01\x00\x01y", b"\x40\x00\x00\x09z"]
+        )
+        self.ann.allocation.forward_to_client([(b"in", PEER)])
         self.assertEqual((self.ann.sent(), self.world.got), ([(b"x", PEER)], [(b"\x40\x00\x00\x02in", self.ann.place)]))
         others = [self.ann.bind(PEER, 0x4001), self.ann.bind((PEER[0], 1)), self.ann.bind((PEER[0], 1), 0x3FFF)]
         self.assertEqual(others, [BAD_REQUEST] * 3)
@@ -120,7 +122,9 @@ class RelayingTests(SynchronousTestCase):
     def test_batched_datagrams_reach_their_channels_peers(self):
         other = (PEER[0], 1)
         self.assertEqual((self.ann.bind(PEER), self.ann.bind(other, 0x4001)), (0, 0))
-        self.ann.allocation.channel_data([bytes((0x40, number, 0, 1, at)) for at, number in enumerate((0, 0, 1, 0))])
+        self.ann.allocation.forward_channel_data(
+            [bytes((0x40, number, 0, 1, at)) for at, number in enumerate((0, 0, 1, 0))]
+        )
         self.assertEqual(self.ann.sent(), [(b"\0", PEER), (b"\1", PEER), (b"\2", other), (b"\3", PEER)])
 
     def test_permissions_channels_and_allocations_expire(self):
@@ -136,7 +140,7 @@ class RelayingTests(SynchronousTestCase):
 
     def test_allocation_outlives_its_credentials(self):
         """Expired credentials can refresh an allocation up to ``allocation_s_max``, but cannot create one."""
-        harness = World(credentials_s=10, allocation_s_max=5000)
+        harness = TurnHarness(credentials_s=10, allocation_s_max=5000)
         ann = allocated(harness)
         ann.ask(stun.REFRESH, {stun.LIFETIME: 3600})
         harness.wait(3000)
@@ -171,7 +175,7 @@ class RelayingTests(SynchronousTestCase):
 
         token = bob.ask(stun.ALLOCATE, UDP | {stun.EVEN_PORT: 0x80})[stun.RESERVATION_TOKEN]
         second = TurnClient(self.world, "bob").ask(stun.ALLOCATE, UDP | {stun.RESERVATION_TOKEN: token})
-        self.assertEqual((bob.allocation.relayed[1], second[stun.XOR_RELAYED_ADDRESS][1]), (49_154, 49_155))
+        self.assertEqual((bob.allocation.relayed_address[1], second[stun.XOR_RELAYED_ADDRESS][1]), (49_154, 49_155))
 
         token = TurnClient(self.world).ask(stun.ALLOCATE, UDP | {stun.EVEN_PORT: 0x80})[stun.RESERVATION_TOKEN]
         self.world.wait(30)
@@ -183,7 +187,7 @@ class RelayingTests(SynchronousTestCase):
 
 class QuotaTests(SynchronousTestCase):
     def test_allocations_are_limited(self):
-        harness = World(allocations_per_user_max=1, allocations_per_realm_max=2, allocations_max=3)
+        harness = TurnHarness(allocations_per_user_max=1, allocations_per_realm_max=2, allocations_max=3)
         ann = allocated(harness)
         users = [("ann", "default"), ("bob", "default"), ("cat", "default"), ("ann", "other"), ("bob", "other")]
         self.assertEqual(
@@ -194,11 +198,11 @@ class QuotaTests(SynchronousTestCase):
         ann.ask(stun.REFRESH, {stun.LIFETIME: 0})
         self.assertEqual(TurnClient(harness, "cat").allocate(), 0)
 
-        harness = World(port_min=50_000, port_max=50_000)
+        harness = TurnHarness(port_min=50_000, port_max=50_000)
         self.assertEqual([TurnClient(harness).allocate() for _ in range(2)], [0, INSUFFICIENT_CAPACITY])
 
     def test_bandwidth_is_shared_by_user_and_realm(self):
-        harness = World(bytes_per_s_per_user_max=10_000, bytes_per_s_per_realm_max=15_000)
+        harness = TurnHarness(bytes_per_s_per_user_max=10_000, bytes_per_s_per_realm_max=15_000)
         users = [allocated(harness, name) for name in ("ann", "ann", "bob")]
         for second in (1, 2):
             for user in users:
@@ -209,7 +213,7 @@ class QuotaTests(SynchronousTestCase):
             harness.wait(1)
 
     def test_permissions_and_channels_are_limited(self):
-        ann = allocated(World(peers_max=2))
+        ann = allocated(TurnHarness(peers_max=2))
         self.assertEqual([ann.permit("93.184.1.1", "93.184.1.2"), ann.permit("93.184.1.3")], [0, INSUFFICIENT_CAPACITY])
         self.assertEqual(
             [ann.bind((PEER[0], port), 0x4000 + port) for port in (1, 2, 3)], [0, 0, INSUFFICIENT_CAPACITY]
@@ -218,7 +222,7 @@ class QuotaTests(SynchronousTestCase):
 
 class GuardTests(SynchronousTestCase):
     def verdicts(self, hosts: Sequence[str], **config: Any) -> set[str]:
-        peers = PeerPolicy(Turn(addresses=(OWN,), **config), World().is_own, lambda: (3478,))
+        peers = PeerPolicy(Turn(addresses=(OWN,), **config), TurnHarness().is_own, lambda: (3478,))
         return {peers.verdict(host) for host in hosts}
 
     def test_private_peer_addresses_need_allow_list(self):
@@ -251,29 +255,29 @@ class GuardTests(SynchronousTestCase):
         )
 
     def test_one_refused_address_fails_whole_request(self):
-        ann = allocated(World())
+        ann = allocated(TurnHarness())
         self.assertEqual((ann.permit(PEER[0], "10.0.0.1"), ann.allocation.permissions), (FORBIDDEN, {}))
 
     def test_only_allocations_are_reachable_at_own_address(self):
-        harness = World()
+        harness = TurnHarness()
         ann = allocated(harness)
         bob = allocated(harness, "bob")
         self.assertEqual(
             [ann.permit(OWN), bob.permit(OWN), ann.bind((OWN, 3478)), ann.bind((OWN, 53))], [0, 0, FORBIDDEN, FORBIDDEN]
         )
-        for port in (3478, 53, bob.allocation.relayed[1]):
+        for port in (3478, 53, bob.allocation.relayed_address[1]):
             ann.send((OWN, port), b"hello")
         self.assertEqual((ann.sent(), [place for _, place in harness.got]), ([], [bob.place]))
 
     def test_listener_ports_stay_closed_if_own_address_is_allowed(self):
-        ann = allocated(World(allow=(OWN,)))
+        ann = allocated(TurnHarness(allow=(OWN,)))
         ann.permit(OWN)
         for port in (3478, 53):
             ann.send((OWN, port), b"hello")
         self.assertEqual(ann.sent(), [(b"hello", (OWN, 53))])
 
     def test_wrong_credentials_create_no_allocation(self):
-        harness = World()
+        harness = TurnHarness()
         ann = TurnClient(harness)
         bob = TurnClient(harness, "bob")
         bob.nonce = ann.nonce
@@ -281,7 +285,9 @@ class GuardTests(SynchronousTestCase):
         self.assertEqual((ann.allocate(), bob.allocate(), harness.ports), (UNAUTHENTICATED, STALE_NONCE, {}))
 
     def test_credentials_match_coturn(self):
-        self.assertEqual(accounts.password_of(b"Jefe", "what do ya want for nothing?"), "7/zfauXrL6LSdBbV8YTfnCWafHk=")
+        self.assertEqual(
+            accounts.derive_password(b"Jefe", "what do ya want for nothing?"), "7/zfauXrL6LSdBbV8YTfnCWafHk="
+        )
         self.assertEqual(accounts.credentials(SECRET, "a/b", "c:d", 5.5)[0], "5:a%2Fb/c%3Ad")
 
     @runs(300)
@@ -295,9 +301,9 @@ class GuardTests(SynchronousTestCase):
             stun.ATTRIBUTE.pack(number, len(value)) + value + bytes(-len(value) % 4) for number, value in attributes
         )
         datagram = stun.HEADER.pack(method, len(body), stun.COOKIE, bytes(12)) + body
-        harness = World()
+        harness = TurnHarness()
         harness.server.receive(harness, datagram, source)
-        reply = answer_at(datagram, source, AlternateAddresses(source, source))
+        reply = build_binding_response(datagram, source, AlternateAddresses(source, source))
         sizes = [len(data) for data, _ in harness.got] + ([len(reply.datagram)] if reply else [])
         self.assertLessEqual(max(sizes, default=0), 3 * len(datagram))
         self.assertEqual(harness.ports, {})

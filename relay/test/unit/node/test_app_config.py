@@ -16,7 +16,7 @@ from relay.core.metrics import Metrics
 from relay.core.rpc.system_access import SystemProcedureGuard
 from relay.node.cluster.app_config import TEXT_LETTERS_MAX, AppConfig, Format, encode_entry
 from relay.test.support.fakes_raft import FakeCluster
-from relay.test.support.fixtures.core import Core, Guest
+from relay.test.support.fixtures.core import Core, FakeClient
 from relay.wire import kinds
 
 
@@ -55,16 +55,16 @@ class Procedures(SynchronousTestCase):
         application = Application(self.core.node, Handlers(), self.core.clock, Metrics())
         self.addCleanup(application.stop)
         application.add(AppConfig(cluster.keys[2], maybeDeferred), own=True)
-        self.core.hub.provide(application.providers())
-        self.core.hub.guards["$config"] = SystemProcedureGuard("$config", local=False)
+        self.core.hub.add_local_providers(application.providers())
+        self.core.hub.system_procedure_guards["$config"] = SystemProcedureGuard("$config", local=False)
         self.core.permit = Permit(call=("$config.*",), publish=("config.**",), subscribe=("config.**",))
-        self.ops = self.core.guest("ops")
+        self.ops = self.core.connect("ops")
 
-    def call(self, guest: Guest, verb: str, **arguments: Any) -> Any:
+    def call(self, guest: FakeClient, verb: str, **arguments: Any) -> Any:
         """Return the result, or the error code."""
         seq = guest.send(kinds.PULL, f"$config.{verb}", arguments)
         self.core.pass_time(0.5)
-        reply = guest.answer(seq)
+        reply = guest.reply_to(seq)
         return json.loads(reply.body) if reply.kind == kinds.REPLY else reply.get(kinds.ERROR_CODE)
 
     def test_put_and_get(self):
@@ -81,7 +81,7 @@ class Procedures(SynchronousTestCase):
 
     def test_many_clients_share_node_watches(self):
         """There are more watching clients than ``watches_max``."""
-        watchers = [self.core.guest(user) for user in ("ann", "bob")]
+        watchers = [self.core.connect(user) for user in ("ann", "bob")]
         for watcher in watchers:
             self.call(watcher, "watch", name="shop")
         for name, text in (("shop", "1"), ("shop.other", "2"), ("shop", "3")):
@@ -89,15 +89,15 @@ class Procedures(SynchronousTestCase):
         self.assertEqual(self.call(self.ops, "delete", name="shop"), {"deleted": True})
         for watcher in watchers:
             self.assertEqual(
-                [json.loads(reply.body)["value"] for reply in watcher.take(kinds.REPLY)], [None, 1, 3, None]
+                [json.loads(reply.body)["value"] for reply in watcher.receive(kinds.REPLY)], [None, 1, 3, None]
             )
 
     def test_permissions_apply_by_name_and_realm(self):
         self.call(self.ops, "put", name="shop", text="1")
-        self.assertEqual(self.call(self.core.guest("ops", realm="tenant"), "get", name="shop"), errors.NotFound.code)
+        self.assertEqual(self.call(self.core.connect("ops", realm="tenant"), "get", name="shop"), errors.NotFound.code)
 
         self.core.permit = Permit(call=("$config.*",), subscribe=("config.shop",))
-        reader = self.core.guest("ann")
+        reader = self.core.connect("ann")
         self.assertEqual(self.call(reader, "get", name="shop")["value"], 1)
         self.assertEqual(self.call(reader, "watch", name="bank"), errors.Denied.code)
         self.assertEqual(self.call(reader, "put", name="shop", text="2"), errors.Denied.code)

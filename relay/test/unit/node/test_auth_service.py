@@ -55,7 +55,7 @@ class ApiKeyTests(SynchronousTestCase):
 
     def test_reload_ends_the_session_only_if_the_key_has_changed(self):
         service = self.start(session_listeners=("test",))
-        guest = self.core.guest(token=KEY)
+        guest = self.core.connect(token=KEY)
         for listeners, closed in ((("other", "test"), None), (("other",), kinds.REVOKED)):
             service.reconfigure(self.config(session_listeners=listeners))
             self.core.clock.advance(0)

@@ -16,14 +16,14 @@ from relay.cluster.links.handshake import HELLO_BYTES_MAX, Handshake
 from relay.cluster.links.link import Deframer
 from relay.cluster.links.transport import AcceptFactory
 from relay.cluster.routing.multihop.router import MultiHopRouter
-from relay.node.cluster.metrics import ClusterCollector, MessageCollector, RouteCollector, collector
+from relay.node.cluster.metrics import ClusterCollector, MessageCollector, RouteCollector, create_cluster_collector
 from relay.store.wal.log import WriteAheadLog
 from relay.store.wal.sync_histogram import BOUNDS_S, SyncHistogram
 from relay.test.support.clusters.group_cluster import LOG_OPTIONS, GroupCluster, Member, others
 from relay.test.support.clusters.message_cluster import MessageCluster
 from relay.test.support.faults.simulated_files import SimulatedFiles
-from relay.test.support.fixtures.cluster_metrics import samples, seen, text_of, transport
-from relay.test.support.fixtures.links import anybody, framed, hello_of
+from relay.test.support.fixtures.cluster_metrics import render_metrics, samples, scrape_member, transport
+from relay.test.support.fixtures.links import accept_any_hello, framed, hello_factory
 from relay.test.support.paths import DOCS
 
 
@@ -34,7 +34,7 @@ class GroupTests(SynchronousTestCase):
         cluster.call(leader.group().propose, b"first")
         cluster.run(0.5)
         for member in cluster.running():
-            metrics = seen(member)
+            metrics = scrape_member(member)
             status = member.group().status()
             leads = member is leader
             self.assertEqual(metrics["begun"], 1)
@@ -53,7 +53,7 @@ class GroupTests(SynchronousTestCase):
         for other in others(cluster, leader):
             cluster.kill(other.node)
         cluster.until(lambda: not leader.group().leading)
-        metrics = seen(leader)
+        metrics = scrape_member(leader)
         self.assertEqual((metrics['group_has_leader{group="1"}'], metrics['groups{state="leaderless"}']), (0, 1))
 
     def test_leader_reports_member_lag(self):
@@ -74,12 +74,12 @@ class GroupTests(SynchronousTestCase):
                 )
         cluster.run(0.1)
 
-        metrics = seen(leader)
+        metrics = scrape_member(leader)
         lacking = [metrics[f'group_behind_entries{{group="{group}",member="{lagging.node}"}}'] for group in (1, 2)]
         self.assertEqual(lacking, [3, 7])
         self.assertEqual(metrics[f'member_behind_entries{{member="{lagging.node}"}}'], 7)
         self.assertEqual(metrics[f'member_behind_entries{{member="{up_to_date.node}"}}'], 0)
-        self.assertFalse([name for name in seen(up_to_date) if "behind" in name])
+        self.assertFalse([name for name in scrape_member(up_to_date) if "behind" in name])
 
     def test_pending_proposals_and_reads_are_reported(self):
         cluster = GroupCluster(numbers=(1, 2))
@@ -91,7 +91,7 @@ class GroupTests(SynchronousTestCase):
         cluster.propose(leader, b"x", 2)
         leader.group(2).read_index(lambda result, error: None)
 
-        metrics = seen(leader)
+        metrics = scrape_member(leader)
         self.assertEqual([metrics[f'group_proposals_waiting{{group="{group}"}}'] for group in (1, 2)], [3, 1])
         self.assertEqual([metrics[f'group_reads_waiting{{group="{group}"}}'] for group in (1, 2)], [0, 1])
         self.assertEqual((metrics["proposals_waiting"], metrics["reads_waiting"]), (4, 1))
@@ -105,13 +105,13 @@ class GroupTests(SynchronousTestCase):
                 cluster.elect(number)
                 cluster.call(cluster[1].group(number).propose, b"x")
 
-        metrics = seen(many[1], 2)
-        self.assertEqual(set(metrics), set(seen(few[1], 2)))
+        metrics = scrape_member(many[1], 2)
+        self.assertEqual(set(metrics), set(scrape_member(few[1], 2)))
         self.assertEqual(
             [name for name in metrics if "group_term" in name], ['group_term{group="1"}', 'group_term{group="2"}']
         )
         self.assertEqual((metrics['groups{state="leading"}'], metrics['proposals_total{outcome="ok"}']), (30, 30))
-        self.assertFalse([name for name in seen(many[1], 0) if 'group="' in name])
+        self.assertFalse([name for name in scrape_member(many[1], 0) if 'group="' in name])
 
     def test_series_limit_is_configurable(self):
         cluster = GroupCluster(1, numbers=(1, 2, 3))
@@ -119,20 +119,20 @@ class GroupTests(SynchronousTestCase):
         config = SimpleNamespace(metrics_groups_max=1)
         storage = SimpleNamespace(stores=SimpleNamespace(log=member.log))
         service: Any = SimpleNamespace(groups=member.groups, transport=transport(), storage=storage, config=config)
-        metrics = samples(text_of(collector(service)))
+        metrics = samples(render_metrics(create_cluster_collector(service)))
         self.assertEqual([name for name in metrics if "group_term" in name], ['group_term{group="1"}'])
 
     def test_unbootstrapped_node_reports_log_and_links(self):
         log = WriteAheadLog(SimulatedFiles(), "wal", LOG_OPTIONS)
         log.open()
-        metrics = samples(text_of(ClusterCollector(lambda: None, transport(), log, 64)))
+        metrics = samples(render_metrics(ClusterCollector(lambda: None, transport(), log, 64)))
         self.assertEqual((metrics["begun"], metrics["log_segments"], metrics["links_refused_total"]), (0, 1, 0))
         self.assertFalse([name for name in metrics if name.startswith("group")])
 
 
 class CounterTests(SynchronousTestCase):
     def outcomes(self, member: Member) -> dict[str, float]:
-        metrics = seen(member)
+        metrics = scrape_member(member)
         return {
             outcome: metrics[f'proposals_total{{outcome="{outcome}"}}'] for outcome in ("ok", "not_done", "unknown")
         }
@@ -171,7 +171,7 @@ class CounterTests(SynchronousTestCase):
             cluster.call(new.group().propose, data)
 
         for other in others(cluster, leader):
-            cluster.mend(leader.node, other.node)
+            cluster.restore_link(leader.node, other.node)
         cluster.until(lambda: all(outcomes))
         self.assertEqual(self.outcomes(leader), {"ok": 0, "not_done": 2, "unknown": 0})
 
@@ -179,25 +179,27 @@ class CounterTests(SynchronousTestCase):
         cluster = GroupCluster()
         leader = cluster.elect()
         cluster.run(0.5)
-        elections = {member.node: seen(member)["elections_total"] for member in cluster.running()}
+        elections = {member.node: scrape_member(member)["elections_total"] for member in cluster.running()}
         self.assertGreaterEqual(elections[leader.node], 1)
-        self.assertEqual({seen(member)["leader_changes_total"] for member in cluster.running()}, {1})
+        self.assertEqual({scrape_member(member)["leader_changes_total"] for member in cluster.running()}, {1})
 
         cluster.kill(leader.node)
         new = cluster.until(lambda: next((member for member in cluster.running() if member.group().leading), None))
         cluster.run(0.5)
-        self.assertGreater(seen(new)["elections_total"], elections[new.node])
-        self.assertEqual({seen(member)["leader_changes_total"] for member in cluster.running()}, {2})
+        self.assertGreater(scrape_member(new)["elections_total"], elections[new.node])
+        self.assertEqual({scrape_member(member)["leader_changes_total"] for member in cluster.running()}, {2})
 
     def test_single_voter_elects_itself(self):
         cluster = GroupCluster(1)
         cluster.elect()
         cluster.run(0.5)
-        self.assertEqual((seen(cluster[1])["elections_total"], seen(cluster[1])["leader_changes_total"]), (1, 1))
+        self.assertEqual(
+            (scrape_member(cluster[1])["elections_total"], scrape_member(cluster[1])["leader_changes_total"]), (1, 1)
+        )
 
     def snapshots(self, member: Member) -> list[tuple[float, float]]:
         """Return (successes, failures) for snapshots taken, sent and received."""
-        metrics = seen(member)
+        metrics = scrape_member(member)
         return [
             (metrics[f'snapshots_total{{what="{action}"}}'], metrics[f'snapshot_failures_total{{what="{action}"}}'])
             for action in ("taken", "sent", "received")
@@ -240,7 +242,7 @@ class LogTests(SynchronousTestCase):
         cluster = GroupCluster(1)
         member = cluster.elect()
         cluster.run(0.1)
-        metrics = seen(member)
+        metrics = scrape_member(member)
         self.assertEqual(
             metrics["log_segments"], len([name for name in member.disk.list("wal") if name.endswith(".wal")])
         )
@@ -251,18 +253,18 @@ class LogTests(SynchronousTestCase):
 
         capacity, member.disk.capacity_bytes = member.disk.capacity_bytes, 0
         outcomes: list[list[Any]] = []
-        while not seen(member)["log_refusals_total"]:
+        while not scrape_member(member)["log_refusals_total"]:
             outcomes.append(cluster.propose(member, bytes(30_000)))
             cluster.run(0.02)
             self.assertLess(len(outcomes), 200)
-        metrics = seen(member)
+        metrics = scrape_member(member)
         self.assertEqual(metrics["log_full"], 1)
         self.assertGreater(metrics["proposals_waiting"], 0)
 
         member.disk.capacity_bytes = capacity
         member.log.maintain()
         cluster.until(lambda: all(outcomes))
-        self.assertEqual((seen(member)["log_full"], seen(member)["proposals_waiting"]), (0, 0))
+        self.assertEqual((scrape_member(member)["log_full"], scrape_member(member)["proposals_waiting"]), (0, 0))
 
     def test_sync_time_buckets_are_cumulative(self):
         times = SyncHistogram()
@@ -278,7 +280,7 @@ class LogTests(SynchronousTestCase):
     def test_values_are_served_as_histogram(self):
         cluster = GroupCluster(1)
         cluster[1].log.sync_times.add(0.003)
-        metrics = seen(cluster[1])
+        metrics = scrape_member(cluster[1])
         self.assertEqual(metrics['log_sync_seconds_bucket{le="0.002"}'], 0)
         self.assertEqual(metrics['log_sync_seconds_bucket{le="0.004"}'], 1)
         self.assertEqual((metrics["log_sync_seconds_count"], metrics["log_sync_seconds_sum"]), (1, 0.003))
@@ -300,7 +302,7 @@ class LinkTests(SynchronousTestCase):
         protocol = attempts[-1][2].buildProtocol(None)
         wire = StringTransport()
         protocol.makeConnection(wire)
-        acceptor = Handshake(b"", b"", hello_of(2), anybody)
+        acceptor = Handshake(b"", b"", hello_factory(2), accept_any_hello)
         deframer = Deframer(HELLO_BYTES_MAX)
         for _ in range(2):
             data = wire.value()
@@ -310,7 +312,7 @@ class LinkTests(SynchronousTestCase):
         return protocol
 
     def scrape(self) -> dict[str, float]:
-        return seen(self.cluster[1], links=self.links)
+        return scrape_member(self.cluster[1], links=self.links)
 
     def test_link_state_is_reported_per_direction(self):
         for peer in (2, 3):
@@ -335,7 +337,7 @@ class LinkTests(SynchronousTestCase):
         link: Any = AcceptFactory(self.links).buildProtocol(None)
         wire = StringTransport()
         link.makeConnection(wire)
-        dialler = Handshake(b"", b"", hello_of(2), anybody, 1)
+        dialler = Handshake(b"", b"", hello_factory(2), accept_any_hello, 1)
         deframer = Deframer(HELLO_BYTES_MAX)
         link.dataReceived(framed(dialler.begin()))
         for _ in range(2):
@@ -369,11 +371,13 @@ class DocumentTests(SynchronousTestCase):
     def test_all_are_documented(self):
         """The monitoring page lists exactly the cluster's metrics, and the alerts use only those."""
         member = GroupCluster(1)[1]
-        text = text_of(ClusterCollector(lambda: member.groups, transport(), member.log, 64))
+        text = render_metrics(ClusterCollector(lambda: member.groups, transport(), member.log, 64))
         messages = MessageCluster(2)
-        text += text_of(MessageCollector(messages.messages[1], messages.cores[1].hub.migrations))
+        text += render_metrics(MessageCollector(messages.messages[1], messages.cores[1].hub.migrations))
         links = messages.transports[1]
-        text += text_of(RouteCollector(MultiHopRouter(1, 1, links, messages.clock, address=str, forwarded_bytes_max=1)))
+        text += render_metrics(
+            RouteCollector(MultiHopRouter(1, 1, links, messages.clock, address=str, forwarded_bytes_max=1))
+        )
         exported = {line.split()[2] for line in text.splitlines() if line.startswith("# TYPE")}
 
         page = (DOCS / "deployment/monitoring.md").read_text()

@@ -44,7 +44,7 @@ class ClusterTimeTests(SynchronousTestCase):
         self.assertRaises(Unauthenticated, revocations.check, identity)
 
     def test_shared_in_memory_history_expires_by_the_time_of_the_cluster(self):
-        history = self.node[StorageService].stores.transferable_history(self.node[core.CoreService].hub.wall)
+        history = self.node[StorageService].stores.transferable_history(self.node[core.CoreService].hub.unix_time)
         now_ms = self.now_s * 1000
         day = Retention(age_ms_max=DAY_S * 1000)
         history.append([HistoryAppend("r", "c", b"x", now_ms, day, now_ms + 60_000)], lambda batch: None)
@@ -57,13 +57,13 @@ class ClusterTimeTests(SynchronousTestCase):
     def test_shared_in_memory_history_waits_for_the_time_of_the_cluster(self):
         clock = self.node[core.CoreService].cluster_clock
         stamp_ms = self.now_s * 1000
-        history = self.node[StorageService].stores.transferable_history(clock.confirmed)
+        history = self.node[StorageService].stores.transferable_history(clock.confirmed_now)
         day = Retention(age_ms_max=DAY_S * 1000)
         history.append([HistoryAppend("r", "c", b"x", stamp_ms, day, stamp_ms + 60_000)], lambda batch: None)
         self.now_s += 3 * DAY_S
         pages = []
         for voters in ((1, 2, 3), (1,)):  # first no other voter has been heard, then this node is the majority
-            clock.compare(voters)
+            clock.update_agreed_time(voters)
             history.sweep()
             history.read(HistoryQuery("r", "c", limit=10), pages.append)
         self.assertEqual([len(page.publications) for page in pages], [1, 0])
@@ -93,7 +93,7 @@ class StartUpTests(SynchronousTestCase):
         self.auth = node[auth.AuthService]
         self.clock = self.core.cluster_clock
         if len(nodes) > 1:
-            self.clock.compare(nodes)
+            self.clock.update_agreed_time(nodes)
 
     def agree(self):
         for node in (2, 3):
@@ -110,9 +110,9 @@ class StartUpTests(SynchronousTestCase):
         """Return a ``SharedTableSync`` that has received the rows, and the list of the rows that it deletes."""
         deleted = []
         hub = SimpleNamespace(
-            wall=self.core.hub.wall,
+            unix_time=self.core.hub.unix_time,
             config=SimpleNamespace(auth=SimpleNamespace(revocations_max=count_max)),
-            shared=SimpleNamespace(want=lambda table, name, value: deleted.append(name)),
+            shared_tables=SimpleNamespace(want=lambda table, name, value: deleted.append(name)),
         )
         sync = SharedTableSync(hub, self.core.sessions, revocations)
         for revocation in self.rows:

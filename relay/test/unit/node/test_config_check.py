@@ -17,7 +17,7 @@ from relay.config.webhooks import Webhook
 from relay.errors import ConfigError
 from relay.node.checks import listeners
 from relay.node.checks.config import check, problems
-from relay.node.endpoints import endpoint
+from relay.node.endpoints import parse_endpoint
 
 LOCAL = "tcp:8000:interface=127.0.0.1"
 NO_ANONYMOUS = Auth(anonymous=Anonymous(enabled=False))
@@ -88,10 +88,10 @@ class SafeTests(SynchronousTestCase):
 
 class EndpointTests(SynchronousTestCase):
     def test_address_options_are_parsed(self):
-        parsed = endpoint("tcp:80:interface=\\:\\:1")
+        parsed = parse_endpoint("tcp:80:interface=\\:\\:1")
         self.assertEqual((parsed.kind, parsed.options), ("tcp", {"port": "80", "interface": "::1"}))
-        self.assertEqual(endpoint("unix:/a\\:b:mode=600").options, {"address": "/a:b", "mode": "600"})
-        self.assertEqual(endpoint("systemd:domain=INET:index=0").options, {"domain": "INET", "index": "0"})
+        self.assertEqual(parse_endpoint("unix:/a\\:b:mode=600").options, {"address": "/a:b", "mode": "600"})
+        self.assertEqual(parse_endpoint("systemd:domain=INET:index=0").options, {"domain": "INET", "index": "0"})
 
     def test_invalid_address_gives_one_error(self):
         for address, expected in (

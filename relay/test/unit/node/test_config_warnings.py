@@ -12,7 +12,7 @@ from relay.config.auth import Anonymous, Auth, Jwt, ListenerAnonymous
 from relay.config.loader.load import load
 from relay.config.redis import Redis, RedisUsers
 from relay.core.auth.chain import allows_anonymous
-from relay.node.checks.warnings import advise, anonymous_name_warnings
+from relay.node.checks.warnings import anonymous_name_warnings, log_config_notes
 
 TOKENS = (Jwt(name="shop", algorithms=("HS256",), secret="s" * 32),)
 NAMELESS = Anonymous(names=False)
@@ -22,7 +22,7 @@ PUBLIC_LISTENERS = (Listener(name="web", address="tcp:8080", protocols=("http", 
 class AdviceTests(SynchronousTestCase):
     def warnings_for(self, **settings: object) -> list[str]:
         with capturedLogs() as events:
-            advise(Config(**settings))  # type: ignore[arg-type]
+            log_config_notes(Config(**settings))  # type: ignore[arg-type]
         self.levels = [event["log_level"] for event in events]
         return [event["sentence"] for event in events]
 

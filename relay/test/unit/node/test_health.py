@@ -23,7 +23,7 @@ from relay.node.listeners import ListenersService
 from relay.node.service import NodeService, NodeServices
 from relay.node.storage import StorageService
 from relay.test.support.fixtures.core import Core
-from relay.test.support.fixtures.http import Talk
+from relay.test.support.fixtures.http import HttpConversation
 
 DISK = Problem("disk", "the disk is full", unready=True)
 CLOCK = Problem("clock", "the clock is 3 s ahead")
@@ -43,7 +43,7 @@ class HealthTests(SynchronousTestCase):
         self.node[CoreService].hub.resolve_collaborators()
         self.reporter = self.node[Reporter]
         self.reporter.startService()
-        self.talk = Talk()
+        self.talk = HttpConversation()
         self.talk.factory.site = self.node[ListenersService]._create_site(config.listeners[0])
 
     def readyz(self, query=""):
@@ -88,18 +88,18 @@ class HealthTests(SynchronousTestCase):
 
     def test_clients_are_disconnected_once_without_a_majority(self):
         self.node.config = structs.replace(self.node.config, cluster=Cluster(disconnect_after_s=50))
-        drain = self.node[AdmissionService].gate.draining
+        drain = self.node[AdmissionService].admission.draining
         texts = []
         self.patch(drain, "disconnect_clients", lambda over_s, text: texts.append(text))
         self.reporter.current_problems = [Problem("majority", "no majority", unready=True)]
         for now_s, count in ((0, 0), (49, 0), (50, 1), (500, 1)):
             self.node[HealthService].tick(now_s)
             self.assertEqual(len(texts), count)
-        self.assertFalse(drain.on)
+        self.assertFalse(drain.is_active)
 
     def test_metrics(self):
         self.reporter.current_problems = [DISK]
-        lines = self.node[AdminService].metrics.text()[0].decode().splitlines()
+        lines = self.node[AdminService].metrics.encode_families()[0].decode().splitlines()
         for line in ('relay_problems{kind="disk"} 1.0', 'relay_problems{kind="clock"} 0.0', "relay_ready 0.0"):
             self.assertIn(line, lines)
 

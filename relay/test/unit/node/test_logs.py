@@ -51,9 +51,9 @@ class LevelsTests(SynchronousTestCase):
         levels = logs.LogLevelFilter(Log())
         debug = event(log_level=LogLevel.debug)
         self.assertIs(levels(debug), PredicateResult.no)
-        levels.set(Log(levels={"relay.core": "debug"}))
+        levels.configure(Log(levels={"relay.core": "debug"}))
         self.assertIs(levels(debug), PredicateResult.maybe)
-        levels.set(Log())
+        levels.configure(Log())
         self.assertIs(levels(debug), PredicateResult.no)
 
     def test_levels_work_as_twisted_filter(self):
@@ -63,9 +63,9 @@ class LevelsTests(SynchronousTestCase):
 
     def test_known_names_are_bounded(self):
         levels = logs.LogLevelFilter(Log())
-        for number in range(logs.NAMES_KNOWN_MAX + 10):
+        for number in range(logs.CACHED_NAMES_MAX + 10):
             levels.level(f"x{number}")
-        self.assertLessEqual(len(levels._cache), logs.NAMES_KNOWN_MAX)
+        self.assertLessEqual(len(levels._cache), logs.CACHED_NAMES_MAX)
 
 
 class TextTests(SynchronousTestCase):
@@ -157,7 +157,7 @@ class WriterTests(SynchronousTestCase):
         return Path(self.mktemp())
 
     def observer(self, log: Log, default_file: str = "") -> logs.LogWriter:
-        writer = logs.observer(log, logs.LogLevelFilter(log), default_file)
+        writer = logs.create_log_observer(log, logs.LogLevelFilter(log), default_file)
         self.addCleanup(writer.close)
         return writer
 
@@ -204,7 +204,9 @@ class WriterTests(SynchronousTestCase):
 
     def test_file_that_cannot_be_opened(self):
         path = self.path() / "there" / "log"
-        error = self.assertRaises(ConfigError, logs.observer, Log(file=str(path)), logs.LogLevelFilter(Log()))
+        error = self.assertRaises(
+            ConfigError, logs.create_log_observer, Log(file=str(path)), logs.LogLevelFilter(Log())
+        )
         self.assertEqual(str(error), f"log.file: {path}: No such file or directory")
 
     def test_full_disk_is_reported_once(self):

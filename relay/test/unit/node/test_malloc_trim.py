@@ -5,7 +5,7 @@ from __future__ import annotations
 from twisted.trial.unittest import SynchronousTestCase
 
 from relay.admin.metrics import resident_bytes
-from relay.node.process.malloc_trim import GROWTH_BYTES, INTERVAL_S_MAX, PAUSE_S, HeapTrimmer, trimmer
+from relay.node.process.malloc_trim import GROWTH_BYTES, INTERVAL_S_MAX, PAUSE_S, HeapTrimmer, load_trim_function
 
 BLOCK_BYTES = 64 << 10
 """Below the size for which malloc uses mmap."""
@@ -13,7 +13,7 @@ BLOCK_BYTES = 64 << 10
 
 class HeapTests(SynchronousTestCase):
     def test_freed_memory_between_blocks_is_released(self) -> None:
-        trim = trimmer()
+        trim = load_trim_function()
         trim()  # Otherwise the blocks may reuse memory that earlier tests freed, and the process does not grow.
         heap = HeapTrimmer(trim)
         blocks = [b"x" * (BLOCK_BYTES + at) for at in range(1024)]

@@ -52,7 +52,7 @@ class CapabilitiesTests(SynchronousTestCase):
 
         calls.clear()
         drained = node.drain()
-        self.assertTrue(node.draining)
+        self.assertTrue(node.is_draining)
         self.assertEqual(calls, ["drain c"])
 
         waiting.callback(None)

@@ -8,7 +8,7 @@ from relay.config import Proxies, WebSocket
 from relay.dialects.registry import GRPC_FIRST
 from relay.http.message import Response
 from relay.http.site import Route, Site
-from relay.test.support.fixtures.listener import CLIENT, Door, request_head
+from relay.test.support.fixtures.listener import CLIENT, ListenerHarness, request_head
 from relay.wire import kinds
 
 MQTT_CONNECT = b"\x10\x0c\x00\x04MQTT\x04\x02\x00\x3c\x00\x00"
@@ -22,7 +22,7 @@ class DisabledProtocolTests(SynchronousTestCase):
         self.addCleanup(globalLogPublisher.removeObserver, self.events.append)
 
     def listen(self, *protocols, **options):
-        self.listener = Door(*protocols, name="web", **options)
+        self.listener = ListenerHarness(*protocols, name="web", **options)
         self.rejections = RejectionLog(self.listener.clock.seconds, 10, self.listener.clock)
         self.listener.listener_context.on_dropped = self.rejections.message
 

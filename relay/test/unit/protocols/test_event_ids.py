@@ -25,7 +25,7 @@ def parse_events(stream):
 class EventIdTests(SynchronousTestCase):
     def start(self):
         self.node = EventsNode()
-        self.publisher = self.node.guest()
+        self.publisher = self.node.connect()
         self.counts = dict.fromkeys(CHANNELS, 0)
 
     def publish(self, name):
@@ -36,7 +36,7 @@ class EventIdTests(SynchronousTestCase):
         for _ in range(3):
             self.node.core.store()
             self.node.turn()
-        return parse_events(listener.heard().decode())
+        return parse_events(listener.receive().decode())
 
     @runs(25)
     @given(
@@ -102,7 +102,7 @@ class EventIdTests(SynchronousTestCase):
         listener = self.node.ask("?channel=kept.a&channel=durable.a")
         for _ in range(11):
             self.publisher.send(kinds.PUBLISH, "kept.a", "x" * 100_000)
-        self.assertEqual([id_ for _, id_, _ in parse_events(listener.heard().decode())], [None] * 11)
+        self.assertEqual([id_ for _, id_, _ in parse_events(listener.receive().decode())], [None] * 11)
         ((name, id_, _),) = self.read(listener)
         self.assertEqual((name, id_[:3], id_.count(",")), ("position", "11-", 1))
 

@@ -16,7 +16,7 @@ from relay.core.auth.grant import Declined
 from relay.core.identity import Identity
 from relay.core.permissions import Permissions
 from relay.protocols.http.events import FIELDS
-from relay.test.support.fixtures.events import KEYS, READER, WRITER, EventsNode, Json, Listener
+from relay.test.support.fixtures.events import KEYS, READER, WRITER, EventsClient, EventsNode, Json
 from relay.test.support.fixtures.listener import CLIENT
 from relay.test.support.strategies import runs
 from relay.wire import kinds
@@ -30,11 +30,11 @@ class ServerSentEvents(SynchronousTestCase):
 
     def test_one_stream_carries_channels_and_patterns(self) -> None:
         listener = self.node.ask("?channel=news.a&channel=room.*")
-        self.assertEqual(listener.heard(), b":\n\n")
+        self.assertEqual(listener.receive(), b":\n\n")
         self.assertIn(b"Content-Type: text/event-stream\r\n", listener.head)
         self.assertIn(b"Connection: close", listener.head)
 
-        ann = self.node.guest()
+        ann = self.node.connect()
         ann.send(kinds.PUBLISH, "news.a", {"text": "é\n"})
         ann.send(kinds.PUBLISH, "room.1", b"hi\r\nid: 7", codec=kinds.TEXT)
         ann.send(kinds.PUBLISH, "room.2", b"\xff")
@@ -52,9 +52,9 @@ class ServerSentEvents(SynchronousTestCase):
         )
 
     def test_last_event_id_recovers_missed_events(self) -> None:
-        ann = self.node.guest()
+        ann = self.node.connect()
         listener = self.node.ask("?channel=kept.a&channel=room.*&channel=kept.b")
-        listener.heard()
+        listener.receive()
         for number, name in enumerate(("kept.a", "kept.b", "kept.a")):
             ann.send(kinds.PUBLISH, name, number)
         *_, (_, last, data) = listener.events()
@@ -72,10 +72,10 @@ class ServerSentEvents(SynchronousTestCase):
 
     def test_place_before_the_first_event(self) -> None:
         """The first ID lets a client resume even if it has received no events."""
-        ann = self.node.guest()
+        ann = self.node.connect()
         ann.send(kinds.PUBLISH, "kept.a", 1)
         listener = self.node.ask("?channel=kept.a")
-        first = listener.heard()
+        first = listener.receive()
         self.assertEqual(first, b'id: 1-e1\nevent: position\ndata: {"id":"1-e1"}\n\n')
 
         ann.send(kinds.PUBLISH, "kept.a", 2)
@@ -83,7 +83,7 @@ class ServerSentEvents(SynchronousTestCase):
         self.assertEqual([data["body"] for _, _, data in resumed.events()], [2])
 
     def test_gap_is_reported_before_new_events(self) -> None:
-        ann = self.node.guest()
+        ann = self.node.connect()
         ann.send(kinds.PUBLISH, "kept.a", 1)
         for position in ("7-another", "1-another"):
             listener = self.node.ask("?channel=kept.a&channel=news.a", Last_Event_ID=position)
@@ -94,7 +94,7 @@ class ServerSentEvents(SynchronousTestCase):
         self.assertEqual(listener.events(), [("gap", "", {"channel": "news.a"})])
 
     def test_last_replays_newest_unless_resuming(self) -> None:
-        ann = self.node.guest()
+        ann = self.node.connect()
         for number in range(5):
             ann.send(kinds.PUBLISH, "kept.a", number)
         listener = self.node.ask("?channel=kept.a&last=2")
@@ -104,7 +104,7 @@ class ServerSentEvents(SynchronousTestCase):
         self.assertEqual(resumed.events(), [])
 
     def test_retained_starts_with_last_values(self) -> None:
-        ann = self.node.guest()
+        ann = self.node.connect()
         for name in ("room.1", "room.2", "news.a"):
             ann.send(kinds.PUBLISH, name, name, flags=kinds.RETAINED)
         for query, expected in (("room.*", ["room.1", "room.2"]), ("news.a", ["news.a"])):
@@ -114,10 +114,10 @@ class ServerSentEvents(SynchronousTestCase):
 
     def test_idle_stream_gets_comment_heartbeat(self) -> None:
         listener = self.node.ask("?channel=news.a")
-        listener.heard()
+        listener.receive()
         self.node.core.pass_time(200)
         self.node.door.turn()
-        beats = listener.heard()
+        beats = listener.receive()
         self.assertGreaterEqual(beats.count(b":\n\n"), 5)
         self.assertEqual(beats.replace(b":\n\n", b""), b"")
         self.assertEqual(len(self.node.core.hub.sessions), 1)
@@ -125,9 +125,9 @@ class ServerSentEvents(SynchronousTestCase):
     def test_slow_reader_is_closed_and_recovers(self) -> None:
         self.node = EventsNode(slow=Slow(queue_bytes_max=10_000))
         listener = self.node.ask("?channel=kept.a")
-        listener.heard()
+        listener.receive()
         listener.transport.producer.pauseProducing()
-        ann = self.node.guest()
+        ann = self.node.connect()
         for _ in range(20):
             ann.send(kinds.PUBLISH, "kept.a", "x" * 1000)
         self.node.turn()
@@ -136,16 +136,16 @@ class ServerSentEvents(SynchronousTestCase):
 
     def test_closed_stream_leaves_no_state(self) -> None:
         listener = self.node.ask("?channel=news.a")
-        listener.heard()
+        listener.receive()
         (session,) = self.node.core.hub.sessions.values()
         session.close(kinds.KICKED, "enough")
         ((name, _, data),) = listener.events()
         self.assertEqual((name, data["reason"], data["reconnect"], data["text"]), ("end", "kicked", False, "enough"))
 
         listener = self.node.ask("?channel=news.a")
-        listener.heard()
+        listener.receive()
         list(self.node.core.gate.connections)[-1].close(kinds.DRAIN, "", 700)
-        self.assertIn(b"retry: 700\n", listener.heard())
+        self.assertIn(b"retry: 700\n", listener.receive())
 
         self.node.ask("?channel=news.a").transport.lose()
         self.assertEqual(self.node.core.hub.sessions, {})
@@ -162,7 +162,7 @@ class OtherForms(SynchronousTestCase):
 
     def test_json_lines_carry_resume_id(self) -> None:
         listener = self.node.ask("?channel=kept.a&channel=news.a", Accept="application/x-ndjson")
-        ann = self.node.guest()
+        ann = self.node.connect()
         ann.send(kinds.PUBLISH, "kept.a", [1])
         ann.send(kinds.PUBLISH, "news.a", [2])
         position, kept, news = listener.lines()
@@ -179,7 +179,7 @@ class OtherForms(SynchronousTestCase):
         self.node.turn()
         self.assertEqual(listener.transport.take(), b"")
 
-        ann = self.node.guest()
+        ann = self.node.connect()
         ann.send(kinds.PUBLISH, "kept.a", 1)
         ann.send(kinds.PUBLISH, "kept.a", 2)
         first = self.poll_response(listener)
@@ -221,7 +221,7 @@ class OtherForms(SynchronousTestCase):
     def test_large_poll_loses_and_repeats_nothing(self) -> None:
         polls = [self.node.ask("?channel=kept.a&format=poll") for _ in range(3)]
         self.node.turn()
-        ann = self.node.guest()
+        ann = self.node.connect()
         for number in range(5):
             ann.send(kinds.PUBLISH, "kept.a", str(number) * 40_000)
 
@@ -233,7 +233,7 @@ class OtherForms(SynchronousTestCase):
             self.assertEqual([event["body"][0] for event in result["events"] + rest], list("01234"))
         self.assertEqual(self.flushLoggedErrors(), [])
 
-    def poll_response(self, listener: Listener) -> Json:
+    def poll_response(self, listener: EventsClient) -> Json:
         answer = listener.answer()
         self.assertEqual((answer.status, answer.headers[b"content-type"]), (200, b"application/json"))
         result: Json = json.loads(answer.body)
@@ -296,7 +296,7 @@ class Requests(SynchronousTestCase):
     def test_api_key_limits_channels(self) -> None:
         bearer = {"Authorization": f"Bearer {READER}"}
         listener = self.node.ask("?channel=news.a", CLIENT, **bearer)
-        self.assertEqual(listener.heard(), b":\n\n")
+        self.assertEqual(listener.receive(), b":\n\n")
         self.assertEqual(self.node.ask("?channel=room.a", CLIENT, **bearer).problem()[0], 403)
 
         status, message = self.node.ask("?channel=news.a", Authorization=f"Bearer {WRITER}").problem()
@@ -321,15 +321,15 @@ class Requests(SynchronousTestCase):
     def test_ticket_in_url_works_once(self) -> None:
         """A browser's EventSource cannot send an Authorization header."""
         caller = self.node.keys._callers_by_source[KEYS[0].hash.encode()]
-        ticket = self.node.keys.issue(caller, 30.0, once=True)
-        self.assertEqual(self.node.ask(f"?channel=news.a&ticket={ticket}", CLIENT).heard(), b":\n\n")
+        ticket = self.node.keys.issue_key(caller, 30.0, once=True)
+        self.assertEqual(self.node.ask(f"?channel=news.a&ticket={ticket}", CLIENT).receive(), b":\n\n")
         again = self.node.ask(f"?channel=news.a&ticket={ticket}", CLIENT)
         self.node.core.pass_time(1.5)
         self.assertEqual(again.problem()[0], 401)
 
     def test_local_program_can_read_all_channels(self) -> None:
         self.node = EventsNode(Api(this_machine="read"))
-        self.assertEqual(self.node.ask("?channel=secret.a").heard(), b":\n\n")
+        self.assertEqual(self.node.ask("?channel=secret.a").receive(), b":\n\n")
         self.assertEqual(self.node.ask("?channel=secret.a", CLIENT).problem()[0], 403)
 
     def test_allowed_origins_may_listen(self) -> None:
@@ -344,7 +344,7 @@ class Requests(SynchronousTestCase):
         self.assertEqual((answer.status, answer.headers[b"access-control-allow-headers"]), (204, b"authorization"))
 
         listener = self.node.ask("?channel=news.a", Origin=page)
-        listener.heard()
+        listener.receive()
         self.assertIn(b"Access-Control-Allow-Origin: https://shop.example\r\n", listener.head)
 
         refused = self.node.ask("?channel=secret.a", Origin=page).answer()
@@ -354,6 +354,6 @@ class Requests(SynchronousTestCase):
         self.node = EventsNode(http=Http(event_channels_max=1))
         self.assertEqual(self.node.ask("?channel=news.a&channel=news.b").problem()[0], 422)
         listener = self.node.ask("?channel=news.a", method="HEAD")
-        self.assertEqual(listener.heard(), b"")
+        self.assertEqual(listener.receive(), b"")
         self.assertTrue(listener.head.startswith(b"HTTP/1.1 200 "))
         self.assertEqual(self.node.core.hub.sessions, {})

@@ -11,8 +11,8 @@ from relay.http.message import Request, Response
 from relay.http.site import Route, Site
 from relay.protocols.http.server import error_response
 from relay.test.support.fakes import WireTransport
-from relay.test.support.fixtures.http import Later, saying, whom
-from relay.test.support.fixtures.listener import CLIENT, Door, publication, request_head, websocket_frames
+from relay.test.support.fixtures.http import DeferredHandler, respond_with_host, responding_with
+from relay.test.support.fixtures.listener import CLIENT, ListenerHarness, publication, request_head, websocket_frames
 
 GET = b"GET %b HTTP/1.1\r\nHost: relay.example\r\n\r\n"
 BODY_BYTES_MAX = 65_536
@@ -24,21 +24,21 @@ async def broken(request: Request) -> Response:
 
 class HttpCase(SynchronousTestCase):
     def setUp(self) -> None:
-        self.later = Later()
+        self.later = DeferredHandler()
         self.site = Site(
             [
-                Route("GET", "/", saying(b"the page")),
-                Route("GET", "/who", whom),
+                Route("GET", "/", responding_with(b"the page")),
+                Route("GET", "/who", respond_with_host),
                 Route("GET", "/later", self.later),
                 Route("GET", "/broken", broken),
             ]
         )
         self.door = self.listener()
 
-    def listener(self, *protocols: str, **options: Any) -> Door:
+    def listener(self, *protocols: str, **options: Any) -> ListenerHarness:
         options.setdefault("http", Http(idle_timeout_s=5.0, request_bytes_max=2000))
         options.setdefault("timing", Timing(handshake_timeout_s=3.0))
-        return Door(*(protocols or ("http", "websocket")), site=self.site, **options)
+        return ListenerHarness(*(protocols or ("http", "websocket")), site=self.site, **options)
 
     def get(self, transport: WireTransport, path: bytes = b"/") -> bytes:
         transport.feed(GET % path)
@@ -219,6 +219,6 @@ class WebSocketPathTests(HttpCase):
         self.assertEqual(transport.ended, "lost")
 
     def test_websocket_only_listener_explains_itself(self):
-        transport = Door("websocket").connect()
+        transport = ListenerHarness("websocket").connect()
         transport.feed(GET % b"/")
         self.assertIn(b"HTTP/1.1 426 ", transport.take())

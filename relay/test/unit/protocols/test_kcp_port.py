@@ -12,7 +12,7 @@ from relay.config.kcp import Kcp
 from relay.errors import ConfigError
 from relay.protocols.datagram.sockets import datagram_address
 from relay.protocols.kcp.endpoint import cipher_for, options_of
-from relay.test.support.fixtures.kcp import HOME, Client, World
+from relay.test.support.fixtures.kcp import HOME, Client, KcpHarness
 from relay.test.support.fixtures.listener import binary_stream, json_lines, publication
 from relay.wire import kinds
 from relay.wire.binary import encode_stream
@@ -29,28 +29,28 @@ def encode_frames(*messages: Any) -> bytes:
 class SessionTests(SynchronousTestCase):
     def test_both_encodings_work(self):
         for profile in ("default", "game", "bulk"):
-            world = World(profile=profile)
+            world = KcpHarness(profile=profile)
             one = Client(world)
             two = Client(world, OTHER_ADDRESS, 78)
-            one.say(binary_stream(publication("room", b"x" * 5000)))
-            two.say(json_lines(publication("hall")))
+            one.send(binary_stream(publication("room", b"x" * 5000)))
+            two.send(json_lines(publication("hall")))
             self.assertEqual(one.got, encode_frames(publication("room", b"x" * 5000)))
             self.assertEqual(two.got, json_lines(publication("hall")))
             peer = world.gate.connections[0].peer
             self.assertEqual((peer.transport, peer.address, peer.local), ("kcp", HOME[0], False))
 
     def test_last_frame_arrives_before_close(self):
-        world = World(on_receive=lambda connection, message: connection.peer.close(kinds.NORMAL))
+        world = KcpHarness(on_receive=lambda connection, message: connection.peer.close(kinds.NORMAL))
         client = Client(world)
-        client.say(binary_stream(publication()))
+        client.send(binary_stream(publication()))
         world.gate.last.peer.send(b"too late")
         world.pass_time(1)
         self.assertEqual((len(world.port.sessions), world.listener_context.open, len(world.gate.last.ends)), (0, 0, 1))
 
     def test_stalled_handshake_times_out(self):
-        world = World()
+        world = KcpHarness()
         client = Client(world)
-        client.say(b"\xd2")
+        client.send(b"\xd2")
         self.assertEqual(len(world.port.sessions), 1)
         world.pass_time(Timing().handshake_timeout_s + 1)
         self.assertEqual(
@@ -59,9 +59,9 @@ class SessionTests(SynchronousTestCase):
 
     def test_idle_session_times_out(self):
         """An idle session has no timer of its own."""
-        world = World(idle_timeout_s=60)
+        world = KcpHarness(idle_timeout_s=60)
         client = Client(world)
-        client.say(binary_stream(publication()))
+        client.send(binary_stream(publication()))
         del world.clients[HOME]
         for _ in range(3):
             world.clock.advance(0.1)
@@ -74,9 +74,9 @@ class SessionTests(SynchronousTestCase):
         self.assertEqual(len(world.gate.last.ends), 1)
 
     def test_unacknowledged_session_dies(self):
-        world = World(idle_timeout_s=10_000)
+        world = KcpHarness(idle_timeout_s=10_000)
         client = Client(world)
-        client.say(binary_stream(publication()))
+        client.send(binary_stream(publication()))
         del world.clients[HOME]
         world.gate.last.peer.send(encode_frames(publication()))
         world.pass_time(120, 0.02)
@@ -84,13 +84,13 @@ class SessionTests(SynchronousTestCase):
         self.assertIn("too many retransmissions", world.gate.last.ends[0][0])
 
     def test_paused_peer_loses_no_data(self):
-        world = World(on_receive=None)
+        world = KcpHarness(on_receive=None)
         client = Client(world)
-        client.say(binary_stream(publication("first")))
+        client.send(binary_stream(publication("first")))
 
         peer = world.gate.last.peer
         peer.pause("test")
-        client.say(b"".join(encode_stream(publication(f"n{index}", bytes(1300))) for index in range(1500)))
+        client.send(b"".join(encode_stream(publication(f"n{index}", bytes(1300))) for index in range(1500)))
         transport = world.port.sessions[HOME]
         self.assertLessEqual(len(transport.session.kcp._ready), options_of(world.settings).receive_window)
         self.assertEqual(world.gate.last.names, ["first"])
@@ -100,8 +100,8 @@ class SessionTests(SynchronousTestCase):
         self.assertEqual(len(world.gate.last.names), 1501)
 
     def test_slow_consumer_policy_applies(self):
-        world = World(on_receive=None)
-        Client(world).say(binary_stream(publication("first")))
+        world = KcpHarness(on_receive=None)
+        Client(world).send(binary_stream(publication("first")))
         del world.clients[HOME]
         peer = world.gate.last.peer
         for _ in range(400):
@@ -112,13 +112,13 @@ class SessionTests(SynchronousTestCase):
         self.assertNotEqual(peer.ended, "")
 
     def test_stopping_port_drains_its_sessions(self):
-        world = World()
+        world = KcpHarness()
         one = Client(world)
-        one.say(binary_stream(publication()))
+        one.send(binary_stream(publication()))
 
         world.port.stopListening()
-        Client(world, OTHER_ADDRESS, 78).say(binary_stream(publication()))
-        one.say(encode_frames(publication("more")))
+        Client(world, OTHER_ADDRESS, 78).send(binary_stream(publication()))
+        one.send(encode_frames(publication("more")))
         self.assertEqual(world.gate.last.names, ["room", "more"])
         self.assertFalse(world.socket.closed)
 
@@ -128,14 +128,14 @@ class SessionTests(SynchronousTestCase):
 
 
 class DoorTests(SynchronousTestCase):
-    def first_datagrams(self, world: World, client: Client) -> list[bytes]:
+    def first_datagrams(self, world: KcpHarness, client: Client) -> list[bytes]:
         client.session.send(binary_stream(publication()))
         return client.datagrams()
 
     def test_garbage_creates_no_state_or_reply(self):
-        world = World()
+        world = KcpHarness()
         rng = random.Random(3)
-        stranger = Client(World(key="hex:" + "11" * 32))
+        stranger = Client(KcpHarness(key="hex:" + "11" * 32))
         late = Client(world)
         late.session.kcp.una = late.session.kcp.next_sn = 5
         silent = KcpSession(5, options_of(world.settings), cipher_for(world.settings), rng.randbytes)
@@ -155,10 +155,10 @@ class DoorTests(SynchronousTestCase):
         world.port.receive(batch)
         world.clock.advance(0)
         self.assertEqual((len(world.port.sessions), world.socket.sent), (0, {}))
-        self.assertEqual((world.port.undecided, world.listener_context.unknown), (len(batch), len(batch)))
+        self.assertEqual((world.port.unmatched_datagrams, world.listener_context.unknown), (len(batch), len(batch)))
 
     def test_unverified_sessions_are_limited(self):
-        world = World(cipher="null", unproven_max=3)
+        world = KcpHarness(cipher="null", unproven_max=3)
         for index in range(10):
             client = Client(world, ("192.0.2.8", 1000 + index), 100 + index)
             world.port.receive([(datagram, client.place) for datagram in self.first_datagrams(world, client)])
@@ -169,11 +169,11 @@ class DoorTests(SynchronousTestCase):
         for address in list(world.clients)[3:]:
             del world.clients[address]
         world.pass_time(1)
-        Client(world, OTHER_ADDRESS, 5).say(binary_stream(publication()))
+        Client(world, OTHER_ADDRESS, 5).send(binary_stream(publication()))
         self.assertEqual(len(world.port.sessions), 4)
 
     def test_unverified_address_gets_at_most_triple(self):
-        world = World(cipher="null", on_receive=None)
+        world = KcpHarness(cipher="null", on_receive=None)
         client = Client(world)
         datagrams = self.first_datagrams(world, client)
         world.port.receive([(datagram, HOME) for datagram in datagrams])
@@ -192,19 +192,19 @@ class DoorTests(SynchronousTestCase):
         """The reply is larger than the amplification limit of three times the request."""
         for cipher, profile in (("null", "default"), ("null", "game"), ("aes-256-gcm", "default")):
             for size in (400, 5000):
-                world = World(
+                world = KcpHarness(
                     cipher=cipher,
                     profile=profile,
                     on_receive=lambda connection, _, size=size: connection.peer.send(bytes(size)),
                 )
                 client = Client(world)
-                client.say(binary_stream(publication()))
+                client.send(binary_stream(publication()))
                 self.assertEqual(len(client.got), size, (cipher, profile))
 
     def test_connection_limits_apply_to_sessions(self):
         limits = Limits(connections_max=3, connections_per_address_max=2)
         for smuxed in (False, True):
-            world = World(limits)
+            world = KcpHarness(limits)
             world.gate.refuse["203.0.113.1"] = kinds.UNAUTHORIZED
             addresses = [
                 ("203.0.113.1", 1),
@@ -214,7 +214,7 @@ class DoorTests(SynchronousTestCase):
             ]
             for index, address in enumerate(addresses):
                 data = smux._HEADER.pack(2, smux.SYN, 0, 3) if smuxed else binary_stream(publication())
-                Client(world, address, 200 + index).say(data)
+                Client(world, address, 200 + index).send(data)
             hosts = [address[0] for address in world.port.sessions]
             # An smux session and each of its streams count, so the last client gets a session but no stream.
             self.assertEqual(hosts, [HOME[0]] * (1 if smuxed else 2) + ["192.0.2.9"])
@@ -222,44 +222,44 @@ class DoorTests(SynchronousTestCase):
 
     def test_new_conversation_needs_authentication_or_silence(self):
         for cipher, silence, expected in (("aes-256-gcm", 0, 2), ("null", 0, 1), ("null", 6, 2)):
-            world = World(cipher=cipher)
-            Client(world).say(binary_stream(publication()))
+            world = KcpHarness(cipher=cipher)
+            Client(world).send(binary_stream(publication()))
             world.clock.advance(silence)
-            Client(world, HOME, 99).say(binary_stream(publication()))
+            Client(world, HOME, 99).send(binary_stream(publication()))
             self.assertEqual(len(world.gate.connections), expected, cipher)
             self.assertEqual(len(world.port.sessions), 1)
 
     def test_migration_needs_authenticated_cipher(self):
         """A replayed datagram does not migrate the session either."""
-        world = World()
+        world = KcpHarness()
         client = Client(world)
-        client.say(binary_stream(publication()))
+        client.send(binary_stream(publication()))
 
         client.session.send(encode_frames(publication("second")))
         old = client.datagrams()
         world.port.receive([(datagram, HOME) for datagram in old])
         world.settle()
         world.port.receive([(datagram, OTHER_ADDRESS) for datagram in old])
-        self.assertEqual((list(world.port.sessions), world.port.moved), ([HOME], 0))
+        self.assertEqual((list(world.port.sessions), world.port.migration_count), ([HOME], 0))
 
         client.move(OTHER_ADDRESS)
-        client.say(encode_frames(publication("third")))
-        self.assertEqual((list(world.port.sessions), world.port.moved), ([OTHER_ADDRESS], 1))
+        client.send(encode_frames(publication("third")))
+        self.assertEqual((list(world.port.sessions), world.port.migration_count), ([OTHER_ADDRESS], 1))
         self.assertEqual(client.got, encode_frames(publication(), publication("second"), publication("third")))
 
-        world = World(cipher="aes")
+        world = KcpHarness(cipher="aes")
         client = Client(world)
-        client.say(binary_stream(publication()))
+        client.send(binary_stream(publication()))
         client.move(OTHER_ADDRESS)
-        client.say(encode_frames(publication("third")))
+        client.send(encode_frames(publication("third")))
         self.assertEqual((list(world.port.sessions), len(world.gate.connections)), ([HOME], 1))
 
     def test_garbage_does_not_end_session(self):
         rng = random.Random(5)
         for cipher in ("null", "none", "aes"):
-            world = World(cipher=cipher)
+            world = KcpHarness(cipher=cipher)
             client = Client(world)
-            client.say(binary_stream(publication()))
+            client.send(binary_stream(publication()))
 
             conv = (77).to_bytes(4, "little")
             noise = [conv + bytes([rng.randrange(81, 85)]) + rng.randbytes(rng.randrange(60)) for _ in range(300)]
@@ -274,7 +274,7 @@ class DoorTests(SynchronousTestCase):
 
 
 class SmuxTests(SynchronousTestCase):
-    def open_streams(self, world: World, version: int, count: int = 1) -> tuple[Client, smux.Smux]:
+    def open_streams(self, world: KcpHarness, version: int, count: int = 1) -> tuple[Client, smux.Smux]:
         client = Client(world)
         mux = smux.Smux(True, version)
         for _ in range(count):
@@ -287,13 +287,13 @@ class SmuxTests(SynchronousTestCase):
         """Send the multiplexer's pending output, and return the events from the response."""
         output, mux.output = mux.output, []
         client.got = b""
-        client.say(b"".join(output))
+        client.send(b"".join(output))
         received, client.got = client.got, b""
         return mux.input(received) if received else []
 
     def test_each_stream_is_a_connection(self):
         for version in (1, 2):
-            world = World()
+            world = KcpHarness()
             client, mux = self.open_streams(world, version, 3)
             self.assertEqual([connection.names for connection in world.gate.connections], [["s3"], ["s5"], ["s7"]])
 
@@ -313,15 +313,15 @@ class SmuxTests(SynchronousTestCase):
             self.assertEqual(world.listener_context.open, 2)
 
     def test_streams_end_with_their_session(self):
-        world = World()
+        world = KcpHarness()
         client, _ = self.open_streams(world, 2, 2)
-        client.say(b"\x07" * 8)
+        client.send(b"\x07" * 8)
         world.clock.advance(0)
         self.assertEqual((len(world.port.sessions), world.listener_context.open), (0, 0))
         self.assertEqual([len(connection.ends) for connection in world.gate.connections], [1, 1])
 
     def test_keep_alive_is_sent_and_required(self):
-        world = World(idle_timeout_s=1000)
+        world = KcpHarness(idle_timeout_s=1000)
         client, _ = self.open_streams(world, 1)
         client.got = b""
         world.pass_time(25)
@@ -330,7 +330,7 @@ class SmuxTests(SynchronousTestCase):
         self.assertEqual(len(world.port.sessions), 0)
 
     def test_paused_stream_does_not_block_others(self):
-        world = World(on_receive=None)
+        world = KcpHarness(on_receive=None)
         client, mux = self.open_streams(world, 2, 2)
         mux.input(client.got)
 
@@ -355,7 +355,7 @@ class SmuxTests(SynchronousTestCase):
 
     def test_data_stays_in_order_after_pause(self):
         """New data arrives after the pause ends, but before the buffered data has been delivered."""
-        world = World(on_receive=None)
+        world = KcpHarness(on_receive=None)
         client, mux = self.open_streams(world, 2)
         mux.input(client.got)
         connection = world.gate.connections[0]

@@ -18,13 +18,15 @@ from relay.protocols.listener_context import PendingConnection
 from relay.protocols.peer import LINGER_BYTES_MAX, Peer
 from relay.protocols.websocket import WebSocketPeer
 from relay.test.support.fakes import FakeConnection, FakeGate, WireTransport
-from relay.test.support.fixtures.listener import CLIENT, LOCAL, Door
+from relay.test.support.fixtures.listener import CLIENT, LOCAL, ListenerHarness
 from relay.wire import kinds
 
 
 class PeerCase(SynchronousTestCase):
     def setUp(self) -> None:
-        self.door = Door(timing=Timing(close_timeout_s=2.0), slow=Slow(queue_bytes_max=100, stalled_s_max=5.0))
+        self.door = ListenerHarness(
+            timing=Timing(close_timeout_s=2.0), slow=Slow(queue_bytes_max=100, stalled_s_max=5.0)
+        )
         self.arrival = PendingConnection(self.door.listener_context, CLIENT, CLIENT.host, certificate="device-7")
         self.transport = WireTransport(CLIENT)
         self.door.transports.append(self.transport)
@@ -103,7 +105,7 @@ class PeerTests(PeerCase):
         self.assertEqual(peer.ended, "closed: slow_consumer")
 
     def test_core_is_notified_of_slow_peer(self):
-        door = Door(slow=Slow(policy="drop_oldest", queue_bytes_max=100))
+        door = ListenerHarness(slow=Slow(policy="drop_oldest", queue_bytes_max=100))
         peer = Peer(PendingConnection(door.listener_context, CLIENT, CLIENT.host), self.transport, "tcp", JsonLines())
         notifications: list[str] = []
         peer.watch(lambda: notifications.append("overflowed"), lambda count: b"<%d left out>" % count)

@@ -14,10 +14,10 @@ from relay.config import Timing
 from relay.errors import RemoteProtocolError
 from relay.http.site import Route, Site
 from relay.protocols.proxy_protocol import V1_BYTES_MAX, V2_BYTES_MAX, V2_SIGNATURE, ProxyInfo, parse
-from relay.test.support.fixtures.http import answers, whom
+from relay.test.support.fixtures.http import parse_responses, respond_with_host
 from relay.test.support.fixtures.listener import (
     CLIENT,
-    Door,
+    ListenerHarness,
     binary_stream,
     publication,
     request_head,
@@ -134,7 +134,7 @@ class ListenerTests(SynchronousTestCase):
 
     def test_peer_gets_client_address(self):
         for header in (self.HEADER, v1_header(ipaddress.ip_address(CLIENT.host), CLIENT.port)):
-            door = Door(proxy_protocol=True)
+            door = ListenerHarness(proxy_protocol=True)
             transport = door.connect(PROXY_HOST)
             transport.feed(header + binary_stream(publication("one")), step=5)
             self.assertEqual((door.gate.last.names, door.gate.last.peer.address), (["one"], CLIENT.host))
@@ -152,44 +152,44 @@ class ListenerTests(SynchronousTestCase):
             (V2_SIGNATURE + b"\x21\x31\x00\xd8" + bytes(216), False),
             (V2_SIGNATURE + b"\x20\x00\x00\x00", True),
         ):
-            door = Door(proxy_protocol=True)
+            door = ListenerHarness(proxy_protocol=True)
             door.connect(IPv4Address("TCP", "127.0.0.1", 5)).feed(header + binary_stream())
             self.assertEqual(door.gate.last.peer.local, local)
 
     def test_ipv4_mapped_address_is_unmapped(self):
-        door = Door(proxy_protocol=True)
+        door = ListenerHarness(proxy_protocol=True)
         header = v2_header(ipaddress.ip_address("::ffff:192.0.2.7"), 5)
         door.connect(PROXY_HOST).feed(header + binary_stream())
         self.assertEqual(door.gate.last.peer.address, "192.0.2.7")
 
     def test_refused_client_is_closed(self):
-        door = Door(proxy_protocol=True)
+        door = ListenerHarness(proxy_protocol=True)
         door.gate.refuse[CLIENT.host] = kinds.UNAUTHORIZED
         transport = door.connect(PROXY_HOST)
         transport.feed(self.HEADER + binary_stream())
         self.assertEqual((transport.ended, door.gate.connections, door.listener_context.refused), ("lost", [], 1))
 
     def test_connection_without_header_is_not_served(self):
-        door = Door(proxy_protocol=True)
+        door = ListenerHarness(proxy_protocol=True)
         transport = door.connect(PROXY_HOST)
         transport.feed(binary_stream())
         self.assertEqual((transport.ended, door.gate.connections), ("lost", []))
 
     def test_unexpected_header_is_not_accepted(self):
         """Otherwise a client could choose its own address."""
-        door = Door()
+        door = ListenerHarness()
         transport = door.connect()
         transport.feed(self.HEADER + binary_stream())
         self.assertEqual((transport.ended, door.gate.connections), ("lost", []))
 
     def test_second_header_is_rejected(self):
-        door = Door(proxy_protocol=True)
+        door = ListenerHarness(proxy_protocol=True)
         transport = door.connect(PROXY_HOST)
         transport.feed(self.HEADER * 2 + binary_stream())
         self.assertEqual((transport.ended, door.gate.connections), ("lost", []))
 
     def test_slow_header_times_out(self):
-        door = Door(proxy_protocol=True, timing=Timing(handshake_timeout_s=3.0))
+        door = ListenerHarness(proxy_protocol=True, timing=Timing(handshake_timeout_s=3.0))
         transport = door.connect(PROXY_HOST)
         for byte in self.HEADER[:12]:
             transport.feed(bytes([byte]))
@@ -197,9 +197,11 @@ class ListenerTests(SynchronousTestCase):
         self.assertEqual((transport.ended, door.listener_context.open), ("aborted", 0))
 
     def test_http_and_websocket_see_client_address(self):
-        door = Door("http", "websocket", site=Site([Route("GET", "/", whom)]), proxy_protocol=True)
+        door = ListenerHarness(
+            "http", "websocket", site=Site([Route("GET", "/", respond_with_host)]), proxy_protocol=True
+        )
         page = door.connect(PROXY_HOST)
         page.feed(self.HEADER + b"GET / HTTP/1.1\r\nHost: x\r\n\r\n")
-        (answer,) = answers(page.take())
+        (answer,) = parse_responses(page.take())
         door.connect(PROXY_HOST).feed(self.HEADER + request_head() + websocket_frames(publication()))
         self.assertEqual((answer.body, door.gate.last.peer.address), (CLIENT.host.encode(), CLIENT.host))

@@ -34,7 +34,7 @@ from relay.node.checks.config import problems
 from relay.protocols.quic.endpoint import certificate_of, check_package, key_log, server_configuration
 from relay.protocols.tls import TlsContexts
 from relay.test.support.fixtures.listener import publication
-from relay.test.support.fixtures.quic import Client, World
+from relay.test.support.fixtures.quic import Client, QuicHarness
 from relay.test.support.fixtures.tls import Authority
 
 ADDRESS = "udp:127.0.0.1:8443"
@@ -129,8 +129,8 @@ class Listeners(SynchronousTestCase):
 
         path = f"{self.folder}/keys.log"
         file = key_log(path)
-        world = World()
-        world.port._openings._configuration = lambda: server_configuration(world.contexts.current, world.settings, file)
+        world = QuicHarness()
+        world.port._acceptor._configuration = lambda: server_configuration(world.contexts.current, world.settings, file)
         self.assertTrue(Client(world).connect().complete)
         assert file is not None
         file.close()
@@ -150,16 +150,16 @@ class ClientCertificates(SynchronousTestCase):
 
     def connect_with_certificate(
         self, authority: Authority | None, required: bool, usage: Any = None
-    ) -> tuple[Client, World]:
+    ) -> tuple[Client, QuicHarness]:
         """Connect and publish with a certificate from ``authority``, or without one."""
-        world = World(client_ca=self.authority.certificate, required=required)
+        world = QuicHarness(client_ca=self.authority.certificate, required=required)
         certificate_files = None
         if authority is not None:
             certificate_files = f"{world.folder}/device.pem", f"{world.folder}/device.key"
             for path, data in zip(certificate_files, authority.issue("device-7", usage), strict=True):
                 Path(path).write_bytes(data)
         client = Client(world, shown=certificate_files).connect()
-        client.say(publication())
+        client.send(publication())
         return client, world
 
     def test_verified_certificate_names_the_peer(self):
@@ -202,7 +202,7 @@ class ClientFiles(SynchronousTestCase):
     def test_ticket_cache_is_bounded_and_single_use(self):
         forget_tickets()
         self.addCleanup(forget_tickets)
-        world = World()
+        world = QuicHarness()
         client = Client(world).connect()
         (ticket,) = client.tickets
         for _ in range(TICKETS_EACH_MAX + 3):

@@ -8,7 +8,7 @@ from twisted.trial.unittest import SynchronousTestCase
 
 from relay.protocols.quic.transport import BUFFERED_MESSAGES_MAX
 from relay.test.support.fixtures.listener import publication
-from relay.test.support.fixtures.quic import AWAY, NODE, Client, World
+from relay.test.support.fixtures.quic import AWAY, NODE, Client, QuicHarness
 from relay.wire import kinds
 from relay.wire.binary import encode_stream
 from relay.wire.message import Message
@@ -25,10 +25,10 @@ def independent(body: bytes = b"x") -> Message:
 
 
 class Apart(SynchronousTestCase):
-    def open_session(self, **settings: Any) -> tuple[World, Client]:
-        world = World(**settings)
+    def open_session(self, **settings: Any) -> tuple[QuicHarness, Client]:
+        world = QuicHarness(**settings)
         client = Client(world).connect()
-        client.say(publication("first"))
+        client.send(publication("first"))
         return world, client
 
     def test_out_of_band_messages_reach_server(self):
@@ -114,8 +114,8 @@ class Apart(SynchronousTestCase):
         self.assertEqual(world.port.dropped, 1)
 
     def test_client_without_datagrams_uses_session_stream(self):
-        world = World()
-        Client(world, datagrams=None).connect().say(publication())
+        world = QuicHarness()
+        Client(world, datagrams=None).connect().send(publication())
         self.assertEqual([(peer.loose, peer.apart) for peer in world.peers], [(None, 0)])
 
     def test_counted_frames_are_refused(self):
@@ -143,7 +143,7 @@ class Apart(SynchronousTestCase):
         self.assertEqual(len(world.heard), 1 + BUFFERED_MESSAGES_MAX)
 
     def test_messages_before_hello_do_not_count(self):
-        world = World()
+        world = QuicHarness()
         client = Client(world).connect()
         client.link.send_apart(encode_stream(unreliable()), None)
         world.settle()
@@ -151,11 +151,11 @@ class Apart(SynchronousTestCase):
 
     def test_a_gap_is_bounded(self):
         """The flow control window must not grow with the amount of data received."""
-        world = World(on_receive=lambda connection, message: None)
+        world = QuicHarness(on_receive=lambda connection, message: None)
         client = Client(world).connect()
-        client.say(publication("first"))
+        client.send(publication("first"))
         for _ in range(8):
-            client.say(publication("a", b"x" * 900_000))
+            client.send(publication("a", b"x" * 900_000))
         stream = world.gate.last.peer._io.link.connection._streams[0]
         ahead = stream.max_stream_data_local - stream.receiver.starting_offset()
         self.assertEqual(len(world.heard), 9)
@@ -163,13 +163,13 @@ class Apart(SynchronousTestCase):
 
 
 class Resumption(SynchronousTestCase):
-    def client_with_ticket(self, world: World) -> Client:
+    def client_with_ticket(self, world: QuicHarness) -> Client:
         client = Client(world).connect()
-        client.say(publication("first"))
+        client.send(publication("first"))
         self.assertEqual(len(client.tickets), 1)
         return client
 
-    def prepare_early_data(self, world: World, ticket: Any, address: Any = AWAY) -> tuple[Client, list[bytes]]:
+    def prepare_early_data(self, world: QuicHarness, ticket: Any, address: Any = AWAY) -> tuple[Client, list[bytes]]:
         """Return a resuming client and its undelivered first flight: two frames and an unreliable message."""
         client = Client(world, address, ticket)
         client.start()
@@ -178,12 +178,12 @@ class Resumption(SynchronousTestCase):
         return client, [datagram for datagram, _ in client.connection.datagrams_to_send(world.now())]
 
     def test_only_hello_is_handled_as_early_data(self):
-        world = World()
+        world = QuicHarness()
         ticket = self.client_with_ticket(world).tickets[0]
         client, flight = self.prepare_early_data(world, ticket)
-        world.give(*((datagram, AWAY) for datagram in flight))
+        world.deliver(*((datagram, AWAY) for datagram in flight))
         self.assertEqual([message.name for message in world.heard], ["first", "hello"])
-        self.assertEqual(world.port.opening, 1)
+        self.assertEqual(world.port.handshake_count, 1)
 
         world.settle()
         self.assertEqual([message.name for message in world.heard], ["first", "hello", "more"])
@@ -192,41 +192,41 @@ class Resumption(SynchronousTestCase):
         self.assertEqual((world.port.resumed, world.port.early), (1, 1))
 
     def test_replayed_early_data_is_ignored(self):
-        world = World()
+        world = QuicHarness()
         ticket = self.client_with_ticket(world).tickets[0]
         client, flight = self.prepare_early_data(world, ticket)
-        world.give(*((datagram, AWAY) for datagram in flight))
+        world.deliver(*((datagram, AWAY) for datagram in flight))
         world.settle()
         client.link.close()
         world.settle()
 
         received_before = len(world.heard)
         for address in (AWAY, ("203.0.113.5", 999)):
-            world.give(*((datagram, address) for datagram in flight))
+            world.deliver(*((datagram, address) for datagram in flight))
             world.settle(12)
             self.assertEqual(len(world.heard), received_before)
-            self.assertEqual((world.port.opening, len(world.port.transports)), (0, 1))
+            self.assertEqual((world.port.handshake_count, len(world.port.transports)), (0, 1))
         self.assertEqual(world.port.tickets.refused, 2)
 
     def test_reused_ticket_gets_full_handshake(self):
-        world = World()
+        world = QuicHarness()
         ticket = self.client_with_ticket(world).tickets[0]
         for early in (True, False):
             client, flight = self.prepare_early_data(world, ticket)
-            world.give(*((datagram, AWAY) for datagram in flight))
+            world.deliver(*((datagram, AWAY) for datagram in flight))
             world.settle(2)
             self.assertEqual((client.complete, client.early), (True, early))
             self.assertEqual([message.name for message in client.frames][:2], ["hello", "more"])
             world.clients.remove(client)
 
     def test_zero_tickets_max_disables_resumption(self):
-        world = World(tickets_max=0)
+        world = QuicHarness(tickets_max=0)
         client = Client(world).connect()
-        client.say(publication())
+        client.send(publication())
         self.assertEqual(client.tickets, [])
 
     def test_oldest_ticket_is_evicted(self):
-        world = World(tickets_max=2)
+        world = QuicHarness(tickets_max=2)
         clients = [self.client_with_ticket(world) for _ in range(3)]
         self.assertEqual(len(world.port.tickets), 2)
         self.assertIsNone(world.port.tickets.pop(clients[0].tickets[0].ticket))

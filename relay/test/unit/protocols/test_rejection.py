@@ -12,8 +12,8 @@ from relay.config import Limits, WebSocket
 from relay.protocols.listener_context import HttpLocation
 from relay.test.support.fakes import WireTransport
 from relay.test.support.fixtures.core import Core
-from relay.test.support.fixtures.listener import LOCAL, Door, echo, opened, request_head
-from relay.test.support.fixtures.websocket import compressing
+from relay.test.support.fixtures.listener import LOCAL, ListenerHarness, echo, open_websocket, request_head
+from relay.test.support.fixtures.websocket import compressing_listener
 from relay.wire import kinds
 from relay.wire.text import decode_json
 
@@ -37,7 +37,7 @@ class LogCase(SynchronousTestCase):
 
 class LimitTests(LogCase):
     def test_limit_is_explained_to_client_and_logged(self) -> None:
-        door = Door("relay", "http", "websocket", limits=Limits(connections_max=1))
+        door = ListenerHarness("relay", "http", "websocket", limits=Limits(connections_max=1))
         door.connect()
         responses = []
         for first in (b'{"kind":"hello"}\n', HTTP_REQUEST):
@@ -61,7 +61,7 @@ class LimitTests(LogCase):
         self.assertIn("(and 1 more since the last such line)", self.warnings[1])
 
     def test_rejected_connections_are_not_kept_long(self) -> None:
-        door = Door(limits=Limits(connections_max=1))
+        door = ListenerHarness(limits=Limits(connections_max=1))
         door.connect()
         transports = [door.connect() for _ in range(64)]
         self.assertIsNone(door.attempt())
@@ -70,29 +70,29 @@ class LimitTests(LogCase):
 
 
 class WrongPortTests(LogCase):
-    def ask(self, door: Door, web: HttpLocation | None, local: bool = False) -> bytes:
-        door.listener_context.web = web
+    def ask(self, door: ListenerHarness, web: HttpLocation | None, local: bool = False) -> bytes:
+        door.listener_context.http_location = web
         transport = door.connect(LOCAL) if local else door.connect()
         transport.feed(HTTP_REQUEST)
         self.assertEqual(transport.ended, "lost")
         return transport.take()
 
     def test_response_points_to_http_port(self) -> None:
-        answer = self.ask(Door(), HttpLocation("http", 8080, False))
+        answer = self.ask(ListenerHarness(), HttpLocation("http", 8080, False))
         self.assertTrue(answer.startswith(b"HTTP/1.1 307 "))
         self.assertIn(b"\r\nLocation: http://relay.example:8080/console?x=1\r\n", answer)
         self.assertIn(b"this port speaks relay's own protocol, not HTTP", answer)
 
         inside = HttpLocation("http", 1, True)
         for web, local, status in ((None, False, 400), (inside, False, 400), (inside, True, 307)):
-            self.assertTrue(self.ask(Door(), web, local).startswith(b"HTTP/1.1 %d " % status))
+            self.assertTrue(self.ask(ListenerHarness(), web, local).startswith(b"HTTP/1.1 %d " % status))
 
 
 class HandTests(SynchronousTestCase):
     """Input that a person types into ``nc``."""
 
     def test_typed_words_get_help_once(self) -> None:
-        door = Door(on_receive=echo)
+        door = ListenerHarness(on_receive=echo)
         transport = door.connect()
         transport.feed(b"help\r\n")
         help_text = transport.take()
@@ -109,7 +109,7 @@ class HandTests(SynchronousTestCase):
         self.assertEqual(self.connect_and_send(b"\x00\x01\x02\n").take(), b"")
 
     def test_help_in_a_session(self) -> None:
-        door = Door(on_receive=echo)
+        door = ListenerHarness(on_receive=echo)
         transport = door.connect()
         transport.feed(b'{"kind":"hello"}\n')
         transport.take()
@@ -132,16 +132,16 @@ class HandTests(SynchronousTestCase):
             self.assertEqual((transport.take().count(b"\n"), transport.ended), (1, ""))
 
     def connect_and_send(self, data: bytes) -> WireTransport:
-        transport = Door().connect()
+        transport = ListenerHarness().connect()
         transport.feed(data)
         return transport
 
     def test_unknown_kinds_get_suggestions(self) -> None:
-        client = Core().guest("ann")
+        client = Core().connect("ann")
         for kind in (b'"publsh"', b"6", b"0", b"95"):
             text = b'{"kind":%b,"seq":1,"name":"a"}' % kind
             client.connection.receive(decode_json(text))
-            (error,) = client.take()
+            (error,) = client.receive()
             actual = (error.kind, error.seq, error.get(kinds.ERROR_CODE), error.get(kinds.ERROR_NAME))
             self.assertEqual(actual, (kinds.ERROR, 1, 12, "unsupported"), text)
             if b"publsh" in text:
@@ -150,7 +150,7 @@ class HandTests(SynchronousTestCase):
 
 class RefusalTests(LogCase):
     def test_foreign_origin_is_explained_and_logged(self) -> None:
-        door = Door("websocket")
+        door = ListenerHarness("websocket")
         for _ in range(3):
             transport = door.connect()
             transport.feed(request_head(headers={"Origin": "https://shop.example"}))
@@ -165,5 +165,5 @@ class RefusalTests(LogCase):
             "x-unknown",
             "permessage-deflate; client_max_window_bits=99, permessage-deflate",
         ):
-            for door in (compressing(), Door("websocket", websocket=WebSocket())):
-                opened(door, headers={"Sec-WebSocket-Extensions": offer})
+            for door in (compressing_listener(), ListenerHarness("websocket", websocket=WebSocket())):
+                open_websocket(door, headers={"Sec-WebSocket-Extensions": offer})

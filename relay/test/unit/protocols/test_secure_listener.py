@@ -22,7 +22,7 @@ from relay.errors import ConfigError
 from relay.node.key_files import KnownKeys, load_identity
 from relay.test.support.fakes import WireTransport
 from relay.test.support.fixtures.core import FakePeer
-from relay.test.support.fixtures.listener import Door, binary_stream, echo, publication
+from relay.test.support.fixtures.listener import ListenerHarness, binary_stream, echo, publication
 from relay.wire.binary import encode_stream
 from relay.wire.handshake import Hello
 from relay.wire.secure import MESSAGE_BYTES_MAX, PREFACE, ClientHandshake, public_identity
@@ -32,15 +32,15 @@ NODE_KEY = bytes(range(32))
 CLIENT_KEY = bytes(range(1, 33))
 
 
-def secure_listener(plain: bool = False, **options: Any) -> Door:
-    listener = Door(secure=Secure(plain=plain), on_receive=echo, **options)
+def secure_listener(plain: bool = False, **options: Any) -> ListenerHarness:
+    listener = ListenerHarness(secure=Secure(plain=plain), on_receive=echo, **options)
     listener.listener_context.identity = NODE_KEY
-    listener.listener_context.plain = plain
+    listener.listener_context.allows_unencrypted = plain
     return listener
 
 
 class Client:
-    def __init__(self, listener: Door, private: bytes = b"", step: int = 0) -> None:
+    def __init__(self, listener: ListenerHarness, private: bytes = b"", step: int = 0) -> None:
         self.door = listener
         self.transport: WireTransport = listener.connect()
         handshake = ClientHandshake(

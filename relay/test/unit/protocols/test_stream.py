@@ -16,7 +16,15 @@ from relay.config import Limits, Timing
 from relay.errors import FrameTooLarge, RemoteProtocolError
 from relay.protocols.listener_context import host_of
 from relay.protocols.rejection import RejectionProtocol
-from relay.test.support.fixtures.listener import CLIENT, LOCAL, Door, binary_stream, echo, json_lines, publication
+from relay.test.support.fixtures.listener import (
+    CLIENT,
+    LOCAL,
+    ListenerHarness,
+    binary_stream,
+    echo,
+    json_lines,
+    publication,
+)
 from relay.wire import kinds
 from relay.wire.binary import FRAME_BYTES_MAX_AT_FIRST, encode_stream
 from relay.wire.message import Message
@@ -38,7 +46,7 @@ def fail_at(name: str) -> Any:
 
 class FirstBytesTests(SynchronousTestCase):
     def test_connection_objects_are_twisted_protocols(self):
-        door = Door()
+        door = ListenerHarness()
         transport = door.connect()
         self.assertTrue(verifyObject(IProtocolFactory, door.factory))
         self.assertTrue(verifyObject(IProtocol, transport.protocol))
@@ -46,24 +54,24 @@ class FirstBytesTests(SynchronousTestCase):
         self.assertTrue(verifyObject(IProtocol, transport.protocol))
 
     def test_preface_selects_binary_encoding(self):
-        door = Door()
+        door = ListenerHarness()
         door.connect().feed(binary_stream(*MESSAGES))
         self.assertEqual((door.gate.last.names, door.gate.last.peer.dialect), (NAMES, "relay.binary"))
 
     def test_brace_selects_json_encoding(self):
-        door = Door()
+        door = ListenerHarness()
         door.connect().feed(json_lines(*MESSAGES))
         self.assertEqual((door.gate.last.names, door.gate.last.peer.dialect), (NAMES, "relay.json"))
 
     def test_tcp_and_unix_are_distinguished(self):
-        door = Door()
+        door = ListenerHarness()
         for address, label in ((CLIENT, "tcp"), (LOCAL, "unix")):
             transport = door.connect(address)
             transport.feed(binary_stream())
             self.assertEqual((door.gate.last.peer.transport, transport.nodelay), (label, label == "tcp"))
 
     def test_nodelay_false_keeps_nagle(self):
-        self.assertFalse(Door(nodelay=False).connect().nodelay)
+        self.assertFalse(ListenerHarness(nodelay=False).connect().nodelay)
 
     def test_client_address_is_normalized(self):
         for address, host in (
@@ -76,13 +84,13 @@ class FirstBytesTests(SynchronousTestCase):
             self.assertEqual(host_of(address), host)
 
     def test_unknown_protocol_closes_connection(self):
-        door = Door()
+        door = ListenerHarness()
         transport = door.connect()
         transport.feed(b"SSH-2.0-x\r\n")
         self.assertEqual((transport.ended, door.listener_context.unknown, door.gate.connections), ("lost", 1, []))
 
     def test_http_client_is_told_that_http_is_disabled(self):
-        door = Door("relay")
+        door = ListenerHarness("relay")
         transport = door.connect()
         transport.feed(b"GET / HTTP/1.1\r\n\r\n")
         self.assertEqual((transport.ended, door.listener_context.unknown, door.gate.connections), ("lost", 1, []))
@@ -90,7 +98,7 @@ class FirstBytesTests(SynchronousTestCase):
 
     def test_input_after_unknown_protocol_is_ignored(self):
         """TLS keeps delivering data until the peer has closed too."""
-        door = Door()
+        door = ListenerHarness()
         transport = door.connect()
         protocol = transport.protocol
         transport.feed(b"?")
@@ -100,7 +108,7 @@ class FirstBytesTests(SynchronousTestCase):
     @settings(max_examples=60, deadline=None)
     @given(st.sampled_from([binary_stream, json_lines]), st.lists(st.integers(1, 40), max_size=30))
     def test_messages_are_independent_of_chunking(self, form, sizes):
-        door = Door()
+        door = ListenerHarness()
         transport = door.connect()
         data = form(*MESSAGES)
         for size in sizes:
@@ -112,7 +120,7 @@ class FirstBytesTests(SynchronousTestCase):
     @settings(max_examples=150, deadline=None)
     @given(st.binary(max_size=64), st.sampled_from([b"", kinds.PREFACE, b"{", binary_stream(publication())]))
     def test_garbage_closes_only_its_connection(self, data, prefix):
-        door = Door()
+        door = ListenerHarness()
         transport = door.connect()
         transport.feed(prefix + data, step=7)
         for connection in door.gate.connections:
@@ -125,7 +133,9 @@ class FirstBytesTests(SynchronousTestCase):
 
 class SilenceTests(SynchronousTestCase):
     def test_ten_thousand_silent_connections_time_out(self):
-        door = Door(timing=Timing(handshake_timeout_s=3.0), limits=Limits(connections_per_address_max=10_000))
+        door = ListenerHarness(
+            timing=Timing(handshake_timeout_s=3.0), limits=Limits(connections_per_address_max=10_000)
+        )
         for _ in range(10_000):
             door.connect()
         door.pass_time(2.5)
@@ -135,7 +145,7 @@ class SilenceTests(SynchronousTestCase):
         self.assertEqual((door.listener_context.open, door.listener_context.expired, len(door.wheel)), (0, 10_000, 0))
 
     def test_silent_connections_count_for_their_address(self):
-        door = Door(limits=Limits(connections_per_address_max=3))
+        door = ListenerHarness(limits=Limits(connections_per_address_max=3))
         first = door.connect()
         door.connect()
         door.connect()
@@ -146,7 +156,7 @@ class SilenceTests(SynchronousTestCase):
         self.assertEqual((door.listener_context.refused, sum(door.listener_context.addresses.counts.values())), (1, 3))
 
     def test_trickling_bytes_do_not_extend_timeout(self):
-        door = Door(timing=Timing(handshake_timeout_s=3.0))
+        door = ListenerHarness(timing=Timing(handshake_timeout_s=3.0))
         transport = door.connect()
         for byte in kinds.PREFACE:
             transport.feed(bytes([byte]))
@@ -154,21 +164,21 @@ class SilenceTests(SynchronousTestCase):
         self.assertEqual((transport.ended, door.listener_context.open), ("aborted", 0))
 
     def test_core_handles_timeouts_once_peer_exists(self):
-        door = Door(timing=Timing(handshake_timeout_s=3.0))
+        door = ListenerHarness(timing=Timing(handshake_timeout_s=3.0))
         transport = door.connect()
         transport.feed(kinds.PREFACE)
         door.pass_time(10)
         self.assertEqual((transport.ended, len(door.wheel)), ("", 0))
 
     def test_early_close_leaves_no_timer(self):
-        door = Door()
+        door = ListenerHarness()
         door.connect().lose()
         self.assertEqual((door.listener_context.open, len(door.wheel)), (0, 0))
 
 
 class AdmissionTests(SynchronousTestCase):
     def test_refused_by_the_gate(self):
-        door = Door()
+        door = ListenerHarness()
         door.gate.refuse[CLIENT.host] = kinds.LIMIT
         self.assertIsNone(door.attempt())
         self.assertEqual(
@@ -177,12 +187,12 @@ class AdmissionTests(SynchronousTestCase):
         )
 
     def test_unnamed_listener_is_named_by_address(self):
-        door = Door(name="")
+        door = ListenerHarness(name="")
         door.connect()
         self.assertEqual(door.gate.asked, [(CLIENT.host, "tcp:0")])
 
     def test_connection_limit_counts_handshakes(self):
-        door = Door(limits=Limits(connections_max=3))
+        door = ListenerHarness(limits=Limits(connections_max=3))
         for _ in range(3):
             door.connect()
         self.assertIsInstance(door.connect().protocol, RejectionProtocol)
@@ -190,7 +200,7 @@ class AdmissionTests(SynchronousTestCase):
         self.assertNotIsInstance(door.connect().protocol, RejectionProtocol)
 
     def test_connections_over_accept_rate_are_closed(self):
-        door = Door(limits=Limits(accepts_per_s_max=10))
+        door = ListenerHarness(limits=Limits(accepts_per_s_max=10))
 
         def count_admitted() -> int:
             return sum(door.attempt() is not None for _ in range(50))
@@ -201,12 +211,12 @@ class AdmissionTests(SynchronousTestCase):
         self.assertIn(count_admitted(), (9, 10, 11))
 
     def test_stopped_listener_accepts_nothing(self):
-        door = Door()
+        door = ListenerHarness()
         door.factory.accepting = False
         self.assertIsNone(door.attempt())
 
     def test_gate_error_refuses_connection(self):
-        door = Door()
+        door = ListenerHarness()
         door.gate.asked = None  # type: ignore[assignment]  # makes the admission check raise
         self.assertIsNone(door.attempt())
         self.assertEqual(len(self.flushLoggedErrors(AttributeError)), 1)
@@ -214,7 +224,7 @@ class AdmissionTests(SynchronousTestCase):
 
 class ConversationTests(SynchronousTestCase):
     def test_output_is_flushed_in_one_write(self):
-        door = Door(on_receive=echo)
+        door = ListenerHarness(on_receive=echo)
         transport = door.connect()
         transport.feed(binary_stream(*MESSAGES))
         self.assertEqual(transport.take(), b"")
@@ -222,7 +232,7 @@ class ConversationTests(SynchronousTestCase):
         self.assertEqual(transport.take(), b"".join(map(encode_stream, MESSAGES)))
 
     def test_output_waits_for_full_transport(self):
-        door = Door(on_receive=echo)
+        door = ListenerHarness(on_receive=echo)
         transport = door.connect()
         transport.feed(binary_stream(MESSAGES[0]))
         door.turn()
@@ -238,14 +248,14 @@ class ConversationTests(SynchronousTestCase):
 
     def test_first_frame_is_bounded(self):
         """The first frame has a fixed limit, whatever ``frame_bytes_max`` allows."""
-        door = Door(limits=Limits(frame_bytes_max=1_000_000))
+        door = ListenerHarness(limits=Limits(frame_bytes_max=1_000_000))
         door.connect().feed(binary_stream(publication(body=b"x" * FRAME_BYTES_MAX_AT_FIRST)))
         self.assertIsInstance(door.gate.last.errors[0], FrameTooLarge)
         self.assertEqual(door.gate.last.peer.ended, "closed: too_large")
 
     def test_later_frames_are_bounded(self):
         for form, encode in ((binary_stream, encode_stream), (json_lines, encode_line)):
-            door = Door(limits=Limits(frame_bytes_max=100_000))
+            door = ListenerHarness(limits=Limits(frame_bytes_max=100_000))
             transport = door.connect()
             transport.feed(form(publication()))
             transport.feed(encode(publication(body=b"x" * 99_000)))
@@ -254,7 +264,7 @@ class ConversationTests(SynchronousTestCase):
             self.assertIsInstance(door.gate.last.errors[0], FrameTooLarge)
 
     def test_frames_before_bad_input_are_delivered(self):
-        door = Door()
+        door = ListenerHarness()
         transport = door.connect()
         transport.feed(binary_stream(*MESSAGES) + b"\x00" * 16)
         transport.feed(b"".join(map(encode_stream, MESSAGES)))
@@ -270,19 +280,19 @@ class ConversationTests(SynchronousTestCase):
                 connection.peer.close(kinds.KICKED)
 
         for form in (binary_stream, json_lines):
-            door = Door(on_receive=close)
+            door = ListenerHarness(on_receive=close)
             door.connect().feed(form(*MESSAGES))
             self.assertEqual(door.gate.last.names, ["one", "two"])
 
     def test_close_is_reported_once(self):
-        door = Door()
+        door = ListenerHarness()
         transport = door.connect()
         transport.feed(binary_stream(*MESSAGES))
         transport.lose()
         self.assertEqual(([clean for _, clean in door.gate.last.ends], door.listener_context.open), ([True], 0))
 
     def test_closed_connection_is_freed(self):
-        door = Door()
+        door = ListenerHarness()
         transport = door.connect()
         pending_connection = weakref.ref(transport.protocol.arrival)
         transport.feed(binary_stream(*MESSAGES))
@@ -294,7 +304,7 @@ class ConversationTests(SynchronousTestCase):
         self.assertEqual((protocol.connection, protocol.transport, peer._io), (None, None, None))
 
     def test_internal_error_closes_only_its_connection(self):
-        door = Door(on_receive=fail_at("two"))
+        door = ListenerHarness(on_receive=fail_at("two"))
         other = door.connect()
         other.feed(binary_stream(MESSAGES[0]))
         door.connect().feed(binary_stream(*MESSAGES))
@@ -305,7 +315,7 @@ class ConversationTests(SynchronousTestCase):
         self.assertEqual(door.gate.connections[0].names, ["one", "three"])
 
     def test_internal_error_on_connect_is_contained(self):
-        door = Door()
+        door = ListenerHarness()
         door.gate.connections = None  # type: ignore[assignment]  # makes accepting the peer raise
         transport = door.connect()
         transport.feed(binary_stream(*MESSAGES))
@@ -315,7 +325,7 @@ class ConversationTests(SynchronousTestCase):
         self.assertEqual(door.listener_context.open, 0)
 
     def test_internal_error_on_disconnect_is_contained(self):
-        door = Door()
+        door = ListenerHarness()
         transport = door.connect()
         transport.feed(binary_stream(*MESSAGES))
         door.gate.last.ends = None  # type: ignore[assignment]  # makes the close callback raise

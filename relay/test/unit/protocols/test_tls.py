@@ -14,7 +14,14 @@ from zope.interface.verify import verifyObject
 from relay.config import Timing, Tls
 from relay.errors import ConfigError
 from relay.protocols.tls import TlsContexts, context_of
-from relay.test.support.fixtures.listener import Door, binary_stream, echo, publication, request_head, websocket_frames
+from relay.test.support.fixtures.listener import (
+    ListenerHarness,
+    binary_stream,
+    echo,
+    publication,
+    request_head,
+    websocket_frames,
+)
 from relay.test.support.fixtures.tls import Authority, TlsCase, TlsClient
 from relay.wire import kinds
 from relay.wire.binary import encode_stream
@@ -116,13 +123,13 @@ class ConnectionTests(TlsCase):
 
     def test_plain_text_can_share_port_with_tls(self):
         door = self.door()
-        door.listener_context.plain = True
+        door.listener_context.allows_unencrypted = True
         door.connect().feed(binary_stream())
         TlsClient(door.connect()).send(binary_stream())
         self.assertEqual([connection.peer.transport for connection in door.gate.connections], ["tcp", "tls"])
 
     def test_tls_on_plain_listener_is_rejected(self):
-        transport = Door("relay", "websocket").connect()
+        transport = ListenerHarness("relay", "websocket").connect()
         transport.feed(b"\x16\x03\x01\x00\x05hello")
         self.assertEqual(transport.ended, "lost")
 

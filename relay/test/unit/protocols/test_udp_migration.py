@@ -5,34 +5,36 @@ from __future__ import annotations
 from twisted.trial.unittest import SynchronousTestCase
 
 from relay.test.support.fixtures.listener import publication
-from relay.test.support.fixtures.udp import AWAY, HOME, Client, Post
+from relay.test.support.fixtures.udp import AWAY, HOME, Client, UdpHarness
 from relay.wire.binary import encode_frame, encode_stream
 
 
 class Moving(SynchronousTestCase):
     def test_connection_continues_from_new_address(self):
         for secure in (False, True):
-            harness = Post(secure=secure)
+            harness = UdpHarness(secure=secure)
             client = Client(harness)
-            client.say(publication("home"))
+            client.send(publication("home"))
 
             client.place = AWAY
-            client.say(publication("away"))
+            client.send(publication("away"))
             client.flush()
-            client.say(publication("still"))
+            client.send(publication("still"))
             self.assertEqual([frame.name for frame in client.frames], ["home", "away", "still"])
             transport = next(iter(harness.port.connections.values()))
-            self.assertEqual((transport.peer_address, transport.unproven, harness.port.moved), (AWAY, False, 1))
+            self.assertEqual(
+                (transport.peer_address, transport.needs_validation, harness.port.migration_count), (AWAY, False, 1)
+            )
 
     def test_unverified_address_gets_at_most_triple(self):
-        harness = Post()
+        harness = UdpHarness()
         client = Client(harness)
-        client.say(publication("home"))
+        client.send(publication("home"))
         client.place = AWAY
         client.link.send(encode_frame(publication("away")))
         bytes_in = 0
         for datagram in client.datagrams():
-            harness.give(datagram, AWAY)
+            harness.deliver(datagram, AWAY)
             bytes_in += len(datagram)
 
         bytes_out = 0
@@ -44,38 +46,38 @@ class Moving(SynchronousTestCase):
 
     def test_an_old_packet_moves_nothing(self):
         for secure in (False, True):
-            harness = Post(secure=secure)
+            harness = UdpHarness(secure=secure)
             client = Client(harness)
             client.link.send(encode_frame(publication("one")))
             (old,) = client.datagrams()
-            harness.give(old)
-            harness.give(old, AWAY)
+            harness.deliver(old)
+            harness.deliver(old, AWAY)
             self.assertEqual(next(iter(harness.port.connections.values())).peer_address, HOME)
 
     def test_a_challenge_that_is_lost(self):
         """The challenge is repeated, so that one lost datagram does not leave the address throttled."""
-        harness = Post()
+        harness = UdpHarness()
         client = Client(harness)
-        client.say(publication("home"))
+        client.send(publication("home"))
         client.place = AWAY
         client.link.send(encode_frame(publication("away")))
         for datagram in client.datagrams():
-            harness.give(datagram, AWAY)  # the challenge is lost
+            harness.deliver(datagram, AWAY)  # the challenge is lost
         transport = next(iter(harness.port.connections.values()))
-        self.assertTrue(transport.unproven)
+        self.assertTrue(transport.needs_validation)
 
         harness.clock.advance(1)
         harness.wire.take()
-        client.say(publication("more"))
+        client.send(publication("more"))
         client.flush()
-        self.assertFalse(transport.unproven)
+        self.assertFalse(transport.needs_validation)
 
     def test_a_challenge_is_not_answered_for_another(self):
         """Only the token that was sent to the new address validates it."""
-        harness = Post()
+        harness = UdpHarness()
         client = Client(harness)
-        client.say(publication("home"))
+        client.send(publication("home"))
         client.place = AWAY
         client.link.challenge(b"87654321", answer=True)
         client.flush()
-        self.assertTrue(next(iter(harness.port.connections.values())).unproven)
+        self.assertTrue(next(iter(harness.port.connections.values())).needs_validation)

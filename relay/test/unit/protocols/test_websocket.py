@@ -23,8 +23,16 @@ from relay.protocols.stream import StreamProtocol
 from relay.protocols.websocket import frames_of
 from relay.protocols.websocket_autobahn import AutobahnProtocol
 from relay.test.support.fixtures.core import Core
-from relay.test.support.fixtures.listener import MASK, Door, echo, opened, publication, request_head, websocket_frames
-from relay.test.support.fixtures.websocket import DEFLATE, closing, compressing
+from relay.test.support.fixtures.listener import (
+    MASK,
+    ListenerHarness,
+    echo,
+    open_websocket,
+    publication,
+    request_head,
+    websocket_frames,
+)
+from relay.test.support.fixtures.websocket import DEFLATE, compressing_listener, last_close_frame
 from relay.wire import kinds
 from relay.wire.binary import encode_frame
 from relay.wire.message import Message
@@ -38,8 +46,8 @@ UNUSUAL_HEADERS: dict[str, str | None] = {"Connection": "Upgrade, close"}
 """Headers that make Autobahn handle the handshake."""
 
 
-def door(**options: Any) -> Door:
-    return Door("websocket", **options)
+def door(**options: Any) -> ListenerHarness:
+    return ListenerHarness("websocket", **options)
 
 
 def status_of(response: bytes) -> int:
@@ -61,13 +69,13 @@ class HandshakeTests(SynchronousTestCase):
 
     def test_subprotocol_selects_binary_encoding(self):
         listener = door()
-        opened(listener).feed(websocket_frames(*MESSAGES))
+        open_websocket(listener).feed(websocket_frames(*MESSAGES))
         peer = listener.gate.last.peer
         self.assertEqual((listener.gate.last.names, peer.dialect, peer.transport), (NAMES, "relay.binary", "ws"))
 
     def test_subprotocol_selects_json_encoding(self):
         listener = door()
-        transport = opened(listener, kinds.SUBPROTOCOL_JSON)
+        transport = open_websocket(listener, kinds.SUBPROTOCOL_JSON)
         transport.feed(b"".join(client_frame(TEXT, encode_json(message), MASK) for message in MESSAGES))
         self.assertEqual((listener.gate.last.names, listener.gate.last.peer.dialect), (NAMES, "relay.json"))
 
@@ -208,7 +216,7 @@ class HandshakeTests(SynchronousTestCase):
 class ConversationTests(SynchronousTestCase):
     def setUp(self) -> None:
         self.door = door(on_receive=echo)
-        self.transport = opened(self.door)
+        self.transport = open_websocket(self.door)
 
     def test_autobahn_object_is_released_after_handshake(self):
         self.assertTrue(verifyObject(IProtocol, self.transport.protocol))
@@ -235,7 +243,7 @@ class ConversationTests(SynchronousTestCase):
         self.assertEqual(websockets._autobahn.countConnections, 0)
 
     def test_closed_connection_has_no_reference_cycles(self):
-        listener = compressing()
+        listener = compressing_listener()
         heads = (
             request_head(),
             request_head(headers=UNUSUAL_HEADERS),
@@ -289,7 +297,7 @@ class ConversationTests(SynchronousTestCase):
     def test_pings_of_a_deaf_client(self):
         """Pongs count against the output limit of a client that never reads."""
         listener = door(slow=Slow(queue_bytes_max=10_000))
-        transport = opened(listener)
+        transport = open_websocket(listener)
         transport.producer.pauseProducing()
         transport.feed(client_frame(PING, b"x" * 100, MASK) * 200)
         self.assertEqual(listener.gate.last.peer.ended, "closed: slow_consumer")
@@ -304,7 +312,7 @@ class ConversationTests(SynchronousTestCase):
 
     def test_client_close_is_echoed(self):
         self.transport.feed(websocket_frames(*MESSAGES) + client_frame(CLOSE, close_payload(1001, "moving"), MASK))
-        self.assertEqual((closing(self.transport), self.transport.ended), ((1001, ""), "half"))
+        self.assertEqual((last_close_frame(self.transport), self.transport.ended), ((1001, ""), "half"))
         self.transport.lose()
         self.assertEqual(self.door.gate.last.ends, [("the client closed: 1001 moving", True)])
 
@@ -320,41 +328,41 @@ class ConversationTests(SynchronousTestCase):
     def test_close_code_encodes_reason(self):
         """The code is 1000, or 4000 plus the reason. The text is truncated to fit the frame."""
         for reason, (name, _) in kinds.CLOSE_REASONS.items():
-            transport = opened(self.door)
+            transport = open_websocket(self.door)
             self.door.gate.last.peer.close(reason)
-            self.assertEqual(closing(transport), (1000 if reason == kinds.NORMAL else 4000 + reason, name))
+            self.assertEqual(last_close_frame(transport), (1000 if reason == kinds.NORMAL else 4000 + reason, name))
 
-        transport = opened(self.door)
+        transport = open_websocket(self.door)
         self.door.gate.last.peer.close(kinds.KICKED, "ü" * 100)
-        self.assertEqual(closing(transport), (4005, "ü" * 61))
+        self.assertEqual(last_close_frame(transport), (4005, "ü" * 61))
 
     def test_wrong_opcode_is_protocol_error(self):
         for subprotocol, opcode in ((kinds.SUBPROTOCOL_BINARY, TEXT), (kinds.SUBPROTOCOL_JSON, BINARY)):
-            transport = opened(self.door, subprotocol)
+            transport = open_websocket(self.door, subprotocol)
             transport.feed(client_frame(opcode, b"{}", MASK))
             self.assertIsInstance(self.door.gate.last.errors[0], RemoteProtocolError)
-            self.assertEqual(closing(transport)[0], 4000 + kinds.PROTOCOL)
+            self.assertEqual(last_close_frame(transport)[0], 4000 + kinds.PROTOCOL)
 
     def test_invalid_frames_close_connection(self):
         for broken in (server_frame(BINARY, b"unmasked"), b"\x83\x80" + MASK, client_frame(BINARY, b"short", MASK)):
-            transport = opened(self.door)
+            transport = open_websocket(self.door)
             transport.feed(websocket_frames(*MESSAGES) + broken + websocket_frames(*MESSAGES))
             self.assertEqual(self.door.gate.last.names, NAMES)
             self.assertEqual(len(self.door.gate.last.errors), 1)
-            self.assertEqual(closing(transport)[0], 4000 + kinds.PROTOCOL)
+            self.assertEqual(last_close_frame(transport)[0], 4000 + kinds.PROTOCOL)
 
     def test_oversized_message_closes_connection(self):
         listener = door(websocket=WebSocket(message_bytes_max=70_000), limits=Limits(frame_bytes_max=2000))
         for header in (b"\x82\xff" + (70_001).to_bytes(8), b"\x82\xff" + (2**62).to_bytes(8)):
-            transport = opened(listener)
+            transport = open_websocket(listener)
             transport.feed(header + MASK)
             self.assertIsInstance(listener.gate.last.errors[0], FrameTooLarge)
-            self.assertEqual(closing(transport)[0], 4000 + kinds.TOO_LARGE)
+            self.assertEqual(last_close_frame(transport)[0], 4000 + kinds.TOO_LARGE)
 
-        transport = opened(listener)
+        transport = open_websocket(listener)
         transport.feed(websocket_frames(publication(), publication(body=b"x" * 2000)))
         self.assertEqual(len(listener.gate.last.messages), 1)
-        self.assertEqual(closing(transport)[0], 4000 + kinds.TOO_LARGE)
+        self.assertEqual(last_close_frame(transport)[0], 4000 + kinds.TOO_LARGE)
 
     def test_internal_error_closes_connection(self):
 
@@ -362,20 +370,20 @@ class ConversationTests(SynchronousTestCase):
             raise ZeroDivisionError
 
         listener = door(on_receive=raise_error)
-        transport = opened(listener)
+        transport = open_websocket(listener)
         transport.feed(websocket_frames(*MESSAGES))
         self.assertEqual(len(self.flushLoggedErrors(ZeroDivisionError)), 1)
-        self.assertEqual(closing(transport)[0], 4000 + kinds.INTERNAL)
+        self.assertEqual(last_close_frame(transport)[0], 4000 + kinds.INTERNAL)
 
     def test_idle_connection_uses_under_3_kb(self):
         """Autobahn's protocol object alone would take 7 KB."""
         count = 200
         listener = door()
-        opened(listener)
+        open_websocket(listener)
         gc.collect()
         tracemalloc.start()
         try:
-            transports = [opened(listener) for _ in range(count)]
+            transports = [open_websocket(listener) for _ in range(count)]
             gc.collect()
             snapshot = tracemalloc.take_snapshot().filter_traces(
                 [tracemalloc.Filter(False, "*/twisted/*"), tracemalloc.Filter(False, "*/relay/test/*")]
@@ -388,21 +396,21 @@ class ConversationTests(SynchronousTestCase):
 
 class SharedPortTests(SynchronousTestCase):
     def test_one_port_serves_all_protocols(self):
-        listener = Door("relay", "http", "websocket", site=Site())
-        opened(listener).feed(websocket_frames(*MESSAGES))
+        listener = ListenerHarness("relay", "http", "websocket", site=Site())
+        open_websocket(listener).feed(websocket_frames(*MESSAGES))
         listener.connect().feed(kinds.PREFACE)
         listener.connect().feed(b"{")
         self.assertEqual([connection.peer.transport for connection in listener.gate.connections], ["ws", "tcp", "tcp"])
 
     def test_http_only_listener_ignores_upgrade(self):
-        listener = Door("http", site=Site())
+        listener = ListenerHarness("http", site=Site())
         transport = listener.connect()
         transport.feed(request_head())
         self.assertIn(b" 404 ", transport.take())
 
     def test_new_options_apply_to_new_connections(self):
         listener = door()
-        opened(listener)
+        open_websocket(listener)
         old = listener.listener_context.listener
         options = WebSocket(path="/new", compression=True)
         listener.listener_context.listener = msgspec.structs.replace(old, websocket=options)
@@ -419,19 +427,19 @@ class GoingAwayTests(SynchronousTestCase):
         """Browsers send 1001 when a page is closed. After any other code, the session can be resumed."""
         for code, has_left in ((1001, True), (1000, False), (4000, False)):
             core = Core()
-            watcher = core.guest("eve")
+            watcher = core.connect("eve")
             watcher.send(kinds.SUBSCRIBE, "room", {"presence": True})
 
-            door = Door("relay", "websocket")
+            door = ListenerHarness("relay", "websocket")
             door.listener_context.gate = core.gate
             transport = door.connect()
             transport.feed(request_head("/ws", "relay.v1.json"))
             hello = b'{"kind":"hello","body":{"user":"ann","features":["resume"]}}'
             joins = b'{"kind":"subscribe","seq":1,"name":"room"}'
             transport.feed(b"".join(client_frame(TEXT, message, MASK) for message in (hello, joins)))
-            watcher.take()
+            watcher.receive()
 
             transport.feed(client_frame(CLOSE, close_payload(code, ""), MASK))
             transport.lose()
-            self.assertEqual([message.kind for message in watcher.take()], [kinds.LEFT] if has_left else [], code)
+            self.assertEqual([message.kind for message in watcher.receive()], [kinds.LEFT] if has_left else [], code)
             self.assertEqual(len(core.hub.sessions), 1 if has_left else 2, code)

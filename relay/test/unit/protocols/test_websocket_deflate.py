@@ -15,8 +15,16 @@ from relay.config.listener import WebSocket
 from relay.errors import FrameTooLarge
 from relay.protocols.websocket import frames_of
 from relay.protocols.websocket_autobahn import WINDOW_BITS, AutobahnProtocol
-from relay.test.support.fixtures.listener import MASK, Door, echo, opened, publication, request_head, websocket_frames
-from relay.test.support.fixtures.websocket import DEFLATE, closing, compressing
+from relay.test.support.fixtures.listener import (
+    MASK,
+    ListenerHarness,
+    echo,
+    open_websocket,
+    publication,
+    request_head,
+    websocket_frames,
+)
+from relay.test.support.fixtures.websocket import DEFLATE, compressing_listener, last_close_frame
 from relay.wire import kinds
 from relay.wire.binary import encode_frame
 from relay.wire.deflate import CACHE_BYTES_MAX, SharedCompressor
@@ -68,14 +76,14 @@ class SharedCompressorTests(SynchronousTestCase):
 
 class ExtensionTests(SynchronousTestCase):
     def setUp(self) -> None:
-        self.door = compressing(on_receive=echo)
+        self.door = compressing_listener(on_receive=echo)
 
     def test_deflate_needs_both_sides_to_agree(self):
         transport = self.door.connect()
         transport.feed(request_head(headers=DEFLATE))
         self.assertIn(b"Sec-WebSocket-Extensions: permessage-deflate; client_max_window_bits=12\r\n", transport.take())
         self.assertIsInstance(transport.protocol, AutobahnProtocol)
-        self.assertNotIsInstance(opened(self.door).protocol, AutobahnProtocol)
+        self.assertNotIsInstance(open_websocket(self.door).protocol, AutobahnProtocol)
 
     def test_smaller_window_is_negotiated(self):
         for offer, answer in (
@@ -91,7 +99,7 @@ class ExtensionTests(SynchronousTestCase):
             self.assertEqual(inflated(transport.take()), [encode_frame(publication("x", b"y" * 9000))])
 
     def test_messages_are_compressed_both_ways(self):
-        transport = opened(self.door, headers=DEFLATE)
+        transport = open_websocket(self.door, headers=DEFLATE)
         body = b"again and " * 500
         transport.feed(deflated(encode_frame(publication("one", body))) + client_frame(PING, b"mark", MASK))
         transport.feed(deflated(encode_frame(publication("two"))), step=1)
@@ -111,7 +119,7 @@ class ExtensionTests(SynchronousTestCase):
         written = []
         for bits in (12, 9, 12):
             offer = f"permessage-deflate; server_max_window_bits={bits}"
-            transport = opened(self.door, headers={"Sec-WebSocket-Extensions": offer})
+            transport = open_websocket(self.door, headers={"Sec-WebSocket-Extensions": offer})
             for _ in range(2):
                 transport.feed(client_frame(BINARY, message, MASK))
             self.door.turn()
@@ -122,11 +130,11 @@ class ExtensionTests(SynchronousTestCase):
 
     def test_context_takeover_shrinks_similar_messages_unless_the_client_forbids_it(self):
         options = WebSocket(compression=True, compression_context_takeover=True)
-        door = Door("websocket", websocket=options, on_receive=echo)
+        door = ListenerHarness("websocket", websocket=options, on_receive=echo)
         message = encode_frame(publication("x", Random(1).randbytes(100)))
         data = client_frame(BINARY, message, MASK) + client_frame(PING, b"mark", MASK)
 
-        transport = opened(door, headers=DEFLATE)
+        transport = open_websocket(door, headers=DEFLATE)
         transport.feed(data * 2)
         door.turn()
         (_, first), pong, (_, second), _ = frames_of(transport.take())
@@ -137,56 +145,58 @@ class ExtensionTests(SynchronousTestCase):
         self.assertEqual(pong, (PONG, b"mark"))
         self.assertLess(len(second), 10)
 
-        transport = opened(door, headers={"Sec-WebSocket-Extensions": "permessage-deflate; server_no_context_takeover"})
+        transport = open_websocket(
+            door, headers={"Sec-WebSocket-Extensions": "permessage-deflate; server_no_context_takeover"}
+        )
         transport.feed(data * 2)
         door.turn()
         self.assertEqual(inflated(transport.take()), [message, b"mark"] * 2)
 
     def test_server_ping_stays_a_ping(self):
-        transport = opened(self.door, headers=DEFLATE)
+        transport = open_websocket(self.door, headers=DEFLATE)
         self.door.gate.last.peer.outbox.send(server_frame(PING, b"p" * 100))
         self.door.turn()
         self.assertEqual(transport.take(), server_frame(PING, b"p" * 100))
 
     def test_decompression_bomb_closes_connection(self):
-        transport = opened(self.door, headers=DEFLATE)
+        transport = open_websocket(self.door, headers=DEFLATE)
         transport.feed(deflated(b"\x00" * 10_000_000))
         self.assertIsInstance(self.door.gate.last.errors[0], FrameTooLarge)
-        self.assertEqual(closing(transport)[0], 4000 + kinds.TOO_LARGE)
+        self.assertEqual(last_close_frame(transport)[0], 4000 + kinds.TOO_LARGE)
 
     def test_invalid_frames_close_connection(self):
         for broken in (b"\x83\x80" + MASK, b"\xc2\x84" + MASK + b"\xff\xff\xff\xff", client_frame(TEXT, b"{}", MASK)):
-            transport = opened(self.door, headers=DEFLATE)
+            transport = open_websocket(self.door, headers=DEFLATE)
             transport.feed(broken + deflated(encode_frame(publication())))
             transport.feed(deflated(encode_frame(publication())))
             self.assertEqual((len(self.door.gate.last.errors), self.door.gate.last.names), (1, []))
-            self.assertEqual((closing(transport)[0], transport.ended), (4000 + kinds.PROTOCOL, "half"))
+            self.assertEqual((last_close_frame(transport)[0], transport.ended), (4000 + kinds.PROTOCOL, "half"))
 
     def test_server_close_sends_close_frame(self):
-        transport = opened(self.door, headers=DEFLATE)
+        transport = open_websocket(self.door, headers=DEFLATE)
         self.door.gate.last.peer.close(kinds.KICKED, "out")
-        self.assertEqual((closing(transport), transport.ended), ((4005, "out"), "half"))
+        self.assertEqual((last_close_frame(transport), transport.ended), ((4005, "out"), "half"))
         self.door.pass_time(6)
         self.assertEqual((transport.ended, self.door.listener_context.open), ("aborted", 0))
         self.assertEqual(self.door.gate.last.ends, [("closed: kicked", False)])
 
     def test_client_close_is_echoed(self):
-        transport = opened(self.door, headers=DEFLATE)
+        transport = open_websocket(self.door, headers=DEFLATE)
         transport.feed(client_frame(CLOSE, close_payload(3001, "done"), MASK))
-        self.assertEqual(closing(transport), (3001, ""))
+        self.assertEqual(last_close_frame(transport), (3001, ""))
         transport.lose()
         self.assertEqual(self.door.gate.last.ends, [("the client closed: 3001 done", True)])
         self.assertEqual(self.door.listener_context.open, 0)
 
     def test_invalid_close_frame_is_protocol_error(self):
         for payload in (b"\x03\xe7", b"\x03\xed", b"\x03\xe8\xff"):
-            transport = opened(self.door, headers=DEFLATE)
+            transport = open_websocket(self.door, headers=DEFLATE)
             transport.feed(client_frame(CLOSE, payload, MASK))
-            self.assertEqual(closing(transport)[0], 4000 + kinds.PROTOCOL)
+            self.assertEqual(last_close_frame(transport)[0], 4000 + kinds.PROTOCOL)
 
     def test_output_for_stalled_client_is_bounded(self):
-        listener = compressing(slow=Slow(queue_bytes_max=10_000))
-        transport = opened(listener, headers=DEFLATE)
+        listener = compressing_listener(slow=Slow(queue_bytes_max=10_000))
+        transport = open_websocket(listener, headers=DEFLATE)
         transport.producer.pauseProducing()
         transport.feed(client_frame(PING, b"x" * 100, MASK) * 200)
         self.assertEqual(listener.gate.last.peer.ended, "closed: slow_consumer")
@@ -204,8 +214,8 @@ class ExtensionTests(SynchronousTestCase):
 
         results = []
         for headers in (None, DEFLATE):
-            listener = compressing()
-            transport = opened(listener, headers=headers)
+            listener = compressing_listener()
+            transport = open_websocket(listener, headers=headers)
             data = b"".join(stream())
             for size in sizes:
                 transport.feed(data[:size])

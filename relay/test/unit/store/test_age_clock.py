@@ -28,7 +28,7 @@ class PastTests(SynchronousTestCase):
         wall = steady = 1000
 
         def cutoff_ms() -> int:
-            return age_clock.before_ms(age_ms)
+            return age_clock.cutoff_ms(age_ms)
 
         age_clock = AgeClock(lambda: wall, lambda: steady)
         for wait_ms, step in changes:
@@ -46,7 +46,7 @@ class PastTests(SynchronousTestCase):
         wall = 13 * DAY_MS
         age_clock = AgeClock(lambda: wall, lambda: 0)
         wall = 10 * DAY_MS
-        self.assertEqual(age_clock.before_ms(DAY_MS), 9 * DAY_MS)
+        self.assertEqual(age_clock.cutoff_ms(DAY_MS), 9 * DAY_MS)
 
 
 class SetClock(Contract):

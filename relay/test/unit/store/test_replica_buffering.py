@@ -12,7 +12,7 @@ from relay.interfaces.records import HistoryQuery
 from relay.interfaces.slot_commands import Audit, PurgeChannel, appends_of
 from relay.store.sqlite import store as sqlite_store
 from relay.store.sqlite.replica import store
-from relay.store.sqlite.replica.snapshots import applied_in
+from relay.store.sqlite.replica.snapshots import read_applied_index
 from relay.store.sqlite.replica.verification import digest_of, verify
 from relay.test.support.fixtures.replica_log import NOW_MS, Log, append
 
@@ -56,7 +56,7 @@ class BufferingTests(SynchronousTestCase):
 
     def applied_in_file(self):
         with closing(sqlite3.connect(self.view.path)) as connection:
-            return applied_in(connection)
+            return read_applied_index(connection)
 
     def read(self):
         pages = []
@@ -70,9 +70,9 @@ class BufferingTests(SynchronousTestCase):
             other.apply(index, data, expected.append)
         other.run_once()
 
-        self.view.settle(list)
+        self.view.flush_applied(list)
         self.view.run_once()
-        outcomes = [[(op.index, op.taken, op.batch) for op in reports] for reports in (self.reported, expected)]
+        outcomes = [[(op.index, op.was_executed, op.batch) for op in reports] for reports in (self.reported, expected)]
         self.assertEqual(*outcomes)
         self.assertEqual(digest_of(self.view.writer.connection), digest_of(other.writer.connection))
         verify(self.view.writer.connection)

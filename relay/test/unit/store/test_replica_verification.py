@@ -27,7 +27,7 @@ class VerificationTests(SynchronousTestCase):
 
     def apply(self, view, log):
         for index, data in enumerate(log.entries, 2):
-            if index > view.place:
+            if index > view.applied_index:
                 view.apply(index, data, id)
         view.run_once()
 

@@ -82,8 +82,8 @@ class KeptEventsTests(TestCase):
                 self.assert_same_pages(stores)
 
         self.assert_same_pages(stores)
-        self.assertEqual(stores[0].budget.bytes, stores[1].budget.bytes)
-        self.assertEqual(stores[0].budget.realms, stores[1].budget.realms)
+        self.assertEqual(stores[0].quota.bytes, stores[1].quota.bytes)
+        self.assertEqual(stores[0].quota.realms, stores[1].quota.realms)
 
     def assert_same_pages(self, stores: list[MemoryStore]) -> None:
         for channel in "ab":
@@ -104,11 +104,11 @@ class KeptEventsTests(TestCase):
             used_bytes = []
             for _ in range(3 * count_max):
                 store.history.keep("r", Message(kinds.EVENT, "c", bytes(size)), NOW_MS, retention)
-                used_bytes.append(store.budget.bytes)
+                used_bytes.append(store.quota.bytes)
             self.assertLessEqual(max(used_bytes), (count_max + 1) * (size + 13 + OVERHEAD_BYTES))
 
             store.history.read(HistoryQuery("r", "c", limit=1), lambda _: None)
-            frames = store.budget.bytes // (size + 13 + OVERHEAD_BYTES)
+            frames = store.quota.bytes // (size + 13 + OVERHEAD_BYTES)
             self.assertLessEqual(frames, retention.messages_max or retention.bytes_max // (size + 13))
 
 

@@ -29,7 +29,7 @@ class BackupTests(TestCase):
         self.copy = os.path.join(self.directory, "copies", "relay.db")
         os.makedirs(os.path.dirname(self.copy))
         self.warnings: list[str] = []
-        self.patch(sqlite, "loses_pages", lambda _: False)
+        self.patch(sqlite, "has_wal_reset_bug", lambda _: False)
         self.patch(sqlite.log, "warn", lambda _, **fields: self.warnings.append(fields["why"]))
 
     def open_store(self) -> SqliteStore:
@@ -179,7 +179,7 @@ class BackupTests(TestCase):
             store.run_once()
             return 0
 
-        self.patch(backup, "log_bytes", write_between_steps)
+        self.patch(backup, "wal_size", write_between_steps)
         status, output = self.run_command("backup", self.path, self.copy)
         self.assertEqual(status, 0, output)
         self.assertIn(f" {COUNT} publications", output)

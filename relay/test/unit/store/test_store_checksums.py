@@ -24,7 +24,7 @@ from relay.interfaces.records import (
 from relay.store.sqlite import checksums
 from relay.store.sqlite.schema import DOWNGRADES
 from relay.store.sqlite.store import SqliteStore
-from relay.store.sqlite.tools.check import examine
+from relay.store.sqlite.tools.check import check_file
 from relay.store.sqlite.tools.repair import repair
 
 NOW_MS = 1_700_000_000_000
@@ -82,7 +82,7 @@ class ChecksumTests(SynchronousTestCase):
         return results[0]
 
     def test_checksums_follow_settlements(self):
-        self.assertEqual(examine(self.path).problems, [])
+        self.assertEqual(check_file(self.path).problems, [])
         store = self.open()
         self.assertEqual([message.frame for message in self.load(store)], [b"WAITING", b"revived"])
         self.assertEqual([message.frame for message in self.load(store, dead=True)], [b"BURIED"])
@@ -90,7 +90,7 @@ class ChecksumTests(SynchronousTestCase):
     def test_check_finds_a_flipped_bit_in_every_table(self):
         for needle in (b"PUBLICATION", b"RETAINED", b"WAITING", b"BURIED", b"VALUE", b"STATE", b"UNDELIVERED"):
             self.flip_bit_in(needle)
-        tables = {problem.split("of table ")[1].split()[0] for problem in examine(self.path).problems}
+        tables = {problem.split("of table ")[1].split()[0] for problem in check_file(self.path).problems}
         self.assertEqual(tables, {table.name for table in checksums.TABLES})
 
     def test_a_damaged_message_fails_its_read_and_names_the_file(self):
@@ -118,7 +118,7 @@ class ChecksumTests(SynchronousTestCase):
         self.flip_bit_in(b"PUBLICATION")
         self.flip_bit_in(b"STATE")
         repair(self.path)
-        self.assertEqual(examine(self.path).problems, [])
+        self.assertEqual(check_file(self.path).problems, [])
         store = self.open()
         self.assertEqual([publication.offset for publication in self.read(store).publications], [1, 3])
         self.assertEqual(store.sessions.take(), [])
@@ -139,4 +139,4 @@ class ChecksumTests(SynchronousTestCase):
             store.tick()
             store.run_once()
         self.assertEqual(rows_without_checksum(), 0)
-        self.assertEqual(examine(self.path).problems, [])
+        self.assertEqual(check_file(self.path).problems, [])

@@ -13,7 +13,7 @@ from relay.errors import ConfigError, Conflict
 from relay.store.sqlite import store as sqlite
 from relay.store.sqlite.schema import APPLICATION_ID, VERSION
 from relay.store.sqlite.store import SqliteStore
-from relay.store.sqlite.tools.repair import _copy
+from relay.store.sqlite.tools.repair import _repair_by_copying
 from relay.test.support.faults.sqlite_faults import FileCase
 
 SCHEMA_1 = f"""
@@ -152,7 +152,7 @@ class OpenTests(FileCase):
         connection = sqlite3.connect(self.path)
         connection.executescript("ALTER TABLE keys DROP COLUMN digest; PRAGMA user_version = 2;")
         connection.close()
-        _copy(self.path, "a test")
+        _repair_by_copying(self.path, "a test")
 
         store = self.opened()
         again, new = (self.publication(key=key, key_until_ms=until, digest=8) for key in "kn")

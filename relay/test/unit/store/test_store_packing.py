@@ -17,7 +17,7 @@ from relay.store.sqlite.history_writer import ChannelWriter
 from relay.store.sqlite.schema import DOWNGRADES
 from relay.store.sqlite.store import SqliteStore
 from relay.store.sqlite.tools import dump
-from relay.store.sqlite.tools.check import examine, opened
+from relay.store.sqlite.tools.check import check_file, open_store
 from relay.store.sqlite.tools.records import StoreRecords
 from relay.store.sqlite.tools.repair import repair
 
@@ -55,7 +55,7 @@ class PackingTests(SynchronousTestCase):
         return store.writer.connection.execute("SELECT count(*) FROM publications").fetchone()[0]
 
     def exported(self, store):
-        with closing(opened(store.path, readonly=True)) as connection, closing(StoreRecords(store.path)) as records:
+        with closing(open_store(store.path, readonly=True)) as connection, closing(StoreRecords(store.path)) as records:
             return list(dump.publications(connection, None, None)), list(records.histories_and_queues())
 
     def test_same_results_as_single_appends(self):
@@ -105,8 +105,8 @@ class PackingTests(SynchronousTestCase):
                     )
 
         self.assertEqual(self.exported(packed), self.exported(plain))
-        self.assertEqual(packed.writer.budget.bytes, plain.writer.budget.bytes)
-        report = examine(packed.path)
+        self.assertEqual(packed.writer.quota.bytes, plain.writer.quota.bytes)
+        report = check_file(packed.path)
         self.assertEqual((report.problems, report.publications), ([], self.rows(plain)))
         self.assertLess(self.rows(packed), self.rows(plain) / 2)
 
@@ -138,16 +138,16 @@ class PackingTests(SynchronousTestCase):
     def test_packed_rows_fill_their_pages(self):
         for count, size in ((10, 140), (10, 210), (10, 260), (3, 700), (10, 340), (10, 620)):
             store = self.open()
-            empty = store.writer.room.used_bytes
+            empty = store.writer.free_space.used_bytes
             runs = [self.run_of([bytes(size)] * count, expires_ms=self.now_ms + 1 + number) for number in range(100)]
             self.append(store, *runs)
-            self.assertLess(store.writer.room.used_bytes - empty, 1.45 * 100 * count * size, (count, size))
+            self.assertLess(store.writer.free_space.used_bytes - empty, 1.45 * 100 * count * size, (count, size))
 
     def test_trimming_keeps_pace_with_large_commits(self):
         store = self.open(trim_rows=10)
         for _ in range(20):
             self.append(store, *(self.run_of(FRAMES, "few") for _ in range(30)))
-        self.assertLessEqual(examine(store.path).publications, 2 * 300)
+        self.assertLessEqual(check_file(store.path).publications, 2 * 300)
 
     def test_a_quota_stops_a_run_where_it_would_stop_single_appends(self):
         size = len(FRAMES[0]) + OVERHEAD_BYTES
@@ -174,12 +174,12 @@ class PackingTests(SynchronousTestCase):
         store = self.open(store.path)
         store.tick()
         store.run_once()
-        self.assertEqual(examine(store.path).publications, 17)
+        self.assertEqual(check_file(store.path).publications, 17)
         self.assertIsInstance(self.read(store, "few", limit=1).error, InternalError)
 
         store.stop()
         self.assertEqual(repair(store.path).rows["publications"], 10)
-        self.assertEqual(examine(store.path).problems, [])
+        self.assertEqual(check_file(store.path).problems, [])
         self.assertEqual(
             [publication.frame for publication in self.read(self.open(store.path), limit=99).publications], FRAMES
         )
@@ -201,9 +201,9 @@ class PackingTests(SynchronousTestCase):
     def test_tools_read_files_of_older_schemas(self):
         for version in (4, 5):
             path = self.older_file(version)
-            report = examine(path)
+            report = check_file(path)
             self.assertEqual((report.version, report.publications, report.problems), (version, 10, []))
-            with closing(opened(path, readonly=True)) as connection:
+            with closing(open_store(path, readonly=True)) as connection:
                 self.assertEqual(
                     [publication["frame"] for publication in dump.publications(connection, None, None)], FRAMES
                 )
@@ -213,4 +213,4 @@ class PackingTests(SynchronousTestCase):
             store = self.open(self.older_file(version))
             self.append(store, self.run_of(FRAMES))
             self.assertEqual([publication.frame for publication in self.read(store, limit=99).publications], FRAMES * 2)
-            self.assertEqual(examine(store.path).problems, [])
+            self.assertEqual(check_file(store.path).problems, [])

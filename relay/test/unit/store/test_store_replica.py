@@ -37,7 +37,7 @@ class ViewTests(SynchronousTestCase):
         """Apply the entries that ``view`` lacks, ``per_commit`` in each transaction, and return the results."""
         results: list[EntryOp] = []
         for index, data in enumerate(log.entries, 2):
-            if index > view.place:
+            if index > view.applied_index:
                 view.apply(index, data, results.append)
                 if not index % per_commit:
                     view.run_once()
@@ -78,7 +78,7 @@ class ViewTests(SynchronousTestCase):
         log.add(appends_of([append(b"2")]), number=2)
         log.entries.append(b"\xff not a command")
         view = self.view()
-        self.assertEqual([entry.taken for entry in self.apply(view, log)], [True, False, False, True, False])
+        self.assertEqual([entry.was_executed for entry in self.apply(view, log)], [True, False, False, True, False])
         self.assertEqual([publication.frame for publication in self.page(view).publications], [b"1", b"2"])
 
     def test_key_expiry_follows_log_not_clock(self):
@@ -94,7 +94,7 @@ class ViewTests(SynchronousTestCase):
         self.assertIsInstance(other.error, Conflict)
         view.tick()
         view.run_once()
-        self.assertEqual(view.keys, 1)
+        self.assertEqual(view.key_count, 1)
 
     def test_committed_commands_wait_for_disk_space(self):
         log = self.log()
@@ -106,12 +106,12 @@ class ViewTests(SynchronousTestCase):
         full_reasons = []
 
         def wait(seconds: float) -> bool:
-            full_reasons.append(view.writer.full)
+            full_reasons.append(view.writer.disk_full_error)
             connection.execute("PRAGMA max_page_count = 100000")
             return False
 
         self.patch(view.writer.stopping, "wait", wait)
-        self.assertTrue(all(entry.taken for entry in self.apply(view, log)))
+        self.assertTrue(all(entry.was_executed for entry in self.apply(view, log)))
         self.assertEqual(len(full_reasons), 1)
         self.assertIn("is full", full_reasons[0])
         self.assertEqual((self.page(view, "large").last, self.page(view).last), (1, 20))
@@ -124,7 +124,7 @@ class ViewTests(SynchronousTestCase):
         view.stop()
 
         again = self.view(view.path)
-        self.assertEqual(again.place, len(log.entries) + 1)
+        self.assertEqual(again.applied_index, len(log.entries) + 1)
         self.assertEqual(self.apply(again, log), [])
         self.assertEqual(self.page(again), before)
         again.stop()
@@ -133,7 +133,7 @@ class ViewTests(SynchronousTestCase):
             file.seek(4096)
             file.write(b"\xff" * 20_000)
         rebuilt = self.view(view.path)
-        self.assertEqual(rebuilt.place, 0)
+        self.assertEqual(rebuilt.applied_index, 0)
         self.apply(rebuilt, log)
         self.assertEqual(self.page(rebuilt), before)
 

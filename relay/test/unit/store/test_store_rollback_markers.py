@@ -18,7 +18,7 @@ class MarkTests(FileCase):
     def setUp(self) -> None:
         super().setUp()
         self.warnings: list[str] = []
-        self.patch(sqlite, "loses_pages", lambda _: False)
+        self.patch(sqlite, "has_wal_reset_bug", lambda _: False)
         self.patch(sqlite.log, "warn", lambda _, **fields: self.warnings.append(fields["why"]))
 
     def content(self) -> bytes:

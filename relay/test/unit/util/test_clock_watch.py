@@ -10,7 +10,7 @@ from relay.config import Config, Limits
 from relay.config.auth import EVERYTHING
 from relay.core.identity import Identity
 from relay.core.permissions import permissions_for
-from relay.test.support.fixtures.core import Core, Guest
+from relay.test.support.fixtures.core import Core, FakeClient
 from relay.test.support.fixtures.queue import QueueCore
 from relay.util.clock_watch import ClockWatch
 from relay.wire import kinds
@@ -23,14 +23,14 @@ MINUTE_S = 60
 class QueueTests(SynchronousTestCase):
     def setUp(self) -> None:
         self.core = QueueCore()
-        self.ann = self.core.guest("ann")
+        self.ann = self.core.connect("ann")
         self.worker = self.core.worker()
 
     def bodies(self) -> list[bytes]:
         return [body for _, body in self.core.deliveries(self.worker)]
 
     def test_deliver_at_follows_forward_jump(self) -> None:
-        due_ms = int(self.core.hub.wall() * 1000) + HOUR_S * 1000
+        due_ms = int(self.core.hub.unix_time() * 1000) + HOUR_S * 1000
         self.core.put(self.ann, body=b"soon", deliver_at=due_ms)
         self.core.put(self.ann, body=b"later", deliver_at=due_ms + 10_000)
 
@@ -41,7 +41,7 @@ class QueueTests(SynchronousTestCase):
         self.assertEqual(self.bodies(), [b"later"])
 
     def test_deliver_at_follows_backward_jump(self) -> None:
-        self.core.put(self.ann, body=b"later", deliver_at=int(self.core.hub.wall() * 1000) + 5000)
+        self.core.put(self.ann, body=b"later", deliver_at=int(self.core.hub.unix_time() * 1000) + 5000)
         self.core.set_clock(-10)
         self.core.pass_time(14.5)
         self.assertEqual(self.bodies(), [])
@@ -49,7 +49,7 @@ class QueueTests(SynchronousTestCase):
         self.assertEqual(self.bodies(), [b"later"])
 
     def test_deliver_at_beyond_window_follows_jump(self) -> None:
-        due_ms = int(self.core.hub.wall() * 1000) + HOUR_S * 1000
+        due_ms = int(self.core.hub.unix_time() * 1000) + HOUR_S * 1000
         for number in range(self.core.queues.registry.rule("jobs").window + 2):
             self.core.put(self.ann, body=b"%d" % number, deliver_at=due_ms)
         self.worker.send(kinds.CONSUME, "jobs", {"credits": 10_000})
@@ -80,15 +80,15 @@ class QueueTests(SynchronousTestCase):
 class ProofTests(SynchronousTestCase):
     """Sessions whose credentials expire."""
 
-    def guest(self, core: Core, lasts_s: float, **more: Any) -> Guest:
+    def guest(self, core: Core, lasts_s: float, **more: Any) -> FakeClient:
         """Connect a client whose credential expires after ``lasts_s``."""
         permissions = permissions_for(EVERYTHING, "ann")
         core.identify = lambda hello, peer: Identity(
-            "ann", "default", permissions, "test", expires_at=core.hub.wall() + lasts_s, **more
+            "ann", "default", permissions, "test", expires_at=core.hub.unix_time() + lasts_s, **more
         )
-        return core.guest()
+        return core.connect()
 
-    def wait(self, core: Core, guest: Guest, seconds: float) -> None:
+    def wait(self, core: Core, guest: FakeClient, seconds: float) -> None:
         """Advance the clock while keeping the connection alive."""
         while seconds > 0:
             core.pass_time(min(10, seconds))
@@ -101,7 +101,7 @@ class ProofTests(SynchronousTestCase):
         guest = self.guest(core, HOUR_S / 2)
         core.set_clock(HOUR_S)
         self.wait(core, guest, 0.5)
-        (request,) = guest.take(kinds.REFRESH)
+        (request,) = guest.receive(kinds.REFRESH)
         self.assertEqual(read(request, dict), {"expires_in_ms": 30_000})
 
         self.wait(core, guest, 29)
@@ -128,8 +128,8 @@ class ProofTests(SynchronousTestCase):
             self.wait(core, guest, 99)
             self.assertIsNone(guest.peer.closed)
             (session,) = core.hub.sessions.values()
-            self.assertAlmostEqual(session.identity.expires_at, core.hub.wall() + 1, 3)
-            self.assertAlmostEqual(core.hub.wall() - session.started_at, 99, 3)
+            self.assertAlmostEqual(session.identity.expires_at, core.hub.unix_time() + 1, 3)
+            self.assertAlmostEqual(core.hub.unix_time() - session.started_at, 99, 3)
             self.wait(core, guest, 2)
             self.assertEqual(guest.goodbye().reason, kinds.EXPIRED)
 
@@ -138,16 +138,16 @@ class WatchTests(SynchronousTestCase):
     def test_each_observer_is_notified_once(self) -> None:
         """A failing observer does not affect the others, and small jumps are reported together."""
         core = Core(Config(limits=Limits()))
-        watch = ClockWatch(core.clock, core.hub.wall)
+        watch = ClockWatch(core.clock, core.hub.unix_time)
         jumps: list[float] = []
         watch.listeners += [lambda by_s: 1 / 0, lambda by_s: jumps.append(round(by_s, 3))]
         watch.start()
 
         core.pass_time(10)
-        core.ahead += 60
+        core.wall_offset_s += 60
         core.pass_time(10)
         for _ in range(3):
-            core.ahead -= 0.1
+            core.wall_offset_s -= 0.1
             core.pass_time(1)
         self.assertEqual(jumps, [60, -0.3])
         watch.stop()

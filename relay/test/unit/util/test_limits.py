@@ -45,7 +45,7 @@ class Lists(SynchronousTestCase):
         network_filter = NetworkFilter(deny=["10.0.0.0/8"])
         for number in range(10_000):
             network_filter.admits(f"192.0.{number // 256}.{number % 256}")
-        self.assertLessEqual(len(network_filter._known), 4096)
+        self.assertLessEqual(len(network_filter._verdicts), 4096)
 
     def test_loopback_and_unix_sockets_are_local(self):
         for address, local in (("127.0.0.1", True), ("::1", True), ("", True), ("192.0.2.1", False), ("x", False)):

@@ -32,7 +32,7 @@ class Deadlines(SynchronousTestCase):
             fired[number] = clock.seconds()
 
         for number, (delay, cancelled) in enumerate(deadlines):
-            call = wheel.after(delay, partial(record_time, number))
+            call = wheel.call_later(delay, partial(record_time, number))
             if cancelled:
                 call.cancel()
         clock.pump([TICK_S] * 70)
@@ -48,16 +48,16 @@ class Deadlines(SynchronousTestCase):
     def test_one_that_fails_does_not_stop_the_others(self):
         fired = []
         for failing_callback in (lambda: 1 / 0, sys.exit):
-            self.wheel.after(0.1, failing_callback)
-            self.wheel.after(0.1, lambda: fired.append(1))
+            self.wheel.call_later(0.1, failing_callback)
+            self.wheel.call_later(0.1, lambda: fired.append(1))
             self.clock.pump([TICK_S] * 5)
         self.assertEqual(fired, [1, 1])
         self.assertEqual(len(self.flushLoggedErrors(ZeroDivisionError, SystemExit)), 2)
 
     def test_cancelled_by_another_of_the_same_tick(self):
         fired = []
-        first = self.wheel.after(0.1, lambda: second.cancel())
-        second = self.wheel.after(0.1, lambda: fired.append("second"))
+        first = self.wheel.call_later(0.1, lambda: second.cancel())
+        second = self.wheel.call_later(0.1, lambda: fired.append("second"))
         self.clock.pump([TICK_S] * 5)
         self.assertEqual(fired, [])
         first.cancel()
@@ -65,6 +65,6 @@ class Deadlines(SynchronousTestCase):
     def test_wheel_catches_up_after_long_sleep(self):
         fired: list[int] = []
         for number in (3, 1, 2):
-            self.wheel.after(number, partial(fired.append, number))
+            self.wheel.call_later(number, partial(fired.append, number))
         self.clock.advance(1e6)
         self.assertEqual(fired, [1, 2, 3])

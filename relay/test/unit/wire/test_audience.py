@@ -12,7 +12,7 @@ from relay.core.identity import Identity
 from relay.core.permissions import permissions_for
 from relay.dialects.wamp.broker import audience_of
 from relay.dialects.wamp.messages import PublishOptions
-from relay.test.support.clusters.message_cases import KEPT, MessageTestCase
+from relay.test.support.clusters.message_cases import HISTORY_CONFIG, MessageTestCase
 from relay.wire import kinds
 from relay.wire.audience import Audience, AudienceList, number_of
 from relay.wire.message import Message
@@ -71,28 +71,28 @@ class WampOptions(SynchronousTestCase):
 
 class AudienceInCluster(MessageTestCase):
     def test_audience_applies_across_nodes(self) -> None:
-        cluster = self.cluster(3, KEPT)
-        ann, bob, eve = (cluster.guest(node, user) for node, user in enumerate(("ann", "bob", "eve"), 1))
-        local_eve = cluster.guest(1, "eve")
+        cluster = self.cluster(3, HISTORY_CONFIG)
+        ann, bob, eve = (cluster.connect(node, user) for node, user in enumerate(("ann", "bob", "eve"), 1))
+        local_eve = cluster.connect(1, "eve")
         audience = Audience((AudienceList(2, True, frozenset(("eve",))),))
 
         for seq, name in enumerate(("plain", "mem.1", "disk.1"), 100):
             for guest in (ann, bob, eve, local_eve):
                 self.ask(guest, kinds.SUBSCRIBE, name)
-                guest.take()
+                guest.receive()
             ann.connection.receive(Message(kinds.PUBLISH, name, b"x", seq=seq, fields={kinds.AUDIENCE: audience}))
             for _ in range(3):
                 cluster.settle()
                 for core in cluster.cores.values():
                     core.store()
-            self.assertEqual(ann.answer(seq).get(kinds.REACHED), 2, name)
+            self.assertEqual(ann.reply_to(seq).get(kinds.REACHED), 2, name)
             bodies = [self.bodies(guest, kinds.EVENT) for guest in (ann, bob, eve, local_eve)]
             self.assertEqual(bodies, [[], [], [b"x"], [b"x"]], name)
 
     def test_local_predicate_reaches_no_remote_node(self) -> None:
         cluster = self.cluster(2)
-        ann, bob = cluster.guest(1, "ann"), cluster.guest(2, "bob")
+        ann, bob = cluster.connect(1, "ann"), cluster.connect(2, "bob")
         self.ask(bob, kinds.SUBSCRIBE, "a")
         ann.connection.receive(Message(kinds.PUBLISH, "a", seq=7, fields={kinds.AUDIENCE: lambda session: True}))
         cluster.settle()
-        self.assertEqual((ann.answer(7).get(kinds.REACHED), self.bodies(bob, kinds.EVENT)), (0, []))
+        self.assertEqual((ann.reply_to(7).get(kinds.REACHED), self.bodies(bob, kinds.EVENT)), (0, []))

@@ -147,7 +147,7 @@ class FecTests(SynchronousTestCase):
 
     def test_sequence_wraps_at_group_boundary(self):
         encoder = FecEncoder(2, 1)
-        encoder._next = (2**32 - 1) // 3 * 3 - 3
+        encoder._next_number = (2**32 - 1) // 3 * 3 - 3
         packets = [output for index in range(4) for output in encoder.packets(b"x", index)]
         self.assertEqual([int.from_bytes(output[:4], "little") for output in packets][3:], [0, 1, 2])
 

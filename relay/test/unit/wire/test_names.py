@@ -37,7 +37,7 @@ def passes(check: object, text: str) -> bool:
 
 def descendants(node: names._Node[T]) -> Iterator[names._Node[T]]:
     """Yield all descendants of ``node``."""
-    for following in node.following.values():
+    for following in node.children.values():
         yield following
         yield from descendants(following)
 
@@ -52,7 +52,7 @@ def record_lookups(table: PatternTable[str]) -> list[str]:
             return super().get(key, default)
 
     for node in (table._root, *descendants(table._root)):
-        node.following = Counting(node.following)
+        node.children = Counting(node.children)
     return visits
 
 
@@ -200,7 +200,7 @@ class Table(TestCase):
         for _, pattern, number in changes:
             table.remove(pattern, number)
         self.assertEqual(len(table), 0)
-        self.assertEqual(table._root.following, {})
+        self.assertEqual(table._root.children, {})
 
     @given(changes)
     @runs(200)
@@ -217,7 +217,7 @@ class Table(TestCase):
                 model.discard((pattern, number))
             nodes = list(descendants(table._root))
             for node in nodes:
-                self.assertTrue(node.ending or node.deep or len(node.following) > 1, node.segments)
+                self.assertTrue(node.values or node.double_star_values or len(node.children) > 1, node.segments)
             self.assertLessEqual(len(nodes), 2 * len({pattern for pattern, _ in model}))
 
     def test_a_match_takes_few_steps_for_each_pattern(self) -> None:

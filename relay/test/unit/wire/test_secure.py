@@ -202,7 +202,7 @@ class Streams(SynchronousTestCase):
         end = sealer.end()
         more = sealer.seal(b"more")
         self.assertRaises(RemoteProtocolError, list, StreamOpener(1, SECRET).receive(end + more))
-        unknown = b"".join(StreamSealer(1, SECRET)._sealed(b"\x09", 0x8000))
+        unknown = b"".join(StreamSealer(1, SECRET)._seal_record(b"\x09", 0x8000))
         self.assertRaises(RemoteProtocolError, list, StreamOpener(1, SECRET).receive(unknown))
 
     @given(st.binary(max_size=400))
@@ -212,7 +212,7 @@ class Streams(SynchronousTestCase):
             self.assertEqual(list(opener.receive(data)), [])
         except RemoteProtocolError:
             return
-        self.assertLess(len(opener._held), RECORD_BYTES_MAX + OVERHEAD_BYTES)
+        self.assertLess(len(opener._partial_record), RECORD_BYTES_MAX + OVERHEAD_BYTES)
 
 
 class Datagrams(SynchronousTestCase):

@@ -215,7 +215,7 @@ class Links(SynchronousTestCase):
         network.jitter_s = 0.0
         network.run(network.now + 10)
         self.assertEqual((len(network.delivered[1]), sender.waiting_bytes), (120, 0))
-        self.assertEqual((sender.in_flight, sender._earlier.by_number), ({}, {}))
+        self.assertEqual((sender.in_flight, sender._retransmit_history.by_number), ({}, {}))
 
         sender.send(b"quick")
         network.run(network.now + 0.1)

@@ -10,7 +10,7 @@ from twisted.trial.unittest import SynchronousTestCase
 
 from relay.config import WebSocket
 from relay.protocols.websocket_autobahn import AutobahnProtocol
-from relay.test.support.fixtures.listener import MASK, Door, publication, request_head, websocket_frames
+from relay.test.support.fixtures.listener import MASK, ListenerHarness, publication, request_head, websocket_frames
 from relay.wire import kinds, upgrade
 from relay.wire.websocket import CLOSE, client_frame, close_payload
 
@@ -159,16 +159,16 @@ def heads(draw: st.DrawFn) -> bytes:
 def transcript(case: SynchronousTestCase, data: bytes, use_fast_path: object, **options: Any) -> tuple[list[Any], bool]:
     """Return what the client and the core observe of a connection, and whether Autobahn handled it."""
     fallbacks: list[Any] = []
-    listener = Door("websocket", **options)
+    listener = ListenerHarness("websocket", **options)
     factory = listener.listener_context.websockets
     assert factory is not None
-    real_opening = factory.opening
+    real_opening = factory.build_handshake_protocol
 
     def opening(arrival: Any) -> AutobahnProtocol:
         fallbacks.append(arrival)
         return real_opening(arrival)
 
-    case.patch(factory, "opening", opening)
+    case.patch(factory, "build_handshake_protocol", opening)
     case.patch(upgrade, "read", REAL_READ if use_fast_path else lambda head: None)
     transport = listener.connect()
     transport.feed(data)

@@ -7,7 +7,7 @@ from twisted.trial.unittest import SynchronousTestCase
 
 from relay.cluster.links.link_log import INBOUND_HOSTS_MAX, NODES_MAX, LinkLog
 from relay.errors import RemoteProtocolError
-from relay.test.support.fixtures.links import lines_said
+from relay.test.support.fixtures.links import capture_log_lines
 
 
 class LinesTests(SynchronousTestCase):
@@ -16,7 +16,7 @@ class LinesTests(SynchronousTestCase):
         self.link_log = LinkLog(self.clock, 60.0)
 
     def test_unknown_peers_are_logged_at_limited_rate(self):
-        lines = lines_said(self)
+        lines = capture_log_lines(self)
         link_log = self.link_log
         for number in range(1000):
             link_log.inbound_refused(f"h{number}", RemoteProtocolError("why"))
@@ -41,10 +41,10 @@ class LinesTests(SynchronousTestCase):
 
         for number in range(NODES_MAX + 10):
             link_log.refused(number, "h", RemoteProtocolError("why"))
-        self.assertEqual(len(link_log._nodes._logged_at), NODES_MAX)
+        self.assertEqual(len(link_log._node_throttle._logged_at), NODES_MAX)
 
     def test_flapping_link_is_summarized(self):
-        lines = lines_said(self)
+        lines = capture_log_lines(self)
         link_log = self.link_log
         for _ in range(50):
             link_log.changed(2, is_up=True)

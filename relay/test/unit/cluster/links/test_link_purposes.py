@@ -22,7 +22,7 @@ from relay.cluster.links.handshake import (
 )
 from relay.cluster.links.link import Deframer
 from relay.cluster.links.transport import AcceptFactory, TcpTransport
-from relay.test.support.fixtures.links import Receiver, anybody, framed, hello_of
+from relay.test.support.fixtures.links import Receiver, accept_any_hello, framed, hello_factory
 
 
 class PurposeTests(SynchronousTestCase):
@@ -38,8 +38,8 @@ class PurposeTests(SynchronousTestCase):
         transport = TcpTransport(
             self.reactor,
             b"",
-            hello_of(1),
-            anybody,
+            hello_factory(1),
+            accept_any_hello,
             lambda _: None,
             lambda *_: None,
             lambda: 0.0,
@@ -55,7 +55,7 @@ class PurposeTests(SynchronousTestCase):
         protocol: Any = AcceptFactory(self.raft).buildProtocol(None)
         wire = StringTransport()
         protocol.makeConnection(wire)
-        dialler = Handshake(b"", b"", hello_of(2), anybody, 1, purpose)
+        dialler = Handshake(b"", b"", hello_factory(2), accept_any_hello, 1, purpose)
         protocol.dataReceived(framed(dialler.begin()))
         (hello,) = Deframer(HELLO_BYTES_MAX).add(wire.value())
         protocol.dataReceived(framed(dialler.receive(hello) or b""))

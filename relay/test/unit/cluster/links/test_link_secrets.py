@@ -28,7 +28,7 @@ from relay.cluster.links.handshake import (
 )
 from relay.cluster.links.link import Deframer
 from relay.cluster.service import ClusterService
-from relay.test.support.fixtures.links import anybody, framed, hello_of, side
+from relay.test.support.fixtures.links import accept_any_hello, framed, handshake_side, hello_factory
 from relay.test.support.scenarios.link_pair import Pair
 from relay.wire.secure import KEY_BYTES
 from relay.wire.secure_records import StreamSealer
@@ -62,13 +62,13 @@ class Openings(SynchronousTestCase):
             frames = [frame for passed in pair.passed for frame in Deframer(HELLO_BYTES_MAX).add(bytes(passed))]
             kinds = [msgspec.msgpack.decode(frame)[:2] for frame in frames]
             self.assertEqual(kinds, [[1, VERSION], [3, REFUSED_SECRET]])
-            acceptor_reason, dialler_reason = pair.lost()
+            acceptor_reason, dialler_reason = pair.disconnect()
             self.assertIn("node 1 has a secret" if secrets[0] else "node 1 has no secret", acceptor_reason)
             self.assertEqual(dialler_reason, acceptor_reason)
 
     def test_stripping_key_cannot_disable_encryption(self):
-        for dialled, hello in ((0, hello_of(1)(2)), (2, hello_of(2)(1))):
-            handshake = side(b"s", hello_of(3 - hello.node), anybody, dialled)
+        for dialled, hello in ((0, hello_factory(1)(2)), (2, hello_factory(2)(1))):
+            handshake = handshake_side(b"s", hello_factory(3 - hello.node), accept_any_hello, dialled)
             if dialled:
                 handshake.begin()
             self.assertIn("no secret", self.assert_refused(REFUSED_SECRET, handshake.receive, encode_hello(hello)))
@@ -80,8 +80,8 @@ class Openings(SynchronousTestCase):
             return encode_hello(msgspec.structs.replace(msgspec.msgpack.decode(frame, type=Hello), key=mallory))
 
         for at in range(2):
-            dialler = side(b"s", hello_of(1), anybody, 2)
-            acceptor = side(b"s", hello_of(2), anybody)
+            dialler = handshake_side(b"s", hello_factory(1), accept_any_hello, 2)
+            acceptor = handshake_side(b"s", hello_factory(2), accept_any_hello)
             first = dialler.begin()
             second = acceptor.receive(changed(first) if at == 0 else first)
             proof = dialler.receive(changed(second or b"") if at == 1 else second or b"")
@@ -90,18 +90,18 @@ class Openings(SynchronousTestCase):
     def test_replayed_handshake_is_rejected(self):
         before = Pair()
         recorded_frames = [Deframer(HELLO_BYTES_MAX).add(bytes(stream)) for stream in before.passed]
-        for other in (hello_of(2, nonce=b"n" * 16), hello_of(2)):
-            acceptor = side(b"s", other, anybody, ephemeral=b"e" * 32)
+        for other in (hello_factory(2, nonce=b"n" * 16), hello_factory(2)):
+            acceptor = handshake_side(b"s", other, accept_any_hello, ephemeral=b"e" * 32)
             self.assert_refused(REFUSED_SECRET, acceptor.receive, *recorded_frames[0])
 
-        dialler = side(b"s", hello_of(1), anybody, 2, ephemeral=b"e" * 32)
+        dialler = handshake_side(b"s", hello_factory(1), accept_any_hello, 2, ephemeral=b"e" * 32)
         dialler.begin()
         self.assert_refused(REFUSED_SECRET, dialler.receive, *recorded_frames[1])
 
     def test_replayed_records_are_rejected(self):
         (record,) = Pair().records(b"frame")
-        later = side(b"s", hello_of(1), anybody, 2, ephemeral=b"e" * 32)
-        acceptor = side(b"s", hello_of(2), anybody)
+        later = handshake_side(b"s", hello_factory(1), accept_any_hello, 2, ephemeral=b"e" * 32)
+        acceptor = handshake_side(b"s", hello_factory(2), accept_any_hello)
         proof = later.receive(acceptor.receive(later.begin()) or b"")
         acceptor.receive(proof or b"")
         keys = acceptor.take_keys()
@@ -112,8 +112,8 @@ class Openings(SynchronousTestCase):
         """Such a key makes the shared key predictable, so it is refused even if the sender knows the secret."""
         for point in LOW_ORDER:
             for dialled in (0, 2):
-                handshake = side(b"s", hello_of(1), anybody, dialled)
-                hello = encode_hello(hello_of(2, key=point)(1))
+                handshake = handshake_side(b"s", hello_factory(1), accept_any_hello, dialled)
+                hello = encode_hello(hello_factory(2, key=point)(1))
                 first, second = (handshake.begin(), hello) if dialled else (hello, b"")
                 answer = handshake.receive(hello) or b""
                 second = second or answer
@@ -132,7 +132,7 @@ class Openings(SynchronousTestCase):
     def test_first_version_peer_learns_supported_version(self):
         for secret in (b"", b"s"):
             for dialled in (0, 2):
-                handshake = side(secret, hello_of(1), lambda hello: self.fail("asked"), dialled)
+                handshake = handshake_side(secret, hello_factory(1), lambda hello: self.fail("asked"), dialled)
                 if dialled:
                     handshake.begin()
                 old = [1, 1, "c", 2, b"\x02" * 16, 1, 1, "tcp:h2:1", [], b"\x02" * 16]
@@ -142,27 +142,29 @@ class Openings(SynchronousTestCase):
     def test_later_version_peer_learns_supported_version(self):
         hello = ["c", 2, b"\x02" * 16, 1, 1, "tcp:h2:1", [], b"\x02" * 16, b"k" * 32]
         for rest, who in (([], "the other node"), (["c", 2, {"a": 1}], "the other node"), ([*hello, 9], "node 2")):
-            receive = side(b"s", hello_of(1), anybody).receive
+            receive = handshake_side(b"s", hello_factory(1), accept_any_hello).receive
             reason = self.assert_refused(REFUSED_VERSION, receive, msgspec.msgpack.encode([1, 9, *rest]))
             self.assertEqual(reason, f"{who} speaks version 9 of the link, this one 2 to 3")
 
     def test_key_of_wrong_size_is_rejected(self):
         for size in (0, 31, 33):
-            frame = encode_hello(hello_of(1, key=bytes(size))(2))
-            self.assert_refused(REFUSED_PROTOCOL, side(b"s", hello_of(2), anybody).receive, frame)
+            frame = encode_hello(hello_factory(1, key=bytes(size))(2))
+            self.assert_refused(
+                REFUSED_PROTOCOL, handshake_side(b"s", hello_factory(2), accept_any_hello).receive, frame
+            )
 
     def test_key_exchange_requires_authentication(self):
         """The key exchange is the most expensive step of the handshake."""
-        acceptor = side(b"t", hello_of(2), anybody)
-        dialler = side(b"s", hello_of(1), anybody, 2)
+        acceptor = handshake_side(b"t", hello_factory(2), accept_any_hello)
+        dialler = handshake_side(b"s", hello_factory(1), accept_any_hello, 2)
         proof = dialler.receive(acceptor.receive(dialler.begin()) or b"")
         with mock.patch("relay.cluster.links.handshake.agree", self.fail):
             self.assert_refused(REFUSED_SECRET, acceptor.receive, proof or b"")
 
     def test_incarnation_mismatch_is_reported_with_proof(self):
         refused = (REFUSED_INCARNATION, "emptied" * 100)
-        dialler = side(b"s", hello_of(1), anybody, 2)
-        acceptor = side(b"s", hello_of(2), lambda _: refused)
+        dialler = handshake_side(b"s", hello_factory(1), accept_any_hello, 2)
+        acceptor = handshake_side(b"s", hello_factory(2), lambda _: refused)
         proof = dialler.receive(acceptor.receive(dialler.begin()) or b"")
         error = self.assertRaises(LinkRefused, acceptor.receive, proof)
         self.assertFalse(acceptor.done)
@@ -182,17 +184,17 @@ class Openings(SynchronousTestCase):
                 (peer_error.refusal, peer_error.by_peer, peer_error.trusted), (REFUSED_INCARNATION, True, False)
             )
 
-        again = side(b"s", hello_of(1), anybody, 2, ephemeral=b"e" * 32)
+        again = handshake_side(b"s", hello_factory(1), accept_any_hello, 2, ephemeral=b"e" * 32)
         again.begin()
         self.assertFalse(self.assertRaises(LinkRefused, again.receive, refusal).trusted)
-        again.receive(encode_hello(hello_of(2, key=b"k" * 32)(1)))
+        again.receive(encode_hello(hello_factory(2, key=b"k" * 32)(1)))
         self.assertFalse(self.assertRaises(LinkRefused, again.receive, refusal).trusted)
 
     def test_stranger_learns_nothing_about_incarnations(self):
         refused = (REFUSED_INCARNATION, "emptied")
         for secret in (b"t", b""):
-            dialler = side(secret, hello_of(1), anybody, 2)
-            acceptor = side(b"s", hello_of(2), lambda _: refused)
+            dialler = handshake_side(secret, hello_factory(1), accept_any_hello, 2)
+            acceptor = handshake_side(b"s", hello_factory(2), lambda _: refused)
             frame = dialler.begin()
             if secret:
                 frame = dialler.receive(acceptor.receive(frame) or b"") or b""
@@ -201,8 +203,8 @@ class Openings(SynchronousTestCase):
 
     def test_another_incarnation_without_a_secret(self):
         """Without a secret there can be no proof, so the refusal is trusted at once."""
-        acceptor = side(b"", hello_of(2), lambda _: (REFUSED_INCARNATION, "emptied"))
-        dialler = side(b"", hello_of(1), anybody, 2)
+        acceptor = handshake_side(b"", hello_factory(2), lambda _: (REFUSED_INCARNATION, "emptied"))
+        dialler = handshake_side(b"", hello_factory(1), accept_any_hello, 2)
         refusal = refusal_frame(self.assertRaises(LinkRefused, acceptor.receive, dialler.begin()))
         self.assertEqual(msgspec.msgpack.decode(refusal), [3, REFUSED_INCARNATION, "emptied"])
         self.assertTrue(self.assertRaises(LinkRefused, dialler.receive, refusal).trusted)
@@ -220,9 +222,9 @@ class Openings(SynchronousTestCase):
                 waiting = []
                 for number in range(2):
                     key = bytes([number + 1]) * 32 if secret else b""
-                    make_hello = hello_of(2, incarnation=bytes([number]) * 16)
-                    ours = side(secret, hello_of(1), check, dialled)
-                    theirs = side(secret, make_hello, anybody, 0 if dialled else 1, key)
+                    make_hello = hello_factory(2, incarnation=bytes([number]) * 16)
+                    ours = handshake_side(secret, hello_factory(1), check, dialled)
+                    theirs = handshake_side(secret, make_hello, accept_any_hello, 0 if dialled else 1, key)
                     if dialled:
                         proof = ours.receive(theirs.receive(ours.begin()) or b"")
                         waiting.append((ours, theirs.receive(proof or b"") or b""))
@@ -239,9 +241,9 @@ class Openings(SynchronousTestCase):
     def test_node_stops_only_on_certain_rejection(self):
         for by_peer, trusted, code in product((True, False), (True, False), (REFUSED_INCARNATION, REFUSED_SECRET)):
             service = mock.Mock()
-            ClusterService._refused(service, 2, LinkRefused(code, "emptied", by_peer=by_peer, trusted=trusted))
+            ClusterService._link_refused(service, 2, LinkRefused(code, "emptied", by_peer=by_peer, trusted=trusted))
             self.assertEqual(service.refuse.called, by_peer and trusted and code == REFUSED_INCARNATION)
 
     def test_secret_and_randomness_must_come_together(self):
         for secret, ephemeral in ((b"s", b""), (b"", bytes(KEY_BYTES)), (b"s", bytes(KEY_BYTES - 1))):
-            self.assertRaises(AssertionError, Handshake, secret, ephemeral, hello_of(1), anybody)
+            self.assertRaises(AssertionError, Handshake, secret, ephemeral, hello_factory(1), accept_any_hello)

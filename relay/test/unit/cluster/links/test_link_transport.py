@@ -24,10 +24,17 @@ from relay.cluster.links.handshake import (
 )
 from relay.cluster.links.link import LENGTH, Deframer, IncomingLink
 from relay.cluster.links.link_log import LinkLog
-from relay.cluster.links.transport import STABLE_S, WAITING_MAX, AcceptFactory, LinkOptions, TcpTransport
+from relay.cluster.links.transport import HANDSHAKES_PER_SOURCE_MAX, STABLE_S, AcceptFactory, LinkOptions, TcpTransport
 from relay.errors import RemoteProtocolError
 from relay.interfaces import INodeTransport, IRaftReceiver
-from relay.test.support.fixtures.links import Receiver, anybody, framed, hello_of, lines_said, side
+from relay.test.support.fixtures.links import (
+    Receiver,
+    accept_any_hello,
+    capture_log_lines,
+    framed,
+    handshake_side,
+    hello_factory,
+)
 from relay.wire.secure import AES_256_GCM, KEY_BYTES, ChannelKeys, ephemeral_public
 from relay.wire.secure_records import StreamOpener, StreamSealer
 
@@ -59,7 +66,7 @@ class TransportTests(SynchronousTestCase):
         self.transport = TcpTransport(
             self.reactor,
             b"s",
-            hello_of(1),
+            hello_factory(1),
             self.check,
             lambda hello: self.met_nodes.append(hello.node),
             lambda node, error: self.refused.append((node, error.refusal)),
@@ -95,7 +102,7 @@ class TransportTests(SynchronousTestCase):
         wire = StringTransport()
         wire.abortConnection = lambda: None  # type: ignore[method-assign]  # the test tells when it is lost
         protocol.makeConnection(wire)
-        acceptor = side(b"s", hello_of(2), anybody)
+        acceptor = handshake_side(b"s", hello_factory(2), accept_any_hello)
         deframer = Deframer(HELLO_BYTES_MAX)
         for _ in range(2):
             data = wire.value()
@@ -124,9 +131,11 @@ class TransportTests(SynchronousTestCase):
     def test_each_link_has_random_key(self):
         keys = []
         for _ in range(3):
-            hello = msgspec.msgpack.decode(self.transport.handshake(2).begin())
+            hello = msgspec.msgpack.decode(self.transport.create_handshake(2).begin())
             keys.append(hello[10])
-            answer = self.transport.handshake().receive(side(b"s", hello_of(2), anybody, 1).begin())
+            answer = self.transport.create_handshake().receive(
+                handshake_side(b"s", hello_factory(2), accept_any_hello, 1).begin()
+            )
             keys.append(msgspec.msgpack.decode(answer or b"")[10])
         self.assertEqual(keys, [ephemeral_public(bytes([number]) * KEY_BYTES) for number in range(1, 7)])
 
@@ -205,7 +214,7 @@ class TransportTests(SynchronousTestCase):
         self.assertAlmostEqual(delays_s[-1], self.transport.options.retry_s_max, places=1)
 
     def test_link_ended_by_bad_input_is_redialled_later(self):
-        lines = lines_said(self)
+        lines = capture_log_lines(self)
         link, _ = self.connect()
         self.reactor.advance(STABLE_S)
         attempts = len(self.reactor.tcpClients)
@@ -271,7 +280,7 @@ class TransportTests(SynchronousTestCase):
         protocol: Any = AcceptFactory(self.transport).buildProtocol(None)
         wire = StringTransport()
         protocol.makeConnection(wire)
-        dialler = side(secret, hello_of(node, **hello), anybody, 1)
+        dialler = handshake_side(secret, hello_factory(node, **hello), accept_any_hello, 1)
         protocol.dataReceived(framed(dialler.begin()))
         deframer = Deframer(HELLO_BYTES_MAX)
         for _ in range(2):
@@ -350,7 +359,7 @@ class TransportTests(SynchronousTestCase):
         self.assertEqual(self.receiver.told, [])
 
     def test_tampered_record_ends_link(self):
-        lines = lines_said(self)
+        lines = capture_log_lines(self)
         protocol, wire, sealer = self.accept_link(3)
         record = sealer.seal(framed(b"one"))
         protocol.dataReceived(record[:-1] + bytes([record[-1] ^ 1]) + sealer.seal(framed(b"two")))
@@ -363,7 +372,7 @@ class TransportTests(SynchronousTestCase):
     # --- the log ----------------------------------------------------------------------------------------------------
 
     def test_repeated_rejection_is_logged_once(self):
-        lines = lines_said(self)
+        lines = capture_log_lines(self)
         for number in range(100):
             protocol, _, _ = self.accept_link(3, cluster=f"c{number}")
             protocol.connectionLost(Failure(ConnectionDone()))
@@ -398,17 +407,20 @@ class TransportTests(SynchronousTestCase):
         return protocol
 
     def test_source_with_most_handshakes_is_evicted(self):
-        self.transport.options = LinkOptions(links_max=WAITING_MAX + 2)
+        self.transport.options = LinkOptions(links_max=HANDSHAKES_PER_SOURCE_MAX + 2)
         node = self.accept_silent("10.0.0.1")
         other = self.accept_silent("10.0.0.2")
         flood = [self.accept_silent("10.9.9.9") for _ in range(1000)]
         self.assertEqual((node.ended, other.ended), (False, False))
-        self.assertEqual([link.ended for link in flood], [True] * (1000 - WAITING_MAX) + [False] * WAITING_MAX)
+        self.assertEqual(
+            [link.ended for link in flood],
+            [True] * (1000 - HANDSHAKES_PER_SOURCE_MAX) + [False] * HANDSHAKES_PER_SOURCE_MAX,
+        )
 
         late = self.accept_silent("10.0.0.3")
         self.assertEqual([link.ended for link in (node, other, late)], [False] * 3)
-        self.assertTrue(flood[-WAITING_MAX].ended)
-        self.assertEqual(len(self.transport.incoming), WAITING_MAX + 2)
+        self.assertTrue(flood[-HANDSHAKES_PER_SOURCE_MAX].ended)
+        self.assertEqual(len(self.transport.incoming), HANDSHAKES_PER_SOURCE_MAX + 2)
 
     def test_handshakes_are_limited_per_source(self):
         """An IPv6 network counts as one source. Established links do not count."""
@@ -418,7 +430,7 @@ class TransportTests(SynchronousTestCase):
             for _ in range(100 // len(hosts)):
                 for host in hosts:
                     self.accept_silent(host)
-        self.assertEqual(len(self.transport.incoming), 2 * WAITING_MAX + 1)
+        self.assertEqual(len(self.transport.incoming), 2 * HANDSHAKES_PER_SOURCE_MAX + 1)
         self.assertFalse(stays.ended)
 
         for node in range(3, 20):

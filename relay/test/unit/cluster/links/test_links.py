@@ -33,7 +33,7 @@ from relay.cluster.links.handshake import (
 )
 from relay.cluster.links.link import LENGTH, Deframer, OutgoingLink
 from relay.errors import FrameTooLarge
-from relay.test.support.fixtures.links import anybody, framed, hello_of, side
+from relay.test.support.fixtures.links import accept_any_hello, framed, handshake_side, hello_factory
 
 LANE_BYTES_MAX = (1000, 2000, 500)
 
@@ -48,8 +48,8 @@ class HandshakeTests(SynchronousTestCase):
             turn = 1 - turn
 
     def test_handshake_authenticates_both_sides(self):
-        dialler = side(b"s", hello_of(1), anybody, 2)
-        acceptor = side(b"s", hello_of(2), anybody)
+        dialler = handshake_side(b"s", hello_factory(1), accept_any_hello, 2)
+        acceptor = handshake_side(b"s", hello_factory(2), accept_any_hello)
         self.run_handshake(dialler, acceptor)
         self.assertTrue(dialler.done and acceptor.done)
         assert dialler.peer is not None and acceptor.peer is not None
@@ -60,13 +60,17 @@ class HandshakeTests(SynchronousTestCase):
         self.assertEqual(error.refusal, code)
 
     def test_wrong_secret_is_refused(self):
-        self.assert_refused(REFUSED_SECRET, side(b"s", hello_of(1), anybody, 2), side(b"t", hello_of(2), anybody))
+        self.assert_refused(
+            REFUSED_SECRET,
+            handshake_side(b"s", hello_factory(1), accept_any_hello, 2),
+            handshake_side(b"t", hello_factory(2), accept_any_hello),
+        )
 
     def test_acceptor_must_prove_secret(self):
         """Reflecting the dialler's own proof does not work either."""
-        dialler = side(b"s", hello_of(1), anybody, 2)
+        dialler = handshake_side(b"s", hello_factory(1), accept_any_hello, 2)
         dialler.begin()
-        proof = dialler.receive(encode_hello(hello_of(2, key=b"k" * 32)(1)))
+        proof = dialler.receive(encode_hello(hello_factory(2, key=b"k" * 32)(1)))
         assert proof is not None
         for answer in (msgspec.msgpack.encode(Proof(b"x" * 32)), proof):
             error = self.assertRaises(LinkRefused, dialler.receive, answer)
@@ -75,45 +79,55 @@ class HandshakeTests(SynchronousTestCase):
     def test_wrong_version_is_refused_first(self):
         self.assert_refused(
             REFUSED_VERSION,
-            side(b"s", hello_of(1, version=9, least=9), anybody, 2),
-            side(b"s", hello_of(2), lambda hello: self.fail("asked")),
+            handshake_side(b"s", hello_factory(1, version=9, least=9), accept_any_hello, 2),
+            handshake_side(b"s", hello_factory(2), lambda hello: self.fail("asked")),
         )
 
     def test_newer_peer_with_common_version_is_accepted(self):
-        hello = msgspec.msgpack.decode(side(b"s", hello_of(1), anybody, 2).begin())
+        hello = msgspec.msgpack.decode(handshake_side(b"s", hello_factory(1), accept_any_hello, 2).begin())
         hello[1] = VERSION + 4
-        acceptor = side(b"s", hello_of(2), anybody)
+        acceptor = handshake_side(b"s", hello_factory(2), accept_any_hello)
         answer = msgspec.msgpack.decode(acceptor.receive(msgspec.msgpack.encode([*hello, "new", {"a": 1}])) or b"")
         self.assertEqual((answer[1], acceptor.peer and acceptor.peer.node), (VERSION, 1))
 
     def test_unknown_purpose_is_refused(self):
-        dialler = Handshake(b"", b"", hello_of(1), anybody, 2, MESSAGES)
-        acceptor = side(b"", hello_of(2), anybody)
+        dialler = Handshake(b"", b"", hello_factory(1), accept_any_hello, 2, MESSAGES)
+        acceptor = handshake_side(b"", hello_factory(2), accept_any_hello)
         self.run_handshake(dialler, acceptor)
         assert dialler.peer is not None and acceptor.peer is not None
         self.assertEqual((dialler.peer.purpose, acceptor.peer.purpose), (MESSAGES, MESSAGES))
-        self.assert_refused(REFUSED_PROTOCOL, Handshake(b"", b"", hello_of(1), anybody, 2, 9), side(b"", hello_of(2)))
+        self.assert_refused(
+            REFUSED_PROTOCOL,
+            Handshake(b"", b"", hello_factory(1), accept_any_hello, 2, 9),
+            handshake_side(b"", hello_factory(2)),
+        )
 
     def test_unexpected_node_means_wrong_address(self):
-        self.assert_refused(REFUSED_NODE, side(b"s", hello_of(1), anybody, 3), side(b"s", hello_of(2), anybody))
+        self.assert_refused(
+            REFUSED_NODE,
+            handshake_side(b"s", hello_factory(1), accept_any_hello, 3),
+            handshake_side(b"s", hello_factory(2), accept_any_hello),
+        )
 
     def test_refusal_reason_is_sent_to_peer(self):
         refused = (REFUSED_CLUSTER, "of cluster x")
         self.assert_refused(
-            REFUSED_CLUSTER, side(b"s", hello_of(1), anybody, 2), side(b"s", hello_of(2), lambda _: refused)
+            REFUSED_CLUSTER,
+            handshake_side(b"s", hello_factory(1), accept_any_hello, 2),
+            handshake_side(b"s", hello_factory(2), lambda _: refused),
         )
 
     def test_out_of_order_messages_are_refused(self):
-        acceptor = side(b"s", hello_of(2), anybody)
+        acceptor = handshake_side(b"s", hello_factory(2), accept_any_hello)
         proof = msgspec.msgpack.encode(Proof(b"x" * 32))
         self.assertEqual(self.assertRaises(LinkRefused, acceptor.receive, proof).refusal, REFUSED_PROTOCOL)
-        hello = side(b"s", hello_of(1), anybody, 2).begin()
+        hello = handshake_side(b"s", hello_factory(1), accept_any_hello, 2).begin()
         acceptor.receive(hello)
         self.assertEqual(self.assertRaises(LinkRefused, acceptor.receive, hello).refusal, REFUSED_PROTOCOL)
 
     @given(st.binary(max_size=100))
     def test_garbage_is_refused(self, frame: bytes) -> None:
-        self.assertRaises(LinkRefused, side(b"s", hello_of(2), anybody).receive, frame)
+        self.assertRaises(LinkRefused, handshake_side(b"s", hello_factory(2), accept_any_hello).receive, frame)
 
 
 class OldHello(msgspec.Struct, array_like=True, tag=1, frozen=True, forbid_unknown_fields=True):
@@ -136,17 +150,19 @@ class OldVersionTests(SynchronousTestCase):
 
     def test_old_dialler_gets_readable_response(self):
         for secret in (b"", b"s"):
-            dialler = Handshake(secret, bytes(32) if secret else b"", hello_of(1), anybody, 2, RAFT, VERSION_MIN)
+            dialler = Handshake(
+                secret, bytes(32) if secret else b"", hello_factory(1), accept_any_hello, 2, RAFT, VERSION_MIN
+            )
             hello = dialler.begin()
             self.assertEqual(msgspec.msgpack.decode(hello, type=OldHello).version, VERSION_MIN)
             self.assertEqual(len(msgspec.msgpack.decode(hello)), 11 if secret else 10)
-            answer = side(secret, hello_of(2)).receive(hello)
+            answer = handshake_side(secret, hello_factory(2)).receive(hello)
             self.assertEqual(msgspec.msgpack.decode(answer or b"", type=OldHello).version, VERSION_MIN)
             dialler.receive(answer or b"")
             self.assertIsNotNone(dialler.peer)
 
     def test_version_is_read_from_newer_hello(self):
-        hello = side(b"s", hello_of(1), anybody, 2).begin()
+        hello = handshake_side(b"s", hello_factory(1), accept_any_hello, 2).begin()
         self.assertRaises(msgspec.DecodeError, msgspec.msgpack.decode, hello, type=OldHello)
         self.assertEqual(msgspec.msgpack.decode(hello)[:2], [1, VERSION])
 
@@ -179,7 +195,7 @@ class OutgoingTests(SynchronousTestCase):
     def setUp(self) -> None:
         self.events: list[Any] = []
         self.link = OutgoingLink(
-            side(b"", hello_of(1), anybody, 2),
+            handshake_side(b"", hello_factory(1), accept_any_hello, 2),
             LANE_BYTES_MAX,
             lambda link, hello: self.events.append(("up", hello.node)),
             lambda link, why: self.events.append(("lost", str(why) if why else "")),
@@ -188,7 +204,7 @@ class OutgoingTests(SynchronousTestCase):
         self.link.makeConnection(self.transport)
 
     def up(self) -> None:
-        acceptor = side(b"", hello_of(2), anybody)
+        acceptor = handshake_side(b"", hello_factory(2), accept_any_hello)
         deframer = Deframer(HELLO_BYTES_MAX)
         for _ in range(2):
             for frame in deframer.add(self.take_output()):

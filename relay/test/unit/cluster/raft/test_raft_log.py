@@ -7,7 +7,7 @@ from hypothesis import strategies as st
 from twisted.trial.unittest import SynchronousTestCase
 
 from relay.cluster.raft.errors import Compacted, RaftInvariantError, SnapshotOutOfDate, Unavailable
-from relay.cluster.raft.log import RaftLog, find_conflict_by_term, scan
+from relay.cluster.raft.log import RaftLog, any_entry_matches, find_conflict_by_term
 from relay.cluster.raft.logger import SilentLogger
 from relay.cluster.raft.types import ENTRY_OVERHEAD_BYTES, NO_LIMIT, ConfState, Entry, Snapshot, limit_size
 from relay.test.support.clusters.raft_cluster import entries, stored
@@ -129,9 +129,9 @@ class LogTests(SynchronousTestCase):
             visited.append(entry.index)
             return entry.index == 4
 
-        self.assertTrue(scan(log, 1, 6, 1, visit))
+        self.assertTrue(any_entry_matches(log, 1, 6, 1, visit))
         self.assertEqual(visited, [1, 2, 3, 4])
-        self.assertFalse(scan(log, 1, 4, NO_LIMIT, visit))
+        self.assertFalse(any_entry_matches(log, 1, 4, NO_LIMIT, visit))
 
     @settings(max_examples=100, deadline=None)
     @given(st.lists(st.binary(max_size=5), max_size=6), st.integers(0, 200))

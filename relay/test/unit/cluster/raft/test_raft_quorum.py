@@ -198,7 +198,7 @@ class InflightsTests(SynchronousTestCase):
             full = len(model) >= count_max or (bytes_max > 0 and sum(size for _index, size in model) >= bytes_max)
             self.assertEqual((window.full, window.count()), (full, len(model)))
             if kind == "free":
-                window.free_le(value)
+                window.free_up_to(value)
                 model = [message for message in model if message[0] > value]
             elif full:
                 self.assertRaises(RaftInvariantError, window.add, index + 1, value)

@@ -15,9 +15,9 @@ from twisted.trial.unittest import SynchronousTestCase
 
 from relay.cluster.feature_level import FeatureLevel
 from relay.cluster.kv.commands import Grant, Pair, Put, Txn
-from relay.cluster.slots.import_plan import FEATURE, importers
-from relay.cluster.slots.manager import KEY, SLOTS, SlotMap, _decode_slot_map
-from relay.cluster.slots.orphaned_sessions import slot_of
+from relay.cluster.slots.import_plan import FEATURE, find_importers
+from relay.cluster.slots.manager import SLOT_COUNT, SLOT_MAP_KEY, SlotMap, _decode_slot_map
+from relay.cluster.slots.orphaned_sessions import group_for_device
 from relay.config import Config
 from relay.config.cluster import Cluster
 from relay.config.store import Store
@@ -33,8 +33,8 @@ from relay.node.data_layout import slots_directory
 from relay.store.sqlite.replica.imports import HOLDER
 from relay.store.sqlite.rollback_markers import NUMBERS_SKIPPED
 from relay.store.sqlite.store import SqliteStore
-from relay.store.sqlite.tools.check import examine
-from relay.store.sqlite.tools.export import StagedData, held_by, stage_for_import
+from relay.store.sqlite.tools.check import check_file
+from relay.store.sqlite.tools.export import StagedData, count_histories_and_queues, stage_for_import
 from relay.test.support.clusters.slot_cluster import COMMAND_BYTES_MAX, NOW_MS, SlotCluster
 
 CHANNELS = [f"c{number}" for number in range(4)]
@@ -71,7 +71,7 @@ class ImportCase(SynchronousTestCase):
 
     def finish(self, *imports):
         self.cluster.until(lambda: not any(importer.staged for importer in imports), 60)
-        self.cluster.until(lambda: all(node.slots.serving for node in self.cluster.nodes.values()))
+        self.cluster.until(lambda: all(node.slots.is_serving for node in self.cluster.nodes.values()))
 
     def outcome(self, start):
         """Call ``start`` with a callback, and return the first argument that the callback receives."""
@@ -155,8 +155,8 @@ class GrowthTests(ImportCase):
 
     def test_only_local_data_stays_in_the_nodes_own_store(self):
         path = os.path.join(self.standalone(), "relay.db")
-        report = examine(path)
-        self.assertEqual((held_by(path), report.problems, report.messages), ((0, 0), [], 1))
+        report = check_file(path)
+        self.assertEqual((count_histories_and_queues(path), report.problems, report.messages), ((0, 0), [], 1))
 
     def test_staging_is_completed_after_a_crash(self):
         """The crash came after the data was deleted from the store, but before the copy was renamed."""
@@ -164,7 +164,7 @@ class GrowthTests(ImportCase):
         directory = slots_directory(data)
         (directory / "import.db").rename(directory / "import.db.part")
         stage_for_import(os.path.join(data, "relay.db"), str(directory))
-        self.assertEqual(held_by(StagedData.find(str(directory)).path), (len(CHANNELS), 3))
+        self.assertEqual(count_histories_and_queues(StagedData.find(str(directory)).path), (len(CHANNELS), 3))
 
     def test_requests_are_rejected_until_the_import_has_finished(self):
         data = self.standalone()
@@ -185,7 +185,7 @@ class GrowthTests(ImportCase):
         self.assertEqual(cluster.publish(2, "c0", b"new")[0].offset, COUNT + 1)
         self.assertEqual(self.enqueue(2, "jobs", b"new").number, 5)
         self.assertTrue(self.enqueue(2, "cron", b"ran", key="nightly").repeated)
-        states = self.outcome(cluster.slot(2, "idle").view.queues.states)
+        states = self.outcome(cluster.slot(2, "idle").store.queues.states)
         self.assertEqual([state.queue for state in states if state.paused], ["idle"])
         self.assertFalse(os.listdir(slots_directory(data)))
 
@@ -258,11 +258,11 @@ class GrowthTests(ImportCase):
         path = os.path.join(data, "damaged.db")
         Path(path).write_bytes(staged.read_bytes())
         self.assertIn("fails its checksum", str(self.assertRaises(ConfigError, stage_for_import, path, self.mktemp())))
-        self.assertEqual(held_by(path), (len(CHANNELS), 3))
+        self.assertEqual(count_histories_and_queues(path), (len(CHANNELS), 3))
 
         running = self.start_import(1, data)
         cluster.until(lambda: "fails its checksum" in next(running.problems()).message)
-        self.assertFalse(cluster.nodes[1].slots.serving)
+        self.assertFalse(cluster.nodes[1].slots.is_serving)
 
     def test_import_waits_for_the_feature_level(self):
         data = self.standalone()
@@ -288,8 +288,8 @@ class GrowthTests(ImportCase):
         self.assertEqual(keys.state.keys.get("relay.shared.revoked.0").value, b"newer")
 
     def test_plan_needs_every_voters_announcement(self):
-        self.assertEqual(importers({1: [], 2: [FEATURE], 3: [], 4: [FEATURE]}, (1, 2, 3)), [2])
-        self.assertRaises(Unavailable, importers, {1: [], 3: []}, (1, 2, 3))
+        self.assertEqual(find_importers({1: [], 2: [FEATURE], 3: [], 4: [FEATURE]}, (1, 2, 3)), [2])
+        self.assertRaises(Unavailable, find_importers, {1: [], 3: []}, (1, 2, 3))
 
 
 class BackupTests(ImportCase):
@@ -337,7 +337,7 @@ class BackupTests(ImportCase):
         device = ("r", "ann", "phone")
         waiting = frames("session")
         row = SessionRow(77, ("mqtt", *device), True, {"will": b"bye"}, [(at + 1, at) for at in range(COUNT)])
-        line = slot_of(old.nodes[1].slots, device).proposer
+        line = group_for_device(old.nodes[1].slots, device).proposer
         self.outcome(lambda done: line.send(UpdateSessions("n", waiting, [row]), done))
 
         lease = self.run_coroutine(old.nodes[1].keys.execute(Grant(60_000))).ids[0]
@@ -363,14 +363,14 @@ class BackupTests(ImportCase):
         self.assertTrue(self.enqueue(5, "jobs", b"job", key="once", digest=9).repeated)
         self.assertEqual(self.enqueue(5, "jobs", b"next").number, NUMBERS_SKIPPED + 2)
         self.assertEqual(self.enqueue(5, "unused", b"next").number, NUMBERS_SKIPPED + 1)
-        self.assertEqual([stored.frame for stored in self.outcome(new.slot(5, "v").view.last_values.read)], [b"on"])
+        self.assertEqual([stored.frame for stored in self.outcome(new.slot(5, "v").store.last_values.read)], [b"on"])
 
-        sessions = slot_of(member.slots, device).view.held_sessions
+        sessions = group_for_device(member.slots, device).store.held_sessions
         (session,) = self.outcome(lambda done: sessions.read([77], HOLDER, done))
         self.assertEqual((session.parts, session.messages), ({"will": b"bye"}, list(enumerate(waiting, 1))))
         keys = member.keys.state.keys
         self.assertEqual([keys.get(put.key) and keys.get(put.key).value for put in puts], [b"blue", b"{}", None])
-        self.assertEqual(len(set(msgspec.json.decode(keys.get(KEY).value, type=SlotMap).groups)), 5)
+        self.assertEqual(len(set(msgspec.json.decode(keys.get(SLOT_MAP_KEY).value, type=SlotMap).groups)), 5)
 
     def test_restored_sessions_continue_in_the_new_epochs(self):
         """With its old epoch, a session would get a whole history again. Beyond the end, it would skip new messages."""
@@ -381,12 +381,14 @@ class BackupTests(ImportCase):
         devices = [("r", "ann", f"phone{number}") for number in range(6)]  # in all the Raft groups
         for number, device in enumerate(devices, 1):
             row = SessionRow(number, ("mqtt", *device), True, {"positions.0": msgspec.msgpack.encode(stored)}, [])
-            self.outcome(partial(slot_of(old.nodes[1].slots, device).proposer.send, UpdateSessions("n", [], [row])))
+            self.outcome(
+                partial(group_for_device(old.nodes[1].slots, device).proposer.send, UpdateSessions("n", [], [row]))
+            )
 
         self.restore(self.download(2), 3)
         new = {channel: self.cluster.read(1, channel).epoch for channel in CHANNELS}
         for number, device in enumerate(devices, 1):
-            sessions = slot_of(self.cluster.nodes[1].slots, device).view.held_sessions
+            sessions = group_for_device(self.cluster.nodes[1].slots, device).store.held_sessions
             (session,) = self.outcome(partial(sessions.read, [number], HOLDER))
             restored = [position[:2] for position in msgspec.msgpack.decode(session.parts["positions.0"]).values()]
             self.assertEqual(restored, [["purged", 2], [new["c1"], 2], [new["c2"], 3], [new["c3"], 3]])
@@ -395,7 +397,7 @@ class BackupTests(ImportCase):
         """A scan of the whole file in one step would outlast the caller's timeout, and block ``cancel``."""
         cluster = self.new_cluster()
         cluster.publish(1, "c0", b"kept")
-        with closing(sqlite3.connect(cluster.slot(1, "c0").view.path)) as file, file:
+        with closing(sqlite3.connect(cluster.slot(1, "c0").store.path)) as file, file:
             file.execute("INSERT INTO session_frames VALUES (1, 1, x'00', 0)")  # no session refers to it
         self.assertIn("1 publications", str(self.restore(self.download(1), 3)))
 
@@ -412,7 +414,7 @@ class BackupTests(ImportCase):
     def test_damaged_replica_is_not_backed_up(self):
         cluster = self.new_cluster()
         cluster.publish(1, "c0", b"pay 100")
-        with closing(sqlite3.connect(cluster.slot(1, "c0").view.path)) as file, file:
+        with closing(sqlite3.connect(cluster.slot(1, "c0").store.path)) as file, file:
             file.execute("UPDATE publications SET frame = ?", (b"pay 900",))
         self.assertIn("fails its checksum", str(self.assertRaises(Unavailable, self.download, 1)))
 
@@ -434,13 +436,13 @@ class SlotMapTests(SynchronousTestCase):
     """Earlier releases let clients overwrite the slot map."""
 
     def pair(self, groups, version):
-        table = SlotMap((1, 2, 3), tuple(2 + slot % groups for slot in range(SLOTS)))
-        return Pair(KEY, msgspec.json.encode(table), 1, version, version)
+        table = SlotMap((1, 2, 3), tuple(2 + slot % groups for slot in range(SLOT_COUNT)))
+        return Pair(SLOT_MAP_KEY, msgspec.json.encode(table), 1, version, version)
 
     def test_map_of_another_cluster_is_refused(self):
         self.assertRaises(ConfigError, _decode_slot_map, self.pair(3, 2), [2, 3, 4, 5, 6])
         self.assertRaises(ConfigError, _decode_slot_map, self.pair(5, 2), [2, 3, 4])
-        self.assertRaises(ConfigError, _decode_slot_map, Pair(KEY, b"junk", 1, 2, 2), [])
+        self.assertRaises(ConfigError, _decode_slot_map, Pair(SLOT_MAP_KEY, b"junk", 1, 2, 2), [])
 
     def test_equal_map_and_joining_node_are_accepted(self):
         self.assertEqual(set(_decode_slot_map(self.pair(3, 2), [2, 3, 4]).groups), {2, 3, 4})

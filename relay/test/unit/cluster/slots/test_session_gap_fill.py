@@ -6,7 +6,7 @@ from relay.core.sessions import positions
 from relay.core.sessions.persistence import PersistentSession
 from relay.dialects.mqtt import session_state
 from relay.interfaces.records import StoredSession
-from relay.test.support.clusters.stored_session_case import Case
+from relay.test.support.clusters.stored_session_case import StoredSessionCase
 from relay.test.support.fixtures.mqtt import MqttNode, Published, ack, publish, subscribe, unsubscribe
 
 PUBREC = 0x50
@@ -14,7 +14,7 @@ PUBREL = 0x62
 PUBCOMP = 0x70
 
 
-class GapFillTests(Case):
+class GapFillTests(StoredSessionCase):
     """``ann`` subscribes on node 1, and ``bob`` publishes on node 2."""
 
     def setUp(self):
@@ -27,13 +27,13 @@ class GapFillTests(Case):
 
     def listen(self, *filters):
         self.ann = self.connected(1, "ann", clean=False)
-        self.said(self.ann, subscribe(1, *filters, options=2))
+        self.exchange(self.ann, subscribe(1, *filters, options=2))
 
     def send(self, *payloads, topic="disk/a"):
         for payload in payloads:
             self.last_packet_id += 1
-            self.bob.raw(publish(topic, payload, 2, self.last_packet_id))
-            self.assertEqual(self.all.until(self.bob.heard), [(PUBREC, self.last_packet_id, 0)])
+            self.bob.send_raw(publish(topic, payload, 2, self.last_packet_id))
+            self.assertEqual(self.all.until(self.bob.receive), [(PUBREC, self.last_packet_id, 0)])
 
     def receive(self, packets):
         """Play the receiver's part of QoS 2 until the server is silent."""
@@ -48,32 +48,32 @@ class GapFillTests(Case):
                 elif packet[0] == PUBREL:
                     self.unreleased.discard(packet[1])
                     answers.append(ack(PUBCOMP, packet[1]))
-            packets = self.said(self.ann, *answers)
+            packets = self.exchange(self.ann, *answers)
 
     def reconnect(self, node=3, **more):
         self.ann = self.connected(node, "ann", clean=False, **more)
         self.assertEqual(self.ann.welcome[1:], (1, 0))
-        self.receive(self.ann.got)
+        self.receive(self.ann.inbox)
 
     def send_during_rebuild(self, payload):
         slot = self.all.slots.nodes[1].slots.group_for("default", "disk.a")
-        slot.view.reject("is damaged")
+        slot.store.mark_damaged("is damaged")
         self.all.until(lambda: not slot.group.leading)
         self.send(payload)
-        self.all.until(lambda: not slot.view.damage)
+        self.all.until(lambda: not slot.store.damage)
         self.all.run(0.5)
 
     def test_nothing_is_lost_when_node_dies(self):
         self.listen("disk/a")
         self.send(b"1")
-        self.receive(self.said(self.ann))
+        self.receive(self.exchange(self.ann))
         self.send(b"2")
 
         self.all.kill(1)
         self.send(b"3", b"4")
         self.reconnect()
         self.send(b"5")
-        self.receive(self.said(self.ann))
+        self.receive(self.exchange(self.ann))
         self.assertEqual(self.delivered, [b"1", b"2", b"3", b"4", b"5"])
 
     def test_publications_before_the_subscription_are_not_replayed(self):
@@ -90,10 +90,10 @@ class GapFillTests(Case):
         self.ann.lose()
         self.send(b"1")
         self.all.run(0.2)
-        (session,) = [session for session in self.all.cores[1].hub.sessions.values() if session.stored is not None]
-        parts = positions.renewed(session.stored.dump_positions(), lambda channel, epoch: ("new", 1))
-        session.stored.restored(StoredSession(1, "mqtt", "", "", "", 1, parts, []), 60, 1)
-        self.assertEqual([position[:2] for _, position in session.stored.positions], [("new", 1)])
+        (session,) = [session for session in self.all.cores[1].hub.sessions.values() if session.persistent is not None]
+        parts = positions.rebase_positions(session.persistent.dump_positions(), lambda channel, epoch: ("new", 1))
+        session.persistent.load_record(StoredSession(1, "mqtt", "", "", "", 1, parts, []), 60, 1)
+        self.assertEqual([position[:2] for _, position in session.persistent.positions], [("new", 1)])
 
     def test_session_survives_the_rebuild_of_its_nodes_replica(self):
         """The copy that replaces the replica produces no events, and the session has messages waiting."""
@@ -105,7 +105,7 @@ class GapFillTests(Case):
         self.send_during_rebuild(b"2")
         self.reconnect(1)
         self.send(b"3")
-        self.receive(self.said(self.ann))
+        self.receive(self.exchange(self.ann))
         self.assertEqual(self.delivered, [b"1", b"2", b"3"])
 
     def test_first_publication_arrives_during_a_rebuild(self):
@@ -123,21 +123,21 @@ class GapFillTests(Case):
         for number, payload in enumerate(payloads):
             self.send(payload)
             if number == 3:
-                self.all.part(1)
+                self.all.partition(1)
             self.all.run(0.03)
-            self.receive(self.ann.heard())
+            self.receive(self.ann.receive())
 
         self.all.run(9)
-        self.receive(self.ann.heard())
+        self.receive(self.ann.receive())
         self.reconnect()
         self.assertEqual(self.delivered, payloads)
 
     def test_outdated_copy_does_not_replace_the_adopted_session(self):
         """The client stays on the isolated node, which compares devices with the others before it catches up."""
         self.ann = self.connected(1, "ann", clean=False, user="ann")
-        self.said(self.ann, subscribe(1, "disk/a", options=2))
+        self.exchange(self.ann, subscribe(1, "disk/a", options=2))
 
-        self.all.part(1)
+        self.all.partition(1)
         self.all.run(2.5)
         self.send(b"1")
 
@@ -154,7 +154,7 @@ class GapFillTests(Case):
         self.ann.lose()
         self.all.run(0.1)
 
-        self.all.part(1)
+        self.all.partition(1)
         self.all.run(2.5)
         self.send(b"1")
 
@@ -172,7 +172,7 @@ class GapFillTests(Case):
         self.all.run(0.01)
         self.listen("disk/#")
         self.send(b"a1")
-        self.receive(self.said(self.ann))
+        self.receive(self.exchange(self.ann))
 
         self.all.kill(1)
         for name in "abc":
@@ -186,7 +186,7 @@ class GapFillTests(Case):
         self.listen("disk/+")
         for name in "abcdef":
             self.send(name.encode(), topic=f"disk/{name}")
-            self.receive(self.said(self.ann))
+            self.receive(self.exchange(self.ann))
         self.all.kill(1)
         self.send(b"x")
         self.reconnect()
@@ -195,10 +195,10 @@ class GapFillTests(Case):
     def test_time_without_a_subscription_is_not_a_gap(self):
         self.listen("disk/a")
         self.send(b"1")
-        self.receive(self.said(self.ann))
-        self.said(self.ann, unsubscribe(2, "disk/a"))
+        self.receive(self.exchange(self.ann))
+        self.exchange(self.ann, unsubscribe(2, "disk/a"))
         self.send(b"unwanted")
-        self.said(self.ann, subscribe(3, "disk/a", options=2))
+        self.exchange(self.ann, subscribe(3, "disk/a", options=2))
 
         self.all.kill(1)
         self.send(b"2")
@@ -208,12 +208,12 @@ class GapFillTests(Case):
     def test_positions_migrate_with_the_session(self):
         self.listen("disk/#")
         self.send(b"1")
-        self.receive(self.said(self.ann))
+        self.receive(self.exchange(self.ann))
         self.ann.lose()
         self.reconnect(3)
         self.all.run(0.5)
         (session,) = [session for session in self.all.cores[3].hub.sessions.values() if session.device == "ann"]
-        self.assertEqual([(name, position.offset) for name, position in session.stored.positions], [("disk.a", 1)])
+        self.assertEqual([(name, position.offset) for name, position in session.persistent.positions], [("disk.a", 1)])
 
         self.all.kill(3)
         self.send(b"2")
@@ -224,30 +224,30 @@ class GapFillTests(Case):
         """After a leader's death, a node may apply a publication only once the session has begun to move there."""
         self.listen("disk/#")
         late = []
-        deliver = self.all.slots.nodes[3].on_told
-        self.all.slots.nodes[3].on_told = [lambda *publication: late.append(publication)]
+        deliver = self.all.slots.nodes[3].on_delivered
+        self.all.slots.nodes[3].on_delivered = [lambda *publication: late.append(publication)]
         self.send(b"1")
-        self.receive(self.said(self.ann))
+        self.receive(self.exchange(self.ann))
         self.ann.lose()
 
         core = self.all.cores[3]
         self.ann = MqttNode(core=core).client("ann", clean=False)
         self.all.until(lambda: any(session.subscriptions for session in core.hub.sessions.values()))
 
-        self.all.slots.nodes[3].on_told = deliver
-        core.histories.deliver_locally(*late.pop())
-        _, *packets = self.all.until(self.ann.heard)
-        self.receive(packets + self.said(self.ann))
+        self.all.slots.nodes[3].on_delivered = deliver
+        core.histories.deliver_shared(*late.pop())
+        _, *packets = self.all.until(self.ann.receive)
+        self.receive(packets + self.exchange(self.ann))
         self.assertEqual(self.delivered, [b"1"])
 
     def test_repeated_subscribe_does_not_interrupt_the_flow(self):
         self.listen("disk/a")
         payloads = [b"%d" % number for number in range(12)]
         for number, payload in enumerate(payloads, 1):
-            self.bob.raw(publish("disk/a", payload, 2, number))
+            self.bob.send_raw(publish("disk/a", payload, 2, number))
             self.all.run(0.001 * number)
-            self.ann.raw(subscribe(number, "disk/a", options=2))
-            self.receive(self.said(self.ann))
+            self.ann.send_raw(subscribe(number, "disk/a", options=2))
+            self.receive(self.exchange(self.ann))
         self.assertEqual(self.delivered, payloads)
 
     def test_session_stored_without_positions(self):
@@ -264,7 +264,7 @@ class GapFillTests(Case):
 
         self.listen("disk/a")
         self.send(b"1")
-        self.receive(self.said(self.ann))
+        self.receive(self.exchange(self.ann))
         self.all.kill(1)
 
         for patch in patches:
@@ -280,26 +280,26 @@ class GapFillTests(Case):
 
     def test_isolated_node_does_not_confirm_what_it_cannot_store(self):
         self.listen("disk/a")
-        self.all.part(1)
+        self.all.partition(1)
         self.all.run(2.5)
-        self.assertEqual(self.said(self.ann, subscribe(2, "u")), [])
+        self.assertEqual(self.exchange(self.ann, subscribe(2, "u")), [])
         self.assertTrue(self.ann.ended)
         self.assertEqual(self.connected(1, "ann", clean=False).welcome[2], 3)
 
     def test_resent_qos2_publication_is_stored_once(self):
         """The node dies after the history has the message, but before the session records its packet ID."""
-        self.said(self.bob, subscribe(1, "disk/a"))
+        self.exchange(self.bob, subscribe(1, "disk/a"))
         ann = self.connected(1, "ann", clean=False)
-        self.patch(self.all.cores[1].sessions.stored, "submit", lambda: None)
-        ann.raw(publish("disk/a", b"x", 2, 7))
-        self.assertEqual(len(self.all.until(self.bob.heard)), 1)
+        self.patch(self.all.cores[1].sessions.persistence, "submit", lambda: None)
+        ann.send_raw(publish("disk/a", b"x", 2, 7))
+        self.assertEqual(len(self.all.until(self.bob.receive)), 1)
 
         self.all.kill(1)
         ann = self.connected(3, "ann", clean=False)
-        ann.raw(publish("disk/a", b"x", 2, 7, again=True))
-        self.assertEqual(self.all.until(ann.heard), [(PUBREC, 7, 0)])
-        self.assertEqual(self.said(self.bob), [])
+        ann.send_raw(publish("disk/a", b"x", 2, 7, again=True))
+        self.assertEqual(self.all.until(ann.receive), [(PUBREC, 7, 0)])
+        self.assertEqual(self.exchange(self.bob), [])
 
-        self.assertEqual(self.said(ann, ack(PUBREL, 7)), [(PUBCOMP, 7, 0)])
-        self.said(ann, publish("disk/a", b"x", 2, 7))
-        self.assertEqual(len(self.bob.heard()), 1, "the same payload with a released ID is a new message")
+        self.assertEqual(self.exchange(ann, ack(PUBREL, 7)), [(PUBCOMP, 7, 0)])
+        self.exchange(ann, publish("disk/a", b"x", 2, 7))
+        self.assertEqual(len(self.bob.receive()), 1, "the same payload with a released ID is a new message")

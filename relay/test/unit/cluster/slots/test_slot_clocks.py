@@ -18,11 +18,11 @@ class ClockTests(SynchronousTestCase):
         self.wall_s = 1_000_000.0
         self.steady_s = 0.0
         self.clock = ClusterClock(1, lambda: self.wall_s, lambda: self.steady_s)
-        self.clock.compare((1, 2, 3))
+        self.clock.update_agreed_time((1, 2, 3))
 
     def receive_reading(self, node, now_s):
         self.clock.reading_received(node, int(now_s * 1000))
-        self.clock.compare((1, 2, 3))
+        self.clock.update_agreed_time((1, 2, 3))
 
     def problems(self):
         return [(problem.message, problem.unready) for problem in self.clock.problems()]
@@ -72,7 +72,7 @@ class ExpiryTests(SynchronousTestCase):
 
     def trim(self):
         """Let the nodes delete what they consider expired, and return the row counts of each."""
-        views = [self.cluster.slot(node, "c").view for node in self.cluster.nodes]
+        views = [self.cluster.slot(node, "c").store for node in self.cluster.nodes]
         for _ in range(4):
             self.cluster.groups.run(1.1)
             for view in views:
@@ -88,7 +88,7 @@ class ExpiryTests(SynchronousTestCase):
         cluster.kill(3)
         cluster.restart(3)
         cluster.groups.call(cluster.slot(3, "c").group.transfer, 3)
-        cluster.slot(3, "c").view.last_values.keep([LastValue("r", "v", b"", 0, TOMORROW_MS)], id)
+        cluster.slot(3, "c").store.last_values.keep([LastValue("r", "v", b"", 0, TOMORROW_MS)], id)
         self.assertEqual(self.trim(), {(3, 1, 1, 1)})
         self.assertIsNotNone(cluster.read(3, "c").retained)
         self.assertEqual([problem.kind for problem in cluster.nodes[3].time.problems()], ["clock"])

@@ -7,7 +7,7 @@ from twisted.trial.unittest import SynchronousTestCase
 
 from relay.config import ChannelRule, Config
 from relay.config.history import ChannelHistory
-from relay.test.sim.travellers import Traveller
+from relay.test.sim.travellers import ReconnectingClient
 from relay.test.support.clusters.whole_cluster import WholeCluster
 from relay.wire import kinds
 
@@ -33,7 +33,7 @@ class ContinuityTests(SynchronousTestCase):
         self.second, self.third = self.all.cores.keys() - {self.leader}
 
         self.anns_node = self.third
-        self.ann = Traveller("ann", lambda: self.all.cores[self.anns_node])
+        self.ann = ReconnectingClient("ann", lambda: self.all.cores[self.anns_node])
         self.ann.connect()
         self.got = []
 
@@ -45,11 +45,11 @@ class ContinuityTests(SynchronousTestCase):
         self.all.until(lambda: list(self.ann.read()))
 
     def publish(self, node, count):
-        publisher = self.all.messages.guest(node)
+        publisher = self.all.messages.connect(node)
         for _ in range(count):
             publisher.send(kinds.PUBLISH, self.name, b"x")
-        self.all.until(lambda: len(publisher.got) == count)
-        self.assertEqual({message.kind for message in publisher.got}, {kinds.REPLY})
+        self.all.until(lambda: len(publisher.inbox) == count)
+        self.assertEqual({message.kind for message in publisher.inbox}, {kinds.REPLY})
 
     def offsets(self):
         self.all.run(0.2)
@@ -58,10 +58,10 @@ class ContinuityTests(SynchronousTestCase):
 
     def move(self, node):
         self.offsets()
-        self.ann.drop().vanish()
+        self.ann.drop().disconnect()
         self.anns_node = node
         self.ann.connect()
-        self.all.until(lambda: self.got.extend(self.ann.read()) or self.ann.here)
+        self.all.until(lambda: self.got.extend(self.ann.read()) or self.ann.is_connected)
 
     def overtake(self):
         """Publish 1, then 2 to 4 on a stalled link, and then 5 through a new leader."""

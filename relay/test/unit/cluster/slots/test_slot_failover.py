@@ -76,7 +76,7 @@ class Failover(SynchronousTestCase):
         cluster = self.cluster
         history = self.cluster.nodes[1].history
         names = list({cluster.slot(1, name).number: name for name in "abcdefghijk"}.values())
-        slow: Any = cluster.slot(1, names[1]).view
+        slow: Any = cluster.slot(1, names[1]).store
         slow.held = True
         reported: list[HistoryAppend] = []
         for number, channels in enumerate((names[:2], names[:1], names[2:])):
@@ -136,7 +136,7 @@ class Keys(SynchronousTestCase):
     def setUp(self) -> None:
         group: Any = SimpleNamespace(leading=True, applied=0)
         self.group = group
-        self.view: Any = SimpleNamespace(keys=0)
+        self.view: Any = SimpleNamespace(key_count=0)
         self.ages = IdempotencyExpiry(group, self.view, 86_400.0, 600)
         self.expired_index = 0
 
@@ -145,7 +145,7 @@ class Keys(SynchronousTestCase):
         retained_s = []
         for _ in range(seconds):
             self.group.applied += 1
-            self.view.keys = (self.group.applied - self.expired_index) * keys_per_second
+            self.view.key_count = (self.group.applied - self.expired_index) * keys_per_second
             forget = self.ages.poll(float(self.group.applied))
             self.expired_index = self.expired_index if forget is None else forget.index
             retained_s.append(self.group.applied - self.expired_index)

@@ -14,7 +14,7 @@ from relay.config import ChannelRule, Config
 from relay.config.history import ChannelHistory
 from relay.store.memory import history_transfer
 from relay.test.support.clusters.whole_cluster import WholeCluster
-from relay.test.support.fixtures.core import Guest
+from relay.test.support.fixtures.core import FakeClient
 from relay.wire import kinds
 from relay.wire.message import Message
 
@@ -40,19 +40,19 @@ class MemoryTests(SynchronousTestCase):
     def find_leader(self) -> int:
         return int(self.all.until(lambda: [node for node in self.all.cores if self.group(node).leading])[0])
 
-    def guest(self, node: int) -> Guest:
-        guest = Guest(self.all.cores[node])
+    def guest(self, node: int) -> FakeClient:
+        guest = FakeClient(self.all.cores[node])
         guest.send(kinds.HELLO, "", {}, seq=0)
-        self.all.until(lambda: guest.got)
-        guest.got.clear()
+        self.all.until(lambda: guest.inbox)
+        guest.inbox.clear()
         return guest
 
-    def ask(self, guest: Guest, kind: int, body: object = None, **more: Any) -> Message:
+    def ask(self, guest: FakeClient, kind: int, body: object = None, **more: Any) -> Message:
         seq = guest.send(kind, NAME, body, **more)
-        self.all.until(lambda: any(message.seq == seq for message in guest.got))
-        return guest.answer(seq)
+        self.all.until(lambda: any(message.seq == seq for message in guest.inbox))
+        return guest.reply_to(seq)
 
-    def subscriber(self, node: int, **options: Any) -> tuple[Guest, dict[str, Any]]:
+    def subscriber(self, node: int, **options: Any) -> tuple[FakeClient, dict[str, Any]]:
         guest = self.guest(node)
         answer = self.ask(guest, kinds.SUBSCRIBE, options)
         self.all.run(0.05)
@@ -66,16 +66,16 @@ class MemoryTests(SynchronousTestCase):
                 client.send(kinds.PUBLISH, NAME, b"%d.%d" % (node, turn))
         self.all.run(0.1)
 
-        received = [positions(client.take(kinds.EVENT)) for client in subscribers]
+        received = [positions(client.receive(kinds.EVENT)) for client in subscribers]
         self.assertEqual([offset for _, offset, _ in received[0]], list(range(1, 10)))
         self.assertEqual(received, [received[0]] * 3)
 
         returning, reply = self.subscriber(self.third, since={"offset": 4, "epoch": received[0][0][0]})
-        self.assertEqual((reply["recovered"], positions(returning.take(kinds.EVENT))), (True, received[0][4:]))
+        self.assertEqual((reply["recovered"], positions(returning.receive(kinds.EVENT))), (True, received[0][4:]))
 
     def test_history_is_handed_to_new_leader(self):
         """The transfer takes several pieces, and includes idempotency keys and the epoch of empty channels."""
-        self.patch(history_transfer, "PIECE_BYTES", 300)
+        self.patch(history_transfer, "CHUNK_BYTES", 300)
         _, empty = self.subscriber(self.third)
         ann = self.guest(self.third)
         first = [self.ask(ann, kinds.PUBLISH, b"%d" % number, idempotency_key=f"k{number}") for number in range(5)]
@@ -86,7 +86,7 @@ class MemoryTests(SynchronousTestCase):
         self.assertEqual((positions([again]), again.get(kinds.REPEATED)), (positions([first[2]]), True))
 
         returning, reply = self.subscriber(self.leader, since={"offset": 0, "epoch": empty["epoch"]})
-        self.assertEqual((reply["recovered"], len(returning.take(kinds.EVENT))), (True, 5))
+        self.assertEqual((reply["recovered"], len(returning.receive(kinds.EVENT))), (True, 5))
         self.assertEqual(self.all.stores[self.leader].statistics(), {"memory_bytes": 0})
 
     def test_stopping_leader_waits_for_handover(self):
@@ -120,8 +120,8 @@ class MemoryTests(SynchronousTestCase):
         self.all.run(1.5)
 
         self.assertGreater(self.group(1).term, 5)
-        self.assertEqual([len(client.take(kinds.REPLY)) for client in publishers], [200] * 3)
-        received = [positions(client.take(kinds.EVENT)) for client in subscribers]
+        self.assertEqual([len(client.receive(kinds.REPLY)) for client in publishers], [200] * 3)
+        received = [positions(client.receive(kinds.EVENT)) for client in subscribers]
         self.assertEqual([place[:2] for place in received[0]], [(received[0][0][0], at) for at in range(1, 601)])
         self.assertEqual(received, [received[0]] * 3)
         bodies = [body for *_, body in received[0]]
@@ -139,7 +139,7 @@ class MemoryTests(SynchronousTestCase):
         self.assertNotEqual(after.get(kinds.EPOCH), before.get(kinds.EPOCH))
         _, reply = self.subscriber(self.third, since={"offset": 1, "epoch": before.get(kinds.EPOCH)})
         self.assertEqual(
-            (reply["recovered"], [event.body for event in subscriber.take(kinds.EVENT)]), (False, [b"1", b"2"])
+            (reply["recovered"], [event.body for event in subscriber.receive(kinds.EVENT)]), (False, [b"1", b"2"])
         )
 
     def test_isolated_node_rejects_and_discards_its_history(self):
@@ -148,7 +148,7 @@ class MemoryTests(SynchronousTestCase):
         subscriber, _ = self.subscriber(self.leader)
         before = self.ask(ann, kinds.PUBLISH, b"1")
 
-        self.all.part(self.leader)
+        self.all.partition(self.leader)
         self.all.run(1.5)
         refused = self.ask(ann, kinds.PUBLISH, b"x")
         self.assertEqual((refused.kind, refused.get(kinds.OUTCOME)), (kinds.ERROR, "not_done"))
@@ -170,14 +170,14 @@ class MemoryTests(SynchronousTestCase):
         self.assertEqual(self.ask(ann, kinds.PUBLISH, b"2").get(kinds.OUTCOME), "unknown")
 
     def test_migrating_session_gets_each_publication_once(self):
-        ann = Guest(self.all.cores[self.second])
+        ann = FakeClient(self.all.cores[self.second])
         bob = self.guest(self.leader)
         ann.send(kinds.HELLO, "", {"features": ["resume"]}, seq=0)
-        welcome = msgspec.json.decode(self.all.until(lambda: ann.got).pop().body)
+        welcome = msgspec.json.decode(self.all.until(lambda: ann.inbox).pop().body)
         self.ask(ann, kinds.SUBSCRIBE, {})
-        ann.vanish()
+        ann.disconnect()
 
-        returning = Guest(self.all.cores[self.third])
+        returning = FakeClient(self.all.cores[self.third])
         for turn in range(40):
             bob.send(kinds.PUBLISH, NAME, b"x")
             if turn == 5:
@@ -185,4 +185,4 @@ class MemoryTests(SynchronousTestCase):
                 returning.send(kinds.HELLO, "", {"features": ["resume"], "resume": resume}, seq=0)
             self.all.run(0.002)
         self.all.run(0.5)
-        self.assertEqual([event.get(kinds.OFFSET) for event in returning.take(kinds.EVENT)], list(range(1, 41)))
+        self.assertEqual([event.get(kinds.OFFSET) for event in returning.receive(kinds.EVENT)], list(range(1, 41)))

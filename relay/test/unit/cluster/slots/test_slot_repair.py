@@ -33,7 +33,7 @@ class RepairTests(SynchronousTestCase):
         cluster.groups.run(0.1)
         self.leader = cluster.leader("c")
         self.victim = self.leader % 3 + 1
-        self.path = Path(cluster.slot(self.victim, "c").view.path)
+        self.path = Path(cluster.slot(self.victim, "c").store.path)
 
     def tearDown(self):
         self.assertEqual([member.fatal for member in self.cluster.groups.members.values()], [[], [], []])
@@ -52,13 +52,13 @@ class RepairTests(SynchronousTestCase):
             self.cluster.groups.call(self.cluster.slot(node, "c").group.take_snapshot)
 
     def sql(self, node, statement):
-        with closing(sqlite3.connect(self.cluster.slot(node, "c").view.path, isolation_level=None)) as connection:
+        with closing(sqlite3.connect(self.cluster.slot(node, "c").store.path, isolation_level=None)) as connection:
             connection.execute(statement)
 
     def assert_rebuilt(self, node, kind):
         (problem,) = self.cluster.until(lambda: [problem for problem in self.problems(node) if problem.unready])
         self.assertEqual(problem.kind, kind)
-        self.assertIn(self.cluster.slot(node, "c").view.path, problem.message)
+        self.assertIn(self.cluster.slot(node, "c").store.path, problem.message)
 
         self.cluster.until(lambda: not self.problems(node))
         self.assertIsNone(self.cluster.publish(node, "c", b"after")[0].error)
@@ -127,11 +127,11 @@ class RepairTests(SynchronousTestCase):
             cluster.groups.clock.callLater(delay_s, background, work, done)
 
         for node in set(cluster.nodes) - {self.victim}:
-            view = cluster.slot(node, "c").view
+            view = cluster.slot(node, "c").store
             stores = cluster.groups[node].stores
             self.patch(view, "export", partial(slow_export, view.export))
             object.__setattr__(stores, "background", partial(delayed, stores.background))
-        cluster.slot(self.victim, "c").view.reject("is damaged")
+        cluster.slot(self.victim, "c").store.mark_damaged("is damaged")
         self.assert_rebuilt(self.victim, "damage")
         self.assertEqual(len(export_times_s), 1)
 
@@ -155,7 +155,7 @@ class RepairTests(SynchronousTestCase):
     def test_a_replica_that_applied_other_entries_is_outvoted(self):
         self.patch(supervision, "AUDIT_S", 1.0)
         self.cluster.groups.run(3)
-        view = self.cluster.slot(self.victim, "c").view
+        view = self.cluster.slot(self.victim, "c").store
         apply = view.apply
         self.patch(view, "apply", lambda index, data, done: apply(index, data.replace(b"ours", b"else"), done))
         self.cluster.publish(self.leader, "c", b"ours")
@@ -184,7 +184,7 @@ class RepairTests(SynchronousTestCase):
         cluster.groups.run(0.1)
 
         for node in (self.leader, other):
-            cluster.groups.mend(self.victim, node)
+            cluster.groups.restore_link(self.victim, node)
         self.assert_rebuilt(self.victim, "divergence")
         self.assertEqual(self.frames(self.victim)[len(PAYMENTS) :], [b"kept", b"after"])
 
@@ -197,13 +197,13 @@ class RepairTests(SynchronousTestCase):
         cluster = self.cluster
         cluster.nodes[1].queues.put([QueuePut("r", "c", b"job", NOW_MS, expires_ms=NOW_MS + 1000)], list)
         cluster.groups.run(2)
-        self.patch(cluster.slot(self.victim, "c").view.writer.trimmer, "tick", list)  # this one lags in trimming
+        self.patch(cluster.slot(self.victim, "c").store.writer.trimmer, "tick", list)  # this one lags in trimming
         cluster.ahead_s = 60
         cluster.groups.run(2)
         cluster.publish(1, "c", b"more")
         cluster.groups.run(5)
 
-        digests = {cluster.slot(node, "c").view.digest for node in cluster.nodes}
+        digests = {cluster.slot(node, "c").store.digest for node in cluster.nodes}
         self.assertEqual((len(digests), None in digests), (1, False))
         self.assertFalse(any(frame[0] == frames.REBUILD for *_, frame in cluster.groups.frames))
 
@@ -215,7 +215,7 @@ class RepairTests(SynchronousTestCase):
         for node in (self.leader, self.victim):
             slot = self.cluster.slot(node, "c")
             self.assertEqual(self.cluster.groups[node].stores.snapshots.newest(slot.number)[0].length, HEADER.size)
-            names = os.listdir(os.path.dirname(slot.view.path))
+            names = os.listdir(os.path.dirname(slot.store.path))
             self.assertEqual([name for name in names if ".copy" in name or ".received" in name], [])
 
     def test_old_nodes_are_sent_nothing_new(self):

@@ -40,7 +40,7 @@ class RunTests(SynchronousTestCase):
 
     def test_copies_have_the_schema_of_the_feature_level(self):
         self.cluster.publish(1, "c", *FRAMES)
-        machine = SlotMachine(self.cluster.slot(1, "c").view, lambda *publication: False, lambda: 0.0)
+        machine = SlotMachine(self.cluster.slot(1, "c").store, lambda *publication: False, lambda: 0.0)
         for level, version, added in ((0, 4, set()), (1, 5, {"checksum"}), (2, 6, {"checksum", "more"})):
             copy = Path(self.mktemp())
             copy.write_bytes(b"".join(machine.export(0, level))[HEADER.size :])

@@ -6,10 +6,10 @@ from relay.core.sessions.migration.incoming import IncomingMigration
 from relay.errors import Unavailable
 from relay.store.sqlite.replica.sessions import ReplicaSessions
 from relay.test.support.clusters.slot_cluster import COMMAND_BYTES_MAX
-from relay.test.support.clusters.stored_session_case import Case
-from relay.test.support.fixtures.core import Guest
+from relay.test.support.clusters.stored_session_case import StoredSessionCase
+from relay.test.support.fixtures.core import FakeClient
 from relay.test.support.fixtures.mqtt import MqttNode, Published, ack, publish, subscribe
-from relay.test.support.fixtures.session_store import Disk
+from relay.test.support.fixtures.session_store import FakeSessionStore
 from relay.wire import kinds
 
 PUBREC = 0x50
@@ -17,14 +17,14 @@ PUBREL = 0x62
 WILL = ("status", b"gone", 1, False)
 
 
-class SessionTests(Case):
+class SessionTests(StoredSessionCase):
     def setUp(self):
         self.begin()
 
     def release_to_a_node_that_cannot_store(self):
         """Migrate the session of ``ann``, with one waiting message, to node 3, whose Raft links are cut."""
-        self.away()
-        self.said(self.bob, publish("t", b"1", 1, 1))
+        self.subscribe_and_disconnect()
+        self.exchange(self.bob, publish("t", b"1", 1, 1))
         for other in (1, 2):
             self.all.slots.groups.cut(3, other)
         client = MqttNode(core=self.all.cores[3]).client("ann", clean=False)
@@ -49,8 +49,8 @@ class SessionTests(Case):
         self.assertEqual(self.connected(1, "ann", clean=False).welcome[1:], (0, 0))
 
     def test_migration_fails_after_the_old_node_has_released_the_session(self):
-        self.away()
-        self.said(self.bob, publish("t", b"1", 1, 1))
+        self.subscribe_and_disconnect()
+        self.exchange(self.bob, publish("t", b"1", 1, 1))
         stalled = self.patch(IncomingMigration, "_arrive", lambda *arguments: None)
         client = MqttNode(core=self.all.cores[3]).client("ann", clean=False)
         self.all.run(1)
@@ -63,19 +63,19 @@ class SessionTests(Case):
     def test_session_is_found_before_it_is_adopted(self):
         """The client gets its subscriptions, its waiting messages, and the packet IDs in flight in both directions."""
         ann = self.connected(1, "ann", clean=False)
-        self.said(ann, subscribe(1, "t", options=2))
-        self.said(self.bob, subscribe(1, "in"))
+        self.exchange(ann, subscribe(1, "t", options=2))
+        self.exchange(self.bob, subscribe(1, "in"))
         for number, qos in enumerate((1, 2, 2), 1):
-            self.said(self.bob, publish("t", b"%d" % number, qos, number))
-        one, two, three = ann.heard()
-        self.assertEqual(self.said(ann, ack(PUBREC, two.id)), [(PUBREL, two.id, 0)])
-        self.assertEqual(self.said(ann, publish("in", b"x", 2, 7)), [(PUBREC, 7, 0)])
-        self.assertEqual([packet.payload for packet in self.bob.heard()], [b"x"])
+            self.exchange(self.bob, publish("t", b"%d" % number, qos, number))
+        one, two, three = ann.receive()
+        self.assertEqual(self.exchange(ann, ack(PUBREC, two.id)), [(PUBREL, two.id, 0)])
+        self.assertEqual(self.exchange(ann, publish("in", b"x", 2, 7)), [(PUBREC, 7, 0)])
+        self.assertEqual([packet.payload for packet in self.bob.receive()], [b"x"])
 
         self.all.kill(1)
         ann = self.connected(3, "ann", clean=False)
         self.assertEqual(
-            (ann.welcome[1], ann.got),
+            (ann.welcome[1], ann.inbox),
             (
                 1,
                 [
@@ -86,40 +86,40 @@ class SessionTests(Case):
             ),
         )
 
-        self.assertEqual(self.said(ann, publish("in", b"x", 2, 7, again=True)), [(PUBREC, 7, 0)])
-        self.assertEqual(self.said(self.bob, publish("t", b"4")), [])
-        self.assertEqual([packet.payload for packet in self.all.until(ann.heard)], [b"4"])
+        self.assertEqual(self.exchange(ann, publish("in", b"x", 2, 7, again=True)), [(PUBREC, 7, 0)])
+        self.assertEqual(self.exchange(self.bob, publish("t", b"4")), [])
+        self.assertEqual([packet.payload for packet in self.all.until(ann.receive)], [b"4"])
         self.all.run(3)
         self.assertEqual(self.holders("ann"), [3])
 
     def test_acknowledged_message_survives_node_death(self):
-        self.away()
-        self.bob.raw(publish("t", b"1", 1, 1))
-        self.all.until(self.bob.heard)
+        self.subscribe_and_disconnect()
+        self.bob.send_raw(publish("t", b"1", 1, 1))
+        self.all.until(self.bob.receive)
         self.all.kill(1)
         self.assertEqual(self.payloads(self.connected(3, "ann", clean=False)), [b"1"])
 
     def test_sessions_are_adopted_by_other_nodes(self):
         names = [f"c{number}" for number in range(6)]
         for name in names:
-            self.away(name)
-        self.said(self.bob, publish("t", b"1", 1, 1))
+            self.subscribe_and_disconnect(name)
+        self.exchange(self.bob, publish("t", b"1", 1, 1))
 
         self.all.kill(1)
         self.all.run(1.5)
-        self.said(self.bob, publish("t", b"2", 1, 2))
+        self.exchange(self.bob, publish("t", b"2", 1, 2))
 
         self.all.restart(1)
         self.all.kill(3)
         self.all.run(3.5)
         self.assertEqual([len(self.holders(name)) for name in names], [1] * 6)
 
-        self.said(self.bob, publish("t", b"3", 1, 3))
+        self.exchange(self.bob, publish("t", b"3", 1, 3))
         for name in names:
             self.assertEqual(self.payloads(self.connected(1, name, clean=False)), [b"1", b"2", b"3"])
 
     def test_failed_read_of_adopted_session_is_retried(self):
-        self.away()
+        self.subscribe_and_disconnect()
         failing = self.patch(
             ReplicaSessions, "read", lambda *arguments: arguments[-1](Unavailable("the store is busy"))
         )
@@ -129,22 +129,22 @@ class SessionTests(Case):
 
         failing.restore()
         self.all.run(1.5)
-        self.said(self.bob, publish("t", b"1", 1, 1))
+        self.exchange(self.bob, publish("t", b"1", 1, 1))
         self.assertEqual(self.payloads(self.connected(3, "ann", clean=False)), [b"1"])
 
     def test_large_backlog_moves_with_session(self):
         """The backlog is larger than one Raft command."""
-        self.away()
+        self.subscribe_and_disconnect()
         bodies = [bytes((number,)) * (COMMAND_BYTES_MAX // 3) for number in range(10)]
-        self.said(self.bob, *[publish("t", body, 1, number) for number, body in enumerate(bodies, 1)])
+        self.exchange(self.bob, *[publish("t", body, 1, number) for number, body in enumerate(bodies, 1)])
         self.connected(3, "ann", clean=False).lose()
         self.all.run(0.5)
         self.all.kill(3)
         self.assertEqual(self.payloads(self.connected(1, "ann", clean=False)), bodies)
 
     def test_sessions_survive_restart_of_all_nodes(self):
-        self.away()
-        self.said(self.bob, publish("t", b"1", 1, 1))
+        self.subscribe_and_disconnect()
+        self.exchange(self.bob, publish("t", b"1", 1, 1))
         for node in (1, 2, 3):
             self.all.kill(node)
         for node in (1, 2, 3):
@@ -152,7 +152,7 @@ class SessionTests(Case):
         self.assertEqual(self.payloads(self.connected(2, "ann", clean=False)), [b"1"])
 
     def test_clean_start_ends_dead_nodes_session(self):
-        self.away()
+        self.subscribe_and_disconnect()
         self.all.kill(1)
         self.connected(3, "ann").lose()
         self.all.run(3)
@@ -161,12 +161,12 @@ class SessionTests(Case):
 
     def test_majority_adopts_isolated_nodes_session(self):
         ann = self.connected(1, "ann", clean=False)
-        self.said(ann, subscribe(1, "t", options=1))
+        self.exchange(ann, subscribe(1, "t", options=1))
 
-        self.all.part(1)
+        self.all.partition(1)
         self.all.run(2.5)
-        self.said(ann, subscribe(2, "u"))
-        self.said(self.bob, publish("t", b"1", 1, 1))
+        self.exchange(ann, subscribe(2, "u"))
+        self.exchange(self.bob, publish("t", b"1", 1, 1))
 
         self.all.join(1)
         self.all.run(4)
@@ -175,8 +175,8 @@ class SessionTests(Case):
         self.assertEqual(self.payloads(self.connected(1, "ann", clean=False)), [b"1"])
 
     def test_stored_session_is_refused_without_majority(self):
-        self.away(node=3)
-        self.all.part(1)
+        self.subscribe_and_disconnect(node=3)
+        self.all.partition(1)
         self.all.run(2)
         self.assertEqual(self.connected(1, "ann", clean=False).welcome[2], 3)
         self.assertEqual(self.connected(1, "new", clean=False).welcome[1:3], (0, 0))
@@ -187,11 +187,11 @@ class SessionTests(Case):
         self.assertEqual(self.connected(2, "new", clean=False).welcome[1], 1)
 
 
-class JoiningTests(Case):
+class JoiningTests(StoredSessionCase):
     """A node joins a cluster with sessions that it stored while standalone."""
 
     def test_local_session_moves_to_cluster(self):
-        disk = Disk()
+        disk = FakeSessionStore()
         alone = MqttNode(disk)
         alone.connected("ann", clean=False).subscribe("t", options=1)
         alone.connected("p").publish("t", b"1", 1)
@@ -206,27 +206,27 @@ class JoiningTests(Case):
         self.all.kill(3)
         self.all.kill(1)
         self.all.restart(1)
-        self.away()
+        self.subscribe_and_disconnect()
         self.all.run(3)
         self.assertFalse(self.all.orphans[2].any_stored)
         self.all.restart(3)
         self.all.until(lambda: self.all.orphans[2].any_stored)
 
 
-class WillTests(Case):
+class WillTests(StoredSessionCase):
     """Wills of sessions that are not stored."""
 
     def setUp(self):
         self.begin()
-        self.said(self.bob, subscribe(1, "status"))
+        self.exchange(self.bob, subscribe(1, "status"))
 
     def published_within(self, seconds: float = 4.0) -> list[bytes]:
         self.all.run(seconds)
-        return [packet.payload for packet in self.bob.heard()]
+        return [packet.payload for packet in self.bob.receive()]
 
     def test_will_is_published_once_when_node_dies(self):
         self.connected(1, "ann", will=WILL)
-        self.said(self.connected(1, "left", will=WILL), b"\xe0\x00")
+        self.exchange(self.connected(1, "left", will=WILL), b"\xe0\x00")
         self.all.kill(1)
         self.assertEqual(self.published_within(1.5), [b"gone"])
         self.all.restart(1)
@@ -236,20 +236,20 @@ class WillTests(Case):
     def test_will_does_not_follow_next_session(self):
         self.connected(1, "ann", will=WILL)
         self.all.kill(1)
-        self.said(self.connected(3, "ann", will=WILL), publish("status", b"here"))
+        self.exchange(self.connected(3, "ann", will=WILL), publish("status", b"here"))
         self.assertEqual(self.published_within(), [b"gone", b"here"])
 
     def test_majority_publishes_isolated_nodes_will(self):
         """When the node rejoins, it disconnects the client, so that the client announces itself again."""
         ann = self.connected(1, "ann", will=WILL)
-        self.all.part(1)
+        self.all.partition(1)
         self.assertEqual(self.published_within(), [b"gone"])
         self.all.join(1)
         self.assertEqual(self.published_within(), [])
         self.assertTrue(ann.ended)
 
     def test_will_waits_for_its_delay(self):
-        guest = Guest(self.all.cores[1])
+        guest = FakeClient(self.all.cores[1])
         guest.send(kinds.HELLO, "", {"user": "eve", "features": ["resume"]}, seq=0)
         self.all.run(0.3)
         guest.send(kinds.WILL, "status", b"late", delay_ms=3000)

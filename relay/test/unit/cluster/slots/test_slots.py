@@ -135,8 +135,8 @@ class SlotTests(SynchronousTestCase):
         slot = cluster.slot(behind, "c")
         self.assertLess(slot.group.applied, cluster.slot(leader, "c").group.applied)
 
-        cluster.groups.mend(behind, leader)
-        cluster.groups.mend(behind, other)
+        cluster.groups.restore_link(behind, leader)
+        cluster.groups.restore_link(behind, other)
         page = cluster.read(behind, "c", after=last.offset)
         self.assertEqual((page.error, page.last, found), (None, 3, []))
 
@@ -156,7 +156,7 @@ class SlotTests(SynchronousTestCase):
 
         cluster.publish(others[0], "c", b"2")
         for other in others:
-            cluster.groups.mend(alone, other)
+            cluster.groups.restore_link(alone, other)
         cluster.until(lambda: cluster.ready(alone))
         self.assertEqual(cluster.publish(alone, "c", b"3")[0].offset, 3)
         self.assertEqual(frames_of(cluster.read(alone, "c")), [(1, b"1"), (2, b"2"), (3, b"3")])
@@ -241,7 +241,7 @@ class SlotTests(SynchronousTestCase):
                 cluster.groups.call(cluster.slot(node, "c").group.take_snapshot)
 
         for node in (present, other):
-            cluster.groups.mend(absent, node)
+            cluster.groups.restore_link(absent, node)
         cluster.until(lambda: gap_filters)
         slot = cluster.slot(absent, "c")
         names = [f"x{number}" for number in range(20)]
@@ -266,7 +266,7 @@ class FullDiskTests(SynchronousTestCase):
         """Simulate a full disk for the node's stores, or free it again."""
         for view in self.cluster.nodes[node].views:
             view.held = full
-            view.writer.full = "the disk is full" if full else ""
+            view.writer.disk_full_error = "the disk is full" if full else ""
             view.later(0.0, view._work)
 
     def test_full_store_rejects_writes_and_recovers(self):

@@ -23,7 +23,7 @@ from relay.core.auth.jwt_keys import (
     RemoteKeys,
     VerifyKey,
     algorithm_of,
-    parse_set,
+    parse_key_set,
 )
 from relay.core.identity import Identity
 from relay.errors import AuthUnavailable
@@ -33,7 +33,7 @@ from relay.wire.handshake import Hello
 
 class KeySetTests(SynchronousTestCase):
     def test_signature_keys_are_loaded(self):
-        keys = parse_set(key_set(jwk("RS256", "a"), jwk("ES256", "b", use="sig", alg="ES256"), jwk("EdDSA")))
+        keys = parse_key_set(key_set(jwk("RS256", "a"), jwk("ES256", "b", use="sig", alg="ES256"), jwk("EdDSA")))
         self.assertEqual([(key.algorithm, key.kid) for key in keys], [("RS256", "a"), ("ES256", "b"), ("EdDSA", "")])
 
     def test_unusable_keys_are_skipped(self):
@@ -60,14 +60,14 @@ class KeySetTests(SynchronousTestCase):
             {},
             {"kty": ["RSA"]},
         ]:
-            self.assertEqual(parse_set(key_set(bad)), [], bad)
-            self.assertEqual(len(parse_set(key_set(bad, jwk("EdDSA")))), 1)
+            self.assertEqual(parse_key_set(key_set(bad)), [], bad)
+            self.assertEqual(len(parse_key_set(key_set(bad, jwk("EdDSA")))), 1)
         self.assertIsNone(algorithm_of(object()))
 
     def test_invalid_or_huge_key_set_is_handled(self):
         for data in (b"", b"[]", b"{}", b'{"keys": {}}', b'{"keys": [5]}', b"\xff", b"[" * 100_000):
-            self.assertRaises(ValueError, parse_set, data)
-        self.assertEqual(len(parse_set(key_set(*[jwk("EdDSA")] * 100))), 64)
+            self.assertRaises(ValueError, parse_key_set, data)
+        self.assertEqual(len(parse_key_set(key_set(*[jwk("EdDSA")] * 100))), 64)
 
 
 class RemoteKeysTests(TokenTestCase):
@@ -160,13 +160,13 @@ class RemoteKeysTests(TokenTestCase):
 
     def test_non_signature_keys_do_not_count_to_limit(self):
         others = [jwk("RS256", f"{number}", use="enc") for number in range(KEYS_MAX)]
-        self.assertEqual(self.kids(parse_set(key_set(*others, jwk("EdDSA", "a")))), ["a"])
+        self.assertEqual(self.kids(parse_key_set(key_set(*others, jwk("EdDSA", "a")))), ["a"])
 
     def test_ed25519_is_accepted_for_eddsa(self):
         token = PyJWS(["Ed25519"])
         token.register_algorithm("Ed25519", OKPAlgorithm())
         text = token.encode(b'{"sub": "ann"}', private_key("EdDSA"), "Ed25519")
-        (key,) = parse_set(key_set(jwk("EdDSA", "a", alg="Ed25519")))
+        (key,) = parse_key_set(key_set(jwk("EdDSA", "a", alg="Ed25519")))
         for algorithms in (("EdDSA",), ("Ed25519",)):
             authenticator = self.authenticator(algorithms=algorithms, jwks_url=URL)
             authenticator._keys = FixedKeys([key])

@@ -12,7 +12,7 @@ from relay.dialects.mqtt import codec
 from relay.dialects.mqtt.packets import V5
 from relay.node.checks.warnings import notes
 from relay.test.support.fixtures.centrifuge import CentrifugeClient, CentrifugeNode
-from relay.test.support.fixtures.core import Core, Guest
+from relay.test.support.fixtures.core import Core, FakeClient
 from relay.test.support.fixtures.credentials import ALL, CONFIG, Credentials, issuer, token
 from relay.test.support.fixtures.events import EventsNode
 from relay.test.support.fixtures.mqtt import MqttNode
@@ -34,16 +34,16 @@ class TokenCase(RightsCase):
         return protocol_node
 
     def publish(self, name="chat.1"):
-        self.core.guest(token=token("boss", ALL)).send(kinds.PUBLISH, name, {"n": 1})
+        self.core.connect(token=token("boss", ALL)).send(kinds.PUBLISH, name, {"n": 1})
 
 
 class RelayProtocolTests(TokenCase):
     def setUp(self):
         super().setUp()
-        self.eve = self.core.guest(token=LOGIN)
+        self.eve = self.core.connect(token=LOGIN)
 
     def test_is_never_a_login(self):
-        guest = Guest(self.core)
+        guest = FakeClient(self.core)
         guest.send(kinds.HELLO, body={"token": CHAT}, seq=0)
         self.assertIn("subscription token cannot be used to log in", guest.goodbye().text)
         for kind in (kinds.BIND, kinds.REFRESH):
@@ -97,20 +97,22 @@ class RelayProtocolTests(TokenCase):
             self.setUp()
             self.node.reload(jwt=issuer() + issuer(name="logins", secret="n" * 32))
             login = sign({"sub": "eve", "permissions": {}}, key="n" * 32)
-            self.eve = self.core.guest(token=login)
+            self.eve = self.core.connect(token=login)
             self.succeeds(self.eve, kinds.SUBSCRIBE, "chat.1", {"token": CHAT})
             end()
-            self.assertEqual([message.get(kinds.ERROR_NAME) for message in self.eve.take(kinds.UNSUBSCRIBE)], [reason])
+            self.assertEqual(
+                [message.get(kinds.ERROR_NAME) for message in self.eve.receive(kinds.UNSUBSCRIBE)], [reason]
+            )
             self.denied(self.eve, kinds.HISTORY, "chat.1")
 
     def test_survives_a_refresh_of_the_login(self):
         self.succeeds(self.eve, kinds.SUBSCRIBE, "chat.1", {"token": CHAT})
         self.succeeds(self.eve, kinds.REFRESH, body={"token": token("eve", {"publish": ["a"]})})
         self.publish()
-        self.assertEqual(len(self.eve.take(kinds.EVENT)), 1)
+        self.assertEqual(len(self.eve.receive(kinds.EVENT)), 1)
 
     def test_reply_has_the_remaining_lifetime(self):
-        expiring = token("eve", channel="chat.1", exp=self.core.hub.wall() + 60)
+        expiring = token("eve", channel="chat.1", exp=self.core.hub.unix_time() + 60)
         reply = self.ask(self.eve, kinds.SUBSCRIBE, "chat.1", {"token": expiring})
         self.assertEqual(json.loads(reply.body)["expires_in_ms"], 60_000)
 
@@ -118,13 +120,13 @@ class RelayProtocolTests(TokenCase):
 class OtherProtocolTests(TokenCase):
     def test_mqtt_accepts_token_only_for_subscribing(self):
         mqtt = MqttNode(core=self.core)
-        self.assertNotEqual(mqtt.client(user="eve", password=CHAT.encode()).heard()[0][2], 0)
+        self.assertNotEqual(mqtt.client(user="eve", password=CHAT.encode()).receive()[0][2], 0)
         client = mqtt.connected(level=V5, user="eve", password=LOGIN.encode())
-        properties = codec.properties({codec.PAIR: [("token", CHAT)]})
+        properties = codec.properties({codec.USER_PROPERTY: [("token", CHAT)]})
         filters = [codec.text(topic) + b"\0" for topic in ("chat/1", "chat/2")]
-        self.assertEqual(client.asked(codec.packet(0x82, b"\0\1", properties, *filters)), [(0x90, 1, 0, 0x87)])
+        self.assertEqual(client.exchange(codec.packet(0x82, b"\0\1", properties, *filters)), [(0x90, 1, 0, 0x87)])
         self.publish()
-        self.assertEqual(len(client.heard()), 1)
+        self.assertEqual(len(client.receive()), 1)
 
     def test_wamp_accepts_subscription_token(self):
         self.node.reload(allow_anonymous=True, anonymous=Anonymous(permissions=Permit()))
@@ -134,8 +136,8 @@ class OtherProtocolTests(TokenCase):
         chat = token("eve", channel="chat.1", realm=session.realm.name)
         self.assertEqual(client.ask(32, {"x_token": chat}, "chat.2")[0], 8)
         client.subscribe("chat.1", x_token=chat)
-        self.core.guest(token=token("boss", ALL, realm=session.realm.name)).send(kinds.PUBLISH, "chat.1", {})
-        self.assertEqual([message[0] for message in client.heard()], [36])
+        self.core.connect(token=token("boss", ALL, realm=session.realm.name)).send(kinds.PUBLISH, "chat.1", {})
+        self.assertEqual([message[0] for message in client.receive()], [36])
 
     def test_wamp_prefixes_all_end_with_their_token(self):
         """Prefixes that end within the same segment share one subscription in the core."""
@@ -144,12 +146,12 @@ class OtherProtocolTests(TokenCase):
         (session,) = self.core.hub.sessions.values()
         self.core.sessions.bind(session, "eve")
         for prefixes in (("", "a"), ("chat.a", "chat.b")):
-            wide = token("eve", {"subscribe": ["**"]}, realm=session.realm.name, exp=self.core.hub.wall() + 2)
+            wide = token("eve", {"subscribe": ["**"]}, realm=session.realm.name, exp=self.core.hub.unix_time() + 2)
             ids = [client.subscribe(prefix, match="prefix", x_token=wide) for prefix in prefixes]
             self.assertEqual(len(session.subscriptions), 1)
             self.core.pass_time(3)
             self.assertEqual(session.subscriptions, {})
-            self.assertEqual([details["subscription"] for _, _, details in client.heard()], ids)
+            self.assertEqual([details["subscription"] for _, _, details in client.receive()], ids)
 
     def test_events_accept_token_only_for_subscribing(self):
         events = self.adopt(EventsNode())
@@ -166,8 +168,8 @@ class CentrifugeTests(TokenCase):
 
     def test_is_never_a_login(self):
         client = CentrifugeClient(self.centrifuge)
-        client.say({"id": 1, "connect": {"token": token("eve", channel="chat:1")}})
-        self.assertEqual((client.heard(), client.closed), ([], 3500))
+        client.send({"id": 1, "connect": {"token": token("eve", channel="chat:1")}})
+        self.assertEqual((client.receive(), client.closed), ([], 3500))
 
     def test_dollar_channel_needs_a_token(self):
         client = self.centrifuge.client(token=token("eve"), subs={"$chat:1": {}})
@@ -187,11 +189,11 @@ class CentrifugeTests(TokenCase):
         self.assertTrue(reply["subscribe"]["recoverable"])
         self.assertEqual(len(client.ask(history={"channel": "$chat:1", "limit": 9})["history"]["publications"]), 1)
         self.node.revoke(token="one")
-        self.assertIn("revoked", client.heard()[0]["push"]["unsubscribe"]["reason"])
+        self.assertIn("revoked", client.receive()[0]["push"]["unsubscribe"]["reason"])
 
     def test_rule_for_the_dollar_channel_itself_takes_precedence(self):
         rules = (*CONFIG.channels, ChannelRule(pattern="%24chat.**"))
-        self.assertIs(Core(Config(channels=rules)).hub.rule("%24chat.1"), rules[-1])
+        self.assertIs(Core(Config(channels=rules)).hub.channel_rule("%24chat.1"), rules[-1])
 
     def test_warning_about_permissions_for_dollar_channels(self):
         config = msgspec.structs.replace(CONFIG, auth=Auth(jwt=issuer(permissions={"subscribe": ["%24chat.*"]})))
@@ -201,5 +203,5 @@ class CentrifugeTests(TokenCase):
     def test_refresh_with_a_narrower_token(self):
         client = self.centrifuge.client(token=token("eve"))
         client.ask(subscribe={"channel": "chat:1"})
-        client.say({"id": 9, "refresh": {"token": LOGIN}})
-        self.assertIn("unsubscribe", client.heard()[0]["push"])
+        client.send({"id": 9, "refresh": {"token": LOGIN}})
+        self.assertIn("unsubscribe", client.receive()[0]["push"])

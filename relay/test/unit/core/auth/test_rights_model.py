@@ -15,11 +15,11 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, rule, run_state_machine_as_test
 from twisted.trial.unittest import SynchronousTestCase
 
-from relay.test.support.fixtures.core import Guest
+from relay.test.support.fixtures.core import FakeClient
 from relay.test.support.fixtures.credentials import CONFIG, Credentials, issuer
 from relay.test.support.fixtures.mqtt import MqttNode, subscribe
 from relay.test.support.fixtures.queue import QueueCore
-from relay.test.support.fixtures.session_store import Disk
+from relay.test.support.fixtures.session_store import FakeSessionStore
 from relay.test.support.fixtures.token import sign
 from relay.test.support.strategies import runs
 from relay.wire import kinds
@@ -76,7 +76,7 @@ class RightsMachine(RuleBasedStateMachine):
     def __init__(self):
         super().__init__()
         self.directory = tempfile.mkdtemp()
-        self.disk = Disk()
+        self.disk = FakeSessionStore()
         self.defaults = dict.fromkeys(ACTIONS, PATTERNS)
         self.secret = "0" * 32
         self.tokens = []
@@ -89,7 +89,7 @@ class RightsMachine(RuleBasedStateMachine):
 
     def start(self, at):
         self.core = QueueCore(config=CONFIG)
-        self.core.ahead = at
+        self.core.wall_offset_s = at
         self.node = Credentials(self.directory, self.core)
         self.configure()
         self.mqtt = MqttNode(self.disk, core=self.core)
@@ -99,7 +99,7 @@ class RightsMachine(RuleBasedStateMachine):
 
     def issue(self, user, content, channel=""):
         own, expires = content
-        now = self.core.hub.wall()
+        now = self.core.hub.unix_time()
         expires_at = now + LIFETIME_S if expires else None
         self.tokens.append(Token(f"t{len(self.tokens)}", user, own, int(now), expires_at, self.secret, channel))
         return self.tokens[-1]
@@ -111,7 +111,7 @@ class RightsMachine(RuleBasedStateMachine):
     # --- the model ----------------------------------------------------------------------------------------------------
 
     def is_valid(self, token):
-        expired = token.expires_at is not None and token.expires_at <= self.core.hub.wall()
+        expired = token.expires_at is not None and token.expires_at <= self.core.hub.unix_time()
         return token.secret == self.secret and token.id not in self.revoked and not expired
 
     def may_hold(self, client, kind, name, token):
@@ -134,7 +134,10 @@ class RightsMachine(RuleBasedStateMachine):
             client.held = {key: token for key, token in client.held.items() if self.may_hold(client, *key, token)}
             assert set(client.held) == {
                 *(("channel", name) for name in session.subscriptions),
-                *(("group", name.removeprefix(GROUP)) for name in router.channels.groups.of(session)),
+                *(
+                    ("group", name.removeprefix(GROUP))
+                    for name in router.channels.shared_subscriptions.names_of(session)
+                ),
                 *(("procedure", name) for name in session.registrations),
                 *(("queue", name) for name in router.queues.sessions.sessions.get(session, ())),
             }, client
@@ -152,7 +155,7 @@ class RightsMachine(RuleBasedStateMachine):
         if slot in self.clients:
             self.core.sessions.close(self.clients[slot].session, kinds.KICKED)
         token = self.issue(user, content)
-        guest = Guest(self.core)
+        guest = FakeClient(self.core)
         welcome = guest.hello(token=token.text, features=["resume"])
         self.clients[slot] = Client(token, user, guest.connection.session, guest, welcome)
         self.acquire(slot)
@@ -164,11 +167,11 @@ class RightsMachine(RuleBasedStateMachine):
         token = self.issue("ann", content)
         before = self.clients.get(DEVICE)
         guest = self.mqtt.client("d", clean=False, user="ann", password=token.text.encode())
-        guest.heard()
+        guest.receive()
         session = self.core.hub.realms["default"].devices["ann", "d"]
         client = self.clients[DEVICE] = Client(token, "ann", session, guest)
         if before is None:
-            guest.asked(subscribe(1, *(name.replace(".", "/") for name in NAMES), options=1))
+            guest.exchange(subscribe(1, *(name.replace(".", "/") for name in NAMES), options=1))
         client.held = before.held if before is not None else {("channel", name): None for name in NAMES}
 
     @rule(slot=slots)
@@ -229,7 +232,7 @@ class RightsMachine(RuleBasedStateMachine):
     @rule(down_s=st.sampled_from((0, STEP_S)))
     def restart(self, down_s):
         device = self.clients.get(DEVICE)
-        self.start(self.core.ahead + self.core.now + down_s)
+        self.start(self.core.wall_offset_s + self.core.now + down_s)
         self.clients = {}
         if device is not None and self.is_valid(device.token):
             (device.session,) = self.core.hub.sessions.values()
@@ -239,10 +242,10 @@ class RightsMachine(RuleBasedStateMachine):
     def disconnect_or_resume(self, slot):
         client = self.clients.get(slot)
         if self.connected(slot):
-            client.guest.vanish()
+            client.guest.disconnect()
         elif client is not None:
             resume = {"session": client.welcome.session, "secret": client.welcome.secret}
-            client.guest = Guest(self.core)
+            client.guest = FakeClient(self.core)
             assert client.guest.hello(resume=resume | {"received": client.session.sent}, features=["resume"]).resumed
 
     @rule()
@@ -252,7 +255,7 @@ class RightsMachine(RuleBasedStateMachine):
                 self.disconnect_or_resume(slot)
         self.core.pass_time(STEP_S)
         for client in self.clients.values():
-            if isinstance(client.guest, Guest) and not client.session.ended:
+            if isinstance(client.guest, FakeClient) and not client.session.ended:
                 client.guest.send(kinds.PING, seq=0)
 
 

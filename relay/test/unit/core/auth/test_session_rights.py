@@ -21,21 +21,21 @@ from relay.config.auth import Anonymous, KeyUser, Permit, StaticUser
 from relay.config.direct import Direct, Turn
 from relay.core.permissions import Permissions
 from relay.core.rpc.system_access import SystemProcedureGuard
-from relay.core.sessions.persistence import CORE, core_state
+from relay.core.sessions.persistence import CORE_PART, decode_core_state
 from relay.core.system_topics import NAME as SYSTEM
 from relay.core.system_topics import SystemTopics
 from relay.node.core import CoreService
 from relay.node.nat.direct import DirectPathService
 from relay.test.support.clusters.message_cluster import MessageCluster
-from relay.test.support.clusters.migration import Traveller
-from relay.test.support.fixtures.core import Core, Guest
+from relay.test.support.clusters.migration import MigratingClient
+from relay.test.support.fixtures.core import Core, FakeClient
 from relay.test.support.fixtures.credentials import ALL, CONFIG, Credentials, issuer, token
 from relay.test.support.fixtures.mqtt import MqttNode
 from relay.test.support.fixtures.rooms import RoomCase
 from relay.test.support.fixtures.session_rights import UNDO, RightsCase
-from relay.test.support.fixtures.session_store import Disk
+from relay.test.support.fixtures.session_store import FakeSessionStore
 from relay.test.support.fixtures.token import sign
-from relay.test.support.fixtures.turn import World
+from relay.test.support.fixtures.turn import TurnHarness
 from relay.test.support.fixtures.uploads import Services
 from relay.test.support.fixtures.wamp import WampNode
 from relay.wire import kinds
@@ -62,17 +62,17 @@ class TurnCredentialTests(RightsCase):
         turn = Turn(addresses=("192.0.2.1",))
         application = Application(self.core.node, hub.config.handlers, self.core.clock, hub.metrics)
         self.addCleanup(application.stop)
-        core = SimpleNamespace(hub=hub, access=None, hooks=set(), provide=partial(application.add, own=True))
+        core = SimpleNamespace(hub=hub, node_api=None, hooks=set(), provide=partial(application.add, own=True))
         node = Services({CoreService: core})
         node.config = msgspec.structs.replace(CONFIG, direct=Direct(turn=turn))
         service = DirectPathService(node)
-        service.turn = World(credentials_s=turn.credentials_s).server
+        service.turn = TurnHarness(credentials_s=turn.credentials_s).server
         self.patch(service, "_listeners", tuple)
-        hub.provide(application.providers())
+        hub.add_local_providers(application.providers())
 
-        now = hub.wall()
+        now = hub.unix_time()
         for claims, lifetime_s in (({"exp": now + 300}, 300), ({"exp": now + 9000}, 3600), ({}, 3600)):
-            guest = self.core.guest(token=token("ann", ALL, **claims))
+            guest = self.core.connect(token=token("ann", ALL, **claims))
             reply = msgspec.json.decode(self.ask(guest, kinds.PULL, "$turn.credentials").body)
             self.assertEqual(reply["expires_in_s"], lifetime_s)
             self.assertEqual(reply["username"], f"{1000 + lifetime_s}:default/ann")  # the server's clock is at 1000
@@ -80,7 +80,7 @@ class TurnCredentialTests(RightsCase):
 
 class IdentityChangeTests(RightsCase):
     def holder(self, credential):
-        guest = self.core.guest(token=credential)
+        guest = self.core.connect(token=credential)
         for kind, name in HELD:
             self.succeeds(guest, kind, name)
         self.session = guest.connection.session
@@ -91,7 +91,7 @@ class IdentityChangeTests(RightsCase):
         session = self.session
         router = self.core.router
         self.assertEqual((session.subscriptions, session.registrations), ({}, {}))
-        self.assertEqual(router.channels.groups.of(session), ())
+        self.assertEqual(router.channels.shared_subscriptions.names_of(session), ())
         self.assertFalse(router.queues.sessions.consumes(session))
 
     def test_refresh_with_a_narrower_token(self):
@@ -115,46 +115,46 @@ class IdentityChangeTests(RightsCase):
         self.assertEqual(self.ended(guest), {(kinds.UNREGISTER, "secret.c")})
 
     def test_unbinding_ends_what_depended_on_the_user_name(self):
-        guest = self.core.guest(token=token("ann", {"subscribe": ["inbox.{user}"]}))
+        guest = self.core.connect(token=token("ann", {"subscribe": ["inbox.{user}"]}))
         self.succeeds(guest, kinds.SUBSCRIBE, "inbox.ann")
         self.succeeds(guest, kinds.BIND, body={})
         self.assertEqual(self.ended(guest), {(kinds.UNSUBSCRIBE, "inbox.ann")})
 
     def test_watching_presence_needs_its_permission(self):
-        guest = self.core.guest(token=token("ann", WIDE))
+        guest = self.core.connect(token=token("ann", WIDE))
         self.succeeds(guest, kinds.SUBSCRIBE, "secret.a", {"presence": True})
         self.succeeds(guest, kinds.REFRESH, body={"token": token("ann", {"subscribe": ["**"]})})
         self.assertEqual(self.ended(guest), {(kinds.UNSUBSCRIBE, "secret.a")})
 
     def test_server_side_subscriptions_stay(self):
         self.core.sessions.memberships.join("default", "ann", "secret.member", "")
-        guest = self.core.guest(token=token("ann", WIDE))
+        guest = self.core.connect(token=token("ann", WIDE))
         self.succeeds(guest, kinds.REFRESH, body={"token": token("ann", {})})
         self.assertEqual(list(guest.connection.session.subscriptions), ["secret.member"])
 
     def test_system_topics(self):
-        self.core.hub.topics[SYSTEM] = SystemTopics(self.core.hub, lambda: "1", {}).subscribe
-        guest = self.core.guest(token=token("ann", {"subscribe": [f"{SYSTEM}.**"]}))
+        self.core.hub.system_channels[SYSTEM] = SystemTopics(self.core.hub, lambda: "1", {}).subscribe
+        guest = self.core.connect(token=token("ann", {"subscribe": [f"{SYSTEM}.**"]}))
         guest.peer.local = False
         self.succeeds(guest, kinds.SUBSCRIBE, SYSTEM)
         self.core.pass_time(0.1)
         self.succeeds(guest, kinds.REFRESH, body={"token": token("ann", {})})
         self.assertEqual(self.ended(guest), {(kinds.UNSUBSCRIBE, SYSTEM)})
         self.core.pass_time(30)
-        self.assertEqual(guest.take(kinds.EVENT), [])
+        self.assertEqual(guest.receive(kinds.EVENT), [])
 
     def test_open_call_to_a_builtin_procedure(self):
         class Watch:
             def pull(self, session, message, answer):
                 answer.reply(b"first", kinds.RAW, more=True)
 
-        self.core.hub.guards["$own"] = SystemProcedureGuard("$own", local=False)
-        self.core.hub.provide({"$own.watch": Watch()})
-        guest = self.core.guest(token=token("ann", {"call": ["$own.**"]}))
+        self.core.hub.system_procedure_guards["$own"] = SystemProcedureGuard("$own", local=False)
+        self.core.hub.add_local_providers({"$own.watch": Watch()})
+        guest = self.core.connect(token=token("ann", {"call": ["$own.**"]}))
         seq = guest.send(kinds.PULL, "$own.watch")
-        guest.got.clear()
+        guest.inbox.clear()
         self.succeeds(guest, kinds.REFRESH, body={"token": token("ann", {"call": ["**"]})})
-        self.assertEqual(guest.answer(seq).get(kinds.ERROR_CODE), errors.Denied.code)
+        self.assertEqual(guest.reply_to(seq).get(kinds.ERROR_CODE), errors.Denied.code)
 
     def test_wamp_subscriptions_registrations_and_meta_topics(self):
         self.node.reload(allow_anonymous=True)
@@ -165,54 +165,54 @@ class IdentityChangeTests(RightsCase):
         client.register("secret.c")
 
         self.node.reload(anonymous=Anonymous(permissions=Permit()))
-        client.heard()
-        self.core.guest(token=token("boss", ALL, realm=session.realm.name)).send(kinds.PUBLISH, "secret.a", {})
-        self.assertEqual((client.heard(), session.subscriptions, session.registrations), ([], {}, {}))
+        client.receive()
+        self.core.connect(token=token("boss", ALL, realm=session.realm.name)).send(kinds.PUBLISH, "secret.a", {})
+        self.assertEqual((client.receive(), session.subscriptions, session.registrations), ([], {}, {}))
 
 
 class RevocationTests(RightsCase):
     def test_unbound_session_keeps_its_user(self):
-        guest = self.core.guest(token=token("cy", WIDE))
+        guest = self.core.connect(token=token("cy", WIDE))
         self.succeeds(guest, kinds.BIND, body={})
         self.assertEqual(self.node.revoke(user="cy"), 1)
         self.assertEqual(guest.peer.closed, kinds.REVOKED)
 
     def test_will_of_a_revoked_session_is_not_published(self):
-        listener = self.core.guest(token=token("bob"))
-        guest = self.core.guest(token=token("eve", jti="stolen"))
+        listener = self.core.connect(token=token("bob"))
+        guest = self.core.connect(token=token("eve", jti="stolen"))
         self.succeeds(listener, kinds.SUBSCRIBE, "door")
         self.succeeds(guest, kinds.WILL, "door", b"open")
         self.assertEqual(self.node.revoke(token="stolen"), 1)
-        self.assertEqual(listener.take(kinds.EVENT), [])
+        self.assertEqual(listener.receive(kinds.EVENT), [])
 
     def assert_refused_after(self, seconds, credential):
-        self.core.ahead += seconds
-        guest = Guest(self.core)
+        self.core.wall_offset_s += seconds
+        guest = FakeClient(self.core)
         guest.send(kinds.HELLO, body={"token": credential}, seq=0)
         self.assertIn("revoked", guest.goodbye().text)
 
     def test_revocation_outlasts_a_shortened_session(self):
-        stolen = token("ann", jti="stolen", exp=self.core.hub.wall() + 3600)
-        self.core.guest(token=stolen)
+        stolen = token("ann", jti="stolen", exp=self.core.hub.unix_time() + 3600)
+        self.core.connect(token=stolen)
         self.node.ask("session.refresh", user="ann", within_s=60)
         self.node.revoke(token="stolen")
         self.assert_refused_after(3000, stolen)
 
     def test_revocation_covers_the_leeway(self):
         self.node.reload(jwt=issuer(leeway_s=30))
-        expires_at = int(self.core.hub.wall()) + 60
+        expires_at = int(self.core.hub.unix_time()) + 60
         self.node.revoke(token="stolen", expires_at=expires_at)
         self.assert_refused_after(80, token("ann", jti="stolen", exp=expires_at))
 
     def test_second_revocation_does_not_shorten_the_first(self):
         self.node.revoke(token="stolen")
-        self.node.revoke(token="stolen", expires_at=int(self.core.hub.wall()) + 1)
+        self.node.revoke(token="stolen", expires_at=int(self.core.hub.unix_time()) + 1)
         self.assert_refused_after(100, token("ann", jti="stolen"))
 
 
 class ReloadTests(RightsCase):
     def test_cached_decisions_are_dropped(self):
-        guest = self.core.guest(token=token("ann"))
+        guest = self.core.connect(token=token("ann"))
         before = guest.connection.session.identity.permissions
         self.succeeds(guest, kinds.PUBLISH, "b.1")
         self.node.reload(jwt=issuer(permissions={"publish": ["a.*"]}))
@@ -222,34 +222,34 @@ class ReloadTests(RightsCase):
         self.assertIsNot(guest.connection.session.identity.permissions, before)
 
     def test_permissions_in_the_token_are_not_replaced(self):
-        guest = self.core.guest(token=token("ann", {"publish": ["b.*"]}))
+        guest = self.core.connect(token=token("ann", {"publish": ["b.*"]}))
         self.node.reload(jwt=issuer(permissions={"publish": ["a.*"]}))
         self.succeeds(guest, kinds.PUBLISH, "b.1")
         self.denied(guest, kinds.PUBLISH, "a.1")
 
     def test_replaced_secret_requires_a_new_token(self):
-        honest = self.core.guest(token=token("ann"))
-        thief = self.core.guest(token=token("ann"))
+        honest = self.core.connect(token=token("ann"))
+        thief = self.core.connect(token=token("ann"))
         self.node.reload(jwt=issuer(secret="n" * 32), expiry_warning_s=2)
-        self.assertEqual(len(honest.take(kinds.REFRESH)), 1)
+        self.assertEqual(len(honest.receive(kinds.REFRESH)), 1)
         self.succeeds(honest, kinds.REFRESH, body={"token": sign({"sub": "ann"}, key="n" * 32)})
         self.core.pass_time(3)
         self.assertEqual((honest.peer.closed, thief.peer.closed), (None, kinds.EXPIRED))
 
     def test_removing_the_last_issuer_ends_its_sessions(self):
-        guest = self.core.guest(token=token("ann"))
+        guest = self.core.connect(token=token("ann"))
         self.node.reload(jwt=())
         self.assertEqual(guest.peer.closed, kinds.REVOKED)
 
     def test_rotation_that_keeps_the_old_secret_ends_none(self):
-        guest = self.core.guest(token=token("ann"))
+        guest = self.core.connect(token=token("ann"))
         self.node.reload(jwt=issuer(secret="n" * 32) + issuer(name="old"))
         self.succeeds(guest, kinds.PUBLISH, "a")
 
     def test_removed_user_and_changed_password(self):
         users = {name: StaticUser(name=name, password_scrypt=hashed("secret")) for name in ("fired", "lost", "stays")}
         self.node.reload(static=tuple(users.values()))
-        guests = {name: self.core.guest(name, password="secret") for name in users}
+        guests = {name: self.core.connect(name, password="secret") for name in users}
         self.node.reload(static=(users["stays"], StaticUser(name="lost", password_scrypt=hashed("another"))))
         closed = {name: guest.peer.closed for name, guest in guests.items()}
         self.assertEqual(closed, {"fired": kinds.REVOKED, "lost": kinds.REVOKED, "stays": None})
@@ -257,7 +257,7 @@ class ReloadTests(RightsCase):
     def test_one_of_a_users_keys_is_removed(self):
         keys = tuple(KeyUser(name="ann", key=letter * 43 + "=") for letter in "AB")
         self.node.reload(keys=keys)
-        guests = [Guest(self.core), Guest(self.core)]
+        guests = [FakeClient(self.core), FakeClient(self.core)]
         for guest, key_user in zip(guests, keys, strict=True):
             guest.peer.key = key_user.key
             guest.hello()
@@ -270,12 +270,12 @@ class ReloadTests(RightsCase):
             self.core.hub.reconfigure(msgspec.structs.replace(CONFIG, channels=(rule,)))
             self.node.reload()
             if "ann" in users:
-                guests = [self.core.guest(token=token(user, {})) for user in users]
+                guests = [self.core.connect(token=token(user, {})) for user in users]
         self.assertEqual([self.ended(guest) for guest in guests], [{(kinds.UNSUBSCRIBE, "staff")}, set()])
 
     def test_anonymous_sessions(self):
         self.node.reload(order=("jwt", "anonymous"))
-        guest = self.core.guest()
+        guest = self.core.connect()
         self.succeeds(guest, kinds.SUBSCRIBE, "b.1")
         self.node.reload(anonymous=Anonymous(permissions=Permit(subscribe=("a.*",))))
         self.assertEqual(self.ended(guest), {(kinds.UNSUBSCRIBE, "b.1")})
@@ -284,17 +284,17 @@ class ReloadTests(RightsCase):
 
     def test_session_bound_by_a_permission_that_is_removed(self):
         self.node.reload(jwt=issuer(permissions={"bind": ["bob"]}))
-        guest = self.core.guest(token=token("gateway"))
+        guest = self.core.connect(token=token("gateway"))
         self.succeeds(guest, kinds.BIND, body={"user": "bob"})
         self.node.reload(jwt=issuer(permissions={}))
         self.assertEqual(guest.peer.closed, kinds.REVOKED)
 
     def test_disconnected_session_is_not_resumed(self):
-        guest = Guest(self.core)
+        guest = FakeClient(self.core)
         welcome = guest.hello(token=token("ann"), features=["resume"])
-        guest.vanish()
+        guest.disconnect()
         self.node.reload(jwt=issuer(secret="n" * 32))
-        again = Guest(self.core)
+        again = FakeClient(self.core)
         resume = {"session": welcome.session, "secret": welcome.secret, "received": 0}
         again.send(kinds.HELLO, body={"resume": resume, "features": ["resume"]}, seq=0)
         self.assertEqual(again.peer.closed, kinds.UNAUTHORIZED)
@@ -302,20 +302,20 @@ class ReloadTests(RightsCase):
 
 class StoredSessionTests(SynchronousTestCase):
     def setUp(self):
-        self.disk = Disk()
+        self.disk = FakeSessionStore()
         self.directory = self.mktemp()
         self.start()
 
     def start(self, at=0.0, **auth):
         core = Core(CONFIG)
-        core.ahead = at
+        core.wall_offset_s = at
         self.node = Credentials(self.directory, core)
         self.node.reload(**auth)
         self.mqtt = MqttNode(self.disk, core=core)
 
     def device(self, credential):
         client = self.mqtt.client("d", clean=False, user="dev", password=credential.encode())
-        client.got = client.heard()[1:]
+        client.inbox = client.receive()[1:]
         return client
 
     def store(self, credential):
@@ -324,7 +324,7 @@ class StoredSessionTests(SynchronousTestCase):
         client.lose()
 
     def publish(self):
-        self.node.core.guest(token=token("boss", ALL)).send(kinds.PUBLISH, "secret.m", b"news")
+        self.node.core.connect(token=token("boss", ALL)).send(kinds.PUBLISH, "secret.m", b"news")
         self.mqtt.turn()
 
     def test_revocation_after_a_restart(self):
@@ -335,7 +335,7 @@ class StoredSessionTests(SynchronousTestCase):
         self.assertEqual(self.disk.sessions, {})
 
     def test_expiry_during_and_after_a_restart(self):
-        self.store(token("dev", exp=self.node.core.hub.wall() + 100))
+        self.store(token("dev", exp=self.node.core.hub.unix_time() + 100))
         self.start(at=98)
         self.assertEqual(len(self.node.core.hub.sessions), 1)
 
@@ -364,9 +364,9 @@ class StoredSessionTests(SynchronousTestCase):
             self.publish()
             self.start()
             client = self.device(token("dev", permissions))
-            self.assertEqual(len(client.got), count)
+            self.assertEqual(len(client.inbox), count)
             self.publish()
-            self.assertEqual(len(client.heard()), count)
+            self.assertEqual(len(client.receive()), count)
 
     def test_format_is_compatible_with_older_versions(self):
         class Older(msgspec.Struct, array_like=True):
@@ -378,8 +378,8 @@ class StoredSessionTests(SynchronousTestCase):
 
         self.store(token("dev", WIDE, jti="one"))
         (stored,) = self.disk.sessions.values()
-        stored.parts[CORE] = msgspec.msgpack.encode(msgspec.msgpack.decode(stored.parts[CORE], type=Older))
-        self.assertEqual(core_state(stored.parts[CORE]).credential, {})
+        stored.parts[CORE_PART] = msgspec.msgpack.encode(msgspec.msgpack.decode(stored.parts[CORE_PART], type=Older))
+        self.assertEqual(decode_core_state(stored.parts[CORE_PART]).credential, {})
 
         self.start()
         (session,) = self.node.core.hub.sessions.values()
@@ -395,21 +395,21 @@ class MigrationTests(SynchronousTestCase):
         self.nodes = {number: Credentials(self.mktemp(), core) for number, core in self.cluster.cores.items()}
 
     def traveller(self, credential, body=None):
-        client = Traveller(self.cluster, 1, "ann", token=credential)
-        client.guest.send(kinds.SUBSCRIBE, "secret.a", body)
+        client = MigratingClient(self.cluster, 1, "ann", token=credential)
+        client.client.send(kinds.SUBSCRIBE, "secret.a", body)
         self.cluster.settle(0.2)
         return client
 
     def test_new_node_applies_its_own_configuration(self):
         client = self.traveller(token("ann"))
         self.nodes[2].reload(jwt=issuer(permissions={}))
-        self.assertTrue(client.go(2).resumed)
-        self.assertEqual(client.guest.connection.session.subscriptions, {})
+        self.assertTrue(client.migrate_to(2).resumed)
+        self.assertEqual(client.client.connection.session.subscriptions, {})
 
     def test_subscription_token_can_be_revoked_on_the_new_node(self):
         client = self.traveller(token("ann", {}), {"token": token("ann", channel="secret.a", jti="one")})
-        self.assertTrue(client.go(2).resumed)
-        session = client.guest.connection.session
+        self.assertTrue(client.migrate_to(2).resumed)
+        session = client.client.connection.session
         self.assertEqual(list(session.subscriptions), ["secret.a"])
         self.nodes[2].revoke(token="one")
         self.assertEqual(session.subscriptions, {})
@@ -421,10 +421,10 @@ class RoomTests(RoomCase):
         player.join()
         player.read()
         core = self.nodes[-1].core
-        session = player.guest.connection.session
+        session = player.client.connection.session
         core.sessions.rebind(session, attrs.evolve(session.identity, permissions=Permissions(Permit())))
         self.wait(3)
-        (left,) = player.guest.take(kinds.PUSH)
+        (left,) = player.client.receive(kinds.PUSH)
         self.assertEqual(msgspec.json.decode(left.body)["name"], "denied")
 
     def test_permission_lost_while_joining(self):
@@ -432,11 +432,11 @@ class RoomTests(RoomCase):
         self.start()
         player = self.player("ann")
         core = self.nodes[-1].core
-        session = player.guest.connection.session
-        seq = player.guest.send(kinds.PULL, "$room.join", {"room": "game.*", "create": True})
-        self.assertEqual(player.guest.take(kinds.REPLY), [])
+        session = player.client.connection.session
+        seq = player.client.send(kinds.PULL, "$room.join", {"room": "game.*", "create": True})
+        self.assertEqual(player.client.receive(kinds.REPLY), [])
         core.sessions.rebind(session, attrs.evolve(session.identity, permissions=Permissions(Permit())))
         self.assertRaises(errors.Denied, player.answer, seq)
-        player.guest.take()
+        player.client.receive()
         self.wait(3)
-        self.assertEqual(player.guest.take(), [])
+        self.assertEqual(player.client.receive(), [])

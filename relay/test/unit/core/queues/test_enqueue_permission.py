@@ -12,7 +12,7 @@ from relay.wire import kinds
 
 def may_enqueue(permit, queue):
     core = QueueCore(permit=permit)
-    return core.put(core.guest("bob"), queue).kind == kinds.REPLY
+    return core.put(core.connect("bob"), queue).kind == kinds.REPLY
 
 
 class EnqueuePermissionTests(SynchronousTestCase):

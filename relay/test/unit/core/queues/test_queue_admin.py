@@ -23,7 +23,7 @@ from relay.wire import kinds
 class Commands(SynchronousTestCase):
     def setUp(self):
         self.core = QueueCore(QueueRule(pattern="jobs", backoff_s_min=0, deliveries_max=1))
-        self.ann = self.core.guest("ann")
+        self.ann = self.core.connect("ann")
 
     def test_peek_pages_without_consuming(self):
         self.core.put(self.ann, body=b"one", name="job.one", ordering_key="k", ttl_ms=1000)
@@ -50,7 +50,7 @@ class Commands(SynchronousTestCase):
         )
 
         self.core = QueueCore(config=Config(queue_limits=QueueLimits(peek_max=3, peek_bytes_max=1000)))
-        ann = self.core.guest("ann")
+        ann = self.core.connect("ann")
         for _ in range(5):
             self.core.put(ann)
         self.assertEqual(len(self.core.command(ann, "peek", limit=100)["messages"]), 3)
@@ -79,7 +79,7 @@ class Commands(SynchronousTestCase):
     def test_purge_removes_all_earlier_messages(self):
         """That includes leased, delayed and unwritten messages."""
         worker = self.core.worker(credits=1)
-        for deliver_at in (0, 0, int(self.core.hub.wall() * 1000) + 1000):
+        for deliver_at in (0, 0, int(self.core.hub.unix_time() * 1000) + 1000):
             self.core.put(self.ann, deliver_at=deliver_at)
         self.core.deliveries(worker)
 
@@ -88,7 +88,7 @@ class Commands(SynchronousTestCase):
         self.assertEqual(self.core.command(self.ann, "info")["waiting"], 0)
         late = worker.send(kinds.ACK, "jobs", offset=1)
         self.core.pass_time(2)
-        self.assertEqual(worker.answer(late).get(kinds.ERROR_CODE), errors.NotFound.code)
+        self.assertEqual(worker.reply_to(late).get(kinds.ERROR_CODE), errors.NotFound.code)
 
         self.core.put(self.ann)
         self.assertEqual([offset for offset, _ in self.core.deliveries(worker)], [5])
@@ -108,7 +108,7 @@ class Commands(SynchronousTestCase):
         self.assertEqual((page["messages"][0]["offset"], page["messages"][0]["reason"]), (8, "why, delivery 1"))
 
         self.assertEqual(self.core.command(self.ann, "requeue", offsets=[3, 3, 9999]), {"requeued": 1})
-        (again,) = worker.take(kinds.PUSH)
+        (again,) = worker.receive(kinds.PUSH)
         self.assertEqual((again.get(kinds.OFFSET), again.get(kinds.DELIVERIES)), (3, 1))
         self.assertEqual(self.core.command(self.ann, "remove", offsets=[1, 2]), {"removed": 2})
         self.assertEqual(self.core.command(self.ann, "requeue"), {"requeued": 1202})
@@ -127,13 +127,13 @@ class Commands(SynchronousTestCase):
             raise errors.Denied("no")
 
         core = QueueCore(QueueRule(pattern="jobs", dead_letter="dead.jobs"))
-        ann, worker = core.guest("ann"), core.worker()
+        ann, worker = core.connect("ann"), core.worker()
         lines: Any = []
         globalLogPublisher.addObserver(lines.append)
         self.addCleanup(globalLogPublisher.removeObserver, lines.append)
 
         for number, publish in enumerate((refuse, lambda realm, message: fail(errors.Full("no room"))), 1):
-            core.queues.registry.letters.publish = publish
+            core.queues.registry.dead_letters.publish = publish
             core.put(ann)
             worker.send(kinds.NACK, "jobs", {"dead": True}, offset=number)
             core.pass_time(2)
@@ -144,7 +144,7 @@ class Commands(SynchronousTestCase):
         numbers = [{"op": "remove", "offsets": [offset]} for offset in (0, 2**63)]
         for body in ({"op": "drop"}, {}, {"op": "peek", "limit": 0}, {"op": "peek", "after": 2**63}, *numbers):
             seq = self.ann.send(kinds.QUEUE_KIND, "jobs", body)
-            self.assertEqual(self.ann.answer(seq).get(kinds.ERROR_CODE), errors.BadBody.code, body)
+            self.assertEqual(self.ann.reply_to(seq).get(kinds.ERROR_CODE), errors.BadBody.code, body)
 
         for op, answer in (
             (
@@ -175,7 +175,7 @@ class Commands(SynchronousTestCase):
             (kinds.QUEUE_KIND, {"body": {"op": "info"}}),
             (kinds.PUSH, {"queue": "jobs"}),
         ):
-            answer = self.ann.answer(self.ann.send(kind, "jobs", **more))
+            answer = self.ann.reply_to(self.ann.send(kind, "jobs", **more))
             self.assertEqual(answer.get(kinds.ERROR_CODE), errors.Unsupported.code)
 
 
@@ -183,22 +183,22 @@ class Targets(SynchronousTestCase):
     def test_level_decides_whether_push_is_stored(self):
         """Level 0 is delivered directly. Higher levels go to an inbox, which only users have."""
         core = QueueCore()
-        ann, bob = core.guest("ann"), core.guest("bob")
+        ann, bob = core.connect("ann"), core.connect("bob")
         for level, delivered in ((0, 1), (1, 0)):
             seq = ann.send(kinds.PUSH, "n", b"x", user="bob", level=level)
             core.turn()
-            self.assertEqual(len(bob.take(kinds.PUSH)), delivered)
-            self.assertEqual(kinds.OFFSET in (ann.answer(seq).fields or {}), not delivered)
+            self.assertEqual(len(bob.receive(kinds.PUSH)), delivered)
+            self.assertEqual(kinds.OFFSET in (ann.reply_to(seq).fields or {}), not delivered)
 
         for target in ({"session": "s"}, {"all": True}, {"procedure": "p"}, {"user": "bob", "device": "d"}):
             seq = ann.send(kinds.PUSH, "n", level=1, **target)
-            self.assertEqual(ann.answer(seq).get(kinds.ERROR_CODE), errors.Unsupported.code, target)
+            self.assertEqual(ann.reply_to(seq).get(kinds.ERROR_CODE), errors.Unsupported.code, target)
 
     def test_idempotency_key_is_scoped_to_user_and_window(self):
         core = QueueCore(QueueRule(pattern="jobs", idempotency_s=5))
-        ann, bob = core.guest("ann"), core.guest("bob")
+        ann, bob = core.connect("ann"), core.connect("bob")
         worker = core.worker()
-        for guest, number in ((ann, 1), (ann, 1), (core.guest("ann"), 1), (bob, 2)):
+        for guest, number in ((ann, 1), (ann, 1), (core.connect("ann"), 1), (bob, 2)):
             answer = core.put(guest, idempotency_key="k", level=2)
             self.assertEqual(answer.get(kinds.OFFSET), number)
         self.assertEqual([offset for offset, _ in core.deliveries(worker)], [1, 2])
@@ -217,25 +217,25 @@ class Targets(SynchronousTestCase):
     def test_rule_can_route_push_to_inbox(self):
         rules = (PushRule(pattern="mail.**", inbox="always"), PushRule(pattern="call.*", inbox="away"))
         core = QueueCore(config=Config(pushes=rules))
-        ann = core.guest("ann")
+        ann = core.connect("ann")
 
         def stored(name, **more):
             seq = ann.send(kinds.PUSH, name, user="bob", **more)
             core.turn()
-            return kinds.OFFSET in (ann.answer(seq).fields or {})
+            return kinds.OFFSET in (ann.reply_to(seq).fields or {})
 
         self.assertEqual([stored(name) for name in ("mail.1", "call.1", "other")], [True, True, False])
 
-        bob = core.guest("bob", features=["resume"])
+        bob = core.connect("bob", features=["resume"])
         self.assertEqual([stored(name) for name in ("mail.1", "call.1", "other")], [True, False, False])
         self.assertFalse(stored("mail.1", level=0))
-        bob.vanish()
+        bob.disconnect()
         self.assertTrue(stored("call.1"))
 
     def test_each_operation_needs_its_permission(self):
         permit = Permit(push=("jobs.*", "{user}"), consume=("jobs.a",), manage=("jobs.{user}",))
         core = QueueCore(permit=permit)
-        bob = core.guest("bob")
+        bob = core.connect("bob")
         denied = errors.Denied.code
         for kind, name, more, code in (
             (kinds.PUSH, "n", {"queue": "jobs.a"}, None),
@@ -256,11 +256,11 @@ class Targets(SynchronousTestCase):
         ):
             seq = bob.send(kind, name, **more)
             core.turn()
-            self.assertEqual(bob.answer(seq).get(kinds.ERROR_CODE), code, (kind, name, more))
+            self.assertEqual(bob.reply_to(seq).get(kinds.ERROR_CODE), code, (kind, name, more))
 
     def test_queues_are_separate_per_realm(self):
         core = QueueCore()
-        ann, eve = core.guest("ann"), core.guest("eve", realm="other")
+        ann, eve = core.connect("ann"), core.connect("eve", realm="other")
         core.put(ann)
         self.assertEqual(core.command(eve, "info")["waiting"], 0)
         self.assertEqual(core.put(eve).get(kinds.OFFSET), 1)
@@ -279,7 +279,7 @@ class Targets(SynchronousTestCase):
 
     def test_reloaded_rules_apply_to_existing_queues(self):
         core = QueueCore(QueueRule(pattern="jobs", messages_max=1))
-        ann = core.guest("ann")
+        ann = core.connect("ann")
         core.put(ann)
         self.assertEqual(core.put(ann).kind, kinds.ERROR)
         core.hub.reconfigure(msgspec.structs.replace(core.config, queues=()))

@@ -16,13 +16,13 @@ from relay.wire import kinds
 class CountTests(SynchronousTestCase):
     def lines(self, core: QueueCore) -> dict[str, float]:
         """Return the per-queue samples by name and labels."""
-        text = MetricsEndpoint(core.gate).text()[0].decode()
+        text = MetricsEndpoint(core.gate).encode_families()[0].decode()
         samples = re.findall(r"^relay_queue_(\w+)\{(.*)\} (.*)$", text, re.MULTILINE)
         return {f"{name} {labels}": float(value) for name, labels, value in samples}
 
     def test_metrics_are_reported_per_queue(self) -> None:
         core = QueueCore(QueueRule(pattern="jobs", deliveries_max=1))
-        ann = core.guest("ann")
+        ann = core.connect("ann")
         worker = core.worker(credits=2)
         for _ in range(3):
             core.put(ann, body=b"x")
@@ -39,7 +39,7 @@ class CountTests(SynchronousTestCase):
 
     def test_queues_over_metrics_limit_are_aggregated(self) -> None:
         core = QueueCore(config=Config(queue_limits=QueueLimits(metrics_max=2)))
-        ann = core.guest("ann")
+        ann = core.connect("ann")
         for name in ("a", "b", "c", "d"):
             core.put(ann, queue=name, body=b"x")
         samples = self.lines(core)

@@ -15,28 +15,28 @@ from relay.core.queues.cluster.requests import ACCEPT_TIMEOUT_S, RESPONSE_TIMEOU
 from relay.core.rpc.pending_calls import error_of
 from relay.errors import Full, Unavailable
 from relay.interfaces.records import ACKED, QueuePut, QueueSettlement
-from relay.test.support.clusters.queue_case import ThreeNodes
+from relay.test.support.clusters.queue_case import QueueClusterCase
 from relay.test.support.clusters.queue_cluster import Cluster, take_over
 from relay.test.support.clusters.slot_cluster import NOW_MS, SlotCluster
-from relay.test.support.fixtures.core import Guest
+from relay.test.support.fixtures.core import FakeClient
 from relay.wire import kinds
 
 PAST_CLAIMS_S = CLAIMS_S + 0.3
 
 
-class Failover(ThreeNodes):
+class Failover(QueueClusterCase):
     """Node 1 leads at first. Ann enqueues on node 2, and Bob consumes on node 3."""
 
     def setUp(self) -> None:
         self.cluster = Cluster(3, QueueRule(pattern="**", backoff_s_min=0.0, window=4))
-        self.ann = self.guest(2, "ann")
-        self.bob = self.guest(3, "bob")
+        self.ann = self.connect(2, "ann")
+        self.bob = self.connect(3, "bob")
 
     def hold(self, count: int = 1, credits: int = 10) -> None:
         """Deliver ``count`` messages to Bob, who leaves them unacknowledged."""
         self.consume(self.bob, credits)
         self.put(self.ann, *[b"%d" % (number + 1) for number in range(count)])
-        self.assertEqual(len(self.got(self.bob)), count)
+        self.assertEqual(len(self.deliveries(self.bob)), count)
 
     def stored(self) -> list[int]:
         """Return the offsets of the messages in the store."""
@@ -45,10 +45,10 @@ class Failover(ThreeNodes):
         self.cluster.run(0.5)
         return [message.number for message in pages[0]]
 
-    def answers(self, guest: Guest, *seqs: int) -> list[int]:
+    def answers(self, guest: FakeClient, *seqs: int) -> list[int]:
         """Wait for the claim period to end, and return the kinds of the replies."""
         self.cluster.run(PAST_CLAIMS_S)
-        return [guest.answer(seq).kind for seq in seqs]
+        return [guest.reply_to(seq).kind for seq in seqs]
 
     def defer_store_calls(self, name: str) -> list[Any]:
         """Defer calls to a store method. Return a list of functions that perform them."""
@@ -65,10 +65,10 @@ class Failover(ThreeNodes):
         seq = self.bob.send(kinds.ACK, "jobs", offset=1)
         self.cluster.lead(2)
         self.assertEqual(self.answers(self.bob, seq), [kinds.REPLY])
-        self.assertEqual((self.got(self.bob), self.stored()), ([], []))
+        self.assertEqual((self.deliveries(self.bob), self.stored()), ([], []))
 
     def test_lease_beyond_read_window_survives(self):
-        eve = self.guest(1, "eve")
+        eve = self.connect(1, "eve")
         self.consume(eve, 20)
         self.put(self.ann, *[b"x"] * 20)
         self.hold(3, 3)
@@ -78,7 +78,7 @@ class Failover(ThreeNodes):
         renewed = self.bob.send(kinds.RENEW, "jobs", offset=21)
         seqs = [self.bob.send(kinds.ACK, "jobs", offset=22), self.bob.send(kinds.NACK, "jobs", offset=23)]
         self.assertEqual(self.answers(self.bob, *seqs), [kinds.REPLY] * 2)
-        self.assertEqual((self.bob.answer(renewed).body, self.stored()[-2:]), (b"", [21, 23]))
+        self.assertEqual((self.bob.reply_to(renewed).body, self.stored()[-2:]), (b"", [21, 23]))
 
     def test_ack_waits_until_store_is_readable(self):
         self.hold()
@@ -105,7 +105,7 @@ class Failover(ThreeNodes):
     def test_old_leaders_late_delivery_is_not_duplicated(self):
         self.consume(self.bob)
         self.cluster.slow[1] = []
-        self.guest(1, "eve").send(kinds.PUSH, "job", b"1", queue="jobs")
+        self.connect(1, "eve").send(kinds.PUSH, "job", b"1", queue="jobs")
         self.cluster.run()
 
         self.cluster.lead(2)
@@ -113,21 +113,21 @@ class Failover(ThreeNodes):
         del self.cluster.slow[1][1:]  # it dies before it can say that it leads no more
         self.cluster.arrive(1)
         self.cluster.run(PAST_CLAIMS_S)
-        self.assertEqual(self.got(self.bob), [(1, b"1", 1)])
+        self.assertEqual(self.deliveries(self.bob), [(1, b"1", 1)])
         self.assertEqual((self.ack(self.bob, 1).kind, self.stored()), (kinds.REPLY, []))
 
     def test_delivery_lost_with_a_link(self):
         """It is redelivered when the link returns, without waiting for the lease or using a credit."""
         self.consume(self.bob, 1)
         self.cluster.mute.add(1)
-        self.guest(1, "eve").send(kinds.PUSH, "job", b"1", queue="jobs")
+        self.connect(1, "eve").send(kinds.PUSH, "job", b"1", queue="jobs")
         self.cluster.run()
 
         self.cluster.mute.clear()
         self.cluster.nodes[1].host.lost(3)
         self.cluster.nodes[3].clients.lost(1)
         self.cluster.run(0.2)
-        self.assertEqual(self.got(self.bob), [(1, b"1", 1)])
+        self.assertEqual(self.deliveries(self.bob), [(1, b"1", 1)])
 
     def test_requests_do_not_wait_for_silent_leader(self):
         self.hold()
@@ -137,17 +137,17 @@ class Failover(ThreeNodes):
         self.cluster.run()
         self.cluster.lead(2)
         self.assertEqual(self.answers(self.bob, seq), [kinds.REPLY])
-        self.assertEqual((self.ann.answer(put).get(kinds.OFFSET), self.stored()), (2, [2]))
+        self.assertEqual((self.ann.reply_to(put).get(kinds.OFFSET), self.stored()), (2, [2]))
 
     def test_both_acks_count_after_late_claim(self):
         """Bob's node claims its leases too late, so Eve gets the same messages."""
-        eve = self.guest(2, "eve")
+        eve = self.connect(2, "eve")
         self.hold(2)
         self.cluster.believed[3] = 0
         self.cluster.lead(2)
         self.consume(eve)
         self.cluster.run(PAST_CLAIMS_S)
-        self.assertEqual(len(self.got(eve)), 2)
+        self.assertEqual(len(self.deliveries(eve)), 2)
 
         self.cluster.believed.clear()
         self.cluster.nodes[3].clients.schedule_check()
@@ -157,7 +157,7 @@ class Failover(ThreeNodes):
         self.assertEqual((self.stored(), self.ack(self.bob, 1).kind), ([], kinds.ERROR))
 
     def test_stall_does_not_shorten_claim_period(self):
-        eve = self.guest(2, "eve")
+        eve = self.connect(2, "eve")
         self.hold()
         self.cluster.believed[3] = 0
         self.cluster.lead(2)
@@ -167,7 +167,7 @@ class Failover(ThreeNodes):
         self.cluster.believed.clear()
         self.cluster.nodes[3].clients.schedule_check()
         self.cluster.run(PAST_CLAIMS_S)
-        self.assertEqual((self.got(eve), self.got(self.bob)), ([], []))
+        self.assertEqual((self.deliveries(eve), self.deliveries(self.bob)), ([], []))
 
     def test_asked_again_while_it_is_stored(self):
         """A retransmitted acknowledgement is not answered until the first one is stored."""
@@ -177,7 +177,7 @@ class Failover(ThreeNodes):
         self.cluster.run()
         self.cluster.nodes[3].clients.lost(1)
         self.cluster.run(0.3)
-        self.assertEqual([reply for reply in self.bob.got if reply.seq == seq], [])
+        self.assertEqual([reply for reply in self.bob.inbox if reply.seq == seq], [])
 
         settles.pop()()
         self.assertEqual((self.answers(self.bob, seq), settles), ([kinds.REPLY], []))
@@ -186,7 +186,7 @@ class Failover(ThreeNodes):
         self.hold()
         self.bob.send(kinds.NACK, "jobs", offset=1)
         self.cluster.run(0.2)
-        self.assertEqual(self.got(self.bob), [(1, b"1", 2)])
+        self.assertEqual(self.deliveries(self.bob), [(1, b"1", 2)])
         self.cluster.lead(2)
         self.cluster.run(0.1)
         self.assertEqual((self.ack(self.bob, 1).kind, self.stored()), (kinds.REPLY, []))
@@ -199,7 +199,7 @@ class Failover(ThreeNodes):
         self.cluster.lead(2)
         self.put(self.ann, b"2")
         self.cluster.run(PAST_CLAIMS_S)
-        self.assertEqual((self.ack(self.bob, 1).kind, self.got(self.bob), self.stored()), (kinds.REPLY, [], [2]))
+        self.assertEqual((self.ack(self.bob, 1).kind, self.deliveries(self.bob), self.stored()), (kinds.REPLY, [], [2]))
         self.assertEqual(self.cluster.nodes[2].core.queues.hosted.sessions, {})
 
     def test_settled_while_it_is_read(self):
@@ -210,9 +210,9 @@ class Failover(ThreeNodes):
         self.consume(self.bob)
         settle = QueueSettlement("default", "jobs", 1, ACKED, 1)
         self.cluster.store.settle([settle], None)
-        self.cluster.nodes[2].leadership.gone(settle)
+        self.cluster.nodes[2].leadership.on_late_settlement(settle)
         self.cluster.run(PAST_CLAIMS_S)
-        self.assertEqual(self.got(self.bob), [])
+        self.assertEqual(self.deliveries(self.bob), [])
 
     def test_put_of_an_earlier_leadership(self):
         """The put is stored only after its node has lost and regained the leadership."""
@@ -226,7 +226,7 @@ class Failover(ThreeNodes):
         self.cluster.run(PAST_CLAIMS_S)
         puts.pop()()
         self.cluster.run()
-        self.assertEqual(self.got(self.bob), [(1, b"1", 1)])
+        self.assertEqual(self.deliveries(self.bob), [(1, b"1", 1)])
 
     def test_retried_puts_keep_their_order(self):
         self.consume(self.bob)
@@ -236,7 +236,7 @@ class Failover(ThreeNodes):
         self.cluster.lead(3)
         self.put(self.ann, b"3", b"4")
         self.cluster.run(PAST_CLAIMS_S)
-        self.assertEqual([body for _, body, _ in self.got(self.bob)], [b"1", b"2", b"3", b"4"])
+        self.assertEqual([body for _, body, _ in self.deliveries(self.bob)], [b"1", b"2", b"3", b"4"])
 
     def test_order_at_a_leader_that_begins(self):
         """A node that is just taking over rejects the first put, but would accept the second."""
@@ -248,7 +248,7 @@ class Failover(ThreeNodes):
         self.cluster.clock.callLater(0, self.cluster.lead, 3)
         self.put(self.ann, b"2")
         self.cluster.run(PAST_CLAIMS_S)
-        self.assertEqual([body for _, body, _ in self.got(self.bob)], [b"1", b"2"])
+        self.assertEqual([body for _, body, _ in self.deliveries(self.bob)], [b"1", b"2"])
 
     def overtaking_put(self, recover) -> None:
         """Send a put that fails, and a second one after ``recover()`` but before the failure is known. Check both."""
@@ -260,7 +260,7 @@ class Failover(ThreeNodes):
         self.cluster.run()
         self.cluster.arrive(1)
         self.cluster.run(0.5)
-        self.assertEqual([self.ann.answer(seq).get(kinds.OFFSET) for seq in seqs], [1, 2])
+        self.assertEqual([self.ann.reply_to(seq).get(kinds.OFFSET) for seq in seqs], [1, 2])
 
     def test_order_when_the_leader_is_reelected_unnoticed(self):
         """The leader rejects a put while it is out of office, and gets the next one after it is back."""
@@ -281,20 +281,20 @@ class Failover(ThreeNodes):
     def test_put_again_into_a_full_queue(self):
         """The old leader stored the put, so the outcome must not be "not_done" when the retry finds no space."""
         self.cluster = Cluster(3, QueueRule(pattern="**", messages_max=1))
-        ann = self.guest(2, "ann")
+        ann = self.connect(2, "ann")
         self.cluster.mute.add(1)
         seq = ann.send(kinds.PUSH, "job", b"1", queue="jobs")
         self.cluster.run()
         self.cluster.kill(1)
         self.cluster.lead(3)
         self.cluster.run(11)
-        self.assertEqual(ann.answer(seq).get(kinds.OUTCOME), "unknown")
+        self.assertEqual(ann.reply_to(seq).get(kinds.OUTCOME), "unknown")
 
     def retry_into_small_queue(self, *bodies: bytes) -> list[Any]:
         """Retry puts at a new leader whose queue holds only one large message, drain it, and return the answers."""
         self.cluster = Cluster(3, QueueRule(pattern="**", bytes_max=3000))
-        ann = self.guest(2, "ann")
-        self.bob = self.guest(3, "bob")
+        ann = self.connect(2, "ann")
+        self.bob = self.connect(3, "bob")
         seqs = [ann.send(kinds.PUSH, "job", body, queue="jobs") for body in bodies]
         self.cluster.kill(1)
         self.cluster.lead(3)
@@ -303,12 +303,12 @@ class Failover(ThreeNodes):
         self.assertEqual(self.ack(self.bob, 1).kind, kinds.REPLY)
         self.cluster.run(0.5)
         self.assertEqual(self.cluster.nodes[2].clients.requests._orders, {})
-        return [ann.answer(seq) for seq in seqs]
+        return [ann.reply_to(seq) for seq in seqs]
 
     def test_retried_put_is_not_stored_after_a_later_one(self):
         """The second put does not fit but the third does. The second then fails, although there is space later."""
         answers = self.retry_into_small_queue(b"1" * 2000, b"2" * 2000, b"3")
-        self.assertEqual([body[:1] for _, body, _ in self.got(self.bob)], [b"1", b"3"])
+        self.assertEqual([body[:1] for _, body, _ in self.deliveries(self.bob)], [b"1", b"3"])
         self.assertEqual([reply.kind for reply in answers], [kinds.REPLY, kinds.ERROR, kinds.REPLY])
         self.assertIsInstance(error_of(answers[1]), Full)
         self.assertEqual(answers[1].get(kinds.OUTCOME), "unknown")
@@ -325,12 +325,12 @@ class Failover(ThreeNodes):
         self.ann.send(kinds.PUSH, "job", b"1", queue="jobs")
         self.cluster.run()
         self.consume(self.bob)
-        self.assertEqual((self.got(self.bob), self.ack(self.bob, 1).kind), ([(1, b"1", 1)], kinds.REPLY))
+        self.assertEqual((self.deliveries(self.bob), self.ack(self.bob, 1).kind), ([(1, b"1", 1)], kinds.REPLY))
 
         done, batch = reports.pop()
         done(batch)
         self.cluster.run()
-        self.assertEqual(self.got(self.bob), [])
+        self.assertEqual(self.deliveries(self.bob), [])
 
     def test_added_credits_survive_leader_change(self):
         self.consume(self.bob, 0)
@@ -339,7 +339,7 @@ class Failover(ThreeNodes):
         self.cluster.lead(2)
         self.put(self.ann, b"1", b"2", b"3")
         self.cluster.run(PAST_CLAIMS_S)
-        self.assertEqual(len(self.got(self.bob)), 2)
+        self.assertEqual(len(self.deliveries(self.bob)), 2)
 
     def test_ack_without_leader_times_out(self):
         self.hold()
@@ -347,17 +347,17 @@ class Failover(ThreeNodes):
         self.cluster.run(2.0)
         seq = self.bob.send(kinds.ACK, "jobs", offset=1)
         self.cluster.run(ACCEPT_TIMEOUT_S + 1.2)
-        self.assertEqual(self.bob.answer(seq).get(kinds.OUTCOME), "not_done")
+        self.assertEqual(self.bob.reply_to(seq).get(kinds.OUTCOME), "not_done")
 
         self.cluster.lead(2)
         self.cluster.run(PAST_CLAIMS_S)
-        self.assertEqual([number for number, _, _ in self.got(self.bob)], [1])
+        self.assertEqual([number for number, _, _ in self.deliveries(self.bob)], [1])
 
     def test_unanswered_request_times_out(self):
         self.cluster.mute.add(1)
         seq = self.ann.send(kinds.PUSH, "job", b"1", queue="jobs")
         self.cluster.run(RESPONSE_TIMEOUT_S + 1.5)
-        self.assertEqual(self.ann.answer(seq).get(kinds.OUTCOME), "unknown")
+        self.assertEqual(self.ann.reply_to(seq).get(kinds.OUTCOME), "unknown")
 
     def test_forwarded_puts_count_against_pending_bytes(self):
         hub = self.cluster.nodes[2].core.hub
@@ -375,16 +375,16 @@ class Failover(ThreeNodes):
         self.cluster.kill(2)
         self.cluster.begin(2)
         self.defer_store_calls("put")
-        ann = self.guest(2, "ann")
-        ann.take()
+        ann = self.connect(2, "ann")
+        ann.receive()
         ann.send(kinds.PUSH, "job", b"2", queue="jobs")
         self.cluster.arrive(1)
         self.cluster.run()
-        self.assertEqual(ann.take(), [])
+        self.assertEqual(ann.receive(), [])
 
-    def move(self) -> Guest:
+    def move(self) -> FakeClient:
         """Migrate Bob's consumer to node 2, keeping its session ID."""
-        new_bob = self.guest(2, "bob")
+        new_bob = self.connect(2, "bob")
         old = self.cluster.nodes[3]
         new = self.cluster.nodes[2]
         (session,) = old.core.hub.sessions.values()
@@ -406,7 +406,7 @@ class Failover(ThreeNodes):
         self.cluster.believed.clear()
         self.cluster.run(0.3)
         self.put(self.ann, b"1")
-        self.assertEqual(self.got(bob), [(1, b"1", 1)])
+        self.assertEqual(self.deliveries(bob), [(1, b"1", 1)])
 
     def test_moves_before_its_consume_arrives(self):
         """The old node's consume request reaches the leader after the new node's."""
@@ -427,7 +427,7 @@ class Failover(ThreeNodes):
         self.cluster.carry(*late.pop())
         self.cluster.run(0.3)
         self.put(self.ann, b"1")
-        self.assertEqual(self.got(bob), [(1, b"1", 1)])
+        self.assertEqual(self.deliveries(bob), [(1, b"1", 1)])
 
     def test_acknowledgement_holds_a_move(self):
         """A pending acknowledgement blocks a migration, but a consumer that is looking for a leader does not."""
@@ -451,7 +451,7 @@ class SeveralGroups(SynchronousTestCase):
         cluster = SlotCluster(self.mktemp())
         self.addCleanup(cluster.close)
         other = next(name for name in "bcdefgh" if cluster.slot(1, name) is not cluster.slot(1, "a"))
-        slow: Any = cluster.slot(1, other).view
+        slow: Any = cluster.slot(1, other).store
         slow.held = True
         reported: list[QueuePut] = []
         cluster.nodes[1].queues.put([QueuePut("r", name, b"1", NOW_MS) for name in ("a", other)], reported.extend)
@@ -466,7 +466,7 @@ class SeveralGroups(SynchronousTestCase):
         cluster = SlotCluster(self.mktemp())
         self.addCleanup(cluster.close)
         other = next(name for name in "bcdefgh" if cluster.slot(1, name) is not cluster.slot(1, "a"))
-        self.patch(cluster.slot(1, "a").supervisor, "refusal", lambda: "the replica is being rebuilt")
+        self.patch(cluster.slot(1, "a").supervisor, "write_refusal", lambda: "the replica is being rebuilt")
         reported: list[QueuePut] = []
         cluster.nodes[1].queues.put([QueuePut("r", name, b"1", NOW_MS) for name in ("a", other)], reported.extend)
         self.assertEqual([put.queue for put in reported], ["a"])

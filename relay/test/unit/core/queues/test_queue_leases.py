@@ -8,7 +8,7 @@ from twisted.trial.unittest import SynchronousTestCase
 from relay import errors
 from relay.config.queues import QueueRule
 from relay.test.support.clusters.queue_cluster import as_cluster_node
-from relay.test.support.fixtures.core import Guest
+from relay.test.support.fixtures.core import FakeClient
 from relay.test.support.fixtures.queue import QueueCore
 from relay.wire import kinds
 
@@ -22,7 +22,7 @@ class Renewing(SynchronousTestCase):
     def lease_two_messages(self, **more):
         """Create a queue with two messages, both leased to ``worker``. Keywords override the rule."""
         self.core = self.make_core(**more)
-        self.ann = self.core.guest("ann")
+        self.ann = self.core.connect("ann")
         self.worker = self.core.worker(credits=2)
         for _ in range(2):
             self.core.put(self.ann)
@@ -31,7 +31,7 @@ class Renewing(SynchronousTestCase):
     def answer(self, guest, kind, body=None, **more):
         seq = guest.send(kind, "jobs", body, **more)
         self.core.turn()
-        return guest.answer(seq)
+        return guest.reply_to(seq)
 
     def test_renewed_lease_prevents_redelivery(self):
         """A late renewal also counts, as long as the message has not been redelivered."""
@@ -56,10 +56,10 @@ class Renewing(SynchronousTestCase):
         answer = self.answer(self.worker, kinds.RENEW, {"offsets": [1, 2, 7]})
         self.assertEqual(msgspec.json.decode(answer.body), {"missing": [1, 2, 7]})
 
-        self.worker.take()
+        self.worker.receive()
         self.worker.send(kinds.RENEW, "jobs", offset=1, seq=0)
         self.ann.send(kinds.RENEW, "jobs", offset=1, seq=0)
-        self.assertEqual([*self.worker.take(), *self.ann.take()], [])
+        self.assertEqual([*self.worker.receive(), *self.ann.receive()], [])
         self.assertEqual(self.answer(self.worker, kinds.RENEW).get(kinds.ERROR_CODE), errors.BadBody.code)
 
     def test_renew_is_a_feature(self):
@@ -69,7 +69,7 @@ class Renewing(SynchronousTestCase):
             (["resume"], ("resume",)),
             ([], ()),
         ):
-            self.assertEqual(Guest(self.core).hello(features=requested).features, negotiated)
+            self.assertEqual(FakeClient(self.core).hello(features=requested).features, negotiated)
 
 
 class SharedLeases(Renewing):

@@ -48,9 +48,9 @@ class Local(SynchronousTestCase):
         core.turn()
         self.assertEqual(sorted(delivery.number for delivery in deliveries[4:]), [2, 3])
 
-        eve = core.guest("eve")
+        eve = core.connect("eve")
         for kind in (kinds.CONSUME, kinds.QUEUE_KIND):
-            self.assertEqual(eve.answer(eve.send(kind, "$work", {"op": "info"})).kind, kinds.ERROR)
+            self.assertEqual(eve.reply_to(eve.send(kind, "$work", {"op": "info"})).kind, kinds.ERROR)
         self.assertEqual(core.put(eve, "$work").get(kinds.ERROR_CODE), errors.Denied.code)
 
     def test_failing_local_consumer_gets_redelivery(self):
@@ -73,14 +73,14 @@ class Limits(SynchronousTestCase):
         """Send a request, and return the error code of its reply."""
         seq = guest.send(kind, name, body, **more)
         guest.core.turn()
-        return guest.answer(seq).get(kinds.ERROR_CODE)
+        return guest.reply_to(seq).get(kinds.ERROR_CODE)
 
     def core_with_limits(self, *rules, **limits):
         return QueueCore(*(rules or (JOBS,)), config=Config(queue_limits=QueueLimits(**limits)))
 
     def test_number_of_queues_is_limited(self):
         core = self.core_with_limits(queues_max=2)
-        ann = core.guest("ann")
+        ann = core.connect("ann")
         core.put(ann, "a")
         core.put(ann, "b")
         answer = core.put(ann, "c")
@@ -98,7 +98,7 @@ class Limits(SynchronousTestCase):
 
     def test_consumers_per_session_and_queue_are_limited(self):
         core = self.core_with_limits(QueueRule(pattern="**", consumers_max=1), consumers_max=2)
-        ann, bob = core.guest("ann"), core.guest("bob")
+        ann, bob = core.connect("ann"), core.connect("bob")
         for name in "ab":
             ann.send(kinds.CONSUME, name)
         self.assertEqual(self.error(ann, kinds.CONSUME, "c"), errors.LimitExceeded.code)
@@ -107,23 +107,25 @@ class Limits(SynchronousTestCase):
 
     def test_credits_and_lease_are_capped(self):
         core = self.core_with_limits(credits_max=4)
-        ann = core.guest("ann")
-        fields = ann.answer(ann.send(kinds.CONSUME, "jobs", credits=10, lease_ms=10**9)).fields
+        ann = core.connect("ann")
+        fields = ann.reply_to(ann.send(kinds.CONSUME, "jobs", credits=10, lease_ms=10**9)).fields
         self.assertEqual(fields, {kinds.CREDITS: 4, kinds.LEASE_MS: 3_600_000})
-        self.assertEqual(ann.answer(ann.send(kinds.CREDIT, "jobs", credits=9)).fields, {kinds.CREDITS: 4})
+        self.assertEqual(ann.reply_to(ann.send(kinds.CREDIT, "jobs", credits=9)).fields, {kinds.CREDITS: 4})
 
     def test_pending_writes_are_limited(self):
         for limits, body in (({"pending_max": 2}, b""), ({"pending_bytes_max": 1000}, b"x" * 300)):
             core = QueueCore(JOBS, later=True, config=Config(queue_limits=QueueLimits(**limits)))
             core.later.advance()
-            ann = core.guest("ann")
+            ann = core.connect("ann")
             for _ in range(3):
                 ann.send(kinds.PUSH, "job", body, queue="jobs")
-            self.assertEqual([message.get(kinds.ERROR_CODE) for message in ann.take(kinds.ERROR)], [errors.Full.code])
+            self.assertEqual(
+                [message.get(kinds.ERROR_CODE) for message in ann.receive(kinds.ERROR)], [errors.Full.code]
+            )
 
         core = QueueCore(JOBS, later=True, config=Config(queue_limits=QueueLimits(pending_max=2)))
         core.later.advance()
-        ann, worker = core.guest("ann"), core.guest("w")
+        ann, worker = core.connect("ann"), core.connect("w")
         worker.send(kinds.CONSUME, "jobs", credits=1)
         core.later.answer()
         for _ in range(2):
@@ -142,7 +144,7 @@ class Limits(SynchronousTestCase):
     def test_queue_messages_and_bytes_are_limited(self):
         for rule in (QueueRule(pattern="jobs", messages_max=3), QueueRule(pattern="jobs", bytes_max=3 * 180)):
             core = self.core_with_limits(rule)
-            ann = core.guest("ann")
+            ann = core.connect("ann")
             for _ in range(3):
                 self.assertEqual(core.put(ann, ttl_ms=1000).kind, kinds.REPLY)
             self.assertEqual(core.put(ann).get(kinds.ERROR_CODE), errors.Full.code)
@@ -153,7 +155,7 @@ class Limits(SynchronousTestCase):
 
     def test_deliveries_wait_at_retry_limit(self):
         core = self.core_with_limits(msgspec.structs.replace(JOBS, retries_max=2))
-        ann, worker = core.guest("ann"), core.worker(credits=1)
+        ann, worker = core.connect("ann"), core.worker(credits=1)
         for _ in range(3):
             core.put(ann)
         for number in (1, 2):
@@ -165,7 +167,7 @@ class Limits(SynchronousTestCase):
 
     def test_window_bytes_limit_reads(self):
         core = self.core_with_limits(QueueRule(pattern="jobs", window=64, window_bytes=1000))
-        ann = core.guest("ann")
+        ann = core.connect("ann")
         for _ in range(20):
             core.put(ann, body=b"x" * 600)
         worker = core.worker(credits=1)
@@ -177,7 +179,7 @@ class Limits(SynchronousTestCase):
 
     def test_held_bytes_limit_deliveries(self):
         core = self.core_with_limits(msgspec.structs.replace(JOBS, held_bytes_max=1000))
-        ann, worker = core.guest("ann"), core.worker(credits=100)
+        ann, worker = core.connect("ann"), core.worker(credits=100)
         for _ in range(4):
             core.put(ann, body=b"x" * 600)
         self.assertEqual([offset for offset, _ in core.deliveries(worker)], [1, 2])
@@ -192,7 +194,7 @@ class Limits(SynchronousTestCase):
 
     def test_every_queue_progresses_at_memory_limit(self):
         core = self.core_with_limits(QueueRule(pattern="**"), memory_bytes_max=3000)
-        ann = core.guest("ann")
+        ann = core.connect("ann")
         for name in ("one", "two"):
             for _ in range(8):
                 core.put(ann, name, b"x" * 600)
@@ -235,7 +237,7 @@ class Limits(SynchronousTestCase):
             load(realm, queue, after, limit, dead, done)
 
         self.patch(core.queue_store, "load", recording_load)
-        ann = core.guest("ann")
+        ann = core.connect("ann")
         for _ in range(40):
             core.put(ann, body=b"x" * 1800)
         core.worker(credits=1)
@@ -245,7 +247,7 @@ class Limits(SynchronousTestCase):
 
     def test_short_read_is_not_end_of_queue(self):
         core = self.core_with_limits(QueueRule(pattern="jobs", window=64, window_bytes=1 << 26))
-        ann = core.guest("ann")
+        ann = core.connect("ann")
         for number in range(12):
             core.put(ann, body=b"%2d" % number + bytes(1 << 20))
         worker = core.worker(credits=1)
@@ -270,7 +272,7 @@ class Limits(SynchronousTestCase):
             load(realm, queue, after, limit, dead, counted)
 
         self.patch(core.queue_store, "load", recording_load)
-        ann = core.guest("ann")
+        ann = core.connect("ann")
         for number in range(600):
             core.put(ann, body=b"%d" % number, ordering_key="long")
         for number in range(6):
@@ -289,24 +291,24 @@ class Limits(SynchronousTestCase):
 
     def test_bytes_waiting_for_startup_are_limited(self):
         early = QueueCore(JOBS, later=True, config=Config(queue_limits=QueueLimits(pending_bytes_max=1000)))
-        ann = early.guest("ann")
+        ann = early.connect("ann")
         for _ in range(3):
             ann.send(kinds.PUSH, "job", b"x" * 400, queue="jobs")
         self.assertEqual(
-            [message.get(kinds.ERROR_CODE) for message in ann.take(kinds.ERROR)], [errors.Unavailable.code]
+            [message.get(kinds.ERROR_CODE) for message in ann.receive(kinds.ERROR)], [errors.Unavailable.code]
         )
 
     def test_offsets_per_request_are_limited(self):
         core = self.core_with_limits(offsets_max=2)
-        ann, worker = core.guest("ann"), core.worker()
+        ann, worker = core.connect("ann"), core.worker()
         body = {"offsets": [1, 2, 3]}
         self.assertEqual(self.error(worker, kinds.ACK, "jobs", body), errors.LimitExceeded.code)
         self.assertEqual(self.error(ann, kinds.QUEUE_KIND, "jobs", {"op": "remove", **body}), errors.LimitExceeded.code)
 
     def test_delay_priority_level_and_key_are_limited(self):
         core = self.core_with_limits(msgspec.structs.replace(JOBS, delay_s_max=10))
-        ann = core.guest("ann")
-        now = int(core.hub.wall() * 1000)
+        ann = core.connect("ann")
+        now = int(core.hub.unix_time() * 1000)
         bad = errors.BadBody.code
         for more, code in (
             ({"deliver_at": now - 10_000}, None),
@@ -329,10 +331,10 @@ class Limits(SynchronousTestCase):
     def test_settles_of_unknown_are_harmless(self):
         """Acknowledging a message that the store no longer has succeeds."""
         core = self.core_with_limits()
-        ann, worker = core.guest("ann"), core.worker()
+        ann, worker = core.connect("ann"), core.worker()
         core.put(ann)
         core.deliveries(worker)
         core.queue_store.settle([QueueSettlement("default", "jobs", 1, 0)], None)
         seq = worker.send(kinds.ACK, "jobs", offset=1)
         core.turn()
-        self.assertEqual(worker.answer(seq).kind, kinds.REPLY)
+        self.assertEqual(worker.reply_to(seq).kind, kinds.REPLY)

@@ -6,44 +6,44 @@ from twisted.trial.unittest import SynchronousTestCase
 
 from relay import errors
 from relay.test.support.clusters.queue_cluster import as_cluster_node
-from relay.test.support.fixtures.core import Guest
-from relay.test.support.fixtures.jobs_queue import core
+from relay.test.support.fixtures.core import FakeClient
+from relay.test.support.fixtures.jobs_queue import jobs_core
 from relay.wire import kinds
 
 
 class Sessions(SynchronousTestCase):
     def make_core(self, **rule_options):
-        return core(**rule_options)
+        return jobs_core(**rule_options)
 
     def setUp(self):
         self.core = self.make_core(backoff_s_min=0)
-        self.ann = self.core.guest("ann")
+        self.ann = self.core.connect("ann")
 
     def test_ended_session_returns_its_messages(self):
-        worker = self.core.guest("w")
+        worker = self.core.connect("w")
         worker.send(kinds.CONSUME, "jobs", credits=3)
         for _ in range(4):
             self.core.put(self.ann)
         self.assertEqual([offset for offset, _ in self.core.deliveries(worker)], [1, 2, 3])
 
         other = self.core.worker(credits=5)
-        worker.vanish()
+        worker.disconnect()
         self.core.turn()
         self.assertEqual(
-            sorted((message.get(kinds.OFFSET), message.get(kinds.DELIVERIES)) for message in other.take(kinds.PUSH)),
+            sorted((message.get(kinds.OFFSET), message.get(kinds.DELIVERIES)) for message in other.receive(kinds.PUSH)),
             [(1, 2), (2, 2), (3, 2), (4, 1)],
         )
 
     def test_resumable_session_keeps_its_messages(self):
-        worker = Guest(self.core)
+        worker = FakeClient(self.core)
         welcome = worker.hello(user="w", features=["resume"])
-        worker.got.clear()
+        worker.inbox.clear()
         worker.send(kinds.CONSUME, "jobs", credits=2)
         self.core.put(self.ann)
         self.core.turn()
-        received = len(worker.got)
+        received = len(worker.inbox)
 
-        worker.fall_silent()
+        worker.time_out()
         other = self.core.worker(credits=1)
         self.core.put(self.ann, body=b"2")
         self.assertEqual(self.core.deliveries(other), [(2, b"2")])
@@ -53,23 +53,23 @@ class Sessions(SynchronousTestCase):
         self.core.pass_time(25)  # more than the lease, less than the resume window
         self.assertNotIn(1, [offset for offset, _ in self.core.deliveries(other)])
 
-        resumed = Guest(self.core)
+        resumed = FakeClient(self.core)
         resume = {"session": welcome.session, "secret": welcome.secret, "received": received}
         self.assertTrue(resumed.hello(resume=resume, features=["resume"]).resumed)
         self.core.turn()
         # The other's lease of 3 was over, and it may hold no other.
-        self.assertEqual([message.get(kinds.OFFSET) for message in resumed.take(kinds.PUSH)], [3])
+        self.assertEqual([message.get(kinds.OFFSET) for message in resumed.receive(kinds.PUSH)], [3])
 
         self.core.pass_time(9)
         resumed.send(kinds.ACK, "jobs", offset=1)
         self.core.turn()
-        self.assertEqual([message.kind for message in resumed.take(kinds.REPLY, kinds.ERROR)], [kinds.REPLY])
+        self.assertEqual([message.kind for message in resumed.receive(kinds.REPLY, kinds.ERROR)], [kinds.REPLY])
 
     def test_messages_return_after_resume_window(self):
         worker = self.core.worker()
         self.core.put(self.ann)
         self.core.turn()
-        worker.fall_silent()
+        worker.time_out()
         other = self.core.worker()
         self.core.pass_time(29)
         self.assertEqual(self.core.deliveries(other), [])
@@ -82,30 +82,30 @@ class Sessions(SynchronousTestCase):
         A consumer that resumes later keeps only those that no other consumer has received.
         """
         for away_s, is_redelivered in ((4, False), (6, True), (6, False)):
-            worker = Guest(self.core)
+            worker = FakeClient(self.core)
             welcome = worker.hello(user="w", features=["resume"])
-            worker.got.clear()
+            worker.inbox.clear()
             worker.send(kinds.CONSUME, "jobs", credits=1)
             self.core.put(self.ann)
             self.core.turn()
-            (message,) = worker.take(kinds.PUSH)
+            (message,) = worker.receive(kinds.PUSH)
             offset = message.get(kinds.OFFSET)
             received = 2
 
-            worker.vanish()
+            worker.disconnect()
             other = self.core.worker() if is_redelivered or away_s < 5 else None
             self.core.pass_time(away_s)
             taken = [] if other is None else self.core.deliveries(other)
             self.assertEqual([number for number, _ in taken], [offset] if is_redelivered else [])
 
-            resumed = Guest(self.core)
+            resumed = FakeClient(self.core)
             resume = {"session": welcome.session, "secret": welcome.secret, "received": received}
             self.assertTrue(resumed.hello(resume=resume, features=["resume"]).resumed)
             self.core.turn()
-            self.assertEqual(resumed.take(kinds.PUSH), [])
+            self.assertEqual(resumed.receive(kinds.PUSH), [])
             seq = resumed.send(kinds.ACK, "jobs", offset=offset)
             self.core.turn()
-            self.assertEqual(resumed.answer(seq).kind, kinds.ERROR if is_redelivered else kinds.REPLY)
+            self.assertEqual(resumed.reply_to(seq).kind, kinds.ERROR if is_redelivered else kinds.REPLY)
 
             for guest in (resumed, other):
                 if guest is not None:
@@ -119,22 +119,22 @@ class Sessions(SynchronousTestCase):
         self.core.turn()
 
         seq = worker.send(kinds.UNCONSUME, "jobs")
-        self.assertEqual(worker.answer(seq).kind, kinds.REPLY)
+        self.assertEqual(worker.reply_to(seq).kind, kinds.REPLY)
         self.core.put(self.ann)
         self.assertEqual([offset for offset, _ in self.core.deliveries(worker)], [1])
 
         seq = worker.send(kinds.ACK, "jobs", offset=1)
         self.core.turn()
-        self.assertEqual(worker.answer(seq).kind, kinds.REPLY)
-        self.assertEqual(worker.answer(worker.send(kinds.UNCONSUME, "jobs")).kind, kinds.ERROR)
+        self.assertEqual(worker.reply_to(seq).kind, kinds.REPLY)
+        self.assertEqual(worker.reply_to(worker.send(kinds.UNCONSUME, "jobs")).kind, kinds.ERROR)
         self.assertEqual(self.core.queues.sessions.sessions, {})
 
     def test_empty_unused_queue_is_deleted(self):
-        worker = self.core.guest()
+        worker = self.core.connect()
         timers = len(self.core.hub.wheel)
         worker.send(kinds.CONSUME, "jobs", credits=2)
         self.core.put(self.ann)
-        self.core.put(self.ann, deliver_at=int(self.core.hub.wall() * 1000) + 5000)
+        self.core.put(self.ann, deliver_at=int(self.core.hub.unix_time() * 1000) + 5000)
         self.core.turn()
         worker.send(kinds.ACK, "jobs", offset=1)
         self.core.command(self.ann, "purge")
@@ -144,9 +144,9 @@ class Sessions(SynchronousTestCase):
         self.assertLessEqual(len(self.core.hub.wheel), timers)
 
     def test_inbox_follows_bound_user(self):
-        unbound = self.core.guest()
+        unbound = self.core.connect()
         self.assertEqual(
-            unbound.answer(unbound.send(kinds.CONSUME, "$inbox")).get(kinds.ERROR_CODE), errors.Denied.code
+            unbound.reply_to(unbound.send(kinds.CONSUME, "$inbox")).get(kinds.ERROR_CODE), errors.Denied.code
         )
 
         bob = self.core.worker("$inbox", user="bob")
@@ -154,13 +154,13 @@ class Sessions(SynchronousTestCase):
             self.ann.send(kinds.PUSH, "hello", user=user, level=1)
         self.core.turn()
         self.assertEqual(
-            [(message.get(kinds.QUEUE), message.get(kinds.OFFSET)) for message in bob.take(kinds.PUSH)],
+            [(message.get(kinds.QUEUE), message.get(kinds.OFFSET)) for message in bob.receive(kinds.PUSH)],
             [("$inbox", 1), ("$inbox", 2)],
         )
 
         self.core.sessions.bind(bob.connection.session, "cat")
         self.core.turn()
-        self.assertEqual(bob.answer(bob.send(kinds.ACK, "$inbox", offset=1)).kind, kinds.ERROR)
+        self.assertEqual(bob.reply_to(bob.send(kinds.ACK, "$inbox", offset=1)).kind, kinds.ERROR)
         bob.send(kinds.CONSUME, "$inbox", credits=5)
         self.assertEqual([offset for offset, _ in self.core.deliveries(bob)], [1])
 

@@ -20,7 +20,7 @@ class Store(SynchronousTestCase):
         disk = ChannelRule(pattern="disk.*", history=ChannelHistory(kind="durable"))
         core = QueueCore(JOBS, later=True, config=Config(channels=(disk,)))
         core.later.advance()
-        ann, worker = core.guest("ann"), core.guest("bob")
+        ann, worker = core.connect("ann"), core.connect("bob")
         worker.send(kinds.CONSUME, "jobs", credits=9, seq=0)
         worker.send(kinds.SUBSCRIBE, "disk.1", seq=0)
         core.store()
@@ -36,7 +36,7 @@ class Store(SynchronousTestCase):
         ann.send(kinds.PUSH, "told", b"6", user="bob", seq=0)
         core.turn()
         self.assertEqual(len(core.later.waiting), 1)
-        self.assertEqual((worker.take(kinds.PUSH, kinds.EVENT), ann.take()), ([], []))
+        self.assertEqual((worker.receive(kinds.PUSH, kinds.EVENT), ann.receive()), ([], []))
 
         core.store()
         for _ in range(4):
@@ -44,15 +44,15 @@ class Store(SynchronousTestCase):
             core.turn()
             core.store()
         self.assertEqual(
-            [message.body for message in worker.take(kinds.PUSH, kinds.EVENT)], [b"1", b"2", b"3", b"4", b"6"]
+            [message.body for message in worker.receive(kinds.PUSH, kinds.EVENT)], [b"1", b"2", b"3", b"4", b"6"]
         )
-        self.assertEqual([message.kind for message in ann.take()], [kinds.ERROR])
-        self.assertEqual((core.router.behind.backlogs, ann.peer.pauses), ({}, set()))
+        self.assertEqual([message.kind for message in ann.receive()], [kinds.ERROR])
+        self.assertEqual((core.router.sequencer.backlogs, ann.peer.pauses), ({}, set()))
 
     def test_unrequested_ack_is_retried_after_store_error(self):
         core = QueueCore(JOBS, later=True)
         core.later.advance()
-        ann, worker = core.guest("ann"), core.guest("bob")
+        ann, worker = core.connect("ann"), core.connect("bob")
         worker.send(kinds.CONSUME, "jobs", credits=5)
         ann.send(kinds.PUSH, "job", queue="jobs")
         complete_store_operations(core)
@@ -73,7 +73,7 @@ class Store(SynchronousTestCase):
         self.assertEqual(core.queues.registry.settling, 0)
 
         second = QueueCore(JOBS, store=core.queue_store)
-        self.assertEqual(second.command(second.guest("eve"), "info")["waiting"], 0)
+        self.assertEqual(second.command(second.connect("eve"), "info")["waiting"], 0)
         self.flushLoggedErrors()
 
 

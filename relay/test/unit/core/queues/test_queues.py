@@ -9,18 +9,18 @@ from relay import errors
 from relay.config import Config
 from relay.config.queues import QueueLimits
 from relay.test.support.clusters.queue_cluster import as_cluster_node
-from relay.test.support.fixtures.jobs_queue import JOBS, core
+from relay.test.support.fixtures.jobs_queue import JOBS, jobs_core
 from relay.test.support.fixtures.queue import QueueCore
 from relay.wire import kinds
 
 
 class Delivering(SynchronousTestCase):
     def make_core(self, **rule_options):
-        return core(**rule_options)
+        return jobs_core(**rule_options)
 
     def setUp(self):
         self.core = self.make_core()
-        self.ann = self.core.guest("ann")
+        self.ann = self.core.connect("ann")
 
     def put(self, *bodies, **more):
         """Enqueue messages, and return their offsets."""
@@ -29,7 +29,7 @@ class Delivering(SynchronousTestCase):
     def test_delivery_carries_message_and_settlement_fields(self):
         worker = self.core.worker(lease_ms=2500)
         self.put(b"body", name="job.new", metadata={"k": "v"}, ordering_key="o", ttl_ms=60_000)
-        (message,) = worker.take(kinds.PUSH)
+        (message,) = worker.receive(kinds.PUSH)
         self.assertEqual((message.name, message.body, message.seq), ("job.new", b"body", 0))
         expected = {
             "queue": "jobs",
@@ -56,7 +56,7 @@ class Delivering(SynchronousTestCase):
         worker.send(kinds.CREDIT, "jobs", credits=5)
         self.assertEqual([offset for offset, _ in self.core.deliveries(worker)], [5])
         answer = worker.send(kinds.CONSUME, "jobs", credits=1)
-        self.assertEqual(worker.answer(answer).fields, {kinds.CREDITS: 1, kinds.LEASE_MS: 10_000})
+        self.assertEqual(worker.reply_to(answer).fields, {kinds.CREDITS: 1, kinds.LEASE_MS: 10_000})
 
     def test_consumers_are_served_round_robin(self):
         many, few = self.core.worker(credits=10), self.core.worker(credits=2)
@@ -66,7 +66,7 @@ class Delivering(SynchronousTestCase):
 
     def test_messages_wait_for_first_consumer(self):
         self.core = self.make_core(window=8)
-        self.ann = self.core.guest("ann")
+        self.ann = self.core.connect("ann")
         self.put(*[b"x"] * 30)
         self.assertIsNone(self.core.queues.registry.find("default", "jobs").window)
 
@@ -83,7 +83,7 @@ class Delivering(SynchronousTestCase):
 
     def test_higher_priority_is_delivered_first(self):
         self.core = self.make_core(window=8)
-        self.ann = self.core.guest("ann")
+        self.ann = self.core.connect("ann")
         worker = self.core.worker(credits=1)
         self.put(b"first")
         self.put(b"low", priority=2)
@@ -112,9 +112,9 @@ class Delivering(SynchronousTestCase):
 
     def test_scheduled_message_waits_for_its_time(self):
         self.core = self.make_core(window=8)
-        self.ann = self.core.guest("ann")
+        self.ann = self.core.connect("ann")
         worker = self.core.worker(credits=100)
-        now = int(self.core.hub.wall() * 1000)
+        now = int(self.core.hub.unix_time() * 1000)
         for n in range(30):
             self.put(b"%d" % n, deliver_at=now + 10_000 - n * 200)
         self.put(b"now")
@@ -124,7 +124,7 @@ class Delivering(SynchronousTestCase):
         for _ in range(110):
             self.core.pass_time(0.1)
             for _, body in self.core.deliveries(worker):
-                early_ms = now + 10_000 - int(body) * 200 - int(self.core.hub.wall() * 1000)
+                early_ms = now + 10_000 - int(body) * 200 - int(self.core.hub.unix_time() * 1000)
                 self.assertLessEqual(early_ms, 0)
                 seen.append(int(body))
         self.assertEqual(seen, list(reversed(range(30))))
@@ -132,10 +132,10 @@ class Delivering(SynchronousTestCase):
     def test_expired_message_is_not_delivered(self):
         """The TTL counts from the time when the message is due, and the rule's TTL is the maximum."""
         self.core = self.make_core(ttl_s=5)
-        self.ann = self.core.guest("ann")
+        self.ann = self.core.connect("ann")
         self.put(b"1000 ms", ttl_ms=1000)
         self.put(b"rule", ttl_ms=60_000)
-        self.put(b"later", deliver_at=int(self.core.hub.wall() * 1000) + 6000)
+        self.put(b"later", deliver_at=int(self.core.hub.unix_time() * 1000) + 6000)
 
         self.core.pass_time(2)
         worker = self.core.worker(credits=1)
@@ -164,11 +164,11 @@ class Delivering(SynchronousTestCase):
 
 class Settling(SynchronousTestCase):
     def make_core(self, **rule_options):
-        return core(**rule_options)
+        return jobs_core(**rule_options)
 
     def setUp(self):
         self.core = self.make_core()
-        self.ann = self.core.guest("ann")
+        self.ann = self.core.connect("ann")
         self.worker = self.core.worker()
 
     def put(self, count=1):
@@ -179,28 +179,28 @@ class Settling(SynchronousTestCase):
     def answer(self, guest, kind, body=None, **more):
         seq = guest.send(kind, "jobs", body, **more)
         self.core.turn()
-        return guest.answer(seq)
+        return guest.reply_to(seq)
 
     def test_ack_is_answered_when_stored(self):
         self.core = QueueCore(JOBS, later=True)
         self.core.later.advance()
-        ann = self.core.guest("ann")
-        worker = self.core.guest("bob")
+        ann = self.core.connect("ann")
+        worker = self.core.connect("bob")
         worker.send(kinds.CONSUME, "jobs", credits=5)
         self.core.later.answer()
 
         ann.send(kinds.PUSH, "job", queue="jobs")
         self.core.turn()
-        self.assertEqual(ann.take(), [])
+        self.assertEqual(ann.receive(), [])
         self.core.later.advance()
-        self.assertEqual([message.kind for message in ann.take()], [kinds.REPLY])
+        self.assertEqual([message.kind for message in ann.receive()], [kinds.REPLY])
         self.assertEqual([offset for offset, _ in self.core.deliveries(worker)], [1])
 
         worker.send(kinds.ACK, "jobs", offset=1)
         self.core.turn()
-        self.assertEqual(worker.take(), [])
+        self.assertEqual(worker.receive(), [])
         self.core.later.advance()
-        self.assertEqual([message.kind for message in worker.take()], [kinds.REPLY])
+        self.assertEqual([message.kind for message in worker.receive()], [kinds.REPLY])
 
     def test_one_ack_settles_several_messages(self):
         self.put(3)
@@ -212,7 +212,7 @@ class Settling(SynchronousTestCase):
 
     def test_redelivery_backoff_doubles(self):
         self.core = self.make_core(deliveries_max=5)
-        self.ann = self.core.guest("ann")
+        self.ann = self.core.connect("ann")
         self.worker = self.core.worker()
         self.put()
 
@@ -233,7 +233,7 @@ class Settling(SynchronousTestCase):
 
     def test_expired_lease_causes_redelivery(self):
         self.core = self.make_core(backoff_s_min=0)
-        self.ann = self.core.guest("ann")
+        self.ann = self.core.connect("ann")
         self.worker = self.core.worker(credits=1)
         self.assertEqual(self.put(2), [1])
         other = self.core.worker(credits=1)
@@ -243,7 +243,7 @@ class Settling(SynchronousTestCase):
         self.core.pass_time(9.9)
         self.assertEqual(self.core.deliveries(other), [])
         self.core.pass_time(0.2)
-        (again,) = other.take(kinds.PUSH)
+        (again,) = other.receive(kinds.PUSH)
         self.assertEqual((again.get(kinds.OFFSET), again.get(kinds.DELIVERIES)), (1, 2))
 
         self.core.put(self.ann)
@@ -264,22 +264,22 @@ class Settling(SynchronousTestCase):
         for _ in range(5):
             self.worker.send(kinds.NACK, "jobs", {"released": True}, offset=1, seq=0)
             self.core.turn()
-            (again,) = self.worker.take(kinds.PUSH)
+            (again,) = self.worker.receive(kinds.PUSH)
             self.assertEqual(again.get(kinds.DELIVERIES), 1)
 
     def test_dead_letter_is_published_with_reason(self):
         self.core = self.make_core(dead_letter="dead.jobs")
-        self.ann = self.core.guest("ann")
+        self.ann = self.core.connect("ann")
         self.worker = self.core.worker()
         self.ann.send(kinds.SUBSCRIBE, "dead.jobs")
-        self.ann.got.clear()
+        self.ann.inbox.clear()
         for metadata in ({"k": "v"}, {"k": "v" * 8100}):
             self.core.put(self.ann, body=b"body", metadata=metadata)
         self.core.turn()
 
         self.worker.send(kinds.NACK, "jobs", {"offsets": [1, 2], "dead": True, "reason": "bad"})
         self.core.turn()
-        one, other = (message for message in self.ann.got if message.kind == kinds.EVENT)
+        one, other = (message for message in self.ann.inbox if message.kind == kinds.EVENT)
         metadata = one.get(kinds.METADATA)
         self.assertEqual((one.name, one.body, metadata.pop("k")), ("dead.jobs", b"body", "v"))
         expected = {"reason": "bad", "queue": "jobs", "offset": "1", "name": "job", "deliveries": "1", "user": "ann"}
@@ -289,8 +289,8 @@ class Settling(SynchronousTestCase):
     def test_failed_ack_is_reported_and_redelivered(self):
         self.core = QueueCore(JOBS, later=True)
         self.core.later.advance()
-        ann = self.core.guest("ann")
-        worker = self.core.guest("bob")
+        ann = self.core.connect("ann")
+        worker = self.core.connect("bob")
         worker.send(kinds.CONSUME, "jobs", credits=5)
         ann.send(kinds.PUSH, "job", queue="jobs")
         self.answer_all()
@@ -299,10 +299,10 @@ class Settling(SynchronousTestCase):
         self.core.later.error = errors.Full("the disk is full")
         seq = worker.send(kinds.ACK, "jobs", offset=1)
         self.answer_all()
-        self.assertEqual(worker.answer(seq).get(kinds.ERROR_CODE), errors.Full.code)
+        self.assertEqual(worker.reply_to(seq).get(kinds.ERROR_CODE), errors.Full.code)
         failed = ann.send(kinds.PUSH, "job", queue="jobs")
         self.answer_all()
-        self.assertEqual(ann.answer(failed).get(kinds.OUTCOME), "not_done")
+        self.assertEqual(ann.reply_to(failed).get(kinds.OUTCOME), "not_done")
 
         self.core.later.error = None
         self.core.pass_time(2)
@@ -323,12 +323,12 @@ class Settling(SynchronousTestCase):
             self.core.pass_time(59)
             self.assertEqual(self.core.deliveries(self.worker), [])
             self.core.pass_time(2)
-            (message,) = self.worker.take(kinds.PUSH)
+            (message,) = self.worker.receive(kinds.PUSH)
             self.assertEqual(message.get(kinds.DELIVERIES), 1)
 
     def test_invalid_settlement_has_no_effect(self):
         self.put()
-        stranger = self.core.guest("eve")
+        stranger = self.core.connect("eve")
         for guest, kind, body, more in (
             (stranger, kinds.ACK, None, {"offset": 1}),
             (stranger, kinds.CREDIT, None, {"credits": 1}),
@@ -346,8 +346,8 @@ class Settling(SynchronousTestCase):
 class Restarts(SynchronousTestCase):
     def test_unsettled_messages_survive_restart(self):
         """Leases are lost, and the delivery counts are those that reached the store."""
-        first = core(backoff_s_min=0)
-        ann = first.guest("ann")
+        first = jobs_core(backoff_s_min=0)
+        ann = first.connect("ann")
         worker = first.worker(credits=2)
         for _ in range(3):
             first.put(ann)
@@ -358,38 +358,38 @@ class Restarts(SynchronousTestCase):
 
         second = QueueCore(JOBS, store=first.queue_store)
         second.clock.rightNow = first.now
-        bob = second.guest("bob")
+        bob = second.connect("bob")
         self.assertTrue(second.command(bob, "info", "other")["paused"])
         self.assertEqual(second.command(bob, "info")["waiting"], 3)
         worker = second.worker(credits=5)
         second.pass_time(0.1)
         deliveries = sorted(
-            (message.get(kinds.OFFSET), message.get(kinds.DELIVERIES)) for message in worker.take(kinds.PUSH)
+            (message.get(kinds.OFFSET), message.get(kinds.DELIVERIES)) for message in worker.receive(kinds.PUSH)
         )
         self.assertEqual(deliveries, [(1, 2), (2, 1), (3, 1)])
 
     def test_requests_wait_until_the_queues_are_read(self):
         config = Config(queue_limits=QueueLimits(early_max=3))
         early = QueueCore(JOBS, later=True, config=config)
-        ann, bob, eve = (early.guest(user) for user in ("ann", "bob", "eve"))
+        ann, bob, eve = (early.connect(user) for user in ("ann", "bob", "eve"))
         ann.send(kinds.CONSUME, "jobs", credits=3)
         ann.send(kinds.PUSH, "job", queue="jobs")
         eve.send(kinds.QUEUE_KIND, "jobs", {"op": "info"})
         refused = bob.send(kinds.PUSH, "job", queue="jobs")
-        self.assertEqual(bob.answer(refused).get(kinds.ERROR_CODE), errors.Unavailable.code)
+        self.assertEqual(bob.reply_to(refused).get(kinds.ERROR_CODE), errors.Unavailable.code)
         ann.send(kinds.PUSH, "told", b"behind it", user="ann", seq=0)
-        self.assertEqual(ann.take(), [])
+        self.assertEqual(ann.receive(), [])
 
         for _ in range(4):
             early.later.advance()
             early.later.answer()
             early.turn()
-        self.assertEqual([message.kind for message in eve.take()], [kinds.REPLY])
+        self.assertEqual([message.kind for message in eve.receive()], [kinds.REPLY])
         self.assertEqual(
-            [(message.kind, message.name) for message in ann.take()],
+            [(message.kind, message.name) for message in ann.receive()],
             [(kinds.REPLY, ""), (kinds.PUSH, "job"), (kinds.REPLY, ""), (kinds.PUSH, "told")],
         )
-        self.assertEqual((early.router.behind.backlogs, ann.peer.pauses), ({}, set()))
+        self.assertEqual((early.router.sequencer.backlogs, ann.peer.pauses), ({}, set()))
 
 
 class SharedDelivering(Delivering):

@@ -76,8 +76,8 @@ class ScheduleTests(SynchronousTestCase):
 
     def setUp(self) -> None:
         core = QueueCore()
-        self.hour = (core.hub.wall() // 3600 + 1) * 3600
-        self.wait_s = self.hour - core.hub.wall()
+        self.hour = (core.hub.unix_time() // 3600 + 1) * 3600
+        self.wait_s = self.hour - core.hub.unix_time()
 
     def test_job_runs_at_each_scheduled_time(self) -> None:
         core = self.started()
@@ -131,13 +131,13 @@ class ScheduleTests(SynchronousTestCase):
 
     def test_job_waits_for_space_in_queue(self) -> None:
         core = self.started()
-        ann = core.guest("ann")
+        ann = core.connect("ann")
         for _ in range(9):
             core.put(ann)
         core.pass_time(self.wait_s + 1)
         self.assertEqual(len(self.jobs(core)), 9)
 
-        core.command(core.guest("ann"), "purge")
+        core.command(core.connect("ann"), "purge")
         core.pass_time(RETRY_S + 1)
         self.assertEqual(len(self.jobs(core)), 1)
 

@@ -91,7 +91,7 @@ class PureTests(SynchronousTestCase):
 class MatchTests(RoomCase):
     def test_concurrent_joins_fill_rooms(self):
         players = [self.player(f"u{number}", number % self.count + 1) for number in range(5)]
-        seqs = [player.guest.send(kinds.PULL, "$room.join", {"room": "game.*", "create": True}) for player in players]
+        seqs = [player.client.send(kinds.PULL, "$room.join", {"room": "game.*", "create": True}) for player in players]
         names = [player.answer(seq)["room"] for player, seq in zip(players, seqs, strict=True)]
         self.assertEqual(sorted(map(names.count, set(names))), [1, 2, 2])
         self.assertEqual(len(set(self.homes())), self.count)
@@ -172,11 +172,11 @@ class PlayTests(RoomCase):
             node.draining = False
 
     def test_late_joiner_gets_full_state_then_deltas(self):
-        self.assertEqual((self.bob.read()["points"], self.bob.came[0].base), ({"ann": 0, "bob": 0}, 0))
-        self.assertEqual(self.bob.told, [("hello", "bob")])
+        self.assertEqual((self.bob.read()["points"], self.bob.updates[0].base), ({"ann": 0, "bob": 0}, 0))
+        self.assertEqual(self.bob.events, [("hello", "bob")])
         self.wait(0.3)
         self.bob.read()
-        last = self.bob.came[-1]
+        last = self.bob.updates[-1]
         self.assertEqual((last.state, last.base > 0), ({"steps": last.tick}, True))
         self.assertAlmostEqual(last.time, last.tick / 10, delta=0.011)
 
@@ -184,45 +184,45 @@ class PlayTests(RoomCase):
         self.bob.read()
         self.ann.call("leave", room="game.a", member=self.ann.seat["member"])
         self.wait(0.5)
-        self.bob.guest.got.clear()
+        self.bob.client.inbox.clear()
         self.wait(0.1)
-        self.assertEqual((self.bob.read()["points"], self.bob.came[-1].gone), ({"bob": 0}, [["points", "ann"]]))
+        self.assertEqual((self.bob.read()["points"], self.bob.updates[-1].gone), ({"bob": 0}, [["points", "ann"]]))
 
         self.wait(UNCONFIRMED_MAX / 10 + 0.3)
-        self.bob.say(tick=10**9)
-        self.assertEqual((self.bob.read()["points"], self.bob.came[-1].base), ({"bob": 0}, 0))
+        self.bob.send(tick=10**9)
+        self.assertEqual((self.bob.read()["points"], self.bob.updates[-1].base), ({"bob": 0}, 0))
 
     def test_room_can_always_send_full_state(self):
         self.start_room(type("Whole", (Game,), {"changes": False}))
         self.ann.read()
         self.wait(0.3)
         self.ann.read()
-        self.assertEqual({update.base for update in self.ann.came}, {0})
+        self.assertEqual({update.base for update in self.ann.updates}, {0})
 
     def test_unchanged_state_is_not_resent(self):
         self.start_room(properties={"still": True})
         self.ann.read()
         self.wait(0.2)
-        self.ann.guest.got.clear()
+        self.ann.client.inbox.clear()
         self.wait(15)
-        self.assertEqual(self.ann.guest.take(kinds.PUSH), [])
+        self.assertEqual(self.ann.client.receive(kinds.PUSH), [])
 
     def test_only_newest_input_counts(self):
         for seq, value in ((1, 1), (3, 4), (2, 2)):
-            self.ann.say(seq=seq, value=value)
+            self.ann.send(seq=seq, value=value)
         self.wait(0.2)
-        self.ann.say(seq=3, value=4)
+        self.ann.send(seq=3, value=4)
         self.wait(0.2)
         self.assertEqual((self.ann.read()["points"]["ann"], self.ann.pictures.input), (4, 3))
 
     def test_bad_input_does_not_affect_others(self):
-        self.ann.say(seq=1, value="many")
-        self.bob.say(seq=1, value=0)
+        self.ann.send(seq=1, value="many")
+        self.bob.send(seq=1, value=0)
         self.wait(0.2)
-        self.assertEqual((self.ann.read()["points"], self.ann.told[-1][0]), ({"ann": 0, "bob": 0}, "$bad_input"))
+        self.assertEqual((self.ann.read()["points"], self.ann.events[-1][0]), ({"ann": 0, "bob": 0}, "$bad_input"))
         self.assertEqual(len(self.flushLoggedErrors(ZeroDivisionError)), 1)
 
-        guest = self.ann.guest
+        guest = self.ann.client
         for name, body, error in (
             ("$room.input", b"\xff", errors.BadBody),
             ("$room.input", {"room": "game.a", "seq": -1}, errors.BadBody),
@@ -237,8 +237,8 @@ class PlayTests(RoomCase):
                 return {"own": self.state.points[member.user], "part": 1 // (self.state.points[member.user] - 5)}
 
         self.start_room(Hidden)
-        self.ann.say(seq=1, value=5)
-        self.bob.say(seq=1, value=4)
+        self.ann.send(seq=1, value=5)
+        self.bob.send(seq=1, value=4)
         self.wait(0.3)
         self.assertEqual((self.ann.read()["own"], self.bob.read()), (0, {"own": 4, "part": -1}))
         self.assertEqual(len(self.flushLoggedErrors(ZeroDivisionError)), 1)
@@ -246,22 +246,22 @@ class PlayTests(RoomCase):
     def test_spectator_has_no_seat_or_input(self):
         cat = self.player("cat")
         cat.join(spectator=True)
-        cat.say(seq=1, value=1)
+        cat.send(seq=1, value=1)
         self.wait(2)
         self.assertEqual((cat.read()["points"], cat.seat["rate"]), ({"ann": 0, "bob": 0}, 2))
-        self.assertEqual({update.tick % 5 for update in cat.came}, {0})
+        self.assertEqual({update.tick % 5 for update in cat.updates}, {0})
         self.assertRaises(errors.Full, self.player("dan").join, "game.a", spectator=True)
 
     def test_seat_is_held_during_disconnect(self):
         """The seat can be reclaimed by resuming, or by the same user with its key, until ``hold_s`` is over."""
-        self.ann.guest.vanish()
+        self.ann.client.disconnect()
         self.wait(2)
         resume = {"session": self.ann.welcome.session, "secret": self.ann.welcome.secret, "received": 0}
         resumed = self.player("ann", resume=resume, **RESUME)
         self.assertTrue(resumed.welcome.resumed)
         self.wait(0.2)
 
-        resumed.guest.vanish()
+        resumed.client.disconnect()
         self.wait(2)
         self.assertRaises(errors.Full, self.player("cat").join, "game.a")
         self.assertRaises(errors.Gone, self.player("cat").join, "game.a", key=self.ann.seat["key"])
@@ -273,7 +273,7 @@ class PlayTests(RoomCase):
             (again.seat["member"], again.read()["points"]), (self.ann.seat["member"], {"ann": 0, "bob": 0})
         )
 
-        again.guest.vanish()
+        again.client.disconnect()
         self.wait(5.2)
         self.assertEqual(Game.heard, ["away ann", "back ann", "away ann", "back ann", "away ann", "expired ann"])
 
@@ -283,7 +283,7 @@ class PlayTests(RoomCase):
         self.wait(0.2)
         self.ann.read()
         self.assertEqual(
-            (self.bob.read()["steps"], self.ann.told[-1][0], self.bob.told[-1][0]), (-1, "kicked", "closed")
+            (self.bob.read()["steps"], self.ann.events[-1][0], self.bob.events[-1][0]), (-1, "kicked", "closed")
         )
         self.assertEqual((Game.heard, self.homes()), (["kicked ann", "closed"], []))
         self.assertRaises(errors.NotFound, self.ann.ask, "anything")
@@ -291,7 +291,7 @@ class PlayTests(RoomCase):
     def test_empty_room_closes_after_delay(self):
         self.start_room(type("Patient", (Game,), {"empty_s": 2, "hold_s": 1}))
         for player in (self.ann, self.bob):
-            player.guest.connection.session.close(kinds.REVOKED)
+            player.client.connection.session.close(kinds.REVOKED)
         self.wait(2.8)
         self.assertEqual(sorted(Game.heard), ["away ann", "away bob", "expired ann", "expired bob"])
         self.wait(0.5)
@@ -303,7 +303,7 @@ class PlayTests(RoomCase):
         own = ("{room}.chat",)
         self.start_room(permit=Permit(call=("game.a",), publish=own, subscribe=own, register=own, bind=("**",)))
         ann = self.ann
-        guest = self.ann.guest
+        guest = self.ann.client
         self.assertRaises(errors.Denied, ann.join)
         ann.answer(guest.send(kinds.BIND, "", {"user": "{room}"}))
         for name in ("game.a.chat", "$group.g.game.a.chat"):
@@ -314,7 +314,7 @@ class PlayTests(RoomCase):
 
         ann.call("leave", room="game.a", member=ann.seat["member"])
         self.assertEqual(
-            [message.name for message in guest.take(kinds.UNSUBSCRIBE)], ["game.a.chat", "$group.g.game.a.chat"]
+            [message.name for message in guest.receive(kinds.UNSUBSCRIBE)], ["game.a.chat", "$group.g.game.a.chat"]
         )
         self.assertRaises(errors.Denied, ann.answer, guest.send(kinds.PUBLISH, "game.a.chat"))
 
@@ -330,7 +330,7 @@ class FarMatchTests(MatchTests):
     def test_pending_joins_are_limited(self):
         self.start(joins_waiting_max=1)
         players = [self.player("ann"), self.player("bob")]
-        seqs = [player.guest.send(kinds.PULL, "$room.join", {"room": "game.*", "create": True}) for player in players]
+        seqs = [player.client.send(kinds.PULL, "$room.join", {"room": "game.*", "create": True}) for player in players]
         players[0].answer(seqs[0])
         self.assertRaises(errors.LimitExceeded, players[1].answer, seqs[1])
 
@@ -341,8 +341,8 @@ class FarPlayTests(PlayTests):
     count = 3
 
     def test_room_migrates_with_its_state_and_seats(self):
-        self.ann.say(seq=1, value=5)
-        self.bob.guest.vanish()
+        self.ann.send(seq=1, value=5)
+        self.bob.client.disconnect()
         self.wait(0.3)
 
         self.nodes[0].draining = True
@@ -350,12 +350,12 @@ class FarPlayTests(PlayTests):
         self.wait(0.02)
         self.assertEqual((self.ann.ask("secret"), self.homes()), ("made, moved", [2]))
 
-        self.ann.say(seq=1, value=5)
+        self.ann.send(seq=1, value=5)
         self.wait(0.3)
         self.assertEqual(self.ann.read()["points"], {"ann": 5, "bob": 0})
-        ticks, times = ([getattr(update, name) for update in self.ann.came] for name in ("tick", "time"))
+        ticks, times = ([getattr(update, name) for update in self.ann.updates] for name in ("tick", "time"))
         self.assertEqual((ticks, times), (list(range(1, len(ticks) + 1)), sorted(times)))
-        self.assertEqual(self.ann.came[-1].tick, self.ann.read()["steps"])
+        self.assertEqual(self.ann.updates[-1].tick, self.ann.read()["steps"])
         self.wait(5)
         self.assertEqual(Game.heard, ["away bob", "expired bob"])
 
@@ -387,7 +387,7 @@ class FarPlayTests(PlayTests):
         self.nodes[2].links.lost = True
         self.wait(12)
         self.ann.read()
-        self.assertEqual((Game.heard, self.ann.told[-1][0]), (["away ann", "expired ann"], "lost"))
+        self.assertEqual((Game.heard, self.ann.events[-1][0]), (["away ann", "expired ann"], "lost"))
 
     def test_node_is_silent(self):
         """The silent node may host a room with that name, so none is created."""

@@ -33,7 +33,7 @@ class Share(msgspec.Struct):
 
 def create(player: Player) -> int:
     """Request a new room, and return the request's sequence number."""
-    return player.guest.send(kinds.PULL, rooms.JOIN, {"room": "game.*", "create": True, "join": False})
+    return player.client.send(kinds.PULL, rooms.JOIN, {"room": "game.*", "create": True, "join": False})
 
 
 class AloneTests(RoomCase):
@@ -73,8 +73,8 @@ class AloneTests(RoomCase):
         ann.join()
         bob.join()
         steps = bob.read()["steps"]
-        ann.say(seq=1, value={"parts": 0})
-        bob.say(seq=1, value={"parts": 4})
+        ann.send(seq=1, value={"parts": 0})
+        bob.send(seq=1, value={"parts": 4})
         self.wait(0.1)
         self.assertEqual(bob.read(), {"points": {"ann": 0, "bob": 25}, "steps": steps + 1})
         self.assertEqual(len(self.flushLoggedErrors(ZeroDivisionError)), 1)
@@ -110,25 +110,25 @@ class AloneTests(RoomCase):
         ann.join("game.a")
         ann.ask("close")
         bob.join("game.a")
-        self.assertEqual((ann.read()["steps"], ann.told[-1][0], bob.read()["points"]), (-1, "closed", {"bob": 0}))
+        self.assertEqual((ann.read()["steps"], ann.events[-1][0], bob.read()["points"]), (-1, "closed", {"bob": 0}))
 
     def test_snapshot_is_repeated_only_on_lossy_transports(self):
         ann, bob = self.player("ann"), self.player("bob")
         ann.join()
         bob.join()
         loose: list[bytes] = []
-        ann.guest.peer.apart = kinds.UNRELIABLE
-        ann.guest.peer.loose = lambda frame, key: loose.append(frame)
+        ann.client.peer.apart = kinds.UNRELIABLE
+        ann.client.peer.loose = lambda frame, key: loose.append(frame)
         self.nodes[0].core.hub.has_out_of_band = True
         self.wait(0.05)
         loose.clear()
-        bob.guest.take()
+        bob.client.receive()
         self.wait(0.3)
-        self.assertEqual((len(loose), len(set(loose)), len(bob.guest.take())), (6, 3, 3))
+        self.assertEqual((len(loose), len(set(loose)), len(bob.client.receive())), (6, 3, 3))
 
     def test_other_reserved_names_accept_no_pushes(self):
         ann = self.player("ann")
-        self.assertRaises(errors.Denied, ann.answer, ann.guest.send(kinds.PUSH, rooms.JOIN, {"room": "game.*"}, seq=9))
+        self.assertRaises(errors.Denied, ann.answer, ann.client.send(kinds.PUSH, rooms.JOIN, {"room": "game.*"}, seq=9))
 
 
 class FarTests(RoomCase):
@@ -139,7 +139,7 @@ class FarTests(RoomCase):
         for node in (1, 2, 3):
             player = self.player(f"u{node}", node)
             for _ in range(5):
-                player.guest.send(kinds.CANCEL, seq=create(player))
+                player.client.send(kinds.CANCEL, seq=create(player))
         self.wait(1)
         self.assertEqual(len(self.homes()), 6)
 

@@ -82,19 +82,19 @@ class Sessions(SynchronousTestCase):
         self.node = CentrifugeNode()
 
     def close_code(self, client: CentrifugeClient) -> int:
-        client.heard()
+        client.receive()
         return client.closed
 
     def test_commands_may_share_frame_with_connect(self) -> None:
         client = CentrifugeClient(self.node)
-        client.say(
+        client.send(
             {"id": 1, "connect": {}},
             {"id": 2, "subscribe": {"channel": "a:b.c"}},
             {"id": 3, "publish": {"channel": "a:b.c", "data": {"x": 1}}},
             {"id": 4, "unsubscribe": {"channel": "no"}},
         )
 
-        connected, subscribed, *others = client.heard()
+        connected, subscribed, *others = client.receive()
         self.assertEqual((connected["id"], connected["connect"]["pong"]), (1, True))
         self.assertEqual(subscribed, {"id": 2, "subscribe": {}})
         info = {"user": "", "client": connected["connect"]["client"]}
@@ -121,7 +121,7 @@ class Sessions(SynchronousTestCase):
         """The body that is not valid JSON is skipped."""
         client = self.node.client()
         client.ask(subscribe={"channel": "kept:a"})
-        native = self.node.core.guest("ann")
+        native = self.node.core.connect("ann")
         for codec, body in (
             (kinds.JSON, b'{"a":\n1}'),
             (kinds.JSON, b'{"a"'),
@@ -133,7 +133,7 @@ class Sessions(SynchronousTestCase):
             native.connection.receive(Message(kinds.PUBLISH, "kept.a", body, codec))
 
         expected = [{"a": 1}, "a\nb", "/w==", None, [1, None]]
-        self.assertEqual([frame["push"]["pub"]["data"] for frame in client.heard()], expected)
+        self.assertEqual([frame["push"]["pub"]["data"] for frame in client.receive()], expected)
         history = client.ask(history={"channel": "kept:a", "limit": -1})["history"]
         self.assertEqual([publication["data"] for publication in history["publications"]], expected)
 
@@ -147,11 +147,11 @@ class Sessions(SynchronousTestCase):
             (b" " * 2_000_000, CLOSE_TOO_LARGE),
         ):
             client = self.node.client()
-            client.raw(sent)
+            client.send_raw(sent)
             self.assertEqual(self.close_code(client), code, sent[:30])
 
         early = CentrifugeClient(self.node)
-        early.say({"id": 1, "publish": {"channel": "a", "data": 1}})
+        early.send({"id": 1, "publish": {"channel": "a", "data": 1}})
         self.assertEqual(self.close_code(early), CLOSE_BAD_REQUEST)
         self.assertEqual(witness.ask(publish={"channel": "a", "data": 1})["publish"], {})
 
@@ -163,7 +163,7 @@ class Sessions(SynchronousTestCase):
         self.assertEqual(member["conn_info"], {"n": 1})
         self.assertIn("refresh", client.ask(refresh={"token": token}))
 
-        client.say({"id": 9, "refresh": {"token": "e30.eyJjaGFubmVscyI6WyJiIl19.x"}})
+        client.send({"id": 9, "refresh": {"token": "e30.eyJjaGFubmVscyI6WyJiIl19.x"}})
         self.assertEqual(self.close_code(client), CLOSE_INSUFFICIENT_STATE)
         self.assertEqual(self.node.core.gate.metrics.closes["slow_consumer"], 0)
 
@@ -178,7 +178,7 @@ class Sessions(SynchronousTestCase):
         ):
             client = self.node.client()
             with mock.patch.object(self.node.core.gate, "identify", side_effect=error):
-                client.say({"id": 9, "refresh": {"token": token()}})
+                client.send({"id": 9, "refresh": {"token": token()}})
             self.assertEqual(self.close_code(client), code)
             self.assertEqual(closes.pop(), (reason, f"the token could not be refreshed: {error}"))
 
@@ -198,7 +198,7 @@ class Sessions(SynchronousTestCase):
 
     def test_tag_filters_apply_live_and_recovered(self) -> None:
         node = CentrifugeNode(filter_nodes_max=4)
-        native = node.core.guest("ann")
+        native = node.core.connect("ann")
         tags = ({"t": "a", "p": "9"}, {"t": "b", "p": "10.0"}, {"t": "ab", "p": "x"}, {"t": ""}, None)
 
         def leaf(cmp: str, key: str = "t", **more: object) -> Json:
@@ -230,11 +230,11 @@ class Sessions(SynchronousTestCase):
                 for number, event_tags in enumerate(tags):
                     more = {} if event_tags is None else {"tags": event_tags}
                     native.send(kinds.PUBLISH, name, number, **more)
-            self.assertEqual([frame["push"]["pub"]["data"] for frame in client.heard()], expected * 2, tree)
+            self.assertEqual([frame["push"]["pub"]["data"] for frame in client.receive()], expected * 2, tree)
 
         late = node.client()
-        late.say({"id": 9, "subscribe": {"channel": "kept:a", "recover": True, "tf": leaf("eq", val="a")}})
-        self.assertEqual({frame["push"]["pub"]["data"] for frame in late.heard() if "push" in frame}, {0})
+        late.send({"id": 9, "subscribe": {"channel": "kept:a", "recover": True, "tf": leaf("eq", val="a")}})
+        self.assertEqual({frame["push"]["pub"]["data"] for frame in late.receive() if "push" in frame}, {0})
 
         for tree, code in (
             (leaf("like"), BAD_REQUEST),
@@ -253,8 +253,8 @@ class Sessions(SynchronousTestCase):
         wait_s = client.welcome["ping"]
         for _ in range(3):
             self.node.core.pass_time(wait_s)
-            self.assertIn({}, client.heard())
-            client.raw(b"{}")
+            self.assertIn({}, client.receive())
+            client.send_raw(b"{}")
 
         self.node.core.pass_time(100)
         self.assertEqual(self.close_code(client), CLOSE_NO_PONG)
@@ -290,12 +290,12 @@ class Sessions(SynchronousTestCase):
 
         late = CentrifugeClient(node)
         subs = {"kept:a": {"recover": True, "epoch": history["epoch"]}, "kept:b": {}}
-        late.say({"id": 1, "connect": {"subs": subs}})
-        connected, *pushes = late.heard()
+        late.send({"id": 1, "connect": {"subs": subs}})
+        connected, *pushes = late.receive()
         self.assertEqual(list(connected["connect"]["subs"]), ["kept:a"])
         self.assertEqual(
             [next(iter(set(frame["push"]) - {"channel"})) for frame in pushes], ["pub"] * 3 + ["subscribe"]
         )
 
-        client.raw(b"{}\n{}\n{}\n{}")
+        client.send_raw(b"{}\n{}\n{}\n{}")
         self.assertEqual(self.close_code(client), CLOSE_BAD_REQUEST)

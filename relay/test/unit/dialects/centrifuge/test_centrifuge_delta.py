@@ -8,7 +8,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from twisted.trial.unittest import SynchronousTestCase
 
-from relay.compat.centrifuge.protocol.delta import DIGITS, checksum, delta
+from relay.compat.centrifuge.protocol.delta import DIGITS, checksum, compute_delta
 from relay.test.support.fixtures.centrifuge import CentrifugeClient, CentrifugeNode, Json
 from relay.test.support.samples.centrifuge_codes import PERMISSION_DENIED
 from relay.test.support.strategies import runs
@@ -63,8 +63,8 @@ class Deltas(SynchronousTestCase):
         common_parts = data.draw(st.lists(text, max_size=6))
         old = "".join(part + data.draw(text) for part in common_parts).encode()
         new = "".join(data.draw(text) + part for part in common_parts).encode()
-        self.assertEqual(apply_delta(old, delta(old, new)), new)
-        patch = delta(old, new, text=True)
+        self.assertEqual(apply_delta(old, compute_delta(old, new)), new)
+        patch = compute_delta(old, new, text=True)
         patch.decode()
         self.assertEqual(apply_delta(old, patch), new)
 
@@ -73,14 +73,14 @@ class Deltas(SynchronousTestCase):
         old = json.dumps(items, ensure_ascii=False).encode()
         for number in (3, 50, 97):
             items[number]["price"] = 0.125
-        patch = delta(old, json.dumps(items, ensure_ascii=False).encode(), text=True)
+        patch = compute_delta(old, json.dumps(items, ensure_ascii=False).encode(), text=True)
         self.assertLess(len(patch), 100)
 
 
 class Subscriptions(SynchronousTestCase):
     def setUp(self) -> None:
         self.node = CentrifugeNode(delta=("kept.**", "news.**"))
-        self.native = self.node.core.guest("ann")
+        self.native = self.node.core.connect("ann")
 
     def publish(self, channel: str, value: object) -> None:
         self.native.send(kinds.PUBLISH, channel, value)
@@ -88,7 +88,7 @@ class Subscriptions(SynchronousTestCase):
     def read(self, client: CentrifugeClient, base: str = "") -> list[tuple[bool, Json]]:
         """Return (was a delta, value) for each new publication, applying deltas as an SDK does."""
         publications = []
-        for frame in client.heard():
+        for frame in client.receive():
             pub = frame["push"]["pub"]
             is_delta = pub.get("delta", False)
             base = apply_delta(base.encode(), pub["data"].encode()).decode() if is_delta else pub["data"]
@@ -116,14 +116,14 @@ class Subscriptions(SynchronousTestCase):
             self.assertEqual([(is_delta, value["n"]) for is_delta, value in publications], expected)
             self.assertEqual(last, (False, "short"))
             self.assertEqual([is_delta for is_delta, _ in self.read(second)], [False, False])
-            self.assertEqual([frame["push"]["pub"]["data"] for frame in plain.heard()][1], "short")
+            self.assertEqual([frame["push"]["pub"]["data"] for frame in plain.receive()][1], "short")
 
     def test_unconfigured_channel_gets_full_payloads(self) -> None:
         client = self.node.client()
         for request in ({"channel": "a:b", "delta": "fossil"}, {"channel": "news:b", "delta": "other"}):
             self.assertNotIn("delta", client.ask(subscribe=request)["subscribe"])
         self.publish("a.b", {"n": 1})
-        self.assertEqual(client.heard()[0]["push"]["pub"]["data"], {"n": 1})
+        self.assertEqual(client.receive()[0]["push"]["pub"]["data"], {"n": 1})
 
 
 class UserChannels(SynchronousTestCase):

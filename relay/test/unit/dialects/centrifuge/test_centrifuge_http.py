@@ -19,8 +19,8 @@ from relay.test.campaigns.garbage_inputs import mutated
 from relay.test.support.clusters.message_cluster import MessageCluster
 from relay.test.support.fixtures.centrifuge import Json
 from relay.test.support.fixtures.core import Core
-from relay.test.support.fixtures.http import Answer, answers
-from relay.test.support.fixtures.listener import MASK, Door, request_head
+from relay.test.support.fixtures.http import ParsedResponse, parse_responses
+from relay.test.support.fixtures.listener import MASK, ListenerHarness, request_head
 from relay.test.support.samples.centrifuge_codes import (
     CLOSE_BAD_REQUEST,
     CLOSE_EXPIRED,
@@ -41,7 +41,7 @@ class Node:
     def __init__(self, core: Core | None = None, **options: Any) -> None:
         self.core = core or Core(CONFIG)
         site = Site(http_transports.routes(self.core.hub))
-        self.door = Door("centrifuge", "websocket", "http", site=site, **options)
+        self.door = ListenerHarness("centrifuge", "websocket", "http", site=site, **options)
         self.door.listener_context.gate = self.core.gate
 
     def turn(self) -> None:
@@ -57,8 +57,8 @@ class Node:
         self.turn()
         return transport
 
-    def answer(self, path: str, body: bytes = b"", method: str = "POST", **headers: str) -> Answer:
-        (answer,) = answers(self.ask(path, body, method, **headers).take())
+    def answer(self, path: str, body: bytes = b"", method: str = "POST", **headers: str) -> ParsedResponse:
+        (answer,) = parse_responses(self.ask(path, body, method, **headers).take())
         return answer
 
 
@@ -128,7 +128,7 @@ class TwoWays(SynchronousTestCase):
     def test_sending_needs_session_secret(self) -> None:
         stream = Stream(self.node, "/connection/http_stream", CONNECT)
         secret, session, realm = stream.first_messages[0]["connect"]["session"].split("/")
-        guest = self.node.core.guest("ann")
+        guest = self.node.core.connect("ann")
         native_session = guest.connection.session.id
         command = json.dumps({"id": 2, "publish": {"channel": "a", "data": 1}})
         for address in (
@@ -143,7 +143,7 @@ class TwoWays(SynchronousTestCase):
         ):
             body = json.dumps({"session": address, "data": command}).encode()
             self.assertEqual(self.node.answer("/emulation", body).status, 404, address)
-        self.assertEqual((stream.receive(), guest.got), ([], []))
+        self.assertEqual((stream.receive(), guest.inbox), ([], []))
 
         for body in (b"", b"{}", b"[1]", b'{"session":1}', b'{"session":"a","data":{}}', b"\xff\xff"):
             self.assertEqual(self.node.answer("/emulation", body).status, 400, body)
@@ -237,7 +237,7 @@ class OneWay(SynchronousTestCase):
         for path in ("uni_http_stream", "uni_sse"):
             stream = Stream(self.node, f"/connection/{path}", self.request)
             self.assert_connect_reply(stream.first_messages)
-            self.node.core.guest("ann").send(kinds.PUBLISH, "news.a", 1)
+            self.node.core.connect("ann").send(kinds.PUBLISH, "news.a", 1)
             (push,) = stream.receive()
             self.assertEqual((push["channel"], push["pub"]["data"]), ("news:a", 1))
 
@@ -253,7 +253,7 @@ class OneWay(SynchronousTestCase):
         options = {"tf": {"key": "t", "cmp": "eq", "val": "a"}}
         stream = Stream(self.node, "/connection/uni_sse", {"subs": {"news:a": options}})
         for number, tag in enumerate("ab"):
-            self.node.core.guest("ann").send(kinds.PUBLISH, "news.a", number, tags={"t": tag})
+            self.node.core.connect("ann").send(kinds.PUBLISH, "news.a", number, tags={"t": tag})
         self.assertEqual([message["pub"]["data"] for message in stream.receive()], [0])
 
         stream = Stream(self.node, "/connection/uni_sse", {"subs": {"news:a": {"tf": {"op": "xor"}}}})
@@ -269,7 +269,7 @@ class OneWay(SynchronousTestCase):
         self.node.turn()
         self.assertIn(b'{"connect":{', transport.take())
 
-        self.node.core.guest("ann").send(kinds.PUBLISH, "news.a", 1)
+        self.node.core.connect("ann").send(kinds.PUBLISH, "news.a", 1)
         self.node.turn()
         self.assertIn(b'{"channel":"news:a","pub":{"data":1', transport.take())
 

@@ -115,7 +115,7 @@ class Listening(SynchronousTestCase):
 
         self.assertGreater(ended, 100)
         node.client().ask(publish={"channel": "fine", "data": "still"})
-        self.assertEqual([message["push"]["pub"]["data"] for message in witness.heard()], ["still"])
+        self.assertEqual([message["push"]["pub"]["data"] for message in witness.receive()], ["still"])
 
     def test_url_can_select_protobuf(self) -> None:
         node = CentrifugeNode()

@@ -30,13 +30,13 @@ class CallTests(WebCase):
             self.assertEqual(self.bob.take(), [{"method": "RPC_RESULT", "fun": "f", "invokeid": 1, "result": result}])
             request = self.begin("/majula/rpc?target_node=node1&provider=ann&fun=f")
             self.reply(*self.ann.take(), result)
-            response = self.said(request)[1]
+            response = self.json_response(request)[1]
             self.assertEqual((response["success"], response["result"]), (True, result))
 
     def test_error_key_fails_call_across_link(self):
-        node = self.core.guest("majula:node2")
+        node = self.core.connect("majula:node2")
         self.call("node2")
-        node.send(kinds.REPLY, "", {"error": None}, seq=node.take(kinds.PULL)[0].seq)
+        node.send(kinds.REPLY, "", {"error": None}, seq=node.receive(kinds.PULL)[0].seq)
         self.assertEqual(self.bob.take()[0]["result"], {"error": "RPC to ann on node2 failed"})
 
     def test_local_callee_has_ten_seconds(self):
@@ -47,7 +47,7 @@ class CallTests(WebCase):
         self.assertEqual(self.bob.take()[0]["result"], 8)
 
     def test_call_across_link_has_six_seconds(self):
-        self.core.guest("majula:node2")
+        self.core.connect("majula:node2")
         self.call("node2")
         self.pass_time(6.2)
         self.assertEqual(self.bob.take()[0]["result"], {"error": "RPC to ann on node2 failed"})

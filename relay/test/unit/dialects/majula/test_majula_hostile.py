@@ -19,17 +19,17 @@ class SharedLink(MajulaCase):
 
     def setUp(self) -> None:
         super().setUp()
-        self.member = self.relay.network.members["n1"]
+        self.member = self.relay.network.remote_nodes["n1"]
 
     def tearDown(self) -> None:
         self.relay.second()
         self.assertEqual(self.n1.result("init", "whoami"), {"id": "relay"})
-        self.assertIs(self.relay.network.members["n1"], self.member)
+        self.assertIs(self.relay.network.remote_nodes["n1"], self.member)
 
     def test_deep_json_becomes_text_or_is_refused(self) -> None:
         self.eve.send(kinds.SUBSCRIBE, "t")
         self.n1.send(frames.PUBLISH, f"t|{DEEP}")
-        self.assertEqual([message.codec for message in self.eve.take(kinds.EVENT)], [kinds.TEXT])
+        self.assertEqual([message.codec for message in self.eve.receive(kinds.EVENT)], [kinds.TEXT])
 
         self.eve.send(kinds.PUSH, "bob", DEEP.encode(), codec=kinds.JSON, user="majula:n1")
         self.assertEqual(self.n1.take(frames.P2P), [])
@@ -41,7 +41,7 @@ class SharedLink(MajulaCase):
         for node_id in invalid_ids:
             self.n1.send(frames.PUBLISH, "t|1", source=node_id)
         self.n1.send(frames.PUBLISH, "t|2", bundle_to=[*invalid_ids, "relay"])
-        self.assertEqual([message.body for message in self.eve.take(kinds.EVENT)], [b"2"])
+        self.assertEqual([message.body for message in self.eve.receive(kinds.EVENT)], [b"2"])
         self.assertEqual(self.relay.nodes(), ["majula:far", "majula:n1"])
 
     def test_message_too_large_after_escaping_is_not_sent(self) -> None:
@@ -53,11 +53,11 @@ class SharedLink(MajulaCase):
         self.assertEqual(
             [self.n1.take(frame_type) for frame_type in (frames.PUBLISH, frames.P2P, frames.REQUEST)], [[]] * 3
         )
-        self.assertIn(b"limits.frame_bytes_max", self.eve.take(kinds.ERROR)[0].body)
+        self.assertIn(b"limits.frame_bytes_max", self.eve.receive(kinds.ERROR)[0].body)
 
         self.eve.send(kinds.REGISTER, "calc.add")
         self.n1.call("calc", "add")
-        self.eve.send(kinds.REPLY, "", text.encode(), codec=kinds.TEXT, seq=self.eve.take(kinds.PULL)[0].seq)
+        self.eve.send(kinds.REPLY, "", text.encode(), codec=kinds.TEXT, seq=self.eve.receive(kinds.PULL)[0].seq)
         self.assertIn("limits.frame_bytes_max", self.n1.data(frames.RESPONSE)[0]["Error"])
 
     def test_unanswered_call_expires_at_deadline(self) -> None:

@@ -13,7 +13,7 @@ from relay.admin.handlers.router_requests import RouterRequester
 from relay.compat.majula.http.operations import MajulaOperations
 from relay.compat.majula.learners import Learners
 from relay.compat.majula.protocol import frames
-from relay.test.support.fixtures.majula import MajulaCase, Neighbour
+from relay.test.support.fixtures.majula import MajulaCase, ScriptedPeer
 from relay.wire.message import Message
 
 ADD_LEARNER = {"Op": 2, "Key": "relay", "Value": None}
@@ -28,13 +28,15 @@ class LearnerTests(MajulaCase):
 
     def use(self, **options):
         super().use(idle_timeout_s=5, **options)
-        self.n2 = Neighbour(self.relay, "n2")
+        self.n2 = ScriptedPeer(self.relay, "n2")
         core = self.relay.core
         for node in (self.n1, self.n2):
             node.send(frames.RAFT_GROUPS, {"node_id": node.node, "raft_groups": ["g"]})
 
         async def pull(message):
-            response = RouterRequester(core.hub).request(Caller(name="test"), core.router.procedures.pull, message)
+            response = RouterRequester(core.hub).request(
+                Caller(name="test"), core.router.procedures.route_call, message
+            )
             return response if isinstance(response, Message) else await response
 
         self.learners = Learners(self.relay.network, core.clock, pull, lambda work, what: Deferred.fromCoroutine(work))

@@ -17,7 +17,7 @@ from relay.compat.majula.protocol import frames
 from relay.compat.majula.protocol.remote_node import NOT_FOUND
 from relay.compat.majula.protocol.routes import Edge, Routes
 from relay.config.auth import Permit
-from relay.test.support.fixtures.majula import MajulaCase, Mesh, Neighbour, link_set
+from relay.test.support.fixtures.majula import MajulaCase, Mesh, ScriptedPeer, link_set
 from relay.wire import kinds
 
 MS = 1_000_000
@@ -28,10 +28,10 @@ class Routing(MajulaCase):
 
     def setUp(self) -> None:
         super().setUp()
-        self.n2 = Neighbour(self.relay, "n2")
+        self.n2 = ScriptedPeer(self.relay, "n2")
 
     def hops(self) -> dict[str, str]:
-        return self.relay.network.routes.hops
+        return self.relay.network.routes.next_hops
 
     def test_cheapest_route_is_used(self) -> None:
         for peer, delay_s in ((self.n2, 0.01), (self.n1, 0.2)):
@@ -86,14 +86,14 @@ class Routing(MajulaCase):
     def test_restarted_neighbour_may_reset_versions(self) -> None:
         """A neighbour may count from 0 again; a distant node's link is used while its other direction lives."""
         routes = Routes("me", 10, 100)
-        routes.own = {"n": 1}
+        routes.neighbour_costs = {"n": 1}
         for second in range(20):
             own = Edge(version=500 if second == 0 else second)
             routes.merge(
                 "n", {"n": {"a": own}, "a": {"b": Edge(version=500)}, "b": {"a": Edge(version=second)}}, second
             )
-        routes.find(20)
-        self.assertEqual(list(routes.hops), ["n", "a", "b"])
+        routes.recompute(20)
+        self.assertEqual(list(routes.next_hops), ["n", "a", "b"])
 
     def test_message_is_forwarded_once_with_lower_ttl(self) -> None:
         sent = self.n1.send(frames.RAFT, "raft", to="n2", ttl=5, last_sender="forged")
@@ -118,7 +118,7 @@ class Routing(MajulaCase):
         )
 
     def test_bundle_is_split_by_next_hop(self) -> None:
-        n3 = Neighbour(self.relay, "n3")
+        n3 = ScriptedPeer(self.relay, "n3")
         self.n2.send(frames.HEARTBEAT, link_set(("n2", "a", 1, 1)))
         self.eve.send(kinds.SUBSCRIBE, "t")
         self.n1.send(frames.PUBLISH, "t|1", bundle_to=["relay", "n2", "a", "n3", "x"], ttl=1)
@@ -129,11 +129,11 @@ class Routing(MajulaCase):
             for message in node.take(frames.PUBLISH)
         ]
         self.assertEqual(received, [("t|1", "n2", ["n2", "a"]), ("t|2", "a", None), ("t|1", "n3", None)])
-        self.assertEqual([message.body for message in self.eve.take(kinds.EVENT)], [b"1"])
+        self.assertEqual([message.body for message in self.eve.receive(kinds.EVENT)], [b"1"])
 
     def test_duplicate_links_deliver_once(self) -> None:
         """relay writes to the newest link, and falls back to the older one."""
-        again = Neighbour(self.relay, "n1")
+        again = ScriptedPeer(self.relay, "n1")
         again.write(self.n1.send(frames.REQUEST, {"Fun": "whoami"}, entity="init"))
         self.assertEqual([len(peer.take(frames.RESPONSE)) for peer in (self.n1, again)], [0, 1])
 
@@ -165,12 +165,12 @@ class Routing(MajulaCase):
         mesh.seconds(4)
 
         for hop in ("b", "e"):
-            self.assertEqual(a.network.routes.hops["c"], hop)
+            self.assertEqual(a.network.routes.next_hops["c"], hop)
             a.eve.send(kinds.PUBLISH, "t", hop)
             a.eve.send(kinds.PULL, "calc.add", {"by": hop})
             mesh.carry()
             received = [
-                [frame.kind for frame in relay.eve.take(kinds.EVENT, kinds.PULL)] for relay in mesh.relays.values()
+                [frame.kind for frame in relay.eve.receive(kinds.EVENT, kinds.PULL)] for relay in mesh.relays.values()
             ]
             self.assertEqual(received, [[kinds.EVENT]] * 2 + [[kinds.EVENT, kinds.PULL]] + [[kinds.EVENT]] * 2)
             mesh.cut("bc" if hop == "b" else "cd")
@@ -218,7 +218,7 @@ class Topics(MajulaCase):
         for payload in ('{"a":1}', "a|b"):
             self.n1.send(frames.PUBLISH, f"news.*|{payload}")
         self.assertEqual(
-            [(message.body, message.codec, message.get(kinds.FROM_USER)) for message in self.eve.take(kinds.EVENT)],
+            [(message.body, message.codec, message.get(kinds.FROM_USER)) for message in self.eve.receive(kinds.EVENT)],
             [(b'{"a":1}', kinds.JSON, "majula:n1"), (b"a|b", kinds.TEXT, "majula:n1")],
         )
 
@@ -244,7 +244,7 @@ class Topics(MajulaCase):
         self.assert_logged("must be UTF-8")
 
     def test_floods_are_forwarded_between_nodes(self) -> None:
-        n2 = Neighbour(self.relay, "n2")
+        n2 = ScriptedPeer(self.relay, "n2")
         n2.send(frames.TOPIC_INIT, "t")
         self.assertEqual(
             [[frame.source for frame in peer.take(frames.TOPIC_INIT)] for peer in (self.n1, n2)], [["n2"], []]
@@ -254,7 +254,7 @@ class Topics(MajulaCase):
         self.eve.send(kinds.SUBSCRIBE, "*")
         self.assertEqual(self.announced(), ["t"])
         self.n1.send(frames.PUBLISH, "t|1")
-        self.assertEqual((len(self.eve.take(kinds.EVENT)), n2.take(frames.PUBLISH)), (1, []))
+        self.assertEqual((len(self.eve.receive(kinds.EVENT)), n2.take(frames.PUBLISH)), (1, []))
 
     def test_denied_topics_are_not_forwarded(self) -> None:
         self.use(permissions=Permit(publish=("open",), subscribe=("open",)), topics=("always",))
@@ -265,7 +265,7 @@ class Topics(MajulaCase):
         self.assertEqual(self.n1.data(frames.SERVICES)[-1]["functions"], {})
 
         self.n1.send(frames.PUBLISH, "secret|1")
-        self.assertEqual(self.eve.take(kinds.EVENT), [])
+        self.assertEqual(self.eve.receive(kinds.EVENT), [])
         self.assert_logged("a message of 'n1' is refused")
 
         self.n1.send(frames.TOPIC_INIT, "secret")
@@ -301,7 +301,7 @@ class Functions(MajulaCase):
         self.assertEqual(self.n1.result("init", "allrpcs", {"rpc_provider": "calc"}), [{"name": "add", "note": ""}])
 
         number = self.n1.call("calc", "add", {"a": 5})
-        (call,) = self.eve.take(kinds.PULL)
+        (call,) = self.eve.receive(kinds.PULL)
         self.assertEqual((call.name, json.loads(call.body)), ("calc.add", {"a": 5}))
 
         self.eve.send(kinds.REPLY, "", b"five", codec=kinds.TEXT, seq=call.seq)
@@ -314,7 +314,7 @@ class Functions(MajulaCase):
         self.eve.send(kinds.REGISTER, "calc.add")
         for _ in range(2):
             self.n1.send(frames.REQUEST, {"Fun": "add"}, entity="calc", invoke_id=-7)
-        self.assertEqual([message.body for message in self.eve.take(kinds.PULL)], [b"{}"])
+        self.assertEqual([message.body for message in self.eve.receive(kinds.PULL)], [b"{}"])
         self.relay.door.pass_time(6.2)
         again, late = (message["Error"] for message in self.n1.data(frames.RESPONSE))
         self.assertEqual(again, "duplicate invokeId: -7")
@@ -336,11 +336,11 @@ class Functions(MajulaCase):
 
         self.eve.send(kinds.REGISTER, "add")
         self.n1.call("init", "add")
-        self.assertEqual((len(self.eve.take(kinds.PULL)), self.n1.take(frames.RESPONSE)), (1, []))
+        self.assertEqual((len(self.eve.receive(kinds.PULL)), self.n1.take(frames.RESPONSE)), (1, []))
 
     def test_node_functions_are_called_in_turn(self) -> None:
         """Only the node that was called can respond."""
-        n2 = Neighbour(self.relay, "n2")
+        n2 = ScriptedPeer(self.relay, "n2")
         for peer in (self.n1, n2):
             peer.send(frames.SERVICES, {"functions": {"add": "calc", "echo": "init"}})
         self.assertEqual(list(self.relay.core.hub.realms["default"].procedures), ["calc.add"])
@@ -355,7 +355,7 @@ class Functions(MajulaCase):
             self.assertEqual((request.entity, request.data), ("calc", '{"Fun":"add","Params":{"a":5}}'))
             other.send(frames.RESPONSE, {"Result": "forged"}, invoke_id=request.invoke_id)
             node.send(frames.RESPONSE, answer, invoke_id=request.invoke_id)
-            self.assertEqual([(message.kind, message.body) for message in self.eve.take()], [expected])
+            self.assertEqual([(message.kind, message.body) for message in self.eve.receive()], [expected])
 
     def test_one_node_is_called_through_its_user(self) -> None:
         self.n1.send(frames.SERVICES, {"functions": {"add": "calc"}})
@@ -365,18 +365,18 @@ class Functions(MajulaCase):
             [(frame.entity, frame.data) for frame in self.n1.take(frames.REQUEST)],
             [("init", '{"Fun":"whoami","Params":{}}')],
         )
-        self.assertIn(b"must be a JSON object", self.eve.take(kinds.ERROR)[0].body)
+        self.assertIn(b"must be a JSON object", self.eve.receive(kinds.ERROR)[0].body)
 
         self.n1.transport.lose()
         self.relay.door.turn()
         self.eve.send(kinds.PULL, "calc.add")
         self.assertEqual(
-            [message.get(kinds.ERROR_NAME) for message in self.eve.take()], ["provider_lost", "no_provider"]
+            [message.get(kinds.ERROR_NAME) for message in self.eve.receive()], ["provider_lost", "no_provider"]
         )
 
     def test_p2p_pushes_work_both_ways(self) -> None:
         self.n1.send(frames.P2P, {"target_client": "eve", "payload": [1]})
-        (push,) = self.eve.take(kinds.PUSH)
+        (push,) = self.eve.receive(kinds.PUSH)
         self.assertEqual((push.name, push.body, push.get(kinds.FROM_USER)), ("majula.private", b"[1]", "majula:n1"))
 
         self.eve.send(kinds.PUSH, "bob", b"hi", codec=kinds.TEXT, user="majula:n1")

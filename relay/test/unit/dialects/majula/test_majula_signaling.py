@@ -9,7 +9,7 @@ from unittest.mock import ANY
 from hypothesis import given
 from hypothesis import strategies as st
 
-from relay.compat.majula.protocol.address_echo import reflected
+from relay.compat.majula.protocol.address_echo import build_address_response
 from relay.compat.majula.protocol.signaling import NAME
 from relay.config import Config, Listener
 from relay.config.auth import Anonymous, Auth, Permit
@@ -27,7 +27,7 @@ ADDRESS_REQUEST = b'{"node_id":"node1","port":4000}'
 
 
 def pending_calls(hub: Hub) -> int:
-    assert isinstance(hub.calls, SignalingService)
+    assert isinstance(hub.signaling, SignalingService)
     return len(hub.calls)
 
 
@@ -78,22 +78,22 @@ class Requests(SignalingCase):
 
     def test_relay_client_can_request_addresses(self) -> None:
         b = self.node("b")
-        eve = self.core.guest("eve")
+        eve = self.core.connect("eve")
         seq = eve.send(kinds.PULL, "$direct.call", {"user": "b"})
-        self.assertEqual((b.take(), eve.answer(seq).kind), ([], kinds.ERROR))
+        self.assertEqual((b.take(), eve.reply_to(seq).kind), ([], kinds.ERROR))
 
         eve.send(kinds.PULL, "$direct.call", {"user": "b", "ways": ["majula"], "info": {"invoke_id": "i1"}})
         self.assertEqual(b.take()[0]["from"], "eve")
         b.send(response("eve"))
-        signal, end = eve.take(kinds.PUSH)
+        signal, end = eve.receive(kinds.PUSH)
         self.assertEqual((signal.name, end.name), ("$direct.signal", "$direct.end"))
         self.assertEqual(json.loads(signal.body.partition(b" ")[2]), response("eve")["data"])
 
     def test_accepted_call_without_address_expires(self) -> None:
         a = self.node("a")
-        eve = self.core.guest("eve", device=NAME)
+        eve = self.core.connect("eve", device=NAME)
         a.send(request("eve"))
-        eve.send(kinds.REPLY, seq=eve.take(kinds.PULL)[0].seq)
+        eve.send(kinds.REPLY, seq=eve.receive(kinds.PULL)[0].seq)
         self.pass_time(self.core.config.timing.handshake_timeout_s + 1)
         self.assert_fails(a.take(), "timing.handshake_timeout_s")
         self.assertEqual(pending_calls(self.core.hub), 0)
@@ -122,7 +122,9 @@ class Nodes(SignalingCase):
         self.assertEqual(self.ask("/api/nodes")[1]["nodes"], listed[:1])
 
     def test_remote_hosts_need_a_key(self) -> None:
-        self.assertEqual([self.said(self.upgrade("/ws", True))[0], self.ask("/api/nodes", far=True)[0]], [401, 401])
+        self.assertEqual(
+            [self.json_response(self.upgrade("/ws", True))[0], self.ask("/api/nodes", far=True)[0]], [401, 401]
+        )
         first = self.node("a")
         self.node("a", "/ws?api_key=operate", far=True)
         self.assertEqual((first.take(), first.closed), ([], (4000 + kinds.REPLACED, ANY)))
@@ -189,7 +191,7 @@ class Addresses(SignalingCase):
             "error_message": "",
         }
         self.assertEqual([*map(json.loads, self.udp_replies(ADDRESS_REQUEST, "::ffff:192.0.2.7"))], [whole])
-        self.assertIn(b'"[2001:db8::1]:1"', reflected(ADDRESS_REQUEST, "2001:db8::1", 1, None) or b"")
+        self.assertIn(b'"[2001:db8::1]:1"', build_address_response(ADDRESS_REQUEST, "2001:db8::1", 1, None) or b"")
 
     def test_garbage_and_responses_get_no_reply(self) -> None:
         """Replying to a response could make two servers loop forever."""

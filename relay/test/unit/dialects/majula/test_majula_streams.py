@@ -12,7 +12,7 @@ from relay.compat.majula.protocol import frames
 from relay.compat.majula.protocol.streams import CHUNK_BYTES, Stub
 from relay.config.majula import MajulaFiles, MajulaTarget
 from relay.errors import Denied, Full
-from relay.test.support.fixtures.majula import MajulaCase, Neighbour
+from relay.test.support.fixtures.majula import MajulaCase, ScriptedPeer
 from relay.wire import kinds
 
 
@@ -60,7 +60,7 @@ class Streams(StreamCase):
         filled.
         """
         stub, end = self.accept()
-        Neighbour(self.relay, "n2").send(frames.DATA, {"stub_id": stub.id, "seq": 1, "data": "eA=="})
+        ScriptedPeer(self.relay, "n2").send(frames.DATA, {"stub_id": stub.id, "seq": 1, "data": "eA=="})
         for seq in (1, 3, 1, 10_000):
             self.send_chunk(stub.id, seq, b"%d" % seq)
         self.n1.send(frames.CLOSE, stub.id)
@@ -119,7 +119,7 @@ class Streams(StreamCase):
 
     def test_slow_link_pauses_or_drops_without_closing(self) -> None:
         """relay's own streams pause, and forwarded streams lose data."""
-        n2 = Neighbour(self.relay, "n2")
+        n2 = ScriptedPeer(self.relay, "n2")
         producer = self.n1.transport.producer
         producer.pauseProducing()
         for number in range(8):
@@ -168,7 +168,7 @@ class Streams(StreamCase):
             self.assertIn(words, self.n1.result("init", function, {"stub_id": "s", **params})["error"])
         self.eve.send(kinds.PULL, "_open_file_dynamic", {}, user="majula:n1")
         self.relay.door.turn()
-        self.assertEqual([message.get(kinds.ERROR_CODE) for message in self.eve.take()], [Denied.code])
+        self.assertEqual([message.get(kinds.ERROR_CODE) for message in self.eve.receive()], [Denied.code])
         self.assertEqual((self.n1.take(frames.REQUEST), self.relay.network.streams.stubs), ([], {}))
 
 

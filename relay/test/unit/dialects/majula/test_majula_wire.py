@@ -18,7 +18,7 @@ from relay.config.majula import Majula, MajulaForward, MajulaTarget
 from relay.errors import BadName
 from relay.node.checks.config import problems
 from relay.test.support.fakes import WireTransport
-from relay.test.support.fixtures.majula import TOKEN, MajulaCase, Neighbour, Relay, unframed
+from relay.test.support.fixtures.majula import TOKEN, MajulaCase, Relay, ScriptedPeer, unframed
 from relay.test.support.samples.majula_frames import HEARTBEAT
 from relay.test.support.strategies import runs
 from relay.wire import kinds
@@ -83,16 +83,16 @@ class Names(SynchronousTestCase):
 
 class Frames(MajulaCase):
     def test_captured_frames_round_trip(self) -> None:
-        self.assertEqual(frames.write(frames.register("py1", TOKEN, 1_700_000_000, 42), 4096), REGISTER)
-        self.assertEqual(frames.registered(frames.read(REGISTER[4:]), TOKEN), 1_700_000_000)
-        signed = frames.register("node1", TOKEN, 1795215436, 2257028639889691942).data
+        self.assertEqual(frames.write(frames.build_registration("py1", TOKEN, 1_700_000_000, 42), 4096), REGISTER)
+        self.assertEqual(frames.verify_registration(frames.read(REGISTER[4:]), TOKEN), 1_700_000_000)
+        signed = frames.build_registration("node1", TOKEN, 1795215436, 2257028639889691942).data
         self.assertEqual(signed.rpartition("|")[2], "b1547afd58df35c64273bb2826706db8")
 
     def test_relay_reproduces_captured_handshake(self) -> None:
         relay = Relay("node1")
-        node2 = Neighbour(relay, "node2")
+        node2 = ScriptedPeer(relay, "node2")
         (register,) = node2.take(frames.REGISTER)
-        self.assertEqual((register.source, frames.registered(register, TOKEN)), ("node1", 10**9))
+        self.assertEqual((register.source, frames.verify_registration(register, TOKEN)), ("node1", 10**9))
 
         node2.send(frames.COST_REQUEST, "1795215437535121226")
         (ack,) = node2.take(frames.COST_ACK)
@@ -118,7 +118,7 @@ class Frames(MajulaCase):
         self.eve.send(kinds.SUBSCRIBE, "t")
         sent = b'{"type":9,"DATA":"t|\\u003c","from":"n1","to":"relay","entity":null,"new":1}'
         self.n1.transport.feed(b"\2\0\0\0\2\0\0%c%b" % (len(sent), sent))
-        self.assertEqual([event.body for event in self.eve.take(kinds.EVENT)], [b"<"])
+        self.assertEqual([event.body for event in self.eve.receive(kinds.EVENT)], [b"<"])
 
     def test_frames_are_independent_of_chunking(self) -> None:
         self.eve.send(kinds.SUBSCRIBE, "t")
@@ -133,7 +133,7 @@ class Frames(MajulaCase):
             data = b"".join(frames.write(frame, 64) for frame in sent)
             for start, end in pairwise(sorted({0, *places, 500})):
                 self.n1.transport.feed(data[start:end])
-            self.assertEqual([event.body.decode() for event in self.eve.take(kinds.EVENT)], ["é", "2"])
+            self.assertEqual([event.body.decode() for event in self.eve.receive(kinds.EVENT)], ["é", "2"])
 
         send_in_chunks()
 
@@ -147,7 +147,7 @@ class Frames(MajulaCase):
             changed = bytearray(data)
             for place, byte in changes:
                 changed[place] = byte
-            n2 = Neighbour(self.relay, "n2")
+            n2 = ScriptedPeer(self.relay, "n2")
             n2.transport.feed(bytes(changed) + more)
             n2.transport.lose()
 
@@ -166,12 +166,12 @@ class Frames(MajulaCase):
         """Fragments count together against the limit, which is lower before registration."""
         self.relay.door.listener_context.limits = Limits(frame_bytes_max=2000)
         self.eve.send(kinds.SUBSCRIBE, "t")
-        n2 = Neighbour(self.relay, "n2")
+        n2 = ScriptedPeer(self.relay, "n2")
         for size in (2001, 9000, 2000):
             frame = Frame(frames.PUBLISH, "t|", source="n2", to="relay")
             frame.data += "x" * (size + 4 - len(frames.write(frame, 4096)))
             n2.transport.feed(frames.write(frame, 64))
-        self.assertEqual([event.body.decode() for event in self.eve.take(kinds.EVENT)], [frame.data[2:]])
+        self.assertEqual([event.body.decode() for event in self.eve.receive(kinds.EVENT)], [frame.data[2:]])
         self.assert_logged("is dropped: a message of more than 2000 bytes")
 
         n2.transport.feed(b"\2\0\7\xd1")
@@ -195,39 +195,42 @@ class Registers(MajulaCase):
 
     def test_each_refusal_has_its_cause(self) -> None:
         now = 10**9
-        good = frames.register("n2", TOKEN, now - 300, -1)
+        good = frames.build_registration("n2", TOKEN, now - 300, -1)
         self.assertEqual(self.refusal(good, "n2"), "")
         for frame, words in (
             (good, "was used before"),
-            (frames.register("n2", "other", now, 1), "majula.token"),
-            (frames.register("n2", TOKEN, now + 301, 1), "majula.clock_skew_s_max"),
-            (frames.register("relay", TOKEN, now, 1), "majula.node"),
-            (frames.register("n" * 61, TOKEN, now, 1), "length <= 60"),
-            (Frame(frames.REGISTER, frames.register("n2", TOKEN, now, 1).data, source="n3"), "signed node id"),
+            (frames.build_registration("n2", "other", now, 1), "majula.token"),
+            (frames.build_registration("n2", TOKEN, now + 301, 1), "majula.clock_skew_s_max"),
+            (frames.build_registration("relay", TOKEN, now, 1), "majula.node"),
+            (frames.build_registration("n" * 61, TOKEN, now, 1), "length <= 60"),
+            (
+                Frame(frames.REGISTER, frames.build_registration("n2", TOKEN, now, 1).data, source="n3"),
+                "signed node id",
+            ),
             (Frame(frames.PUBLISH, "t|a|b|c", source="n2", to="relay"), "a register is expected first"),
         ):
             self.assertIn(words, self.refusal(frame))
-        self.assertIn("certificate", self.refusal(frames.register("n3", TOKEN, now, 1), "n2"))
+        self.assertIn("certificate", self.refusal(frames.build_registration("n3", TOKEN, now, 1), "n2"))
 
     def test_strangers_get_no_register(self) -> None:
         """A stranger could replay relay's register frame to another node."""
         stranger = self.relay.door.connect()
-        stranger.feed(frames.write(frames.register("n2", "guessed", 10**9, 1), 4096))
+        stranger.feed(frames.write(frames.build_registration("n2", "guessed", 10**9, 1), 4096))
         self.relay.door.turn()
         self.assertEqual(stranger.take(), b"")
 
     def test_links_are_limited(self) -> None:
         self.use(links_max=1)
-        self.assertIn("majula.links_max", self.refusal(frames.register("n2", TOKEN, 10**9, -1)))
+        self.assertIn("majula.links_max", self.refusal(frames.build_registration("n2", TOKEN, 10**9, -1)))
         self.n1.transport.lose()
-        self.assertEqual(self.refusal(frames.register("n2", TOKEN, 10**9, -2)), "")
+        self.assertEqual(self.refusal(frames.build_registration("n2", TOKEN, 10**9, -2)), "")
 
     def test_no_links_without_token(self) -> None:
         self.relay.door.listener_context.common.clear()
-        self.assertIn("majula.token is not set", self.refusal(frames.register("n2", "None", 10**9, 1)))
+        self.assertIn("majula.token is not set", self.refusal(frames.build_registration("n2", "None", 10**9, 1)))
 
     def test_silent_or_unregistered_link_is_closed(self) -> None:
-        n2 = Neighbour(self.relay, "n2")
+        n2 = ScriptedPeer(self.relay, "n2")
         mute = self.relay.door.connect()
         for _ in range(14):
             self.relay.second()

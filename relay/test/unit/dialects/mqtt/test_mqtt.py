@@ -61,21 +61,21 @@ class Publishing(SynchronousTestCase):
             client.subscribe(filter_)
             for topic in topics:
                 publisher.publish(topic, b"1")
-            self.assertEqual([packet.topic for packet in client.heard()], list(expected), filter_)
-            self.assertEqual(client.asked(unsubscribe(9, filter_)), [(UNSUBACK, 9)])
+            self.assertEqual([packet.topic for packet in client.receive()], list(expected), filter_)
+            self.assertEqual(client.exchange(unsubscribe(9, filter_)), [(UNSUBACK, 9)])
         publisher.publish("a")
-        self.assertEqual(client.heard(), [])
+        self.assertEqual(client.receive(), [])
 
-        self.node.core.guest("eve").send(kinds.PUBLISH, "%24hidden", b"1")
+        self.node.core.connect("eve").send(kinds.PUBLISH, "%24hidden", b"1")
         client.subscribe("#")
-        self.node.core.guest("eve").send(kinds.PUBLISH, "%24hidden", b"1")
-        self.assertEqual(client.heard(), [])
+        self.node.core.connect("eve").send(kinds.PUBLISH, "%24hidden", b"1")
+        self.assertEqual(client.receive(), [])
 
     def test_bad_filters_are_refused_individually(self) -> None:
         bad = ("a#", "a/#/b", "+a", "$share//x", "$share/g", "$share/+/x", "n" * 300, "/" * 64)
         for level, code in ((V3, UNSPECIFIED_ERROR), (V5, TOPIC_FILTER_INVALID)):
             client = self.node.connected("a", level)
-            packets = client.asked(subscribe(5, "ok", *bad, level=level))
+            packets = client.exchange(subscribe(5, "ok", *bad, level=level))
             self.assertEqual(packets, [(SUBACK, 5, 0, *[code] * len(bad))])
 
     def test_delivery_uses_lower_qos(self) -> None:
@@ -91,30 +91,30 @@ class Publishing(SynchronousTestCase):
                         [(packet_type, sender.id, 0) for packet_type in answers],
                     )
                     if qos == 2:
-                        self.assertEqual(sender.asked(ack(PUBREL, sender.id)), [(PUBCOMP, sender.id, 0)])
-                    (delivery,) = receiver.heard()
+                        self.assertEqual(sender.exchange(ack(PUBREL, sender.id)), [(PUBCOMP, sender.id, 0)])
+                    (delivery,) = receiver.receive()
                     self.assertEqual(
                         (delivery.payload, delivery.qos, delivery.again), (b"%d" % qos, min(qos, granted), False)
                     )
                     if delivery.qos == 1:
-                        self.assertEqual(receiver.asked(ack(PUBACK, delivery.id)), [])
+                        self.assertEqual(receiver.exchange(ack(PUBACK, delivery.id)), [])
                     elif delivery.qos == 2:
-                        self.assertEqual(receiver.asked(ack(PUBREC, delivery.id)), [(PUBREL, delivery.id, 0)])
-                        self.assertEqual(receiver.asked(ack(PUBCOMP, delivery.id)), [])
+                        self.assertEqual(receiver.exchange(ack(PUBREC, delivery.id)), [(PUBREL, delivery.id, 0)])
+                        self.assertEqual(receiver.exchange(ack(PUBCOMP, delivery.id)), [])
 
     def test_qos2_duplicate_is_not_delivered(self) -> None:
         receiver = self.node.connected("a")
         sender = self.node.connected("b", V5)
         receiver.subscribe("t")
         one = publish("t", b"x", 2, 7, level=V5)
-        self.assertEqual(sender.asked(one, publish("t", b"y", 2, 7, again=True, level=V5)), [(PUBREC, 7, 0)] * 2)
-        self.assertEqual([packet.payload for packet in receiver.heard()], [b"x"])
+        self.assertEqual(sender.exchange(one, publish("t", b"y", 2, 7, again=True, level=V5)), [(PUBREC, 7, 0)] * 2)
+        self.assertEqual([packet.payload for packet in receiver.receive()], [b"x"])
 
         self.assertEqual(
-            sender.asked(ack(PUBREL, 7), ack(PUBREL, 7)), [(PUBCOMP, 7, 0), (PUBCOMP, 7, PACKET_ID_NOT_FOUND)]
+            sender.exchange(ack(PUBREL, 7), ack(PUBREL, 7)), [(PUBCOMP, 7, 0), (PUBCOMP, 7, PACKET_ID_NOT_FOUND)]
         )
-        sender.raw(one)
-        self.assertEqual([packet.payload for packet in receiver.heard()], [b"x"])
+        sender.send_raw(one)
+        self.assertEqual([packet.payload for packet in receiver.receive()], [b"x"])
 
     def test_mqtt5_reports_no_subscribers(self) -> None:
         self.assertEqual(self.node.connected("a", V5).publish("t", b"x", 1), [(PUBACK, 1, NO_MATCHING_SUBSCRIBERS)])
@@ -133,7 +133,7 @@ class Publishing(SynchronousTestCase):
                 self.assertEqual(client.publish(topic, b"x", 1), [(PUBACK, client.id, code)])
                 self.assertEqual(client.publish(topic, b"x"), [])
             denied = NOT_AUTHORIZED if level == V5 else UNSPECIFIED_ERROR
-            packets = client.asked(subscribe(9, "mine/#", "theirs", "mine/+", level=level))
+            packets = client.exchange(subscribe(9, "mine/#", "theirs", "mine/+", level=level))
             self.assertEqual(packets, [(SUBACK, 9, 0, denied, 0)])
 
     def test_overlapping_subscriptions_deliver_once(self) -> None:
@@ -143,7 +143,7 @@ class Publishing(SynchronousTestCase):
         client.subscribe("t/#", options=2, number=2)
         client.subscribe("t/a", options=0)
         self.node.connected("b", V5).publish("t/a", b"x", 2)
-        (delivery,) = client.heard()
+        (delivery,) = client.receive()
         self.assertEqual((delivery.qos, delivery.properties), (2, {wire.SUBSCRIPTION: [2, 300]}))
 
     def test_no_local_skips_own_publications(self) -> None:
@@ -187,15 +187,15 @@ class Publishing(SynchronousTestCase):
             for payload in (b"1", b"2" * 200):
                 sender.publish("t", payload, number and 1)
                 for subscriber in (plain, other, new):
-                    self.assertEqual(subscriber.heard(), [Published("t", payload)])
+                    self.assertEqual(subscriber.receive(), [Published("t", payload)])
                 self.node.door.turn()
                 ((_, data),) = WebSocketMachine(False, 1000).receive(web.take())
                 self.assertEqual(data, publish("t", payload))
 
         new.subscribe("t", number=7)
-        plain.raw(unsubscribe(5, "t"))
+        plain.send_raw(unsubscribe(5, "t"))
         sender.publish("t", b"x")
-        packets = [subscriber.heard()[-1] for subscriber in (plain, other, new)]
+        packets = [subscriber.receive()[-1] for subscriber in (plain, other, new)]
         self.assertEqual(packets, [(UNSUBACK, 5), Published("t", b"x"), Published("t", b"x", properties={11: [7]})])
 
     def test_trace_context_properties_become_fields(self) -> None:
@@ -203,26 +203,26 @@ class Publishing(SynchronousTestCase):
         sender = self.node.connected("s", V5)
         receiver = self.node.connected("r", V5)
         receiver.subscribe("t")
-        ann = self.node.core.guest("ann")
+        ann = self.node.core.connect("ann")
         ann.send(kinds.SUBSCRIBE, "t")
-        ann.take()
+        ann.receive()
 
         pairs = [("a", "1"), ("traceparent", parent), ("tracestate", "b=2")]
-        sender.publish("t", b"x", properties={wire.PAIR: pairs})
-        (delivery,) = receiver.heard()
-        (event,) = ann.take(kinds.EVENT)
-        self.assertEqual(delivery.properties, {wire.PAIR: pairs})
+        sender.publish("t", b"x", properties={wire.USER_PROPERTY: pairs})
+        (delivery,) = receiver.receive()
+        (event,) = ann.receive(kinds.EVENT)
+        self.assertEqual(delivery.properties, {wire.USER_PROPERTY: pairs})
         self.assertEqual((event.get(kinds.TRACEPARENT), event.get(kinds.TRACESTATE)), (parent, "b=2"))
 
         ann.send(kinds.PUBLISH, "t", b"x", traceparent=other, metadata={"traceparent": parent, "a": "1"})
         ann.send(kinds.PUBLISH, "t", b"x", traceparent=other)
-        first, second = receiver.heard()
-        self.assertEqual(first.properties, {wire.PAIR: [("traceparent", other), ("a", "1")]})
-        self.assertEqual(second.properties, {wire.PAIR: [("traceparent", other)]})
+        first, second = receiver.receive()
+        self.assertEqual(first.properties, {wire.USER_PROPERTY: [("traceparent", other), ("a", "1")]})
+        self.assertEqual(second.properties, {wire.USER_PROPERTY: [("traceparent", other)]})
 
-        ann.take()
-        sender.publish("t", b"x", properties={wire.PAIR: [("traceparent", "x")]})
-        (event,) = ann.take(kinds.EVENT)
+        ann.receive()
+        sender.publish("t", b"x", properties={wire.USER_PROPERTY: [("traceparent", "x")]})
+        (event,) = ann.receive(kinds.EVENT)
         self.assertEqual((event.get(kinds.TRACEPARENT), event.get(kinds.METADATA)), (None, {"traceparent": "x"}))
 
     def test_publish_properties_arrive_unchanged(self) -> None:
@@ -233,59 +233,61 @@ class Publishing(SynchronousTestCase):
             subscriber.subscribe("t", options=1)
         for properties in (
             {wire.PAYLOAD_FORMAT: 1, wire.CONTENT_TYPE: "a/b", wire.RESPONSE_TOPIC: "r/1", wire.CORRELATION: b"\0\xff"},
-            {wire.PAIR: [("b", "1"), ("a", "2")]},
-            {wire.PAIR: [("b", "1"), ("a", "2"), ("b", "3"), ("relay.x", "")]},
+            {wire.USER_PROPERTY: [("b", "1"), ("a", "2")]},
+            {wire.USER_PROPERTY: [("b", "1"), ("a", "2"), ("b", "3"), ("relay.x", "")]},
             {wire.EXPIRY: 60},
             {wire.PAYLOAD_FORMAT: 0},
         ):
             sender.publish("t", b"x", properties=properties)
-            (delivery,) = new.heard()
-            (plain,) = old.heard()
+            (delivery,) = new.receive()
+            (plain,) = old.receive()
             self.assertEqual((delivery.properties, plain.payload), (properties, b"x"))
 
     def test_response_topics_are_private(self) -> None:
         client = self.node.connected("a", V5, properties={wire.REQUEST_RESPONSE_INFO: 1})
-        topic = client.welcome[3][wire.RESPONSES]
+        topic = client.welcome[3][wire.RESPONSE_INFO]
         client.subscribe(f"{topic}#")
 
         other = self.node.connected("b", V5)
-        self.assertNotIn(wire.RESPONSES, other.welcome[3])
+        self.assertNotIn(wire.RESPONSE_INFO, other.welcome[3])
         for text, code in (
             (f"{topic}#", NOT_AUTHORIZED),
             ("$answer/#", NOT_AUTHORIZED),
             ("$answer/+/x", NOT_AUTHORIZED),
             ("#", 0),
         ):
-            self.assertEqual(other.asked(subscribe(1, text, level=V5)), [(SUBACK, 1, code)])
+            self.assertEqual(other.exchange(subscribe(1, text, level=V5)), [(SUBACK, 1, code)])
         self.assertEqual(other.publish(f"{topic}x", b"42"), [])
-        self.assertEqual(client.heard(), [Published(f"{topic}x", b"42")])
+        self.assertEqual(client.receive(), [Published(f"{topic}x", b"42")])
 
     def test_publish_with_response_topic_calls_procedure(self) -> None:
         node = MqttNode(procedures=("com.**",))
-        provider = node.core.guest("eve")
+        provider = node.core.connect("eve")
         client = node.connected("a", V5)
         other = node.connected("b", V5)
         provider.send(kinds.REGISTER, "com.sum", seq=1)
-        provider.take()
+        provider.receive()
         for subscriber in (client, other):
             subscriber.subscribe("me/#", options=1, number=4)
 
         call_properties = {wire.RESPONSE_TOPIC: "me/answers", wire.CORRELATION: b"7"}
         for qos, acks in ((0, []), (1, [(PUBACK, 2, 0)]), (2, [(PUBREC, 3, 0)])):
             self.assertEqual(client.publish("com/sum", b"[1, 2]", qos, properties=call_properties), acks)
-            (call,) = provider.take(kinds.PULL)
+            (call,) = provider.receive(kinds.PULL)
             self.assertEqual((call.name, call.body, call.codec), ("com.sum", b"[1, 2]", kinds.JSON))
             provider.send(kinds.REPLY, "", b"3", seq=call.seq)
-            (delivery,) = client.heard()
+            (delivery,) = client.receive()
             self.assertEqual((delivery.topic, delivery.payload, delivery.qos), ("me/answers", b"3", 0))
             self.assertEqual(delivery.properties, {wire.CORRELATION: b"7", wire.SUBSCRIPTION: [4]})
 
         (delivery,) = client.publish("com/none", b"", properties=call_properties)
-        self.assertEqual((delivery.topic, delivery.properties[wire.PAIR]), ("me/answers", [("error", "no_provider")]))
+        self.assertEqual(
+            (delivery.topic, delivery.properties[wire.USER_PROPERTY]), ("me/answers", [("error", "no_provider")])
+        )
 
         client.publish("com/sum", b"just a message")
         client.publish("other", b"", properties=call_properties)
-        self.assertEqual((provider.take(kinds.PULL), other.heard()), ([], []))
+        self.assertEqual((provider.receive(kinds.PULL), other.receive()), ([], []))
 
     def test_topic_aliases_are_per_connection(self) -> None:
         receiver = self.node.connected("a")
@@ -293,7 +295,7 @@ class Publishing(SynchronousTestCase):
         receiver.subscribe("#")
         for topic, alias in (("one", 1), ("two", 100), ("", 1), ("three", 1), ("", 1)):
             sender.publish(topic, properties={wire.ALIAS: alias})
-        self.assertEqual([packet.topic for packet in receiver.heard()], ["one", "two", "one", "three", "three"])
+        self.assertEqual([packet.topic for packet in receiver.receive()], ["one", "two", "one", "three", "three"])
 
         for topic, alias, code in (
             ("", 2, PROTOCOL_ERROR),
@@ -311,17 +313,17 @@ class Publishing(SynchronousTestCase):
         sender = self.node.connected("b")
         for number in range(4):
             sender.publish("t", b"%d" % number, 2)
-        first, second = client.heard()
-        self.assertEqual(client.asked(ack(PUBREC, first.id)), [(PUBREL, first.id, 0)])
+        first, second = client.receive()
+        self.assertEqual(client.exchange(ack(PUBREC, first.id)), [(PUBREL, first.id, 0)])
 
         sender.publish("t", b"quick")
-        self.assertEqual([packet.payload for packet in client.heard()], [b"quick"])
+        self.assertEqual([packet.payload for packet in client.receive()], [b"quick"])
 
-        (third,) = client.asked(ack(PUBCOMP, first.id))
+        (third,) = client.exchange(ack(PUBCOMP, first.id))
         self.assertEqual(third.payload, b"2")
 
         # A rejection by the client also frees the slot.
-        (fourth,) = client.asked(b"\x50\x03" + second.id.to_bytes(2) + b"\x80")
+        (fourth,) = client.exchange(b"\x50\x03" + second.id.to_bytes(2) + b"\x80")
         self.assertEqual(fourth.payload, b"3")
 
     def test_slow_reader_drops_qos0_or_is_disconnected(self) -> None:
@@ -341,10 +343,10 @@ class Publishing(SynchronousTestCase):
         for number in range(12):
             sender.publish("t", bytes((number,)) * 200_000)
             if number == 2:
-                client.heard()
+                client.receive()
                 outbox.pauseProducing()
         outbox.resumeProducing()
-        self.assertEqual([packet.payload[0] for packet in client.heard()], [7, 8, 9, 10, 11])
+        self.assertEqual([packet.payload[0] for packet in client.receive()], [7, 8, 9, 10, 11])
 
     def test_too_many_queued_messages_disconnect_client(self) -> None:
         self.node = MqttNode(waiting_max=3, in_flight_max=2)
@@ -357,7 +359,7 @@ class Publishing(SynchronousTestCase):
         self.assertTrue(client.ended)
 
         client.lose()
-        welcome, *packets = self.node.client("a", clean=False).heard()
+        welcome, *packets = self.node.client("a", clean=False).receive()
         self.assertEqual((welcome, [packet.payload for packet in packets]), ((CONNACK, 1, 0), [b"0", b"1"]))
 
     def test_too_many_queued_bytes_disconnect_client(self) -> None:
@@ -372,12 +374,12 @@ class Publishing(SynchronousTestCase):
 
     def test_system_topics_count_as_separate_subscriptions(self) -> None:
         """The core sees them as one subscription, so the adapter has to count them."""
-        self.node.core.hub.topics["$SYS"] = lambda session, expected: None
+        self.node.core.hub.system_channels["$SYS"] = lambda session, expected: None
         self.node.door.listener_context.limits = CoreLimits(subscriptions_max=2)
         client = self.node.connected("a")
         for topic, code in (("$SYS/a", 0), ("$SYS/b", 0), ("$SYS/c", UNSPECIFIED_ERROR), ("$SYS/a", 0)):
-            client.raw(wire.packet(SUBSCRIBE, b"\0\7", wire.text(topic), b"\0"))
-            self.assertIn((SUBACK, 7, code), client.heard(), topic)
+            client.send_raw(wire.packet(SUBSCRIBE, b"\0\7", wire.text(topic), b"\0"))
+            self.assertIn((SUBACK, 7, code), client.receive(), topic)
 
     def test_message_over_client_limit_is_skipped(self) -> None:
         client = self.node.connected("a", V5, properties={wire.PACKET_MAX: 60})
@@ -386,37 +388,37 @@ class Publishing(SynchronousTestCase):
         for qos in (0, 1, 2):
             sender.publish("t/a", b"x" * 80, qos)
             sender.publish("t/a", b"x" * 30, qos)
-        self.assertEqual([len(packet.payload) for packet in client.heard()], [30, 30, 30])
+        self.assertEqual([len(packet.payload) for packet in client.receive()], [30, 30, 30])
 
         too_large = self.node.connected("c", V5)
-        too_large.raw(b"\x30\xff\xff\x7f")
-        self.assertEqual(too_large.heard()[0][:2], (DISCONNECT, PACKET_TOO_LARGE))
+        too_large.send_raw(b"\x30\xff\xff\x7f")
+        self.assertEqual(too_large.receive()[0][:2], (DISCONNECT, PACKET_TOO_LARGE))
 
     def test_channels_are_shared_with_native_clients(self) -> None:
         client = self.node.connected("a")
-        native = self.node.core.guest("eve")
+        native = self.node.core.connect("eve")
         client.subscribe("home/+/temp", options=1)
         native.send(kinds.SUBSCRIBE, "home.**")
-        native.take()
+        native.receive()
         payloads = {b"21.5": kinds.TEXT, b'{"a": 1}': kinds.JSON, b"\xff": kinds.RAW, b"{x": kinds.TEXT}
         for payload, codec in payloads.items():
             client.publish("home/a.b/temp", payload)
-            (event,) = native.take(kinds.EVENT)
+            (event,) = native.receive(kinds.EVENT)
             self.assertEqual((event.name, event.body, event.codec), ("home.a%2Eb.temp", payload, codec))
 
         sensor = self.node.connected("s", V5)
         for properties, codec in (
             ({wire.EXPIRY: 9}, kinds.JSON),
-            ({wire.PAIR: [("a", "b")]}, kinds.JSON),
+            ({wire.USER_PROPERTY: [("a", "b")]}, kinds.JSON),
             ({wire.CONTENT_TYPE: "text/plain"}, kinds.TEXT),
             ({wire.CONTENT_TYPE: "application/json; charset=utf-8"}, kinds.JSON),
         ):
             sensor.publish("home/a/temp", b'{"a": 1}', properties=properties)
-            self.assertEqual([packet.codec for packet in native.take(kinds.EVENT)], [codec], properties)
+            self.assertEqual([packet.codec for packet in native.receive(kinds.EVENT)], [codec], properties)
 
-        client.heard()
+        client.receive()
         native.send(kinds.PUBLISH, "home.x.temp", b"7")
-        (delivery,) = client.heard()
+        (delivery,) = client.receive()
         self.assertEqual((delivery.topic, delivery.payload, delivery.qos), ("home/x/temp", b"7", 1))
 
 
@@ -439,39 +441,42 @@ class Wills(SynchronousTestCase):
         ):
             client = self.node.connected("a", level, will=will)
             if leaving:
-                client.raw(leaving)
+                client.send_raw(leaving)
             client.lose()
-            packets = self.witness.heard()
+            packets = self.witness.receive()
             self.assertEqual(
                 [(packet.payload, packet.qos) for packet in packets], [(b"a", 1)] * expected, (level, leaving)
             )
 
         self.node.connected("a", will=will)
         self.node.connected("a")
-        self.assertEqual(len(self.witness.heard()), 1)
+        self.assertEqual(len(self.witness.receive()), 1)
 
     def test_will_delay_is_capped_by_session_expiry(self) -> None:
         more = {"properties": {wire.SESSION_EXPIRY: 30}, "clean": False, "will": ("gone", b"a", 0, False)}
         for delay_s, away_s, expected in ((10, 9, 0), (10, 11, 1), (100, 29, 0), (100, 31, 1)):
             client = self.node.connected("a", V5, will_properties={wire.WILL_DELAY: delay_s}, **more)
             client.lose()
-            self.assertEqual(self.witness.heard(), [])
+            self.assertEqual(self.witness.receive(), [])
             self.node.core.pass_time(away_s)
-            self.assertEqual(len(self.witness.heard()), expected, (delay_s, away_s))
-            self.node.connected("a", V5).raw(DISCONNECT_PACKET)
-            self.witness.heard()
+            self.assertEqual(len(self.witness.receive()), expected, (delay_s, away_s))
+            self.node.connected("a", V5).send_raw(DISCONNECT_PACKET)
+            self.witness.receive()
 
     def test_invalid_will_is_refused_at_connect(self) -> None:
         permit = Permit(publish=("mine.**",))
         self.node.core.identify = lambda hello, peer: Identity("", "default", permissions_for(permit, ""), "test")
         for level, code in ((V3, 5), (V5, NOT_AUTHORIZED)):
-            self.assertEqual(self.node.client("a", level, will=("x", b"", 0, False)).heard()[0][:3], (CONNACK, 0, code))
+            self.assertEqual(
+                self.node.client("a", level, will=("x", b"", 0, False)).receive()[0][:3], (CONNACK, 0, code)
+            )
             self.node.connected("a", level, will=("mine/x", b"", 0, False))
         self.assertEqual(
-            self.node.client("a", V5, will=("$SYS/x", b"", 0, False)).heard()[0][:3], (CONNACK, 0, NOT_AUTHORIZED)
+            self.node.client("a", V5, will=("$SYS/x", b"", 0, False)).receive()[0][:3], (CONNACK, 0, NOT_AUTHORIZED)
         )
         self.assertEqual(
-            self.node.client("a", V5, will=("n" * 300, b"", 0, False)).heard()[0][:3], (CONNACK, 0, TOPIC_NAME_INVALID)
+            self.node.client("a", V5, will=("n" * 300, b"", 0, False)).receive()[0][:3],
+            (CONNACK, 0, TOPIC_NAME_INVALID),
         )
 
 
@@ -494,14 +499,14 @@ class LastValues(SynchronousTestCase):
                 more = {wire.CONTENT_TYPE: "x"} if packet.payload == b"new" else {}
                 self.assertEqual(packet.properties, {wire.SUBSCRIPTION: [3], **more})
                 if packet.qos:
-                    self.client.raw(ack(PUBACK, packet.id))
-            self.client.asked(unsubscribe(9, filter_, level=V5))
+                    self.client.send_raw(ack(PUBACK, packet.id))
+            self.client.exchange(unsubscribe(9, filter_, level=V5))
 
     def test_empty_payload_clears_retained_message(self) -> None:
         self.sender.publish("t", b"x", retain=True)
         self.client.subscribe("t")
         self.sender.publish("t", b"", retain=True)
-        self.assertEqual([(packet.payload, packet.retain) for packet in self.client.heard()], [(b"", False)])
+        self.assertEqual([(packet.payload, packet.retain) for packet in self.client.receive()], [(b"", False)])
         self.assertEqual(self.node.connected("b").subscribe("t"), [])
 
     def test_retain_handling_option_is_honoured(self) -> None:
@@ -509,7 +514,7 @@ class LastValues(SynchronousTestCase):
         for handling, counts in ((0, (1, 1)), (1, (1, 0)), (2, (0, 0))):
             received_counts = tuple(len(self.client.subscribe("t", options=handling << 4)) for _ in counts)
             self.assertEqual(received_counts, counts, handling)
-            self.client.asked(unsubscribe(9, "t", level=V5))
+            self.client.exchange(unsubscribe(9, "t", level=V5))
         self.assertEqual(self.client.subscribe("$share/g/t"), [])
 
     def test_retain_as_published_is_honoured(self) -> None:
@@ -518,14 +523,14 @@ class LastValues(SynchronousTestCase):
         other.subscribe("t", options=8)
         for retain in (True, False):
             self.sender.publish("t", b"x", retain=retain)
-            self.assertEqual([subscriber.heard()[0].retain for subscriber in (self.client, other)], [False, retain])
+            self.assertEqual([subscriber.receive()[0].retain for subscriber in (self.client, other)], [False, retain])
 
     def test_resume_does_not_resend_retained_messages(self) -> None:
         self.sender.publish("t", b"x", retain=True)
         lasting = self.node.connected("l", clean=False)
         self.assertEqual(len(lasting.subscribe("t")), 1)
         lasting.lose()
-        self.assertEqual(self.node.client("l", clean=False).heard(), [(CONNACK, 1, 0)])
+        self.assertEqual(self.node.client("l", clean=False).receive(), [(CONNACK, 1, 0)])
 
     def test_will_can_be_retained(self) -> None:
         self.node.connected("w", will=("gone", b"bye", 1, True)).lose()
@@ -547,16 +552,16 @@ class Shared(SynchronousTestCase):
         for number in range(6):
             sender.publish("t/x", b"%d" % number, 1)
 
-        shares = [one.heard(), two.heard()]
+        shares = [one.receive(), two.receive()]
         self.assertEqual([len(share) for share in shares], [3, 3])
         self.assertEqual([{packet.qos for packet in share} for share in shares], [{1}, {0}])
         self.assertEqual(shares[1][0].properties, {wire.SUBSCRIPTION: [5]})
         self.assertEqual(sorted(int(packet.payload) for share in shares for packet in share), list(range(6)))
-        self.assertEqual(len(plain.heard()), 6)
+        self.assertEqual(len(plain.receive()), 6)
 
-        one.asked(unsubscribe(9, "$share/g/t/#"))
+        one.exchange(unsubscribe(9, "$share/g/t/#"))
         sender.publish("t/x", b"x")
-        self.assertEqual((len(one.heard()), len(two.heard())), (0, 1))
+        self.assertEqual((len(one.receive()), len(two.receive())), (0, 1))
 
     def test_leaving_members_messages_go_to_others(self) -> None:
         """A QoS 2 message that is already in flight is not redelivered."""
@@ -566,21 +571,21 @@ class Shared(SynchronousTestCase):
         one.subscribe("$share/g/t", options=2)
         for number, qos in enumerate((1, 2, 1, 1)):
             sender.publish("t", b"%d" % number, qos)
-        self.assertEqual([packet.payload for packet in one.heard()], [b"0", b"1"])
+        self.assertEqual([packet.payload for packet in one.receive()], [b"0", b"1"])
 
         two.subscribe("$share/g/t", options=1)
         for number in (4, 5):
             sender.publish("t", b"%d" % number, 1)
-        self.assertEqual([packet.payload for packet in two.heard()], [b"4", b"5"])
+        self.assertEqual([packet.payload for packet in two.receive()], [b"4", b"5"])
 
         one.lose()
-        packets = [(packet.payload, packet.again) for packet in two.heard()]
+        packets = [(packet.payload, packet.again) for packet in two.receive()]
         self.assertEqual(packets, [(b"0", False), (b"2", False), (b"3", False)])
 
     def test_no_local_is_protocol_error(self) -> None:
         client = self.node.connected("a", V5)
         self.assertEqual(
-            client.asked(subscribe(1, "$share/g/t", options=4, level=V5))[0][:2], (DISCONNECT, PROTOCOL_ERROR)
+            client.exchange(subscribe(1, "$share/g/t", options=4, level=V5))[0][:2], (DISCONNECT, PROTOCOL_ERROR)
         )
 
 
@@ -588,7 +593,7 @@ class System(SynchronousTestCase):
     def setUp(self) -> None:
         self.node = MqttNode()
         hub = self.node.core.hub
-        hub.topics[SYSTEM] = SystemTopics(hub, lambda: "1.2", {"heap/current": lambda: 5000}).subscribe
+        hub.system_channels[SYSTEM] = SystemTopics(hub, lambda: "1.2", {"heap/current": lambda: 5000}).subscribe
 
     def test_statistics_are_published_periodically(self) -> None:
         self.node.core.identify = lambda hello, peer: Identity(
@@ -602,7 +607,7 @@ class System(SynchronousTestCase):
         self.assertEqual({topic.split("/")[2] for topic in statistics}, {"uptime", "clients"})
 
         self.node.core.pass_time(10.2)
-        self.assertIn(Published("$SYS/broker/uptime", b"10 seconds"), client.heard())
+        self.assertIn(Published("$SYS/broker/uptime", b"10 seconds"), client.receive())
 
         topics = {packet.topic for packet in client.subscribe("$SYS/#")}
         self.assertLessEqual(
@@ -618,11 +623,11 @@ class System(SynchronousTestCase):
             topics,
         )
 
-        client.asked(unsubscribe(9, "$SYS/#", "$SYS/broker/uptime", "$SYS/broker/clients/+"))
+        client.exchange(unsubscribe(9, "$SYS/#", "$SYS/broker/uptime", "$SYS/broker/clients/+"))
         self.node.core.pass_time(20)
-        self.assertEqual(client.heard(), [])
+        self.assertEqual(client.receive(), [])
 
     def test_remote_clients_need_explicit_permission(self) -> None:
         self.assertEqual(
-            self.node.connected("a", V5).asked(subscribe(1, "$SYS/#", level=V5)), [(SUBACK, 1, NOT_AUTHORIZED)]
+            self.node.connected("a", V5).exchange(subscribe(1, "$SYS/#", level=V5)), [(SUBACK, 1, NOT_AUTHORIZED)]
         )

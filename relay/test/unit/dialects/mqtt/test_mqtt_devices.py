@@ -27,7 +27,7 @@ from relay.test.support.fixtures.mqtt import (
     subscribe,
     unsubscribe,
 )
-from relay.test.support.fixtures.session_store import Disk
+from relay.test.support.fixtures.session_store import FakeSessionStore
 from relay.test.support.samples.mqtt_codes import (
     CLIENT_ID_NOT_VALID,
     CONNACK,
@@ -51,20 +51,20 @@ class BridgeTests(SynchronousTestCase):
     def bridge(self, node, level):
         client = MqttClient(node, V3)
         data = connect("shed.up", will=("$SYS/broker/connection/shed.up/state", b"0", 1, True))
-        client.raw(data.replace(b"MQTT\x04", b"MQTT" + bytes((level,))))
+        client.send_raw(data.replace(b"MQTT\x04", b"MQTT" + bytes((level,))))
         return client
 
     def test_bridge_gets_no_echo_and_keeps_the_retain_flag(self):
         node = MqttNode()
         bridge = self.bridge(node, 0x84)
-        self.assertEqual(bridge.heard(), [(CONNACK, 0, 0)])
+        self.assertEqual(bridge.receive(), [(CONNACK, 0, 0)])
         bridge.subscribe("#")
         self.assertEqual(bridge.publish("up", b"1"), [])
         node.connected("b").publish("down", b"2", retain=True)
-        self.assertEqual(bridge.heard(), [Published("down", b"2", retain=True)])
+        self.assertEqual(bridge.receive(), [Published("down", b"2", retain=True)])
 
     def test_unknown_bridge_level_is_rejected_so_that_the_bridge_can_fall_back(self):
-        self.assertEqual(self.bridge(MqttNode(), CLIENT_ID_NOT_VALID).heard(), [(CONNACK, 0, 1)])
+        self.assertEqual(self.bridge(MqttNode(), CLIENT_ID_NOT_VALID).receive(), [(CONNACK, 0, 1)])
 
 
 class FactoryPasswordTests(SynchronousTestCase):
@@ -84,11 +84,11 @@ class FactoryPasswordTests(SynchronousTestCase):
     def test_ignored_only_if_the_node_has_no_credentials(self):
         for has_credentials, code in ((False, 0), (True, 4)):
             client = self.node(has_credentials).client(user="DVES_USER", password=b"DVES_PASS")
-            self.assertEqual(client.heard(), [(CONNACK, 0, code)])
+            self.assertEqual(client.receive(), [(CONNACK, 0, code)])
 
     def test_scram_is_never_anonymous(self):
         properties = {codec.METHOD: "SCRAM-SHA-256", codec.DATA: b"n,,n=ann,r=abcdefgh"}
-        (connack,) = self.node(False).client(level=V5, properties=properties).heard()
+        (connack,) = self.node(False).client(level=V5, properties=properties).receive()
         self.assertGreaterEqual(connack[2], UNSPECIFIED_ERROR)
 
     def test_other_protocols_are_told_why(self):
@@ -106,7 +106,7 @@ class FilterTests(SynchronousTestCase):
         self.assertEqual(client.publish("tele/plug299/power", b"1"), [Published("tele/plug299/power", b"1")])
 
     def test_restricted_user_gets_what_it_may_read(self):
-        disk = Disk()
+        disk = FakeSessionStore()
         node = MqttNode(disk, core=Core(CONFIG, self.PERMIT))
         sender = node.connected("b")
         for topic in ("home/hall/temp", "secret/key"):
@@ -115,12 +115,12 @@ class FilterTests(SynchronousTestCase):
         self.assertEqual([packet.topic for packet in client.subscribe("#")], ["home/hall/temp"])
         for topic in ("home/door", "secret/key", "pump/status", "pump/power"):
             sender.publish(topic, b"live")
-        self.assertEqual([packet.topic for packet in client.heard()], ["home/door", "pump/status"])
-        self.assertEqual(client.asked(subscribe(9, "secret/a/#")), [(SUBACK, 9, UNSPECIFIED_ERROR)])
+        self.assertEqual([packet.topic for packet in client.receive()], ["home/door", "pump/status"])
+        self.assertEqual(client.exchange(subscribe(9, "secret/a/#")), [(SUBACK, 9, UNSPECIFIED_ERROR)])
 
         restarted = MqttNode(disk, core=Core(CONFIG, self.PERMIT))
         client = restarted.connected("a", clean=False)
-        self.assertEqual(client.asked(unsubscribe(2, "#")), [(UNSUBACK, 2)])
+        self.assertEqual(client.exchange(unsubscribe(2, "#")), [(UNSUBACK, 2)])
         (session,) = restarted.core.hub.sessions.values()
         self.assertEqual(session.subscriptions, {})
 
@@ -153,7 +153,7 @@ class ProtocolErrorTests(SynchronousTestCase):
         ]
         for packet in packets:
             client = MqttNode().connected(level=V5)
-            (disconnect,) = client.asked(packet)
+            (disconnect,) = client.exchange(packet)
             self.assertEqual((disconnect[:2], client.ended), ((DISCONNECT, PROTOCOL_ERROR), True), packet)
 
 
@@ -171,8 +171,8 @@ class TraceTests(SynchronousTestCase):
     """Whatever is dropped or disconnected appears in the list of rejections and in the log."""
 
     def setUp(self):
-        self.node = node = MqttNode(Disk(), in_flight_max=1, waiting_max=2)
-        self.rejections = RejectionLog(node.core.hub.wall, 100, node.core.clock)
+        self.node = node = MqttNode(FakeSessionStore(), in_flight_max=1, waiting_max=2)
+        self.rejections = RejectionLog(node.core.hub.unix_time, 100, node.core.clock)
         node.core.hub.on_refused = self.rejections.request
         node.core.gate.on_closed = self.rejections.connection
         node.door.listener_context.on_dropped = self.rejections.message
@@ -194,7 +194,7 @@ class TraceTests(SynchronousTestCase):
 
     def test_invalid_filter(self):
         client = self.node.connected()
-        self.assert_traced(lambda: client.asked(subscribe(1, "a/#/b")), "bad_name", "last level")
+        self.assert_traced(lambda: client.exchange(subscribe(1, "a/#/b")), "bad_name", "last level")
 
     def test_message_that_is_too_large_for_the_client(self):
         client = self.node.connected(level=V5, properties={codec.PACKET_MAX: 100})
@@ -212,7 +212,7 @@ class TraceTests(SynchronousTestCase):
         client = self.node.connected(clean=False)
         client.subscribe("t", options=1)
         client.lose()
-        eve = self.node.core.guest("eve")
+        eve = self.node.core.connect("eve")
         flood = lambda: [eve.send(kinds.PUBLISH, "t", bytes(900_000)) for _ in range(12)]  # noqa: E731
         self.assert_traced(flood, "full", "session_bytes_max")
 

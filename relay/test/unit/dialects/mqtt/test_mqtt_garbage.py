@@ -35,7 +35,7 @@ PROPERTIES = st.fixed_dictionaries(
         codec.RESPONSE_TOPIC: TOPICS,
         codec.CORRELATION: st.binary(max_size=300),
         codec.ALIAS: U16,
-        codec.PAIR: st.lists(st.tuples(TEXTS, TEXTS), min_size=1, max_size=3),
+        codec.USER_PROPERTY: st.lists(st.tuples(TEXTS, TEXTS), min_size=1, max_size=3),
     },
 )
 
@@ -118,7 +118,7 @@ class Parsing(SynchronousTestCase):
         assert isinstance(packet, packets.Publish)
 
         slow = inbound.publish(packet)
-        fast = inbound.plain(first, data, start, end)
+        fast = inbound.convert_simple_publish(first, data, start, end)
         assert slow is not None and fast is not None
         self.assertEqual(fast.seq, slow.seq + qos)
         fast.seq = slow.seq
@@ -191,15 +191,15 @@ class Behind(SynchronousTestCase):
         for number in range(300):
             level = mqtt_garbage.LEVELS[number % 2]
             client = MqttClient(node, level)
-            client.raw(mqtt_garbage.login(level, f"g{number % 7}"))
+            client.send_raw(mqtt_garbage.login(level, f"g{number % 7}"))
             for unit in mqtt_garbage.units(level, rng, 12):
-                client.raw(unit)
+                client.send_raw(unit)
             ended += client.ended
             client.lose()
 
         self.assertGreater(ended, 130)
         node.connected("last").publish("fine", b"still", 1)
-        self.assertEqual(witness.heard(), [Published("fine", b"still", 1, id=1)])
+        self.assertEqual(witness.receive(), [Published("fine", b"still", 1, id=1)])
         node.core.pass_time(31)
         self.assertLess(len(node.core.hub.sessions), 12)
 
@@ -233,18 +233,18 @@ class Broken5(SynchronousTestCase):
             (b"\x60\2\0\1", MALFORMED_PACKET),
         ):
             client = node.connected("a", V5)
-            disconnect = client.asked(data)[-1]
+            disconnect = client.exchange(data)[-1]
             assert isinstance(disconnect, tuple)
             self.assertEqual((disconnect[:2], client.ended), ((DISCONNECT, code), True), data)
             self.assertTrue(disconnect[2][codec.REASON])
 
         old = node.connected("b")
-        self.assertEqual((old.asked(b"\x00\0"), old.ended), ([], True))
+        self.assertEqual((old.exchange(b"\x00\0"), old.ended), ([], True))
 
     def test_contradictory_connect_flags_close_connection(self) -> None:
         node = MqttNode()
         for level in (V3, V5):
             for flags in (0x03, 0x0A, 0x22, 0x1E, *((0x42,) if level == V3 else ())):
                 client = MqttClient(node, level)
-                client.raw(connect("a", level).replace(bytes((level, 2)), bytes((level, flags)), 1))
-                self.assertEqual((client.ended, client.heard()), (True, []), (level, flags))
+                client.send_raw(connect("a", level).replace(bytes((level, 2)), bytes((level, flags)), 1))
+                self.assertEqual((client.ended, client.receive()), (True, []), (level, flags))

@@ -58,21 +58,23 @@ class Connecting(SynchronousTestCase):
 
         old = MqttClient(self.node, V3)
         self.assertEqual(
-            old.asked(connect("c").replace(b"\0\x04MQTT\x04", b"\0\x06MQIsdp\x03").replace(b"\x10\x0d", b"\x10\x0f")),
+            old.exchange(
+                connect("c").replace(b"\0\x04MQTT\x04", b"\0\x06MQIsdp\x03").replace(b"\x10\x0d", b"\x10\x0f")
+            ),
             [(CONNACK, 0, 0)],
         )
 
         for level, answer in ((3, b"\x20\x02\0\x01"), (6, b"\x20\x03\0\x84\0"), (255, b"\x20\x03\0\x84\0")):
             client = MqttClient(self.node, V3)
-            client.raw(connect("c", level))
+            client.send_raw(connect("c", level))
             self.assertTrue(client.ended)
             self.assertTrue(client.transport.take().startswith(answer[:1] + b""), level)
 
     def test_first_packet_must_be_connect(self) -> None:
         for data in (PINGREQ_PACKET, b"\x30\x03\0\x01a", b"\x10\x06\0\x04MQXX", b"\x00"):
             client = MqttClient(self.node, V3)
-            client.raw(data)
-            self.assertEqual((client.heard(), client.ended), ([], True), data)
+            client.send_raw(data)
+            self.assertEqual((client.receive(), client.ended), ([], True), data)
 
     def test_empty_client_id_is_assigned(self) -> None:
         """MQTT 3.1.1 requires an ID for a persistent session."""
@@ -81,8 +83,8 @@ class Connecting(SynchronousTestCase):
         self.assertEqual(self.node.connected("", V3).welcome, (CONNACK, 0, 0))
         for level, client, refused in ((V3, "", (CONNACK, 0, 2)), (V3, "x" * 256, (CONNACK, 0, 2))):
             other = self.node.client(client, level, clean=False)
-            self.assertEqual((other.heard(), other.ended), ([refused], True))
-        self.assertEqual(self.node.client("a\nb", V5).heard()[0][:3], (CONNACK, 0, CLIENT_ID_NOT_VALID))
+            self.assertEqual((other.receive(), other.ended), ([refused], True))
+        self.assertEqual(self.node.client("a\nb", V5).receive()[0][:3], (CONNACK, 0, CLIENT_ID_NOT_VALID))
 
     def test_refused_client_gets_reason(self) -> None:
 
@@ -90,14 +92,14 @@ class Connecting(SynchronousTestCase):
             raise Unauthenticated("wrong user or password")
 
         self.node.core.identify = refuse
-        self.assertEqual(self.node.client("a", user="ann", password=b"x").heard(), [(CONNACK, 0, 4)])
-        self.assertEqual(self.node.client("a").heard(), [(CONNACK, 0, 5)])
-        response = self.node.client("a", V5, user="ann", password=b"x").heard()
+        self.assertEqual(self.node.client("a", user="ann", password=b"x").receive(), [(CONNACK, 0, 4)])
+        self.assertEqual(self.node.client("a").receive(), [(CONNACK, 0, 5)])
+        response = self.node.client("a", V5, user="ann", password=b"x").receive()
         self.assertEqual(response, [(CONNACK, 0, BAD_USER_OR_PASSWORD, {codec.REASON: "wrong user or password"})])
 
     def test_packets_may_precede_connack(self) -> None:
         client = MqttClient(self.node, V3)
-        response = client.asked(connect("a"), subscribe(1, "t"), publish("t", b"hi"), PINGREQ_PACKET)
+        response = client.exchange(connect("a"), subscribe(1, "t"), publish("t", b"hi"), PINGREQ_PACKET)
         self.assertEqual(response, [(CONNACK, 0, 0), (SUBACK, 1, 0), Published("t", b"hi"), (PINGRESP,)])
 
     def test_all_at_once_before_the_login_is_checked(self) -> None:
@@ -113,11 +115,11 @@ class Connecting(SynchronousTestCase):
         self.node.core.identify = identify_slowly
         client = MqttClient(self.node, V3)
         data = subscribe(1, "t"), publish("t", b"1", 1, 5), publish("old", b"2", 2, 6), PINGREQ_PACKET
-        self.assertEqual(client.asked(connect("a", clean=False), *data), [])
+        self.assertEqual(client.exchange(connect("a", clean=False), *data), [])
 
         waiting.callback(None)
         self.assertEqual(
-            client.heard(),
+            client.receive(),
             [
                 (CONNACK, 1, 0),
                 (PINGRESP,),
@@ -128,12 +130,12 @@ class Connecting(SynchronousTestCase):
                 (PUBREC, 6, 0),
             ],
         )
-        self.assertEqual(client.asked(publish("old", b"2", 2, 6, again=True)), [(PUBREC, 6, 0)])
+        self.assertEqual(client.exchange(publish("old", b"2", 2, 6, again=True)), [(PUBREC, 6, 0)])
 
     def test_same_client_id_takes_over_connection(self) -> None:
         one = self.node.connected("a", V5)
         self.node.connected("a", V5)
-        self.assertEqual(one.heard()[0][:2], (DISCONNECT, SESSION_TAKEN_OVER))
+        self.assertEqual(one.receive()[0][:2], (DISCONNECT, SESSION_TAKEN_OVER))
         self.assertTrue(one.ended)
 
     def test_keep_alive_expires_after_one_and_a_half_periods(self) -> None:
@@ -143,16 +145,16 @@ class Connecting(SynchronousTestCase):
         self.node.core.pass_time(14.5)
         self.assertFalse(quick.ended)
         self.node.core.pass_time(4)
-        self.assertEqual(quick.heard()[0][:2], (DISCONNECT, KEEP_ALIVE_TIMEOUT))
+        self.assertEqual(quick.receive()[0][:2], (DISCONNECT, KEEP_ALIVE_TIMEOUT))
 
         for _ in range(4):
             self.node.core.pass_time(90)
-            self.assertEqual(slow.asked(PINGREQ_PACKET), [(PINGRESP,)])
+            self.assertEqual(slow.exchange(PINGREQ_PACKET), [(PINGRESP,)])
         self.assertFalse(never.ended)
 
     def test_disconnect_closes_connection(self) -> None:
         client = self.node.connected("a")
-        self.assertEqual((client.asked(DISCONNECT_PACKET), client.ended), ([], True))
+        self.assertEqual((client.exchange(DISCONNECT_PACKET), client.ended), ([], True))
         self.assertEqual(len(self.node.core.hub.sessions), 0)
 
 
@@ -161,7 +163,7 @@ class Authenticating(SynchronousTestCase):
         self.node = MqttNode()
         secret = "pbkdf2$1000$32$pepper$" + challenge_auth.salted_key("pencil", "pepper", 1000, 32)
         users = (WampUser(name="ann", secret=secret),)
-        authenticator = WampAuthenticator(users, self.node.core.hub.wall)
+        authenticator = WampAuthenticator(users, self.node.core.hub.unix_time)
         self.tokens = {"good": "ann", "later": "ann", "other": "bob"}
 
         def identify(hello: Hello, peer: IPeer) -> Identity | Awaitable[Identity]:
@@ -175,7 +177,7 @@ class Authenticating(SynchronousTestCase):
         self.node.core.identify = identify
 
     def send_auth(self, client: MqttClient, code: int, method: str, data: bytes) -> Any:
-        (response,) = client.asked(
+        (response,) = client.exchange(
             codec.packet(AUTH, bytes((code,)), codec.properties({codec.METHOD: method, codec.DATA: data}))
         )
         return response
@@ -186,7 +188,7 @@ class Authenticating(SynchronousTestCase):
         client = self.node.client(
             "a", V5, properties={codec.METHOD: "SCRAM-SHA-256", codec.DATA: f"n,,{first}".encode()}
         )
-        ((kind, code, properties),) = client.heard()
+        ((kind, code, properties),) = client.receive()
         self.assertEqual((kind, code, properties[codec.METHOD]), (AUTH, CONTINUE_AUTHENTICATION, "SCRAM-SHA-256"))
         challenge = properties[codec.DATA].decode()
         parts = dict(part.split("=", 1) for part in challenge.split(","))
@@ -243,10 +245,10 @@ class Authenticating(SynchronousTestCase):
 
     def test_misused_auth_packets_are_refused(self) -> None:
         self.assertEqual(
-            self.node.client("a", V5, properties={codec.METHOD: "x"}).heard()[0][:3],
+            self.node.client("a", V5, properties={codec.METHOD: "x"}).receive()[0][:3],
             (CONNACK, 0, BAD_AUTHENTICATION_METHOD),
         )
         first = {codec.METHOD: "SCRAM-SHA-256", codec.DATA: b"n,,n=ann,r=abc"}
         client = self.node.client("a", V5, properties=first)
-        client.heard()
+        client.receive()
         self.assertEqual(client.publish("t")[0][:3], (CONNACK, 0, PROTOCOL_ERROR))

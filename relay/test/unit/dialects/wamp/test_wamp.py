@@ -90,8 +90,8 @@ class Sessions(SynchronousTestCase):
     def refused(self, *message: Any) -> str:
         """Send ``message`` on a new connection, and return the reason in the resulting ABORT."""
         client = WampClient(self.node)
-        client.say(*message)
-        ((code, details, reason),) = client.heard()
+        client.send(*message)
+        ((code, details, reason),) = client.receive()
         self.assertEqual(code, ABORT)
         self.assertTrue(details["message"])
         self.assertTrue(client.transport.ended)
@@ -109,20 +109,20 @@ class Sessions(SynchronousTestCase):
     def test_only_configured_realms_are_joinable(self) -> None:
         for realm in ("default", "realm1", None, ""):
             client = WampClient(self.node)
-            client.say(HELLO, realm, {"roles": ROLES})
-            self.assertEqual(client.heard()[0][0], WELCOME)
+            client.send(HELLO, realm, {"roles": ROLES})
+            self.assertEqual(client.receive()[0][0], WELCOME)
         self.assertEqual(list(self.node.core.hub.realms), ["default"])
 
         self.node = WampNode(wamp=Wamp(realms=("shop",)))
         self.assertEqual(self.refused(HELLO, "realm1", {"roles": ROLES}), "wamp.error.no_such_realm")
         client = WampClient(self.node)
-        client.say(HELLO, "shop", {"roles": ROLES})
-        self.assertEqual(client.heard()[0][2]["realm"], "shop")
+        client.send(HELLO, "shop", {"roles": ROLES})
+        self.assertEqual(client.receive()[0][2]["realm"], "shop")
 
     def test_goodbye_is_answered_then_closed(self) -> None:
         client = self.node.client()
-        client.say(GOODBYE, {"message": "bye"}, "wamp.close.logout")
-        self.assertEqual(client.heard(), [[GOODBYE, {}, "wamp.close.goodbye_and_out"]])
+        client.send(GOODBYE, {"message": "bye"}, "wamp.close.logout")
+        self.assertEqual(client.receive(), [[GOODBYE, {}, "wamp.close.goodbye_and_out"]])
         self.assertEqual(client.closed, 1000)
         self.assertEqual(self.node.core.hub.sessions, {})
 
@@ -135,7 +135,7 @@ class Sessions(SynchronousTestCase):
             client = self.node.client()
             (session,) = self.node.core.hub.sessions.values()
             self.node.core.sessions.close(session, reason, "x")
-            self.assertEqual((client.heard(), client.closed), (expected, code))
+            self.assertEqual((client.receive(), client.closed), (expected, code))
 
     def test_protocol_violation_is_explained(self) -> None:
         for message in (
@@ -145,16 +145,16 @@ class Sessions(SynchronousTestCase):
             [EVENT, 1, 1, {}],
         ):
             client = self.node.client()
-            client.say(*message)
-            ((code, details, reason),) = client.heard()
+            client.send(*message)
+            ((code, details, reason),) = client.receive()
             self.assertEqual((code, reason), (ABORT, "wamp.error.protocol_violation"), details)
 
     def test_harmless_deviations_are_tolerated(self) -> None:
         """These are null for an absent value, extra elements, and unknown options."""
         client = self.node.client()
-        client.say(SUBSCRIBE, 1, None, "x")
-        client.say(PUBLISH, 2, {"acknowledge": True, "exclude_me": None, "new": 1}, "x", None, None, "more")
-        self.assertEqual([message[0] for message in client.heard()], [SUBSCRIBED, PUBLISHED])
+        client.send(SUBSCRIBE, 1, None, "x")
+        client.send(PUBLISH, 2, {"acknowledge": True, "exclude_me": None, "new": 1}, "x", None, None, "more")
+        self.assertEqual([message[0] for message in client.receive()], [SUBSCRIBED, PUBLISHED])
 
 
 class Events(SynchronousTestCase):
@@ -168,15 +168,15 @@ class Events(SynchronousTestCase):
         subscription_id = self.one.subscribe("com.x")
         self.assertEqual((subscription_id, self.one.subscribe("com.x")), (self.two.subscribe("com.x"), subscription_id))
         _, _, publication = self.two.ask(PUBLISH, ACKNOWLEDGED, "com.x", [1, "é"], {"a": 1})
-        self.assertEqual(self.one.heard(), [[EVENT, subscription_id, publication, {}, [1, "é"], {"a": 1}]])
+        self.assertEqual(self.one.receive(), [[EVENT, subscription_id, publication, {}, [1, "é"], {"a": 1}]])
 
-        third.say(PUBLISH, 1, {}, "com.x")
-        ((_, _, first, _),) = self.one.heard()
-        ((_, _, second, _),) = self.two.heard()
-        self.assertEqual((first, third.heard()), (second, []))
+        third.send(PUBLISH, 1, {}, "com.x")
+        ((_, _, first, _),) = self.one.receive()
+        ((_, _, second, _),) = self.two.receive()
+        self.assertEqual((first, third.receive()), (second, []))
 
-        self.one.say(PUBLISH, 9, {"acknowledge": True, "exclude_me": False}, "com.x", ["me"])
-        answer, event = self.one.heard()
+        self.one.send(PUBLISH, 9, {"acknowledge": True, "exclude_me": False}, "com.x", ["me"])
+        answer, event = self.one.receive()
         self.assertEqual((answer[:2], event[2:]), ([PUBLISHED, 9], [answer[2], {}, ["me"]]))
 
     def test_event_is_encoded_once_for_plain_subscribers(self) -> None:
@@ -185,20 +185,20 @@ class Events(SynchronousTestCase):
         (session,) = (session for session in self.node.core.hub.sessions.values() if session.subscriptions)
         protocol: Any = session.peer.machine if session.peer is not None else None
         self.assertEqual(protocol.ready, {"x": 1})
-        self.two.say(PUBLISH, 1, {"disclose_me": True}, "x", [1])
-        ((_, _, _, details, args),) = self.one.heard()
+        self.two.send(PUBLISH, 1, {"disclose_me": True}, "x", [1])
+        ((_, _, _, details, args),) = self.one.receive()
         self.assertEqual((details["publisher"], args), (self.two.session, [1]))
 
         prefix = self.one.subscribe("", match="prefix")
         self.assertEqual(protocol.ready, {})
-        self.two.say(PUBLISH, 1, {}, "x")
-        self.assertEqual([message[1] for message in self.one.heard()], [subscription_id, prefix])
+        self.two.send(PUBLISH, 1, {}, "x")
+        self.assertEqual([message[1] for message in self.one.receive()], [subscription_id, prefix])
 
         self.one.ask(UNSUBSCRIBE, prefix)
         self.assertEqual(protocol.ready, {"x": 1})
 
-        self.one.say(PUBLISH, 9, {"acknowledge": True, "exclude_me": False}, "x")
-        self.assertEqual([message[0] for message in self.one.heard()], [PUBLISHED, EVENT])
+        self.one.send(PUBLISH, 9, {"acknowledge": True, "exclude_me": False}, "x")
+        self.assertEqual([message[0] for message in self.one.receive()], [PUBLISHED, EVENT])
         self.assertEqual(protocol.ready, {"x": 1})
 
         self.one.ask(UNSUBSCRIBE, subscription_id)
@@ -220,13 +220,13 @@ class Events(SynchronousTestCase):
             ({"eligible_authrole": ["anonymous"]}, [1, 1]),
             ({"eligible_authid": ["ann"]}, [0, 0]),
         ):
-            publisher.say(PUBLISH, 1, options, "x")
-            self.assertEqual([len(client.heard()) for client in (self.one, self.two)], expected, options)
+            publisher.send(PUBLISH, 1, options, "x")
+            self.assertEqual([len(client.receive()) for client in (self.one, self.two)], expected, options)
 
     def test_publisher_is_disclosed_on_request(self) -> None:
         subscription_id = self.one.subscribe("x")
-        self.two.say(PUBLISH, 1, {"disclose_me": True}, "x")
-        ((_, subscription, _, details),) = self.one.heard()
+        self.two.send(PUBLISH, 1, {"disclose_me": True}, "x")
+        ((_, subscription, _, details),) = self.one.receive()
         authid = self.two.welcome["authid"]
         disclosed = {"publisher": self.two.session, "publisher_authid": authid, "publisher_authrole": "anonymous"}
         self.assertEqual((subscription, details), (subscription_id, disclosed))
@@ -234,25 +234,25 @@ class Events(SynchronousTestCase):
     def test_unsubscribe_stops_events(self) -> None:
         subscription_id = self.one.subscribe("x")
         self.assertEqual(self.one.ask(UNSUBSCRIBE, subscription_id)[0], UNSUBSCRIBED)
-        self.two.say(PUBLISH, 1, {}, "x")
-        self.assertEqual(self.one.heard(), [])
+        self.two.send(PUBLISH, 1, {}, "x")
+        self.assertEqual(self.one.receive(), [])
         self.assertEqual(self.one.ask(UNSUBSCRIBE, subscription_id)[4], "wamp.error.no_such_subscription")
 
     def test_invalid_and_reserved_uris_are_refused(self) -> None:
         for uri in ("", "a..b", "a b", "a#", "a.", "wamp.x", "n" * 300):
             self.assertEqual(self.one.ask(PUBLISH, ACKNOWLEDGED, uri)[4], "wamp.error.invalid_uri", uri)
             self.assertEqual(self.one.ask(REGISTER, {}, uri)[4], "wamp.error.invalid_uri", uri)
-        self.one.say(PUBLISH, 1, {}, "a b")
-        self.assertEqual(self.one.heard(), [])
+        self.one.send(PUBLISH, 1, {}, "a b")
+        self.assertEqual(self.one.receive(), [])
 
         for uri in ("a%b", "$x", "a.*", "**", "é.%2A"):
             self.one.subscribe(uri)
-            self.two.say(PUBLISH, 1, {}, uri)
-            self.assertEqual(len(self.one.heard()), 1, uri)
+            self.two.send(PUBLISH, 1, {}, uri)
+            self.assertEqual(len(self.one.receive()), 1, uri)
 
     def test_native_publications_reach_wamp_clients(self) -> None:
         self.one.subscribe("x")
-        native = self.node.core.guest("eve")
+        native = self.node.core.connect("eve")
         for body, codec, args in (
             (b"hi", kinds.TEXT, [["hi"]]),
             (b"", kinds.RAW, []),
@@ -263,31 +263,31 @@ class Events(SynchronousTestCase):
             (b"\x08\x01", kinds.PROTOBUF, [["\0CAE="]]),
         ):
             native.send(kinds.PUBLISH, "x", body, codec=codec)
-            ((_, _, _, _, *received_args),) = self.one.heard()
+            ((_, _, _, _, *received_args),) = self.one.receive()
             self.assertEqual(received_args, args)
 
         for body in (b"{", b'"\xff"', b"1 2"):
             seq = native.send(kinds.PUBLISH, "x", body, codec=kinds.JSON)
-            self.assertEqual(native.answer(seq).kind, kinds.ERROR)
-            self.assertEqual(self.one.heard(), [])
+            self.assertEqual(native.reply_to(seq).kind, kinds.ERROR)
+            self.assertEqual(self.one.receive(), [])
 
     def test_unencodable_message_reaches_other_protocols(self) -> None:
         core = self.node.core
-        native, first, last = (core.guest(name) for name in ("eve", "ann", "bob"))
+        native, first, last = (core.connect(name) for name in ("eve", "ann", "bob"))
         for topic in ("x", "kept.x"):
             first.send(kinds.SUBSCRIBE, topic)
             self.one.subscribe(topic)
             last.send(kinds.SUBSCRIBE, topic)
             seq = native.send(kinds.PUBLISH, topic, b"{", codec=kinds.JSON)
-            self.assertEqual(native.answer(seq).get(kinds.REACHED), 2)
+            self.assertEqual(native.reply_to(seq).get(kinds.REACHED), 2)
             for guest in (first, last):
-                self.assertEqual([message.body for message in guest.take(kinds.EVENT)], [b"{"], topic)
-            self.assertEqual(self.one.heard(), [])
-        self.assertEqual(core.hub.metrics.unwritten, 2)
+                self.assertEqual([message.body for message in guest.receive(kinds.EVENT)], [b"{"], topic)
+            self.assertEqual(self.one.receive(), [])
+        self.assertEqual(core.hub.metrics.unencodable, 2)
 
         for guest in (first, last):
             guest.send(kinds.UNSUBSCRIBE, "kept.x")
-        answer = native.answer(native.send(kinds.PUBLISH, "kept.x", b"{", codec=kinds.JSON))
+        answer = native.reply_to(native.send(kinds.PUBLISH, "kept.x", b"{", codec=kinds.JSON))
         self.assertEqual((answer.kind, answer.get(kinds.OFFSET), answer.get(kinds.REACHED)), (kinds.REPLY, 2, 0))
 
 
@@ -299,41 +299,41 @@ class Calls(SynchronousTestCase):
 
     def test_results_reach_caller(self) -> None:
         registration_id = self.callee.register("com.p")
-        self.caller.say(CALL, 5, {}, "com.p", [1], {"a": 2})
-        self.assertEqual(self.callee.heard(), [[INVOCATION, 1, registration_id, {}, [1], {"a": 2}]])
-        self.callee.say(YIELD, 1, {}, [], {"b": 3})
-        self.assertEqual(self.caller.heard(), [[RESULT, 5, {}, [], {"b": 3}]])
+        self.caller.send(CALL, 5, {}, "com.p", [1], {"a": 2})
+        self.assertEqual(self.callee.receive(), [[INVOCATION, 1, registration_id, {}, [1], {"a": 2}]])
+        self.callee.send(YIELD, 1, {}, [], {"b": 3})
+        self.assertEqual(self.caller.receive(), [[RESULT, 5, {}, [], {"b": 3}]])
 
-        self.callee.say(CALL, 7, {"disclose_me": True}, "com.p")
+        self.callee.send(CALL, 7, {"disclose_me": True}, "com.p")
         authid = self.callee.welcome["authid"]
         disclosed = {"caller": self.callee.session, "caller_authid": authid, "caller_authrole": "anonymous"}
-        self.assertEqual(self.callee.heard(), [[INVOCATION, 2, registration_id, disclosed]])
-        self.callee.say(YIELD, 2)
-        self.assertEqual(self.callee.heard(), [[RESULT, 7, {}]])
+        self.assertEqual(self.callee.receive(), [[INVOCATION, 2, registration_id, disclosed]])
+        self.callee.send(YIELD, 2)
+        self.assertEqual(self.callee.receive(), [[RESULT, 7, {}]])
 
     def test_progress_reaches_only_callers_that_accept_it(self) -> None:
         registration_id = self.callee.register("p")
         for options, expected in (({"receive_progress": True}, [[RESULT, 1, {"progress": True}, [0]]]), ({}, [])):
-            self.caller.say(CALL, 1, options, "p")
-            ((_, request, *invocation),) = self.callee.heard()
+            self.caller.send(CALL, 1, options, "p")
+            ((_, request, *invocation),) = self.callee.receive()
             self.assertEqual(invocation, [registration_id, options])
-            self.callee.say(YIELD, request, {"progress": True}, [0])
-            self.assertEqual(self.caller.heard(), expected)
-            self.callee.say(YIELD, request, {}, [42])
-            self.assertEqual(self.caller.heard(), [[RESULT, 1, {}, [42]]])
+            self.callee.send(YIELD, request, {"progress": True}, [0])
+            self.assertEqual(self.caller.receive(), expected)
+            self.callee.send(YIELD, request, {}, [42])
+            self.assertEqual(self.caller.receive(), [[RESULT, 1, {}, [42]]])
 
     def test_errors_cross_protocols(self) -> None:
         self.callee.register("p")
-        self.caller.say(CALL, 1, {}, "p")
-        self.callee.heard()
-        self.callee.say(ERROR, INVOCATION, 1, {}, "com.err", [1, 2], {"k": 3})
-        self.assertEqual(self.caller.heard(), [[ERROR, CALL, 1, {}, "com.err", [1, 2], {"k": 3}]])
+        self.caller.send(CALL, 1, {}, "p")
+        self.callee.receive()
+        self.callee.send(ERROR, INVOCATION, 1, {}, "com.err", [1, 2], {"k": 3})
+        self.assertEqual(self.caller.receive(), [[ERROR, CALL, 1, {}, "com.err", [1, 2], {"k": 3}]])
         self.assertEqual(
             self.caller.ask(CALL, {}, "q")[4:],
             ["wamp.error.no_such_procedure", ["no provider is registered for procedure q"]],
         )
 
-        native = self.node.core.guest("eve")
+        native = self.node.core.connect("eve")
         native.send(kinds.REGISTER, "n")
         for error, body, expected in (
             (1000, b"no", ["wamp.error.runtime_error", ["no"]]),
@@ -341,10 +341,10 @@ class Calls(SynchronousTestCase):
             (40, b"", ["relay.error.rate", [""]]),
             (1000, {"message": "no", "data": [1]}, ["wamp.error.runtime_error", ["no"], {"data": [1]}]),
         ):
-            self.caller.say(CALL, 9, {}, "n")
-            (invocation,) = native.take(kinds.PULL)
+            self.caller.send(CALL, 9, {}, "n")
+            (invocation,) = native.receive(kinds.PULL)
             native.send(kinds.ERROR, "", body, seq=invocation.seq, error=error)
-            self.assertEqual(self.caller.heard(), [[ERROR, CALL, 9, {}, *expected]])
+            self.assertEqual(self.caller.receive(), [[ERROR, CALL, 9, {}, *expected]])
 
     def test_cancel_interrupts_callee(self) -> None:
         """autobahn-js forgets a cancelled call, so it must not get an ERROR for it."""
@@ -354,52 +354,52 @@ class Calls(SynchronousTestCase):
             (self.caller, [[ERROR, CALL, 3, {}, "wamp.error.canceled", ["cancelled"]]]),
             (self.node.client({"caller": {}, **features}), []),
         ):
-            caller.say(CALL, 3, {}, "p")
-            ((_, request, *_),) = self.callee.heard()
-            caller.say(CANCEL, 3, {"mode": "killnowait"})
-            self.assertEqual(self.callee.heard(), [[INTERRUPT, request, {"mode": "killnowait"}]])
-            self.assertEqual(caller.heard(), expected)
-            self.callee.say(ERROR, INVOCATION, request, {}, "wamp.error.canceled")
-            caller.say(CANCEL, 3, {})
-            self.assertEqual((caller.heard(), caller.closed), ([], 0))
+            caller.send(CALL, 3, {}, "p")
+            ((_, request, *_),) = self.callee.receive()
+            caller.send(CANCEL, 3, {"mode": "killnowait"})
+            self.assertEqual(self.callee.receive(), [[INTERRUPT, request, {"mode": "killnowait"}]])
+            self.assertEqual(caller.receive(), expected)
+            self.callee.send(ERROR, INVOCATION, request, {}, "wamp.error.canceled")
+            caller.send(CANCEL, 3, {})
+            self.assertEqual((caller.receive(), caller.closed), ([], 0))
 
     def test_call_times_out_in_milliseconds(self) -> None:
         self.callee.register("p")
-        self.caller.say(CALL, 1, {"timeout": 500}, "p")
-        self.caller.say(CALL, 2, {}, "p")
-        self.callee.heard()
+        self.caller.send(CALL, 1, {"timeout": 500}, "p")
+        self.caller.send(CALL, 2, {}, "p")
+        self.callee.receive()
         self.node.core.pass_time(1)
-        ((code, _, request, _, uri, _),) = self.caller.heard()
+        ((code, _, request, _, uri, _),) = self.caller.receive()
         self.assertEqual((code, request, uri), (ERROR, 1, "wamp.error.timeout"))
-        self.assertEqual([message[0] for message in self.callee.heard()], [INTERRUPT])
+        self.assertEqual([message[0] for message in self.callee.receive()], [INTERRUPT])
 
         self.node.core.pass_time(60)
-        self.assertEqual(self.caller.heard(), [])
+        self.assertEqual(self.caller.receive(), [])
 
     def test_unavailable_callee_is_skipped(self) -> None:
         """A call is not rerouted once the callee has sent progress."""
         other = self.node.client()
         for client in (self.callee, other):
             client.register("p", invoke="first")
-        self.caller.say(CALL, 1, {"receive_progress": True}, "p", [1])
-        self.callee.say(ERROR, INVOCATION, self.callee.heard()[0][1], {}, "wamp.error.unavailable")
-        ((_, request, _, _, args),) = other.heard()
-        self.assertEqual((args, self.caller.heard()), ([1], []))
-        other.say(YIELD, request, {}, [2])
-        self.assertEqual(self.caller.heard(), [[RESULT, 1, {}, [2]]])
+        self.caller.send(CALL, 1, {"receive_progress": True}, "p", [1])
+        self.callee.send(ERROR, INVOCATION, self.callee.receive()[0][1], {}, "wamp.error.unavailable")
+        ((_, request, _, _, args),) = other.receive()
+        self.assertEqual((args, self.caller.receive()), ([1], []))
+        other.send(YIELD, request, {}, [2])
+        self.assertEqual(self.caller.receive(), [[RESULT, 1, {}, [2]]])
 
-        self.caller.say(CALL, 2, {}, "p")
+        self.caller.send(CALL, 2, {}, "p")
         for client in (self.callee, other):
-            client.say(ERROR, INVOCATION, client.heard()[0][1], {}, "wamp.error.unavailable")
-        self.assertEqual(self.caller.heard()[0][4], "wamp.error.no_available_callee")
+            client.send(ERROR, INVOCATION, client.receive()[0][1], {}, "wamp.error.unavailable")
+        self.assertEqual(self.caller.receive()[0][4], "wamp.error.no_available_callee")
 
-        self.caller.say(CALL, 3, {"receive_progress": True}, "p")
-        request = self.callee.heard()[0][1]
-        self.callee.say(YIELD, request, {"progress": True}, [0])
-        self.callee.say(ERROR, INVOCATION, request, {}, "wamp.error.unavailable", ["later"])
-        self.assertEqual(self.caller.heard()[1:], [[ERROR, CALL, 3, {}, "wamp.error.unavailable", ["later"]]])
-        self.assertEqual((self.callee.heard(), other.heard()), ([], []))
-        self.assertEqual([session.asked_bytes for session in self.node.core.hub.sessions.values()], [0, 0, 0])
+        self.caller.send(CALL, 3, {"receive_progress": True}, "p")
+        request = self.callee.receive()[0][1]
+        self.callee.send(YIELD, request, {"progress": True}, [0])
+        self.callee.send(ERROR, INVOCATION, request, {}, "wamp.error.unavailable", ["later"])
+        self.assertEqual(self.caller.receive()[1:], [[ERROR, CALL, 3, {}, "wamp.error.unavailable", ["later"]]])
+        self.assertEqual((self.callee.receive(), other.receive()), ([], []))
+        self.assertEqual([session.pending_call_bytes for session in self.node.core.hub.sessions.values()], [0, 0, 0])
 
     def test_suspiciously_short_timeout_is_logged(self) -> None:
         """The caller may have meant seconds."""
@@ -423,18 +423,18 @@ class Calls(SynchronousTestCase):
             callee = node.client()
             caller = node.client({"caller": {}})
             callee.register("p")
-            caller.say(CALL, 1, {"timeout": 5}, "p")
+            caller.send(CALL, 1, {"timeout": 5}, "p")
             node.core.pass_time(4)
-            self.assertEqual(caller.heard(), [])
-            caller.say(CANCEL, 1, {})
-            self.assertEqual(len(caller.heard()), expected)
+            self.assertEqual(caller.receive(), [])
+            caller.send(CANCEL, 1, {})
+            self.assertEqual(len(caller.receive()), expected)
 
     def test_lost_callee_fails_call_immediately(self) -> None:
         self.callee.register("p")
-        self.caller.say(CALL, 1, {}, "p")
-        self.callee.heard()
+        self.caller.send(CALL, 1, {}, "p")
+        self.callee.receive()
         self.callee.transport.lose()
-        self.assertEqual(self.caller.heard()[0][4], "wamp.error.canceled")
+        self.assertEqual(self.caller.receive()[0][4], "wamp.error.canceled")
         self.assertEqual(self.caller.ask(CALL, {}, "p")[4], "wamp.error.no_such_procedure")
 
     def test_unregister_frees_the_name(self) -> None:

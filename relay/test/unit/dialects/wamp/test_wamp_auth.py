@@ -45,9 +45,9 @@ class Vectors(SynchronousTestCase):
 
     def test_cryptosign_checks_signature_and_challenge(self) -> None:
         challenge = b"\xff" * 32
-        self.assertTrue(challenge_auth.signed(KEY, challenge, SIGNED + "ff" * 32))
+        self.assertTrue(challenge_auth.verify_cryptosign(KEY, challenge, SIGNED + "ff" * 32))
         for wrong in (SIGNED + "fe" * 32, SIGNED, "00" * 96, "x", ""):
-            self.assertFalse(challenge_auth.signed(KEY, challenge, wrong))
+            self.assertFalse(challenge_auth.verify_cryptosign(KEY, challenge, wrong))
 
     def test_scram_matches_autobahn(self) -> None:
         raw = Argon2id(salt=bytes(range(16)), length=32, iterations=2, lanes=1, memory_cost=512).derive(b"secret3")
@@ -55,16 +55,16 @@ class Vectors(SynchronousTestCase):
         self.assertEqual(stored.hex(), "a16932620b35d5265ebae2f043a53434e05be2770b49010acc6251e0a7d0d51c")
         self.assertEqual(server.hex(), "0cc9a1b360cc53f9a1be6836d8edadd70734c56795139a011d1173c53d2ea3ba")
 
-        credentials = challenge_auth.read_scram(
+        credentials = challenge_auth.parse_scram_verifier(
             ERIN % (base64.b64encode(stored).decode(), base64.b64encode(server).decode())
         )
         nonces = bytes(range(100, 116)), bytes([*range(100, 116), *range(200, 216)])
         one, both = (base64.b64encode(nonce).decode() for nonce in nonces)
         proof = "RkxkzwzcsFoCBZIP0ag3e1WWj23BV0eC+CZIKY0IIJ0="
-        answer = challenge_auth.scram_answer(credentials, "erin", one, both, proof)
+        answer = challenge_auth.verify_scram_proof(credentials, "erin", one, both, proof)
         self.assertEqual(answer, "prhh3nrKMTsREXAVr5aKuCAmVB1PTfCkDCaXxo5wKgs=")
         for wrong in ("", "x", proof[4:], "A" + proof[1:]):
-            self.assertIsNone(challenge_auth.scram_answer(credentials, "erin", one, both, wrong))
+            self.assertIsNone(challenge_auth.verify_scram_proof(credentials, "erin", one, both, wrong))
 
 
 class Signing(SynchronousTestCase):
@@ -88,15 +88,15 @@ class Signing(SynchronousTestCase):
         """Send HELLO, and return the client and the details of the CHALLENGE."""
         client = WampClient(self.node)
         details = {"roles": ROLES, "authmethods": [method], "authextra": extra}
-        client.say(HELLO, "default", details if user is None else details | {"authid": user})
-        ((code, chosen_method, challenge_details),) = client.heard()
+        client.send(HELLO, "default", details if user is None else details | {"authid": user})
+        ((code, chosen_method, challenge_details),) = client.receive()
         self.assertEqual((code, chosen_method), (CHALLENGE, method))
         return client, challenge_details
 
     def authenticate(self, client: WampClient, signature: str) -> Any:
         """Send AUTHENTICATE. Return the authid and authextra, or the reason for the ABORT."""
-        client.say(AUTHENTICATE, signature, {})
-        ((code, _, *rest),) = client.heard()
+        client.send(AUTHENTICATE, signature, {})
+        ((code, _, *rest),) = client.receive()
         return rest[0] if code == ABORT else (rest[0]["authid"], rest[0]["authextra"])
 
     def test_cra_login_challenges_every_user(self) -> None:

@@ -43,13 +43,13 @@ class Parsing(SynchronousTestCase):
     def test_round_trip(
         self, args: list[object], kwargs: dict[str, object], one: serializers.Serializer, other: serializers.Serializer
     ) -> None:
-        parts = msgspec.json.encode(payload.written(args)), msgspec.json.encode(payload.written(kwargs))
+        parts = msgspec.json.encode(payload.to_json_value(args)), msgspec.json.encode(payload.to_json_value(kwargs))
         sent = one.write([PUBLISH, 1, {}, "x"], one.tail(parts))
         read = one.read(sent)
         message = Message(kinds.EVENT, "x", *one.body(read.args, read.kwargs)[:2])
         received = other.read(other.write([PUBLISH, 1, {}, "x"], serializers.tail_of(other, message)))
         decoded = [
-            payload.restored(msgspec.json.decode(part)) if part else None
+            payload.from_json_value(msgspec.json.decode(part)) if part else None
             for part in other.convert(received.args, received.kwargs)[0]
         ]
         self.assertEqual((decoded[0] or [], decoded[1] or {}), (args, kwargs))
@@ -116,6 +116,6 @@ class Behind(SynchronousTestCase):
             transport.lose()
 
         self.assertGreater(ended, 300)
-        node.client().say(PUBLISH, 1, {}, "fine", ["still"])
-        self.assertEqual([event[4] for event in witness.heard() if event[1] == subscription_id], [["still"]])
+        node.client().send(PUBLISH, 1, {}, "fine", ["still"])
+        self.assertEqual([event[4] for event in witness.receive() if event[1] == subscription_id], [["still"]])
         self.assertEqual(len(node.core.hub.sessions), 2)

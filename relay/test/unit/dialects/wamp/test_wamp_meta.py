@@ -37,7 +37,7 @@ class Meta(SynchronousTestCase):
         return answer[3][0] if answer[0] == RESULT else answer[4]
 
     def test_session_list_includes_native_clients(self) -> None:
-        self.node.core.guest("eve")
+        self.node.core.connect("eve")
         ids = self.call_meta("session.list")
         self.assertEqual((len(ids), ids[:2]), (3, [self.one.session, self.two.session]))
         self.assertEqual((self.call_meta("session.count"), self.call_meta("session.count", ["user"])), (3, 1))
@@ -52,7 +52,7 @@ class Meta(SynchronousTestCase):
         self.node.core.permit = msgspec.structs.replace(EVERYTHING, call=("**", "wamp.**"))
         self.one = self.node.client()
         self.assertEqual(self.call_meta("session.kill", self.two.session), 1)
-        self.assertEqual(self.two.heard()[0][2], "wamp.close.killed")
+        self.assertEqual(self.two.receive()[0][2], "wamp.close.killed")
         self.assertEqual(self.call_meta("session.kill", self.one.session), 0)
         self.assertEqual(self.call_meta("session.kill_all"), 1)
 
@@ -60,24 +60,24 @@ class Meta(SynchronousTestCase):
         joined = self.one.subscribe("wamp.session.on_join")
         left = self.one.subscribe("wamp.session.on_leave")
         third = self.node.client()
-        ((_, id_, _, _, (details,)),) = self.one.heard()
+        ((_, id_, _, _, (details,)),) = self.one.receive()
         self.assertEqual((id_, details["session"], details["authrole"]), (joined, third.session, "anonymous"))
 
-        native = self.node.core.guest("eve")
-        self.assertEqual(self.one.heard()[0][4][0]["authid"], "eve")
+        native = self.node.core.connect("eve")
+        self.assertEqual(self.one.receive()[0][4][0]["authid"], "eve")
         native.connection.close(kinds.NORMAL)
-        ((_, id_, _, _, args),) = self.one.heard()
+        ((_, id_, _, _, args),) = self.one.receive()
         self.assertEqual((id_, args[1:]), (left, ["eve", "user"]))
 
         self.one.ask(UNSUBSCRIBE, left)
         third.transport.lose()
-        self.assertEqual(self.one.heard(), [])
+        self.assertEqual(self.one.receive(), [])
         self.one.transport.lose()
         self.node.client()
         self.assertEqual(self.two.ask(SUBSCRIBE, {}, "wamp.session.nonsense")[4], "wamp.error.not_authorized")
 
     def test_meta_api_uses_clients_ids(self) -> None:
-        native = self.node.core.guest("eve")
+        native = self.node.core.connect("eve")
         native.send(kinds.REGISTER, "n")
         native.send(kinds.SUBSCRIBE, "n")
         for kind, make, who in (
@@ -110,7 +110,7 @@ class Told(SynchronousTestCase):
         ids = {self.one.subscribe(topic): topic.rpartition(".")[2] for topic in topics}
 
         def meta_events() -> list[tuple[Any, ...]]:
-            return [(ids[event[1]], *event[4]) for event in self.one.heard()]
+            return [(ids[event[1]], *event[4]) for event in self.one.receive()]
 
         for match, uri in (("exact", "a.b"), ("prefix", "a.fo"), ("prefix", ""), ("wildcard", "a..c")):
             options = {"match": match, "invoke": "random"} if kind == "registration" else {"match": match}
@@ -143,17 +143,17 @@ class Told(SynchronousTestCase):
 
     def test_own_meta_events_follow_the_reply(self) -> None:
         id_ = self.one.subscribe("wamp.subscription.on_subscribe")
-        self.assertEqual(self.one.heard(), [])
-        self.one.say(SUBSCRIBE, 99, {}, "x")
-        answer, event = self.one.heard()
+        self.assertEqual(self.one.receive(), [])
+        self.one.send(SUBSCRIBE, 99, {}, "x")
+        answer, event = self.one.receive()
         self.assertEqual((answer[:2], event[1], event[4][0]), ([SUBSCRIBED, 99], id_, self.one.session))
 
-        self.node.core.guest("eve").send(kinds.SUBSCRIBE, "n")
-        self.assertEqual(len(self.one.heard()), 1)
+        self.node.core.connect("eve").send(kinds.SUBSCRIBE, "n")
+        self.assertEqual(len(self.one.receive()), 1)
 
         self.one.ask(UNSUBSCRIBE, id_)
         self.two.subscribe("y")
-        self.assertEqual((self.one.heard(), self.node.core.hub.watch), ([], None))
+        self.assertEqual((self.one.receive(), self.node.core.hub.realm_observer), ([], None))
 
     def test_forced_removal_notifies_clients(self) -> None:
         features = {"subscription_revocation": True, "registration_revocation": True}
@@ -169,13 +169,13 @@ class Told(SynchronousTestCase):
         self.node.core.permit = msgspec.structs.replace(EVERYTHING, call=("**", "wamp.**"))
         admin = self.node.client()
         self.assertEqual(admin.ask(CALL, {}, name, [topic, *call])[3], [True])
-        self.assertEqual(two.heard(), [[UNSUBSCRIBED, 0, {"subscription": topic, "reason": "com.x.no"}]])
-        admin.say(PUBLISH, 1, {}, "a.foo")
-        self.assertEqual([event[1] for event in two.heard()], [other])
+        self.assertEqual(two.receive(), [[UNSUBSCRIBED, 0, {"subscription": topic, "reason": "com.x.no"}]])
+        admin.send(PUBLISH, 1, {}, "a.foo")
+        self.assertEqual([event[1] for event in two.receive()], [other])
 
         self.assertEqual(admin.ask(CALL, {}, "wamp.registration.remove_callee", [procedure, two.session])[3], [True])
         reason = "wamp.registration.revoked"
-        self.assertEqual(two.heard(), [[UNREGISTERED, 0, {"registration": procedure, "reason": reason}]])
+        self.assertEqual(two.receive(), [[UNREGISTERED, 0, {"registration": procedure, "reason": reason}]])
 
         admin.ask(CALL, {}, "wamp.session.kill", [two.session], {"reason": "com.x.bye", "message": "go now"})
-        self.assertEqual(two.heard(), [[GOODBYE, {"message": "go now"}, "com.x.bye"]])
+        self.assertEqual(two.receive(), [[GOODBYE, {"message": "go now"}, "com.x.bye"]])

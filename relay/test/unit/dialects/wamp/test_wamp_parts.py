@@ -28,62 +28,62 @@ class Parts(SynchronousTestCase):
         self.registration = self.callee.register("p", match="prefix")
 
     def test_parts_share_one_invocation(self) -> None:
-        self.caller.say(CALL, 7, {"progress": True, "receive_progress": True}, "p.x", [1])
-        ((_, request, _, details, args),) = self.callee.heard()
+        self.caller.send(CALL, 7, {"progress": True, "receive_progress": True}, "p.x", [1])
+        ((_, request, _, details, args),) = self.callee.receive()
         self.assertEqual((details, args), ({"procedure": "p.x", "receive_progress": True, "progress": True}, [1]))
-        self.callee.say(YIELD, request, {"progress": True}, ["a"])
-        self.assertEqual(self.caller.heard(), [[RESULT, 7, {"progress": True}, ["a"]]])
+        self.callee.send(YIELD, request, {"progress": True}, ["a"])
+        self.assertEqual(self.caller.receive(), [[RESULT, 7, {"progress": True}, ["a"]]])
 
-        self.caller.say(CALL, 7, {"progress": True}, "p.x", [2])
-        self.caller.say(CALL, 7, {}, "p.x", [], {"last": 3})
-        invocations = self.callee.heard()
+        self.caller.send(CALL, 7, {"progress": True}, "p.x", [2])
+        self.caller.send(CALL, 7, {}, "p.x", [], {"last": 3})
+        invocations = self.callee.receive()
         self.assertEqual([message[:3] for message in invocations], [[INVOCATION, request, self.registration]] * 2)
         self.assertEqual(
             [message[3] for message in invocations], [{"procedure": "p.x", "progress": True}, {"procedure": "p.x"}]
         )
         self.assertEqual([message[4:] for message in invocations], [[[2]], [[], {"last": 3}]])
 
-        self.callee.say(YIELD, request, {}, ["end"])
-        self.assertEqual(self.caller.heard(), [[RESULT, 7, {}, ["end"]]])
+        self.callee.send(YIELD, request, {}, ["end"])
+        self.assertEqual(self.caller.receive(), [[RESULT, 7, {}, ["end"]]])
 
-        self.caller.say(CALL, 7, {}, "p.x", ["anew"])
-        self.assertEqual(self.callee.heard()[0][4], ["anew"])
+        self.caller.send(CALL, 7, {}, "p.x", ["anew"])
+        self.assertEqual(self.callee.receive()[0][4], ["anew"])
 
     def test_late_parts_are_dropped(self) -> None:
-        self.caller.say(CALL, 7, {"progress": True}, "p")
-        self.callee.say(ERROR, INVOCATION, self.callee.heard()[0][1], {}, "com.enough")
-        self.assertEqual(self.caller.heard()[0][4], "com.enough")
-        self.caller.say(CALL, 7, {"progress": True}, "p")
-        self.caller.say(CALL, 7, {}, "p")
-        self.assertEqual((self.caller.heard(), self.callee.heard()), ([], []))
+        self.caller.send(CALL, 7, {"progress": True}, "p")
+        self.callee.send(ERROR, INVOCATION, self.callee.receive()[0][1], {}, "com.enough")
+        self.assertEqual(self.caller.receive()[0][4], "com.enough")
+        self.caller.send(CALL, 7, {"progress": True}, "p")
+        self.caller.send(CALL, 7, {}, "p")
+        self.assertEqual((self.caller.receive(), self.callee.receive()), ([], []))
 
-        self.caller.say(CALL, 8, {"progress": True}, "p")
-        self.caller.say(CANCEL, ERROR, {})
-        self.assertEqual([message[0] for message in self.callee.heard()], [INVOCATION, INTERRUPT])
+        self.caller.send(CALL, 8, {"progress": True}, "p")
+        self.caller.send(CANCEL, ERROR, {})
+        self.assertEqual([message[0] for message in self.callee.receive()], [INVOCATION, INTERRUPT])
 
     def test_unsupporting_callee_gets_no_parts(self) -> None:
         plain = self.node.client()
-        native = self.node.core.guest("eve")
+        native = self.node.core.connect("eve")
         plain.register("plain")
         native.send(kinds.REGISTER, "native")
         for name in ("plain", "native"):
             answer = self.caller.ask(CALL, {"progress": True}, name)
             self.assertEqual(answer[4], "wamp.error.feature_not_supported")
-            self.assertEqual((plain.heard(), native.take(kinds.PULL)), ([], []))
+            self.assertEqual((plain.receive(), native.receive(kinds.PULL)), ([], []))
 
         self.node.client(agent="Wampy.js v8.0.2").register("wampy")
-        self.caller.say(CALL, 99, {"progress": True}, "wampy")
-        self.assertEqual(self.caller.heard(), [])
+        self.caller.send(CALL, 99, {"progress": True}, "wampy")
+        self.assertEqual(self.caller.receive(), [])
 
     def test_unfinished_calls_are_evicted_at_limit(self) -> None:
         limit = self.node.core.config.limits.pending_pulls_max
         for request in range(1, limit + 2):
-            self.caller.say(CALL, request, {"progress": True}, "nobody")
-        self.assertEqual({message[4] for message in self.caller.heard()}, {"wamp.error.no_such_procedure"})
-        self.caller.say(CALL, 1, {}, "nobody")
-        self.assertEqual(len(self.caller.heard()), 1)
-        self.caller.say(CALL, 2, {}, "nobody")
-        self.assertEqual(self.caller.heard(), [])
+            self.caller.send(CALL, request, {"progress": True}, "nobody")
+        self.assertEqual({message[4] for message in self.caller.receive()}, {"wamp.error.no_such_procedure"})
+        self.caller.send(CALL, 1, {}, "nobody")
+        self.assertEqual(len(self.caller.receive()), 1)
+        self.caller.send(CALL, 2, {}, "nobody")
+        self.assertEqual(self.caller.receive(), [])
 
 
 class SealedPayloads(SynchronousTestCase):
@@ -97,37 +97,37 @@ class SealedPayloads(SynchronousTestCase):
         }
 
     def assert_forwarded(self, options: dict[str, str], payload: object, feature: str) -> None:
-        native = self.node.core.guest("eve")
+        native = self.node.core.connect("eve")
         native.send(kinds.SUBSCRIBE, "x")
         for name, client in self.clients.items():
             client.subscribe("x")
             client.register(name)
 
         sender = self.node.client(roles_with(feature))
-        sender.say(PUBLISH, 1, options, "x", payload)
-        received = {name: client.heard() for name, client in self.clients.items()}
+        sender.send(PUBLISH, 1, options, "x", payload)
+        received = {name: client.receive() for name, client in self.clients.items()}
         self.assertEqual([name for name, messages in received.items() if messages], [feature])
         self.assertEqual(received[feature][0][3:], [options, payload])
-        (event,) = native.take(kinds.EVENT)
+        (event,) = native.receive(kinds.EVENT)
         self.assertEqual((event.body, len(event.get(kinds.METADATA))), (b"\0\xff", len(options)))
 
         for name, callee in self.clients.items():
-            sender.say(CALL, 2, options, name, payload)
+            sender.send(CALL, 2, options, name, payload)
             if name != feature:
-                self.assertEqual(sender.heard()[0][4], "wamp.error.feature_not_supported")
+                self.assertEqual(sender.receive()[0][4], "wamp.error.feature_not_supported")
                 continue
-            ((_, request, _, *rest),) = callee.heard()
+            ((_, request, _, *rest),) = callee.receive()
             self.assertEqual(rest, [options, payload])
-            callee.say(YIELD, request, options, payload)
-            self.assertEqual(sender.heard(), [[RESULT, 2, options, payload]])
+            callee.send(YIELD, request, options, payload)
+            self.assertEqual(sender.receive(), [[RESULT, 2, options, payload]])
 
-            sender.say(CALL, 3, {}, name)
-            callee.say(ERROR, INVOCATION, callee.heard()[0][1], options, "com.no", payload)
-            self.assertEqual(sender.heard(), [[ERROR, CALL, 3, options, "com.no", payload]])
+            sender.send(CALL, 3, {}, name)
+            callee.send(ERROR, INVOCATION, callee.receive()[0][1], options, "com.no", payload)
+            self.assertEqual(sender.receive(), [[ERROR, CALL, 3, options, "com.no", payload]])
 
-            self.clients["none"].say(CALL, 4, {}, name)
-            callee.say(YIELD, callee.heard()[0][1], options, payload)
-            self.assertEqual(self.clients["none"].heard()[0][4], "wamp.error.feature_not_supported")
+            self.clients["none"].send(CALL, 4, {}, name)
+            callee.send(YIELD, callee.receive()[0][1], options, payload)
+            self.assertEqual(self.clients["none"].receive()[0][4], "wamp.error.feature_not_supported")
 
     def test_passthru_payload_is_forwarded(self) -> None:
         """The specification wraps the binary payload in a list."""

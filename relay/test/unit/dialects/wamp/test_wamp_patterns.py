@@ -33,8 +33,8 @@ class Topics(SynchronousTestCase):
         """Publish to each URI, and return the topics that the first client receives."""
         received = []
         for uri in uris:
-            self.two.say(PUBLISH, 1, {}, uri)
-            received += [event[3]["topic"] for event in self.one.heard()]
+            self.two.send(PUBLISH, 1, {}, uri)
+            received += [event[3]["topic"] for event in self.one.receive()]
         return received
 
     def test_prefix_matches_by_character(self) -> None:
@@ -64,8 +64,8 @@ class Topics(SynchronousTestCase):
         ]
         self.assertEqual(len(set(ids)), 4)
 
-        self.two.say(PUBLISH, 1, {}, "a.b")
-        events = self.one.heard()
+        self.two.send(PUBLISH, 1, {}, "a.b")
+        events = self.one.receive()
         self.assertEqual([event[1] for event in events], ids)
         self.assertEqual(len({event[2] for event in events}), 1)
         self.one.ask(UNSUBSCRIBE, ids[1])
@@ -126,12 +126,12 @@ class Procedures(SynchronousTestCase):
                 ("a1.b2.x33.d4.e5", 4),
                 ("a1.b2.c88.d4.e5.f6.g7", 5),
             ):
-                self.caller.say(CALL, 1, {}, uri)
-                ((code, request, registration_id, details),) = callees[expected].heard()
+                self.caller.send(CALL, 1, {}, uri)
+                ((code, request, registration_id, details),) = callees[expected].receive()
                 self.assertEqual((code, registration_id), (INVOCATION, ids[expected]), uri)
                 self.assertEqual(details, {"procedure": uri} if expected else {})
-                callees[expected].say(YIELD, request)
-                self.assertEqual(self.caller.heard(), [[RESULT, 1, {}]])
+                callees[expected].send(YIELD, request)
+                self.assertEqual(self.caller.receive(), [[RESULT, 1, {}]])
             answer = self.caller.ask(CALL, {}, "a2.b2.c2.d2.e2")
             self.assertEqual(answer[4], "wamp.error.no_such_procedure")
 
@@ -143,8 +143,8 @@ class Procedures(SynchronousTestCase):
         self.assertEqual(two.ask(REGISTER, {"match": "prefix"}, "a.fo")[4], "wamp.error.procedure_already_exists")
         self.assertEqual(one.ask(UNREGISTER, first)[0], UNREGISTERED)
         self.assertEqual(self.caller.ask(CALL, {}, "a.foo")[4], "wamp.error.no_such_procedure")
-        self.caller.say(CALL, 7, {}, "a.bar")
-        self.assertEqual([message[0] for message in two.heard()], [INVOCATION])
+        self.caller.send(CALL, 7, {}, "a.bar")
+        self.assertEqual([message[0] for message in two.receive()], [INVOCATION])
 
     def test_shared_registration_uses_first_callees_policy(self) -> None:
         for policy, expected in (("first", [0, 0, 0]), ("last", [2, 2, 2]), ("roundrobin", [1, 2, 0])):
@@ -154,12 +154,12 @@ class Procedures(SynchronousTestCase):
 
             received = []
             for _ in range(3):
-                self.caller.say(CALL, 1, {}, policy)
+                self.caller.send(CALL, 1, {}, policy)
                 for number, callee in enumerate(callees):
-                    for message in callee.heard():
+                    for message in callee.receive():
                         received.append(number)
-                        callee.say(YIELD, message[1])
-                self.caller.heard()
+                        callee.send(YIELD, message[1])
+                self.caller.receive()
             self.assertEqual(received, expected, policy)
 
             answer = self.node.client().ask(REGISTER, {"invoke": "random"}, policy)
@@ -171,16 +171,16 @@ class Procedures(SynchronousTestCase):
         for callee in callees:
             callee.register("p", invoke="first", concurrency=2)
         for request in range(1, 6):
-            self.caller.say(CALL, request, {}, "p")
-        invocations = [callee.heard() for callee in callees]
+            self.caller.send(CALL, request, {}, "p")
+        invocations = [callee.receive() for callee in callees]
         self.assertEqual([len(messages) for messages in invocations], [2, 2])
         self.assertEqual(
-            [message[2:5:2] for message in self.caller.heard()], [[5, "crossbar.error.max_concurrency_reached"]]
+            [message[2:5:2] for message in self.caller.receive()], [[5, "crossbar.error.max_concurrency_reached"]]
         )
 
-        callees[1].say(YIELD, invocations[1][0][1])
-        self.caller.say(CALL, 6, {}, "p")
-        self.assertEqual([len(callee.heard()) for callee in callees], [0, 1])
+        callees[1].send(YIELD, invocations[1][0][1])
+        self.caller.send(CALL, 6, {}, "p")
+        self.assertEqual([len(callee.receive()) for callee in callees], [0, 1])
 
     def test_forced_registration_replaces_callee(self) -> None:
         """Only a callee that supports revocation is notified. A native provider cannot be replaced."""
@@ -193,16 +193,16 @@ class Procedures(SynchronousTestCase):
             self.assertEqual(
                 without_revocation.register(f"p.{match}", match=match, force_reregister=True), registration_id
             )
-            ((code, request, details),) = old.heard()
+            ((code, request, details),) = old.receive()
             self.assertEqual((code, request, details["registration"]), (UNREGISTERED, 0, registration_id))
 
             new.register(f"p.{match}", match=match, force_reregister=True)
-            self.assertEqual(without_revocation.heard(), [])
+            self.assertEqual(without_revocation.receive(), [])
             self.assertEqual(without_revocation.ask(UNREGISTER, registration_id)[4], "wamp.error.no_such_registration")
-            self.caller.say(CALL, 1, {}, f"p.{match}")
-            self.assertEqual([message[0] for message in new.heard()], [INVOCATION])
+            self.caller.send(CALL, 1, {}, f"p.{match}")
+            self.assertEqual([message[0] for message in new.receive()], [INVOCATION])
 
-        self.node.core.guest("eve").send(kinds.REGISTER, "n")
+        self.node.core.connect("eve").send(kinds.REGISTER, "n")
         answer = self.caller.ask(REGISTER, {"force_reregister": True}, "n")
         self.assertEqual(answer[4], "wamp.error.procedure_already_exists")
 
@@ -225,20 +225,20 @@ class Cancelling(SynchronousTestCase):
         ):
             callee = node.client(roles)
             callee.register(f"p{number}")
-            caller.say(CALL, 1, {}, f"p{number}")
-            ((_, request, *_),) = callee.heard()
-            caller.say(CANCEL, 1, {"mode": mode} if mode else {})
-            self.assertEqual([message[0] for message in callee.heard()], interrupted, mode)
-            self.assertEqual(caller.heard(), at_once, mode)
-            callee.say(ERROR, INVOCATION, request, {}, "com.stopped")
-            self.assertEqual(caller.heard(), [] if at_once else [[ERROR, CALL, 1, {}, "com.stopped"]])
+            caller.send(CALL, 1, {}, f"p{number}")
+            ((_, request, *_),) = callee.receive()
+            caller.send(CANCEL, 1, {"mode": mode} if mode else {})
+            self.assertEqual([message[0] for message in callee.receive()], interrupted, mode)
+            self.assertEqual(caller.receive(), at_once, mode)
+            callee.send(ERROR, INVOCATION, request, {}, "com.stopped")
+            self.assertEqual(caller.receive(), [] if at_once else [[ERROR, CALL, 1, {}, "com.stopped"]])
 
     def test_cancel_reaches_native_provider(self) -> None:
         node = WampNode()
         caller = node.client(agent="test")
-        native = node.core.guest("eve")
+        native = node.core.connect("eve")
         native.send(kinds.REGISTER, "n")
-        caller.say(CALL, 1, {}, "n")
-        caller.say(CANCEL, 1, {"mode": "kill"})
-        self.assertEqual(len(native.take(kinds.CANCEL)), 1)
-        self.assertEqual(caller.heard()[0][4], "wamp.error.canceled")
+        caller.send(CALL, 1, {}, "n")
+        caller.send(CANCEL, 1, {"mode": "kill"})
+        self.assertEqual(len(native.receive(kinds.CANCEL)), 1)
+        self.assertEqual(caller.receive()[0][4], "wamp.error.canceled")

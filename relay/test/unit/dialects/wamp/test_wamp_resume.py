@@ -23,8 +23,8 @@ class Resuming(SynchronousTestCase):
             "resume-token": self.one.welcome["resume_token"],
         }
         client = WampClient(self.node)
-        client.say(HELLO, "realm1", {"roles": ROLES, **details, **changed})
-        client.heard_first = client.heard()
+        client.send(HELLO, "realm1", {"roles": ROLES, **details, **changed})
+        client.heard_first = client.receive()
         ((code, client.session, client.welcome), *_) = client.heard_first
         self.assertEqual(code, WELCOME)
         return client
@@ -35,23 +35,23 @@ class Resuming(SynchronousTestCase):
         self.assertNotIn("resumable", self.two.welcome)
         topic = self.one.subscribe("x")
         procedure = self.one.register("p")
-        self.two.say(PUBLISH, 1, {}, "x", [1])
+        self.two.send(PUBLISH, 1, {}, "x", [1])
         self.assertEqual([message[4] for message in self.one.pong()], [[1]])
-        self.two.say(PUBLISH, 1, {}, "x", [2])
-        (sent,) = self.one.heard()
+        self.two.send(PUBLISH, 1, {}, "x", [2])
+        (sent,) = self.one.receive()
 
         self.one.transport.lose()
-        self.two.say(PUBLISH, 1, {}, "x", [3])
+        self.two.send(PUBLISH, 1, {}, "x", [3])
         resumed = self.reconnect()
         self.assertEqual((resumed.session, resumed.welcome["resumed"]), (self.one.session, True))
         _, second, third = resumed.heard_first
         self.assertEqual((second, third[1], third[4]), (sent, topic, [3]))
 
-        self.two.say(CALL, 9, {}, "p")
-        ((_, request, registration_id, _),) = resumed.heard()
+        self.two.send(CALL, 9, {}, "p")
+        ((_, request, registration_id, _),) = resumed.receive()
         self.assertEqual(registration_id, procedure)
-        resumed.say(YIELD, request, {}, ["back"])
-        self.assertEqual(self.two.heard(), [[RESULT, 9, {}, ["back"]]])
+        resumed.send(YIELD, request, {}, ["back"])
+        self.assertEqual(self.two.receive(), [[RESULT, 9, {}, ["back"]]])
 
         resumed.pong()
         resumed.transport.lose()
@@ -60,11 +60,11 @@ class Resuming(SynchronousTestCase):
     def test_replies_and_calls_are_not_repeated(self) -> None:
         """Clients treat a duplicate as a protocol violation."""
         self.one.register("p")
-        self.one.say(CALL, 5, {}, "wamp.session.count")
-        self.two.say(CALL, 9, {}, "p")
-        self.assertEqual([message[0] for message in self.one.heard()], [RESULT, INVOCATION])
+        self.one.send(CALL, 5, {}, "wamp.session.count")
+        self.two.send(CALL, 9, {}, "p")
+        self.assertEqual([message[0] for message in self.one.receive()], [RESULT, INVOCATION])
         self.one.transport.lose()
-        self.assertEqual(self.two.heard()[0][4], "wamp.error.canceled")
+        self.assertEqual(self.two.receive()[0][4], "wamp.error.canceled")
         self.assertEqual(self.reconnect().heard_first[1:], [])
 
     def test_invalid_resume_token_starts_new_session(self) -> None:

@@ -18,10 +18,10 @@ class Kept(SynchronousTestCase):
     def test_retained_event_follows_subscribed(self) -> None:
         self.two.ask(PUBLISH, {"acknowledge": True, "retain": True}, "kept.x", [1])
         _, _, publication = self.two.ask(PUBLISH, {"acknowledge": True, "retain": True}, "kept.x", [2])
-        self.two.say(PUBLISH, 1, {}, "kept.x", [3])
+        self.two.send(PUBLISH, 1, {}, "kept.x", [3])
 
-        self.one.say(SUBSCRIBE, 9, {"get_retained": True}, "kept.x")
-        (_, _, subscription_id), event = self.one.heard()
+        self.one.send(SUBSCRIBE, 9, {"get_retained": True}, "kept.x")
+        (_, _, subscription_id), event = self.one.receive()
         self.assertEqual(event, [EVENT, subscription_id, publication, {"retained": True}, [2]])
         self.assertEqual(self.node.client().ask(SUBSCRIBE, {}, "kept.x")[0], SUBSCRIBED)
 
@@ -35,8 +35,8 @@ class Kept(SynchronousTestCase):
             ("pos.a1.x", "exact", ["pos.a1.x"]),
         ):
             one = self.node.client()
-            one.say(SUBSCRIBE, 9, {"get_retained": True, "match": match}, pattern)
-            (_, _, subscription_id), *events = one.heard()
+            one.send(SUBSCRIBE, 9, {"get_retained": True, "match": match}, pattern)
+            (_, _, subscription_id), *events = one.receive()
             self.assertEqual({event[1] for event in events}, {subscription_id}, pattern)
             self.assertEqual(sorted(event[4][0] for event in events), expected, pattern)
             self.assertTrue(all(event[3]["retained"] for event in events))
@@ -47,7 +47,7 @@ class Kept(SynchronousTestCase):
         ids = [
             self.two.ask(PUBLISH, {"acknowledge": True}, "kept.x", [number], {"a": number})[2] for number in range(5)
         ]
-        self.assertEqual([event[2] for event in self.one.heard()], ids)
+        self.assertEqual([event[2] for event in self.one.receive()], ids)
 
         def events(*args: object, **kwargs: object) -> list[int]:
             code, _, _, (entries,) = self.one.ask(CALL, {}, "wamp.subscription.get_events", list(args), kwargs)
@@ -78,7 +78,7 @@ class Kept(SynchronousTestCase):
         for number in range(4):
             self.two.ask(PUBLISH, {"acknowledge": True}, "kept.y", [number])
             self.node.core.pass_time(1)
-        self.one.heard()
+        self.one.receive()
 
         def events(**options: object) -> object:
             answer = self.one.ask(CALL, {}, "wamp.subscription.get_events", [subscription_id], options)
@@ -117,11 +117,11 @@ class Testaments(SynchronousTestCase):
             if goodbye:
                 flushed = client.ask(CALL, {}, "wamp.session.flush_testaments", [], {"scope": "destroyed"})
                 self.assertEqual(flushed[3], [2])
-                client.say(GOODBYE, {}, "wamp.close.normal")
+                client.send(GOODBYE, {}, "wamp.close.normal")
             client.transport.lose()
             node.core.pass_time(31)
             expected = ["detached"] if goodbye else ["detached", "destroyed", "destroyed"]
-            self.assertEqual([event[4:] for event in watcher.heard()], [[[text], {"a": 1}] for text in expected])
+            self.assertEqual([event[4:] for event in watcher.receive()], [[[text], {"a": 1}] for text in expected])
 
         client = node.client()
         bad: tuple[list[object], ...] = (["a b", [], {}], [], ["x", [], {}, None, "never"])

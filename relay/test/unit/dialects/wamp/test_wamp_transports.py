@@ -75,11 +75,11 @@ class RawSockets(SynchronousTestCase):
         other = self.node.client()
         other.register("p")
         transport.feed(frame(b'[32,1,{},"x"]') + frame(b'[48,2,{},"p"]'))
-        ((_, request, *_),) = other.heard()
+        ((_, request, *_),) = other.receive()
         self.receive(transport)
 
-        other.say(PUBLISH, 1, {}, "x", ["x" * 2000])
-        other.say(YIELD, request, {}, ["x" * 2000])
+        other.send(PUBLISH, 1, {}, "x", ["x" * 2000])
+        other.send(YIELD, request, {}, ["x" * 2000])
         answer = json.loads(self.receive(transport)[4:])
         self.assertEqual((answer[:3], answer[4]), ([ERROR, CALL, 2], "wamp.error.payload_size_exceeded"))
 

@@ -425,7 +425,7 @@ class ThreadTests(unittest.TestCase):
         log.close()
 
     def test_full_disk_refuses_entries_but_allows_compaction(self):
-        self.patch(threads, "ROOM_RETRY_S", 0.01)
+        self.patch(threads, "DISK_FULL_RETRY_S", 0.01)
         self.files.full = True
         tail = 0
         with self.assertRaises(LogFull):

@@ -178,7 +178,7 @@ class CutTests(unittest.TestCase):
             log = opened(disk)
             with self.assertRaises(SimulatedCrash):
                 while True:
-                    log.submit([GroupWrite(1, [Entry(0, 1, log.group(1).tail + 1, bytes(500))])])
+                    log.submit([GroupWrite(1, [Entry(0, 1, log.group(1).submitted_index + 1, bytes(500))])])
                     batch = log.queue.take()
                     assert batch is not None
                     log.maintain()
