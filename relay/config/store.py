@@ -28,7 +28,11 @@ class Store(Section, frozen=True, kw_only=True):
         ),
     ] = 17_179_869_184
     memory_bytes_max: Annotated[
-        Positive, Meta(description="size of a store in memory; each message counts 128 bytes more than its frame")
+        Positive,
+        Meta(
+            description="size of the store in memory, including 128 bytes per message; beyond it, the oldest "
+            "publications are evicted"
+        ),
     ] = 268_435_456
     realm_bytes_max: Annotated[
         Count,

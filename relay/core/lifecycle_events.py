@@ -12,7 +12,7 @@ import msgspec
 from relay.core.observers import CURRENT_TRACE
 
 
-class LifecycleEvent(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
+class LifecycleEvent(msgspec.Struct, frozen=True, omit_defaults=True):
     """A change to a session, a channel's membership or a user's presence.
 
     Attributes:

@@ -35,7 +35,7 @@ It consists of the node, as a one-bit mask, and the name or pattern under which 
 """
 
 
-class LinkRoute(msgspec.Struct, frozen=True, gc=False):
+class LinkRoute(msgspec.Struct, frozen=True):
     """Tells the fast path how to encode a client's frames as link records, and to which nodes to send them.
 
     A route is valid only while the data from the current socket read is being handled.
@@ -96,7 +96,7 @@ class NodeLink(ABC):
         """
 
 
-class CallRoute(LinkRoute, frozen=True, gc=False):
+class CallRoute(LinkRoute, frozen=True):
     """A ``LinkRoute`` for calls. It also holds the values that the fast path needs to track each call.
 
     Attributes:
@@ -137,7 +137,7 @@ class OutgoingCall(TrackedRequest, msgspec.Struct, eq=False):
             self.link.send_further(self, part)
 
 
-class ReplyPath(msgspec.Struct, frozen=True, gc=False):
+class ReplyPath(msgspec.Struct, frozen=True):
     """A callable that takes a reply to one incoming call, and sends it to the calling node."""
 
     link: NodeLink

@@ -12,6 +12,7 @@ ProblemKind = Literal[
     "damage",
     "disk",
     "divergence",
+    "eviction",
     "import",
     "majority",
     "redis",

@@ -41,7 +41,7 @@ class Retention(msgspec.Struct, frozen=True, gc=False):
     age_ms_max: int = 0
 
 
-class HistoryAppend(msgspec.Struct, gc=False):
+class HistoryAppend(msgspec.Struct):
     """A request to store one publication. On success, ``offset`` is set and ``error`` is None."""
 
     realm: str
@@ -73,6 +73,16 @@ class HistoryAppend(msgspec.Struct, gc=False):
     """
     partly_stored: int = 0
     """For a record with several frames, the number of frames that were stored before ``error`` occurred."""
+
+    def _pop_error(self) -> RelayError:
+        """Remove the error and return it, so that it can be raised.
+
+        A raised error refers to this record through its traceback. Leaving it here would form a reference cycle.
+        """
+        error = self.error
+        assert error is not None
+        self.error = None
+        return error
 
     def split(self) -> list[HistoryAppend]:
         """Split a record that has several frames into one record per frame, each with its own result."""
@@ -128,7 +138,7 @@ class HistoryQuery(msgspec.Struct, frozen=True, gc=False):
     backwards: bool = False
 
 
-class HistoryResult(msgspec.Struct, frozen=True, gc=False):
+class HistoryResult(msgspec.Struct, frozen=True):
     """The response to a ``HistoryQuery``. Expired publications are treated as deleted.
 
     Attributes:
@@ -218,7 +228,7 @@ class OwnedSession(msgspec.Struct, frozen=True, gc=False):
     dialect: str
 
 
-class QueuePut(msgspec.Struct, gc=False):
+class QueuePut(msgspec.Struct):
     """A request to enqueue one message. On success, ``number`` is set and ``error`` is None."""
 
     realm: str
@@ -262,7 +272,7 @@ REMOVED: Final = 4
 """Delete a dead letter."""
 
 
-class QueueSettlement(msgspec.Struct, gc=False):
+class QueueSettlement(msgspec.Struct):
     """A request to acknowledge, retry, dead-letter, requeue or delete one queue message."""
 
     realm: str

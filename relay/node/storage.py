@@ -20,6 +20,8 @@ from relay.util.monotonic_clock import monotonic_with_suspend
 
 FREE_BYTES_MIN: Final = 1 << 20
 """A disk with less free space counts as full."""
+EVICTION_REPORT_S: Final = 300.0
+"""How long after the last eviction a full in-memory store is still reported as a problem."""
 
 
 class StorageService(NodeService):
@@ -43,6 +45,8 @@ class StorageService(NodeService):
         self._in_cluster = node.owns_data and config.cluster is not None
         self._store_full = False
         self._disk_space = 0, 0
+        self._evictions = 0
+        self._last_eviction_s: float | None = None
 
         self.queues = self.stores.queue_store
         self.presence = self.stores.presence
@@ -60,11 +64,17 @@ class StorageService(NodeService):
         self.last_values = RemoteLastValues(lambda: node[WorkerLinkService].rpc) if last_values else None
 
     def tick(self, now_s: float) -> None:
-        """Check whether the disk is full."""
+        """Check whether the disk or the in-memory store is full."""
         statistics = self.stores.statistics()
         self._store_full = bool(statistics.get("full"))
         if self._in_cluster or "full" in statistics:  # Otherwise this process stores nothing on disk.
             self._disk_space = disk_space(self._data)
+
+        if self.stores.evictions > self._evictions:
+            self._evictions = self.stores.evictions
+            self._last_eviction_s = now_s
+        elif self._last_eviction_s is not None and now_s - self._last_eviction_s >= EVICTION_REPORT_S:
+            self._last_eviction_s = None
 
     def problems(self) -> Iterator[Problem]:
         """Yield the current problems of the node's own stores."""
@@ -77,6 +87,12 @@ class StorageService(NodeService):
             yield disk_problem(f"the disk of the data directory has only {free} bytes free")
         if self.stores.damage:
             yield Problem("damage", self.stores.damage)
+        if self._last_eviction_s is not None:
+            yield Problem(
+                "eviction",
+                "the in-memory store is full, so old publications are evicted early; raise store.memory_bytes_max, "
+                "or lower the channels' history limits",
+            )
 
     def history_catalogs(self) -> list[IHistoryCatalog]:
         """Return the node's own history stores."""

@@ -149,6 +149,11 @@ class StoreFactory:
         """An error that names the store's file if corrupt data has been found in it, otherwise ""."""
         return "" if self._sqlite is None else self._sqlite.damage
 
+    @property
+    def evictions(self) -> int:
+        """The number of publications that have been evicted because the in-memory store was full."""
+        return 0 if self._memory is None else self._memory.quota.evictions
+
     def statistics(self) -> dict[str, int]:
         """Return statistics of the stores in use. ``full`` is 1 while the disk is full."""
         stats: dict[str, int] = {}

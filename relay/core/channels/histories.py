@@ -287,7 +287,7 @@ class HistoryManager:
 
         store.append((append,), _noop)
         if append.error is not None:
-            raise append.error
+            raise append._pop_error()
         reached = 0 if append.repeated else self._deliver(append, event, skip, policy.rule.slow, arrived)
         self._forward_and_reply(append, event, message, publisher, arrived, reached)
         return reached

@@ -48,7 +48,7 @@ This is a fallback: the caller's node normally cancels the call at the deadline.
 FORWARDED_TO_NODES: Final = FORWARDED_FIELDS | {kinds.PROVIDER}
 
 
-class CallPlan(msgspec.Struct, frozen=True, gc=False):
+class CallPlan(msgspec.Struct, frozen=True):
     """The information needed to route a call to another node, and to retry it if that node has no provider.
 
     Several calls can share one plan.

@@ -530,23 +530,32 @@ class SessionPersistence:
         """Restore the sessions in ``store`` and use it from now on. New sessions get numbers above ``first``."""
         self._store = store
         self._number = first
-        for stored in store.take():
+        records = store.take()
+        decoded: dict[int, Message] = {}
+        for stored in records:
             self._number = max(self._number, stored.number)
-            self.restore(stored)
+            self.restore(stored, decoded)
 
-    def restore(self, record: StoredSession) -> Session | None:
-        """Restore one session. If it is expired, revoked or unreadable, delete it from the store and return None."""
+    def restore(self, record: StoredSession, decoded: dict[int, Message] | None = None) -> Session | None:
+        """Restore one session. If it is expired, revoked or unreadable, delete it from the store and return None.
+
+        Args:
+            decoded: The messages of the sessions restored so far, by the ``id`` of their frames, which the caller must
+                keep alive. Sessions that share a frame in the store then share its message in memory.
+        """
+        if decoded is None:
+            decoded = {}
         assert self._store is not None
         session = None
         try:
-            session = self._restore(record, int(self._hub.unix_time() * 1000))
+            session = self._restore(record, decoded, int(self._hub.unix_time() * 1000))
         except Exception:  # noqa: BLE001 - one unreadable session must not prevent restoring the others
             log.failure("restoring the session of {device!r} of {user!r}", device=record.device, user=record.user)
         if session is None:
             self._store.change([SessionChange(record.number, ended=True)], lambda error: None)
         return session
 
-    def _restore(self, record: StoredSession, now_ms: int) -> Session | None:
+    def _restore(self, record: StoredSession, decoded: dict[int, Message], now_ms: int) -> Session | None:
         dialect = ROWS.get(record.dialect)
         if dialect is None or dialect.restored is None:
             return None
@@ -560,11 +569,14 @@ class SessionPersistence:
 
         protocol_state = dialect.restored({name: value for name, value in record.parts.items() if name != CORE_PART})
         received = protocol_state.received
-        messages = dict(record.messages)
+        messages = {}
+        for position, frame in record.messages:
+            if id(frame) not in decoded:
+                decoded[id(frame)] = decode_frame(frame)
+            messages[position] = decoded[id(frame)]
+
         sent = max([protocol_state.seen, *messages])
-        unacked = deque(
-            decode_frame(messages[index]) if index in messages else FILLER for index in range(received + 1, sent + 1)
-        )
+        unacked = deque(messages.get(index, FILLER) for index in range(received + 1, sent + 1))
         session = self._sessions.restore(identity, record.device, protocol_state, sent, unacked, remaining_s)
         # Backdate it, so that a session the device has since started on another node takes precedence.
         session.started_at = (record.ends_ms or now_ms) / 1000 - state.away_s

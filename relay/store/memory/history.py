@@ -29,9 +29,10 @@ from relay.interfaces.records import HistoryAppend, HistoryQuery, HistoryResult,
 from relay.interfaces.storage import IHistoryCatalog
 from relay.store.age_clock import AgeClock
 from relay.store.idempotency import resolve_duplicate
+from relay.store.memory.eviction import EvictingQuota
 from relay.store.memory.idempotency import IdempotencyCache
 from relay.store.purge_counters import PURGE_COUNTERS, counter_index
-from relay.store.quota import OVERHEAD_BYTES, READ_BYTES_MAX, StorageQuota
+from relay.store.quota import OVERHEAD_BYTES, READ_BYTES_MAX
 from relay.wire import kinds
 from relay.wire.binary import FIELD_SECTION_BYTES_MAX, HEADER_BYTES, NAME_BYTES_MAX, encode_frame, join_frame
 from relay.wire.message import Message, Sender
@@ -105,6 +106,7 @@ class ChannelLog:
         "bytes_max_with_slack",
         "epoch",
         "header_bytes",
+        "is_evictable",
         "last_offset",
         "name",
         "next_expiry_ms",
@@ -135,6 +137,13 @@ class ChannelLog:
         self.retained: Publication | None = None
         self.next_expiry_ms = 0  # earliest expiry time, or 0 if nothing expires
         self.used_ms = 0
+        self.is_evictable = False  # whether ``EvictingQuota`` is tracking the channel
+
+    @property
+    def oldest_ms(self) -> int:
+        """The time of the oldest publication. The channel must not be empty."""
+        at_ms: int = self.publications[self.start].at_ms
+        return at_ms
 
     @property
     def count(self) -> int:
@@ -259,7 +268,8 @@ class ChannelLog:
 class MemoryHistory:
     """The in-memory implementation of ``IEventHistory``.
 
-    Appends fail with ``Full`` when the store, the realm or the number of channels is at its limit.
+    A full store evicts old publications (see ``eviction``). Appends fail with ``Full`` if that does not free enough
+    space, or if the realm or the number of channels is at its limit.
     """
 
     always_reports_purges = False
@@ -272,7 +282,7 @@ class MemoryHistory:
     def __init__(
         self,
         options: Store,
-        quota: StorageQuota,
+        quota: EvictingQuota,
         now_ms: Callable[[], int],
         random_bytes: Callable[[int], bytes],
         age_clock: AgeClock,
@@ -338,6 +348,8 @@ class MemoryHistory:
             channel.last_offset = offset
             channel.used_ms = append.at_ms
             channel.bytes += size - OVERHEAD_BYTES
+            if not channel.is_evictable:
+                quota.track(channel)
             append.offset = offset
             append.epoch = channel.epoch
             if append.expires_ms or append.key or append.retained:
@@ -377,6 +389,8 @@ class MemoryHistory:
         channel.used_ms = at_ms
         channel_bytes = channel.bytes + size
         channel.bytes = channel_bytes
+        if not channel.is_evictable:
+            quota.track(channel)
 
         charged_bytes = size + OVERHEAD_BYTES
         quota.bytes += charged_bytes
@@ -426,6 +440,8 @@ class MemoryHistory:
         log.used_ms = at_ms
         size = sum(sizes)
         log.bytes += size
+        if not log.is_evictable:
+            self._quota.track(log)
         self._quota.add(realm, size + count * OVERHEAD_BYTES)
 
         log.appends_until_trim -= count
@@ -499,7 +515,7 @@ class MemoryHistory:
         if self._channel_count >= self._options.channels_max:
             append.error = Full(f"the store has {self._channel_count} channels, the maximum (store.channels_max)")
             return None
-        refusal = self._quota.refusal_for(append.realm, len(append.frame) + OVERHEAD_BYTES)
+        refusal = self._quota.make_room(append.realm, len(append.frame) + OVERHEAD_BYTES)
         if refusal:
             append.error = Full(refusal)
             return None
@@ -515,11 +531,11 @@ class MemoryHistory:
         append = HistoryAppend(realm, event.name, encode_frame(event), at_ms, retention)
         self.append((append,), _noop)
         if append.error is not None:
-            raise append.error
+            raise append._pop_error()
         event.fields = {kinds.OFFSET: append.offset, kinds.EPOCH: append.epoch}
 
     def _delete_channel(self, channel: ChannelLog) -> None:
-        channels = self._realms[channel.realm]
+        channels = self._realms.get(channel.realm, {})
         if channels.get(channel.name) is not channel:
             return
 
@@ -530,6 +546,7 @@ class MemoryHistory:
         self._purge_counters[counter_index(channel.realm, channel.name)] += 1
         self._set_last_value(channel, None)
         self._quota.add(channel.realm, -channel.size)
+        self._quota.untrack(channel)
 
         # A sweep in progress may still visit the channel.
         channel.publications = []
@@ -556,7 +573,7 @@ class MemoryHistory:
         if refusal:
             freed = channel.trim(append.retention, 1, len(append.frame), self._age_clock)
             self._quota.add(append.realm, -freed)
-            refusal = self._quota.refusal_for(append.realm, size)
+            refusal = self._quota.make_room(append.realm, size)
         if refusal:
             append.error = Full(refusal)
         return not refusal

@@ -158,6 +158,8 @@ class TransferableHistory(MemoryHistory):
 
         channel.publications.append(publication)
         channel.bytes += len(record.frame)
+        if not channel.is_evictable:
+            self._quota.track(channel)
         self._quota.add(channel.realm, len(record.frame) + OVERHEAD_BYTES)
         if record.expires_ms:
             channel.next_expiry_ms = min(channel.next_expiry_ms or record.expires_ms, record.expires_ms)

@@ -25,8 +25,9 @@ from relay.interfaces.records import (
 )
 from relay.store.age_clock import AgeClock
 from relay.store.idempotency import resolve_duplicate
+from relay.store.memory.eviction import EvictingQuota
 from relay.store.memory.idempotency import IdempotencyCache
-from relay.store.quota import OVERHEAD_BYTES, QUEUE_CLEANUP_FRACTION, READ_BYTES_MAX, StorageQuota
+from relay.store.quota import OVERHEAD_BYTES, QUEUE_CLEANUP_FRACTION, READ_BYTES_MAX
 
 COMPACT_SLACK: Final = 64
 """The slack in a queue's list of message numbers, which also holds the numbers of removed messages.
@@ -148,7 +149,7 @@ class MemoryQueues:
     are deleted when their number nears the limit.
     """
 
-    def __init__(self, options: Store, quota: StorageQuota, now_ms: Callable[[], int], age_clock: AgeClock) -> None:
+    def __init__(self, options: Store, quota: EvictingQuota, now_ms: Callable[[], int], age_clock: AgeClock) -> None:
         self._options = options
         self._quota = quota
         self._now_ms = now_ms
@@ -171,9 +172,10 @@ class MemoryQueues:
                 if put.number:
                     continue
 
-            refusal = quota.refusal_for(put.realm, size)
             if put.queue_bytes_max and (queue.bytes if queue is not None else 0) + size > put.queue_bytes_max:
                 refusal = f"the queue is full: its limit is {put.queue_bytes_max} bytes"
+            else:
+                refusal = quota.make_room(put.realm, size)
             if not refusal and queue is None:
                 queue = self._create_queue(put.realm, put.queue)
                 if queue is None:

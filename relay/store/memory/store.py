@@ -20,9 +20,9 @@ from relay.config.store import Store
 from relay.errors import RelayError
 from relay.interfaces import IPresence
 from relay.store.age_clock import AgeClock
+from relay.store.memory.eviction import EvictingQuota
 from relay.store.memory.history import MemoryHistory
 from relay.store.memory.queues import MemoryQueues
-from relay.store.quota import StorageQuota
 
 
 @implementer(IPresence)
@@ -63,7 +63,7 @@ class MemoryStore:
         age_clock: AgeClock | None = None,
     ) -> None:
         age_clock = age_clock or AgeClock(now_ms, now_ms)
-        self.quota = StorageQuota(options.memory_bytes_max, options.realm_bytes_max)
+        self.quota = EvictingQuota(options.memory_bytes_max, options.realm_bytes_max)
         self.history = MemoryHistory(options, self.quota, now_ms, random_bytes, age_clock)
         self.queues = MemoryQueues(options, self.quota, now_ms, age_clock)
         self.presence = MemoryPresence(options.users_max)

@@ -30,8 +30,8 @@ from relay.protocols.detection import ProtocolDetectorFactory
 from relay.protocols.listener_context import ListenerContext
 from relay.protocols.websocket import WebSocketAcceptor, frames_of
 from relay.store.age_clock import AgeClock
+from relay.store.memory.eviction import EvictingQuota
 from relay.store.memory.history import MemoryHistory
-from relay.store.quota import StorageQuota
 from relay.test.support.fakes import WireTransport
 from relay.test.support.fixtures.core import Core
 from relay.test.support.fixtures.listener import CLIENT, MASK, request_head
@@ -131,7 +131,7 @@ class Side:
         def now_ms() -> int:
             return int(core.hub.unix_time() * 1000)
 
-        self.memory = MemoryHistory(Store(), StorageQuota(1 << 28, 0), now_ms, bytes, AgeClock(now_ms, now_ms))
+        self.memory = MemoryHistory(Store(), EvictingQuota(1 << 28, 0), now_ms, bytes, AgeClock(now_ms, now_ms))
         vars(core)["memory"] = self.memory
         if not compiled:
             core.gate.fast_path = None

@@ -24,6 +24,7 @@ from relay.test.support.fixtures.listener import ListenerHarness
 from relay.test.support.fixtures.session_store import FakeSessionStore
 from relay.test.support.fixtures.toy_dialect import Toy
 from relay.wire import kinds
+from relay.wire.message import Message
 
 AWAY_S = 7 * 86_400.0
 
@@ -111,6 +112,18 @@ class Restarts(SynchronousTestCase):
         ann.feed(b"bye\n")
         third.core.clock.advance(0)
         self.assertEqual(self.disk.sessions, {})
+
+    def test_restored_sessions_share_a_broadcast(self) -> None:
+        node = Node(self.disk)
+        for device in ("phone", "tablet"):
+            node.exchange(node.client(device), "subscribe 1 a")
+        node.core.node.publish("default", Message(kinds.PUBLISH, "a", b"news"))
+        node.core.clock.advance(0)
+
+        phone, tablet = Node(self.disk, 10).core.hub.sessions.values()
+        assert phone.unacked and tablet.unacked
+        self.assertEqual(phone.unacked[-1].body, b"news")
+        self.assertIs(phone.unacked[-1], tablet.unacked[-1])
 
     def test_events_are_not_mistaken_for_unstored_replies(self) -> None:
         node = Node(self.disk)

@@ -14,6 +14,7 @@ from relay.admin.schema.status import ClusterStatus, View
 from relay.config import Config
 from relay.config.cluster import Cluster
 from relay.interfaces.problems import Problem
+from relay.interfaces.records import HistoryAppend, Retention
 from relay.node.admin import AdminService
 from relay.node.admission import AdmissionService
 from relay.node.assembly import service_classes
@@ -85,6 +86,19 @@ class HealthTests(SynchronousTestCase):
             self.patch(shutil, "disk_usage", lambda path, free=free: SimpleNamespace(free=free, total=1 << 40))
             storage.tick(0.0)
             self.assertEqual(self.readyz()[0], status)
+
+    def test_eviction_is_reported_for_five_minutes(self):
+        storage = self.node[StorageService]
+        storage.running = True
+        frame = bytes(1 << 20)
+        batch = [HistoryAppend("r", "c", frame, 1, Retention()) for _ in range(300)]
+        storage.stores.history_memory.append(batch, lambda batch: None)
+
+        for now_s, expected in ((0, ["eviction"]), (299, ["eviction"]), (300, [])):
+            storage.tick(now_s)
+            status, body = self.readyz()
+            self.assertEqual(status, 200)
+            self.assertEqual([problem["kind"] for problem in json.loads(body).get("problems", [])], expected)
 
     def test_clients_are_disconnected_once_without_a_majority(self):
         self.node.config = structs.replace(self.node.config, cluster=Cluster(disconnect_after_s=50))

@@ -25,23 +25,22 @@ from relay.wire.message import Message, Sender
 
 
 class MemoryHistoryTests(InMemory, HistoryContract, TestCase):
-    async def test_memory_limit_rejects_new_publications(self) -> None:
-        """A channel that evicts an old publication for each new one can still publish."""
-        store = self.store(memory_bytes_max=4 * (OVERHEAD_BYTES + 100))
-        few = Retention(messages_max=2)
-        await self.append(store, *[self.publication(bytes(100), retention=few) for _ in range(5)])
-        await self.append(store, *[self.publication(bytes(100), channel="d") for _ in range(2)])
+    """Histories in memory."""
 
-        for refused in (self.publication(bytes(100), channel="d"), self.publication(bytes(100), channel="e")):
+    async def test_full_store_evicts_for_publications_and_queues(self) -> None:
+        """Queue messages are never evicted, so a store that they fill rejects new data."""
+        store = self.store(memory_bytes_max=4 * (OVERHEAD_BYTES + 100))
+        await self.append(store, *[self.publication(bytes(100)) for _ in range(6)])
+        self.assertEqual(await self.offsets(store), [3, 4, 5, 6])
+
+        puts = [self.message(bytes(100)) for _ in range(5)]
+        await self.ask(store, store.queues.put, puts)
+        self.assertEqual([put.number for put in puts], [1, 2, 3, 4, 0])
+        self.assertIsInstance(puts[-1].error, Full)
+
+        for refused in (self.publication(bytes(100)), self.publication(bytes(100), channel="new")):
             await self.ask(store, store.history.append, [refused])
             self.assertIsInstance(refused.error, Full)
-        put = self.message(bytes(100))
-        await self.ask(store, store.queues.put, [put])
-        self.assertIsInstance(put.error, Full)
-
-        self.assertEqual(await self.append(store, self.publication(bytes(100), retention=few)), [6])
-        await self.ask(store, store.history.purge, "r", "d")
-        self.assertEqual(await self.append(store, self.publication(bytes(100), channel="e")), [1])
 
 
 class KeptEventsTests(TestCase):
