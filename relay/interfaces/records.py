@@ -145,7 +145,7 @@ class HistoryResult(msgspec.Struct, frozen=True):
         first: The oldest retained offset, or ``last`` + 1 if the history is empty.
         last: The highest offset ever assigned.
         forgotten: A counter that changes whenever the channel is evicted from the store, so that an eviction can be
-            detected by comparing two results. It is set only if the query's ``after`` is 0.
+            detected by comparing two results.
         stale: Whether the page is from a replica that could not confirm that it is up to date.
     """
 

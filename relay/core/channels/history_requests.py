@@ -121,10 +121,7 @@ class HistoryRequestHandler:
     ) -> None:
         end = HistoryEnd(page.epoch, page.first, page.last, stale=page.stale)
         # Offsets from another epoch are meaningless, so in that case send only the history's bounds.
-        valid_epochs = ["", page.epoch]
-        if not options.after:
-            valid_epochs.append(self._histories.initial_epoch(policy, page))
-
+        valid_epochs = ("", page.epoch, self._histories.initial_epoch(policy, page))
         if options.epoch in valid_epochs:
             tags = tuple((options.tags or {}).items())
             now_ms = int(self._hub.unix_time() * 1000)

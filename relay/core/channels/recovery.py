@@ -282,8 +282,9 @@ class Recovery:
         assert since is not None
         beginning = self._histories.initial_epoch(self._policy, page)
         # A client that subscribed before the first publication may not know the real epoch (as in Centrifuge's SDKs).
-        # The empty position stands for the beginning of any epoch.
-        same_epoch = since.epoch in (page.epoch, beginning) or (since.offset == 0 and not since.epoch)
+        same_epoch = since.epoch in (page.epoch, beginning)
+        if since.offset == 0 and not since.epoch:  # the beginning of the current history, whatever its epoch
+            same_epoch = True
         missed = page.last - since.offset
         is_complete = page.epoch == "" or page.first <= since.offset + 1
         missed_max = self._hub.config.history.recovery_messages_max

@@ -272,13 +272,6 @@ class MemoryHistory:
     space, or if the realm or the number of channels is at its limit.
     """
 
-    always_reports_purges = False
-    """Whether every read result includes the counter of deleted channels (see ``relay.store.purge_counters``).
-
-    By default, the counter is included only in reads from the start of a channel's history. A subclass sets this
-    attribute if clients need the counter to tell one store from another.
-    """
-
     def __init__(
         self,
         options: Store,
@@ -464,9 +457,7 @@ class MemoryHistory:
         if retained is not None and 0 < retained.expires_ms <= now_ms:
             retained = None
 
-        purge_count = 0
-        if self.always_reports_purges or not wanted.after:
-            purge_count = self._purge_counters[counter_index(wanted.realm, wanted.channel)]
+        purge_count = self._purge_counters[counter_index(wanted.realm, wanted.channel)]
 
         page = channel.read_page(wanted, now_ms)
         done(HistoryResult(channel.epoch, first, channel.last_offset, page, retained, forgotten=purge_count))

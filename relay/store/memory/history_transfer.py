@@ -74,7 +74,6 @@ class TransferableHistory(MemoryHistory):
     copy.
     """
 
-    always_reports_purges = True
     _importing: ChannelLog | None = None
 
     def seed_purge_counters(self) -> TransferableHistory:

@@ -125,7 +125,7 @@ class SqliteReader:
                 rows = _decode_publications(channel, text, frames, query.backwards)
                 publications = _select_page(rows, after, before, query.limit, bytes_max)
 
-            purge_count = 0 if query.after else self._read_purge_count(query)
+            purge_count = self._read_purge_count(query)
             return HistoryResult(epoch, first, last, publications, retained, forgotten=purge_count)
         finally:
             execute("COMMIT")

@@ -45,7 +45,9 @@ _RESET_EPOCHS: Final = (
     # Queues missing from the copy start above this number when they are created again.
     f"INSERT INTO counters VALUES ('floor', {NUMBERS_SKIPPED})"
     f" ON CONFLICT (name) DO UPDATE SET value = value + {NUMBERS_SKIPPED}",
-    f"INSERT INTO counters VALUES ('{PURGE_COUNTER}', 1) ON CONFLICT (name) DO UPDATE SET value = value + 1",
+    # The step is random, because clients may have seen the next few values before the rollback.
+    f"INSERT INTO counters VALUES ('{PURGE_COUNTER}', 1 + abs(random() % 4294967296))"
+    " ON CONFLICT (name) DO UPDATE SET value = value + excluded.value",
 )
 
 
