@@ -2,7 +2,7 @@
 
 from typing import Annotated, Literal
 
-from msgspec import UNSET, Meta, UnsetType
+from msgspec import UNSET, Meta, UnsetType, field
 
 from relay.config._markers import INPUT_PATH, NEEDS_RESTART
 from relay.config.types import Name, Positive, PositiveSeconds, Seconds, Secret, Section, Text
@@ -161,7 +161,23 @@ class Jwt(Section, frozen=True, kw_only=True):
 
     name: Annotated[Name, Meta(description="name in logs and metrics, and for `auth.order`")] = "jwt"
     algorithms: Annotated[
-        tuple[Literal["HS256", "RS256", "ES256", "EdDSA", "Ed25519"], ...],
+        tuple[
+            Literal[
+                "HS256",
+                "RS256",
+                "RS384",
+                "RS512",
+                "PS256",
+                "PS384",
+                "PS512",
+                "ES256",
+                "ES384",
+                "ES512",
+                "EdDSA",
+                "Ed25519",
+            ],
+            ...,
+        ],
         Meta(min_length=1, description="accepted algorithms; a token's header cannot add others"),
     ]
     secret: Annotated[Secret | None, Meta(description="shared secret for HS256, at least 32 bytes")] = None
@@ -169,12 +185,20 @@ class Jwt(Section, frozen=True, kw_only=True):
         str, Meta(description="PEM file with the issuer's public key or certificate"), INPUT_PATH
     ] = ""
     jwks_url: Annotated[str, Meta(description="URL of the issuer's key set (RFC 7517)")] = ""
-    jwks_cache_s: Annotated[PositiveSeconds, Meta(description="how long a fetched key set is used")] = 300.0
+    jwks_cache_s: Annotated[PositiveSeconds, Meta(description="how often the key set is fetched again")] = 300.0
     jwks_timeout_s: Annotated[PositiveSeconds, Meta(description="time limit for fetching the key set")] = 5.0
     audience: Annotated[
-        str, Meta(description="required value in the claim `aud`; empty: only tokens without `aud` are accepted")
+        str | tuple[Text, ...],
+        Meta(
+            description="required value in the claim `aud`, or a list of which one is required; empty: "
+            "only tokens without `aud` are accepted"
+        ),
     ] = ""
     issuer: Annotated[str, Meta(description="required value of the claim `iss`; empty: not checked")] = ""
+    required_claims: Annotated[
+        dict[str, str | bool | Annotated[tuple[str, ...], Meta(min_length=1)]],
+        Meta(description="claims that a token must have, each with its value or a list of accepted values"),
+    ] = field(default_factory=dict)
     leeway_s: Annotated[Seconds, Meta(description="tolerance for `exp`, `nbf` and `iat`")] = 5.0
     age_s_max: Annotated[
         Seconds,

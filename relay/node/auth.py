@@ -99,6 +99,7 @@ class AuthService(NodeService):
         """Switch to the new authenticators and default realms, and recheck the permissions of all open sessions."""
         self._install_authorizer(config)
         chain = self._build_chain(config)
+        chain.inherit_keys(self._chain)
         self._chain.stop()
         self._chain = chain
         self.api_keys.configure(config.api)

@@ -152,6 +152,10 @@ def _parse_value(text: str, type_info: inspect.Type) -> Tree:
     is_valid_integer = type(value) is int and _allows(type_info, inspect.IntType)
     if not expects_text or is_valid_integer:
         return value
+    if isinstance(value, list) and _allows(type_info, inspect.VarTupleType):
+        return value
+    if isinstance(value, bool) and _allows(type_info, inspect.BoolType):
+        return value
     if value is None and _allows(type_info, inspect.NoneType):
         return None
     return value if isinstance(value, dict) and schema.section(type_info) is not None else text

@@ -17,6 +17,7 @@ from __future__ import annotations
 
 import difflib
 from collections.abc import Awaitable, Callable, Iterable, Sequence
+from itertools import product
 from typing import Any, Final
 
 import attrs
@@ -36,6 +37,7 @@ from relay.core.auth.dynamic import NAME as PROCEDURE
 from relay.core.auth.dynamic import ProcedureAuthenticator, ProcedureCaller
 from relay.core.auth.grant import Declined
 from relay.core.auth.jwt import JwtAuthenticator, jwt_authenticator
+from relay.core.auth.jwt_keys import KeysUnavailable
 from relay.core.auth.password_pool import PasswordCheckPool
 from relay.core.auth.public_key import KeyAuthenticator
 from relay.core.auth.sources import ConfiguredAuthenticator, CredentialSources
@@ -198,17 +200,19 @@ class AuthenticatorChain:
     async def identify_token(self, token: str) -> Identity:
         """Authenticate a bare token using only the JWT authenticators. Raises the same errors as ``identify``."""
         hello = Hello(token=token)
-        declined: Declined | None = None
+        declined: Declined | KeysUnavailable | None = None
         for authenticator in self._chain:
             if isinstance(authenticator, JwtAuthenticator):
                 try:
                     result = authenticator.identify(hello)
                     identity = result if result is None or isinstance(result, Identity) else await result
-                except Declined as error:
-                    declined = declined or error
+                except (Declined, KeysUnavailable) as error:
+                    declined = _choose_error(declined, error)
                     continue
                 if identity is not None:
                     return self._finalize(authenticator, identity, hello, None, "default")
+        if isinstance(declined, KeysUnavailable):
+            raise AuthUnavailable(str(declined))
         raise Unauthenticated("no token issuer is configured (auth.jwt)" if declined is None else str(declined))
 
     def refresh(self, token: str, identity: Identity, peer: IPeer) -> Identity | Awaitable[Identity]:
@@ -231,6 +235,12 @@ class AuthenticatorChain:
         self._check_not_revoked(identity)
         return self._sources.revalidate(identity)
 
+    def inherit_keys(self, previous: AuthenticatorChain) -> None:
+        """Take over the key sets of the chain that this one replaces, since their issuers may be unreachable now."""
+        for new, old in product(self._chain, previous._chain):
+            if isinstance(new, JwtAuthenticator) and isinstance(old, JwtAuthenticator):
+                new.inherit_keys(old)
+
     def stop(self) -> None:
         """Cancel any downloads of JSON Web Key Sets that are in progress."""
         for authenticator in self._chain:
@@ -241,17 +251,20 @@ class AuthenticatorChain:
         return _check_same_user(await pending_identity, identity)
 
     def _try_from(
-        self, hello: Hello, peer: IPeer, realm: str, first: int, declined: Declined | None
+        self, hello: Hello, peer: IPeer, realm: str, first: int, declined: Declined | KeysUnavailable | None
     ) -> Identity | Awaitable[Identity]:
         """Try the authenticators from index ``first`` onwards.
 
-        ``declined`` is the first ``Declined`` error so far, which is reported if no authenticator accepts the client.
+        ``declined`` is the error to report if no authenticator accepts the client. Once an issuer's keys have been
+        unavailable, only other issuers are tried, so that an outage does not turn its users into anonymous clients.
         """
         for index in range(first, len(self._chain)):
+            if isinstance(declined, KeysUnavailable) and not isinstance(self._chain[index], JwtAuthenticator):
+                continue
             try:
                 result = self._chain[index].authenticate(hello, peer)
-            except Declined as error:
-                declined = declined or error
+            except (Declined, KeysUnavailable) as error:
+                declined = _choose_error(declined, error)
                 continue
             except RelayError:
                 raise
@@ -262,6 +275,8 @@ class AuthenticatorChain:
                 return self._finalize(self._chain[index], result, hello, peer, realm)
             if result is not None:
                 return self._start_waiting(result, hello, peer, realm, index, declined)
+        if isinstance(declined, KeysUnavailable):
+            raise AuthUnavailable(str(declined))
         raise Unauthenticated(str(declined) if declined is not None else self._no_credentials_message)
 
     def _start_waiting(
@@ -271,7 +286,7 @@ class AuthenticatorChain:
         peer: IPeer,
         realm: str,
         index: int,
-        declined: Declined | None,
+        declined: Declined | KeysUnavailable | None,
     ) -> Awaitable[Identity]:
         if self.pending >= self._pending_max:
             for method in ("close", "cancel"):  # a coroutine has close(), a Deferred has cancel()
@@ -288,14 +303,14 @@ class AuthenticatorChain:
         peer: IPeer,
         realm: str,
         index: int,
-        declined: Declined | None,
+        declined: Declined | KeysUnavailable | None,
     ) -> Identity:
         identity: Identity | None = None
         self.pending += 1
         try:
             identity = await pending_identity
-        except Declined as error:
-            declined = declined or error
+        except (Declined, KeysUnavailable) as error:
+            declined = _choose_error(declined, error)
         except (RelayError, CancelledError):
             raise
         except APPLICATION_EXCEPTIONS as error:
@@ -333,6 +348,15 @@ class AuthenticatorChain:
         if suppressed is not None:
             log.failure("the authenticator {name} failed ({others} more suppressed)", name=name, others=suppressed)
         return AuthUnavailable()
+
+
+def _choose_error(
+    earlier: Declined | KeysUnavailable | None, error: Declined | KeysUnavailable
+) -> Declined | KeysUnavailable:
+    """Return the error to report: an outage, which is worth a retry, or else the first one."""
+    if earlier is None or isinstance(error, KeysUnavailable):
+        return error
+    return earlier
 
 
 def _enables_anonymous(listener: Listener) -> bool:

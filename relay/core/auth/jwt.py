@@ -1,9 +1,9 @@
 """Authenticates JSON Web Tokens (RFC 7519) in compact form (RFC 7515).
 
 The checks run in this order: size, format, algorithm, absence of critical extensions, signature, issuer, ``exp`` and
-``nbf`` (with ``leeway_s``), and audience. The algorithm must be enabled in the configuration, and must be the one that
-belongs to the key. A token's header can select a key, but can never change how the key is used. ``none`` is not
-supported.
+``nbf`` (with ``leeway_s``), audience, and required claims. With a key set, the issuer is also checked before any keys
+are fetched. The algorithm must be enabled in the configuration, and must be the one that belongs to the key. A token's
+header can select a key, but can never change how the key is used. ``none`` is not supported.
 
 If a check fails before the signature and issuer are verified, the next authenticator is tried, because the token may
 belong to another issuer. If a later check fails, the client is rejected.
@@ -19,6 +19,7 @@ Claims map to the identity as follows:
 from __future__ import annotations
 
 import math
+from base64 import urlsafe_b64decode
 from collections.abc import Awaitable, Callable, Sequence
 from hashlib import sha256
 from pathlib import Path
@@ -44,6 +45,7 @@ from relay.core.auth.grant import (
 from relay.core.auth.jwt_keys import (
     ALGORITHM_ALIASES,
     KEYS_MAX,
+    RSA_ALGORITHMS,
     FixedKeys,
     KeySource,
     RemoteKeys,
@@ -104,6 +106,11 @@ class JwtAuthenticator:
         """Cancel any key set request that is in flight."""
         self._keys.stop()
 
+    def inherit_keys(self, previous: JwtAuthenticator) -> None:
+        """Take over the key set that ``previous`` has fetched, if both use the same one."""
+        if isinstance(self._keys, RemoteKeys) and isinstance(previous._keys, RemoteKeys):
+            self._keys.inherit(previous._keys)
+
     def authenticate(self, hello: Hello, peer: IPeer) -> _AuthResult:
         """Authenticate the hello's token, if it has one. The result is an awaitable only if keys must be fetched."""
         return self.identify(hello, peer.machine is not None and peer.machine.uses_expire_at)
@@ -123,6 +130,10 @@ class JwtAuthenticator:
             raise Declined(f"the token has more than {limit} bytes (token_bytes_max of auth.jwt)")
 
         algorithm, kid = self._parse_header(token)
+        if self.config.jwks_url and self.config.issuer:
+            # Another issuer's token must not depend on this issuer's server.
+            self._check_issuer(_read_unverified_claims(token))
+
         keys = self._keys.find(kid, algorithm)
         if isinstance(keys, Sequence):
             return self._identify_by_claims(self._verify_signature(token, keys), hello, honor_expire_at)
@@ -153,13 +164,11 @@ class JwtAuthenticator:
         return algorithm, header.get("kid", "")
 
     def _identify_by_claims(self, claims: Claims, hello: Hello, honor_expire_at: bool) -> Identity:
-        config = self.config
-        if config.issuer and claims.get("iss") != config.issuer:
-            raise Declined("the token has another issuer (issuer of auth.jwt)")
-
+        self._check_issuer(claims)
         try:
             expires_at, issued_at = self._check_times(claims, honor_expire_at)
             self._check_audience(claims)
+            self._check_required_claims(claims)
             identity = self._build_identity(claims, expires_at, issued_at)
         except (BadBody, BadName) as error:
             raise as_unauthenticated(error, "the token's claims") from None
@@ -223,6 +232,15 @@ class JwtAuthenticator:
         issued_at = 0.0 if issued is None else issued + leeway_s
         return expires_at, issued_at
 
+    def _check_issuer(self, claims: Claims) -> None:
+        if self.config.issuer and claims.get("iss") != self.config.issuer:
+            raise Declined("the token has another issuer (issuer of auth.jwt)")
+
+    def _check_required_claims(self, claims: Claims) -> None:
+        for name, expected in self.config.required_claims.items():
+            if not _has_accepted_value(claims.get(name), expected):
+                raise Unauthenticated(f"the token's claim {name} is missing or wrong (required_claims of auth.jwt)")
+
     def _check_audience(self, claims: Claims) -> None:
         """Reject a token whose audience does not include this server (RFC 7519 section 4.1.3)."""
         audiences = claims.get("aud") or []
@@ -230,7 +248,7 @@ class JwtAuthenticator:
             audiences = [audiences]
 
         expected = self.config.audience
-        if expected and expected not in audiences:
+        if expected and not _has_accepted_value(audiences, expected):
             raise Unauthenticated("the token is for another audience")
         if audiences and not expected:
             if not self._has_warned_of_audience:
@@ -250,6 +268,12 @@ class JwtAuthenticator:
             raise BadBody(f"{config.user_claim} is missing")
 
         permissions = claims.get(config.permissions_claim)
+        if permissions is not None and not isinstance(permissions, dict):
+            raise BadBody(
+                f"{config.permissions_claim}: expected an object; if the issuer uses this claim for something else, "
+                "set permissions_claim of auth.jwt to another name"
+            )
+
         grant = Grant(
             user=user if isinstance(user, str) else convert_value(user, str | int, config.user_claim),
             realm=_read_claim(claims, config.realm_claim, str, ""),
@@ -275,6 +299,27 @@ class JwtAuthenticator:
         )
         role = claims.get(config.role_claim) if config.role_claim else None
         return attrs.evolve(identity, role=role) if isinstance(role, str) else identity
+
+
+def _read_unverified_claims(token: str) -> Claims:
+    """Return a token's claims without checking its signature. They may only be used to decline the token."""
+    _, payload, _ = token.split(".")
+    try:
+        return _CLAIMS_DECODER.decode(urlsafe_b64decode(payload + "=="))
+    except (msgspec.DecodeError, ValueError, RecursionError):
+        raise Declined("the token is not a valid JSON Web Token") from None
+
+
+def _has_accepted_value(claim: object, expected: str | bool | tuple[str, ...]) -> bool:
+    """Return whether a claim, or one of its items if it is a list, is among the expected values."""
+    values = claim if isinstance(claim, list) else [claim]
+    accepted = expected if isinstance(expected, tuple) else (expected,)
+    return any(isinstance(value, str | bool) and value in accepted for value in values)
+
+
+def _select_rsa_algorithm(config: Jwt) -> str:
+    """Return the algorithm for RSA keys that do not name one, which is the first RSA algorithm configured."""
+    return next((name for name in config.algorithms if name in RSA_ALGORITHMS), "RS256")
 
 
 def _read_time_claim(claims: Claims, name: str) -> float | None:
@@ -334,6 +379,7 @@ def jwt_authenticator(
             cache_s=config.jwks_cache_s,
             timeout_s=config.jwks_timeout_s,
             unix_time=unix_time,
+            rsa_algorithm=_select_rsa_algorithm(config),
         )
 
     return JwtAuthenticator(config, keys, unix_time, sha256(material.strip()).hexdigest())
@@ -345,7 +391,7 @@ def _load_key_file(config: Jwt, setting: str) -> tuple[VerifyKey, bytes]:
         pem = Path(config.public_key_file).read_bytes()
     except OSError as error:
         raise ConfigError(f"{setting}: {config.public_key_file}: {error.strerror}") from None
-    key = pem_key(pem, setting)
+    key = pem_key(pem, setting, _select_rsa_algorithm(config))
     if key.algorithm not in accepted_algorithms(config):
         raise ConfigError(f"{setting}: {config.public_key_file} is a key for {key.algorithm}, which is not configured")
     return key, pem

@@ -2,12 +2,14 @@
 
 Each key has exactly one algorithm, determined by the key and never by the token:
 
-    secret             HS256        RSA, 2048-8192 bits    RS256
-    EC on P-256        ES256        Ed25519                EdDSA, also called Ed25519 (RFC 9864)
+    secret                        HS256
+    RSA, 2048-8192 bits           the key's ``alg`` in a key set, or else the one that the configuration selects
+    EC on P-256, P-384, P-521     ES256, ES384, ES512
+    Ed25519                       EdDSA, also called Ed25519 (RFC 9864)
 
-A key set is fetched on first use and again once it is older than ``cache_s``. Concurrent logins share one request. An
-unknown key ID triggers a refetch, but at most once every ``REFETCH_S_MIN`` seconds, so that made-up IDs cannot cause a
-flood of requests.
+A key set is fetched on first use, and then every ``cache_s`` seconds in the background. A login waits for a request
+only if its key is not cached. An unknown key ID triggers a refetch, but at most once every ``REFETCH_S_MIN`` seconds,
+so that made-up IDs cannot cause a flood of requests.
 
 If a request fails, the previous set remains valid for ``STALE_S_MAX`` seconds. If there is no previous set, logins fail
 with ``AuthUnavailable``. A fetched set with no usable keys invalidates the previous set, because it means that the
@@ -23,12 +25,12 @@ from typing import Any, Final, Protocol
 import attrs
 import msgspec
 from cryptography import x509
-from cryptography.hazmat.primitives.asymmetric.ec import SECP256R1, EllipticCurvePublicKey
+from cryptography.hazmat.primitives.asymmetric.ec import EllipticCurvePublicKey
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PublicKey
 from cryptography.hazmat.primitives.asymmetric.rsa import RSAPublicKey
 from cryptography.hazmat.primitives.serialization import load_pem_public_key
 from twisted.internet.defer import CancelledError, Deferred
-from twisted.internet.interfaces import IReactorTime
+from twisted.internet.interfaces import IDelayedCall, IReactorTime
 from twisted.logger import Logger
 from twisted.web.iweb import IAgent
 
@@ -47,8 +49,14 @@ STALE_S_MAX: Final = 86_400.0
 
 ALGORITHM_ALIASES: Final = {"Ed25519": "EdDSA"}
 """Maps alternative algorithm names to the canonical ones."""
+RSA_ALGORITHMS: Final = ("RS256", "RS384", "RS512", "PS256", "PS384", "PS512")
+_CURVE_ALGORITHMS: Final = {"secp256r1": "ES256", "secp384r1": "ES384", "secp521r1": "ES512"}
 
 log = Logger(namespace="relay.core.auth.keys")
+
+
+class KeysUnavailable(AuthUnavailable):
+    """An issuer's keys cannot be fetched. Another issuer may still accept the token."""
 
 
 @attrs.frozen
@@ -99,7 +107,7 @@ def secret_key(secret: str, setting: str) -> VerifyKey:
     return VerifyKey("HS256", key)
 
 
-def pem_key(pem: bytes, setting: str) -> VerifyKey:
+def pem_key(pem: bytes, setting: str, rsa_algorithm: str = "RS256") -> VerifyKey:
     """Load a PEM public key or certificate. Raises ``ConfigError`` if it is invalid or unsupported."""
     if b"PRIVATE KEY" in pem:
         raise ConfigError(f"{setting}: the file has a private key; relay needs only the public one")
@@ -111,18 +119,20 @@ def pem_key(pem: bytes, setting: str) -> VerifyKey:
     except ValueError as error:
         raise ConfigError(f"{setting}: the file has no public key in PEM: {error}") from None
 
-    algorithm = algorithm_of(key)
+    algorithm = algorithm_of(key, rsa_algorithm)
     if algorithm is None:
-        raise ConfigError(f"{setting}: expected an RSA key of at least 2048 bits, a P-256 or an Ed25519 key")
+        raise ConfigError(
+            f"{setting}: expected an RSA key of at least 2048 bits, or a P-256, P-384, P-521 or Ed25519 key"
+        )
     return VerifyKey(algorithm, key)
 
 
-def algorithm_of(key: object) -> str | None:
+def algorithm_of(key: object, rsa_algorithm: str = "RS256") -> str | None:
     """Return the algorithm for a public key, or None if the key's type or size is unsupported."""
     if isinstance(key, RSAPublicKey) and RSA_BITS_MIN <= key.key_size <= RSA_BITS_MAX:
-        return "RS256"
-    if isinstance(key, EllipticCurvePublicKey) and isinstance(key.curve, SECP256R1):
-        return "ES256"
+        return rsa_algorithm
+    if isinstance(key, EllipticCurvePublicKey):
+        return _CURVE_ALGORITHMS.get(key.curve.name)
     if isinstance(key, Ed25519PublicKey):
         return "EdDSA"
     return None
@@ -132,8 +142,10 @@ class _KeySet(msgspec.Struct):
     keys: list[dict[str, Any]]
 
 
-def parse_key_set(data: bytes) -> list[VerifyKey]:
+def parse_key_set(data: bytes, rsa_algorithm: str = "RS256") -> list[VerifyKey]:
     """Parse a JSON Web Key Set, skipping encryption keys, secrets and unknown key types.
+
+    ``rsa_algorithm`` applies to the RSA keys that do not name an algorithm.
 
     Raises:
         ValueError: If ``data`` is not a key set.
@@ -143,11 +155,12 @@ def parse_key_set(data: bytes) -> list[VerifyKey]:
     except (msgspec.DecodeError, RecursionError, UnicodeDecodeError) as error:
         raise ValueError(f"the response is not a JSON Web Key Set: {error}") from None
 
-    usable_keys = (key for key in map(_parse_jwk, entries) if key is not None)
+    keys = (_parse_jwk(entry, rsa_algorithm) for entry in entries)
+    usable_keys = (key for key in keys if key is not None)
     return list(islice(usable_keys, KEYS_MAX))
 
 
-def _parse_jwk(jwk: dict[str, Any]) -> VerifyKey | None:
+def _parse_jwk(jwk: dict[str, Any], rsa_algorithm: str) -> VerifyKey | None:
     # Skip symmetric keys: a secret that anyone can fetch is not secret.
     if jwk.get("kty") not in ("RSA", "EC", "OKP") or jwk.get("use", "sig") != "sig":
         return None
@@ -166,7 +179,9 @@ def _parse_jwk(jwk: dict[str, Any]) -> VerifyKey | None:
     except (PyJWTError, ValueError, TypeError, KeyError, AttributeError):
         return None
 
-    algorithm = algorithm_of(key)
+    if jwk.get("alg") in RSA_ALGORITHMS:
+        rsa_algorithm = jwk["alg"]
+    algorithm = algorithm_of(key, rsa_algorithm)
     declared = jwk.get("alg", algorithm)
     if algorithm is None or algorithm not in (declared, ALGORITHM_ALIASES.get(str(declared))):
         return None
@@ -185,8 +200,10 @@ class RemoteKeys:
         cache_s: float,
         timeout_s: float,
         unix_time: Callable[[], float] = lambda: 0.0,
+        rsa_algorithm: str = "RS256",
     ) -> None:
         self._url = url
+        self._rsa_algorithm = rsa_algorithm
         self._agent = agent
         self._clock = clock
         self._cache_s = cache_s
@@ -196,43 +213,64 @@ class RemoteKeys:
         self._keys: list[VerifyKey] | None = None
         self._fetched_at = 0.0
         self._requested_at: float | None = None
-        self._waiters: list[Deferred[None]] | None = None
+        self._waiters: list[Deferred[None]] = []
         self._request: Deferred[None] | None = None
+        self._refresh_timer: IDelayedCall | None = None
+        self._is_stopped = False
         self.fetches = 0
         self.failures = 0
 
     def find(self, kid: str, algorithm: str) -> Sequence[VerifyKey] | Awaitable[Sequence[VerifyKey]]:
         """Return matching keys, fetching if needed. Raises ``AuthUnavailable`` if no valid set can be obtained."""
         now = self._clock.seconds()
-        can_fetch = self._waiters is not None or not self._is_too_early_to_refetch(now)
-        if self._keys is not None and now - self._fetched_at < self._cache_s:
-            keys = matching_keys(self._keys, kid, algorithm)
-            if keys or not can_fetch:
-                return keys
-        elif not can_fetch:
+        can_fetch = self._request is not None or not self._is_too_early_to_refetch(now)
+        if not can_fetch:
             return self._find_cached(kid, algorithm)
-        return self._fetch_and_find(kid, algorithm)
+
+        keys = matching_keys(self._valid_keys(), kid, algorithm)
+        if not keys:
+            return self._fetch_and_find(kid, algorithm)
+        if now - self._fetched_at >= self._cache_s:
+            self._start_fetch()
+        return keys
+
+    def inherit(self, previous: RemoteKeys) -> None:
+        """Take over the cached set of ``previous`` if it is the same set, and refresh it in the background."""
+        is_same_set = self._url == previous._url and self._rsa_algorithm == previous._rsa_algorithm
+        if is_same_set and self._keys is None and previous._keys is not None:
+            self._keys = previous._keys
+            self._fetched_at = previous._fetched_at
+            self._start_fetch()
 
     def stop(self) -> None:
-        """Cancel the request in flight. For the logins that are waiting for it, this counts as a failure."""
+        """Stop refreshing, and cancel the request in flight. For the logins that wait for it, this is a failure."""
+        self._is_stopped = True
+        self._cancel_refresh()
         if self._request is not None:
             self._request.cancel()
 
     def _is_too_early_to_refetch(self, now: float) -> bool:
         return self._requested_at is not None and now - self._requested_at < self._refetch_delay_s
 
+    def _valid_keys(self) -> list[VerifyKey]:
+        """Return the cached set, or no keys if it is missing or too stale."""
+        if self._keys is None or self._clock.seconds() - self._fetched_at > self._cache_s + STALE_S_MAX:
+            return []
+        return self._keys
+
     def _find_cached(self, kid: str, algorithm: str) -> list[VerifyKey]:
         """Return matching keys from the cached set. Raises ``AuthUnavailable`` if it is missing or too stale."""
-        if self._keys is None or self._clock.seconds() - self._fetched_at > max(STALE_S_MAX, self._cache_s):
-            raise AuthUnavailable("the keys that verify tokens cannot be fetched; try again")
-        return matching_keys(self._keys, kid, algorithm)
+        keys = self._valid_keys()
+        if not keys:
+            raise KeysUnavailable("the keys that verify tokens cannot be fetched; try again")
+        return matching_keys(keys, kid, algorithm)
 
     async def _fetch_and_find(self, kid: str, algorithm: str) -> list[VerifyKey]:
         failures_before = self.failures
         await self._wait_for_fetch()
         keys = self._find_cached(kid, algorithm)
         if not keys and self.failures != failures_before:
-            raise AuthUnavailable(
+            raise KeysUnavailable(
                 "the token was signed with an unknown key, and newer keys cannot be fetched; try again"
             )
         return keys
@@ -243,26 +281,38 @@ class RemoteKeys:
         The Deferred succeeds even if the request fails.
         """
         waiter: Deferred[None] = Deferred(self._remove_waiter)
-        if self._waiters is not None:
-            self._waiters.append(waiter)
-            return waiter
+        self._waiters.append(waiter)
+        self._start_fetch()
+        return waiter
 
-        self._waiters = [waiter]
+    def _start_fetch(self) -> None:
+        if self._request is not None:
+            return
+
+        self._cancel_refresh()
         self._requested_at = self._clock.seconds()
         self._request = Deferred.fromCoroutine(self._fetch())
         self._request.addErrback(lambda failure: log.failure("fetching keys failed", failure=failure))
-        self._request.addCallback(self._notify_waiters)
-        return waiter
+        self._request.addCallback(self._on_fetch_ended)
+
+    def _cancel_refresh(self) -> None:
+        if self._refresh_timer is not None and self._refresh_timer.active():
+            self._refresh_timer.cancel()
 
     def _remove_waiter(self, waiter: Deferred[None]) -> None:
         """Remove a cancelled waiter. The request continues for the others."""
-        if self._waiters is not None:
+        if waiter in self._waiters:
             self._waiters.remove(waiter)
 
-    def _notify_waiters(self, _: object) -> None:
-        waiters = self._waiters or []
-        self._waiters = None
+    def _on_fetch_ended(self, _: object) -> None:
         self._request = None
+        # Without a timer, a quiet node would accept a withdrawn key for its next login, however much later that is.
+        if self._keys is not None and not self._is_stopped:
+            delay_s = max(self._cache_s, self._refetch_delay_s)
+            self._refresh_timer = self._clock.callLater(delay_s, self._start_fetch)
+
+        waiters = self._waiters
+        self._waiters = []
         for waiter in waiters:
             waiter.callback(None)
 
@@ -285,7 +335,7 @@ class RemoteKeys:
                 self._refetch_delay_s = max(REFETCH_S_MIN, retry_after_s)
                 raise FetchFailed(response.problem or f"status {response.status}")
 
-            keys = parse_key_set(response.body)
+            keys = parse_key_set(response.body, self._rsa_algorithm)
             if not keys:
                 self._keys = None
                 raise FetchFailed("the key set has no usable key; tokens of this issuer are refused until it has one")

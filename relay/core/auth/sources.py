@@ -158,7 +158,8 @@ class CredentialSources:
         name = authenticator.name
         if isinstance(authenticator, JwtAuthenticator):
             issuer = authenticator.config
-            source = source_name(JWT, authenticator.key_name, issuer.issuer, issuer.audience)
+            required_claims = sorted(issuer.required_claims.items())
+            source = source_name(JWT, authenticator.key_name, issuer.issuer, issuer.audience, *required_claims)
             self._add_authenticator(authenticator, source, Entry(issuer.permissions))
         elif isinstance(authenticator, CallOutAuthenticator):
             permit = next(webhook.permissions for webhook in config.http if webhook.name == name)

@@ -54,4 +54,6 @@ def make_token(
         entry.permissions_claim: {action: list(patterns) for action, patterns in permissions.items()},
     }
     claims |= {name: value for name, value in optional_claims.items() if value}
+    for name, expected in entry.required_claims.items():
+        claims.setdefault(name, expected[0] if isinstance(expected, tuple) else expected)
     return encode(claims, str(entry.secret), "HS256"), claims

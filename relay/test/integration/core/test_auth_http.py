@@ -250,7 +250,9 @@ class RealServerTests(TestCase):
 
     def authentication(self, **config: Any) -> AuthenticatorChain:
         threads: Any = ThreadlessReactor()
-        return AuthenticatorChain(Auth(**config), self.reactor, self.agent, threads, (), lambda: NOW)
+        chain = AuthenticatorChain(Auth(**config), self.reactor, self.agent, threads, (), lambda: NOW)
+        self.addCleanup(chain.stop)
+        return chain
 
     async def test_keys_are_fetched_once(self) -> None:
         authentication = self.authentication(jwt=(Jwt(algorithms=("ES256",), jwks_url=self.url("/keys")),))

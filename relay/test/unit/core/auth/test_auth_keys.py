@@ -45,7 +45,7 @@ class KeySetTests(SynchronousTestCase):
             weak,
             private,
             jwk("RS256", use="enc"),
-            jwk("RS256", alg="RS512"),
+            jwk("RS256", alg="RSA-OAEP"),
             jwk("RS256", alg="HS256"),
             jwk("ES256", alg="none"),
             jwk("RS256", key_ops=["encrypt"]),
@@ -107,7 +107,7 @@ class RemoteKeysTests(TokenTestCase):
         self.clock.advance(301)
         lookup = self.find()
         self.agent.answer(503, b"", Retry_After="60")
-        self.assertEqual(self.kids(self.successResultOf(lookup)), ["a"])
+        self.assertEqual(self.kids(lookup), ["a"])
 
         self.clock.advance(59)
         self.assertEqual(self.kids(self.find()), ["a"])
@@ -123,10 +123,8 @@ class RemoteKeysTests(TokenTestCase):
         self.assertEqual(self.kids(self.find()), ["a"])
 
         self.clock.advance(1)
-        lookup = self.find()
-        self.assertNoResult(lookup)
         self.agent.answer(200, key_set(jwk("EdDSA", "b")))
-        self.assertEqual(self.successResultOf(lookup), [])
+        self.assertEqual(self.find(), [])
         self.assertEqual(self.kids(self.find("b")), ["b"])
 
     def test_stale_keys_are_used_after_failed_request(self):
@@ -135,7 +133,7 @@ class RemoteKeysTests(TokenTestCase):
         self.clock.advance(301)
         lookup = self.find()
         self.agent.answer(503, b"")
-        self.assertEqual(self.kids(self.successResultOf(lookup)), ["a"])
+        self.assertEqual(self.kids(lookup), ["a"])
         self.assertEqual(self.kids(self.find()), ["a"])
         self.assertEqual(self.keys.fetches, 2)
 
@@ -148,9 +146,7 @@ class RemoteKeysTests(TokenTestCase):
     def test_issuer_without_keys_is_no_longer_trusted(self):
         self.load_keys("a")
         self.clock.advance(301)
-        lookup = self.find()
         self.agent.answer(200, key_set())
-        self.failureResultOf(lookup, AuthUnavailable)
         self.assertRaises(AuthUnavailable, self.find)
 
         self.clock.advance(REFETCH_S_MIN)
