@@ -87,6 +87,7 @@ void add_entry(struct run *run, const struct frame *frame, uint32_t seq, PyObjec
         .body = frame->body, .is_json = frame->is_json, .whole = frame->whole,
     };
     batch->body_bytes += frame->body.size;
+    batch->field_bytes += frame->field_bytes;
     batch->kept_bytes += kept_bytes_of(frame);
 }
 
@@ -97,6 +98,7 @@ void empty(struct batch *batch)
     while (batch->count)
         Py_XDECREF(batch->entries[--batch->count].number);
     batch->body_bytes = 0;
+    batch->field_bytes = 0;
     batch->kept_bytes = 0;
     batch->acknowledged = false;
     Py_CLEAR(batch->to);
@@ -215,7 +217,7 @@ int count_in_row(PyObject *row, unsigned index, int64_t more)
 }
 
 /* Count received frames of one kind, as Connection.receive would. Return -1 on error. */
-int count_arrived(struct run *run, const struct frame *first, size_t frames, size_t body_bytes)
+int count_arrived(struct run *run, const struct frame *first, size_t frames, size_t body_bytes, size_t field_bytes)
 {
     PyObject *session = run->session, *metrics = AT(run->hub, Hub, metrics);
     PyObject *row = IS(metrics, Metrics) ? AT(metrics, Metrics, frames_in) : NULL;
@@ -223,7 +225,7 @@ int count_arrived(struct run *run, const struct frame *first, size_t frames, siz
     if (count_in_row(row, first->kind, (int64_t)frames) < 0 ||
         count_in_row(AT(metrics, Metrics, bytes_in), first->kind, (int64_t)body_bytes) < 0 ||
         count_in_row(AT(run->lane, FastPath, paths), BY_FAST_PATH, (int64_t)frames) < 0 ||
-        charge(run, first, frames, body_bytes) < 0)
+        charge(run, first, frames, body_bytes + field_bytes) < 0)
         return -1;
     PyObject **gap = &AT(run->hub, Hub, sample_gap);
     if (*gap != Py_None && first->kind != REPLY && increase(gap, -(int64_t)frames) < 0)
@@ -329,7 +331,8 @@ int settle(struct run *run)
     receipts.addressed = batch->acknowledged && batch->kind == PUSH ? PyDict_GET_SIZE(batch->to) : 0;
     Py_INCREF(sender);
     run->looked = false;
-    int64_t reached = batch->first.kind ? count_arrived(run, &batch->first, batch->count, batch->body_bytes) : 0;
+    int64_t reached =
+        batch->first.kind ? count_arrived(run, &batch->first, batch->count, batch->body_bytes, batch->field_bytes) : 0;
     if (reached == 0 && batch->first.kind == PUBLISH && AT(batch->route, CachedRoute, has_memory_history) == Py_True)
         reached = remember(run, &positions);
     if (reached == 0 && batch->to == Py_None)

@@ -56,7 +56,7 @@ static enum outcome ask_handler(struct run *run, const struct frame *frame, PyOb
     PyObject *session = Py_NewRef(run->session), *route = Py_NewRef(run->route), *result = NULL;
     Py_INCREF(direct);
     PyObject *asked[] = {bytes_of(frame->body), PyLong_FromLong(frame->codec)};
-    if (asked[0] && asked[1] && count_arrived(run, frame, 1, frame->body.size) == 0)
+    if (asked[0] && asked[1] && count_arrived(run, frame, 1, frame->body.size, frame->field_bytes) == 0)
         result = PyObject_Vectorcall(direct, asked, 2, NULL);
     enum outcome outcome = result == NULL ? FAILED : send_result(run, session, number, frame->seq, result);
     if (outcome == LEFT)
@@ -205,7 +205,7 @@ static enum outcome ask_one_of(struct run *run, const struct frame *frame, PyObj
         return FAILED;
     outcome = ask_provider(run, frame, number, chosen, deadline_ms);
     if (outcome == LEFT && chosen != Py_None && run->session != NULL)
-        outcome = count_arrived(run, frame, 1, frame->body.size) < 0
+        outcome = count_arrived(run, frame, 1, frame->body.size, frame->field_bytes) < 0
                       ? FAILED
                       : go_on_in_python(run, shapes.send_call, run->session, chosen, run->route, frame);
     Py_DECREF(chosen);

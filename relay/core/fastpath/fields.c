@@ -88,6 +88,7 @@ bool read_fields(struct frame *frame, int64_t forwarded_bytes_max)
             return false;
         }
     }
+    frame->field_bytes = frame->user.size + (metadata.size ? metadata.size - FIELD_HEAD_BYTES : 0);
     frame->forwarded = frame->kind == PUSH ? metadata : frame->fields;
     const int64_t size = (int64_t)metadata.size + (frame->deadline_ms == NO_DEADLINE ? 0 : NUMBER_COST);
     return !metadata.size || (size <= forwarded_bytes_max && size <= FIELD_SECTION_BYTES_MAX / 4);

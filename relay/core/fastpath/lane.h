@@ -235,6 +235,7 @@ struct frame {
     struct span user;      /* its `at` is NULL if there is no such field */
     struct span forwarded; /* the fields that receivers get */
     int64_t deadline_ms, metadata_cost;
+    size_t field_bytes; /* of the user and the metadata, for the rate limit */
 };
 
 /* The parts of an outgoing frame that it does not share with the rest of its batch. */
@@ -262,7 +263,7 @@ struct batch {
     size_t record_bytes; /* the size of the records for `remote` */
     unsigned kind;
     struct frame first; /* as received; its kind is 0 if it must not be counted as incoming */
-    size_t body_bytes;
+    size_t body_bytes, field_bytes;
     int64_t kept_bytes; /* the cost of the entries in a resume buffer */
     bool acknowledged;  /* the sender wants a reply to at least one entry */
     struct entry entries[ENTRIES_MAX];
@@ -375,14 +376,14 @@ PyObject *straight(PyObject *session, int64_t kept_bytes, int64_t kept_bytes_max
 PyObject *shortcut(PyObject *peer);
 enum outcome make_room(struct run *run, const struct frame *frame, PyObject *to, PyObject *route, unsigned kind);
 void add_entry(struct run *run, const struct frame *frame, uint32_t seq, PyObject *number);
-int count_arrived(struct run *run, const struct frame *first, size_t frames, size_t body_bytes);
+int count_arrived(struct run *run, const struct frame *first, size_t frames, size_t body_bytes, size_t field_bytes);
 int count_in_row(PyObject *row, unsigned index, int64_t more);
 int settle(struct run *run);
 void empty(struct batch *batch);
 
 /* rate.c */
 bool within_rate(const struct run *run, const struct frame *frame);
-int charge(const struct run *run, const struct frame *first, size_t frames, size_t body_bytes);
+int charge(const struct run *run, const struct frame *first, size_t frames, size_t content_bytes);
 
 /* fields.c. The functions `next_…` remove the first item of their first argument, or return false. */
 bool next_field(struct span *section, unsigned *number, struct span *value);

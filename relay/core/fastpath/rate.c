@@ -23,19 +23,20 @@ bool within_rate(const struct run *run, const struct frame *frame)
     if (!IS(limiter, ConnectionRateLimiter))
         return limiter == Py_None;
     const size_t frames = run->batch.count + 1;
+    const size_t content_bytes = run->batch.body_bytes + run->batch.field_bytes + frame->body.size + frame->field_bytes;
     return covers(AT(limiter, ConnectionRateLimiter, _frames), frames) &&
            covers(AT(limiter, ConnectionRateLimiter, _bytes),
-                  run->batch.body_bytes + frame->body.size + frames * (frame->name.size + RATE_HEAD_BYTES));
+                  content_bytes + frames * (frame->name.size + RATE_HEAD_BYTES));
 }
 
 /* Charge frames that `within_rate` has allowed, and that have the name of `first`. Return -1 on error. */
-int charge(const struct run *run, const struct frame *first, size_t frames, size_t body_bytes)
+int charge(const struct run *run, const struct frame *first, size_t frames, size_t content_bytes)
 {
     PyObject *limiter = AT(run->connection, Connection, _rate_limiter);
     if (!IS(limiter, ConnectionRateLimiter))
         return 0;
     PyObject *count = PyLong_FromSize_t(frames);
-    PyObject *size = count == NULL ? NULL : PyLong_FromSize_t(body_bytes + frames * characters(first->name));
+    PyObject *size = count == NULL ? NULL : PyLong_FromSize_t(content_bytes + frames * characters(first->name));
     const int failed = size == NULL ? -1 : done(CALL(charge, limiter, count, size));
     Py_XDECREF(count);
     Py_XDECREF(size);

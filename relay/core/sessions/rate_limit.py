@@ -8,15 +8,18 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Final
 
 from relay.util.token_bucket import TokenBucket
+from relay.wire import kinds
 
 if TYPE_CHECKING:
     from relay.config import Limits
     from relay.interfaces import IPeer
     from relay.util.timer_wheel import TimerCall, TimerWheel
-    from relay.wire.message import Message
+    from relay.wire.message import Fields, Message
 
 HEAD_BYTES: Final = 16
-"""The approximate size of a frame, excluding its body and name."""
+"""The approximate size of a frame, excluding its body, name and variable-length fields."""
+MAP_ENTRY_HEAD_BYTES: Final = 3
+"""The size of the two lengths in an encoded metadata entry."""
 
 
 class ConnectionRateLimiter:
@@ -43,13 +46,16 @@ class ConnectionRateLimiter:
 
     def charge_message(self, message: Message) -> bool:
         """Charge one message against the rate limit. Return False if the required pause is too long; see ``charge``."""
-        return self.charge(1, len(message.body) + len(message.name))
+        size = len(message.body) + len(message.name)
+        if message.fields and self._bytes is not None:
+            size += _field_bytes(message.fields)
+        return self.charge(1, size)
 
     def charge(self, frames: int, size: int) -> bool:
         """Charge frames against the rate limit, and pause the connection if it has exceeded the limit.
 
         Args:
-            size: The total length of the frames' bodies and names.
+            size: The total length of the frames' bodies, names and variable-length fields.
 
         Returns:
             False if the pause would exceed ``rate_delay_s_max``.
@@ -71,3 +77,22 @@ class ConnectionRateLimiter:
     def _resume(self) -> None:
         self._resume_timer = None
         self._peer.resume("rate")
+
+
+def _field_bytes(fields: Fields) -> int:
+    """Return the encoded size of the texts, bytes and maps among a frame's fields."""
+    size = 0
+    for number, value in fields.items():
+        if number in kinds.OFF_WIRE:
+            continue
+        if isinstance(value, dict):
+            size += sum(MAP_ENTRY_HEAD_BYTES + _text_bytes(key) + _text_bytes(text) for key, text in value.items())
+        elif isinstance(value, str):
+            size += _text_bytes(value)
+        elif isinstance(value, bytes):
+            size += len(value)
+    return size
+
+
+def _text_bytes(text: str) -> int:
+    return len(text.encode(errors="replace"))

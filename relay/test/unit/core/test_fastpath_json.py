@@ -205,6 +205,16 @@ class RateTests(BrowserCase):
             self.assertEqual(self.paths(), {"fast": 10, "rate": 2})
             self.assertEqual(self.twins.sides[0].transports[self.ann.number].producerState, "paused")
 
+    def test_metadata_counts_towards_the_byte_limit(self):
+        hundred_bytes = Message(kinds.PUBLISH, "room", fields={kinds.METADATA: {"k": "é" * 38}})
+        self.connect_clients(
+            "tcp", config=Config(limits=Limits(bytes_per_s_max=1000, rate_burst_s=1, rate_delay_s_max=1))
+        )
+        self.ann.send(*[hundred_bytes] * 5)
+        self.ann.send(*[hundred_bytes] * 25)
+        self.assertEqual(self.paths()["fast"], 10)
+        self.assertEqual(len(self.bob.take()), 20)
+
     def test_flood_in_one_read_is_cut_off(self):
         self.connect_clients(
             "tcp", config=Config(limits=Limits(frames_per_s_max=10, rate_burst_s=1, rate_delay_s_max=1))
