@@ -83,6 +83,9 @@ def describe_missing_wal(connection: sqlite3.Connection, path: str) -> str:
 
     Return a description of the problem, or "". Raises ``sqlite3.Error``.
     """
+    if connection.execute("SELECT 1 FROM sqlite_master WHERE name = 'log_place'").fetchone():
+        return ""  # A cluster replica does not record whether it is in use, and gets missing commits from Raft.
+
     row = connection.execute("SELECT value FROM counters WHERE name = 'in use'").fetchone()
     if row is None:  # earlier versions did not record this
         if connection.execute("SELECT count(*) FROM realms").fetchone()[0]:

@@ -16,6 +16,7 @@ from relay.cli.main import cli
 from relay.config.store import Store
 from relay.errors import ConfigError
 from relay.interfaces.records import DEAD, HistoryAppend, HistoryQuery, QueuePut, QueueSettlement, Retention
+from relay.store.sqlite.replica.store import SqliteReplica
 from relay.store.sqlite.rollback_markers import NUMBERS_SKIPPED
 from relay.store.sqlite.schema import VERSION
 from relay.store.sqlite.store import SqliteStore
@@ -75,6 +76,14 @@ class StoreCommandTests(TestCase):
 
         report = json.loads(self.run_command("check", "--json", self.path).output)
         self.assertEqual((report["sound"], report["publications"], report["problems"]), (True, 1200, []))
+
+    def test_empty_cluster_replica_is_sound(self) -> None:
+        path = os.path.join(self.directory, "2.db")
+        replica = SqliteReplica(path, Store(), lambda: 5000, on_fatal=self.fail)
+        replica.open()
+        replica.stop()
+        result = self.run_command("check", path)
+        self.assertEqual(result.return_value, 0, result.output)
 
     def test_check_works_while_node_runs(self) -> None:
         store = self.open_store()
