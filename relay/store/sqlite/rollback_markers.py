@@ -28,7 +28,7 @@ from relay.errors import ConfigError
 from relay.store.rollback_markers import MARKER_SUFFIX, FileGeneration, RollbackMarkers
 from relay.store.sqlite.checkpoint import wal_size
 from relay.store.sqlite.connection import connect
-from relay.store.sqlite.schema import ADVANCE_COUNTER, PURGE_COUNTER
+from relay.store.sqlite.schema import PURGE_COUNTER
 
 NUMBERS_SKIPPED: Final = 100_000_000_000
 """How far message numbers jump after a rollback.
@@ -113,13 +113,20 @@ def advance_counter(connection: sqlite3.Connection, lineage: int, *, in_use: boo
         if reset:
             reset_epochs(connection)
         execute("REPLACE INTO counters VALUES ('lineage', ?), ('in use', ?)", (lineage, int(in_use)))
-        counter: int = execute(ADVANCE_COUNTER).fetchone()[0]
+        counter = increment_moment(connection)
         execute("COMMIT")
     except BaseException:
         if connection.in_transaction:
             execute("ROLLBACK")
         raise
     return counter
+
+
+def increment_moment(connection: sqlite3.Connection) -> int:
+    """Increment the file's change counter in the caller's transaction, and return its new value."""
+    connection.execute("INSERT INTO counters VALUES ('moment', 1) ON CONFLICT (name) DO UPDATE SET value = value + 1")
+    moment: int = connection.execute("SELECT value FROM counters WHERE name = 'moment'").fetchone()[0]
+    return moment
 
 
 def reset_epochs(connection: sqlite3.Connection) -> None:

@@ -410,8 +410,8 @@ class RowCache:
 
     def _allocate_number(self) -> int:
         """Allocate a never-used number for a realm, channel or queue."""
-        sql = "UPDATE counters SET value = value + 1 WHERE name = 'number' RETURNING value - 1"
-        number: int = self._connection.execute(sql).fetchone()[0]
+        number: int = self._connection.execute("SELECT value FROM counters WHERE name = 'number'").fetchone()[0]
+        self._connection.execute("UPDATE counters SET value = value + 1 WHERE name = 'number'")
         return number
 
 

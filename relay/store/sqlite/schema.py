@@ -62,11 +62,6 @@ that is reported for a channel is that counter plus the base value, which all ch
 The base value is initially random, so that clients can tell if the file is lost and replaced by a new one.
 """
 
-ADVANCE_COUNTER: Final = (
-    "INSERT INTO counters VALUES ('moment', 1) ON CONFLICT (name) DO UPDATE SET value = value + 1 RETURNING value"
-)
-"""Increments the file's generation counter (``moment``). See ``relay.store.sqlite.rollback_markers``."""
-
 TABLES: Final = (
     "realms",
     "channel_names",

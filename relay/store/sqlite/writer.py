@@ -34,8 +34,8 @@ from relay.store.sqlite.idempotency import IdempotencyKeys
 from relay.store.sqlite.ops import AppendOp, Op, PutOp
 from relay.store.sqlite.queue_writer import QueueWriter
 from relay.store.sqlite.retention import Trimmer
+from relay.store.sqlite.rollback_markers import increment_moment
 from relay.store.sqlite.row_cache import RowCache
-from relay.store.sqlite.schema import ADVANCE_COUNTER
 
 WAL_BYTES_PER_ROW: Final = 4096
 """Estimated WAL bytes per changed row: one whole page."""
@@ -246,7 +246,7 @@ class SqliteWriter:
         checkpointer = self.checkpointer
         counter = 0
         if advancing:
-            counter = execute(ADVANCE_COUNTER).fetchone()[0]
+            counter = increment_moment(self._connection)
             checkpointer.before_commit(counter)
 
         checkpointer.commit_sequence += 1

@@ -89,9 +89,9 @@ CONSISTENCY_CHECKS: Final = {
         " AND n.queue = q.queue)"
     ),
     "number {} is in use but could be assigned again": (
-        "SELECT max(number) FROM (SELECT max(channel) AS number FROM channel_names UNION ALL SELECT max(queue)"
+        "SELECT number FROM (SELECT max(channel) AS number FROM channel_names UNION ALL SELECT max(queue)"
         " FROM queue_names UNION ALL SELECT max(id) FROM realms)"
-        " HAVING max(number) >= (SELECT value FROM counters WHERE name = 'number')"
+        " WHERE number >= (SELECT value FROM counters WHERE name = 'number')"
     ),
     REFERENCE_COUNTS: (
         "SELECT id FROM session_frames LEFT JOIN"
