@@ -9,7 +9,7 @@ import sqlite3
 from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path
-from typing import Any
+from typing import Any, Final
 
 import attrs
 import click
@@ -18,6 +18,7 @@ from relay.config.store import Store
 from relay.errors import ConfigError, RelayError
 from relay.node.data_layout import CLUSTER_DIRECTORY, has_replicated_data, slots_directory
 from relay.store.sqlite.errors import is_busy, is_interrupted
+from relay.store.sqlite.file import LOCK_SUFFIX
 from relay.store.sqlite.tools.backup import backup as backup_file
 from relay.store.sqlite.tools.backup import restore as restore_file
 from relay.store.sqlite.tools.check import LOG_BYTES_MAX, CheckReport, check_file, open_store
@@ -25,6 +26,15 @@ from relay.store.sqlite.tools.dump import messages, publications
 from relay.store.sqlite.tools.export import stage_for_import
 from relay.store.sqlite.tools.repair import compact as compact_file
 from relay.store.sqlite.tools.repair import repair as repair_file
+
+DATABASE_SUFFIXES: Final = (".db", ".sqlite", ".sqlite3")
+
+_config_option = click.option(
+    "--config",
+    type=click.Path(),
+    help="Use this configuration's store instead of FILE. If its data directory is a relative path, run the command in "
+    "the node's working directory.",
+)
 
 
 @click.group()
@@ -66,8 +76,9 @@ def check(file: str, as_json: bool) -> int:
 
 
 @store.command()
-@click.argument("file", metavar="FILE", type=click.Path())
+@click.argument("file", metavar="[FILE]", nargs=-1, type=click.Path())
 @click.argument("target", metavar="TARGET", type=click.Path())
+@_config_option
 @click.option(
     "--log-bytes-max",
     type=click.IntRange(min=1),
@@ -76,7 +87,7 @@ def check(file: str, as_json: bool) -> int:
     help="Give up if the node's write-ahead log grows beyond this while copying.",
 )
 @click.option("--local-only", is_flag=True, help="On a cluster node, back up only the data that is not replicated.")
-def backup(file: str, target: str, log_bytes_max: int, local_only: bool) -> int:
+def backup(file: tuple[str, ...], target: str, config: str | None, log_bytes_max: int, local_only: bool) -> int:
     """Back up the store in FILE to TARGET, and verify the copy.
 
     If TARGET is a directory, the backup gets a timestamped name in it. An existing backup is replaced only once the new
@@ -85,8 +96,7 @@ def backup(file: str, target: str, log_bytes_max: int, local_only: bool) -> int:
 
     This fails on a node whose histories and queues are replicated. Use "relay cluster backup" there.
     """
-    path = _database_path(file)
-    data = os.path.dirname(path) or "."
+    data, path = _locate_store(file, config)
     if has_replicated_data(data) and not local_only:
         raise ConfigError(
             f"{data} belongs to a cluster, and {path} has none of its histories, queues or keys; use `relay cluster "
@@ -110,15 +120,21 @@ def backup(file: str, target: str, log_bytes_max: int, local_only: bool) -> int:
 
 @store.command()
 @click.argument("copy", metavar="BACKUP", type=click.Path())
-@click.argument("file", metavar="FILE", type=click.Path())
+@click.argument("file", metavar="[FILE]", nargs=-1, type=click.Path())
+@_config_option
 @click.option("--force", is_flag=True, help="Restore the copy even if it is damaged or incomplete.")
-def restore(copy: str, file: str, force: bool) -> int:
+def restore(copy: str, file: tuple[str, ...], config: str | None, force: bool) -> int:
     """Replace the store in FILE with BACKUP. The node must be stopped, and the old store is kept under another name.
 
     Every channel's history starts a new epoch. This tells clients that their copy of the history is incomplete, so they
     fetch it again.
+
+    If FILE does not exist, it is created as a data directory, unless its name ends in .db, .sqlite or .sqlite3.
     """
-    path = _database_path(file)
+    _, path = _locate_store(file, config)
+    if not config and _is_missing_directory(path):
+        path = os.path.join(path, Store().file)
+
     try:
         saved_as, report = restore_file(copy, path, even_if_damaged=force)
     except sqlite3.Error as error:
@@ -249,6 +265,30 @@ def move_to_redis(directories: tuple[str, ...], file: str) -> int:
         for path in data.retire_files():
             click.echo(f"the previous store is {path} now: remove it when you do not need it")
     return 0
+
+
+def _locate_store(files: tuple[str, ...], config_file: str | None) -> tuple[str, str]:
+    """Return the data directory and the database file that the command line names."""
+    if len(files) == 1 and not config_file:
+        path = _database_path(files[0])
+        return os.path.dirname(path) or ".", path
+    if files or not config_file:
+        raise click.UsageError("name the store with either one FILE or --config")
+
+    from relay.config.loader import load, paths
+
+    # Secrets are not resolved, because a cron job or a new machine may not have them.
+    config = load.read(config_file, os.environ)
+    if config.store.kind != "sqlite":
+        raise ConfigError(f"{config_file}: `store.kind` is {config.store.kind}, so the node has no SQLite store")
+    data = os.path.abspath(paths.found(config.data, os.environ))
+    return data, os.path.join(data, config.store.file)
+
+
+def _is_missing_directory(path: str) -> bool:
+    """Return whether ``path`` does not exist, and is meant as a data directory rather than a database file."""
+    was_database = os.path.exists(path + LOCK_SUFFIX)
+    return not (os.path.exists(path) or was_database or path.endswith(DATABASE_SUFFIXES))
 
 
 def _database_path(file: str) -> str:

@@ -138,6 +138,39 @@ class BackupTests(TestCase):
         self.assertEqual(status, 1)
         self.assertIn("it is empty, probably because it was copied while a node had it open", output)
 
+    def test_restore_creates_a_missing_data_directory(self) -> None:
+        self.fill(self.open_store())
+        self.run_command("backup", self.directory, self.copy)
+        for argument, database in (("data", "data/relay.db"), ("data/", "data/relay.db"), ("a/own.db", "a/own.db")):
+            machine = self.mktemp()
+            self.assertEqual(self.run_command("restore", self.copy, os.path.join(machine, argument))[0], 0)
+            self.path = os.path.join(machine, database)
+            self.assertEqual(self.page(self.open_store()).last, COUNT)
+
+    def test_configuration_names_the_store(self) -> None:
+        """The configuration's secrets are not needed."""
+        data = self.mktemp()
+        config = self.mktemp() + ".yaml"
+        auth = "auth: {jwt: [{algorithms: [HS256], secret: {env: NOT_SET}}]}"
+        Path(config).write_text(f"data: {data}\nstore: {{file: messages}}\n{auth}")
+        self.path = os.path.join(data, "messages")
+        store = self.open_store()
+        self.fill(store)
+        self.assertEqual(self.run_command("backup", "--config", config, self.copy)[0], 0)
+
+        store.stop()
+        shutil.rmtree(data)
+        self.assertEqual(self.run_command("restore", "--config", config, self.copy)[0], 0)
+        self.assertEqual(self.page(self.open_store()).last, COUNT)
+
+    def test_store_must_be_named_once_and_be_sqlite(self) -> None:
+        config = self.mktemp() + ".yaml"
+        Path(config).write_text("store: {kind: memory}")
+        for command in ("backup", "restore"):
+            self.assertIn("either", self.run_command(command, self.copy)[1])
+            self.assertIn("either", self.run_command(command, "--config", config, self.copy, self.path)[1])
+            self.assertIn("no SQLite store", self.run_command(command, "--config", config, self.copy)[1])
+
     def test_unsafe_backup_and_restore_are_refused(self) -> None:
         store = self.open_store()
         self.fill(store)
