@@ -3,11 +3,35 @@
 from __future__ import annotations
 
 import sqlite3
-from typing import Final
+from contextlib import closing
+from functools import cache
+from typing import Any, Final
 
 BUSY_MS: Final = 5000
 """How long to wait for another program's write lock. No other program should write to the file."""
 STATEMENTS_CACHED: Final = 512
+
+
+class _BlobConcatenation:
+    """Replaces ``group_concat(blob, '')``. The store uses the two-argument form for nothing else."""
+
+    def __init__(self) -> None:
+        self._blobs: list[bytes] = []
+
+    def step(self, value: object, separator: str) -> None:
+        # Only a damaged row has another type. It then fails its checksum.
+        self._blobs.append(value if isinstance(value, bytes) else str(value).encode())
+
+    def finalize(self) -> bytes:
+        return b"".join(self._blobs)
+
+
+@cache
+def _truncates_blobs() -> bool:
+    """Return whether ``group_concat`` ends its result at the first zero byte, as it does in SQLite 3.34."""
+    with closing(sqlite3.connect(":memory:")) as connection:
+        result: bytes = connection.execute("SELECT CAST(group_concat(x'610062', '') AS BLOB)").fetchone()[0]
+    return result != b"a\0b"
 
 
 def connect(
@@ -43,6 +67,9 @@ def connect(
         connection.execute("PRAGMA wal_autocheckpoint = 0")
         connection.execute("PRAGMA trusted_schema = OFF")
         connection.execute("PRAGMA cell_size_check = ON")
+        if _truncates_blobs():
+            aggregate: Any = _BlobConcatenation  # The type stubs allow only aggregates of one integer.
+            connection.create_aggregate("group_concat", 2, aggregate)
     except BaseException:
         connection.close()
         raise

@@ -16,6 +16,7 @@ from relay.interfaces import IEventHistory
 from relay.interfaces.records import HistoryAppend, HistoryQuery, Retention
 from relay.store.memory.store import MemoryStore
 from relay.store.quota import OVERHEAD_BYTES
+from relay.store.sqlite import connection
 from relay.test.support.fixtures.stores import InFile, InMemory
 from relay.test.support.models.store_contract import NOW_MS, HistoryContract
 from relay.test.support.models.store_contract_queues import PresenceContract, QueueContract
@@ -138,3 +139,11 @@ class SqliteQueueTests(QueueContract, InFile):
 
 class SqlitePresenceTests(PresenceContract, InFile):
     """Last-seen times in a file."""
+
+
+class OldSqliteHistoryTests(HistoryContract, InFile):
+    """Runs the contract with the replacement for ``group_concat`` that SQLite 3.34 needs."""
+
+    def setUp(self) -> None:
+        super().setUp()
+        self.patch(connection, "_truncates_blobs", lambda: True)
