@@ -7,7 +7,49 @@ from relay.test.support.paths import TESTS
 from relay.test.tools.discovery import find_test_files, module_name
 
 QUICK_DIRECTORIES = ("unit", "sim", "integration", "project")
-EXTENDED_MODULES = frozenset(("test_bench",))
+EXTENDED_MODULES = frozenset(
+    (
+        "test_admin_listener",
+        "test_bench",
+        "test_bench_compare",
+        "test_bench_raft",
+        "test_cli_client",
+        "test_cli_config",
+        "test_cli_key",
+        "test_cli_operate",
+        "test_cli_queue",
+        "test_cli_raft",
+        "test_cli_run",
+        "test_client_aio",
+        "test_client_tx",
+        "test_cluster_readiness",
+        "test_data_formats",
+        "test_deploy",
+        "test_direct_client",
+        "test_doc_samples",
+        "test_dynamic_members",
+        "test_linters",
+        "test_listener_control",
+        "test_majula_node",
+        "test_migration_nodes",
+        "test_packaging",
+        "test_production",
+        "test_queue_node",
+        "test_raft_processes",
+        "test_reload_settings",
+        "test_runner",
+        "test_service_manager",
+        "test_slot_nodes",
+        "test_start",
+        "test_subscription_tokens",
+        "test_testing",
+        "test_tracing_process",
+        "test_tunnels",
+        "test_vectors",
+        "test_workers",
+        "test_workers_cluster",
+    )
+)
 """The modules in those directories that need other programs, or that spend long on starting many nodes."""
 
 
