@@ -37,7 +37,7 @@ def _walk(section: msgspec.Struct, path: schema.Path, defaults: msgspec.Struct |
             for index, item in enumerate(value):
                 yield from _walk(item, (*field_path, index), item if is_default else None)
         else:
-            text = msgspec.json.encode(value).decode()
+            text = "null" if value is msgspec.UNSET else msgspec.json.encode(value).decode()
             description = schema.description(field.type)
             yield SettingShown(path=schema.dotted(field_path), value=text, default=value == default, about=description)
 

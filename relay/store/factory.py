@@ -156,7 +156,7 @@ class StoreFactory:
 
     def statistics(self) -> dict[str, int]:
         """Return statistics of the stores in use. ``full`` is 1 while the disk is full."""
-        stats: dict[str, int] = {}
+        stats = {"memory_bytes": 0}  # The metric must not depend on whether the store has been needed yet.
         if self._memory is not None:
             stats["memory_bytes"] = self._memory.quota.bytes
         if self._sqlite is not None:

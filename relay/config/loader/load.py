@@ -270,7 +270,7 @@ def _read_local(
         path = SENT
         tree, find_line = read_sent(sent, path, [] if tab_errors is None else tab_errors)
     elif path is not None:
-        if path.endswith((".yaml", ".yml")) and not os.path.lexists(path):
+        if path.endswith((".yaml", ".yml")) and "\0" not in path and not os.path.lexists(path):
             raise ConfigError(f"{path}: No such file or directory; create it with: relay init {shlex.quote(path)}")
         tree, find_line = read_file(path, tab_errors)
 
