@@ -80,7 +80,7 @@ async def select_page(
         names = names_of(keys[start : start + SCAN_BATCH_SIZE])
         cutoff = best[limit] if len(best) > limit else None
         candidates = _sort_keys_between(names, rank, cursor, cutoff)
-        accepted = [(weight, name) for weight, name in candidates if predicate(name)]
+        accepted = [sort_key for sort_key in candidates if predicate(sort_key[1])]
         if accepted:
             best = sorted([*best, *accepted])[: limit + 1]
 
@@ -95,8 +95,10 @@ def _sort_keys_between(
 ) -> list[SortKey]:
     """Return the sort keys of the names that sort after ``low`` and, unless it is None, before ``high``."""
     if rank is not None:
-        sort_keys = ((-rank(name), name) for name in names)
-        return [sort_key for sort_key in sort_keys if low < sort_key and (high is None or sort_key < high)]
+        sort_keys = [(-rank(name), name) for name in names]
+        if high is None:
+            return [sort_key for sort_key in sort_keys if low < sort_key]
+        return [sort_key for sort_key in sort_keys if high > sort_key > low]
 
     # Without ranks, comparing the names directly saves building a key for each of them.
     _, low_name = low

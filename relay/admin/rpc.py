@@ -26,7 +26,10 @@ if TYPE_CHECKING:
 
 
 def add_procedures(application: Application, dispatcher: AdminDispatcher, keys: ApiKeySessions) -> None:
-    """Register a procedure for each operation. ``Hub.system_procedure_guards`` must contain an access check for ``PREFIX``."""
+    """Register a procedure for each operation.
+
+    ``Hub.system_procedure_guards`` must contain an access check for ``PREFIX``.
+    """
     for operation in OPERATIONS.values():
         if operation.is_streaming:
             application.add_own(f"{PREFIX}.{operation.name}", _make_streaming_procedure(dispatcher, operation, keys))

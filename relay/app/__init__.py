@@ -255,7 +255,8 @@ class Application:
         """Register the public methods of ``instance`` as routes.
 
         Args:
-            own: Whether the routes are built-in ``$`` procedures, which also need an access check in ``Hub.system_procedure_guards``.
+            own: Whether the routes are built-in ``$`` procedures, which also need an access check in
+                ``Hub.system_procedure_guards``.
 
         Raises:
             ConfigError: A method is not a valid handler, or its name is already in use.
@@ -264,7 +265,10 @@ class Application:
             self._add_route(spec)
 
     def add_own(self, name: str, function: Callable[..., Any]) -> None:
-        """Register ``function`` as the built-in procedure ``name``. It needs an access check in ``Hub.system_procedure_guards``."""
+        """Register ``function`` as the built-in procedure ``name``.
+
+        It needs an access check in ``Hub.system_procedure_guards``.
+        """
         qualified_name = f"{function.__module__}.{function.__qualname__}"
         stream = isasyncgenfunction(function)
         spec = RouteSpec((name,), function, pull=True, push=False, unknown=False, stream=stream, where=qualified_name)

@@ -13,7 +13,7 @@ Port = Annotated[int, Meta(ge=1024, le=65_535)]
 
 
 class Turn(Section, frozen=True, kw_only=True):
-    """A TURN server on all listeners with `transport: stun`, for browsers that cannot connect to each other directly."""
+    """A TURN server on all listeners with `transport: stun`, for browsers that cannot reach each other directly."""
 
     addresses: Annotated[
         tuple[Text, ...],

@@ -11,9 +11,9 @@ what the receiver does, both names must be authorized.
     require, is_allowed       for permissions without a session: a login in progress, an API key, an upload
 
 The external authorizer (``relay.core.auth.dynamic``) can only restrict these decisions further. Handlers cannot wait
-for its asynchronous reply, so it is consulted before the handler runs, about the targets that ``access_requests_of`` finds in
-the frame. If the target is in the message body, ``access_requests_of`` does not find it, and the handler must call
-``authorize_async``.
+for its asynchronous reply, so it is consulted before the handler runs, about the targets that ``access_requests_of``
+finds in the frame. If the target is in the message body, ``access_requests_of`` does not find it, and the handler must
+call ``authorize_async``.
 
 The C fast path (an extension that handles common messages without running Python code) reuses earlier results of
 ``is_allowed``. The fast path is disabled while an external authorizer is configured.
@@ -126,8 +126,8 @@ def authorize_enqueue(session: Session, queue: str) -> None:
 async def authorize_async(session: Session, action: Action, kind: TargetKind, name: str) -> None:
     """Like ``authorize``, but also consult the external authorizer.
 
-    Use this for a target that ``access_requests_of`` cannot see, such as a room named in the body of a call. It suspends only
-    if an external authorizer is configured.
+    Use this for a target that ``access_requests_of`` cannot see, such as a room named in the body of a call. It
+    suspends only if an external authorizer is configured.
     """
     authorize(session, action, kind, name)
     await consult_authorizer(session, action, kind, name)

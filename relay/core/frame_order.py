@@ -83,7 +83,10 @@ class FrameSequencer:
         self.backlogs: dict[Session, SessionBacklog] = {}
 
     def begin_writes(self, session: Session, store_name: str, count: int = 1) -> None:
-        """Record ``count`` new writes to the store ``store_name``. Call ``end_writes`` for them later, even if they fail."""
+        """Record ``count`` new writes to the store ``store_name``.
+
+        Call ``end_writes`` for them later, even if they fail.
+        """
         if session.ended:
             return
         backlog = self.backlogs.get(session)

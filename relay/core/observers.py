@@ -3,8 +3,8 @@
     accepted ─▶ hooked ─▶ stored ─▶ passed (to other nodes) ─▶ delivered, sent
 
 The hub's callbacks are set only while an observer is registered, so tracing costs nothing when it is off. While a
-message is being handled, ``CURRENT_TRACE`` holds its trace, for use by log lines and by any further messages that are sent as
-a result.
+message is being handled, ``CURRENT_TRACE`` holds its trace, for use by log lines and by any further messages that are
+sent as a result.
 """
 
 from __future__ import annotations

@@ -93,7 +93,8 @@ class Channel:
     Attributes:
         presence_watchers: The subscribers that receive join and leave events, or None if there are none.
         selective: The subscribers that do not receive every event, or None if there are none.
-        offline_count: The number of subscribers that have been disconnected for so long that presence no longer lists them.
+        offline_count: The number of subscribers that have been disconnected for so long that presence no longer lists
+            them.
         position: If several nodes share the channel's history, the position of the last publication that this node has
             delivered. None if it is unknown.
     """

@@ -1,7 +1,8 @@
 """Base classes for protocols that deliver messages in a streaming HTTP response.
 
 Clients send data in separate requests, or not at all. The transport, ``relay.protocols.http.streaming``, surrounds each
-write with the protocol's ``frame_prefix`` and ``frame_suffix`` bytes. This turns the write into a server-sent event or a line.
+write with the protocol's ``frame_prefix`` and ``frame_suffix`` bytes. This turns the write into a server-sent event or
+a line.
 """
 
 from __future__ import annotations

@@ -31,9 +31,9 @@ _decode_state: Final = msgspec.msgpack.Decoder(tuple[int, int, list[tuple[int, i
 class InflightWindow(Generic[T]):
     """Assigns packet numbers to frames that need an acknowledgement, and queues them while the window is full.
 
-    Call either ``number`` or ``record_unnumbered`` for each session frame, in order. At most ``under_way_max`` frames are in
-    flight at a time (MQTT's Receive Maximum). Sending also stops once their total size reaches ``in_flight_bytes_max``.
-    After an acknowledgement, ``release_queued`` yields the frames to send next.
+    Call either ``number`` or ``record_unnumbered`` for each session frame, in order. At most ``under_way_max`` frames
+    are in flight at a time (MQTT's Receive Maximum). Sending also stops once their total size reaches
+    ``in_flight_bytes_max``. After an acknowledgement, ``release_queued`` yields the frames to send next.
 
     When the session resumes, the core replays its frames, starting with the oldest unacknowledged one. Frames that were
     in flight keep their numbers, and frames that needed no acknowledgement are not sent again.

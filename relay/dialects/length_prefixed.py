@@ -106,7 +106,8 @@ class LengthPrefixedProtocol(DialectProtocol, Generic[RequestContext]):
     def add_pending(self, context: RequestContext) -> int:
         """Record a pending request, and return the sequence number (``seq``) to use for it.
 
-        ``context`` is the data needed to build the response. Call ``take_pending`` to get it back when the core responds.
+        ``context`` is the data needed to build the response. Call ``take_pending`` to get it back when the core
+        responds.
         """
         self._seq += 1
         self.pending[self._seq] = context

@@ -136,8 +136,8 @@ class HttpFactory:
 class HttpConnection(TimerEntry):
     """Parses and serves the requests on one HTTP/1.1 connection.
 
-    ``exchange`` is the request in progress. The connection has a single timer, which ``restart_timer`` sets to the timeout for
-    whatever the connection is currently waiting for.
+    ``exchange`` is the request in progress. The connection has a single timer, which ``restart_timer`` sets to the
+    timeout for whatever the connection is currently waiting for.
     """
 
     __slots__ = (

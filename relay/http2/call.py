@@ -7,9 +7,9 @@ The ``receiver`` is the ``IProtocol`` that handles the call. Its ``readConnectio
 has sent everything. Its ``connectionLost`` method is called when the call ends, unless the receiver ended the call
 itself with ``finish``.
 
-Output is buffered in ``pending_output`` until the client's flow-control windows allow it to be sent. The registered producer
-is paused while more than ``bufferSize`` bytes are buffered. After ``pauseProducing``, incoming data is buffered too,
-and the client is not granted any more flow-control window for this call.
+Output is buffered in ``pending_output`` until the client's flow-control windows allow it to be sent. The registered
+producer is paused while more than ``bufferSize`` bytes are buffered. After ``pauseProducing``, incoming data is
+buffered too, and the client is not granted any more flow-control window for this call.
 """
 
 from __future__ import annotations

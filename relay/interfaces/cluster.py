@@ -322,7 +322,10 @@ class IRooms(Interface):
 
 
 class ISharedTables(Interface):
-    """Small tables that are replicated to all nodes of a cluster. ``Hub.shared_tables`` is None on a standalone node."""
+    """Small tables that are replicated to all nodes of a cluster.
+
+    ``Hub.shared_tables`` is None on a standalone node.
+    """
 
     def put(table: str, name: str, value: bytes) -> Awaitable[None]:
         """Store a value, and wait until a majority of the nodes has it. Raises ``RelayError``."""

@@ -73,7 +73,10 @@ class CallTarget(msgspec.Struct, frozen=True):
 
 @attrs.define(eq=False)
 class CallLeg:
-    """One session's side of a call. ``peer_session_id`` is the remote session's ID, or '' until the call is accepted."""
+    """One session's side of a call.
+
+    ``peer_session_id`` is the remote session's ID, or '' until the call is accepted.
+    """
 
     call_id: str
     session: Session

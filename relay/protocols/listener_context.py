@@ -8,8 +8,8 @@ it has read enough to choose its successor::
                                                                └─▶ RequestHead ─▶ HTTP or WebSocket
 
 An idle connection therefore uses no memory for the steps that it has finished. One handshake timeout
-(``PendingConnection.start_handshake_timeout``) covers all these set-up steps. The last step creates a ``Peer``, the object that
-represents the connection in the core. From then on, the core enforces its own timeouts.
+(``PendingConnection.start_handshake_timeout``) covers all these set-up steps. The last step creates a ``Peer``, the
+object that represents the connection in the core. From then on, the core enforces its own timeouts.
 """
 
 from __future__ import annotations
@@ -87,7 +87,10 @@ class HttpAcceptor(Protocol):
         """Close each connection after its next response, or at its idle timeout."""
 
     def serve(self, arrival: PendingConnection) -> IProtocol:
-        """Return the protocol for a connection. It must call ``ListenerContext.remove_connection`` when the connection ends."""
+        """Return the protocol for a connection.
+
+        It must call ``ListenerContext.remove_connection`` when the connection ends.
+        """
 
 
 class GrpcAcceptor(Protocol):
@@ -126,8 +129,8 @@ class HttpLocation:
 class ListenerContext:
     """Holds what all connections of one listener share: its configuration, its counters and some node-wide objects.
 
-    Call ``apply_settings`` to replace the listener's configuration. The configuration, ``limits``, ``timing`` and ``slow`` may
-    change at any time. A change affects only connections that are opened afterwards.
+    Call ``apply_settings`` to replace the listener's configuration. The configuration, ``limits``, ``timing`` and
+    ``slow`` may change at any time. A change affects only connections that are opened afterwards.
 
     Attributes:
         addresses: The connection counts of the whole node, by address.
@@ -420,7 +423,10 @@ class SetupProtocol:
                 transport.setTcpNoDelay(nodelay)
 
     def dataReceived(self, data: bytes) -> None:
-        """Buffer the data and call ``process_buffer``. TLS can deliver data after ``loseConnection``; such data is ignored."""
+        """Buffer the data and call ``process_buffer``.
+
+        TLS can deliver data after ``loseConnection``; such data is ignored.
+        """
         if self.closing:
             return
         self.data += data

@@ -92,8 +92,8 @@ class SecureHandshakeProtocol(SetupProtocol):
 class SecureTransport:
     """A transport that encrypts a connection for the inner protocol ``protocol``.
 
-    ``switch_protocol`` may replace the inner protocol. The last record of a connection is an end record, which lets the peer
-    distinguish a clean close from a truncated stream.
+    ``switch_protocol`` may replace the inner protocol. The last record of a connection is an end record, which lets the
+    peer distinguish a clean close from a truncated stream.
     """
 
     __slots__ = ("_below", "_opener", "_rekey_timer", "_sealer", "_wheel", "protocol")

@@ -31,8 +31,8 @@ CONTENT_BYTES_MAX: Final = 512
 _CONTENT: Final = "{:020} {:020} {:020} {:020} {:020}\n"
 """The format of a marker file, which has a fixed length and fits in one disk sector.
 
-The fields are the data's lineage and counter, ``RollbackMarker.checkpointed_counter``, and the marker's own inode number and inode
-generation.
+The fields are the data's lineage and counter, ``RollbackMarker.checkpointed_counter``, and the marker's own inode
+number and inode generation.
 """
 _GET_GENERATION: Final = 0x80087601
 """The ioctl FS_IOC_GETVERSION from <linux/fs.h>.
@@ -58,8 +58,8 @@ class RollbackMarker:
 
     Attributes:
         generation: The data file's random ID and change counter.
-        checkpointed_counter: The counter value up to which all changes are known to have been copied from the data file's
-            write-ahead log into the main file.
+        checkpointed_counter: The counter value up to which all changes are known to have been copied from the data
+            file's write-ahead log into the main file.
     """
 
     generation: FileGeneration

@@ -16,7 +16,10 @@ MINUTE: Final = 60
 
 
 class Sample(NamedTuple):
-    """One data point. The first ``COUNTER_FIELDS`` fields count events since the previous sample, and the rest are gauges."""
+    """One data point.
+
+    The first ``COUNTER_FIELDS`` fields count events since the previous sample, and the rest are gauges.
+    """
 
     received: float
     sent: float

@@ -25,8 +25,9 @@ class Counters:
         self.snapshots_taken = 0
         """The number of snapshots that were written completely.
 
-        ``snapshot_take_failures`` counts the failed attempts. In the same way, ``snapshots_sent`` and ``snapshots_received``
-        count successful transfers, while ``snapshot_send_failures`` and ``snapshot_receive_failures`` count failed ones.
+        ``snapshot_take_failures`` counts the failed attempts. In the same way, ``snapshots_sent`` and
+        ``snapshots_received`` count successful transfers, while ``snapshot_send_failures`` and
+        ``snapshot_receive_failures`` count failed ones.
         """
         self.snapshots_sent = 0
         self.snapshots_received = 0

@@ -81,8 +81,8 @@ class RealmDirectory:
     """The routing table of one realm: the nodes with subscribers, presence watchers, users and providers.
 
     ``providers[key][bit]`` describes the providers of one procedure on one node, as an integer built by
-    ``provider_selection.pack_providers``. ``key`` is the procedure's registered name or pattern, and ``bit`` identifies the
-    node.
+    ``provider_selection.pack_providers``. ``key`` is the procedure's registered name or pattern, and ``bit`` identifies
+    the node.
     """
 
     __slots__ = (

@@ -47,7 +47,10 @@ def pack_providers(providers: int, policy: str) -> int:
 
 
 def unpack_policy(providers: dict[NodeMask, int]) -> str:
-    """Unpack the policy from the integers built by ``pack_providers``. An unknown policy is treated as ``round_robin``."""
+    """Unpack the policy from the integers built by ``pack_providers``.
+
+    An unknown policy is treated as ``round_robin``.
+    """
     index = next(iter(providers.values())) & _POLICY_MASK
     return POLICIES[index] if index < len(POLICIES) else "round_robin"
 

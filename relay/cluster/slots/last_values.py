@@ -98,7 +98,10 @@ class SlotLastValues:
             slot.catch_up(partial(caught_up, slot))
 
     def take(self) -> Sequence[LastValue]:
-        """Return an empty sequence. Stored values are reported to the callbacks that are passed to ``start_reporting``."""
+        """Return an empty sequence.
+
+        Stored values are reported to the callbacks that are passed to ``start_reporting``.
+        """
         return ()
 
     def keep(self, batch: Sequence[LastValue], done: Callable[[RelayError | None], None]) -> None:

@@ -547,7 +547,8 @@ def _decode_slot_map(pair: Pair, stored_groups: Collection[int]) -> SlotMap:
     was_changed = bool(stored) and stored != mapped and pair.version > 1
     if len(slot_map.groups) != SLOT_COUNT or lacks_stored_group or was_changed:
         raise ConfigError(
-            f"the key {SLOT_MAP_KEY} was overwritten and no longer matches this node's Raft groups, so histories and queues "
+            f"the key {SLOT_MAP_KEY} was overwritten and no longer matches this node's Raft groups,"
+            f" so histories and queues "
             "would appear empty; stop all nodes and run `relay cluster recover` on one of them"
         )
     return slot_map

@@ -9,10 +9,10 @@ each with an internal RPC request:
 
 3. It sends "serves" to all nodes, which discard their older copies. It then handles the requests that have waited.
 
-If no node has the most recent copy, or a step takes longer than ``STEP_TIMEOUT_S``, the histories start again from empty, with
-new epochs. An epoch is the ID of a channel's history. Offsets are reused only under a new epoch, so the pair of epoch
-and offset never refers to two different publications. This holds even if a leader that is cut off from the others keeps
-serving for a moment.
+If no node has the most recent copy, or a step takes longer than ``STEP_TIMEOUT_S``, the histories start again from
+empty, with new epochs. An epoch is the ID of a channel's history. Offsets are reused only under a new epoch, so the
+pair of epoch and offset never refers to two different publications. This holds even if a leader that is cut off from
+the others keeps serving for a moment.
 """
 
 from __future__ import annotations

@@ -50,8 +50,8 @@ class GateClient:
     ``cid`` is its connection ID and ``uid`` is its user ID. due's nodes use these to refer to the client.
 
     Attributes:
-        queued_frames: The frames that are queued until the locator reports the user's nodes. Each frame is paired with its
-            responder if it is a call, and otherwise with None. Only the first frame needs the locator's result. The
+        queued_frames: The frames that are queued until the locator reports the user's nodes. Each frame is paired with
+            its responder if it is a call, and otherwise with None. Only the first frame needs the locator's result. The
             rest are queued behind it to preserve their order.
     """
 

@@ -9,8 +9,8 @@ A subscription can have these states and options:
     skip_own        receives events that the session did not publish itself
     max_rate        receives at most this many events per second
 
-A subscription that is not plain is called *selective*. ``Realm.selective_count`` counts these subscriptions, and no filtering
-is done while it is zero.
+A subscription that is not plain is called *selective*. ``Realm.selective_count`` counts these subscriptions, and no
+filtering is done while it is zero.
 
 With the ``latest`` option, events that exceed ``max_rate`` are delayed rather than dropped. A newer event replaces a
 delayed event if both have the same conflation key, which marks them as updates of the same value.

@@ -9,8 +9,8 @@
                       ▼ caught up
            send the live events buffered since the last read, skipping duplicates ──▶ live
 
-The session is subscribed from the start, and ``event_filters.select_receivers`` passes its live events to the recovery. The
-recovery buffers these events, but empties the buffer whenever it starts another read. Nothing is lost, because the
+The session is subscribed from the start, and ``event_filters.select_receivers`` passes its live events to the recovery.
+The recovery buffers these events, but empties the buffer whenever it starts another read. Nothing is lost, because the
 buffered events are also in the history and will be read from there. However many events the client missed, the recovery
 therefore needs memory only for one page and for the events that arrive during one read.
 

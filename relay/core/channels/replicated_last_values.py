@@ -97,7 +97,8 @@ class ReplicatedLastValues:
     def import_local(self, local_store: ILastValues) -> None:
         """Import into the cluster the values that this node stored while it ran standalone.
 
-        If a channel already has a value in the cluster, that value is kept. Call this after ``merge_stored`` has finished.
+        If a channel already has a value in the cluster, that value is kept. Call this after ``merge_stored`` has
+        finished.
         """
         values = [value for value in local_store.take() if not value.epoch]
         for value in values:

@@ -81,8 +81,8 @@ class CachedRoute:
         has_memory_history: Whether publications are added to an in-memory history. If so, ``history`` holds its store.
         local: The in-process handler for the name, if any.
         direct: A shortcut that calls ``local``, if it has one.
-        allowed_permissions: The most recent ``Permissions`` object that was found to allow every frame of this route. Frames with
-            the same permissions are not checked again.
+        allowed_permissions: The most recent ``Permissions`` object that was found to allow every frame of this route.
+            Frames with the same permissions are not checked again.
     """
 
     __slots__ = (
@@ -148,8 +148,8 @@ class CachedRoute:
 class FastPath:
     """A node's fast path state. The C code reads its slots and calls its methods.
 
-    The order of the methods matters. Those defined before ``deliver_remaining()`` are called in the middle of routing a frame, and
-    must not change any state that the C code has already read.
+    The order of the methods matters. Those defined before ``deliver_remaining()`` are called in the middle of routing a
+    frame, and must not change any state that the C code has already read.
 
     Attributes:
         paths: The number of calls, replies, pushes and publications that the C code has seen, for each of ``PATHS``.
@@ -284,7 +284,7 @@ class FastPath:
     def append_to_history(
         self, session: Session, route: CachedRoute, bodies: tuple[bytes, ...], codecs: bytes
     ) -> tuple[int, str]:
-        """Add a batch to an in-memory history after ``can_append_to_history``, and return its first offset and its epoch."""
+        """Add a batch to an in-memory history after ``can_append_to_history``. Return its first offset and epoch."""
         assert route.history is not None
         now_ms = int(self.hub.unix_time() * 1000)
         return route.history.keep_all(session.realm.name, route.name, session.sender, bodies, codecs, now_ms)

@@ -144,7 +144,10 @@ class OrderingKeyQueue:
 
 
 class MemoryUsage:
-    """The total size of the messages in all of a node's windows. When you discard a window, subtract its ``total_bytes``."""
+    """The total size of the messages in all of a node's windows.
+
+    When you discard a window, subtract its ``total_bytes``.
+    """
 
     __slots__ = ("bytes",)
 
@@ -158,7 +161,8 @@ class QueueWindow:
     Attributes:
         size: Maximum number of ready messages. Delayed and blocked messages are each limited to half of this.
         bytes_max: Maximum total size of the ready messages.
-        total_bytes: The size of all messages in the window, including those being settled. It is part of ``memory.bytes``.
+        total_bytes: The size of all messages in the window, including those being settled. It is part of
+            ``memory.bytes``.
     """
 
     __slots__ = (
@@ -387,7 +391,8 @@ class QueueWindow:
     def end_rescan_early(self) -> None:
         """End a rescan early if it has found a message for every ordering key that it was looking for.
 
-        Call this after each read. The cursor then skips ahead to ``cursor_before_rescan``, its position before the rescan.
+        Call this after each read. The cursor then skips ahead to ``cursor_before_rescan``, its position before the
+        rescan.
         """
         if self.cursor_before_rescan and not self.caught_up and self.cursor < self.cursor_before_rescan:
             if any(key not in self.key_queues for key in self.rescan_keys):

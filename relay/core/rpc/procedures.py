@@ -1,7 +1,8 @@
 """Registers procedures and routes calls and replies between callers and providers.
 
 A procedure exists while it has providers. A literal name takes precedence over patterns, and among patterns the one
-with the most literal segments wins. Handlers in this node (``Hub.local_providers``) take precedence over sessions in every realm.
+with the most literal segments wins. Handlers in this node (``Hub.local_providers``) take precedence over sessions in
+every realm.
 """
 
 from __future__ import annotations
@@ -136,7 +137,8 @@ class ProcedureRouter:
             )
         if session.pending_call_bytes + len(message.body) > limits.pending_bytes_max:
             raise errors.LimitExceeded(
-                f"unanswered calls hold {session.pending_call_bytes} bytes; at most {limits.pending_bytes_max} are allowed "
+                f"unanswered calls hold {session.pending_call_bytes} bytes; at most"
+                f" {limits.pending_bytes_max} are allowed "
                 "(limits.pending_bytes_max)",
                 temporary=True,
             )
@@ -287,7 +289,8 @@ class ProcedureRouter:
         """Send a call to ``provider`` and start tracking it. Raises ``RelayError``."""
         if len(provider.incoming_calls) >= self._hub.config.limits.pending_pulls_max:
             raise errors.LimitExceeded(
-                f"the provider has {len(provider.incoming_calls)} unanswered calls, its limit (limits.pending_pulls_max)",
+                f"the provider has {len(provider.incoming_calls)} unanswered calls, its limit"
+                f" (limits.pending_pulls_max)",
                 temporary=True,
             )
 

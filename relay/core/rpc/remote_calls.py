@@ -361,7 +361,8 @@ class RemoteCallRouter:
             provider = next((session for session in sessions if session.peer is not None), sessions[0])
         if len(provider.incoming_calls) >= hub.config.limits.pending_pulls_max:
             raise errors.LimitExceeded(
-                f"the provider has {len(provider.incoming_calls)} unanswered calls, its limit (limits.pending_pulls_max)",
+                f"the provider has {len(provider.incoming_calls)} unanswered calls, its limit"
+                f" (limits.pending_pulls_max)",
                 temporary=True,
             )
 

@@ -425,7 +425,7 @@ class SessionPersistence:
             return
         if machine.wills_change:
             output: Any = machine.line
-            output.told = partial(self.will_changed, session)
+            output.on_state_changed = partial(self.will_changed, session)
         self.will_changed(session)
 
     def allocate_number(self) -> int:

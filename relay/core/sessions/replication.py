@@ -250,7 +250,8 @@ class ReplicatedSessions:
     def _on_ownership_checked(self, device: Device, done: LookupCallback) -> None:
         """Finish ``fetch_device_session`` for a device that already has a session on this node.
 
-        ``fetch_device_session`` has just tried to store that session in the cluster, to learn whether another node has adopted it.
+        ``fetch_device_session`` has just tried to store that session in the cluster, to learn whether another node has
+        adopted it.
         """
         local = self._find_local(device)
         if local is None or local.migration is not None:

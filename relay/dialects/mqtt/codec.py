@@ -43,7 +43,10 @@ USER_PROPERTY: Final = 0x26
 PACKET_MAX: Final = 0x27
 
 Properties = dict[int, Any]
-"""Property values by identifier, which determines their type. ``USER_PROPERTY`` (user properties) holds a list of pairs."""
+"""Property values by identifier, which determines their type.
+
+``USER_PROPERTY`` (user properties) holds a list of pairs.
+"""
 NONE: Final[Properties] = {}
 
 

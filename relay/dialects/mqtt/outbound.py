@@ -48,8 +48,8 @@ class OutboundPublishes:
         wall: Returns the Unix time in seconds.
 
     Attributes:
-        is_resumable: Whether the session is resumable. If so, the adapter tracks which messages the client has received, so
-            that it can resend the others after a reconnect.
+        is_resumable: Whether the session is resumable. If so, the adapter tracks which messages the client has
+            received, so that it can resend the others after a reconnect.
         bytes_max: The client's maximum packet size. Larger packets are dropped and count as delivered.
         welcome: The welcome from the core.
     """

@@ -53,8 +53,8 @@ class WampProtocol(DialectProtocol):
 
     Attributes:
         session_state: The session state, if the client can resume its session.
-        shared_event_form: The form in which this client can receive events that were encoded once for all clients (``MESSAGE`` or
-            ``FRAME``), or 0 if it cannot.
+        shared_event_form: The form in which this client can receive events that were encoded once for all clients
+            (``MESSAGE`` or ``FRAME``), or 0 if it cannot.
     """
 
     declines = True

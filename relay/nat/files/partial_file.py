@@ -76,8 +76,8 @@ def _hash_chunk(descriptor: int, size: int, chunk: int) -> bytes:
 class PartialFile:
     """Writes and verifies the chunks of an incoming file, creating or resuming ``path``.
 
-    ``verified_bytes`` is the number of verified bytes. The methods do blocking I/O and must not run concurrently. They raise
-    ``RelayError`` on failure.
+    ``verified_bytes`` is the number of verified bytes. The methods do blocking I/O and must not run concurrently. They
+    raise ``RelayError`` on failure.
     """
 
     def __init__(self, path: Path, size: int) -> None:
@@ -181,7 +181,10 @@ class PartialFile:
         return actual_root
 
     def remove_hash_table(self) -> None:
-        """Remove the chunk hashes from the end of the file, leaving only its content. Call ``verify_and_sync`` first."""
+        """Remove the chunk hashes from the end of the file, leaving only its content.
+
+        Call ``verify_and_sync`` first.
+        """
         with translate_disk_errors():
             os.ftruncate(self._descriptor, self.size)
         self.sync()

@@ -57,7 +57,8 @@ BIRTHDAY_SOCKETS: Final = 384
 PROBES_MAX: Final = 1024
 """The maximum number of probes to guessed ports.
 
-If the peer has opened ``BIRTHDAY_SOCKETS`` of the 64,512 possible ports, the chance that every probe misses is 1 in 470.
+If the peer has opened ``BIRTHDAY_SOCKETS`` of the 64,512 possible ports, the chance that every probe misses is 1 in
+470.
 """
 PROBES_PER_TICK: Final = 9
 PORT_MIN: Final = 1024

@@ -48,9 +48,9 @@ class DynamicBackend:
 
     ``name`` is unique among the backends registered together.
 
-    ``reuses_connections`` tells whether connections to the backend may be reused. It must be False if the backend is told the
-    client's address only when a connection opens. Such a backend would attribute every request on a reused connection
-    to the first client.
+    ``reuses_connections`` tells whether connections to the backend may be reused. It must be False if the backend is
+    told the client's address only when a connection opens. Such a backend would attribute every request on a reused
+    connection to the first client.
     """
 
     name: str

@@ -32,8 +32,8 @@ SHARE_MIN: Final = 0.1
 class Pool:
     """A group of backends with a balancing policy.
 
-    ``changed()`` is called when a backend's state or effective weight changes. ``response_counts`` counts responses by status
-    class (2xx, 3xx and so on).
+    ``changed()`` is called when a backend's state or effective weight changes. ``response_counts`` counts responses by
+    status class (2xx, 3xx and so on).
     """
 
     def __init__(self, name: str, now: Callable[[], float], changed: Callable[[], None]) -> None:

@@ -5,8 +5,8 @@ therefore limited, monitored and shown to operators in the same way as any other
 Content-Length and ends when the connection closes, which also works with HTTP/1.0 clients and proxies.
 
 ``streaming_response`` starts a streaming response. ``long_poll`` buffers the output and returns it as an ordinary
-response, so the HTTP server can reuse the connection. ``upgrade_to_websocket`` turns a request into a WebSocket after its route has
-checked it.
+response, so the HTTP server can reuse the connection. ``upgrade_to_websocket`` turns a request into a WebSocket after
+its route has checked it.
 """
 
 from __future__ import annotations

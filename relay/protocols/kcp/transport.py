@@ -36,8 +36,8 @@ class KcpTransport(DatagramTransport):
 
     Attributes:
         peer_address: The peer's current address.
-        needs_validation: True until the peer proves that it can receive at that address. Meanwhile, ``budget`` limits how many
-            bytes are sent to it.
+        needs_validation: True until the peer proves that it can receive at that address. Meanwhile, ``budget`` limits
+            how many bytes are sent to it.
     """
 
     __slots__ = ("_paused", "last_received_at", "needs_validation", "peer_address", "session")

@@ -61,8 +61,8 @@ class UdpTransport(DatagramTransport):
 
     Attributes:
         peer_address: The client's current address.
-        needs_validation: True until the client answers a challenge sent to that address. Meanwhile, ``budget`` limits how many
-            bytes are sent to it.
+        needs_validation: True until the client answers a challenge sent to that address. Meanwhile, ``budget`` limits
+            how many bytes are sent to it.
     """
 
     __slots__ = (

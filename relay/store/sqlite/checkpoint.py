@@ -70,7 +70,10 @@ class Checkpointer:
 
     @property
     def is_idle(self) -> bool:
-        """Whether the log is fully checkpointed. If so, the next transaction must call ``before_commit`` and ``after_commit``."""
+        """Whether the log is fully checkpointed.
+
+        If so, the next transaction must call ``before_commit`` and ``after_commit``.
+        """
         return self._committed_counter <= self._checkpointed_counter
 
     def before_commit(self, counter: int) -> None:

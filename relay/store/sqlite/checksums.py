@@ -5,8 +5,8 @@ Every row with a message has a ``checksum`` column::
     checksum = (CRC-32C of the message + its numeric columns + CRC-32C of its text column) mod (2^31 - 1)
 
 The numeric columns are added, not hashed. That keeps the write path cheap, and lets SQL adjust the checksum when it
-changes a column, without reading the message (see ``adjusted_checksum_sql``). Flipping a bit in a numeric column changes the sum by
-a power of two. No power of two is a multiple of the modulus, so the checksum changes too.
+changes a column, without reading the message (see ``adjusted_checksum_sql``). Flipping a bit in a numeric column
+changes the sum by a power of two. No power of two is a multiple of the modulus, so the checksum changes too.
 
 Rows that were written before schema version 5 have the checksum ``MISSING``, until ``ChecksumBackfill`` reaches them.
 """

@@ -42,7 +42,10 @@ rows fit at least three to a page, and a larger row fills most of a page by itse
 
 FRAME_COUNT_SQL: Final = "(more + 1)"
 FRAME_BYTES_SQL: Final = f"(length(frame) - {SIZE_BYTES} * more)"
-"""An SQL expression for the total size of the frames in a row. ``FRAME_COUNT_SQL`` is the expression for their number."""
+"""An SQL expression for the total size of the frames in a row.
+
+``FRAME_COUNT_SQL`` is the expression for their number.
+"""
 
 
 def frames_per_row(count: int, size: int) -> int:

@@ -50,7 +50,8 @@ _POSTPONE: Final = BulkStatement(
 _DEAD_LETTER: Final = BulkStatement(
     f"WITH w (id, deliveries, generation, reason) AS (VALUES {{rows}}) INSERT INTO dead ({_COLUMNS}, reason)"
     " SELECT m.realm, m.queue, w.generation, m.number, m.at_ms, m.due_ms, m.expires_ms, m.priority,"
-    f" w.deliveries, m.ordering_key, m.frame, {adjusted_checksum_sql('m.checksum', ('m.deliveries',), ('w.deliveries',))},"
+    f" w.deliveries, m.ordering_key, m.frame,"
+    f" {adjusted_checksum_sql('m.checksum', ('m.deliveries',), ('w.deliveries',))},"
     " w.reason FROM w CROSS JOIN messages m ON m.id = w.id",
     4,
 )

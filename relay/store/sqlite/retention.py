@@ -80,14 +80,16 @@ _EMPTY: Final = (
 # length of a frame without reading it.
 _OLDEST: Final = (
     "SELECT group_concat(offset || ',' || at_ms || ',' || count || ',' || size) FROM (SELECT offset, at_ms,"
-    f" {FRAME_COUNT_SQL} AS count, {FRAME_BYTES_SQL} AS size FROM publications WHERE realm = ? AND channel = ? ORDER BY offset LIMIT ?)"
+    f" {FRAME_COUNT_SQL} AS count, {FRAME_BYTES_SQL} AS size FROM publications WHERE realm = ? AND"
+    f" channel = ? ORDER BY offset LIMIT ?)"
 )
 _ONE_ROW: Final = "WHERE realm = ? AND channel = ? AND offset = ?"
 _REMOVE: Final = "DELETE FROM publications WHERE realm = ? AND channel = ? AND offset <= ?"
 # A LIMIT cannot differ from row to row, so these take a range of offsets.
 _MEASURE: Final = BulkStatement(
     "WITH w (realm, channel, count) AS (VALUES {rows}) SELECT group_concat(channel || ',' || ("
-    f"SELECT count(*) || ',' || ifnull(sum({FRAME_COUNT_SQL}) || ',' || sum({FRAME_BYTES_SQL}) || ',' || max(offset), '0,0,0')"
+    f"SELECT count(*) || ',' || ifnull(sum({FRAME_COUNT_SQL}) || ',' || sum({FRAME_BYTES_SQL}) ||"
+    f" ',' || max(offset), '0,0,0')"
     " FROM publications p WHERE p.realm = w.realm AND p.channel = w.channel AND offset < w.count"
     " + (SELECT offset - more FROM publications q WHERE q.realm = w.realm AND q.channel = w.channel"
     " ORDER BY offset LIMIT 1))) FROM w",

@@ -21,8 +21,8 @@ NON_ENTRY_RECORDS_BYTES = 4 * RECORD_HEAD_BYTES + 8  # restore, hard state with 
 class GroupTable:
     """The ``GroupLog`` of each Raft group, by group number. It is used only in the reactor thread.
 
-    ``GroupLog.pinned_segment`` is the oldest segment that holds one of the group's entries. Segments older than every pin can be
-    deleted.
+    ``GroupLog.pinned_segment`` is the oldest segment that holds one of the group's entries. Segments older than every
+    pin can be deleted.
     """
 
     __slots__ = ("_cache", "_logs", "_options", "_pin_counts", "_read")

@@ -140,8 +140,8 @@ EXCEPTIONS = {
     "relay.cluster.coordination.kv_client assigns machine.on_change": "the state machine is built before its group",
     "relay.cluster.coordination.lease_clock assigns machine.on_leadership": "the machine is built before its group",
     "relay.compat.majula.signaled_links assigns factory.protocol": "Autobahn's factory has no parameter for it",
-    "relay.core.sessions.admission assigns router.with_token": "admission verifies tokens, and is built last",
-    "relay.core.wamp.meta_events assigns self._hub.watch": "an observer that exists only while it has subscribers",
+    "relay.core.sessions.admission assigns router.subscribe_with_token": "admission verifies tokens, and is built last",
+    "relay.core.wamp.meta_events assigns self._hub.realm_observer": "it exists only while it has subscribers",
     "relay.reactor.datagram assigns receiver.when_closed": "the callback exists only once the port is closing",
     "relay.store.wal.threads assigns self._log.on_work": "the simulator runs the log without threads",
 }

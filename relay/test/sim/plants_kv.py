@@ -5,11 +5,13 @@ PLANTS = (
         "dedup-late-in-snapshot",
         "kv.snapshot",
         "    sessions = [\n"
-        "        _Session(session.id, session.last_used_index, session.acknowledged_seq, sorted(session.results.items()))\n"
+        "        _Session(session.id, session.last_used_index, session.acknowledged_seq,"
+        " sorted(session.results.items()))\n"
         "        for session in state.sessions.all()\n"
         "    ]\n",
         "    sessions = (\n"
-        "        _Session(session.id, session.last_used_index, session.acknowledged_seq, sorted(session.results.items()))\n"
+        "        _Session(session.id, session.last_used_index, session.acknowledged_seq,"
+        " sorted(session.results.items()))\n"
         "        for session in state.sessions.all()\n"
         "    )\n",
     ),

@@ -47,8 +47,8 @@ PLANTS = (
     (
         "own-calls-not-waited-for",
         "core.sessions.migration.outgoing",
-        "return bool(session.outgoing_calls or session.incoming_calls)",
-        "return bool(session.incoming_calls)",
+        "bool(session.outgoing_calls or session.incoming_calls)",
+        "bool(session.incoming_calls)",
     ),
     ("marks-of-any-move", "core.sessions.migration.manager", "and moving.name == target.move:", ":"),
     (

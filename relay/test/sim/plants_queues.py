@@ -28,7 +28,8 @@ PLANTS = (
     (
         "leaderless-consumer-gives-up",
         "core.queues.cluster.proxy",
-        "            self._hub.wheel.call_later(LEADER_POLL_S, self.schedule_check)  # retry until the queue has a leader\n",
+        "            self._hub.wheel.call_later(LEADER_POLL_S, self.schedule_check)  # retry until"
+        " the queue has a leader\n",
         "",
     ),
     (

@@ -64,7 +64,10 @@ STATUS_BY_ERROR: Final = {
     errors.Unsupported.code: 255,
 }
 ERROR_BY_STATUS: Final = {status: code for code, status in reversed(STATUS_BY_ERROR.items())}
-"""Maps each Cable status to a relay error. If several errors in ``STATUS_BY_ERROR`` share a status, the first is used."""
+"""Maps each Cable status to a relay error.
+
+If several errors in ``STATUS_BY_ERROR`` share a status, the first is used.
+"""
 
 
 def guess_codec(payload: bytes) -> int:

@@ -64,7 +64,8 @@ class MigrationFences:
     Attributes:
         owners: The latest announcement for each session, by session ID.
         receivers: For each fenced session, the bitmask of the nodes whose messages it may receive.
-        announcement_numbers: For each local session that announces its migrations, the number of its latest announcement.
+        announcement_numbers: For each local session that announces its migrations, the number of its latest
+            announcement.
     """
 
     def __init__(self, migrations: MigrationManager) -> None:

@@ -101,8 +101,8 @@ class Quota:
 class Account(Quota):
     """A user's quota.
 
-    Bytes are withdrawn in batches from the user's and the realm's token buckets. ``prepaid_bytes`` is how many of those bytes
-    have not been used yet.
+    Bytes are withdrawn in batches from the user's and the realm's token buckets. ``prepaid_bytes`` is how many of those
+    bytes have not been used yet.
     """
 
     __slots__ = ("_accounts", "prepaid_bytes", "realm")

@@ -61,7 +61,7 @@ NAMES_MAX: Final = 10_000_000
 It is a constant rather than a setting, because all nodes must enforce the same limit.
 """
 REPLICA_SHARE_DIVISOR: Final = 4
-"""Each replica gets 1/``REPLICA_SHARE_DIVISOR`` of the configured page cache, and the same share of the limit on pending writes."""
+"""Each replica gets 1/``REPLICA_SHARE_DIVISOR`` of the page cache and of the limit on pending writes."""
 IDLE_MAX: Final = 1000
 """Maximum number of idle channels returned by one query."""
 BUFFERED_BYTES_MAX: Final = 1 << 20

@@ -46,7 +46,8 @@ _DEAD_TOTALS: Final = _QUEUE_TOTALS.format(table="dead", overhead=OVERHEAD_BYTES
 REFERENCE_COUNTS: Final = "frame {} has a wrong reference count"
 CONSISTENCY_CHECKS: Final = {
     "channel {} has a wrong publication count or size": (
-        f"SELECT c.channel FROM channels c LEFT JOIN (SELECT realm, channel, sum({FRAME_COUNT_SQL}) AS n, sum({FRAME_BYTES_SQL}) AS size"
+        f"SELECT c.channel FROM channels c LEFT JOIN (SELECT realm, channel, sum({FRAME_COUNT_SQL})"
+        f" AS n, sum({FRAME_BYTES_SQL}) AS size"
         " FROM publications GROUP BY realm, channel) p USING (realm, channel)"
         " WHERE c.kept <> ifnull(p.n, 0) OR c.bytes <> ifnull(p.size, 0)"
     ),

@@ -35,7 +35,10 @@ def member_of(core: Core, config: Config, reactor: Any) -> service.DueService:
 
 
 class LinkedCase(FramedCase):
-    """Links a node to the due instance ``other``. ``incoming_link`` is its link to relay, and ``outgoing_links`` are relay's to it."""
+    """Links a node to the due instance ``other``.
+
+    ``incoming_link`` is its link to relay, and ``outgoing_links`` are relay's to it.
+    """
 
     protocol = "due"
     role: Literal["gate", "node"]

@@ -58,10 +58,10 @@ class UpdateTests(MessageTestCase):
         bob = self.all.connect(1, "bob")
         self.ask(bob, kinds.SUBSCRIBE, "room", {"info": "here"})
         for watcher in watchers:
-            watcher.take()
+            watcher.receive()
         for info in ("here", "away", "away"):
             self.ask(bob, kinds.SUBSCRIBE, "room", {"info": info})
-        return [[(event.kind, read(event, Member).info) for event in watcher.take()] for watcher in watchers]
+        return [[(event.kind, read(event, Member).info) for event in watcher.receive()] for watcher in watchers]
 
     def test_watchers_on_all_nodes_see_each_change_once(self):
         self.cluster()

@@ -276,7 +276,7 @@ class ChangeTests(FastPathCase):
         for user, expected in (("ann", ALL), ("bob", ALL - {"handler"})):
             self.connect_clients()
             self.assertEqual(
-                self.after(lambda side: setattr(session_of(side, user), "migration", mock.Mock())), expected
+                self.after(lambda side, user=user: setattr(session_of(side, user), "migration", mock.Mock())), expected
             )
 
     def test_departed_member_or_provider_gets_nothing(self) -> None:

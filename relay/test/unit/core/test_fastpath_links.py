@@ -229,8 +229,8 @@ class PublicationTests(LinksCase):
         options = ((0, None), (5, None), (0, {kinds.METADATA: {"a": "b"}}), (6, None))
         sent = [Message(kinds.PUBLISH, "room", b"%d" % n, kinds.JSON, 0, *option) for n, option in enumerate(options)]
         self.assertEqual(self.ann_sends(*sent), 0)
-        for receiver in (self.bob, self.node.eve):
-            self.assertEqual([message.body for message in receiver.receive()], [message.body for message in sent])
+        for received in (self.bob.take(), self.node.eve.receive()):
+            self.assertEqual([message.body for message in received], [message.body for message in sent])
         self.assertEqual([(message.seq, message.get(kinds.REACHED)) for message in self.ann.take()], [(5, 3), (6, 3)])
 
     def test_publication_without_remote_subscribers(self) -> None:
