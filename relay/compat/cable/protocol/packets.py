@@ -137,3 +137,10 @@ class Reader:
     def read_payload(self) -> bytes:
         """Return the rest of the packet, which is its payload."""
         return self._data[self._offset :]
+
+    # Version 0.2 released these names as part of ``relay.wire.cable``.
+    byte = read_byte
+    data = read_bytes
+    properties = read_properties
+    rest = read_payload
+    text = read_text
