@@ -1,1 +1,3 @@
 """Long soak, crash, fault and fuzz runs, and tests that run a short sample of each."""
+
+REQUIRES = ("checkout",)

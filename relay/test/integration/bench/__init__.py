@@ -1,1 +1,3 @@
 """Integration tests of ``relay.bench``."""
+
+REQUIRES = ("checkout",)

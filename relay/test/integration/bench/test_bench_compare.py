@@ -17,6 +17,7 @@ from relay.test.support.requirements import require
 class CompareTests(SynchronousTestCase):
     def compare(self, *arguments):
         """Run the command, and return the finished process and the path of its JSON file."""
+        require("checkout")
         path = Path(self.mktemp()).absolute()
         result = subprocess.run(
             [sys.executable, CHECKOUT / "bench" / "compare", "--json", path, *arguments],

@@ -23,6 +23,7 @@ from relay.core.metrics import Metrics
 from relay.test.support.fixtures.webhook import SECRET, memory, webhook
 from relay.test.support.paths import EXAMPLES
 from relay.test.support.polling import until_twisted
+from relay.test.support.requirements import require
 from relay.util.timer_wheel import TimerWheel
 
 
@@ -181,6 +182,7 @@ class HttpTests(TestCase):
         self.assert_in_order(160)
 
     async def test_documented_receiver_verifies_and_prints_events(self) -> None:
+        require("checkout")
         receiver = ExampleReceiver({**os.environ, "RELAY_WEBHOOK_SECRET": SECRET})
         self.reactor.spawnProcess(
             receiver, sys.executable, [sys.executable, str(EXAMPLES / "webhook_receiver.py"), "0"], receiver.environment

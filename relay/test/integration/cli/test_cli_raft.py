@@ -26,6 +26,7 @@ from relay.config.loader import load as config_load
 from relay.errors import ConfigError, Denied, RelayError, Unavailable
 from relay.node.checks.config import problems
 from relay.test.support.paths import EXAMPLES
+from relay.test.support.requirements import require
 from relay.test.support.servers.cluster_processes import ClusterProcesses
 from relay.test.support.servers.server_process import ServerProcess
 from relay.test.tools import handover
@@ -39,6 +40,7 @@ def run(*words: str, stdin: bytes = b"", **more: Any) -> Result:
 
 class InitTests(SynchronousTestCase):
     def test_generated_files_are_valid_and_match_examples(self) -> None:
+        require("checkout")
         folder = Path(self.mktemp())
         result = run("init", str(folder))
         self.assertEqual((result.exit_code, result.stdout.count("relay run --config=")), (0, 3))
@@ -300,6 +302,7 @@ class ClusterTests(SynchronousTestCase):
 
 class ExampleTests(SynchronousTestCase):
     def test_one_command_runs_three_nodes(self) -> None:
+        require("checkout")
         folder = Path(self.mktemp()).resolve()
         shutil.copytree(CLUSTER_EXAMPLES, folder)
         ports: dict[str, str] = {}

@@ -15,6 +15,7 @@ from relay.errors import BadBody
 from relay.test.support.fixtures.admin_resource import OverResource
 from relay.test.support.fixtures.api import FORM, ApiCase
 from relay.test.support.paths import DOCS
+from relay.test.support.requirements import require
 from relay.wire import kinds
 
 
@@ -283,6 +284,7 @@ class DocumentTests(ApiCase):
             self.assertRaises(BadBody, NewestSessionsPage, after, 1)
 
     def test_reference_lists_every_operation(self):
+        require("checkout")
         page = (DOCS / "reference/http-api.md").read_text("utf-8")
         for name, operation in OPERATIONS.items():
             link = f"[`{name}`](#{name.replace('.', '')})"

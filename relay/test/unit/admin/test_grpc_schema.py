@@ -19,6 +19,7 @@ from relay.admin.grpc.convert import ProtobufConverter
 from relay.admin.schema import channels, messages, tokens
 from relay.dialects.relay_grpc import GrpcFrames
 from relay.errors import BadBody, FrameTooLarge
+from relay.test.support.requirements import require
 from relay.test.support.strategies import messages as any_message
 from relay.test.support.strategies import runs
 from relay.test.tools.make_proto import PROTO, RECORD, broken, declared
@@ -43,6 +44,7 @@ class SchemaTests(SynchronousTestCase):
         self.assertEqual(broken({"Publish 2": "string text = 2"}, now), [])
 
     def test_proto_file_matches_operation_table(self):
+        require("checkout")
         if PROTO.parent.exists():
             self.assertEqual(PROTO.read_text("utf-8"), text(schema.build_proto_file()), REGENERATE_HINT)
 

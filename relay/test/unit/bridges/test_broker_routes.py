@@ -42,6 +42,7 @@ from relay.node.checks.config import problems
 from relay.test.support.clusters.queue_cluster import Cluster
 from relay.test.support.fixtures.queue import QueueCore
 from relay.test.support.paths import DOCS
+from relay.test.support.requirements import require
 from relay.wire import kinds
 from relay.wire.message import Message
 
@@ -408,6 +409,7 @@ class SinkTests(SynchronousTestCase):
 
 class CheckTests(SynchronousTestCase):
     def test_documented_samples_are_valid(self):
+        require("checkout")
         page = (DOCS / "integrations/brokers.md").read_text("utf-8")
         samples = re.findall(r"^```yaml\n((?:bridges|bus):.*?)^```", page, re.MULTILINE | re.DOTALL)
         self.assertGreaterEqual(len(samples), 6)

@@ -30,6 +30,7 @@ from relay.test.support.fakes_app import FakeAgent
 from relay.test.support.fixtures.core import Core
 from relay.test.support.fixtures.webhook import SECRET, memory, webhook
 from relay.test.support.paths import DOCS
+from relay.test.support.requirements import require
 from relay.wire import kinds
 
 
@@ -383,6 +384,7 @@ class ConfigurationTests(SynchronousTestCase):
         self.assertEqual(problems(Config(webhooks=(webhook(), webhook(name="x")))), [])
 
     def test_documented_configurations_are_valid(self):
+        require("checkout")
         text = "".join((DOCS / "guides" / page).read_text("utf-8") for page in ("presence.md", "webhooks.md"))
         examples = re.findall(r"```yaml\n(.*?)```", text, re.DOTALL)
         self.assertEqual(len(examples), 2)

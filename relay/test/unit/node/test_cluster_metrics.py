@@ -25,6 +25,7 @@ from relay.test.support.faults.simulated_files import SimulatedFiles
 from relay.test.support.fixtures.cluster_metrics import render_metrics, samples, scrape_member, transport
 from relay.test.support.fixtures.links import accept_any_hello, framed, hello_factory
 from relay.test.support.paths import DOCS
+from relay.test.support.requirements import require
 
 
 class GroupTests(SynchronousTestCase):
@@ -370,6 +371,7 @@ class LinkTests(SynchronousTestCase):
 class DocumentTests(SynchronousTestCase):
     def test_all_are_documented(self):
         """The monitoring page lists exactly the cluster's metrics, and the alerts use only those."""
+        require("checkout")
         member = GroupCluster(1)[1]
         text = render_metrics(ClusterCollector(lambda: member.groups, transport(), member.log, 64))
         messages = MessageCluster(2)

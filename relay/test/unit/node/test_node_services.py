@@ -21,6 +21,7 @@ from relay.node.service import NodeService, NodeServices
 from relay.node.workers.identity import WorkerIdentity
 from relay.node.workers.sockets import SharedSockets
 from relay.test.support.paths import DOCS
+from relay.test.support.requirements import require
 
 
 def recording_service(name: str, calls: list[str], **methods: Any) -> type[NodeService]:
@@ -97,6 +98,7 @@ class CapabilitiesTests(SynchronousTestCase):
         self.assertRaises(KeyError, node.__getitem__, recording_service("b", []))
 
     def test_documented_order_matches_code(self) -> None:
+        require("checkout")
         text = (DOCS / "internals/architecture.md").read_text("utf-8")
         rows = re.findall(r"^\| `(\w+)` \| `(?:node|compat)/", text, re.MULTILINE)
         peers = (ClusterPeer(node=1, address="tcp:a:1"),)

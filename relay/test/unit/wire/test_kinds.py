@@ -8,6 +8,7 @@ from twisted.trial.unittest import TestCase
 
 from relay import errors
 from relay.test.support.paths import DOCS
+from relay.test.support.requirements import require
 from relay.wire import kinds
 
 SPECIFICATION = DOCS / "reference/protocol.md"
@@ -15,6 +16,7 @@ SPECIFICATION = DOCS / "reference/protocol.md"
 
 def table(heading: str) -> list[list[str]]:
     """Return the rows of the first table after ``heading``, without its header."""
+    require("checkout")
     text = SPECIFICATION.read_text(encoding="utf-8").split(heading, 1)[1]
     lines = text.splitlines()
     start = next(at for at, line in enumerate(lines) if line.startswith("|"))
@@ -62,6 +64,7 @@ class Tables(TestCase):
         self.assertEqual({int(row[0]): (row[1], row[2] == "yes") for row in rows}, kinds.CLOSE_REASONS)
 
     def test_codecs_and_filters_match_documentation(self) -> None:
+        require("checkout")
         text = SPECIFICATION.read_text(encoding="utf-8")
         codecs = text.split("Codecs: ", 1)[1].split(";", 1)[0]
         self.assertEqual({int(number): name for number, name in re.findall(r"(\d+) (\w+)", codecs)}, kinds.CODECS)

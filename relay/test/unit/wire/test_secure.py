@@ -12,6 +12,7 @@ from twisted.trial.unittest import SynchronousTestCase
 
 from relay.errors import RemoteProtocolError
 from relay.test.support.paths import DOCS
+from relay.test.support.requirements import require
 from relay.wire import secure
 from relay.wire.secure import ChannelKeys, ClientHandshake, ServerHandshake, WrongIdentity, fingerprint, public_identity
 from relay.wire.secure_records import (
@@ -24,6 +25,7 @@ from relay.wire.secure_records import (
     StreamSealer,
 )
 
+require("checkout")
 VECTORS = json.loads((DOCS / "secure-vectors.json").read_text())["handshakes"]
 SERVER, CLIENT, MALLORY = (hashlib.sha256(name).digest() for name in (b"server", b"client", b"mallory"))
 SECRET = bytes(range(32))

@@ -46,6 +46,7 @@ from relay.store.wal.writer import GroupWrite
 from relay.test.support.faults.simulated_files import SimulatedFiles
 from relay.test.support.models.wal_model import DIRECTORY, SMALL, drain, entries, fill, opened
 from relay.test.support.paths import DOCS
+from relay.test.support.requirements import require
 
 u8 = st.integers(0, 255)
 u32 = st.integers(0, 2**32 - 1)
@@ -80,6 +81,7 @@ class FormatTests(unittest.TestCase):
         self.assertTrue(result is None or isinstance(result, str))
 
     def test_bytes_match_documentation(self):
+        require("checkout")
         salt = 0x1122334455667788
         examples = [
             encode_segment_header(SegmentHeader(1, salt, 64 << 20))[:44],
