@@ -149,7 +149,7 @@ class MoveInvariants:
         if leaving.arrived:
             return "it is taken for arrived"
         session = arriving._session
-        if session is not None and arriving._mark is not None:
+        if session is not None and arriving._marker_request is not None:
             for _, name in move.migrations.member_list_waiters:
                 if name in session.subscriptions and session.subscriptions[name].options.presence:
                     return f"nodes mark the moment before the members of {name} are known"

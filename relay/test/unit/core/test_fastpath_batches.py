@@ -40,7 +40,7 @@ class SeriesTests(FastPathCase):
 
     def test_history_shared_by_a_cluster(self) -> None:
         """Subscribers are counted but left to the store to notify. A shared subscription is served from here."""
-        remote_nodes = mock.Mock(may_have_shared_subscriptions=False)
+        remote_nodes = mock.Mock(grouped=False)
         self.twins.both(lambda side: alsoProvides(side.core.durable, ISharedHistory))
         self.twins.both(lambda side: side.core.add_collaborators(remote_nodes=remote_nodes))
         self.publish_batch()
@@ -57,7 +57,7 @@ class SeriesTests(FastPathCase):
 
     def test_history_of_one_node_is_forwarded(self) -> None:
         """If the store is not shared, the other nodes get each publication once it is stored."""
-        remote_nodes = mock.Mock(may_have_shared_subscriptions=False)
+        remote_nodes = mock.Mock(grouped=False)
         self.twins.both(lambda side: side.core.add_collaborators(remote_nodes=remote_nodes))
         self.publish_batch()
         self.publish_batch()
