@@ -192,8 +192,8 @@ class QueueLeader:
 
     def _release(self, session: Any) -> None:
         if not self._queues.hosted.consumes(session):
-            if session.ending is not None:
-                session.ending.cancel()
+            if session.end_timer is not None:
+                session.end_timer.cancel()
             self._proxies.pop(session.id, None)
 
     def lost(self, node: NodeId) -> None:
