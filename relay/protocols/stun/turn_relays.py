@@ -115,7 +115,7 @@ class RelayPortPool:
         batches: dict[Allocation, Batch] = {}
         for reads in (range(1), range(READS_MAX)):
             for key, _ in self._selector.select(0):
-                receive = key.data.relay.socket.recvfrom
+                receive = key.data.relayed_port.socket.recvfrom
                 batch = batches.setdefault(key.data, [])
                 try:
                     for _ in reads:
