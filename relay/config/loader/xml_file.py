@@ -125,7 +125,8 @@ def _convert_siblings(
     """Convert a group of sibling elements with the same name to the value of one setting."""
     first = group[0]
     is_list = _allows(type_info, inspect.VarTupleType)
-    if len(group) == 1 and (first.is_null or not is_list):
+    allows_single_value = not is_list or _allows(type_info, inspect.StrType)
+    if len(group) == 1 and (first.is_null or allows_single_value):
         return _convert_element(first, type_info, path, lines)
     if not (is_list or type_info is None or _allows(type_info, inspect.AnyType)):
         raise ConfigError(f":{group[1].line}: {first.name} is given twice, first in line {first.line}")
