@@ -32,7 +32,7 @@ class QueryDeadlineTests(SynchronousTestCase):
         self.assertEqual(self.done, [])
         self.advance(0.4)
         (query,) = self.done
-        self.assertEqual((query.addressed, query.reached, query.unsure, query.waiting), (3, 2, 2, 0b100))
+        self.assertEqual((query.addressed, query.reached, query.unsure, query.waiting_mask), (3, 2, 2, 0b100))
         self.assertEqual((self.queries.unanswered, len(self.queries)), (2, 0))
 
     def test_a_query_without_a_deadline_waits_until_its_node_is_lost(self):

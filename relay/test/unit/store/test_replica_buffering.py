@@ -22,7 +22,7 @@ class NoThreads:
 
     def __init__(self, store, *arguments):
         self.start = self.wake_writer = self.wake_reader = list
-        self.stop = lambda: (store.run_once(), store.closed())
+        self.stop = lambda: (store.run_once(), store.on_threads_stopped())
 
 
 class BufferingTests(SynchronousTestCase):
@@ -127,7 +127,7 @@ class BufferingTests(SynchronousTestCase):
         self.patch(store, "BUFFERED_BYTES_MAX", 1000)
         for trigger in (partial(self.publish, bytes(1000)), self.view.tick, self.view.stop):
             self.publish(b"small")
-            self.assertEqual(len(self.view.waiting), 0)
+            self.assertEqual(len(self.view.pending_writes), 0)
             trigger()
             self.view.run_once()
             self.assertEqual(self.applied_in_file(), len(self.log.entries))

@@ -148,7 +148,7 @@ class MarkTests(FileCase):
         self.assertEqual((await self.page(self.opened())).last, 3)
 
     async def test_file_of_earlier_version_gains_protection(self) -> None:
-        patches = [self.patch(StoreFile, name, lambda *_: None) for name in ("_mark_in_use", "end")]
+        patches = [self.patch(StoreFile, name, lambda *_: None) for name in ("_mark_in_use", "mark_clean_shutdown")]
         store = await self.filled_store()
         epoch = (await self.page(store)).epoch
         store.stop()

@@ -242,7 +242,7 @@ class Openings(SynchronousTestCase):
         for by_peer, trusted, code in product((True, False), (True, False), (REFUSED_INCARNATION, REFUSED_SECRET)):
             service = mock.Mock()
             ClusterService._link_refused(service, 2, LinkRefused(code, "emptied", by_peer=by_peer, trusted=trusted))
-            self.assertEqual(service.refuse.called, by_peer and trusted and code == REFUSED_INCARNATION)
+            self.assertEqual(service.abort.called, by_peer and trusted and code == REFUSED_INCARNATION)
 
     def test_secret_and_randomness_must_come_together(self):
         for secret, ephemeral in ((b"s", b""), (b"", bytes(KEY_BYTES)), (b"s", bytes(KEY_BYTES - 1))):

@@ -28,7 +28,7 @@ ADDRESS_REQUEST = b'{"node_id":"node1","port":4000}'
 
 def pending_calls(hub: Hub) -> int:
     assert isinstance(hub.signaling, SignalingService)
-    return len(hub.calls)
+    return len(hub.signaling)
 
 
 class Requests(SignalingCase):
