@@ -51,7 +51,7 @@ auth:                               # every client needs a token: relay token cr
         subscribe: [lobby, "room.**", "user.{{user}}.**"]
         presence: [lobby, "room.**"]
         push: ["**"]
-        enqueue: []                 # queues that users may add jobs to; the back end's key may use all
+        enqueue: []                 # queues that users may add jobs to; the HTTP API's keys may use all
         call: ["**"]
         register: ["hello.{{user}}"]
 
