@@ -125,7 +125,9 @@ class Console(SynchronousTestCase):
         while data := html_named_client.recv(65536):
             received += data
         self.assertIn(b"closing time", received)
-        self.assertEqual(tab.complaints(), [])
+        # A periodic refresh that is in flight while the session ends rightly gets 404, which the browser logs.
+        late_refresh = re.compile(r"/session\.show .* status of 404")
+        self.assertEqual([line for line in tab.complaints() if not late_refresh.search(line)], [])
 
         tab.driver.get("about:blank")
         tab.driver.get(linked)
