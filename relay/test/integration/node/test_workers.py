@@ -112,6 +112,13 @@ def run_with_exit_stack(body: Callable[[AsyncExitStack], Awaitable[None]]) -> No
     asyncio.run(run())
 
 
+def all_workers_respond() -> bool:
+    try:
+        return node().metrics()["relay_workers"] == WORKERS
+    except TimeoutError:  # The request waited on the socket of a worker that is still starting.
+        return False
+
+
 class WorkerTests(SynchronousTestCase):
     def test_messages_cross_workers(self):
         async def body(stack: AsyncExitStack) -> None:
@@ -349,6 +356,8 @@ class WorkerTests(SynchronousTestCase):
             self.assertEqual(received, [list(range(60))] * 2)
 
         run_with_exit_stack(body)
+        # The node is shared, and on a busy machine the replacement can take longer to start than a client waits.
+        node().wait_until(all_workers_respond)
 
     def test_sighup_reloads_all_workers(self):
         async def body(stack: AsyncExitStack) -> None:
