@@ -2,17 +2,17 @@
 
 import inspect
 import json
-import shutil
 import subprocess
 from pathlib import Path
 from pkgutil import resolve_name
 
-from twisted.trial.unittest import SkipTest, SynchronousTestCase
+from twisted.trial.unittest import SynchronousTestCase
 
 import relay.client
 from relay.client.protocol.deadlines import Deadline, Deadlines
 from relay.config.loader import schema
 from relay.config.loader.suggestions import corrected_value
+from relay.test.support.requirements import require
 from relay.wire.udp_link import UdpLink
 
 RENAMED_OBJECTS = [
@@ -59,8 +59,7 @@ class RenamedObjectTests(SynchronousTestCase):
         self.assertIs(link.under_way, link.in_flight)
 
     def test_due_of_converts_only_the_delivery_time(self):
-        if shutil.which("node") is None:
-            raise SkipTest("Node.js is not installed")
+        require("node")
         module = Path(relay.client.__file__).parent / "browser" / "relay-form.js"
         script = f"""
             import {{ dueOf }} from "{module.as_uri()}";

@@ -37,6 +37,7 @@ EXTENDED_MODULES = frozenset(
         "test_queue_node",
         "test_raft_processes",
         "test_reload_settings",
+        "test_renamed_names",
         "test_runner",
         "test_service_manager",
         "test_slot_nodes",
