@@ -261,7 +261,7 @@ class GateTests(LinkedCase):
         """A session closes on request, after a final push, or when its user connects again."""
         clients = [self.door.connect() for _ in range(4)]
         self.send_request(link.DISCONNECT, link.CONNECTION, 1)
-        self.send_request(link.PUSH, link.CONNECTION, 2, frame=HI, last=True)
+        self.send_request(link.PUSH, link.CONNECTION, 2, frame=HI, disconnect_after=True)
         self.send_request(link.BIND, target=3, uid=7)
         self.send_request(link.BIND, target=4, uid=7)
         outcomes = [(self.exchange(client), bool(client.ended)) for client in clients]
