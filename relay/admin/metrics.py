@@ -77,6 +77,7 @@ class NodeCollector(Collector):
         yield from self._collect_webhooks(metrics)
         yield from self._collect_history(metrics)
         yield from self._collect_queues(metrics)
+        yield from self._collect_overload()
         yield from self._collect_stores()
         yield from self._collect_process()
 
@@ -274,6 +275,11 @@ class NodeCollector(Collector):
             for labels, value in sorted(values.items()):
                 family.add_metric(labels, value)
             yield family
+
+    def _collect_overload(self) -> Iterator[Metric]:
+        hub = self._admission.hub
+        counts = {action.name.lower(): count for action, count in hub.overload.counts.items()}
+        yield _labelled_counter("relay_overload", "Actions taken because the node was overloaded.", "action", counts)
 
     def _collect_stores(self) -> Iterator[Metric]:
         store_stats = self._store_stats()

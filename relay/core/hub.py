@@ -26,6 +26,7 @@ from relay.core.collaborators import HubCollaborators
 from relay.core.fastpath.extension import spread
 from relay.core.metrics import Metrics
 from relay.core.observers import MessageObserver, MessageObservers
+from relay.core.overload import OverloadMonitor
 from relay.core.sessions.outbox import (
     DISCONNECT,
     DROPPABLE,
@@ -140,6 +141,7 @@ class Hub:
         "on_refused",
         "on_sent",
         "on_stored",
+        "overload",
         "peer_requests",
         "push_handlers",
         "realm_observer",
@@ -175,6 +177,7 @@ class Hub:
         self.unix_time = wall
         self.clock_watch = ClockWatch(clock, wall)
         self.metrics = Metrics(hooks.seconds, hooks.errors)
+        self.overload = OverloadMonitor(clock.seconds)
         self.realms: dict[str, Realm] = {}
         self.sessions: dict[str, Session] = {}
         self.local_providers: dict[str, ILocalProvider] = {}

@@ -15,6 +15,7 @@ ProblemKind = Literal[
     "eviction",
     "import",
     "majority",
+    "overload",
     "redis",
     "removed",
 ]

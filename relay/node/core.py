@@ -11,7 +11,7 @@ import base64
 import os
 import random
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
@@ -33,6 +33,7 @@ from relay.core.wamp import meta_api
 from relay.errors import ConfigError
 from relay.hooks import Hooks
 from relay.interfaces import IHistory, IPresence, IQueueStore
+from relay.interfaces.problems import Problem
 from relay.node.data_layout import is_replicated
 from relay.node.plugins import load_plugins
 from relay.node.process.malloc_trim import HeapTrimmer, load_trim_function
@@ -181,6 +182,10 @@ class CoreService(NodeService):
         self.hub.reconfigure(config)
         self.router.queues.registry.reconfigure()
         self.router.queues.schedules.reconfigure()
+
+    def problems(self) -> Iterator[Problem]:
+        """Yield a problem while the node is overloaded."""
+        return self.hub.overload.problems()
 
     def tick(self, now_s: float) -> None:
         """Measure event loop lag, check for slow clients, trim the heap and call the plugins' tick hook."""

@@ -7,12 +7,14 @@ import shutil
 from types import SimpleNamespace
 
 from msgspec import structs
+from twisted.logger import capturedLogs
 from twisted.trial.unittest import SynchronousTestCase
 
 from relay.admin.schema.cluster import ClusterShown
 from relay.admin.schema.status import ClusterStatus, View
 from relay.config import Config
 from relay.config.cluster import Cluster
+from relay.core.overload import REPORT_S, OverloadAction
 from relay.interfaces.problems import Problem
 from relay.interfaces.records import HistoryAppend, Retention
 from relay.node.admin import AdminService
@@ -99,6 +101,28 @@ class HealthTests(SynchronousTestCase):
             status, body = self.readyz()
             self.assertEqual(status, 200)
             self.assertEqual([problem["kind"] for problem in json.loads(body).get("problems", [])], expected)
+
+    def record_overload(self):
+        core = self.node[CoreService]
+        core.running = True
+        core.hub.overload.record(OverloadAction.DISCONNECTED)
+
+    def test_overloaded_node_reports_a_problem_and_stays_ready(self):
+        self.record_overload()
+        status, body = self.readyz()
+        self.assertEqual((status, json.loads(body)["problems"][0]["kind"]), (200, "overload"))
+
+    def test_overload_ends_after_a_quiet_period(self):
+        self.record_overload()
+        self.node.reactor.advance(REPORT_S + 1)
+        self.assertEqual(self.node[HealthService].current_problems(), [])
+
+    def test_continuing_overload_is_logged_once(self):
+        with capturedLogs() as events:
+            for now_s in range(3):
+                self.record_overload()
+                self.node[HealthService].tick(now_s)
+        self.assertEqual([event["kind"] for event in events], ["overload"])
 
     def test_clients_are_disconnected_once_without_a_majority(self):
         self.node.config = structs.replace(self.node.config, cluster=Cluster(disconnect_after_s=50))
