@@ -150,6 +150,7 @@ class Hub:
         "remote_nodes",
         "rooms",
         "sample_gap",
+        "scheduler",
         "sessions",
         "shared_tables",
         "signaling",
@@ -171,6 +172,7 @@ class Hub:
         self.config = config
         self.clock = clock
         self.wheel = TimerWheel(clock)
+        self.scheduler = self.wheel.scheduler
         self.flusher = flusher
         self._collaborators = collaborators
         self.hooks = hooks

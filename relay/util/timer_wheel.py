@@ -1,7 +1,7 @@
 """A timer wheel that serves many deadlines (pings, call timeouts, resume windows) with one reactor timer.
 
 Adding, cancelling and expiring a deadline each cost one dict operation. A deadline fires up to one tick (``tick_s``)
-late, and never early.
+late, and never early. If more deadlines are due than fit in a time slice, the rest fire in later reactor iterations.
 """
 
 from __future__ import annotations
@@ -13,6 +13,7 @@ from twisted.internet.interfaces import IDelayedCall, IReactorTime
 from twisted.logger import Logger
 
 from relay.util.coroutines import APPLICATION_EXCEPTIONS
+from relay.util.scheduler import Job, Scheduler
 
 TICK_S: Final = 0.05
 """The wheel's resolution. It is precise enough for call deadlines, and 20 wake-ups a second cost almost nothing."""
@@ -59,12 +60,16 @@ class TimerWheel:
     """Groups deadlines into buckets that each cover ``tick_s`` seconds.
 
     On each tick, it fires the deadlines in the buckets whose time has passed.
+
+    Attributes:
+        scheduler: Runs the due callbacks, and the other bulk work of the wheel's users.
     """
 
-    __slots__ = ("_buckets", "_current_slot", "_tick_timer", "clock", "tick_s")
+    __slots__ = ("_buckets", "_current_slot", "_tick_timer", "clock", "scheduler", "tick_s")
 
     def __init__(self, clock: IReactorTime, tick_s: float = TICK_S) -> None:
         self.clock = clock
+        self.scheduler = Scheduler(clock)
         self.tick_s = tick_s
         self._buckets: dict[int, dict[TimerEntry, None]] = {}
         self._current_slot = 0
@@ -76,7 +81,8 @@ class TimerWheel:
         self._tick_timer = self.clock.callLater(self.tick_s, self._tick)
 
     def stop(self) -> None:
-        """Stop ticking. Pending deadlines remain on the wheel."""
+        """Finish the scheduler's jobs and stop ticking. Pending deadlines remain on the wheel."""
+        self.scheduler.finish()
         if self._tick_timer is not None and self._tick_timer.active():
             self._tick_timer.cancel()
         self._tick_timer = None
@@ -117,14 +123,18 @@ class TimerWheel:
             # After a suspend many slots may have passed, so visit the existing buckets instead of every slot.
             due_slots = sorted(slot for slot in self._buckets if slot <= now_slot)
         self._current_slot = now_slot
+        self.scheduler.run(self._expire_slots(due_slots))
 
+    def _expire_slots(self, due_slots: Iterable[int]) -> Job:
+        """Fire the deadlines in ``due_slots``, and only then schedule the next tick, so that they stay in order."""
         for slot in due_slots:
             bucket = self._buckets.pop(slot, {})
             for entry in list(bucket):
-                # Skip entries that an earlier callback in this bucket cancelled or rescheduled.
+                # Skip entries that have been cancelled or rescheduled meanwhile.
                 if entry.bucket is bucket:
                     entry.bucket = None
                     self._expire(entry)
+                    yield
         self._tick_timer = self.clock.callLater(self.tick_s, self._tick)
 
     @staticmethod

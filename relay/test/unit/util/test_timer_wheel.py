@@ -10,6 +10,8 @@ from hypothesis import strategies as st
 from twisted.internet.task import Clock
 from twisted.trial.unittest import SynchronousTestCase
 
+from relay.test.support.fixtures.busy_clock import BusyClock
+from relay.util.scheduler import SLICE_S
 from relay.util.timer_wheel import TICK_S, TimerWheel
 
 
@@ -68,3 +70,30 @@ class Deadlines(SynchronousTestCase):
             self.wheel.call_later(number, partial(fired.append, number))
         self.clock.advance(1e6)
         self.assertEqual(fired, [1, 2, 3])
+
+
+class SlowDeadlines(SynchronousTestCase):
+    """Three deadlines are due together, and each takes longer than a time slice."""
+
+    def setUp(self):
+        self.clock = BusyClock()
+        wheel = TimerWheel(self.clock)
+        wheel.start()
+        self.fired = []
+        self.calls = [wheel.call_later(0, partial(self.fire, number)) for number in range(3)]
+        self.clock.spend(TICK_S)
+        self.clock.iterate()
+
+    def fire(self, number):
+        self.fired.append(number)
+        self.clock.spend(2 * SLICE_S)
+
+    def test_one_fires_in_each_iteration(self):
+        self.assertEqual(self.fired, [0])
+        self.clock.iterate()
+        self.assertEqual(self.fired, [0, 1])
+
+    def test_overdue_deadline_can_be_cancelled(self):
+        self.calls[1].cancel()
+        self.clock.advance(0)
+        self.assertEqual(self.fired, [0, 2])
