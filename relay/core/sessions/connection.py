@@ -65,7 +65,7 @@ CLIENT_CHARACTERS_MAX: Final = 100
 The names are interned, since thousands of clients may send the same name.
 """
 
-HELLO_EXPECTED: Final = 'a hello is is_announced first: {"kind":"hello"} in the JSON form'
+HELLO_EXPECTED: Final = 'a hello is expected first: {"kind":"hello"} in the JSON form'
 TOO_FAST: Final = "the client sends far more than its rate allows (limits.frames_per_s_max, limits.bytes_per_s_max)"
 
 PERIODS_TO_PING: Final = 2
@@ -484,7 +484,7 @@ class Connection(TimerEntry):
                 session, partial(_handle_goodbye, self, session, goodbye)
             )
         elif kind in kinds.KINDS:
-            self.close(kinds.PROTOCOL, f"{kinds.KINDS[kind]} is not is_announced now")
+            self.close(kinds.PROTOCOL, f"{kinds.KINDS[kind]} is not expected now")
         elif message.seq:
             reason = message.get(kinds.REFUSE) or f"kind {kind} is unknown"
             self._admission.hub.send_error(session, message, errors.Unsupported(reason))
