@@ -8,6 +8,7 @@ from relay.config._markers import INPUT_PATH, NEEDS_RESTART
 from relay.config.types import Name, Positive, PositiveSeconds, Seconds, Secret, Section, Text
 
 DuplicateDevice = Literal["replace", "refuse"]
+_HttpToken = Annotated[str, Meta(pattern=r"^[A-Za-z0-9!#$%&'+.^_`|~-]+\Z")]
 
 
 class Permit(Section, frozen=True, kw_only=True):
@@ -243,6 +244,10 @@ class CallOut(Section, frozen=True, kw_only=True):
     pending_max: Annotated[Positive, Meta(description="concurrent requests")] = 256
     response_bytes_max: Annotated[Positive, Meta(description="largest response")] = 65_536
     permissions: Annotated[Permit, Meta(description="permissions to use if the response has none")] = EVERYTHING
+    headers: Annotated[
+        tuple[_HttpToken, ...], Meta(description="headers of the client's request to forward; `Cookie`: all cookies")
+    ] = ()
+    cookies: Annotated[tuple[_HttpToken, ...], Meta(description="cookies of the client's request to forward")] = ()
 
 
 class JanusTokens(Section, frozen=True, kw_only=True):

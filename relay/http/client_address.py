@@ -28,7 +28,7 @@ from typing import Final
 import attrs
 
 from relay.config import Proxies
-from relay.http.origin import allows, gets_fetch_site, is_cross_origin, names_this_machine, same_host
+from relay.http.origin import allows, gets_fetch_site, is_cross_origin, matches_any_site, names_this_machine, same_host
 from relay.util.addresses import NetworkFilter, is_loopback
 
 Headers = Sequence[tuple[bytes, bytes]]
@@ -138,6 +138,19 @@ def is_local_client(address: str, headers: Headers | None, pages: Iterable[str] 
             _is_local_origin(value.decode("latin-1"), host, pages) for name, value in headers if name == b"origin"
         )
     return not _may_be_cross_site(dict(headers))
+
+
+def passes_origin_check(headers: Headers, origins: Iterable[str]) -> bool:
+    """Return whether a request's cookies and other headers can be taken as the user's credentials.
+
+    A browser adds them whichever page makes the request. The page must therefore have the node's own origin or one that
+    ``origins`` names. A pattern that matches every site does not count.
+    """
+    by_name = {b"host": b"", **dict(headers)}
+    if not by_name.get(b"origin"):
+        return not _may_be_cross_site(by_name)
+    named_origins = [pattern for pattern in origins if not matches_any_site(pattern)]
+    return allows(named_origins, by_name[b"origin"].decode("latin-1"), by_name[b"host"].decode("latin-1"))
 
 
 def _may_be_cross_site(headers: dict[bytes, bytes]) -> bool:

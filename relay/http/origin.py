@@ -58,6 +58,12 @@ def allows(origins: Iterable[str], origin: str, host: str) -> bool:
     return any(pattern_of(allowed).fullmatch(origin) for allowed in origins)
 
 
+def matches_any_site(wildcard: str) -> bool:
+    """Return whether a pattern leaves the host open, as ``*`` and ``https://*`` do."""
+    host = wildcard.rpartition("://")[2].partition(":")[0]
+    return not host.strip("*.")
+
+
 def is_cross_origin(fetch_site: bytes | None, referer: bytes, host: bytes) -> bool:
     """Return whether the request came from a page of another origin, judging by Sec-Fetch-Site or Referer.
 

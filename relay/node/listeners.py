@@ -43,6 +43,7 @@ from relay.protocols.http.events import EventsEndpoint
 from relay.protocols.http.server import AdmittedRoutes
 from relay.protocols.listener import ListenerService
 from relay.protocols.listener_context import HttpAcceptor, HttpLocation, ListenerContext
+from relay.util.header_filter import HeaderFilter
 from relay.util.reactor_interface import IReactor
 
 log = Logger(namespace="relay.tap")
@@ -125,6 +126,7 @@ class ListenersService(NodeService, MultiService):
                 closing.append(maybeDeferred(service.disownServiceParent))
             else:
                 service.listener_context.http_location = _http_location(config, service.listener_context.listener)
+                service.listener_context.header_filter = _header_filter(config)
 
         def start_new_listeners(_: object) -> None:
             for name, listener in configured.items():
@@ -206,6 +208,7 @@ class ListenersService(NodeService, MultiService):
         context.common = self._node[AdmissionService].protocol_state
         context.on_refused = refusals.origin_recorder(listener.label)
         context.on_dropped = refusals.message
+        context.header_filter = _header_filter(config)
         if listener.secure is not None:
             context.identity = load_identity(Path(config.data))
 
@@ -285,6 +288,15 @@ class ListenersService(NodeService, MultiService):
             body["problems"] = node_problems
         status = 200 if state == READY else 503
         return status, body
+
+
+def _header_filter(config: Config) -> HeaderFilter:
+    """Return a filter for the headers and cookies that any of the application's endpoints receives."""
+    endpoints = config.auth.http
+    return HeaderFilter(
+        headers=[name for endpoint in endpoints for name in endpoint.headers],
+        cookies=[name for endpoint in endpoints for name in endpoint.cookies],
+    )
 
 
 def _http_location(config: Config, listener: Listener) -> HttpLocation | None:

@@ -176,6 +176,7 @@ class GrpcServer:
             listener_context, client.address, host, secure=client.secure, certificate=client.certificate
         )
         arrival.local = request.caller.local
+        arrival.store_headers(request.headers)
         listener_context.add_connection(host)
         call.long_lived = True
         call.set_timeout(None)

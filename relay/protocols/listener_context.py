@@ -31,11 +31,12 @@ from zope.interface import implementer
 from relay.config import Limits, Listener, Slow, Timing
 from relay.core.sessions.outbox import Flusher
 from relay.dialects import registry
-from relay.http.client_address import ClientAddressResolver, is_local_client
+from relay.http.client_address import ClientAddressResolver, is_local_client, passes_origin_check
 from relay.interfaces import IAdmission
 from relay.protocols import sniff
 from relay.protocols.datagram.demux import DatagramDemuxRegistry
 from relay.util.addresses import AddressCounter
+from relay.util.header_filter import ForwardedHeaders, HeaderFilter
 from relay.util.log_throttle import LogThrottle, suppressed_suffix
 from relay.util.timer_wheel import TimerWheel
 from relay.util.young_objects import young_objects
@@ -152,6 +153,7 @@ class ListenerContext:
         unknown: The number of connections closed because their protocol was not recognized.
         on_refused: Called with the client's address, the origin and the reason when an origin is rejected.
         on_dropped: Records a message that a protocol adapter rejected or dropped. See ``RejectionLog.message``.
+        header_filter: Selects the request headers that a connection keeps for the auth webhooks and HTTP hooks.
         address_resolver: Determines the real address of an HTTP client, which may be behind a proxy.
     """
 
@@ -186,6 +188,7 @@ class ListenerContext:
     wall: Callable[[], float] = time.time
     on_refused: Callable[[str, str, str], None] | None = None
     on_dropped: Callable[..., None] | None = None
+    header_filter: HeaderFilter = attrs.field(factory=HeaderFilter)
     address_resolver: ClientAddressResolver = attrs.field(init=False)
     _log_throttle: LogThrottle = attrs.field(init=False)
     _warning_throttle: LogThrottle = attrs.field(init=False)
@@ -308,6 +311,7 @@ class PendingConnection:
         help_sent: Whether a help message has been sent because the input looked like text that a person had typed.
         deadline: The timer for the handshake timeout.
         local: Whether the client is on this host.
+        http_headers: The request headers that may be forwarded to the application.
     """
 
     listener_context: ListenerContext
@@ -321,9 +325,17 @@ class PendingConnection:
     help_sent: bool = False
     deadline: TimerCall | None = None
     local: bool = attrs.field(init=False)
+    http_headers: ForwardedHeaders = attrs.field(default=(), repr=False)
 
     def __attrs_post_init__(self) -> None:
         self.local = is_local_client(self.host, None)
+
+    def store_headers(self, headers: list[tuple[bytes, bytes]]) -> None:
+        """Store the request headers that the application asks for, unless the request fails the origin check."""
+        context = self.listener_context
+        self.http_headers = context.header_filter.select(headers)
+        if self.http_headers and not passes_origin_check(headers, context.listener.websocket.origins):
+            self.http_headers = ()
 
     def set_proxied_host(self, host: str) -> bool:
         """Count the connection under ``host``, the client address that a proxy reported.

@@ -71,6 +71,7 @@ class Peer(BufferedPeer):
         "dialect",
         "fits",
         "fresh",
+        "http_headers",
         "key",
         "listener",
         "local",
@@ -105,6 +106,7 @@ class Peer(BufferedPeer):
         self.listener = listener_context.name
         self.certificate = arrival.certificate
         self.key = arrival.key
+        self.http_headers = arrival.http_headers
         self.local = arrival.local
         self.loose: Callable[[bytes, str | None], bool | None] | None = None
         self.apart = 0

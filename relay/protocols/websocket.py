@@ -209,7 +209,7 @@ def check_path_and_origin(
 
 
 def resolve_client_address(arrival: PendingConnection, headers: Headers) -> tuple[int, str] | None:
-    """Determine the client's real address, and record it in ``arrival``.
+    """Determine the client's real address, and record it in ``arrival`` together with the headers to forward.
 
     If a proxy has reported the client's address in ``headers``, admission control is applied to that address. Return an
     HTTP status and a message if the client may not connect or has too many connections. Otherwise return None.
@@ -220,6 +220,7 @@ def resolve_client_address(arrival: PendingConnection, headers: Headers) -> tupl
     """
     client = arrival.listener_context.address_resolver.client(arrival.host, headers, arrival.local)
     arrival.local = client.local
+    arrival.store_headers(headers)
     if client.address != arrival.host and not arrival.set_proxied_host(client.address):
         return 403, f"{client.address} may not connect, or has too many connections"
     return None

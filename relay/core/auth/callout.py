@@ -21,10 +21,11 @@ from twisted.web.iweb import IAgent
 from zope.interface import implementer
 
 from relay.config.auth import CallOut
-from relay.core.auth.grant import Grant, check_permit, identity_of, secret_text
+from relay.core.auth.grant import Grant, TokenCheck, check_permit, identity_of, secret_text
 from relay.core.identity import Identity
 from relay.errors import AuthUnavailable, BadBody, BadName, ConfigError, Unauthenticated
 from relay.interfaces import IAuthenticator, IPeer
+from relay.util.header_filter import UNFORWARDABLE, HeaderFilter
 from relay.util.http_fetch import FetchFailed, fetch
 from relay.util.log_throttle import LogThrottle
 from relay.wire.handshake import Hello
@@ -66,7 +67,11 @@ class CallOutAuthenticator:
         check_permit(config.permissions, setting)
         if not config.url.startswith(("http://", "https://")) or not config.url.isascii():
             raise ConfigError(f"{setting}: expected an http:// or https:// URL")
+        for name in config.headers:
+            if name.lower() in UNFORWARDABLE:
+                raise ConfigError(f"{setting}: the header {name} cannot be forwarded; remove it from `headers`")
 
+        self._header_filter = HeaderFilter(config.headers, config.cookies)
         self.name = config.name
         self._config = config
         self._agent = agent
@@ -99,9 +104,10 @@ class CallOutAuthenticator:
             listener=peer.listener,
             certificate=peer.certificate,
         )
-        return self._request_identity(request)
+        forwarded = () if isinstance(hello, TokenCheck) else getattr(peer, "http_headers", ())
+        return self._request_identity(request, dict(self._header_filter.select(forwarded)))
 
-    async def _request_identity(self, request: CallOutRequest) -> Identity:
+    async def _request_identity(self, request: CallOutRequest, forwarded: dict[bytes, bytes]) -> Identity:
         self.pending += 1
         try:
             response = await fetch(
@@ -109,7 +115,7 @@ class CallOutAuthenticator:
                 self._clock,
                 b"POST",
                 self._config.url,
-                headers=self._headers,
+                headers=forwarded | self._headers,
                 body=msgspec.json.encode(request),
                 timeout_s=self._config.timeout_s,
                 bytes_max=self._config.response_bytes_max,

@@ -19,6 +19,7 @@ from relay.config.types import Secret
 from relay.core.identity import Identity
 from relay.core.permissions import ACTIONS, SHARED_MAX, permissions_for
 from relay.errors import BadBody, BadName, ConfigError, RelayError, Unauthenticated
+from relay.wire.handshake import Hello
 from relay.wire.names import check_pattern
 
 NAME_BYTES_MAX: Final = 255
@@ -40,6 +41,13 @@ class KeyReplaced(Unauthenticated):
 
     It is raised only if JWT authentication is still configured. The client may then be able to fetch a new
     token, so callers treat this error like an expiry.
+    """
+
+
+class TokenCheck(Hello, frozen=True):
+    """Asks the authenticators about a token that an open session presents.
+
+    The connection's cookies and headers must not be considered, or they would make any token appear valid.
     """
 
 

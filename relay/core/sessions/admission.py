@@ -17,6 +17,7 @@ from twisted.python.failure import Failure
 from zope.interface import implementer
 
 from relay import errors
+from relay.core.auth.grant import TokenCheck
 from relay.core.authorization import authorize
 from relay.core.channels.subscription_grants import grant_for
 from relay.core.fastpath.route_cache import create_fast_path
@@ -231,7 +232,7 @@ class ConnectionAdmission:
         if session.peer is None:
             raise errors.Unavailable("the session has no connection")
 
-        hello = Hello(realm=session.realm.name, token=token, device=session.device)
+        hello = TokenCheck(realm=session.realm.name, token=token, device=session.device)
         result = self.identify(hello, session.peer)
         if isinstance(result, Identity):
             self._apply_token(session, message, result)

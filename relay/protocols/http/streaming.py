@@ -247,6 +247,7 @@ async def long_poll(request: Request, adapter: HttpStreamProtocol, wait_s: float
         listener_context, client.address, caller.address, secure=client.secure, certificate=client.certificate
     )
     arrival.local = caller.local
+    arrival.store_headers(request.headers)
     listener_context.add_connection(arrival.host)
     ready: Deferred[None] = Deferred()
 

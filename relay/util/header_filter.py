@@ -1,0 +1,57 @@
+"""Selects the headers and cookies of a client's HTTP request that are forwarded to the application."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Final
+
+ForwardedHeaders = tuple[tuple[bytes, bytes], ...]
+"""Headers with distinct lower-case names."""
+
+UNFORWARDABLE: Final = frozenset(
+    (
+        "accept-encoding",
+        "connection",
+        "content-encoding",
+        "content-length",
+        "content-type",
+        "expect",
+        "host",
+        "keep-alive",
+        "te",
+        "trailer",
+        "transfer-encoding",
+        "upgrade",
+    )
+)
+"""The headers that determine how relay's own request and its response are routed and encoded."""
+
+
+class HeaderFilter:
+    """An allow-list of headers and cookies. Allowing the header ``Cookie`` allows every cookie."""
+
+    def __init__(self, headers: Iterable[str] = (), cookies: Iterable[str] = ()) -> None:
+        self._headers = frozenset(name.lower().encode() for name in headers)
+        self._cookies = frozenset(name.encode() for name in cookies)
+
+    def select(self, headers: Iterable[tuple[bytes, bytes]]) -> ForwardedHeaders:
+        """Return the allowed part of ``headers``, whose names must be in lower case. Repeated headers are joined."""
+        if not self._headers and not self._cookies:
+            return ()
+
+        selected: dict[bytes, list[bytes]] = {}
+        for name, value in headers:
+            if name in self._headers:
+                selected.setdefault(name, []).append(value)
+            elif name == b"cookie":
+                selected.setdefault(name, []).extend(self._allowed_cookies(value))
+        return tuple((name, _join_values(name, values)) for name, values in selected.items() if values)
+
+    def _allowed_cookies(self, header: bytes) -> list[bytes]:
+        cookies = [cookie.strip() for cookie in header.split(b";")]
+        return [cookie for cookie in cookies if cookie.partition(b"=")[0] in self._cookies]
+
+
+def _join_values(name: bytes, values: list[bytes]) -> bytes:
+    separator = b"; " if name == b"cookie" else b", "
+    return separator.join(values)
