@@ -216,7 +216,7 @@ def _sync_interest(interest: LocalInterest) -> list[float]:
 
     Return the CPU time of each send and receive step.
     """
-    announcer = InterestCursor(interest, 0, 0)
+    announcer = InterestCursor(interest, boot=0, version=0)
     peer = PeerInterest(1)
     directory = InterestDirectory(lambda key, occupied: None)
 

@@ -159,7 +159,7 @@ class Cost:
 
 def cost(members: int, answered: bool, rounds: int) -> Cost:
     """Measure the three cases with ``members`` subscribers, and with acknowledgements if ``answered`` is true."""
-    without_history, with_history = Node(False), Node(True)
+    without_history, with_history = Node(with_history=False), Node(with_history=True)
     variants = (
         (without_history.receive, "plain.c"),
         (with_history.receive, "plain.c"),

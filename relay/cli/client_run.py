@@ -445,11 +445,13 @@ async def _call(client: Client, options: Options) -> int:
     def show(event: Event) -> None:
         json_value, line = format_event(event)
         if as_json:
-            show_result(True, {"value": json_value, "codec": event.codec, "metadata": event.metadata}, "")
+            show_result(
+                as_json=True, result={"value": json_value, "codec": event.codec, "metadata": event.metadata}, line=""
+            )
         elif event.codec == "raw" and not sys.stdout.isatty():
             show_bytes(event.body)
         else:
-            show_result(False, {}, line)
+            show_result(as_json=False, result={}, line=line)
 
     if options["stream"]:
         async with client.call_stream(name, value, codec=codec, **targets) as replies:

@@ -93,7 +93,7 @@ async def _receive(client: Client, options: Options) -> int:
 
     async with receiver:
         if as_json:
-            show_result(True, {"event": "ready"}, "")
+            show_result(as_json=True, result={"event": "ready"}, line="")
         else:
             print(f"relay: waiting for files: relay send FILE --to {client.welcome.user or 'USER'}", file=sys.stderr)
 

@@ -100,7 +100,7 @@ class _Output:
 
         if self._can_cork and self not in _corked_outputs:
             _corked_outputs.add(self)
-            self._set_cork(True)
+            self._set_cork(corked=True)
             self._call_soon(self.flush)
         self._transport.write(data)
 
@@ -109,7 +109,7 @@ class _Output:
         self._coalesce_until = -math.inf
         if self in _corked_outputs:
             _corked_outputs.discard(self)
-            self._set_cork(False)
+            self._set_cork(corked=False)
 
     def close(self) -> None:
         """Close after sending all buffered data."""

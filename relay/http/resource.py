@@ -171,7 +171,7 @@ def _head_of(web_request: Any) -> ParsedHead:
 
 def _body_of(web_request: Any, length: int, bytes_max: int) -> RequestBody:
     """Return the request's body. If the body is too large, raise ``HttpError`` without reading it."""
-    body = RequestBody(length, bytes_max, False, _NoConnection())
+    body = RequestBody(length, bytes_max, expected=False, connection=_NoConnection())
     if body.failure is not None:
         raise body.failure
     web_request.content.seek(0)

@@ -101,7 +101,7 @@ def rejecting_route(status: int, reason: str) -> Route:
     async def refuse(request: Request) -> Response:
         raise HttpError(status, reason)
 
-    return Route("", "", refuse)
+    return Route(method="", path="", handler=refuse)
 
 
 NOT_FOUND_ROUTE = rejecting_route(HTTPStatus.NOT_FOUND, "there is no page at this path")
@@ -124,4 +124,4 @@ def _fallback_route(methods: Methods) -> Route:
         raise HttpError(HTTPStatus.METHOD_NOT_ALLOWED, f"this path accepts {method_list} only", allow)
 
     refusal = next((route.refusal for route in methods.values()), render_plain_error)
-    return Route("", "", answer, refusal=refusal)
+    return Route(method="", path="", handler=answer, refusal=refusal)

@@ -48,7 +48,7 @@ class GrpcDisabledProtocol(SetupProtocol):
 
     def connectionMade(self) -> None:
         """Send the SETTINGS frame that clients wait for before they make a call."""
-        self.transport.write(frame(SETTINGS, 0, 0))
+        self.transport.write(frame(SETTINGS, flags=0, stream=0))
 
     def process_buffer(self) -> None:
         """Respond once a HEADERS frame has arrived."""

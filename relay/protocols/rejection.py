@@ -58,7 +58,7 @@ class RejectionProtocol(SetupProtocol):
     def process_buffer(self) -> None:
         """Send the rejection as soon as the client's protocol is known."""
         listener_context = self.arrival.listener_context
-        detected = sniff.sniff(self.data, listener_context.allowed_first_protocols(False))
+        detected = sniff.sniff(self.data, listener_context.allowed_first_protocols(secure=False))
         if detected is None:
             return
 

@@ -288,7 +288,7 @@ class Reader(_Client):
             assigned = self._consumer.assignment()
             self._consumer.pause(assigned)
             self._paused.update((assignment.topic, assignment.partition) for assignment in assigned)
-            self._received_while_paused += _poll_batch(self._consumer, 1, 0.0)
+            self._received_while_paused += _poll_batch(self._consumer, batch_max=1, wait_s=0.0)
         except (KafkaException, BrokerError) as error:
             self._error = self._error or str(error)
 

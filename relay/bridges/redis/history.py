@@ -221,7 +221,7 @@ class RedisHistory:
             )
 
         def failed(failure: Failure) -> None:
-            done(HistoryResult("", 1, 0, error=to_relay_error(failure)))
+            done(HistoryResult(epoch="", first=1, last=0, error=to_relay_error(failure)))
 
         prefix = self._prefix(self.partition(query.realm, query.channel))
         self._evaluate(

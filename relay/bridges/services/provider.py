@@ -148,7 +148,7 @@ class ServiceProvider:
             try:
                 response = await self._client.call(state.instance.address, self._paths[message.name], headers, message)
             except InstanceUnreachable as error:
-                self._set_health(state, False, str(error))
+                self._set_health(state, healthy=False, reason=str(error))
                 continue
             except errors.RelayError as error:
                 self.outcomes["lost" if isinstance(error, errors.ProviderLost) else "failed"] += 1

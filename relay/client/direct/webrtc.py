@@ -238,7 +238,9 @@ class WebRtcPath:
             self._missed_heartbeats = 0
             if not self._is_open:
                 self._is_open = True
-                self._owner.tried(AttemptResult(True, "webrtc", self._runtime.now() - self._started_at))
+                self._owner.tried(
+                    AttemptResult(opened=True, method="webrtc", seconds=self._runtime.now() - self._started_at)
+                )
             return
 
         try:
@@ -261,7 +263,9 @@ class WebRtcPath:
         if self._is_open:
             self._owner.broken()
         else:
-            self._owner.tried(AttemptResult(False, "webrtc", self._runtime.now() - self._started_at))
+            self._owner.tried(
+                AttemptResult(opened=False, method="webrtc", seconds=self._runtime.now() - self._started_at)
+            )
 
 
 # Former names, kept for compatibility.

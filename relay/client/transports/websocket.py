@@ -44,7 +44,7 @@ class WebSocketFraming:
         self._decode_payload: Callable[[bytes], Message] = text.decode_json if is_json else binary.decode_frame
         self._subprotocol = kinds.SUBPROTOCOL_JSON if is_json else kinds.SUBPROTOCOL_BINARY
         self._random_bytes = random_bytes
-        self._machine = websocket.WebSocketMachine(False, frame_bytes_max)
+        self._machine = websocket.WebSocketMachine(server=False, message_bytes_max=frame_bytes_max)
         self._response_buffer = b""
         self._closed = False
 

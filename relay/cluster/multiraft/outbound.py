@@ -131,7 +131,7 @@ class PeerBatch:
         if kind == MSG_APP:
             self._appends.add(group, message)
         elif kind == MSG_HEARTBEAT:
-            self._heartbeats.append(Heartbeat(group, message.term, message.commit, message.context, False))
+            self._heartbeats.append(Heartbeat(group, message.term, message.commit, message.context, quiet=False))
         elif kind == MSG_HEARTBEAT_RESP:
             self._heartbeat_responses.append(HeartbeatResponse(group, message.term, message.context))
         else:

@@ -406,7 +406,7 @@ class Replica:
                 data, callbacks = proposals.pop_batch(host.options.message_bytes_max)
                 number = proposals.forwarded(raft.lead, callbacks, host.ticks)
                 if not host.outbound.send_propose(raft.lead, Propose(self.number, host.boot, number, data)):
-                    proposals.leader_responded(number, 0, 0, 0, 0)
+                    proposals.leader_responded(number, index=0, term=0, applied=0, tick=0)
             else:
                 return
 
@@ -507,7 +507,7 @@ class Replica:
             return False  # keep ticking, so that check-quorum detects the lost quorum
 
         for node, _ in reachable:
-            host.outbound.send_heartbeat(node, Heartbeat(self.number, raft.term, last, b"", True))
+            host.outbound.send_heartbeat(node, Heartbeat(self.number, raft.term, last, context=b"", quiet=True))
         self._quiesce()
         host.schedule(self)
         return True

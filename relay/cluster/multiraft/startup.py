@@ -94,7 +94,7 @@ def mark_log(stores: RaftStores, node: NodeId, incarnation: int, *, used: bool) 
             "the log is empty, but this data directory had one: the node cannot return under its id; add it under a "
             "new one"
         )
-    return [stores.write(MARKER_GROUP, snapshot=Snapshot(b"", 0, 0, expected))]
+    return [stores.write(MARKER_GROUP, snapshot=Snapshot(data=b"", index=0, term=0, conf_state=expected))]
 
 
 def prepare_log(stores: RaftStores, number: int, founders: Sequence[int]) -> list[Any]:

@@ -224,7 +224,7 @@ def read_origin(origin: bytes) -> tuple[str, Sender | None]:
     sender = None
     stamp = origin[realm_end:]
     if stamp:
-        fields = decode_frame(join_frame(0, b"", b"", 0, 0, stamp)).fields or {}
+        fields = decode_frame(join_frame(kind=0, name=b"", body=b"", codec=0, flags=0, section=stamp)).fields or {}
         user = fields.get(kinds.FROM_USER, "")
         session = fields.get(kinds.FROM_SESSION, "")
         device = fields.get(kinds.FROM_DEVICE, "")

@@ -209,7 +209,7 @@ class RemoteNodes:
             error = errors.Unavailable(f"node {peer.node} cannot accept more messages now; try again later")
             self.queries.answer_received(peer.interest.bit, number, error)
         else:
-            self.queries.counts_received(peer.interest.bit, number, 0, 0)
+            self.queries.counts_received(peer.interest.bit, number, addressed=0, reached=0)
 
     # --- calls ----------------------------------------------------------------------------------------------------
 

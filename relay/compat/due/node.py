@@ -148,7 +148,7 @@ class RemoteClient:
         """
         self._applied_uid = 0
 
-        pending = PendingConnection(listener_context, None, "")
+        pending = PendingConnection(listener_context, remote=None, host="")
         pending.local = False
         dialect = _RemoteProtocol(listener_context, self)
         self._stream = DialectStreamProtocol(listener_context, _RemotePeer(pending, self, dialect), dialect)

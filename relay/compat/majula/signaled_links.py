@@ -168,7 +168,7 @@ class SignaledLinks:
     def start(self) -> None:
         """Open the UDP port and connect to the server. Raises ``ConfigError``."""
         try:
-            self._port.listen_at(self._context.listener.address, False, None)
+            self._port.listen_at(self._context.listener.address, reuse_port=False, inherited=None)
         except OSError as error:
             raise errors.ConfigError(f"majula.signaling.listen: {self._options.listen}: {error.strerror}") from None
         self._connect_to_server()

@@ -181,7 +181,7 @@ class _Importer:
                     raise ConfigError(f"{location}: {directory}: {error.strerror}") from None
                 for filename in files:
                     if filename.endswith(".conf"):
-                        yield from self._read_directives(os.path.join(directory, filename), True)
+                        yield from self._read_directives(os.path.join(directory, filename), included=True)
 
     def _locate(self, directive: _Directive) -> str:
         """Find a file in the working directory, as Mosquitto does, or else next to the configuration."""

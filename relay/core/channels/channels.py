@@ -134,7 +134,7 @@ class Channels:
         if reply is not None and self._last_values.store is not None:
             reply = self._last_values.when_stored(session, message, reply)
         is_forwarded = hub.remote_nodes is not None and publish_remote(
-            hub, realm.name, event, message, True, session, reply
+            hub, realm.name, event, message, is_stored=True, publisher=session, done=reply
         )
         if reply is not None and not is_forwarded:
             reply(EMPTY_TALLY)
@@ -159,7 +159,9 @@ class Channels:
         if is_retained:
             self._last_values.publish(realm, event, arrived)
         if self._hub.remote_nodes is not None and not arrived:
-            publish_remote(self._hub, realm, event, message, is_retained or rule.history is not None, None, None)
+            publish_remote(
+                self._hub, realm, event, message, is_retained or rule.history is not None, publisher=None, done=None
+            )
 
         local_realm = self._hub.realms.get(realm)
         reached = 0
@@ -298,7 +300,7 @@ class Channels:
                 remote_members.append(members)
                 when_ready(session, then)
 
-            self._presence.query_other_nodes(session.realm, name, True, on_members, watch=True)
+            self._presence.query_other_nodes(session.realm, name, listed=True, done=on_members, watch=True)
 
         if policy is not None:
             subscription = channel.members[session]

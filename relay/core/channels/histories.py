@@ -362,7 +362,7 @@ class HistoryManager:
         is_forwarded = (
             not arrived
             and self._hub.remote_nodes is not None
-            and publish_remote(self._hub, append.realm, event, message, True, publisher, reply)
+            and publish_remote(self._hub, append.realm, event, message, is_stored=True, publisher=publisher, done=reply)
         )
         if reply is not None and not is_forwarded:
             reply(EMPTY_TALLY)

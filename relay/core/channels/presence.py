@@ -248,12 +248,12 @@ class Presence:
     def occupied(self, realm: str, name: str) -> None:
         """Handle a channel gaining its first member on this node."""
         if self._hub.remote_nodes is None or self._hub.remote_nodes.occupied(realm, name, True):
-            self.notify_occupancy(realm, name, True)
+            self.notify_occupancy(realm, name, occupied=True)
 
     def vacated(self, realm: str, name: str) -> None:
         """Handle a channel losing its last member on this node."""
         if self._hub.remote_nodes is None or self._hub.remote_nodes.occupied(realm, name, False):
-            self.notify_occupancy(realm, name, False)
+            self.notify_occupancy(realm, name, occupied=False)
 
     # --- notifications --------------------------------------------------------------------------------------------
 

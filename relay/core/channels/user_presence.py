@@ -109,7 +109,7 @@ class UserPresenceTracker:
         if grace_timer is not None:
             grace_timer.cancel()
             return
-        self._set_online(realm.name, user, True)
+        self._set_online(realm.name, user, online=True)
 
     def user_disconnected(self, realm: Realm, user: str) -> None:
         """Handle the end of a user's last session."""
@@ -131,7 +131,7 @@ class UserPresenceTracker:
 
     def _grace_expired(self, realm: str, user: str) -> None:
         del self._grace_timers[realm, user]
-        self._set_online(realm, user, False)
+        self._set_online(realm, user, online=False)
 
     def _set_online(self, realm: str, user: str, online: bool) -> None:
         """Announce a change in the user's status on this node, unless the user is online on another node."""

@@ -161,7 +161,7 @@ class RoomHost:
                     and not runner.send_heartbeat(occupant)
                     and key not in self._leaving
                 ):
-                    runner.set_connected(occupant, False)
+                    runner.set_connected(occupant, connected=False)
 
     def end(self) -> None:
         """Close all rooms."""

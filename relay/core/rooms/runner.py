@@ -323,7 +323,7 @@ class RoomRunner:
                 del self.occupants[old.session]
                 self._send_event(old, rooms.LEFT, "replaced")
                 occupant = self.seat(old.member, match.session, old.key)
-                self.set_connected(occupant, True)
+                self.set_connected(occupant, connected=True)
                 return occupant
         raise errors.Gone(f"{self.name} holds no seat with this key for this user")
 

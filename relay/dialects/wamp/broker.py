@@ -257,19 +257,19 @@ def history_id_of(message: Message) -> int:
 def audience_of(options: PublishOptions) -> Audience | None:
     """Convert the exclude and eligible options to an audience. Return None if all subscribers are eligible."""
     lists = [
-        AudienceList(field, False, frozenset(values))
+        AudienceList(field, wanted=False, values=frozenset(values))
         for field, values in ((SESSION, options.exclude), (AUTHID, options.exclude_authid))
         if values
     ]
     lists += [
-        AudienceList(field, True, frozenset(values))
+        AudienceList(field, wanted=True, values=frozenset(values))
         for field, values in ((SESSION, options.eligible), (AUTHID, options.eligible_authid))
         if values is not None
     ]
     if options.exclude_authrole:
-        lists.append(_by_role(False, options.exclude_authrole))
+        lists.append(_by_role(eligible=False, roles=options.exclude_authrole))
     if options.eligible_authrole is not None:
-        lists.append(_by_role(True, options.eligible_authrole))
+        lists.append(_by_role(eligible=True, roles=options.eligible_authrole))
     return Audience(tuple(lists)) if lists else None
 
 

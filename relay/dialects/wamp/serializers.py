@@ -295,7 +295,7 @@ class CborSerializer(MsgPackSerializer):
         if not isinstance(raw, _CborValue):
             return b"", True
         value = _restore_integer_ids(raw.value) if raw.floats else raw.value
-        text, exact = _to_json(value, False)
+        text, exact = _to_json(value, binary=False)
         # A float equals the integer that replaced it, so compare their encodings.
         return text, exact and (not raw.floats or msgspec.json.encode(value) == msgspec.json.encode(raw.value))
 

@@ -84,7 +84,7 @@ class FileHttpApi:
 
     def routes(self) -> list[Route]:
         """Return the routes to add to a ``Site``."""
-        limits = RouteLimits(SIZE_MAX, None, None)
+        limits = RouteLimits(SIZE_MAX, body_s=None, answer_s=None)
         file_path = f"{PATH}/*"
         table = (
             ("OPTIONS", PATH, self._options),

@@ -146,7 +146,9 @@ class PartialFile:
             chunk, offset = divmod(self.offset, CHUNK_BYTES)
             if self.offset >= self.size:
                 raise BadBody(f"the sender sends more than the {self.size} bytes that it has offered")
-            self.write(ChunkPart("", chunk, offset, None, rest[: CHUNK_BYTES - offset]))
+            self.write(
+                ChunkPart(transfer="", chunk=chunk, offset=offset, digest=None, data=rest[: CHUNK_BYTES - offset])
+            )
             rest = rest[CHUNK_BYTES - offset :]
 
     def resume_at(self, offset: int) -> None:

@@ -53,7 +53,7 @@ class ChildProcess(ProcessProtocol):
 
     def _cancelled(self, ended: Deferred[ProcessResult]) -> None:
         self.signal(signal.SIGKILL)
-        ended.callback(ProcessResult(False, "it was killed before it ended"))
+        ended.callback(ProcessResult(succeeded=False, output="it was killed before it ended"))
 
     # --- IProcessProtocol -------------------------------------------------------------------------------------------
 
@@ -85,5 +85,5 @@ def start(reactor: IReactor, command: Sequence[str]) -> ChildProcess:
 def run(reactor: IReactor, command: Sequence[str], timeout_s: float) -> Deferred[ProcessResult]:
     """Run ``command`` to completion, killing it after ``timeout_s``."""
     if find_executable(command[0]) is None:
-        return succeed(ProcessResult(False, f"there is no program {command[0]}"))
+        return succeed(ProcessResult(succeeded=False, output=f"there is no program {command[0]}"))
     return start(reactor, command).ended.addTimeout(timeout_s, reactor)

@@ -171,7 +171,7 @@ class ProxyFrontend(HttpFactory):
                 raise HttpError(answer.status, answer.message)
             return answer
 
-        self._local_route = Route("", "", respond)
+        self._local_route = Route(method="", path="", handler=respond)
         return HttpExchange(connection, head)
 
 

@@ -79,7 +79,12 @@ class ProcedureConnector:
 
     def find(self, request: Request) -> Route:
         """Return the route that sends every request to the procedure. It has no timeouts, as the proxy has its own."""
-        return Route("", "", self._handle_request, RouteLimits(self._bytes_max(), None, None))
+        return Route(
+            method="",
+            path="",
+            handler=self._handle_request,
+            limits=RouteLimits(self._bytes_max(), body_s=None, answer_s=None),
+        )
 
     async def _handle_request(self, request: Request) -> Response:
         names = dict(request.headers).keys() - HOP_BY_HOP

@@ -34,7 +34,7 @@ class SavedVersions(msgspec.Struct, frozen=True):
     """The content of the history file. ``configured`` is the table last seen in the configuration file."""
 
     configured: Table = Table()
-    versions: tuple[Version, ...] = (Version(0, 0.0, BY_FILE, "no routes", Table()),)
+    versions: tuple[Version, ...] = (Version(number=0, time=0.0, by=BY_FILE, what="no routes", table=Table()),)
 
 
 class TableHistory:

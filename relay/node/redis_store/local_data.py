@@ -66,7 +66,7 @@ class LocalData:
         node = node_id(directory)
         for record in _read_records(path):
             self._add(node, record)
-        self.revocations += Revocations(directory, time.time, maybeDeferred, False)
+        self.revocations += Revocations(directory, time.time, maybeDeferred, writes=False)
         self._paths.append(path)
 
     def close(self) -> None:

@@ -213,7 +213,17 @@ class WorkerLinkService(NodeService):
         shutil.rmtree(self._worker.socket_directory, ignore_errors=True)
 
     def _build_hello(self, to: int) -> Hello:
-        return Hello(VERSION, NAME, self._node, b"", self._boot, to, "", (), os.urandom(NONCE_BYTES))
+        return Hello(
+            VERSION,
+            NAME,
+            self._node,
+            incarnation=b"",
+            boot=self._boot,
+            to=to,
+            address="",
+            founders=(),
+            nonce=os.urandom(NONCE_BYTES),
+        )
 
     def _check_hello(self, hello: Hello) -> tuple[int, str] | None:
         return None if hello.to == self._node else (REFUSED_NODE, f"this is worker {self._worker.number}")

@@ -46,7 +46,7 @@ class ProcedureProxy:
         self._pending_calls: dict[int, IResponder] = {}
         self._last_call_id = 0
         for procedures_class in classes:
-            routes = routes_of(object.__new__(procedures_class), "", True)  # for the names only
+            routes = routes_of(object.__new__(procedures_class), prefix="", own=True)  # for the names only
             names = [name for route in routes for name in route.names]
             prefix = names[0].partition(".")[0]
             hub.system_procedure_guards.setdefault(prefix, SystemProcedureGuard(prefix, local))
@@ -148,5 +148,13 @@ class ProcedureServer:
         responder = _RemoteResponder(lambda body: self._rpc.notify(worker, "raft goes on", (number, body)), end)
         self._pending_calls[worker, number] = responder
         identity = Identity(user, realm, permissions_for(permit, user), "worker")
-        caller = Session(self._hub, "worker", identity, Realm(realm, LocalDirectory()), "", 0.0, lambda *_: None)
+        caller = Session(
+            self._hub,
+            "worker",
+            identity,
+            Realm(realm, LocalDirectory()),
+            device="",
+            started_at=0.0,
+            end=lambda *_: None,
+        )
         self._hub.local_providers[name].pull(caller, Message(kinds.PULL, name, body, codec, 0, 1), responder)

@@ -119,7 +119,9 @@ def _create_sockets(listener: Listener, count: int) -> Iterator[socket.socket]:
 
 
 def _bind(listener: Listener) -> socket.socket:
-    return shared_socket(listener) if listener.transport == "stream" else bound_socket(listener.address, True)
+    return (
+        shared_socket(listener) if listener.transport == "stream" else bound_socket(listener.address, reuse_port=True)
+    )
 
 
 def _systemd_socket(listener: Listener) -> socket.socket:

@@ -139,7 +139,7 @@ class HttpServer:
     def __init__(self, listener_context: ListenerContext, site: RouteFinder) -> None:
         self._listener_context = listener_context
         self._site = site
-        self._upgrade = Route("", "", self._open_websocket)
+        self._upgrade = Route(method="", path="", handler=self._open_websocket)
         self._factory = HttpFactory(self, listener_context.clock, listener_context.wheel, refused=self._count_rejection)
         self.configure()
 

@@ -187,7 +187,11 @@ def upgrade_to_websocket(request: Request, adapter: DialectProtocol) -> Response
 
     def take_over(transport: Any, unread: bytes, lost: Callable[[], None]) -> None:
         # The WebSocket releases the connection count itself, so ``lost`` is not called.
-        transport.write(upgrade.response(upgrade.Request(request.path, "", "", [], key, False), ""))
+        transport.write(
+            upgrade.response(
+                upgrade.Request(request.path, host="", origin="", protocols=[], key=key, deflate=False), ""
+            )
+        )
         spec = DialectSpec(name=adapter.name, protocol=adapter.name, text=adapter.text, messages=lambda _: adapter)
         switch_protocol(transport, build_websocket(arrival, transport, spec), unread)
 

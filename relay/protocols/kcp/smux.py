@@ -41,7 +41,7 @@ class SmuxSession:
     __slots__ = ("_address", "_build_protocol", "_on_end", "mux", "silent_sweeps", "streams", "transport")
 
     def __init__(self, version: int, address: IAddress, build: Callable[[IAddress], IProtocol | None]) -> None:
-        self.mux = smux.Smux(False, version)
+        self.mux = smux.Smux(client=False, version=version)
         self.streams: dict[int, SmuxTransport] = {}
         self.transport: Any = None
         self.silent_sweeps = 0
@@ -206,7 +206,7 @@ class SmuxTransport:
 
     def writable(self) -> None:
         """Resume writing now that the stream's window has opened."""
-        self._set_pause_reason("window", False)
+        self._set_pause_reason("window", paused=False)
         if self._closing:
             self._session.mux.finish(self._stream_id)
 
@@ -262,7 +262,7 @@ class SmuxTransport:
         waiting = self._session.mux.send(self._stream_id, data)
         self._session.flush()
         if waiting > STREAM_WAITING_BYTES_MAX:
-            self._set_pause_reason("window", True)
+            self._set_pause_reason("window", paused=True)
 
     def loseWriteConnection(self) -> None:
         """Send FIN after the queued data."""

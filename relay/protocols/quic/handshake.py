@@ -174,8 +174,8 @@ class QuicAcceptor:
 
         port.transports.add(transport)
         port.handshake_count += 1
-        port.set_connection_id(transport, header.destination_cid, True)
-        port.set_connection_id(transport, connection.host_cid, True)
+        port.set_connection_id(transport, header.destination_cid, active=True)
+        port.set_connection_id(transport, connection.host_cid, active=True)
         transport.protocol = protocol
         protocol.makeConnection(transport)  # type: ignore[arg-type]  # implements enough of ITransport
         return transport

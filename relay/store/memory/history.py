@@ -446,7 +446,14 @@ class MemoryHistory:
     def read(self, wanted: HistoryQuery, done: Callable[[HistoryResult], None]) -> None:
         channel = self._realms.get(wanted.realm, {}).get(wanted.channel)
         if channel is None:
-            done(HistoryResult("", 1, 0, forgotten=self._purge_counters[counter_index(wanted.realm, wanted.channel)]))
+            done(
+                HistoryResult(
+                    epoch="",
+                    first=1,
+                    last=0,
+                    forgotten=self._purge_counters[counter_index(wanted.realm, wanted.channel)],
+                )
+            )
             return
 
         now_ms = self._now_ms()

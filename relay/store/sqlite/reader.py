@@ -102,7 +102,7 @@ class SqliteReader:
         try:
             row = execute(_CHANNEL, (query.realm, query.channel)).fetchone()
             if row is None:
-                return HistoryResult("", 1, 0, forgotten=self._read_purge_count(query))
+                return HistoryResult(epoch="", first=1, last=0, forgotten=self._read_purge_count(query))
 
             realm, channel, epoch, last, retained_bytes = row
             live_parameters = realm, channel, self._now_ms()

@@ -409,7 +409,11 @@ class SqliteHistory:
 
     def read(self, wanted: HistoryQuery, done: Callable[[HistoryResult], None]) -> None:
         self._store.submit_read(
-            ReadOp(lambda reader: reader.read(wanted), done, lambda error: HistoryResult("", 1, 0, error=error))
+            ReadOp(
+                lambda reader: reader.read(wanted),
+                done,
+                lambda error: HistoryResult(epoch="", first=1, last=0, error=error),
+            )
         )
 
     def purge(self, realm: str, channel: str, done: Callable[[RelayError | None], None]) -> None:

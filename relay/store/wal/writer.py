@@ -187,7 +187,11 @@ class LogWriter:
     def _end_segment(self, next_segment: Segment) -> None:
         """Durably record that the log continues in ``next_segment``, before anything is written there."""
         segment = self.segment
-        segment.append(encode_record(segment.salt, segment.end, RecordType.END, 0, next_segment.sequence, 0, b""))
+        segment.append(
+            encode_record(
+                segment.salt, segment.end, RecordType.END, group=0, index=next_segment.sequence, term=0, payload=b""
+            )
+        )
         segment.file.sync_data()
         self.segment = next_segment
         self._needs_checkpoint = True
@@ -212,7 +216,7 @@ class LogWriter:
         group = write.group
         if write.remove:
             self._group_states.pop(group, None)
-            return self._encode_record(out, offset, RecordType.REMOVE, group, 0, 0, b"")
+            return self._encode_record(out, offset, RecordType.REMOVE, group, index=0, term=0, data=b"")
 
         state = self._group_states.get(group)
         if state is None:

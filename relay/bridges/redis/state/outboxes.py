@@ -127,7 +127,16 @@ class RedisOutboxes:
         """Number the events, and store them in the background."""
         for put in batch:
             put.number = self._next_number()
-            event = QueueItem(put.number, put.at_ms, 0, put.expires_ms, put.priority, 0, put.ordering_key, put.frame)
+            event = QueueItem(
+                put.number,
+                put.at_ms,
+                due_ms=0,
+                expires_ms=put.expires_ms,
+                priority=put.priority,
+                deliveries=0,
+                ordering_key=put.ordering_key,
+                frame=put.frame,
+            )
             self._outbox(put.realm, put.queue).store(event)
         self._writer.wake()
         done(batch)

@@ -44,7 +44,7 @@ class RetainingHistory:
 
         def purged(error: RelayError | None) -> None:
             if error is None:
-                self._last_values.keep([LastValue(realm, channel, b"", 0)], done)
+                self._last_values.keep([LastValue(realm, channel, frame=b"", at_ms=0)], done)
             else:
                 done(error)
 

@@ -158,7 +158,7 @@ class SnapshotReceiver:
 
             transfer.tick = self._host.ticks
             transfer.stored += 1
-            response = SnapshotChunkResponse(number, snapshot.index, snapshot.term, frame.number, True)
+            response = SnapshotChunkResponse(number, snapshot.index, snapshot.term, frame.number, accepted=True)
             self._host.outbound.send_chunk_response(transfer.node, response)
             if frame.last:
                 transfer.writer = None
@@ -229,7 +229,7 @@ class SnapshotReceiver:
         if self._host.ticks - transfer.tick >= self._host.options.election_ticks:
             transfer.tick = self._host.ticks
             number = self._replica.number
-            response = SnapshotChunkResponse(number, snapshot.index, snapshot.term, transfer.stored - 1, True)
+            response = SnapshotChunkResponse(number, snapshot.index, snapshot.term, transfer.stored - 1, accepted=True)
             self._host.outbound.send_chunk_response(transfer.node, response)
 
 

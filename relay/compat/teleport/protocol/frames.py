@@ -94,9 +94,9 @@ class Version(msgspec.Struct, frozen=True):
 V3: Final = Version(b"f", 0, 4, 4, "detail")
 V3_LATE: Final = Version(b"f", 4, 4, 4, "reason")
 V4: Final = Version(b"r", 2, 2, 2, "reason")
-V5: Final = Version(b"", 1, 1, 2, "reason")
-V6: Final = Version(b"", 1, 1, 2, "")
-JSON: Final = Version(b"", 4, 0, 0, "")
+V5: Final = Version(mark=b"", seq_length_bytes=1, route_length_bytes=1, meta_length_bytes=2, cause_key="reason")
+V6: Final = Version(mark=b"", seq_length_bytes=1, route_length_bytes=1, meta_length_bytes=2, cause_key="")
+JSON: Final = Version(mark=b"", seq_length_bytes=4, route_length_bytes=0, meta_length_bytes=0, cause_key="")
 """erpc's JSON protocol. Its seq is decimal, and its fields have no length prefixes."""
 VERSIONS: Final[dict[int | str, Version]] = {3: V3, "3-late": V3_LATE, 4: V4, 5: V5, 6: V6, 7: V6}
 
@@ -164,7 +164,7 @@ def detect_version(data: bytes, bytes_max: int) -> Version:
         return V3_LATE if has_seq_length else V3
 
     _, content, _ = _undo_filters(V6, data, bytes_max)
-    _, seq_end = _read_length_prefixed(content, 0, 1)
+    _, seq_end = _read_length_prefixed(content, at=0, length_bytes=1)
     _, route_end = _read_length_prefixed(content, seq_end + 1, 1)
     status_or_meta, _ = _read_length_prefixed(content, route_end, 2)
     return V6 if status_or_meta.startswith(b"code=") else V5

@@ -200,7 +200,7 @@ class QueueProxy:
         """Enqueue a message from one of the node's own services. See ``Queues.put``."""
 
         def answered(answer: Message) -> None:
-            put = QueuePut(realm, queue, b"", 0, number=answer.get(kinds.OFFSET, 0))
+            put = QueuePut(realm, queue, frame=b"", at_ms=0, number=answer.get(kinds.OFFSET, 0))
             put.repeated = answer.get(kinds.REPEATED, False)
             put.error = error_of(answer) if answer.kind == kinds.ERROR else None
             done(put)

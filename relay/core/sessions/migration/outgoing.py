@@ -189,7 +189,7 @@ class OutgoingMigration:
             else:
                 start_resume_window(self._migrations, session, self._window_s)
                 for message in self._missed:
-                    session.buffer_while_detached(message, True)
+                    session.buffer_while_detached(message, needs_validation=True)
         self._migrations.departures.end(self._ticket)
 
     def ended(self) -> None:

@@ -182,7 +182,7 @@ def render_config(plan: DriverConfig, options: config.Proxy) -> Iterator[str]:
 
         host_patterns = set(matching_host_patterns(host))
         host_rules = [rule for rule in plan.rules if rule.host in host_patterns]
-        for rule in [*host_rules, Rule("", "", BUILTIN_POOL)]:
+        for rule in [*host_rules, Rule(host="", prefix="", pool=BUILTIN_POOL)]:
             yield f'    location ~ "^{rule.pattern()}" {{'
             yield from (f"        {line}" for line in _render_location(rule, plan, upstreams))
             yield "    }"

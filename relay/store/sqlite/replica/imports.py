@@ -130,7 +130,7 @@ def _import_queue(
     changes: list[QueuePut | QueueSettlement | Pause] = []
     if record.paused and not queue.paused:
         writer.queues.pause(realm, name, paused=True)
-        changes.append(Pause(realm, name, True))
+        changes.append(Pause(realm, name, paused=True))
 
     settlements = []
     for row in record.rows:
