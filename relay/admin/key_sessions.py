@@ -44,7 +44,7 @@ def looks_like_key(token: str) -> bool:
     return _KEY_PATTERN.fullmatch(token) is not None
 
 
-def rejection(listener: str) -> Unauthenticated:
+def key_session_error(listener: str) -> Unauthenticated:
     """Return the error for a key that cannot open a session on ``listener``.
 
     The error does not reveal whether the key is valid for other purposes.

@@ -17,7 +17,7 @@ from relay.admin.dispatcher import AdminDispatcher, Caller
 from relay.admin.schema.base import Operation, Reply, Request
 from relay.admin.schema.catalog import OPERATIONS, PREFIX
 from relay.app import Application, Context
-from relay.wire.trace_context import continued
+from relay.wire.trace_context import with_trace_context_of
 
 if TYPE_CHECKING:
     from collections.abc import AsyncGenerator, Awaitable, Callable
@@ -68,5 +68,5 @@ def _identify_caller(ctx: Context, keys: ApiKeySessions) -> Caller:
         caller,
         name=f"{caller.name} (session {session.id})",
         address=session.peer.address if session.peer else "",
-        trace=continued(None, ctx.message.fields),
+        trace=with_trace_context_of(None, ctx.message.fields),
     )

@@ -16,7 +16,7 @@ from relay.wire import kinds
 from relay.wire.bodies import decode_body
 from relay.wire.events import fields_of
 from relay.wire.message import Message
-from relay.wire.trace_context import continued
+from relay.wire.trace_context import with_trace_context_of
 
 if TYPE_CHECKING:
     from relay.app import Application
@@ -138,7 +138,7 @@ class Context:
     ) -> Message:
         body, codec = encode(value, self.message.codec)
         fields = fields_of({**(extras or {}), "metadata": metadata}) if extras or metadata else None
-        return Message(kind, name, body, codec, fields=continued(fields, self.message.fields))
+        return Message(kind, name, body, codec, fields=with_trace_context_of(fields, self.message.fields))
 
 
 def check_plain(message: Message) -> None:

@@ -11,7 +11,7 @@ from h2.events import DataReceived, StreamEnded, TrailersReceived
 
 from relay.admin.grpc import schema
 from relay.errors import RelayError
-from relay.wire.grpc_lengths import framed
+from relay.wire.grpc_lengths import add_length_prefix
 from relay.wire.protobuf import GeneratedClasses
 
 RECEIVED: Final = 65_536
@@ -32,7 +32,7 @@ class Link:
     def __init__(self, sock: socket.socket, body: bytes) -> None:
         self._socket = sock
         message = GeneratedClasses(schema.build_proto_file())["Publish"](channel="bench.grpc", body=body.decode())
-        self._request = framed(message.SerializeToString())
+        self._request = add_length_prefix(message.SerializeToString())
         self._engine = H2Connection(H2Configuration(client_side=True))
         self._engine.initiate_connection()
 

@@ -22,7 +22,7 @@ from relay.cli.client import connection
 from relay.cli.cluster import status, token
 from relay.cli.param_types import FiniteRange
 from relay.cli.raft import init
-from relay.config.loader.schema import bare, description
+from relay.config.loader.schema import description, strip_metadata
 
 
 def group(noun: str, help_text: str) -> click.Group:
@@ -47,7 +47,7 @@ def _build_command(operation: Operation[Any, Any], noun: str) -> click.Command:
     field_names: dict[str, str] = {}
     options: list[click.Parameter] = []
     for field in _request_fields(operation.request):
-        if isinstance(bare(field.type), inspect.DictType):
+        if isinstance(strip_metadata(field.type), inspect.DictType):
             continue  # Mappings can be passed only through the HTTP API or a client.
         if field.name == noun:
             key = f"the_{noun}"
@@ -70,11 +70,11 @@ def _request_fields(struct: type) -> tuple[inspect.Field, ...]:
 
 def _build_option(key: str, field: inspect.Field) -> click.Option:
     """Build the option for a request field. An omitted option is not sent, so the node's default applies."""
-    type_info = bare(field.type)
+    type_info = strip_metadata(field.type)
     help_text = description(field.type)
     is_repeatable = isinstance(type_info, inspect.VarTupleType)
     if isinstance(type_info, inspect.VarTupleType):
-        type_info = bare(type_info.item_type)
+        type_info = strip_metadata(type_info.item_type)
         help_text += "; may be repeated"
 
     name = "--" + key.replace("_", "-")

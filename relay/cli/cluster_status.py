@@ -46,10 +46,10 @@ def lines(status: ClusterStatus) -> Iterator[str]:
     """Format the status as lines of text."""
     ordered = sorted(status.views, key=lambda view: _numeric_order(view.node))
     views = {view.node: view.sees for view in ordered}
-    trouble_lines = format_table([{"not well": trouble} for trouble in status.troubles])
+    problem_lines = format_table([{"not well": problem} for problem in status.troubles])
     if all(view.by == "alone" for view in views.values()):
         yield "this node works on its own"
-        yield from trouble_lines
+        yield from problem_lines
         return
 
     unresponsive = [missing.node for missing in status.missing]
@@ -58,7 +58,7 @@ def lines(status: ClusterStatus) -> Iterator[str]:
         if rows:
             yield from format_table(rows)
             yield ""
-    yield from trouble_lines or ["all is well"]
+    yield from problem_lines or ["all is well"]
 
 
 def _numeric_order(node: str) -> tuple[int, str]:

@@ -61,14 +61,14 @@ def check(file: str, as_json: bool) -> int:
 @click.option("--json", "as_json", is_flag=True, help="Print JSON instead of YAML.")
 def show(file: str | None, as_json: bool) -> None:
     """Print the effective configuration: FILE, the environment and the defaults. Secrets are masked."""
-    from relay.cli.config_check import conflicts
+    from relay.cli.config_check import find_conflicts
 
     document = to_plain_data(config_load.mask_secrets(config_load.read(file, os.environ)))
     if as_json:
         click.echo(json.dumps(document, ensure_ascii=False, indent=2))
     else:
         click.echo(dump_yaml(document), nl=False)
-    for problem in conflicts(file, os.environ):
+    for problem in find_conflicts(file, os.environ):
         click.echo(f"# error: {problem}", err=True)
 
 

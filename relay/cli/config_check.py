@@ -10,7 +10,7 @@ from collections.abc import Mapping
 from msgspec.structs import replace
 
 from relay.config import Config
-from relay.config.loader.error_messages import follows
+from relay.config.loader.error_messages import is_caused_by_placeholder
 from relay.config.loader.file_notes import file_notes
 from relay.config.loader.load import review
 from relay.config.loader.schema import Path
@@ -47,7 +47,7 @@ def examine(file: str, environ: Mapping[str, str]) -> tuple[list[str], list[str]
     return [], [*warnings, *directory_warnings, *check_ports(config)]
 
 
-def conflicts(file: str | None, environ: Mapping[str, str]) -> list[str]:
+def find_conflicts(file: str | None, environ: Mapping[str, str]) -> list[str]:
     """Return an error message for each conflict between the settings.
 
     Unlike ``examine``, this does not check plugins, directories or ports, and it ignores secrets that are not
@@ -59,7 +59,7 @@ def conflicts(file: str | None, environ: Mapping[str, str]) -> list[str]:
 
 def _without_side_effects(errors: list[str], bad_paths: list[Path]) -> list[str]:
     """Drop the errors that are only consequences of an invalid setting that was replaced by its default."""
-    return [error for error in errors if not any(follows(error, path) for path in bad_paths)]
+    return [error for error in errors if not any(is_caused_by_placeholder(error, path) for path in bad_paths)]
 
 
 def _plugin_errors(config: Config, file: str) -> list[str]:

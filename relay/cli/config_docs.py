@@ -192,7 +192,7 @@ def _describe_items(type_info: inspect.Type) -> str:
     choices = (type_info.extra_json_schema or {}).get("enum") if isinstance(type_info, inspect.Metadata) else None
     if choices:
         return ", ".join(f"`{choice}`" for choice in choices)
-    item_type = schema.bare(type_info)
+    item_type = schema.strip_metadata(type_info)
     if isinstance(item_type, inspect.IntType):
         return "whole numbers"
     return _describe_type("", item_type) if isinstance(item_type, inspect.LiteralType) else "texts"

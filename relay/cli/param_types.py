@@ -7,7 +7,7 @@ from typing import Any
 
 import click
 
-from relay.config.quantities import quantity
+from relay.config.quantities import parse_quantity
 
 
 class FiniteRange(click.FloatRange):
@@ -20,7 +20,7 @@ class FiniteRange(click.FloatRange):
         """Return the value as a float, or fail if it is out of range or not finite."""
         number = None
         if param is not None and isinstance(value, str):
-            number = quantity(param.name or "", value)
+            number = parse_quantity(param.name or "", value)
         converted: float = super().convert(value if number is None else number, param, ctx)
         if not math.isfinite(converted):
             self.fail(f"{value} is not a finite number.", param, ctx)

@@ -281,7 +281,7 @@ def _locate_store(files: tuple[str, ...], config_file: str | None) -> tuple[str,
     config = load.read(config_file, os.environ)
     if config.store.kind != "sqlite":
         raise ConfigError(f"{config_file}: `store.kind` is {config.store.kind}, so the node has no SQLite store")
-    data = os.path.abspath(paths.found(config.data, os.environ))
+    data = os.path.abspath(paths.resolve_file_path(config.data, os.environ))
     return data, os.path.join(data, config.store.file)
 
 

@@ -8,7 +8,7 @@ from typing import Any, Final
 from relay.client.events import Event
 from relay.wire import kinds
 from relay.wire.message import Fields, Message
-from relay.wire.trace_context import continued, fields_of
+from relay.wire.trace_context import fields_of, with_trace_context_of
 
 VARIABLES: Final = {kinds.TRACEPARENT: "TRACEPARENT", kinds.TRACESTATE: "TRACESTATE"}
 
@@ -21,7 +21,7 @@ class EnvironmentTracing:
 
     def send(self, message: Message) -> None:
         """Add the trace context to an outgoing message."""
-        message.fields = continued(message.fields, self._trace)
+        message.fields = with_trace_context_of(message.fields, self._trace)
 
     def handler(self, function: Callable[[Any], Any]) -> Callable[[Any], Any]:
         """Return the handler unchanged."""

@@ -17,7 +17,7 @@ from relay.cli.event_loop import fast_loop
 from relay.cli.output import show_result
 from relay.client.api import Client
 from relay.client.tunnels.forward import Forwards
-from relay.client.tunnels.options import Exposure, Forward, TunnelsFile, mistake, target_of
+from relay.client.tunnels.options import Exposure, Forward, TunnelsFile, describe_validation_error, target_of
 from relay.client.tunnels.service import AccessRecord
 from relay.client.tunnels.tunnels import Tunnel, Tunnels
 from relay.errors import ConfigError, Gone, RelayError
@@ -34,7 +34,7 @@ def run_expose(options: Options) -> int:
     try:
         exposures = (msgspec.convert(settings, Exposure),) if options["kind"] else ()
     except msgspec.ValidationError as error:
-        raise mistake(error, settings) from None
+        raise describe_validation_error(error, settings) from None
 
     plan = msgspec.structs.replace(plan, expose=(*plan.expose, *exposures), allow=(*plan.allow, *options["targets"]))
     return _run(plan, options)

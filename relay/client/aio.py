@@ -23,7 +23,7 @@ from relay.client.options import DATAGRAM_BUFFER_BYTES, ClientOptions, TlsFiles
 from relay.client.protocol.reconnect import Address
 from relay.client.runtime import Runtime, Task, Waiter, _WrongEventLoop
 from relay.client.transports.adapter import TransportAdapter
-from relay.client.transports.datagram import SCHEMES, DatagramOpening, Make, in_turn, maker
+from relay.client.transports.datagram import SCHEMES, DatagramOpening, Make, connection_factory_for, in_turn
 from relay.errors import ConfigError, Unavailable
 
 __all__ = ["Client", "ClientOptions", "connect"]
@@ -296,7 +296,7 @@ class AsyncioRuntime:
                 if len(ips) > 1:
                     adapter.told(ips)
 
-            protocol = _DatagramProtocol(maker(address, self._options, self, adapter))
+            protocol = _DatagramProtocol(connection_factory_for(address, self._options, self, adapter))
             await self._loop.create_datagram_endpoint(lambda: protocol, remote_addr=(ip, address.port))
             opening.connection = protocol.connection
         except ConfigError as error:

@@ -21,7 +21,7 @@ from relay.client.options import ClientOptions, Identity
 from relay.client.protocol import effects
 from relay.client.protocol.core import ClientCore
 from relay.client.protocol.incoming_calls import LocalRoute
-from relay.client.protocol.reconnect import Address, parse, preferred
+from relay.client.protocol.reconnect import Address, address_with_fallbacks, parse
 from relay.client.protocol.session_restore import _BindReply
 from relay.client.queues import QueueCalls
 from relay.client.rooms import Rooms
@@ -700,12 +700,12 @@ class Client(QueueCalls):
 
     async def network(self) -> NatReport:
         """Detect the kind of NAT that this client is behind, using the node's STUN servers."""
-        from relay.client.direct.nat_report import StunServers, examine
+        from relay.client.direct.nat_report import StunServers, probe_nat
         from relay.client.direct.signaling import node_host
 
         reply = await self._call_node("$direct.servers", {})
         servers = handshake.read(reply.message, StunServers)
-        return await examine(self._driver.runtime, node_host(self._driver), servers)
+        return await probe_nat(self._driver.runtime, node_host(self._driver), servers)
 
     @cached_property
     def _conversations(self) -> ConversationManager:
@@ -826,7 +826,7 @@ async def open_client(
     if keep_trying:
         options = msgspec.structs.replace(options, connect_rounds_max=0)
 
-    core = ClientCore([preferred(addresses)] if prefer else addresses, identity, options, draw)
+    core = ClientCore([address_with_fallbacks(addresses)] if prefer else addresses, identity, options, draw)
     callbacks = Callbacks(runtime, on_state, on_gap, on_notice, on_unclaimed, on_recovered)
     driver = Driver(core, runtime, callbacks, token_source)
     client = Client(driver)

@@ -6,7 +6,7 @@ from collections import deque
 from typing import Final, NamedTuple
 
 from relay._aliases import renamed_parameters
-from relay.wire.rooms import UNCONFIRMED_MAX, State, StateUpdate, changed
+from relay.wire.rooms import UNCONFIRMED_MAX, State, StateUpdate, apply_delta
 
 KEPT: Final = 2 * UNCONFIRMED_MAX
 """The number of snapshots to keep. It covers every snapshot that the room may use as the base of a delta."""
@@ -50,7 +50,7 @@ class SnapshotBuffer:
             base = next((snapshot for snapshot in reversed(snapshots) if snapshot.tick == update.base), None)
             if base is None:
                 return False
-            state = changed(base.state, state, update.gone)
+            state = apply_delta(base.state, state, update.gone)
         snapshots.append(RoomSnapshot(update.tick, update.time, state))
         self.input = update.input
 

@@ -41,7 +41,7 @@ from relay.client.options import DATAGRAM_BUFFER_BYTES, ClientOptions, TlsFiles
 from relay.client.protocol.reconnect import Address
 from relay.client.runtime import Runtime, Task, Waiter, _WrongEventLoop
 from relay.client.transports.adapter import TransportAdapter
-from relay.client.transports.datagram import SCHEMES, DatagramOpening, Make, in_turn, maker
+from relay.client.transports.datagram import SCHEMES, DatagramOpening, Make, connection_factory_for, in_turn
 from relay.errors import ConfigError, Unavailable
 from relay.util.monotonic_clock import make_steady
 from relay.util.reactor_interface import IReactor
@@ -283,7 +283,9 @@ class TwistedRuntime:
                 if len(ips) > 1:
                     adapter.told(ips)
 
-            protocol = _DatagramProtocol(maker(address, self._options, self, adapter), ip, address.port)
+            protocol = _DatagramProtocol(
+                connection_factory_for(address, self._options, self, adapter), ip, address.port
+            )
             opening.connection = protocol.connection
             self._reactor.listenUDP(0, protocol, interface="::" if ":" in ip else "", maxPacketSize=_DATAGRAM_BYTES_MAX)
         except (ConfigError, DNSLookupError, CannotListenError) as error:

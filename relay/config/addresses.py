@@ -30,6 +30,10 @@ def multicast_group(text: str) -> tuple[str, int]:
     raise ValueError(f"expected an IPv4 multicast address and a port, such as 239.255.74.0:7400, got {text!r}")
 
 
-def written(host: str, port: int) -> str:
+def format_host_port(host: str, port: int) -> str:
     """Format a host and port as ``HOST:PORT``, with brackets around an IPv6 address."""
     return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
+
+
+# The name in earlier releases.
+written = format_host_port

@@ -29,7 +29,7 @@ _BYTES: Final = {"b": Fraction(1)} | {
 }
 
 
-def quantity(name: str, text: str) -> int | float | None:
+def parse_quantity(name: str, text: str) -> int | float | None:
     """Parse ``text`` as a number in the unit of the setting ``name``. Return None if it is invalid or ambiguous."""
     units = _units(name)
     is_duration = units in (_SECONDS, _MILLISECONDS)
@@ -65,3 +65,7 @@ def _units(name: str) -> Mapping[str, Fraction]:
     if "s" in words or "seconds" in words:
         return _SECONDS
     return {}
+
+
+# The name in earlier releases.
+quantity = parse_quantity

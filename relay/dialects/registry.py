@@ -54,6 +54,9 @@ HTTP_METHODS: Final = tuple(
     for method in (b"GET", b"HEAD", b"POST", b"PUT", b"DELETE", b"OPTIONS", b"PATCH", b"TRACE", b"CONNECT")
 )
 """The initial bytes of HTTP and WebSocket connections (RFC 9110 section 9.1)."""
+_MQTT_CONNECT: Final = b"\x10"
+_RAW_SOCKET_MAGIC: Final = 0x7F
+_NIBBLES: Final = range(16)
 
 
 def _binary_stream(setting: ListenerSettings) -> BoundedDialect:
@@ -95,7 +98,7 @@ def _wamp_specs() -> Iterator[DialectSpec]:
     The second byte of a RawSocket handshake holds the client's size limit and the serializer number. The last spec that
     is yielded rejects handshakes with an unknown serializer number.
     """
-    unknown_serializers = set(range(16))
+    unknown_serializers = set(_NIBBLES)
     for number, serializer in enumerate(("json", "msgpack", "cbor"), 1):
         for name in (f"{serializer}", f"{serializer}.batched"):
             yield DialectSpec(
@@ -123,16 +126,18 @@ def _mqtt(setting: ListenerSettings) -> BoundedDialect:
 
 
 def _mqtt_session(parts: Mapping[str, bytes]) -> PersistentSessionState:
-    from relay.dialects.mqtt.session_state import restored
+    from relay.dialects.mqtt.session_state import load_session_state
 
-    return restored(parts)
+    return load_session_state(parts)
 
 
 def _raw_socket_prefixes(*serializers: int) -> tuple[bytes, ...]:
-    return tuple(bytes((0x7F, limit << 4 | serializer)) for limit in range(16) for serializer in serializers)
+    return tuple(
+        bytes((_RAW_SOCKET_MAGIC, limit << 4 | serializer)) for limit in _NIBBLES for serializer in serializers
+    )
 
 
-ROWS: Final[dict[str, DialectSpec]] = {
+SPECS_BY_NAME: Final[dict[str, DialectSpec]] = {
     spec.name: spec
     for spec in (
         DialectSpec(
@@ -156,7 +161,7 @@ ROWS: Final[dict[str, DialectSpec]] = {
         DialectSpec(
             name="mqtt",
             protocol=MQTT,
-            first=(b"\x10",),
+            first=(_MQTT_CONNECT,),
             stream=_mqtt,
             path="/mqtt",
             subprotocols=("mqtt", "mqttv3.1"),
@@ -172,13 +177,13 @@ ROWS: Final[dict[str, DialectSpec]] = {
 
 def protocols() -> tuple[str, ...]:
     """Return the valid values for a listener's ``protocols`` setting."""
-    return tuple(dict.fromkeys([*(spec.protocol for spec in ROWS.values()), *TRANSPORTS, GRPC, PROXY, ADMIN]))
+    return tuple(dict.fromkeys([*(spec.protocol for spec in SPECS_BY_NAME.values()), *TRANSPORTS, GRPC, PROXY, ADMIN]))
 
 
 def on_streams(enabled: Iterable[str]) -> list[DialectSpec]:
     """Return the specs that protocol detection can select on a listener with these ``protocols``."""
     enabled_protocols = set(enabled)
-    return [spec for spec in ROWS.values() if spec.protocol in enabled_protocols and spec.stream is not None]
+    return [spec for spec in SPECS_BY_NAME.values() if spec.protocol in enabled_protocols and spec.stream is not None]
 
 
 def on_websocket(enabled: Iterable[str]) -> list[DialectSpec]:
@@ -187,7 +192,7 @@ def on_websocket(enabled: Iterable[str]) -> list[DialectSpec]:
     relay's native protocols are always included.
     """
     enabled_protocols = {RELAY, *enabled}
-    return [spec for spec in ROWS.values() if spec.protocol in enabled_protocols and spec.messages is not None]
+    return [spec for spec in SPECS_BY_NAME.values() if spec.protocol in enabled_protocols and spec.messages is not None]
 
 
 class SubprotocolSelector:
@@ -231,6 +236,7 @@ class SubprotocolSelector:
                 if subprotocol in spec.subprotocols:
                     return spec, subprotocol
 
+        # No subprotocol matched. A "bare" spec accepts clients that offer none.
         matching = [spec for spec in specs if spec.path == path or spec.bare]
         for part in query:
             for spec in matching:
@@ -261,3 +267,7 @@ def conflicts(enabled: Iterable[str]) -> list[tuple[str, str]]:
 
 def _are_ambiguous(prefixes: tuple[bytes, ...], other_prefixes: tuple[bytes, ...]) -> bool:
     return any(one.startswith(other) or other.startswith(one) for one in prefixes for other in other_prefixes)
+
+
+# The name in earlier releases.
+ROWS = SPECS_BY_NAME

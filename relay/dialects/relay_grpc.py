@@ -8,7 +8,7 @@ from relay.errors import RemoteProtocolError
 from relay.wire import grpc_frames
 from relay.wire.binary import FRAME_BYTES_MAX_AT_FIRST
 from relay.wire.contracts import GRPC
-from relay.wire.grpc_lengths import taken
+from relay.wire.grpc_lengths import pop_messages
 from relay.wire.message import Message
 
 NAME: Final = "relay.grpc"
@@ -33,7 +33,7 @@ class GrpcFrames:
         messages: list[Message] = []
         self._buffer += data
         try:
-            for frame in taken(self._buffer, self.frame_bytes_max):
+            for frame in pop_messages(self._buffer, self.frame_bytes_max):
                 messages.append(grpc_frames.read(frame))  # noqa: PERF401 - keep the messages that precede an invalid one
         except RemoteProtocolError as error:
             self.failed = error

@@ -18,7 +18,14 @@ from twisted.python.failure import Failure
 
 from relay.http.body import RequestBody
 from relay.http.message import TAKEN_OVER, HeadCache, HttpError, Request, Response
-from relay.http.response_writer import PIECE_BYTES_MAX, abandon, chunk, encode_response_head, in_pieces, is_bodiless
+from relay.http.response_writer import (
+    PIECE_BYTES_MAX,
+    close_unsent_body,
+    encode_chunk,
+    encode_response_head,
+    in_pieces,
+    is_bodiless,
+)
 from relay.util.coroutines import run_eagerly
 
 if TYPE_CHECKING:
@@ -161,7 +168,7 @@ class HttpExchange:
         """Write ``response``, or start streaming it."""
         connection = self._connection
         if connection.detached:
-            abandon(response)
+            close_unsent_body(response)
             return
         if response.tunnel is not None:
             self._hand_over(response)
@@ -196,7 +203,7 @@ class HttpExchange:
         try:
             response_head = encode_response_head(response.status, response.headers, framing, connection_header)
         except ValueError:
-            abandon(response)
+            close_unsent_body(response)
             self._handle_failure(Failure())
             return
 
@@ -204,7 +211,7 @@ class HttpExchange:
         if body is not None:
             body.expects_continue = False
         if head.method == "HEAD" or bodiless:
-            abandon(response)
+            close_unsent_body(response)
             connection.write(response_head)
             connection.finished(keep_alive)
         elif isinstance(content, bytes) and len(content) <= PIECE_BYTES_MAX:
@@ -220,7 +227,7 @@ class HttpExchange:
         source = in_pieces(response.body) if isinstance(response.body, bytes) else response.body
         if response.heartbeat is not None:
             interval_s, heartbeat = response.heartbeat
-            self._heartbeat = (interval_s, chunk(heartbeat) if chunked else heartbeat)
+            self._heartbeat = (interval_s, encode_chunk(heartbeat) if chunked else heartbeat)
 
         def broken(failure: Failure) -> None:
             if connection.detached:

@@ -136,7 +136,7 @@ class ResponseWriter:
 
                 for offset in range(0, len(piece), PIECE_BYTES_MAX):
                     part = piece[offset : offset + PIECE_BYTES_MAX] if len(piece) > PIECE_BYTES_MAX else piece
-                    write(chunk(part) if chunked else part)
+                    write(encode_chunk(part) if chunked else part)
                     budget -= len(part)
                     if self.blocked or budget < 0:
                         budget = BYTES_PER_ITERATION_MAX
@@ -178,7 +178,7 @@ class ResponseWriter:
         """Do nothing. The connection's ``connectionLost`` does the cleanup."""
 
 
-def chunk(data: bytes) -> bytes:
+def encode_chunk(data: bytes) -> bytes:
     """Encode one chunk of a chunked body."""
     return b"%x\r\n%b\r\n" % (len(data), data)
 
@@ -192,7 +192,7 @@ async def in_pieces(body: bytes) -> AsyncGenerator[bytes, None]:
     yield body
 
 
-def abandon(response: Response) -> None:
+def close_unsent_body(response: Response) -> None:
     """Close the body of a response that will not be sent."""
     body = response.body
     if not isinstance(body, bytes):

@@ -21,7 +21,7 @@ from relay.http.message import HttpError, Request
 from relay.http2 import status
 from relay.http2.call import GrpcCall
 from relay.util.coroutines import run_eagerly
-from relay.wire.grpc_lengths import framed, taken
+from relay.wire.grpc_lengths import add_length_prefix, pop_messages
 
 log = Logger(namespace="relay.protocols.http2")
 
@@ -81,7 +81,7 @@ class MessageReceiver:
         """Buffer ``data`` and handle the messages that it completes."""
         self._buffer += data
         try:
-            for message in taken(self._buffer, self._bytes_max):
+            for message in pop_messages(self._buffer, self._bytes_max):
                 self.message(message)
                 if self.call.closed:
                     return
@@ -169,7 +169,7 @@ class UnaryMethod(MessageReceiver):
         """Send the response and end the call."""
         call = self.call
         if not call.closed:
-            call.write_last(framed(result))
+            call.write_last(add_length_prefix(result))
 
     def connectionLost(self, reason: Failure) -> None:
         """Cancel the function if it is still running."""
@@ -199,7 +199,7 @@ class ServerStreamingMethod(UnaryMethod):
         call.registerProducer(self, True)
         async with aclosing(self._generate_responses(request, message)) as responses:
             async for response in responses:
-                call.write(framed(response))
+                call.write(add_length_prefix(response))
                 if self._blocked:
                     self._drained = Deferred()
                     await self._drained
@@ -238,7 +238,7 @@ class BidiStreamingMethod(MessageReceiver):
     def message(self, data: bytes) -> None:
         """Send the response to one message."""
         try:
-            self.call.write(framed(self._function(self.call.request, data)))
+            self.call.write(add_length_prefix(self._function(self.call.request, data)))
         except Exception:  # noqa: BLE001 - fail() reports it to the client and logs bugs
             self.fail(Failure())
 

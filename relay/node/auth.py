@@ -11,7 +11,7 @@ from twisted.internet.threads import deferToThreadPool
 from twisted.logger import Logger
 from twisted.python.threadpool import ThreadPool
 
-from relay.admin.key_sessions import SOURCE, ApiKeySessions, looks_like_key, rejection
+from relay.admin.key_sessions import SOURCE, ApiKeySessions, key_session_error, looks_like_key
 from relay.compat.registry import BUILTIN_INTEGRATIONS
 from relay.config import Config
 from relay.core.auth.chain import AuthenticatorChain, credential_settings, external_credential_setting
@@ -70,7 +70,7 @@ class AuthService(NodeService):
             identity = self._chain.identify(hello, peer, self._default_realms.get(peer.listener, "default"))
         except Unauthenticated:
             if looks_like_key(hello.token):
-                raise rejection(peer.listener) from None
+                raise key_session_error(peer.listener) from None
             raise
         if self._redis_users is None:
             return identity

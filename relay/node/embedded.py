@@ -15,7 +15,7 @@ from twisted.internet.task import LoopingCall
 from twisted.logger import Logger
 
 from relay.config import Config
-from relay.config.loader.error_messages import follows, sourced
+from relay.config.loader.error_messages import is_caused_by_placeholder, prefix_with_source
 from relay.config.loader.load import follow_secrets, load, review
 from relay.config.loader.protocol_plugins import register_protocols
 from relay.config.types import Sent
@@ -240,9 +240,9 @@ class RelayService(MultiService):
         file_config, messages, bad_paths, source = review(self.path, os.environ, sent)
         config = parts[ListenersService].control.overrides.apply_to(with_port_overrides(file_config, self._ports))
         messages += [
-            sourced(problem, source)
+            prefix_with_source(problem, source)
             for problem in problems(config)
-            if not any(follows(problem, bad_path) for bad_path in bad_paths)
+            if not any(is_caused_by_placeholder(problem, bad_path) for bad_path in bad_paths)
         ]
         if messages:
             raise ConfigError("\n".join(messages))

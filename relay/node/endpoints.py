@@ -14,7 +14,7 @@ from twisted.plugin import getPlugins
 from relay.config.addresses import PORT_MAX
 from relay.config.endpoints import endpoint_for
 from relay.config.listener import EXTERNAL
-from relay.config.loader.error_messages import nearest
+from relay.config.loader.error_messages import suggest_closest
 from relay.errors import ConfigError
 from relay.protocols.datagram.sockets import datagram_address
 from relay.protocols.listener import UNIX_KINDS, endpoint_words
@@ -73,7 +73,7 @@ def parse_endpoint(address: str) -> Endpoint:
             name = option_names[index]
             value = word
         elif name not in option_names:
-            raise ConfigError(f"{address}: {kind} has no option {name!r}{nearest(name, option_names)}")
+            raise ConfigError(f"{address}: {kind} has no option {name!r}{suggest_closest(name, option_names)}")
         if name in options:
             raise ConfigError(f"{address}: {name} is given twice")
         options[name] = value
@@ -121,7 +121,7 @@ def _check_plugin_endpoint(kind: str, address: str) -> None:
         suggestion = endpoint_for(address)
         if suggestion:
             raise ConfigError(f"{address}: not an endpoint; write `address: {suggestion}`")
-        raise ConfigError(f"{address}: there is no endpoint type {kind!r}{nearest(kind, ENDPOINT_OPTIONS)}")
+        raise ConfigError(f"{address}: there is no endpoint type {kind!r}{suggest_closest(kind, ENDPOINT_OPTIONS)}")
     try:
         serverFromString(cast(Any, None), address)  # only parses it, so no reactor is needed
     except (ValueError, TypeError, KeyError, IndexError, OSError) as error:

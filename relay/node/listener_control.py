@@ -20,7 +20,7 @@ from twisted.internet.defer import maybeDeferred
 
 from relay.admin.schema.listeners import ListenerState
 from relay.config import Config, Listener
-from relay.config.loader.error_messages import nearest
+from relay.config.loader.error_messages import suggest_closest
 from relay.config.loader.load import read_listener
 from relay.core.sessions.drain import GradualDisconnect
 from relay.errors import ConfigError, Conflict, LimitExceeded, NotFound
@@ -146,7 +146,9 @@ class ListenerControl:
             listener = self.all_listeners().get(name)
             if listener is None:
                 names = set(self.all_listeners())
-                raise NotFound(f"there is no listener {name!r}{nearest(name, names)}; a new one needs `settings`")
+                raise NotFound(
+                    f"there is no listener {name!r}{suggest_closest(name, names)}; a new one needs `settings`"
+                )
         else:
             listener = self._parse_listener(name, settings)
             existing = configured.get(listener.label)
@@ -196,7 +198,7 @@ class ListenerControl:
             if closed is not None:
                 return self._state(name, closed)
             names = [other.label for other in config.listeners]
-            raise NotFound(f"there is no listener {name!r}{nearest(name, names)}")
+            raise NotFound(f"there is no listener {name!r}{suggest_closest(name, names)}")
 
         others = tuple(other for other in config.listeners if other.label != name)
         still_listening = [other for other in others if other.label in self._listeners.listening]

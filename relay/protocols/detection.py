@@ -14,7 +14,7 @@ from twisted.internet.interfaces import IAddress, IHandshakeListener, IProtocol,
 from twisted.logger import Logger
 from zope.interface import implementer
 
-from relay.dialects.registry import GRPC, GRPC_FIRST, PROXY, ROWS
+from relay.dialects.registry import GRPC, GRPC_FIRST, PROXY, SPECS_BY_NAME
 from relay.protocols import sniff
 from relay.protocols.disabled_protocols import report_stream
 from relay.protocols.grpc_disabled import GrpcDisabledProtocol
@@ -66,22 +66,22 @@ class ProtocolDetector(SetupProtocol):
         over instead.
         """
         super().connectionMade()
-        if self.arrival.listener_context.skips_detection and not self.arrival.secure:
+        if self.pending.listener_context.skips_detection and not self.pending.secure:
             self.dataReceived(b"")
 
     def handshakeCompleted(self) -> None:
         """Hand the connection to its protocol after the TLS handshake, if the listener needs no detection."""
-        if self.arrival.listener_context.skips_detection:
+        if self.pending.listener_context.skips_detection:
             self.dataReceived(b"")
 
     def process_buffer(self) -> None:
         """Hand the connection over as soon as enough bytes have arrived to identify its protocol."""
-        arrival = self.arrival
-        detected = sniff.sniff(self.data, arrival.listener_context.allowed_first_protocols(arrival.secure))
+        pending = self.pending
+        detected = sniff.sniff(self.data, pending.listener_context.allowed_first_protocols(pending.secure))
         if detected is None:
             return
 
-        handoff = arrival.listener_context.handoff
+        handoff = pending.listener_context.handoff
         should_hand_off = handoff is not None and handoff.should_hand_off(detected, self.data)
         if should_hand_off is None:
             return  # More bytes are needed to decide.
@@ -89,40 +89,40 @@ class ProtocolDetector(SetupProtocol):
         data = self.data
         self.data = b""
         if handoff is not None and should_hand_off:
-            arrival.cancel_handshake_timeout()
-            switch_protocol(self.transport, handoff.serve(arrival), data)
+            pending.cancel_handshake_timeout()
+            switch_protocol(self.transport, handoff.serve(pending), data)
             return
 
-        if arrival.secure and not arrival.certificate and not arrival.uses_secure_channel:
-            arrival.certificate = common_name(self.transport)
+        if pending.secure and not pending.certificate and not pending.uses_secure_channel:
+            pending.certificate = common_name(self.transport)
         self._dispatch(detected, data)
 
     def _dispatch(self, detected: str, data: bytes) -> None:
         """Pass the connection and its first bytes to the handler of the ``detected`` protocol."""
-        arrival = self.arrival
-        context = arrival.listener_context
-        spec = ROWS.get(detected)
+        pending = self.pending
+        context = pending.listener_context
+        spec = SPECS_BY_NAME.get(detected)
         if spec is not None:
             assert spec.stream is not None
             self._serve_dialect(spec.stream(context), data)
         elif detected == sniff.HTTP:
-            switch_protocol(self.transport, RequestHead(arrival), data)
+            switch_protocol(self.transport, RequestHead(pending), data)
         elif detected == PROXY:
             assert context.http is not None
-            arrival.cancel_handshake_timeout()
-            switch_protocol(self.transport, context.http.serve(arrival), data)
+            pending.cancel_handshake_timeout()
+            switch_protocol(self.transport, context.http.serve(pending), data)
         elif detected == GRPC:
             assert context.grpc is not None
-            context.grpc.serve_connection(arrival, self.transport, data)
+            context.grpc.serve_connection(pending, self.transport, data)
         elif detected == sniff.STUN:
-            switch_protocol(self.transport, StunStream(arrival), data)
+            switch_protocol(self.transport, StunStream(pending), data)
         elif detected == sniff.TLS:
             self._start_tls(data)
         elif detected == sniff.RELAY_TUNNEL:
             assert context.tunnel_handshake is not None
-            switch_protocol(self.transport, context.tunnel_handshake(arrival), data)
+            switch_protocol(self.transport, context.tunnel_handshake(pending), data)
         elif detected == sniff.RELAY_SECURE:
-            switch_protocol(self.transport, SecureHandshakeProtocol(arrival, context.identity, ProtocolDetector), data)
+            switch_protocol(self.transport, SecureHandshakeProtocol(pending, context.identity, ProtocolDetector), data)
         else:
             self._handle_unknown_protocol(data)
 
@@ -132,26 +132,26 @@ class ProtocolDetector(SetupProtocol):
         gRPC and HTTP clients are sent an explanation before the connection is closed. If the bytes look like text typed
         by a person, for example in telnet, a line of help is sent and the person may try once more.
         """
-        report_stream(self.arrival, data)
+        report_stream(self.pending, data)
         if data.startswith(GRPC_FIRST):
-            switch_protocol(self.transport, GrpcDisabledProtocol(self.arrival), data)
+            switch_protocol(self.transport, GrpcDisabledProtocol(self.pending), data)
             return
 
-        http_response = http_redirect_or_error(self.arrival, data)
+        http_response = http_redirect_or_error(self.pending, data)
         if http_response:
             self.transport.write(http_response)
-        elif not self.arrival.help_sent and self.arrival.listener_context.detectable:
-            help_line = help_for(self.arrival, data)
+        elif not self.pending.help_sent and self.pending.listener_context.detectable:
+            help_line = help_for(self.pending, data)
             if help_line:
-                self.arrival.help_sent = True
+                self.pending.help_sent = True
                 self.transport.write(help_line)
                 return
         self.drop()
 
     def _serve_dialect(self, dialect: BoundedDialect, data: bytes) -> None:
-        arrival = self.arrival
-        arrival.cancel_handshake_timeout()
-        peer = Peer(arrival, self.transport, arrival.label, dialect)
+        pending = self.pending
+        pending.cancel_handshake_timeout()
+        peer = Peer(pending, self.transport, pending.label, dialect)
         if dialect.encoding == BINARY_STREAM:
             # Out-of-band messages use the binary encoding.
             peer.loose, peer.apart = getattr(self.transport, "carries_apart", (None, 0))
@@ -165,13 +165,13 @@ class ProtocolDetector(SetupProtocol):
         if peer.machine is not None and hasattr(self.transport, "setTcpKeepAlive"):
             # Clients of other protocols may stay silent forever. TCP keepalive eventually detects dead ones.
             self.transport.setTcpKeepAlive(True)
-        switch_protocol(self.transport, protocol_class(arrival.listener_context, peer, dialect), data)
+        switch_protocol(self.transport, protocol_class(pending.listener_context, peer, dialect), data)
 
     def _start_tls(self, data: bytes) -> None:
-        tls = self.arrival.listener_context.tls
+        tls = self.pending.listener_context.tls
         assert tls is not None
-        self.arrival.secure = True
-        switch_protocol(self.transport, TlsProtocol(tls, ProtocolDetector(self.arrival)), data)
+        self.pending.secure = True
+        switch_protocol(self.transport, TlsProtocol(tls, ProtocolDetector(self.pending)), data)
 
 
 @implementer(IProtocolFactory)
@@ -252,15 +252,15 @@ class ProtocolDetectorFactory:
             )
             if not can_explain:
                 return None
-            arrival = PendingConnection(listener_context, addr, host, unix=isinstance(addr, UNIXAddress))
-            return RejectionProtocol(arrival, reason, text)
+            pending = PendingConnection(listener_context, addr, host, unix=isinstance(addr, UNIXAddress))
+            return RejectionProtocol(pending, reason, text)
 
         # A proxy's connection is not counted by address until its header names the client.
         listener_context.add_connection("" if listener_context.is_proxy(host) else host)
-        arrival = PendingConnection(listener_context, addr, host, unix=isinstance(addr, UNIXAddress))
+        pending = PendingConnection(listener_context, addr, host, unix=isinstance(addr, UNIXAddress))
         if listener_context.listener.proxy_protocol:
-            return ProxyHeader(arrival, ProtocolDetector)
-        return ProtocolDetector(arrival)
+            return ProxyHeader(pending, ProtocolDetector)
+        return ProtocolDetector(pending)
 
     def doStart(self) -> None:
         """Do nothing when a port starts listening."""

@@ -28,21 +28,21 @@ def disabled_websocket_specs(listener: Listener) -> dict[str, str]:
     return remedies
 
 
-def report_stream(arrival: PendingConnection, data: bytes) -> None:
+def report_stream(pending: PendingConnection, data: bytes) -> None:
     """Report a connection if its first bytes, ``data``, belong to a protocol that is not enabled."""
-    context = arrival.listener_context
+    context = pending.listener_context
     if context.listener.transport == "stun":
         return
 
     protocol = _identify_stream(data)
     if protocol is not None:
-        _report_missing(context, arrival.host, [protocol])
+        _report_missing(context, pending.host, [protocol])
         return
 
     head, head_end, _ = data[: context.listener.http.request_bytes_max].partition(HEAD_END)
     request = upgrade.read(head + head_end)
     if request is not None:
-        client = context.address_resolver.client(arrival.host, request.headers)
+        client = context.address_resolver.client(pending.host, request.headers)
         report_upgrade(context, client.address, request.path, request.protocols)
 
 
@@ -66,7 +66,7 @@ def _identify_stream(data: bytes) -> str | None:
     """Return the protocol whose streams start like ``data``, ignoring those that accept any bytes."""
     if data.startswith(registry.GRPC_FIRST):
         return registry.GRPC
-    for spec in registry.ROWS.values():
+    for spec in registry.SPECS_BY_NAME.values():
         if spec.first != registry.ANY and data.startswith(spec.first):
             return spec.protocol
     return None
@@ -74,7 +74,7 @@ def _identify_stream(data: bytes) -> str | None:
 
 def _identify_upgrade(path: str, subprotocols: Collection[str]) -> list[DialectSpec]:
     """Return the specs that an upgrade asks for by subprotocol, or else by path. The root path identifies none."""
-    specs = registry.ROWS.values()
+    specs = registry.SPECS_BY_NAME.values()
     offered = set(subprotocols)
     by_subprotocol = [spec for spec in specs if offered.intersection(spec.subprotocols)]
     if by_subprotocol or path in ("", "/"):

@@ -100,17 +100,17 @@ class GrpcServer:
         self._load_methods = load_methods
         self._connections: set[Http2Connection] = set()
 
-    def serve_connection(self, arrival: PendingConnection, transport: Any, data: bytes) -> None:
+    def serve_connection(self, pending_connection: PendingConnection, transport: Any, data: bytes) -> None:
         """Serve a connection whose first bytes are ``data``."""
-        pending = PendingGrpcConnection(arrival)
+        pending = PendingGrpcConnection(pending_connection)
         switch_protocol(transport, pending, data)
         transport.pauseProducing()
 
         def ready(methods: GrpcMethods) -> None:
             if pending.transport is not None and not pending.closing:
-                arrival.cancel_handshake_timeout()
+                pending_connection.cancel_handshake_timeout()
                 transport.resumeProducing()
-                switch_protocol(transport, self._build_connection(arrival, methods), pending.data)
+                switch_protocol(transport, self._build_connection(pending_connection, methods), pending.data)
 
         def failed(failure: Failure) -> None:
             log.failure("gRPC cannot be served", failure)
@@ -123,7 +123,7 @@ class GrpcServer:
         for connection in list(self._connections):
             connection.close_gracefully()
 
-    def _build_connection(self, arrival: PendingConnection, methods: GrpcMethods) -> Http2Connection:
+    def _build_connection(self, pending_connection: PendingConnection, methods: GrpcMethods) -> Http2Connection:
         """Create the HTTP/2 protocol for a connection."""
         # Imported lazily: the default listeners offer gRPC, but many nodes never see a gRPC client.
         from relay.http2.connection import Http2Connection
@@ -135,13 +135,18 @@ class GrpcServer:
             settings.calls_max, settings.headers_bytes_max, settings.idle_frames_max, settings.idle_timeout_s
         )
         client: HttpPeer = ListenerHttpPeer(
-            arrival.remote, arrival.host, arrival.secure, listener_context.name, arrival.certificate, arrival=arrival
+            pending_connection.remote,
+            pending_connection.host,
+            pending_connection.secure,
+            listener_context.name,
+            pending_connection.certificate,
+            pending=pending_connection,
         )
         find_handler = partial(self._find_handler, methods)
 
         def lost() -> None:
             self._connections.discard(connection)
-            listener_context.remove_connection(arrival.host)
+            listener_context.remove_connection(pending_connection.host)
 
         connection = Http2Connection(find_handler, client, options, listener_context.wheel, lost)
         self._connections.add(connection)
@@ -172,17 +177,19 @@ class GrpcServer:
             text = "too many connections (limits.connections_max, limits.connections_per_address_max)"
             raise status.GrpcError(status.RESOURCE_EXHAUSTED, text)
 
-        arrival = PendingConnection(
+        pending_connection = PendingConnection(
             listener_context, client.address, host, secure=client.secure, certificate=client.certificate
         )
-        arrival.local = request.caller.local
-        arrival.store_headers(request.headers)
+        pending_connection.local = request.caller.local
+        pending_connection.store_headers(request.headers)
         listener_context.add_connection(host)
         call.long_lived = True
         call.set_timeout(None)
 
         dialect = GrpcFrames()
-        return GrpcSession(listener_context, Peer(arrival, call, LABEL, dialect), dialect, _client_token(request))
+        return GrpcSession(
+            listener_context, Peer(pending_connection, call, LABEL, dialect), dialect, _client_token(request)
+        )
 
 
 def _client_token(request: Request) -> str:

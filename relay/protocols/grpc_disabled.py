@@ -65,14 +65,14 @@ class GrpcDisabledProtocol(SetupProtocol):
 
     def _reject_call(self, stream: int) -> None:
         fields = {b"content-type": b"application/grpc", b"grpc-status": UNIMPLEMENTED}
-        fields[b"grpc-message"] = unavailable_reason(self.arrival).encode()
+        fields[b"grpc-message"] = unavailable_reason(self.pending).encode()
         head = STATUS_200 + b"".join(_encode_literal_header(name, value) for name, value in fields.items())
         self.transport.write(frame(HEADERS, END_FLAGS, stream, head))
         self.drop()
 
 
-def unavailable_reason(arrival: PendingConnection) -> str:
+def unavailable_reason(pending: PendingConnection) -> str:
     """Return the reason why gRPC is unavailable on this connection."""
-    if arrival.listener_context.tls is not None and not arrival.secure:
+    if pending.listener_context.tls is not None and not pending.secure:
         return NEEDS_TLS
     return NO_GRPC if INSTALLED else NO_GRPC + NOT_INSTALLED

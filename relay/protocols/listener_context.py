@@ -87,7 +87,7 @@ class HttpAcceptor(Protocol):
     def stop(self) -> None:
         """Close each connection after its next response, or at its idle timeout."""
 
-    def serve(self, arrival: PendingConnection) -> IProtocol:
+    def serve(self, pending: PendingConnection) -> IProtocol:
         """Return the protocol for a connection.
 
         It must call ``ListenerContext.remove_connection`` when the connection ends.
@@ -100,7 +100,7 @@ class GrpcAcceptor(Protocol):
     def stop(self) -> None:
         """Reject new calls, and close each connection when its current calls have finished."""
 
-    def serve_connection(self, arrival: PendingConnection, transport: Any, data: bytes) -> None:
+    def serve_connection(self, pending: PendingConnection, transport: Any, data: bytes) -> None:
         """Serve a connection that starts with ``data``, and call ``ListenerContext.remove_connection`` when it ends."""
 
 
@@ -113,7 +113,7 @@ class ConnectionHandoff(Protocol):
         Return None if more bytes are needed to decide.
         """
 
-    def serve(self, arrival: PendingConnection) -> IProtocol:
+    def serve(self, pending: PendingConnection) -> IProtocol:
         """Return the protocol that forwards a connection."""
 
 
@@ -302,7 +302,7 @@ class ListenerContext:
 
 @attrs.define(eq=False)
 class PendingConnection:
-    """The state of a connection that is still being set up. Each set-up step passes it to the next as ``arrival``.
+    """The state of a connection that is still being set up. Each set-up step passes it to the next as ``pending``.
 
     Attributes:
         host, remote: The client's address, as reported by the proxy if there is one.
@@ -387,22 +387,22 @@ class SetupProtocol:
     Input accumulates in ``data``.
     """
 
-    __slots__ = ("arrival", "closing", "data", "transport")
+    __slots__ = ("closing", "data", "pending", "transport")
 
-    def __init__(self, arrival: PendingConnection) -> None:
-        self.arrival = arrival
+    def __init__(self, pending: PendingConnection) -> None:
+        self.pending = pending
         self.data = b""
         self.closing = False
         self.transport: Any = None
 
     def drop(self) -> None:
         """Close the connection and count it as an unrecognized protocol."""
-        self.arrival.listener_context.unknown += 1
+        self.pending.listener_context.unknown += 1
         self._close()
 
     def refuse(self, response: bytes = b"") -> None:
         """Send ``response``, close the connection and count it as rejected."""
-        self.arrival.listener_context.refused += 1
+        self.pending.listener_context.refused += 1
         if response:
             self.transport.write(response)
         self._close()
@@ -426,12 +426,12 @@ class SetupProtocol:
     def connectionMade(self) -> None:
         """Start the handshake timeout and set TCP_NODELAY, if this is the connection's first step."""
         transport = self.transport
-        arrival = self.arrival
-        if arrival.deadline is None:
-            arrival.start_handshake_timeout(transport)
-            nodelay = arrival.listener_context.listener.nodelay
+        pending = self.pending
+        if pending.deadline is None:
+            pending.start_handshake_timeout(transport)
+            nodelay = pending.listener_context.listener.nodelay
             # relay's transports expose the current value. Querying the socket would cost as much as setting it.
-            if not arrival.unix and nodelay != getattr(transport, "nodelay", False):
+            if not pending.unix and nodelay != getattr(transport, "nodelay", False):
                 transport.setTcpNoDelay(nodelay)
 
     def dataReceived(self, data: bytes) -> None:
@@ -446,14 +446,14 @@ class SetupProtocol:
             self.process_buffer()
         except Exception:  # noqa: BLE001 - a bug must not reach the reactor
             log.failure(
-                "unexpected error in a new connection on {listener}", listener=self.arrival.listener_context.name
+                "unexpected error in a new connection on {listener}", listener=self.pending.listener_context.name
             )
             self.transport.abortConnection()
 
     def connectionLost(self, reason: Failure) -> None:
         """Stop counting a connection that closed during set-up, and cancel its handshake timeout."""
-        self.arrival.listener_context.remove_connection(self.arrival.host)
-        self.arrival.cancel_handshake_timeout()
+        self.pending.listener_context.remove_connection(self.pending.host)
+        self.pending.cancel_handshake_timeout()
         self.transport = None
 
 

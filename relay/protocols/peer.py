@@ -89,25 +89,25 @@ class Peer(BufferedPeer):
 
     def __init__(
         self,
-        arrival: PendingConnection,
+        pending: PendingConnection,
         io: StreamTransport,
         transport: str,
         dialect: Dialect,
         write: Callable[[bytes], object] | None = None,
     ) -> None:
-        listener_context = arrival.listener_context
+        listener_context = pending.listener_context
         self.transport = transport
         self.dialect = dialect.name
         self.encode: Callable[[Message], Frame] = guard_encoder(dialect.encode)
         self.machine = dialect if isinstance(dialect, DialectProtocol) else None
         # A dialect's cached frames include the transport's framing, so they are shared per kind of transport.
         self.encoding = dialect.encoding + (0 if self.machine is None else self.encoding_offset)
-        self.address = arrival.host
+        self.address = pending.host
         self.listener = listener_context.name
-        self.certificate = arrival.certificate
-        self.key = arrival.key
-        self.http_headers = arrival.http_headers
-        self.local = arrival.local
+        self.certificate = pending.certificate
+        self.key = pending.key
+        self.http_headers = pending.http_headers
+        self.local = pending.local
         self.loose: Callable[[bytes, str | None], bool | None] | None = None
         self.apart = 0
         self.fits = 0
@@ -130,9 +130,9 @@ class Peer(BufferedPeer):
         if self.machine is not None:
             self._output = self.machine.line = self.build_output(self.machine, write is not None)
             self.send = self._output.send
-            self._output.address = arrival.host
-            if arrival.certificate:
-                self.machine.certificate = arrival.certificate
+            self._output.address = pending.host
+            if pending.certificate:
+                self.machine.certificate = pending.certificate
 
         self._listener_context = listener_context
         self._io: StreamTransport | None = io

@@ -133,9 +133,9 @@ class ProxyHeader(SetupProtocol):
     __slots__ = ("_build_protocol",)
 
     def __init__(
-        self, arrival: PendingConnection, build_protocol: Callable[[PendingConnection], SetupProtocol]
+        self, pending: PendingConnection, build_protocol: Callable[[PendingConnection], SetupProtocol]
     ) -> None:
-        super().__init__(arrival)
+        super().__init__(pending)
         self._build_protocol = build_protocol
 
     def process_buffer(self) -> None:
@@ -148,15 +148,15 @@ class ProxyHeader(SetupProtocol):
         if info is None:
             return
 
-        arrival = self.arrival
-        arrival.local = arrival.local and info.own
+        pending = self.pending
+        pending.local = pending.local and info.own
         if info.host:
             peer_class = IPv6Address if ":" in info.host else IPv4Address
-            arrival.remote = peer_class("TCP", info.host, info.port)
-            if not arrival.set_proxied_host(host_of(arrival.remote)):
+            pending.remote = peer_class("TCP", info.host, info.port)
+            if not pending.set_proxied_host(host_of(pending.remote)):
                 self.refuse()
                 return
 
         data = self.data[info.size :]
         self.data = b""
-        switch_protocol(self.transport, self._build_protocol(arrival), data)
+        switch_protocol(self.transport, self._build_protocol(pending), data)

@@ -10,7 +10,7 @@ import re
 from http import HTTPStatus
 from typing import Final
 
-from relay.dialects.registry import RELAY, ROWS
+from relay.dialects.registry import RELAY, SPECS_BY_NAME
 from relay.protocols import sniff
 from relay.protocols.http.server import error_response
 from relay.protocols.listener_context import PendingConnection, SetupProtocol
@@ -44,25 +44,25 @@ class RejectionProtocol(SetupProtocol):
 
     __slots__ = ("reason", "text")
 
-    def __init__(self, arrival: PendingConnection, reason: int, text: str) -> None:
-        super().__init__(arrival)
+    def __init__(self, pending: PendingConnection, reason: int, text: str) -> None:
+        super().__init__(pending)
         self.reason = reason
         self.text = text
 
     def connectionMade(self) -> None:
         """Start a short timeout for the first bytes."""
-        listener_context = self.arrival.listener_context
+        listener_context = self.pending.listener_context
         listener_context.rejections_open += 1
-        self.arrival.deadline = listener_context.wheel.call_later(REJECTION_TIMEOUT_S, self.transport.abortConnection)
+        self.pending.deadline = listener_context.wheel.call_later(REJECTION_TIMEOUT_S, self.transport.abortConnection)
 
     def process_buffer(self) -> None:
         """Send the rejection as soon as the client's protocol is known."""
-        listener_context = self.arrival.listener_context
+        listener_context = self.pending.listener_context
         detected = sniff.sniff(self.data, listener_context.allowed_first_protocols(secure=False))
         if detected is None:
             return
 
-        spec = ROWS.get(detected)
+        spec = SPECS_BY_NAME.get(detected)
         response = b""
         if detected == sniff.HTTP:
             response = error_response(HTTPStatus.SERVICE_UNAVAILABLE, self.text)
@@ -77,22 +77,22 @@ class RejectionProtocol(SetupProtocol):
 
     def connectionLost(self, reason: object) -> None:
         """Stop counting this connection towards ``REJECTIONS_MAX``."""
-        self.arrival.listener_context.rejections_open -= 1
-        self.arrival.cancel_handshake_timeout()
+        self.pending.listener_context.rejections_open -= 1
+        self.pending.cancel_handshake_timeout()
         self.transport = None
 
 
-def http_redirect_or_error(arrival: PendingConnection, data: bytes) -> bytes:
+def http_redirect_or_error(pending: PendingConnection, data: bytes) -> bytes:
     """Return a redirect or error for an HTTP request that this port cannot serve, or ``b""`` for other data."""
-    listener_context = arrival.listener_context
-    web = arrival.listener_context.http_location
+    listener_context = pending.listener_context
+    web = pending.listener_context.http_location
     if not data.startswith(sniff.PREFIXES[sniff.HTTP]):
         return b""
 
-    needs_tls = listener_context.tls is not None and not arrival.secure
+    needs_tls = listener_context.tls is not None and not pending.secure
     text = "this port needs TLS" if needs_tls else "this port speaks relay's own protocol, not HTTP"
     request = _REQUEST.match(data)
-    if web is None or request is None or (web.local and not arrival.local):
+    if web is None or request is None or (web.local and not pending.local):
         return error_response(HTTPStatus.BAD_REQUEST, text)
 
     path = request[1].decode()
@@ -101,12 +101,12 @@ def http_redirect_or_error(arrival: PendingConnection, data: bytes) -> bytes:
     return error_response(HTTPStatus.TEMPORARY_REDIRECT, f"{text}; the page is {url}", [("Location", url)])
 
 
-def help_for(arrival: PendingConnection, data: bytes) -> bytes:
+def help_for(pending: PendingConnection, data: bytes) -> bytes:
     """Return a help line if ``data`` was typed by hand and the port accepts JSON lines. Otherwise return ``b""``."""
-    listener_context = arrival.listener_context
+    listener_context = pending.listener_context
     if (
         RELAY not in listener_context.listener.protocols
-        or arrival.listener_context.allowed_first_protocols(arrival.secure) != listener_context.detectable
+        or pending.listener_context.allowed_first_protocols(pending.secure) != listener_context.detectable
     ):
         return b""
     return HELP if is_typed(data) else b""

@@ -39,9 +39,9 @@ class SecureHandshakeProtocol(SetupProtocol):
     __slots__ = ("_build_protocol", "_handshake", "_has_answered_hello")
 
     def __init__(
-        self, arrival: PendingConnection, private: bytes, build_protocol: Callable[[PendingConnection], IProtocol]
+        self, pending: PendingConnection, private: bytes, build_protocol: Callable[[PendingConnection], IProtocol]
     ) -> None:
-        super().__init__(arrival)
+        super().__init__(pending)
         self._handshake: ServerHandshake | None = ServerHandshake(private, os.urandom(32))
         self._build_protocol = build_protocol
         self._has_answered_hello = False
@@ -79,13 +79,13 @@ class SecureHandshakeProtocol(SetupProtocol):
         return message
 
     def _start_encryption(self, keys: ChannelKeys) -> None:
-        arrival = self.arrival
-        arrival.secure = arrival.uses_secure_channel = True
-        arrival.key = b64encode(keys.peer).decode()
+        pending = self.pending
+        pending.secure = pending.uses_secure_channel = True
+        pending.key = b64encode(keys.peer).decode()
         data = self.data
         self.data = b""
         self._handshake = None
-        switch_protocol(self.transport, SecureTransport(arrival, keys, self._build_protocol(arrival)), data)
+        switch_protocol(self.transport, SecureTransport(pending, keys, self._build_protocol(pending)), data)
 
 
 @implementer(IProtocol)
@@ -98,12 +98,12 @@ class SecureTransport:
 
     __slots__ = ("_below", "_opener", "_rekey_timer", "_sealer", "_wheel", "protocol")
 
-    def __init__(self, arrival: PendingConnection, keys: ChannelKeys, protocol: IProtocol) -> None:
+    def __init__(self, pending: PendingConnection, keys: ChannelKeys, protocol: IProtocol) -> None:
         self.protocol = protocol
         self._below: Any = None
         self._sealer: StreamSealer | None = StreamSealer(keys.suite, keys.sending)
         self._opener = StreamOpener(keys.suite, keys.receiving)
-        self._wheel = arrival.listener_context.wheel
+        self._wheel = pending.listener_context.wheel
         self._rekey_timer: TimerCall | None = None
 
     @property

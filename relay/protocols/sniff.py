@@ -22,7 +22,7 @@ from __future__ import annotations
 from collections.abc import Collection
 from typing import Final
 
-from relay.dialects.registry import GRPC, GRPC_FIRST, HTTP_METHODS, PROXY, PROXY_FIRST, ROWS
+from relay.dialects.registry import GRPC, GRPC_FIRST, HTTP_METHODS, PROXY, PROXY_FIRST, SPECS_BY_NAME
 from relay.wire import secure
 from relay.wire.tunnels import frames
 
@@ -59,7 +59,7 @@ def sniff(data: bytes, allowed: Collection[str]) -> str | None:
     """
     needs_more_bytes = False
     for name in allowed:
-        prefixes = _ALL.get(name) or ROWS[name].first
+        prefixes = _ALL.get(name) or SPECS_BY_NAME[name].first
         if data.startswith(prefixes):
             return None if needs_more_bytes else name
         if len(data) < SNIFF_BYTES_MAX and not needs_more_bytes:

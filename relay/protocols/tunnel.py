@@ -53,8 +53,8 @@ class MuxHandshake(SetupProtocol):
 
     __slots__ = ("_find_session",)
 
-    def __init__(self, arrival: PendingConnection, find: Callable[[bytes], MuxTarget | None]) -> None:
-        super().__init__(arrival)
+    def __init__(self, pending: PendingConnection, find: Callable[[bytes], MuxTarget | None]) -> None:
+        super().__init__(pending)
         self._find_session = find
 
     def process_buffer(self) -> None:
@@ -71,8 +71,8 @@ class MuxHandshake(SetupProtocol):
             self.refuse(WELCOME.pack(False, 0))
             return
 
-        self.arrival.cancel_handshake_timeout()
-        mux_protocol = MuxProtocol(self.arrival, session)
+        self.pending.cancel_handshake_timeout()
+        mux_protocol = MuxProtocol(self.pending, session)
         switch_protocol(self.transport, mux_protocol)
         session.attach(mux_protocol, received)
 
@@ -83,10 +83,10 @@ class MuxProtocol(protocol.Protocol):
 
     transport: Any
 
-    def __init__(self, arrival: PendingConnection, mux_session: MuxTarget) -> None:
-        self._arrival = arrival
+    def __init__(self, pending: PendingConnection, mux_session: MuxTarget) -> None:
+        self._arrival = pending
         self._mux_session: MuxTarget | None = mux_session
-        self._at_turn_end = iteration_end_scheduler(arrival.listener_context.clock)
+        self._at_turn_end = iteration_end_scheduler(pending.listener_context.clock)
         self._gathered: list[bytes] = []
 
     def write(self, data: bytes) -> None:

@@ -193,14 +193,14 @@ class DialectWebSocket(WebSocket):
 
 
 def check_path_and_origin(
-    arrival: PendingConnection, path: str, page: str, host: str, subprotocols: Iterable[str] = ()
+    pending: PendingConnection, path: str, page: str, host: str, subprotocols: Iterable[str] = ()
 ) -> tuple[int, str] | None:
     """Check an upgrade request's ``path``, its Origin header (``page``) and its Host header (``host``).
 
     Return None if the request is allowed, and otherwise an HTTP status and a message.
     """
-    options = arrival.listener_context.listener.websocket
-    websockets = arrival.listener_context.websockets
+    options = pending.listener_context.listener.websocket
+    websockets = pending.listener_context.websockets
     if websockets is None or not websockets.selector.serves(path, subprotocols):
         return 404, "this path does not accept WebSocket connections"
     if not origin.allows(options.origins, page, host):
@@ -208,8 +208,8 @@ def check_path_and_origin(
     return None
 
 
-def resolve_client_address(arrival: PendingConnection, headers: Headers) -> tuple[int, str] | None:
-    """Determine the client's real address, and record it in ``arrival`` together with the headers to forward.
+def resolve_client_address(pending: PendingConnection, headers: Headers) -> tuple[int, str] | None:
+    """Determine the client's real address, and record it in ``pending`` together with the headers to forward.
 
     If a proxy has reported the client's address in ``headers``, admission control is applied to that address. Return an
     HTTP status and a message if the client may not connect or has too many connections. Otherwise return None.
@@ -218,22 +218,22 @@ def resolve_client_address(arrival: PendingConnection, headers: Headers) -> tupl
     Without a token, the page is rejected at login rather than here. Browsers hide the HTTP status of a failed upgrade,
     so a rejection here could not tell the page the reason.
     """
-    client = arrival.listener_context.address_resolver.client(arrival.host, headers, arrival.local)
-    arrival.local = client.local
-    arrival.store_headers(headers)
-    if client.address != arrival.host and not arrival.set_proxied_host(client.address):
+    client = pending.listener_context.address_resolver.client(pending.host, headers, pending.local)
+    pending.local = client.local
+    pending.store_headers(headers)
+    if client.address != pending.host and not pending.set_proxied_host(client.address):
         return 403, f"{client.address} may not connect, or has too many connections"
     return None
 
 
 def build_websocket(
-    arrival: PendingConnection, transport: Any, spec: DialectSpec, write: Callable[[bytes], object] | None = None
+    pending: PendingConnection, transport: Any, spec: DialectSpec, write: Callable[[bytes], object] | None = None
 ) -> WebSocket:
     """Create the protocol for an established WebSocket. ``write``, if given, replaces ``transport.write``."""
-    listener_context = arrival.listener_context
+    listener_context = pending.listener_context
     assert spec.messages is not None
     dialect = spec.messages(listener_context)
-    peer = WebSocketPeer(arrival, transport, "wss" if arrival.secure else "ws", dialect, write)
+    peer = WebSocketPeer(pending, transport, "wss" if pending.secure else "ws", dialect, write)
     parser = WebSocketMachine(True, listener_context.listener.websocket.message_bytes_max)
     protocol_class = WebSocket if peer.machine is None else DialectWebSocket
     return protocol_class(listener_context, peer, dialect, websocket.TEXT if spec.text else websocket.BINARY, parser)
@@ -258,7 +258,7 @@ class WebSocketAcceptor:
         self._library_origins = [spec.library_origin for spec in specs if spec.library_origin]
         self._autobahn: AutobahnFactory | None = None
 
-    def serve(self, arrival: PendingConnection, transport: Any, data: bytes, end: int) -> bytes:
+    def serve(self, pending: PendingConnection, transport: Any, data: bytes, end: int) -> bytes:
         """Handle the upgrade request in ``data[:end]``. The rest of ``data`` is passed to the WebSocket.
 
         Returns:
@@ -278,30 +278,30 @@ class WebSocketAcceptor:
         if request is not None and not (request.deflate and self._compression):
             selection = self.selector.choose(request.path, request.protocols, request.query)
             if selection is not None and not check_path_and_origin(
-                arrival, request.path, request.origin, request.host, request.protocols
+                pending, request.path, request.origin, request.host, request.protocols
             ):
-                denial = resolve_client_address(arrival, request.headers)
+                denial = resolve_client_address(pending, request.headers)
                 if denial is not None:
-                    arrival.listener_context.log_rejection("websocket", arrival.host, denial[1])
+                    pending.listener_context.log_rejection("websocket", pending.host, denial[1])
                     return error_response(*denial)
 
                 spec, subprotocol = selection
                 transport.write(upgrade.response(request, subprotocol))
-                arrival.cancel_handshake_timeout()
-                switch_protocol(transport, build_websocket(arrival, transport, spec), data[end:])
+                pending.cancel_handshake_timeout()
+                switch_protocol(transport, build_websocket(pending, transport, spec), data[end:])
                 return b""
 
-        switch_protocol(transport, self.build_handshake_protocol(arrival), data)
+        switch_protocol(transport, self.build_handshake_protocol(pending), data)
         return b""
 
-    def build_handshake_protocol(self, arrival: PendingConnection) -> AutobahnProtocol:
+    def build_handshake_protocol(self, pending: PendingConnection) -> AutobahnProtocol:
         """Create the Autobahn protocol for a connection's handshake."""
         if self._autobahn is None:
             # Imported lazily: it adds a tenth to the start-up time, and typical requests do not need it.
             from relay.protocols.websocket_autobahn import AutobahnFactory
 
             self._autobahn = AutobahnFactory(self.listener_context, self.selector)
-        return self._autobahn.build_handshake_protocol(arrival)
+        return self._autobahn.build_handshake_protocol(pending)
 
 
 def frames_of(data: bytes) -> Iterator[Event]:

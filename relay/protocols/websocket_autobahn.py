@@ -44,10 +44,10 @@ class AutobahnProtocol(WebSocketServerProtocol):  # type: ignore[misc]  # autoba
     transport: Any
     log = txaio.make_logger(level="none")  # a refused handshake is counted, not logged
 
-    def __init__(self, arrival: PendingConnection) -> None:
+    def __init__(self, pending: PendingConnection) -> None:
         super().__init__()
-        self.arrival = arrival
-        self.listener_context = arrival.listener_context
+        self.pending = pending
+        self.listener_context = pending.listener_context
         self.websocket: WebSocket | None = None
         self.spec: DialectSpec | None = None
         self._compressor: SharedCompressor | None = None  # None if Autobahn compresses for this connection alone
@@ -59,21 +59,21 @@ class AutobahnProtocol(WebSocketServerProtocol):  # type: ignore[misc]  # autoba
         query = [f"{name}={value}" for name, values in request.params.items() for value in values]
         selection = offers.choose(request.path, request.protocols, query)
         if selection is None:
-            client = self.listener_context.address_resolver.client(self.arrival.host, headers)
+            client = self.listener_context.address_resolver.client(self.pending.host, headers)
             report_upgrade(self.listener_context, client.address, request.path, request.protocols)
 
         denial = check_path_and_origin(
-            self.arrival, request.path, request.origin, request.headers.get("host", ""), request.protocols
+            self.pending, request.path, request.origin, request.headers.get("host", ""), request.protocols
         )
         if denial is not None:
             if self.listener_context.on_refused is not None and denial[0] == HTTPStatus.FORBIDDEN:
-                self.listener_context.on_refused(self.arrival.host, request.origin or "", denial[1])
+                self.listener_context.on_refused(self.pending.host, request.origin or "", denial[1])
             raise ConnectionDeny(*denial)
 
         if selection is None:
             raise ConnectionDeny(400, f"the subprotocol must be one of {', '.join(offers.subprotocols)}")
 
-        denial = resolve_client_address(self.arrival, headers)
+        denial = resolve_client_address(self.pending, headers)
         if denial is not None:
             raise ConnectionDeny(*denial)
         self.spec, subprotocol = selection
@@ -81,12 +81,12 @@ class AutobahnProtocol(WebSocketServerProtocol):  # type: ignore[misc]  # autoba
 
     def onOpen(self) -> None:
         """Hand the connection to a ``WebSocket`` after the handshake."""
-        self.arrival.cancel_handshake_timeout()
+        self.pending.cancel_handshake_timeout()
         assert self.spec is not None
         transport = self.transport
         has_extensions = bool(self.websocket_extensions_in_use)
         write = self.write_frames if has_extensions else None
-        connection = build_websocket(self.arrival, transport, self.spec, write)
+        connection = build_websocket(self.pending, transport, self.spec, write)
         if has_extensions:
             deflate = self.websocket_extensions_in_use[0]
             if deflate.server_no_context_takeover or not self.factory.context_takeover:
@@ -185,7 +185,7 @@ class AutobahnProtocol(WebSocketServerProtocol):  # type: ignore[misc]  # autoba
         """Send a complete error response instead of only a status line."""
         self.listener_context.refused += 1
         if code == HTTPStatus.FORBIDDEN:
-            self.listener_context.log_rejection("websocket", self.arrival.host, reason)
+            self.listener_context.log_rejection("websocket", self.pending.host, reason)
         headers = list(responseHeaders or ())
         if code == HTTPStatus.UPGRADE_REQUIRED:
             headers.append(("Upgrade", "websocket"))
@@ -217,8 +217,8 @@ class AutobahnProtocol(WebSocketServerProtocol):  # type: ignore[misc]  # autoba
         if connection is not None:
             connection.connectionLost(reason)
         else:
-            self.arrival.cancel_handshake_timeout()
-            self.listener_context.remove_connection(self.arrival.host)
+            self.pending.cancel_handshake_timeout()
+            self.listener_context.remove_connection(self.pending.host)
 
 
 class AutobahnFactory(WebSocketServerFactory):  # type: ignore[misc]  # autobahn has no types
@@ -254,9 +254,9 @@ class AutobahnFactory(WebSocketServerFactory):  # type: ignore[misc]  # autobahn
         class_attributes = {name: staticmethod(value) if callable(value) else value for name, value in settings.items()}
         self._protocol = type("Opening", (AutobahnProtocol,), {**class_attributes, "CONFIG_ATTRS": ()})
 
-    def build_handshake_protocol(self, arrival: PendingConnection) -> AutobahnProtocol:
+    def build_handshake_protocol(self, pending: PendingConnection) -> AutobahnProtocol:
         """Create the protocol for a connection's handshake."""
-        protocol: AutobahnProtocol = self._protocol(arrival)
+        protocol: AutobahnProtocol = self._protocol(pending)
         protocol.factory = self
         return protocol
 

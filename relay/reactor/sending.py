@@ -15,7 +15,7 @@ VERSION: Final = 1
 
 
 def _load_extension() -> Any:
-    # Duplicates ``relay.wire.speedups.compiled``, because the reactor must not import the rest of relay.
+    # Duplicates ``relay.wire.speedups.import_extension``, because the reactor must not import the rest of relay.
     try:
         module = importlib.import_module("relay.reactor._sending")
     except ImportError:

@@ -74,7 +74,7 @@ def body_of(value: Any) -> tuple[bytes, int]:
     return encode_body(value, kinds.JSON), kinds.JSON
 
 
-def shallow(value: T) -> T:
+def check_nesting(value: T) -> T:
     """Return a decoded JSON value, or raise ``msgspec.DecodeError`` if it is nested deeper than ``DEPTH_MAX``."""
     level: list[object] = [value]
     for _ in range(DEPTH_MAX + 1):
@@ -85,3 +85,7 @@ def shallow(value: T) -> T:
         for container in containers:
             level += container.values() if isinstance(container, dict) else container
     raise msgspec.DecodeError(f"at most {DEPTH_MAX} levels of JSON are allowed")
+
+
+# The name in earlier releases.
+shallow = check_nesting

@@ -13,7 +13,7 @@ from typing import Annotated, Any, Final
 
 import msgspec
 
-WHOLE_MAX: Final = 2**53 - 1
+SAFE_INTEGER_MAX: Final = 2**53 - 1
 """The largest whole number that every JSON parser reads exactly."""
 EPOCH_MAX: Final = 255
 """The maximum length of an epoch, in characters. The server generates shorter ones."""
@@ -24,7 +24,7 @@ Label = Annotated[str, msgspec.Meta(min_length=1, max_length=64)]
 class Position(msgspec.Struct, frozen=True):
     """A position in a channel's history: just after the publication with this offset."""
 
-    offset: Annotated[int, msgspec.Meta(ge=0, le=WHOLE_MAX)] = 0
+    offset: Annotated[int, msgspec.Meta(ge=0, le=SAFE_INTEGER_MAX)] = 0
     epoch: Annotated[str, msgspec.Meta(max_length=EPOCH_MAX)] = ""
 
 
@@ -50,8 +50,8 @@ class SubscribeOptions(msgspec.Struct, frozen=True, omit_defaults=True):
     role: str = ""
     info: Any = None
     since: Position | None = None
-    last: Annotated[int, msgspec.Meta(ge=0, le=WHOLE_MAX)] = 0
-    since_time: Annotated[int, msgspec.Meta(ge=0, le=WHOLE_MAX)] = 0
+    last: Annotated[int, msgspec.Meta(ge=0, le=SAFE_INTEGER_MAX)] = 0
+    since_time: Annotated[int, msgspec.Meta(ge=0, le=SAFE_INTEGER_MAX)] = 0
     retained: bool = False
     tags: dict[str, str] | None = None
     max_rate: Annotated[float, msgspec.Meta(ge=0)] = 0
@@ -87,10 +87,10 @@ class HistoryOptions(msgspec.Struct, frozen=True, omit_defaults=True):
         fresh: Fail with ``unavailable`` instead of returning a stale page.
     """
 
-    after: Annotated[int, msgspec.Meta(ge=0, le=WHOLE_MAX)] = 0
-    before: Annotated[int, msgspec.Meta(ge=0, le=WHOLE_MAX)] = 0
-    since_time: Annotated[int, msgspec.Meta(ge=0, le=WHOLE_MAX)] = 0
-    limit: Annotated[int, msgspec.Meta(ge=0, le=WHOLE_MAX)] = 100
+    after: Annotated[int, msgspec.Meta(ge=0, le=SAFE_INTEGER_MAX)] = 0
+    before: Annotated[int, msgspec.Meta(ge=0, le=SAFE_INTEGER_MAX)] = 0
+    since_time: Annotated[int, msgspec.Meta(ge=0, le=SAFE_INTEGER_MAX)] = 0
+    limit: Annotated[int, msgspec.Meta(ge=0, le=SAFE_INTEGER_MAX)] = 100
     backwards: bool = False
     epoch: str = ""
     tags: dict[str, str] | None = None
@@ -119,7 +119,7 @@ class LastValuesOptions(msgspec.Struct, frozen=True, omit_defaults=True):
     """The body of a last_values request, for up to ``limit`` channels whose names sort after ``after``."""
 
     after: str = ""
-    limit: Annotated[int, msgspec.Meta(ge=0, le=WHOLE_MAX)] = 1000
+    limit: Annotated[int, msgspec.Meta(ge=0, le=SAFE_INTEGER_MAX)] = 1000
 
 
 class LastValuesEnd(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -141,7 +141,7 @@ class RegisterOptions(msgspec.Struct, frozen=True, omit_defaults=True):
 
     policy: str = "single"
     weight: int = 1
-    concurrency: Annotated[int, msgspec.Meta(ge=0, le=WHOLE_MAX)] = 0
+    concurrency: Annotated[int, msgspec.Meta(ge=0, le=SAFE_INTEGER_MAX)] = 0
     labels: Annotated[tuple[Label, ...], msgspec.Meta(max_length=LABELS_MAX)] = ()
 
 
@@ -190,3 +190,7 @@ class UserPresence(msgspec.Struct, frozen=True):
     online: bool
     sessions: int = 0
     last_seen: int = 0
+
+
+# The name in earlier releases.
+WHOLE_MAX = SAFE_INTEGER_MAX

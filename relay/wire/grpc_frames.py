@@ -18,7 +18,7 @@ from google.protobuf.message import DecodeError
 from relay.errors import BadBody, BadName, RemoteProtocolError
 from relay.wire import kinds
 from relay.wire.binary import FIELD_SECTION_BYTES_MAX, NAME_BYTES_MAX, write_fields
-from relay.wire.grpc_lengths import framed
+from relay.wire.grpc_lengths import add_length_prefix
 from relay.wire.grpc_shapes import FIELD_BASE, FLAG_BASE, FRAMES
 from relay.wire.kinds import FIELDS, FLAGS, OFF_WIRE
 from relay.wire.message import Fields, Message
@@ -75,7 +75,7 @@ def write(message: Message) -> bytes:
         raise BadName("the name is not UTF-8") from None
     except (TypeError, ValueError) as error:
         raise BadBody(f"a field has a wrong value: {error}") from None
-    return framed(data)
+    return add_length_prefix(data)
 
 
 def read(data: bytes) -> Message:

@@ -14,12 +14,12 @@ from relay.errors import FrameTooLarge, RemoteProtocolError
 PREFIX: Final = Struct(">BI")
 
 
-def framed(message: bytes) -> bytes:
+def add_length_prefix(message: bytes) -> bytes:
     """Add the length prefix to an uncompressed ``message``."""
     return PREFIX.pack(0, len(message)) + message
 
 
-def taken(held: bytearray, bytes_max: int) -> Iterator[bytes]:
+def pop_messages(held: bytearray, bytes_max: int) -> Iterator[bytes]:
     """Remove complete messages from the buffer ``held`` and yield them.
 
     Raises ``FrameTooLarge`` as soon as a length above ``bytes_max`` is read, and ``RemoteProtocolError`` for a
@@ -38,3 +38,8 @@ def taken(held: bytearray, bytes_max: int) -> Iterator[bytes]:
         message = bytes(held[start:end])
         del held[:end]
         yield message
+
+
+# The names in earlier releases.
+framed = add_length_prefix
+taken = pop_messages

@@ -2,7 +2,7 @@
 
 ``JSON.stringify`` writes half a surrogate pair for a string that was cut inside an emoji, and Python's ``json`` writes
 ``NaN`` and ``Infinity``. msgspec rejects both. A client should not be disconnected for sending such a value, so a
-decoder that fails to parse its input calls ``repaired`` and tries again.
+decoder that fails to parse its input calls ``repair_json`` and tries again.
 """
 
 from __future__ import annotations
@@ -19,10 +19,14 @@ _ESCAPE: Final = re.compile(
 _STRING_OR_CONSTANT: Final = re.compile(rb'"(?:[^"\\]++|\\.)*+"?|(NaN|-?Infinity)', re.DOTALL)
 
 
-def repaired(data: bytes, replacement: bytes = rb"\ufffd") -> bytes:
+def repair_json(data: bytes, replacement: bytes = rb"\ufffd") -> bytes:
     """Return ``data`` with lone surrogates replaced by ``replacement``, and NaN and infinities by null."""
     if _SURROGATE.search(data):
         data = _ESCAPE.sub(lambda match: replacement if match[1] else match[0], data)
     if b"NaN" in data or b"Infinity" in data:
         data = _STRING_OR_CONSTANT.sub(lambda match: b"null" if match[1] else match[0], data)
     return data
+
+
+# The name in earlier releases.
+repaired = repair_json

@@ -69,7 +69,7 @@ class Message(msgspec.Struct, gc=False):
         return " ".join(parts)
 
 
-def counted(message: Message, apart: int) -> Message:
+def for_ordered_stream(message: Message, apart: int) -> Message:
     """Return a version of ``message`` that is sent on the session's ordered stream rather than out of band.
 
     ``apart`` is a bitmask of the flags that make the transport send a message out of band. These flags are cleared in
@@ -108,3 +108,7 @@ def is_loose(message: Message, apart: int = UNRELIABLE) -> bool:
     flags that make the transport send a message out of band. For a lossy transport, it is ``UNRELIABLE``.
     """
     return bool(message.flags & apart) and not message.seq and message.kind >= SESSION_KIND_MIN
+
+
+# The name in earlier releases.
+counted = for_ordered_stream

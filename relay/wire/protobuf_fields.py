@@ -88,12 +88,12 @@ def varint(value: int) -> bytes:
     return bytes(encoded)
 
 
-def sized(data: bytes) -> bytes:
+def prefix_with_length(data: bytes) -> bytes:
     """Prefix ``data`` with its length."""
     return varint(len(data)) + data
 
 
-def flat(*fields: tuple[int, int | bytes]) -> bytes:
+def encode_flat_message(*fields: tuple[int, int | bytes]) -> bytes:
     """Encode (number, value) pairs as a message, omitting zero and empty values."""
     parts = []
     for field, value in fields:
@@ -102,9 +102,14 @@ def flat(*fields: tuple[int, int | bytes]) -> bytes:
         if isinstance(value, int):
             parts.append(varint(field << 3 | VARINT) + varint(value & ALL_BITS))
         else:
-            parts.append(varint(field << 3 | LENGTH) + sized(value))
+            parts.append(varint(field << 3 | LENGTH) + prefix_with_length(value))
     return b"".join(parts)
 
 
 # Former names, kept for compatibility.
 Flat = FlatMessage
+
+
+# The names in earlier releases.
+flat = encode_flat_message
+sized = prefix_with_length

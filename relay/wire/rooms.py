@@ -140,7 +140,7 @@ class RoomEvent(msgspec.Struct):
     value: Any = None
 
 
-def changes(old: State, new: State, gone: list[tuple[str, ...]], path: tuple[str, ...] = ()) -> State:
+def compute_delta(old: State, new: State, gone: list[tuple[str, ...]], path: tuple[str, ...] = ()) -> State:
     """Return the delta from ``old`` to ``new``, comparing by equality. Paths of deleted keys are added to ``gone``."""
     delta = {}
     added = 0
@@ -152,7 +152,7 @@ def changes(old: State, new: State, gone: list[tuple[str, ...]], path: tuple[str
         old_value = old[key]
         if old_value != value:
             if type(value) is dict and type(old_value) is dict:
-                value = changes(old_value, value, gone, (*path, key))
+                value = compute_delta(old_value, value, gone, (*path, key))
                 if not value:
                     continue
             delta[key] = value
@@ -162,7 +162,7 @@ def changes(old: State, new: State, gone: list[tuple[str, ...]], path: tuple[str
     return delta
 
 
-def changed(old: State, found: State, gone: Iterable[Sequence[str]] = ()) -> State:
+def apply_delta(old: State, found: State, gone: Iterable[Sequence[str]] = ()) -> State:
     """Apply the delta ``found`` to ``old``, delete the keys at the paths in ``gone``, and return the new state.
 
     ``old`` is not modified, and shares unchanged values with the result.
@@ -170,7 +170,7 @@ def changed(old: State, found: State, gone: Iterable[Sequence[str]] = ()) -> Sta
     new = dict(old)
     for key, value in found.items():
         old_value = old.get(key)
-        new[key] = changed(old_value, value) if type(value) is dict and type(old_value) is dict else value
+        new[key] = apply_delta(old_value, value) if type(value) is dict and type(old_value) is dict else value
 
     for path in gone:
         parent = new
@@ -228,3 +228,8 @@ Picture = StateUpdate
 Pieces = Reassembler
 Told = RoomEvent
 Wish = JoinCriteria
+
+
+# The names in earlier releases.
+changed = apply_delta
+changes = compute_delta

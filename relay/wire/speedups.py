@@ -26,7 +26,7 @@ Take = Callable[[bytes, int, int, Callable[..., Message], list[Message], bytes],
 Frame = Callable[[int, int, int, int, str, bytes, bytes | None, Fields | None, int], bytes | None]
 
 
-def compiled(name: str, version: int) -> Any:
+def import_extension(name: str, version: int) -> Any:
     """Import the extension module ``name``. Return None if it is missing, disabled or of another version."""
     if os.environ.get("RELAY_PURE"):
         return None
@@ -37,10 +37,14 @@ def compiled(name: str, version: int) -> Any:
     return module if version == module.VERSION else None
 
 
-_module: Final = compiled("relay.wire._plain", VERSION)
+_module: Final = import_extension("relay.wire._plain", VERSION)
 take: Take | None = _module and _module.take
 frame: Frame | None = _module and _module.frame
 mask: Callable[[bytes, bytes], bytes | None] | None = _module and _module.mask
 messages: Callable[[bytes, int, int, list[tuple[int, bytes]]], int] | None = _module and _module.messages
 decrypt: Callable[[bytes, bytes], tuple[bytes, int]] = _module and _module.decrypt
 encrypt: Callable[[bytes, bytes], tuple[bytes, int]] = _module and _module.encrypt
+
+
+# The name in earlier releases.
+compiled = import_extension

@@ -26,7 +26,7 @@ from relay.errors import BadBody, BadName, FrameTooLarge, RemoteProtocolError
 from relay.wire import kinds
 from relay.wire.binary import FIELD_SECTION_BYTES_MAX, FRAME_BYTES_MAX_AT_FIRST, NAME_BYTES_MAX, write_fields
 from relay.wire.kinds import FIELDS, OFF_WIRE, OUTCOMES, REFUSE
-from relay.wire.lenient_json import repaired
+from relay.wire.lenient_json import repair_json
 from relay.wire.message import Fields, Message, Sender
 
 UINT_MAX: Final = 2**64 - 1
@@ -329,11 +329,11 @@ def decode_json(data: bytes) -> Message:
 
 def _decode_repaired(original: bytes) -> Message:
     """Repair a message that is not strictly valid JSON, and then decode it."""
-    data = repaired(original)
+    data = repair_json(original)
     header = _decode_header(data)
     message = _decode_pairs(data, header)
     # A repaired name would address something else. The second repair tells it from a name that really has U+FFFD.
-    if "\ufffd" in header.name and _decode_header(repaired(original, b"?")).name != header.name:
+    if "\ufffd" in header.name and _decode_header(repair_json(original, b"?")).name != header.name:
         message.fields = (message.fields or {}) | {REFUSE: "the name contains half of a surrogate pair"}
     return message
 

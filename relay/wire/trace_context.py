@@ -98,7 +98,7 @@ def fields_of_headers(parent: bytes, state: bytes) -> Fields:
     return fields_of(parent.decode("latin-1"), state.decode("latin-1"))
 
 
-def continued(fields: Fields | None, cause: Fields | None) -> Fields | None:
+def with_trace_context_of(fields: Fields | None, cause: Fields | None) -> Fields | None:
     """Return ``fields`` with the trace context copied from ``cause``, the fields of the triggering message.
 
     If ``fields`` already has a trace context, it is returned unchanged.
@@ -107,3 +107,7 @@ def continued(fields: Fields | None, cause: Fields | None) -> Fields | None:
         return fields
     trace: Fields = {number: cause[number] for number in (kinds.TRACEPARENT, kinds.TRACESTATE) if number in cause}
     return {**(fields or {}), **trace}
+
+
+# The name in earlier releases.
+continued = with_trace_context_of

@@ -7,14 +7,14 @@ from typing import Any
 import msgspec
 
 from relay.wire import kinds
-from relay.wire.bodies import shallow
+from relay.wire.bodies import check_nesting
 
 
 def describe_body(body: bytes, codec: int) -> dict[str, Any]:
     """Return the reply fields for a body: decoded if it is JSON or text, and raw bytes otherwise."""
     try:
         if codec == kinds.JSON:
-            return {"body": shallow(msgspec.json.decode(body))}
+            return {"body": check_nesting(msgspec.json.decode(body))}
         if codec == kinds.TEXT:
             return {"text": body.decode()}
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):

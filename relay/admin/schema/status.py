@@ -63,8 +63,8 @@ class ClusterStatus(FromNodes, frozen=True, kw_only=True):
             for view in self.views
             for problem in view.health.problems
         ]
-        troubles = tuple(dict.fromkeys([*silent, *reported, *_link_problems(views), *_all_group_problems(views)]))
-        return structs.replace(self, well=not troubles, troubles=troubles)
+        problems = tuple(dict.fromkeys([*silent, *reported, *_link_problems(views), *_all_group_problems(views)]))
+        return structs.replace(self, well=not problems, troubles=problems)
 
 
 def _link_problems(views: dict[str, ClusterShown]) -> Iterator[str]:

@@ -45,7 +45,7 @@ from relay.errors import RelayError
 from relay.interfaces import ILocalProvider, IResponder
 from relay.wire import kinds
 from relay.wire.message import Fields, Message
-from relay.wire.trace_context import TraceParent, continued, read_parent, write_parent
+from relay.wire.trace_context import TraceParent, read_parent, with_trace_context_of, write_parent
 
 if TYPE_CHECKING:
     from relay.bridges.otel.exporter import OtlpPipeline
@@ -218,7 +218,7 @@ class SpanRecorder(MessageObserver):
                 self._record_step(fields, f"hook {label}", {}, self._now() - int(seconds * 1e9))
                 if isinstance(result, Message) and (result.fields is None or kinds.TRACEPARENT not in result.fields):
                     # The hook returned a new message, so carry the trace over to it.
-                    result.fields = continued(result.fields, fields)
+                    result.fields = with_trace_context_of(result.fields, fields)
 
     def stored(self, event: Message) -> None:
         if event.fields and kinds.TRACEPARENT in event.fields:

@@ -15,7 +15,7 @@ from zope.interface import implementer
 from relay.bridges.redis.cluster import Address, EndpointFactory, RedisCluster, slot_of
 from relay.bridges.redis.connection import REPLICA, NotSent, OutageLog, RedisConnection, RedisCredentials, Word
 from relay.bridges.redis.sentinel import SentinelEndpoint
-from relay.config.addresses import written
+from relay.config.addresses import format_host_port
 
 ID_LETTERS: Final = 8
 """The number of characters that are used of a server's replication ID or run ID."""
@@ -172,7 +172,7 @@ class RedisClient:
     ) -> RedisConnection:
         """Create a connection to one server of the cluster, without starting it."""
         endpoint = _Endpoint(lambda factory: self._endpoint(*address).connect(factory))
-        outages = OutageLog(written(*address))
+        outages = OutageLog(format_host_port(*address))
         return RedisConnection(endpoint, self._login, outages, self._clock, up, down, message, answers=message is None)
 
     # --- the configured servers -------------------------------------------------------------------------------------

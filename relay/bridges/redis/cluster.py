@@ -31,7 +31,7 @@ from twisted.python.failure import Failure
 from txredisapi import RedisError, ResponseError
 
 from relay.bridges.redis.connection import NotSent, RedisConnection, Word
-from relay.config.addresses import written
+from relay.config.addresses import format_host_port
 
 SLOTS: Final = 16_384
 REFRESH_INTERVAL_S: Final = 1.0
@@ -146,7 +146,7 @@ class RedisCluster:
         """Why some slots cannot be used, or "" if no such problem is known."""
         for address, connection in self._connections.items():
             if connection.error:
-                return f"cluster primary {written(*address)}: {connection.error}"
+                return f"cluster primary {format_host_port(*address)}: {connection.error}"
         return self._map_error
 
     @property
@@ -244,7 +244,7 @@ class RedisCluster:
         if address is None:
             return f"slot {slot} has no known primary: {self._map_error}" if self._map_error else ""
         error = self._connections[address].error
-        return f"cluster primary {written(*address)}: {error}" if error else ""
+        return f"cluster primary {format_host_port(*address)}: {error}" if error else ""
 
     def _send(self, queue: _KeyQueue, command: _Command, connection: RedisConnection) -> None:
         words = command.words

@@ -259,7 +259,7 @@ class RedisConnection:
         if failure.check(FirstError):
             first: Any = failure.value
             failure = first.subFailure
-        self.failed(describe(failure, self._login))
+        self.failed(describe_login_failure(failure, self._login))
         protocol.transport.abortConnection()
 
     def lost(self, protocol: Any) -> None:
@@ -278,7 +278,7 @@ class RedisConnection:
             self._outages.failed(self, reason)
 
 
-def describe(failure: Failure, login: RedisCredentials) -> str:
+def describe_login_failure(failure: Failure, login: RedisCredentials) -> str:
     """Describe a failed login without revealing the password.
 
     The description is shown publicly, so the part of a server's error message that may quote the password is removed.

@@ -20,7 +20,7 @@ from txredisapi import MasterNotFoundError, RedisError
 from zope.interface import implementer
 
 from relay.bridges.redis.cluster import Address, EndpointFactory
-from relay.bridges.redis.connection import OutageLog, RedisConnection, RedisCredentials, describe
+from relay.bridges.redis.connection import OutageLog, RedisConnection, RedisCredentials, describe_login_failure
 
 POLL_INTERVAL_S: Final = 0.1
 _BEFORE_PROMOTION: Final = ("select_slave", "send_slaveof_noone", "wait_promotion")
@@ -141,7 +141,7 @@ class SentinelEndpoint:
         self._queries_in_flight.discard(name)
         if isinstance(reply, Failure):
             reply.trap(RedisError)
-            self._errors[name] = describe(reply, self._login)
+            self._errors[name] = describe_login_failure(reply, self._login)
             self._discard_report(name)
             return
 

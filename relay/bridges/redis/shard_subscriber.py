@@ -20,7 +20,7 @@ from txredisapi import RedisError
 from relay.bridges.redis.client import RedisClient
 from relay.bridges.redis.cluster import Address, slot_of
 from relay.bridges.redis.connection import RedisConnection
-from relay.config.addresses import written
+from relay.config.addresses import format_host_port
 
 CHECK_INTERVAL_S: Final = 1.0
 CHECK_SOON_S: Final = 0.02
@@ -84,7 +84,7 @@ class ShardSubscriber:
         for address, shard in self._shards.items():
             reason = shard.connection.error or shard.rejection
             if reason:
-                return f"cluster primary {written(*address)}: {reason}"
+                return f"cluster primary {format_host_port(*address)}: {reason}"
         return ""
 
     @property

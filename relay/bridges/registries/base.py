@@ -13,7 +13,7 @@ from twisted.internet.interfaces import IReactorTime
 from twisted.internet.task import deferLater
 from twisted.logger import Logger
 
-from relay.config.addresses import host_and_port, written
+from relay.config.addresses import format_host_port, host_and_port
 from relay.config.registry import Registry
 from relay.errors import Unavailable
 from relay.util.log_throttle import LogThrottle
@@ -136,7 +136,7 @@ def instance_at(host: str, port: int, **details: Any) -> Instance | None:
     """
     if not _HOST.fullmatch(host) or not 0 < port < 65_536:
         return None
-    return Instance(written(host, port), **details)
+    return Instance(format_host_port(host, port), **details)
 
 
 def parse_instance(value: bytes) -> Instance | None:

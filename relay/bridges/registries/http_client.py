@@ -36,7 +36,7 @@ This is shorter than a typical server's timeout, so the server will not close a 
 """
 
 
-def authorities(ca: str, setting: str) -> Any:
+def optional_trust_root(ca: str, setting: str) -> Any:
     """Load a trust root from the PEM file ``ca``, or return None if it is "". Raises ``ConfigError``."""
     try:
         return load_trust_root(ca)
@@ -49,7 +49,7 @@ def authorities(ca: str, setting: str) -> Any:
 class RegistryHttpClient:
     """An HTTP client that briefly reuses connections and never retries a non-idempotent request.
 
-    ``trust`` is a trust root from ``authorities``.
+    ``trust`` is a trust root from ``optional_trust_root``.
     """
 
     def __init__(self, reactor: IReactor, trust: Any, timeout_s: float, bytes_max: int) -> None:

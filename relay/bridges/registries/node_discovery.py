@@ -13,7 +13,7 @@ from twisted.internet.threads import deferToThreadPool
 from zope.interface import implementer
 
 from relay.bridges.registries.base import Instance, Poller, ServiceCatalog, servers_of
-from relay.config.addresses import written
+from relay.config.addresses import format_host_port
 from relay.config.registry import Registry
 from relay.errors import Unavailable
 from relay.interfaces import IRegistry
@@ -64,7 +64,11 @@ class CatalogNodeDiscovery:
             server = servers_of(section, os.environ)[0]
             self._host = await deferToThreadPool(reactor, reactor.getThreadPool(), find_local_address, server)
         instance = Instance(
-            written(self._host, port), section.weight, section.zone, section.region, environment=section.environment
+            format_host_port(self._host, port),
+            section.weight,
+            section.zone,
+            section.region,
+            environment=section.environment,
         )
         await self._catalog.register(self._service, instance)
 

@@ -37,7 +37,7 @@ from relay.http2 import status
 from relay.util.backoff import Backoff
 from relay.util.reactor_interface import IReactor
 from relay.wire import kinds
-from relay.wire.grpc_lengths import PREFIX, framed, taken
+from relay.wire.grpc_lengths import PREFIX, add_length_prefix, pop_messages
 from relay.wire.message import Message
 
 SERVING: Final = b"\x08\x01"
@@ -92,7 +92,7 @@ class _Connection(Protocol):
 
     def call(self, headers: list[tuple[bytes, bytes]], body: bytes) -> Deferred[bytes]:
         """Start a call. The Deferred fires with the response message."""
-        call: _Call = _Call(headers, memoryview(framed(body)), Deferred(lambda _: self._cancel(call)))
+        call: _Call = _Call(headers, memoryview(add_length_prefix(body)), Deferred(lambda _: self._cancel(call)))
         self._waiting.append(call)
         self._flush()
         return call.done
@@ -234,14 +234,14 @@ def _message_of(call: _Call, bytes_max: int) -> bytes:
         raise errors.ApplicationError(text or f"status {code}", app_code=number, temporary=code in TEMPORARY)
 
     try:
-        (message,) = taken(call.response_body, bytes_max)
+        (message,) = pop_messages(call.response_body, bytes_max)
     except (errors.RemoteProtocolError, ValueError):
         raise errors.ProviderLost("the service did not return exactly one uncompressed message") from None
     return message
 
 
 class GrpcServiceClient:
-    """A ``ServiceClient`` for gRPC. ``trust`` comes from ``relay.bridges.registries.http_client.authorities``."""
+    """A ``ServiceClient`` for gRPC. ``trust`` comes from ``registries.http_client.optional_trust_root``."""
 
     def __init__(self, service: OutsideService, trust: Any, reactor: IReactor) -> None:
         self._service = service

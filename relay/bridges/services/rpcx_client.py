@@ -56,7 +56,7 @@ ENVELOPE_BYTES_MAX: Final = 65_536
 
 
 class RpcxServiceClient:
-    """A ``ServiceClient`` for rpcx. ``trust`` comes from ``relay.bridges.registries.http_client.authorities``."""
+    """A ``ServiceClient`` for rpcx. ``trust`` comes from ``registries.http_client.optional_trust_root``."""
 
     def __init__(self, service: OutsideService, trust: Any, reactor: IReactor) -> None:
         self._service = service

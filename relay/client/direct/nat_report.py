@@ -52,7 +52,7 @@ class NatReport(msgspec.Struct, frozen=True):
     turn: bool
 
 
-async def examine(runtime: Runtime, host: str, servers: StunServers) -> NatReport:
+async def probe_nat(runtime: Runtime, host: str, servers: StunServers) -> NatReport:
     """Probe the STUN servers of the node at ``host``. This takes up to four seconds."""
     hosts = await runtime.resolve(host)
     addresses = await stun_servers(runtime, servers.stun, hosts)
@@ -118,3 +118,7 @@ async def _tick_until(runtime: Runtime, tick: Callable[[int], object], is_done: 
         waiter = runtime.waiter()
         runtime.call_at(runtime.now() + TICK_S, partial(waiter.succeed, None))
         await waiter
+
+
+# The name in earlier releases.
+examine = probe_nat

@@ -140,7 +140,9 @@ class PathSelector:
             final_ack = (0, self.counted.received, b"")
             self.node.write(final_ack)
             self.node.flush(everything=True)
-            relayed_path.ask(self._driver, Message(kinds.PULL, "$direct.end", self._call_id.encode(), kinds.TEXT))
+            relayed_path.request_from_node(
+                self._driver, Message(kinds.PULL, "$direct.end", self._call_id.encode(), kinds.TEXT)
+            )
 
         if self._path is not None:
             self._path.close()
@@ -152,7 +154,7 @@ class PathSelector:
     def signal(self, signal: dict[str, Any]) -> None:
         """Send a signal to the other client. If it is lost, the current attempt fails."""
         body = f"{self._call_id} ".encode() + msgspec.json.encode({"generation": self._generation, **signal})
-        relayed_path.ask(self._driver, Message(kinds.PULL, "$direct.signal", body, kinds.TEXT))
+        relayed_path.request_from_node(self._driver, Message(kinds.PULL, "$direct.signal", body, kinds.TEXT))
 
     def tried(self, attempt: AttemptResult) -> None:
         """Record the result of an attempt, and switch to the direct path if it opened."""

@@ -37,7 +37,9 @@ class ReplyWaiter:
         self.fail(None)
 
 
-def ask(driver: Driver, message: Message, done: Callable[[RelayError | None], object] = lambda _: None) -> None:
+def request_from_node(
+    driver: Driver, message: Message, done: Callable[[RelayError | None], object] = lambda _: None
+) -> None:
     """Send a request to the node immediately. No task is created, so requests are sent in the order of the calls."""
     try:
         driver.run(lambda now: driver.core.requests.ask(message, ReplyWaiter(done), now))
@@ -99,7 +101,9 @@ class RelayedPath:
 
             self._batches_in_flight += 1
             body = self._body_prefix + self._encoding.join(batch)
-            ask(self._driver, Message(kinds.PULL, "$direct.send", body, self._codec), self._handle_response)
+            request_from_node(
+                self._driver, Message(kinds.PULL, "$direct.send", body, self._codec), self._handle_response
+            )
 
     def _handle_response(self, error: RelayError | None) -> None:
         self._batches_in_flight -= 1
@@ -108,3 +112,7 @@ class RelayedPath:
         else:
             self._records.clear()
             self._on_failure(error)
+
+
+# The name in earlier releases.
+ask = request_from_node

@@ -9,7 +9,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 from relay._aliases import renamed_parameters
-from relay.client.direct.relayed_path import ask
+from relay.client.direct.relayed_path import request_from_node
 from relay.client.direct.sockets import stun_servers
 from relay.client.driver import Driver
 from relay.client.events import compose
@@ -77,7 +77,7 @@ class NodeSignaling:
         """Record the outcome and report it to the node, which uses it to rank the methods."""
         self._failed_methods = [] if opened else [*self._failed_methods[-8:], method]
         outcome = {"call": self._invite.call, "caller": caller, "callee": callee, "method": method, "opened": opened}
-        ask(self._driver, compose(kinds.PULL, "$direct.result", outcome, {}))
+        request_from_node(self._driver, compose(kinds.PULL, "$direct.result", outcome, {}))
 
 
 def _with_default_host(url: str, host: str) -> str:

@@ -149,13 +149,13 @@ def parse(url: str) -> Address:
     """Parse a server URL. Raises ``ConfigError`` if it is not valid."""
     scheme, _, rest = url.partition("://")
     if scheme == "auto":
-        return preferred([parse(f"{transport}://{rest}") for transport in AUTO])
+        return address_with_fallbacks([parse(f"{transport}://{rest}") for transport in AUTO])
     if scheme == "kcp":
         return _parse_kcp(url)
     return _parse(url)
 
 
-def preferred(addresses: Sequence[Address]) -> Address:
+def address_with_fallbacks(addresses: Sequence[Address]) -> Address:
     """Return the first address, with the others as its fallbacks. Raises ``ConfigError`` if there are none."""
     candidates = [candidate for address in addresses for candidate in address.ways]
     if not candidates:
@@ -337,3 +337,7 @@ class ReconnectPolicy:
         if "form=" in url or any(candidate.scheme == "udp" for candidate in address.ways):
             return address
         return msgspec.structs.replace(address, form=encoding)
+
+
+# The name in earlier releases.
+preferred = address_with_fallbacks

@@ -18,10 +18,10 @@ from typing import Final
 from relay.client.options import ClientOptions
 from relay.client.protocol.effects import Effect, Send
 from relay.client.protocol.resume_buffer import ResumeBuffer, UnackedFrame
-from relay.client.protocol.stale_messages import stale
+from relay.client.protocol.stale_messages import find_stale_frames
 from relay.errors import FrameTooLarge, Full
 from relay.wire import binary, kinds, text
-from relay.wire.message import Message, counted, is_loose
+from relay.wire.message import Message, for_ordered_stream, is_loose
 
 _COMPACT_FROM = 64  # The number of withdrawn frames tolerated before compacting the queue.
 _INF = float("inf")
@@ -142,7 +142,7 @@ class SendQueue:
         """
         assert self.ledger is not None
         self.ledger.acknowledge(received)
-        expired = stale((*self.ledger.kept, *self._queue), now)
+        expired = find_stale_frames((*self.ledger.kept, *self._queue), now)
 
         skipped = 0
         for outgoing in self.ledger.kept:
@@ -152,7 +152,7 @@ class SendQueue:
             self._report_skipped(skipped)
             skipped = 0
             # These frames are already counted, so they must not go out of band on the new transport.
-            self._effects.append(Send(counted(outgoing.message, self.apart)))
+            self._effects.append(Send(for_ordered_stream(outgoing.message, self.apart)))
         self._report_skipped(skipped)
 
         self._start_sending(expired, now)
@@ -202,7 +202,7 @@ class SendQueue:
             if not outgoing.dropped:
                 self._append(outgoing)
         self._suspended = deque()
-        self._start_sending(stale(self._queue, now), now)
+        self._start_sending(find_stale_frames(self._queue, now), now)
 
     def _wait_for_user(self) -> None:
         """Keep the application's frames in the queue until ``_confirm_user`` is called."""

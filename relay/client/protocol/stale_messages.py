@@ -26,7 +26,7 @@ def worth_until(message: Message, now: float) -> float:
     return now + float(message.fields[kinds.TTL_MS]) / 1000
 
 
-def stale(frames: Reversible[UnackedFrame], now: float) -> set[UnackedFrame]:
+def find_stale_frames(frames: Reversible[UnackedFrame], now: float) -> set[UnackedFrame]:
     """Return the stale frames among ``frames``, which must be ordered oldest first."""
     stale_frames: set[UnackedFrame] = set()
     newer_keys: set[str] = set()
@@ -40,3 +40,7 @@ def stale(frames: Reversible[UnackedFrame], now: float) -> set[UnackedFrame]:
         if key is not None:
             newer_keys.add(key)
     return stale_frames
+
+
+# The name in earlier releases.
+stale = find_stale_frames

@@ -69,7 +69,9 @@ Make = Callable[[Callable[[Sequence[bytes]], object], Callable[[], object]], Dat
 
 
 @renamed_parameters(line="adapter")
-def maker(address: Address, options: ClientOptions, runtime: Runtime, adapter: TransportAdapter) -> Make:
+def connection_factory_for(
+    address: Address, options: ClientOptions, runtime: Runtime, adapter: TransportAdapter
+) -> Make:
     """Return the connection factory for ``address``. The factory raises ``ConfigError`` for invalid options."""
     # Imported lazily, because these modules import cryptography.
     if address.scheme == "kcp":
@@ -92,3 +94,7 @@ def maker(address: Address, options: ClientOptions, runtime: Runtime, adapter: T
     from relay.client.transports.udp import UdpConnection
 
     return lambda send, close: UdpConnection(address, options.secure, runtime, adapter, send, close)
+
+
+# The name in earlier releases.
+maker = connection_factory_for

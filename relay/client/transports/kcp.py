@@ -50,9 +50,9 @@ class KcpConnection:
         send: Callable[[Sequence[bytes]], object],
         shut: Callable[[], object],
     ) -> None:
-        conv = int.from_bytes(runtime.random_bytes(4), "little")
+        conversation_id = int.from_bytes(runtime.random_bytes(4), "little")
         self.options = options_of(settings)
-        self.session = KcpSession(conv, self.options, cipher_for(settings), runtime.random_bytes)
+        self.session = KcpSession(conversation_id, self.options, cipher_for(settings), runtime.random_bytes)
         self._runtime = runtime
         self._adapter = adapter
         self._send = send
@@ -82,6 +82,7 @@ class KcpConnection:
 
         session = self.session
         session.receive_datagram(datagram, self._now_ms())
+        # Either sequence number advances only for a valid acknowledgement or data segment.
         if not self._has_server_responded and (session.kcp.una or session.kcp.expected):
             self._has_server_responded = True
             self._adapter.reached()
@@ -103,7 +104,7 @@ class KcpConnection:
         if not self._has_server_responded:
             self._end(reason)
         else:
-            self._adapter.told()
+            self._adapter.told()  # without addresses, this reports that the port is unreachable
 
     # --- called by the adapter --------------------------------------------------------------------------------------
 

@@ -189,7 +189,7 @@ class QuicConnection:
         if not self.link.connection.begun:
             self._end(reason)
         else:
-            self._adapter.told()
+            self._adapter.told()  # without addresses, this reports that the port is unreachable
 
     # --- called by the adapter --------------------------------------------------------------------------------------
 

@@ -117,7 +117,7 @@ class UdpConnection:
         if not self._established:
             self._end(reason)
         else:
-            self._adapter.told()
+            self._adapter.told()  # without addresses, this reports that the port is unreachable
 
     # --- called by the adapter --------------------------------------------------------------------------------------
 

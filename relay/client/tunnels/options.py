@@ -107,10 +107,10 @@ class Exposure(TunnelRequest, frozen=True, kw_only=True, forbid_unknown_fields=T
                 fields | {"target": str(target), "announced": bool(self.proxy_protocol)}, TunnelRequest
             )
         except msgspec.ValidationError as error:
-            raise mistake(error, fields) from None
+            raise describe_validation_error(error, fields) from None
 
 
-def mistake(error: msgspec.ValidationError, fields: Mapping[str, object]) -> ConfigError:
+def describe_validation_error(error: msgspec.ValidationError, fields: Mapping[str, object]) -> ConfigError:
     """Convert an ``Exposure`` validation error to a readable message that does not quote a regular expression."""
     field = str(error).rpartition("$.")[2].rstrip("`")
     expected = {
@@ -140,3 +140,7 @@ class TunnelsFile(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fiel
     expose: tuple[Exposure, ...] = ()
     forward: tuple[Forward, ...] = ()
     allow: tuple[str | int, ...] = ()
+
+
+# The name in earlier releases.
+mistake = describe_validation_error

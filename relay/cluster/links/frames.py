@@ -44,6 +44,7 @@ from relay.cluster.raft.codec import decode_message
 from relay.cluster.raft.types import Message
 from relay.errors import RemoteProtocolError
 
+# The kinds of frame.
 RAFT: Final = 1
 HEARTBEATS: Final = 2
 HEARTBEAT_RESPONSES: Final = 3
@@ -55,13 +56,14 @@ BROADCAST: Final = 8
 REBUILD: Final = 9
 CLOCK: Final = 10
 
+# The lanes of a link, in order of priority, and their number.
 URGENT: Final = 0
 BULK: Final = 1
 SNAPSHOT: Final = 2
 LANES: Final = 3
 
-PART_HEADER: Final = Struct("<II")
-KEEPALIVE: Final = b"\x02\x90"
+PART_HEADER: Final = Struct("<II")  # group, length
+KEEPALIVE: Final = bytes([HEARTBEATS]) + msgspec.msgpack.encode([])
 """An empty heartbeat frame, used as a keepalive."""
 
 Number = Annotated[int, Meta(ge=0)]
@@ -75,7 +77,7 @@ class Heartbeat(msgspec.Struct, array_like=True, forbid_unknown_fields=True, gc=
     term: Number
     commit: Number
     context: bytes
-    quiet: bool
+    quiet: bool  # the group is idle, so this is the last heartbeat for now
 
 
 class HeartbeatResponse(msgspec.Struct, array_like=True, forbid_unknown_fields=True, gc=False):
@@ -90,8 +92,8 @@ class Propose(msgspec.Struct, array_like=True, forbid_unknown_fields=True, gc=Fa
     """Commands forwarded to the leader."""
 
     group: GroupNumber
-    boot: Number
-    number: Number
+    boot: Number  # identifies this run of the sending process
+    number: Number  # of the first command
     data: list[bytes]
 
 

@@ -23,7 +23,7 @@ from twisted.logger import Logger
 from twisted.python.failure import Failure
 from zope.interface import implementer
 
-from relay.config.addresses import written
+from relay.config.addresses import format_host_port
 from relay.interfaces import IRegistry
 from relay.util.log_throttle import LogThrottle
 from relay.util.reactor_interface import IReactor
@@ -132,7 +132,7 @@ class MulticastDiscovery(DatagramProtocol):
     def datagramReceived(self, datagram: bytes, addr: tuple[str, int]) -> None:
         port = parse_announcement(self._secret, self._name, datagram)
         if port and self._on_found is not None:
-            self._on_found([written(addr[0], port)])
+            self._on_found([format_host_port(addr[0], port)])
 
     def _joined(self, _: object) -> None:
         if self._on_found is not None and self._datagram:
@@ -212,7 +212,7 @@ class DnsDiscovery:
         hostname, port = name
         if not hosts and self._log_throttle.check(hostname) is not None:
             log.warn("{section}.find: {name} has no address", section=self._section, name=hostname)
-        self._on_found([written(host, port) for host in hosts])
+        self._on_found([format_host_port(host, port) for host in hosts])
 
 
 @implementer(IResolutionReceiver)

@@ -32,7 +32,7 @@ from relay.cluster.links.handshake import ANY_NODE, Handshake, Hello
 from relay.cluster.links.link import IncomingLink, OutgoingLink
 from relay.cluster.links.transport import TcpTransport
 from relay.cluster.routing.multihop.codec import HUB, PathAdvertisement
-from relay.config.addresses import PORT_MAX, host_and_port, written
+from relay.config.addresses import PORT_MAX, format_host_port, host_and_port
 from relay.errors import RemoteProtocolError
 from relay.util.log_throttle import LogThrottle
 from relay.util.node_ids import NodeId
@@ -79,7 +79,7 @@ class DialBackTransport(TcpTransport):
             assert link.transport is not None
             host = getattr(link.transport.getPeer(), "host", "")
             port = int(hello.address)
-            address = endpoint_of(written(host, port)) if host and 0 < port <= PORT_MAX else ""
+            address = endpoint_of(format_host_port(host, port)) if host and 0 < port <= PORT_MAX else ""
             hello = msgspec.structs.replace(hello, address=address)
             dialer = self.siblings.get(hello.purpose, self).dialers.get(hello.node)
             if dialer is not None and dialer.link is None and address:

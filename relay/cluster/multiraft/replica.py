@@ -119,8 +119,8 @@ class Replica:
         "_forwarders",
         "_idle_ticks",
         "_leader",
+        "_offered_snapshot",
         "_persisted_vote",
-        "_restored",
         "_term",
         "_throttle",
         "applier",
@@ -163,7 +163,7 @@ class Replica:
         # The term and vote last submitted to the log. Only changes to these must be synced, not the commit index.
         self._persisted_vote = (0, NONE)
         # A received snapshot and its contents, while the core decides whether to accept it.
-        self._restored: tuple[Snapshot, Iterable[bytes]] | None = None
+        self._offered_snapshot: tuple[Snapshot, Iterable[bytes]] | None = None
         self._forwarders = ForwardedProposalFilter()
 
         options = host.options
@@ -194,6 +194,8 @@ class Replica:
         """Handle a Raft message from another node."""
         if self.quiet:
             self.wake()
+        if message.type == MSG_APP:
+            self._detect_fork(message)
         if self._must_ignore(message):
             return
         try:
@@ -230,7 +232,7 @@ class Replica:
         if not self._forwarders.is_new(node, frame.boot, frame.number, len(frame.data)):
             return
 
-        index = 0
+        index = 0  # tells the sender that nothing was appended
         sizes = [len(command) for command in frame.data]
         fits = sizes and min(sizes) > 0 and max(sizes) <= self.host.options.proposal_bytes_max
         if fits and self.can_append() and not self.host.blocked:
@@ -246,10 +248,10 @@ class Replica:
     def receive_snapshot(self, message: Message, chunks: Iterable[bytes]) -> None:
         """Offer a received snapshot, which is already durable, to the Raft core."""
         assert message.snapshot is not None
-        self._restored = (message.snapshot, chunks)
+        self._offered_snapshot = (message.snapshot, chunks)
         self.receive(message)
         self.work()
-        self._restored = None
+        self._offered_snapshot = None
 
     def wake(self) -> None:
         """Reset the idle time, and resume ticking if the group was quiet."""
@@ -341,23 +343,25 @@ class Replica:
 
     # --- internals ------------------------------------------------------------------------------------------------
 
+    def _detect_fork(self, message: Message) -> None:
+        """Mark this replica as forked if the leader's append contradicts an entry that is committed here."""
+        raft = self.raw.raft
+        if message.index <= raft.log.committed and message.term >= raft.term and self._conflicts(message):
+            self.forked = True
+            if self.file_machine is not None:
+                self.file_machine.diverged(f"its log differs from that of node {message.from_}, which leads the group")
+
     def _must_ignore(self, message: Message) -> bool:
         """Return whether to hide ``message`` from the Raft core.
 
         Three kinds of message are hidden:
 
-        - Any append, once this replica has diverged from the leader. The divergence is detected here too.
+        - Any append, once this replica has diverged from the leader.
         - An acknowledgement of an index beyond the end of this node's log, which a diverged replica can send.
         - A request to take over the leadership, while this replica is waiting for a new copy of its state.
         """
         raft = self.raw.raft
         if message.type == MSG_APP:
-            if message.index <= raft.log.committed and message.term >= raft.term and self._conflicts(message):
-                self.forked = True
-                if self.file_machine is not None:
-                    self.file_machine.diverged(
-                        f"its log differs from that of node {message.from_}, which leads the group"
-                    )
             return self.forked
         if message.type == MSG_APP_RESP:  # a forked replica acknowledges its own commit index
             return not message.reject and message.index > raft.log.last_index
@@ -427,10 +431,12 @@ class Replica:
         )
         snapshot = message.snapshot
         if snapshot is not None:
-            assert self._restored is not None and self._restored[0] == snapshot, "the core restored an unknown snapshot"
+            assert self._offered_snapshot is not None and self._offered_snapshot[0] == snapshot, (
+                "the core restored an unknown snapshot"
+            )
             if self._throttle is not None:
                 self._throttle.apply_all()
-            self.applier.restore(*self._restored)
+            self.applier.restore(*self._offered_snapshot)
             self.forked = False
 
         write = None  # there may be only responses, which wait for earlier writes

@@ -11,7 +11,7 @@ from relay.admin.grpc.error_details import to_grpc_error
 from relay.admin.rest import problems
 from relay.compat.cable.api import CableApi, CableContext
 from relay.http.message import Request
-from relay.wire.protobuf_fields import FlatMessage, Malformed, flat, read_fields
+from relay.wire.protobuf_fields import FlatMessage, Malformed, encode_flat_message, read_fields
 
 PREFIX: Final = "/pb.CableService/"
 PATHS: Final = tuple(
@@ -30,6 +30,15 @@ PATHS: Final = tuple(
         "StopListener",
     )
 )
+
+# The numbers of the protobuf fields: in requests, in responses, and in the entries of a map.
+TARGET: Final = 1
+ROLES: Final = 2
+RESULT: Final = 1
+ADDRESSED: Final = 1
+REACHED: Final = 2
+MAP_KEY: Final = 1
+MAP_VALUE: Final = 2
 
 
 async def handle_request(context: CableContext, request: Request, message: bytes) -> bytes:
@@ -50,24 +59,27 @@ async def handle_request(context: CableContext, request: Request, message: bytes
 async def _dispatch(api: CableApi, name: str, message: bytes) -> bytes:
     decoded = FlatMessage(message)
     if name == "KickNode":
-        await api.kick_node(decoded.number(1))
+        await api.kick_node(decoded.number(TARGET))
         return b""
     if name == "SendToAll":
         addressed, reached = await api.send_to_all(*_read_kind_and_payload(message, first=1))
-        return flat((1, addressed), (2, reached))
+        return encode_flat_message((ADDRESSED, addressed), (REACHED, reached))
 
-    target = decoded.data(1).decode()
+    target = decoded.data(TARGET).decode()
     match name:
         case "IsOnline":
-            return flat((1, await api.is_online(target)))
+            return encode_flat_message((RESULT, await api.is_online(target)))
         case "SendToUser" | "SendToChannel":
             send = api.send_to_user if name == "SendToUser" else api.send_to_channel
             addressed, reached = await send(target, *_read_kind_and_payload(message, first=2))
-            return flat((1, addressed), (2, reached))
+            return encode_flat_message((ADDRESSED, addressed), (REACHED, reached))
         case "ListChannels":
             roles = await api.channels_of(target)
-            entries = [flat((1, channel.encode()), (2, role.encode())) for channel, role in roles.items()]
-            return flat(*((1, entry) for entry in entries))
+            entries = [
+                encode_flat_message((MAP_KEY, channel.encode()), (MAP_VALUE, role.encode()))
+                for channel, role in roles.items()
+            ]
+            return encode_flat_message(*((RESULT, entry) for entry in entries))
         case "KickUser":
             await api.kick_user(target)
         case "StartListener" | "StopListener":
@@ -80,12 +92,12 @@ async def _dispatch(api: CableApi, name: str, message: bytes) -> bytes:
 
 
 def _read_roles(message: bytes) -> dict[str, str]:
-    """Decode field 2, which maps channels to roles."""
+    """Decode the field that maps channels to roles."""
     roles = {}
     for field, value in read_fields(message):
-        if field == 2 and isinstance(value, bytes):
+        if field == ROLES and isinstance(value, bytes):
             entry = FlatMessage(value)
-            roles[entry.data(1).decode()] = entry.data(2).decode()
+            roles[entry.data(MAP_KEY).decode()] = entry.data(MAP_VALUE).decode()
     return roles
 
 

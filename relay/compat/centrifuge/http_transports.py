@@ -21,7 +21,13 @@ from relay.core.internode.outbound import run_commands
 from relay.errors import RemoteProtocolError
 from relay.http.message import Headers, HttpError, Request, Response
 from relay.http.site import Route
-from relay.protocols.http.streaming import arrival_of, encode_stream_head, preflight, shared, streaming_response
+from relay.protocols.http.streaming import (
+    checked_cors_headers,
+    encode_stream_head,
+    pending_connection_of,
+    preflight,
+    streaming_response,
+)
 from relay.wire import kinds
 from relay.wire.internode import DeliveryTally, Target
 from relay.wire.message import Message
@@ -63,7 +69,7 @@ a given content type.
 
 def _require_transport(request: Request, *names: str) -> None:
     """Respond with 404 unless the request's listener enables one of the transports in ``names``."""
-    enabled = arrival_of(request).listener_context.listener.centrifuge.transports
+    enabled = pending_connection_of(request).listener_context.listener.centrifuge.transports
     if not any(name in enabled for name in names):
         raise HttpError(HTTPStatus.NOT_FOUND, f"{' or '.join(names)} is not enabled (centrifuge.transports)")
 
@@ -71,7 +77,7 @@ def _require_transport(request: Request, *names: str) -> None:
 def _stream_handler(name: str, create_protocol: ProtocolFactory) -> Callable[[Request], Any]:
     async def serve(request: Request) -> Response:
         _require_transport(request, name)
-        cors_headers = shared(request)
+        cors_headers = checked_cors_headers(request)
         if not cors_headers and request.get(b"sec-fetch-site") in (b"cross-site", b"same-site"):
             # A GET request carries commands, and the browser adds the user's client certificate even for an image.
             raise HttpError(HTTPStatus.FORBIDDEN, "a request from another site needs an allowed Origin header")
@@ -82,7 +88,7 @@ def _stream_handler(name: str, create_protocol: ProtocolFactory) -> Callable[[Re
             data = await request.read()
         else:
             data = _connect_command_in_query(request)
-        context = arrival_of(request).listener_context
+        context = pending_connection_of(request).listener_context
         protocol = create_protocol(
             context, request.media_type, lambda content_type: encode_stream_head(content_type, cors_headers)
         )
@@ -132,7 +138,7 @@ class EmulationEndpoint:
         If the session is unknown, respond with 404. The client must then reconnect.
         """
         _require_transport(request, "http_stream", "sse")
-        headers: Headers = shared(request)
+        headers: Headers = checked_cors_headers(request)
         data = await request.read()
         try:
             if data.startswith(b"{"):

@@ -275,8 +275,8 @@ class _GateOutput(StreamOutput):
 class _RemotePeer(Peer):
     __slots__ = ("_client",)
 
-    def __init__(self, arrival: PendingConnection, remote: RemoteClient, machine: _RemoteProtocol) -> None:
-        super().__init__(arrival, remote, TRANSPORT, machine)
+    def __init__(self, pending: PendingConnection, remote: RemoteClient, machine: _RemoteProtocol) -> None:
+        super().__init__(pending, remote, TRANSPORT, machine)
         self._client = remote
 
     def build_output(self, machine: DialectProtocol, whole: bool) -> StreamOutput:

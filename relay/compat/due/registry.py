@@ -19,7 +19,7 @@ import msgspec
 from relay.bridges.registries import base
 from relay.bridges.registries.base import Record, RecordCatalog
 from relay.compat.due.protocol.instances import Instance, Route, parse_instance
-from relay.config.addresses import written
+from relay.config.addresses import format_host_port
 
 MESH: Final = "mesh"
 """The name under which due registers every instance that offers rpcx or gRPC services."""
@@ -68,7 +68,9 @@ class DueRegistry:
             metadata.pop("routes", None)
             metadata |= {f"routes-{index}": value for index, value in enumerate(_format_consul_routes(instance.routes))}
 
-        record = Record(instance.id, written(*instance.address), value=msgspec.json.encode(instance), metadata=metadata)
+        record = Record(
+            instance.id, format_host_port(*instance.address), value=msgspec.json.encode(instance), metadata=metadata
+        )
         await self._catalog.register_record(instance.name, record)
 
 

@@ -22,7 +22,7 @@ from relay.compat.majula.protocol.network import Network
 from relay.compat.majula.protocol.packages import Args
 from relay.compat.majula.protocol.remote_node import Request
 from relay.core.sessions.internal_session import SEQ
-from relay.wire.bodies import shallow
+from relay.wire.bodies import check_nesting
 from relay.wire.message import Message
 
 PROVIDER: Final = "raft"
@@ -99,7 +99,7 @@ class Learners:
             if key not in replica.values:
                 raise errors.Refused(NO_KEY)
             try:
-                return {"value": shallow(msgspec.json.decode(replica.values[key]))}
+                return {"value": check_nesting(msgspec.json.decode(replica.values[key]))}
             except frames.DECODE_ERRORS as error:
                 raise errors.Refused(f"the value cannot be read: {error}") from None
 

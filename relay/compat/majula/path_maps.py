@@ -26,7 +26,7 @@ from relay.compat.majula.connections import client_tls
 from relay.compat.majula.protocol.frames import is_valid_node_id
 from relay.compat.majula.protocol.network import Network
 from relay.compat.majula.protocol.packages import Args, require_strings
-from relay.config.addresses import written
+from relay.config.addresses import format_host_port
 from relay.config.proxy import Route
 from relay.http.connection import HttpConnection, RequestProcessor
 from relay.http.head import ParsedHead
@@ -98,7 +98,7 @@ class PathMaps:
         if not is_valid_node_id(node):
             raise errors.BadBody("remote_node is not a valid node id")
         options = self._network.options
-        address = written(host, port)
+        address = format_host_port(host, port)
         if key not in self._maps and len(self._maps) >= options.started_max:
             raise errors.LimitExceeded(f"the API can map at most {options.started_max} paths (majula.started_max)")
 
@@ -175,7 +175,7 @@ def _split_url(url: str) -> tuple[str, str, int, str]:
         raise errors.BadBody("unsupported scheme; the url must begin with http:// or https://")
 
     port = port or DEFAULT_PORTS[parts.scheme]
-    if not validation.is_host_and_port(written(host, port)):
+    if not validation.is_host_and_port(format_host_port(host, port)):
         raise errors.BadBody(f"invalid url: {host[:80]!r} is not a host name or an IP address")
     for problem in validation.route_problems(Route(path=parts.path or "/", pool="")):
         raise errors.BadBody(f"invalid url: {problem}")

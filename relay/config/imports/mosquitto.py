@@ -14,7 +14,7 @@ from typing import Final
 
 import attrs
 
-from relay.config.imports.mosquitto_acl import UNRESTRICTED, Acl, Permissions, common
+from relay.config.imports.mosquitto_acl import UNRESTRICTED, Acl, Permissions, intersect_permissions
 from relay.config.imports.source_file import CLOSED, Json, listen_address
 from relay.config.loader.parsers import FILE_BYTES_MAX, read_text
 from relay.config.types import SECONDS_MAX
@@ -226,7 +226,7 @@ class _Importer:
             listener["anonymous"] = {
                 "access": "public",
                 "names": names,
-                "permissions": common([access.permissions(None)]),
+                "permissions": intersect_permissions([access.permissions(None)]),
             }
         return listener
 
@@ -276,7 +276,7 @@ class _Importer:
             per_listener = [access.permissions(user) for access in self._access]
             if any(permissions != per_listener[0] for permissions in per_listener):
                 self.notes.append("per_listener_settings: users get only the permissions that all listeners give them")
-            yield {"name": user, "password_scrypt": stored, "permissions": common(per_listener)}
+            yield {"name": user, "password_scrypt": stored, "permissions": intersect_permissions(per_listener)}
 
 
 def _read_lines(path: str) -> list[tuple[str, str]]:

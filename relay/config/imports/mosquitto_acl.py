@@ -121,7 +121,7 @@ class Acl:
         self._notes.append(f"{rule.place}: this rule is not granted: {reason}")
 
 
-def common(permissions: list[Permissions]) -> Permissions:
+def intersect_permissions(permissions: list[Permissions]) -> Permissions:
     """Return the intersection of ``permissions``: for each action, the patterns that all of them allow."""
     shared: Permissions = {}
     for action in UNRESTRICTED:
@@ -152,3 +152,7 @@ def _overlap(one: str, other: str) -> bool:
             return False
     shorter, longer = sorted((first, second), key=len)
     return longer[len(shorter) :] in ([], ["#"])
+
+
+# The name in earlier releases.
+common = intersect_permissions

@@ -28,7 +28,7 @@ from relay.config.listener import Listener
 from relay.config.loader import schema
 from relay.config.loader.parsers import Tree
 from relay.config.mesh import Mesh
-from relay.config.quantities import quantity
+from relay.config.quantities import parse_quantity
 from relay.config.redis import Redis
 
 _BOOLEANS: Final = dict.fromkeys(("true", "yes", "on", "1"), True) | dict.fromkeys(("false", "no", "off", "0"), False)
@@ -41,7 +41,7 @@ _PLAIN_SCHEME: Final = re.compile(r"\A(?:(?:tcp|http|ws|mqtt)://|tcp:(?=[^/]*:\d
 _ENDPOINT_TYPES: Final = ("tcp", "tcp6", "tls", "ssl", "unix")
 
 
-def coerced(value: Tree, shape: inspect.Type | None = None, name: str = "") -> Tree:
+def coerce_to_type(value: Tree, shape: inspect.Type | None = None, name: str = "") -> Tree:
     """Return a copy of ``value``, converted to the type ``shape`` where possible.
 
     ``shape`` defaults to the type of the whole configuration. ``name`` is the name of the setting, which determines its
@@ -71,7 +71,7 @@ def coerced(value: Tree, shape: inspect.Type | None = None, name: str = "") -> T
 
 def _coerce_child(value: Tree, parent: inspect.Type, step: str | int, name: str) -> Tree:
     type_info = schema.child(parent, step)
-    return value if type_info is None else coerced(value, type_info, name)
+    return value if type_info is None else coerce_to_type(value, type_info, name)
 
 
 def _coerce_scalar(value: Tree, type_info: inspect.Type, name: str) -> Tree:
@@ -82,14 +82,14 @@ def _coerce_scalar(value: Tree, type_info: inspect.Type, name: str) -> Tree:
             return _BOOLEANS.get(word)
         case inspect.IntType() | inspect.FloatType():
             sign = -1 if word.startswith("-") else 1
-            number = quantity(name, str(value).strip().removeprefix("-"))
+            number = parse_quantity(name, str(value).strip().removeprefix("-"))
             return sign * number if number is not None and _is_in_range(sign * number, type_info) else None
         case inspect.LiteralType():
             allowed = {str(literal).lower(): literal for literal in type_info.values}
             return allowed.get(word, allowed.get(_SYNONYMS.get(word, "")))
         case inspect.VarTupleType() if isinstance(value, str) and re.fullmatch(r"[^\s,\[\]]+", value):
             if isinstance(schema.choices(type_info.item_type)[0], inspect.StrType | inspect.LiteralType):
-                return [coerced(value, type_info.item_type, name)]
+                return [coerce_to_type(value, type_info.item_type, name)]
     return None
 
 
@@ -131,3 +131,7 @@ _ENDPOINTS: Final[dict[type, tuple[str, Callable[[str, dict[str, Tree]], str]]]]
     Redis: ("address", _client_endpoint),
 }
 """Maps each section that has a Twisted endpoint string to that setting's name and its conversion function."""
+
+
+# The name in earlier releases.
+coerced = coerce_to_type

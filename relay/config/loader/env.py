@@ -20,7 +20,7 @@ import msgspec.inspect as inspect
 import yaml
 
 from relay.config.loader import schema
-from relay.config.loader.error_messages import nearest, shown
+from relay.config.loader.error_messages import format_for_error, suggest_closest
 from relay.config.loader.parsers import Tree, parse_json, parse_yaml
 from relay.config.loader.schema import Path, dotted
 from relay.errors import ConfigError
@@ -91,7 +91,9 @@ def _apply_variable(tree: dict[str, Tree], variable: str, value: str, sources: d
         section = _get_entry(section, step)
         type_info = inner
         if not isinstance(section, dict | list):
-            raise ConfigError(f"{variable}: {dotted(path)}: expected {schema.words(inner)}, got {shown(section)}")
+            raise ConfigError(
+                f"{variable}: {dotted(path)}: expected {schema.words(inner)}, got {format_for_error(section)}"
+            )
 
 
 def _explain_missing(type_info: inspect.Type, subtree: Tree, path: Path, step: str | int) -> str:
@@ -100,7 +102,7 @@ def _explain_missing(type_info: inspect.Type, subtree: Tree, path: Path, step: s
         return f"{dotted(path)} is a list of {len(subtree)}: expected a number from 0 to {len(subtree)}, got {step}"
     section = schema.section(type_info)
     names = [setting.encode_name for setting in section.fields] if section is not None else []
-    return f"{dotted((*path, step))}: there is no such setting{nearest(str(step), names)}"
+    return f"{dotted((*path, step))}: there is no such setting{suggest_closest(str(step), names)}"
 
 
 def _get_entry(section: Tree, step: str | int) -> Tree:

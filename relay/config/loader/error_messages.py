@@ -34,7 +34,7 @@ _UNKNOWN: Final = re.compile(r"Object contains unknown field `(.*)`", re.DOTALL)
 _MISSING: Final = re.compile(r"Object missing required field `(.*)`")
 
 
-def nearest(wrong: str, right: Iterable[str]) -> str:
+def suggest_closest(wrong: str, right: Iterable[str]) -> str:
     """Return a message suffix that suggests the valid name closest to ``wrong``, or lists the valid names."""
     names = sorted(right)
     close = difflib.get_close_matches(wrong.lower().replace("-", "_"), names, n=1, cutoff=0.5)
@@ -47,7 +47,7 @@ def nearest(wrong: str, right: Iterable[str]) -> str:
     return f"; the valid names are {', '.join(names)}"
 
 
-def shown(value: object) -> str:
+def format_for_error(value: object) -> str:
     """Format ``value`` for an error message: truncated, on one line and with secrets masked."""
     try:
         text = escaped(json.dumps(masked(value), ensure_ascii=False, default=str))
@@ -67,13 +67,13 @@ def explain(error: msgspec.ValidationError, tree: Any, source: Callable[[Path], 
 
     if location["key"] or _non_text_keys(value):
         invalid = next((key for key in value if not isinstance(key, str)), None)
-        problem = f"the name of a setting must be text, got {shown(invalid)}; put it in quotes"
+        problem = f"the name of a setting must be text, got {format_for_error(invalid)}; put it in quotes"
     elif unknown:
         section = schema.section(type_info) if type_info is not None else None
         names = [setting.encode_name for setting in section.fields] if section is not None else []
         path = (*path, unknown[1])
         suggestion = corrected_name(path, value)
-        problem = "there is no such setting" + (f"; {suggestion}" if suggestion else nearest(unknown[1], names))
+        problem = "there is no such setting" + (f"; {suggestion}" if suggestion else suggest_closest(unknown[1], names))
     elif missing:
         problem = f"{missing[1]} is missing"
     elif type_info is not None:
@@ -89,7 +89,7 @@ def _non_text_keys(value: object) -> list[object]:
     return [key for key in value if not isinstance(key, str)]
 
 
-def mend(error: msgspec.ValidationError, tree: Any) -> Path:
+def insert_placeholder(error: msgspec.ValidationError, tree: Any) -> Path:
     """Replace the invalid value in ``tree`` with a valid one, so that validation can continue. Return its path.
 
     Raises ``LookupError`` if it cannot be replaced.
@@ -130,11 +130,12 @@ def mend(error: msgspec.ValidationError, tree: Any) -> Path:
     return path
 
 
-def follows(sentence: str, place: Path) -> bool:
+def is_caused_by_placeholder(sentence: str, place: Path) -> bool:
     """Return whether the error message ``sentence`` may have been caused by the placeholder at ``place``.
 
-    ``mend`` replaces invalid values with placeholders. The checks that compare several settings may then report errors
-    that the user did not cause. Any error that mentions the placeholder's section is treated as such a side effect.
+    ``insert_placeholder`` replaces invalid values with placeholders. The checks that compare several settings may then
+    report errors that the user did not cause. Any error that mentions the placeholder's section is treated as such a
+    side effect.
 
     The exception is an error about a listener's address. It is not treated as a side effect if the placeholder replaced
     a setting of that listener other than its address, port or host.
@@ -144,7 +145,7 @@ def follows(sentence: str, place: Path) -> bool:
     return section in sentence and not (independent and sentence.startswith(f"{section}.address: "))
 
 
-def sourced(sentence: str, source: Callable[[Path], str]) -> str:
+def prefix_with_source(sentence: str, source: Callable[[Path], str]) -> str:
     """Prefix an error message with the file location or environment variable that it concerns.
 
     The message comes from a check that compares several settings, and starts with the name of a setting.
@@ -163,7 +164,7 @@ def _top_level_section(path: Path) -> str:
 def not_one_of(allowed: Iterable[str], value: str) -> str:
     """Return the message for a value that is not in ``allowed``, suggesting the closest match."""
     names = sorted(allowed)
-    return f"expected one of {', '.join(names)}, got {shown(value)}{_did_you_mean(value, names)}"
+    return f"expected one of {', '.join(names)}, got {format_for_error(value)}{_did_you_mean(value, names)}"
 
 
 def _did_you_mean(value: str, names: Iterable[str]) -> str:
@@ -174,7 +175,7 @@ def _did_you_mean(value: str, names: Iterable[str]) -> str:
 def _describe_mismatch(type_info: inspect.Type, value: object) -> str:
     if schema.is_secret(type_info):
         return f"expected {schema.words(type_info)}"
-    text = f"expected {schema.words(type_info)}, got {shown(value)}"
+    text = f"expected {schema.words(type_info)}, got {format_for_error(value)}"
     literal = next((choice for choice in schema.choices(type_info) if isinstance(choice, inspect.LiteralType)), None)
     if literal is not None and isinstance(value, str):
         text += _did_you_mean(value, [str(choice) for choice in literal.values])
@@ -210,6 +211,14 @@ def _parent_of(tree: Any, path: Path) -> Any:
 
 def _invalid_key(values: dict[str, object], type_info: inspect.Type | None) -> str:
     """Return the key of the first entry in ``values`` that has a value that ``type_info`` does not allow."""
-    literal = schema.bare(type_info) if type_info is not None else None
+    literal = schema.strip_metadata(type_info) if type_info is not None else None
     allowed = literal.values if isinstance(literal, inspect.LiteralType) else ()
     return next((key for key, value in values.items() if value not in allowed), "…")
+
+
+# The names in earlier releases.
+follows = is_caused_by_placeholder
+mend = insert_placeholder
+nearest = suggest_closest
+shown = format_for_error
+sourced = prefix_with_source

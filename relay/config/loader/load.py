@@ -23,13 +23,13 @@ import yaml
 from relay.config import Config, Listener
 from relay.config.loader import redaction, schema
 from relay.config.loader._reload import plan_reload, restart_settings
-from relay.config.loader.coercion import coerced
+from relay.config.loader.coercion import coerce_to_type
 from relay.config.loader.env import override, variable_at
-from relay.config.loader.error_messages import explain, mend, not_one_of
+from relay.config.loader.error_messages import explain, insert_placeholder, not_one_of
 from relay.config.loader.fabrica_env import with_fabrica_variables
-from relay.config.loader.parsers import Tree, parse_yaml, read_file, read_sent, read_text, said
-from relay.config.loader.paths import found as expand_path
-from relay.config.loader.paths import located
+from relay.config.loader.parsers import Tree, describe_yaml_error, parse_yaml, read_file, read_sent, read_text
+from relay.config.loader.paths import expand_all_paths
+from relay.config.loader.paths import resolve_file_path as expand_path
 from relay.config.loader.protocol_plugins import register_protocols
 from relay.config.loader.schema import Path, dotted
 from relay.config.registry import Registry
@@ -65,7 +65,7 @@ def load(path: str | None, environ: Mapping[str, str]) -> Config:
     """Load the configuration and resolve its secrets. Raises ``ConfigError`` for the first error."""
     config = read(path, environ)
     try:
-        return follow_secrets(located(config, environ, os.path.dirname(path or "")), environ)
+        return follow_secrets(expand_all_paths(config, environ, os.path.dirname(path or "")), environ)
     except ConfigError as error:
         raise ConfigError(f"{path or 'the environment'}: {error}") from None
 
@@ -97,7 +97,7 @@ def read_listener(name: str, settings: object, environ: Mapping[str, str], folde
     config = read_part(settings, "settings", "{address: tcp:9000, protocols: [relay]}", "listeners", name)
     for problem in _unknown_protocols(config, lambda path: "settings"):
         raise ConfigError(problem)
-    return follow_secrets(located(config, environ, folder), environ).listeners[0]
+    return follow_secrets(expand_all_paths(config, environ, folder), environ).listeners[0]
 
 
 def read_part(part: object, called: str, example: str, section: str, name: str | None = None) -> Config:
@@ -116,7 +116,7 @@ def read_part(part: object, called: str, example: str, section: str, name: str |
         except yaml.MarkedYAMLError as error:
             mark = error.problem_mark
             position = "" if mark is None else f" (line {mark.line + 1}, column {mark.column + 1})"
-            raise BadBody(f"{called}: {said(error, text)}{position}") from None
+            raise BadBody(f"{called}: {describe_yaml_error(error, text)}{position}") from None
         except (yaml.YAMLError, ValueError, RecursionError) as error:
             raise BadBody(f"{called}: {' '.join(str(error).split())}") from None
     if not isinstance(part, dict):
@@ -124,7 +124,7 @@ def read_part(part: object, called: str, example: str, section: str, name: str |
 
     if name:
         part = {"name": name, **part}
-    tree = coerced({section: part if name is None else [part]})
+    tree = coerce_to_type({section: part if name is None else [part]})
     try:
         return msgspec.convert(tree, Config)
     except msgspec.ValidationError as error:
@@ -161,7 +161,7 @@ def review(
                 raise ConfigError("\n".join(problems)) from None
             problems.append(text)
             try:
-                invalid_paths.append(mend(error, tree))
+                invalid_paths.append(insert_placeholder(error, tree))
             except LookupError:
                 raise ConfigError("\n".join(problems)) from None
         except RecursionError:
@@ -169,7 +169,7 @@ def review(
 
     problems += _unknown_protocols(config, source)
     try:
-        config = located(with_fabrica_variables(config, environ), environ, os.path.dirname(path or ""))
+        config = expand_all_paths(with_fabrica_variables(config, environ), environ, os.path.dirname(path or ""))
     except ConfigError as error:
         problems.append(f"{source(())}: {error}")
 
@@ -213,7 +213,7 @@ def _read_merged(
         return _format_location(cache_file, find_line(setting_path))
 
     merged = _merge(_without_empty_sections(remote, schema.root()), local)
-    return coerced(merged), merged_source
+    return coerce_to_type(merged), merged_source
 
 
 def _format_location(file: str, line_number: int | None) -> str:
@@ -238,7 +238,7 @@ def remote_config_source(path: str | None, environ: Mapping[str, str]) -> tuple[
         config = msgspec.convert(tree, Config)
     except msgspec.ValidationError as error:
         raise ConfigError(explain(error, tree, source)) from None
-    config = follow_secrets(located(config, environ, os.path.dirname(path or "")), environ)
+    config = follow_secrets(expand_all_paths(config, environ, os.path.dirname(path or "")), environ)
     assert config.registry is not None
     return config.registry, config.data
 
@@ -278,7 +278,7 @@ def _read_local(
     if isinstance(tree, dict):
         tree = _without_empty_sections(tree, schema.root())
         overrides = override(tree, environ)
-        tree = coerced(tree)
+        tree = coerce_to_type(tree)
 
     def source(setting_path: Path) -> str:
         variable = variable_at(overrides, setting_path)
@@ -309,7 +309,7 @@ def _without_empty_sections(tree: dict[str, Tree], type_info: inspect.StructType
     pruned = {}
     for name, value in tree.items():
         field = schema.field(type_info, name) if isinstance(name, str) else None
-        inner = schema.bare(field.type) if field is not None else None
+        inner = schema.strip_metadata(field.type) if field is not None else None
         if isinstance(inner, inspect.StructType):
             if value is None:
                 continue

@@ -174,14 +174,14 @@ def _read_yaml(text: str) -> tuple[Tree, Line]:
         for number in near:
             if number in tabbed:
                 raise ConfigError(f":{number + 1}: {_TAB_MESSAGE}; write `{masked_line(tabbed[number])}`") from None
-        raise ConfigError(f"{line}: {said(error, text)}") from None
+        raise ConfigError(f"{line}: {describe_yaml_error(error, text)}") from None
     except yaml.YAMLError as error:
         raise ConfigError(f": {' '.join(str(error).split())}") from None
     composed = functools.cache(lambda: yaml.compose(text, _Loader))
     return tree, lambda path: _yaml_line(composed(), path)
 
 
-def said(error: yaml.MarkedYAMLError, text: str) -> str:
+def describe_yaml_error(error: yaml.MarkedYAMLError, text: str) -> str:
     """Describe a YAML syntax error, without its position and without revealing secrets."""
     mark = error.problem_mark
     problem = error.problem or ""
@@ -274,3 +274,7 @@ _PARSERS: Final[dict[str, Callable[[str], tuple[Tree, Line]]]] = {
     ".toml": _read_toml,
     ".xml": _read_xml,
 }
+
+
+# The name in earlier releases.
+said = describe_yaml_error

@@ -37,7 +37,7 @@ _VARIABLE: Final = re.compile(r"\$(?:(\w+)|\{(\w+)\})")
 Section = TypeVar("Section", bound=msgspec.Struct)
 
 
-def found(path: str, environ: Mapping[str, str], folder: str = "") -> str:
+def resolve_file_path(path: str, environ: Mapping[str, str], folder: str = "") -> str:
     """Expand ``path``. Raises ``ConfigError``.
 
     If the file exists only relative to the directory ``folder``, return its path in that directory.
@@ -63,19 +63,26 @@ def found(path: str, environ: Mapping[str, str], folder: str = "") -> str:
     return text
 
 
-def located(value: Section, environ: Mapping[str, str], folder: str = "") -> Section:
+def expand_all_paths(value: Section, environ: Mapping[str, str], folder: str = "") -> Section:
     """Return ``value`` with all of its file paths expanded. Raises ``ConfigError``."""
     changes: dict[str, Any] = {}
     for name in value.__struct_fields__:
         old = new = getattr(value, name)
         if isinstance(old, msgspec.Struct):
-            new = located(old, environ, folder)
+            new = expand_all_paths(old, environ, folder)
         elif isinstance(old, tuple):
-            new = tuple(located(item, environ, folder) if isinstance(item, msgspec.Struct) else item for item in old)
+            new = tuple(
+                expand_all_paths(item, environ, folder) if isinstance(item, msgspec.Struct) else item for item in old
+            )
         elif name in READ.get(type(value), ()):
-            new = found(old, environ, folder)
+            new = resolve_file_path(old, environ, folder)
         elif name in MADE.get(type(value), ()):
-            new = found(old, environ)
+            new = resolve_file_path(old, environ)
         if new != old:
             changes[name] = new
     return msgspec.structs.replace(value, **changes) if changes else value
+
+
+# The names in earlier releases.
+found = resolve_file_path
+located = expand_all_paths

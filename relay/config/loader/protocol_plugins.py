@@ -69,7 +69,7 @@ def _are_specs_for(protocol: str, specs: object) -> bool:
 
 def _register(protocol: str, integration: Integration) -> None:
     for spec in integration.dialects:
-        if spec.name in registry.ROWS or spec.name in registry.protocols():
+        if spec.name in registry.SPECS_BY_NAME or spec.name in registry.protocols():
             raise ConfigError(f"protocol {protocol}: the name {spec.name!r} belongs to another protocol")
-    registry.ROWS.update({spec.name: spec for spec in integration.dialects})
+    registry.SPECS_BY_NAME.update({spec.name: spec for spec in integration.dialects})
     PLUGIN_INTEGRATIONS[protocol] = integration

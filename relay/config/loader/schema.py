@@ -79,7 +79,7 @@ def dotted(path: Path) -> str:
     return text
 
 
-def bare(shape: inspect.Type) -> inspect.Type:
+def strip_metadata(shape: inspect.Type) -> inspect.Type:
     """Return ``shape`` without its metadata."""
     while isinstance(shape, inspect.Metadata):
         shape = shape.type
@@ -95,8 +95,12 @@ def description(shape: inspect.Type) -> str:
 
 def choices(shape: inspect.Type) -> list[inspect.Type]:
     """Return the members of a union type, or a list with just the type itself."""
-    type_info = bare(shape)
-    return [bare(member) for member in type_info.types] if isinstance(type_info, inspect.UnionType) else [type_info]
+    type_info = strip_metadata(shape)
+    return (
+        [strip_metadata(member) for member in type_info.types]
+        if isinstance(type_info, inspect.UnionType)
+        else [type_info]
+    )
 
 
 def section(shape: inspect.Type) -> inspect.StructType | None:
@@ -227,3 +231,7 @@ def _describe_text_constraints(type_info: inspect.StrType) -> str:
     if type_info.max_length is not None:
         return f" of {type_info.min_length or 0} to {type_info.max_length} characters"
     return " that is not empty" if type_info.min_length else ""
+
+
+# The name in earlier releases.
+bare = strip_metadata

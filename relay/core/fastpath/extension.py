@@ -8,11 +8,11 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Final
 
-from relay.wire.speedups import compiled
+from relay.wire.speedups import import_extension
 
 VERSION: Final = 13
 
-_module: Final = compiled("relay.core.fastpath._lane", VERSION)
+_module: Final = import_extension("relay.core.fastpath._lane", VERSION)
 prepare: Callable[[dict[str, type]], None] | None = _module and _module.prepare
 run: Callable[..., int] = _module and _module.run
 """The C loop that routes a client's frames.

@@ -18,7 +18,7 @@ from twisted.python.failure import Failure
 from relay import app, errors
 from relay.core.authorization import authorize_async, is_allowed, session_may, subscription_request
 from relay.core.rooms import messages
-from relay.core.rooms.matchmaking import survey
+from relay.core.rooms.matchmaking import query_all_nodes
 from relay.core.rooms.room_types import RoomTypes
 from relay.core.rooms.transport import RoomTransport
 from relay.util.node_ids import NodeMask
@@ -280,7 +280,7 @@ class RoomProcedures:
         if await self._check(ctx, room) != room:
             raise errors.BadName(f"listing rooms requires a pattern, such as {self._room_types.of(room).pattern}")
         find = messages.FindRequest(JoinCriteria(room, properties=properties or {}))
-        responses = await survey(self._nodes, ctx.session.realm.name, find, require_all=False)
+        responses = await query_all_nodes(self._nodes, ctx.session.realm.name, find, require_all=False)
         by_name = {listing.room: listing for response in responses.values() for listing in response.rooms}
         return sorted(by_name.values(), key=lambda listing: (-listing.players, listing.room))[
             : self._hub.config.rooms.listed_max

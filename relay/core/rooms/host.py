@@ -19,7 +19,7 @@ from twisted.logger import Logger
 
 from relay import errors
 from relay.core.rooms import messages, migration
-from relay.core.rooms.matchmaking import survey
+from relay.core.rooms.matchmaking import query_all_nodes
 from relay.core.rooms.messages import (
     CommitMigration,
     FindRequest,
@@ -183,7 +183,7 @@ class RoomHost:
             node_loads = loads.get(runner.room_type.pattern)
             if node_loads is None:
                 find = FindRequest(JoinCriteria(key[1]))
-                responses = await survey(self._environment.nodes, key[0], find, require_all=False)
+                responses = await query_all_nodes(self._environment.nodes, key[0], find, require_all=False)
                 node_loads = {
                     node: response.load
                     for node, response in responses.items()

@@ -27,7 +27,9 @@ TRIED_MAX: Final = 3
 """The number of matching rooms to try before creating a new one. A room may turn out to be full or closed."""
 
 
-async def survey(nodes: RoomTransport, realm: str, find: FindRequest, require_all: bool) -> dict[int, FindResponse]:
+async def query_all_nodes(
+    nodes: RoomTransport, realm: str, find: FindRequest, require_all: bool
+) -> dict[int, FindResponse]:
     """Send ``find`` to all nodes, and return their responses by node.
 
     Nodes that do not respond are normally left out. If ``require_all`` is true, a connected node that times out causes
@@ -91,7 +93,9 @@ class Matchmaker:
     async def _match(self, realm: str, match: MatchRequest) -> Seat:
         criteria = match.wish
         is_named = not criteria.room.endswith("*")
-        responses = await survey(self._nodes, realm, FindRequest(criteria, match.session), require_all=is_named)
+        responses = await query_all_nodes(
+            self._nodes, realm, FindRequest(criteria, match.session), require_all=is_named
+        )
         candidates = [(listing, node) for node, response in responses.items() for listing in response.rooms]
         candidates.sort(key=lambda candidate: -candidate[0].players)
         if is_named and candidates and not criteria.join:

@@ -14,7 +14,7 @@ import msgspec
 from relay.rooms import Member
 from relay.wire import kinds
 from relay.wire.message import Message
-from relay.wire.rooms import STATE, UNCONFIRMED_MAX, State, StateUpdate, changes
+from relay.wire.rooms import STATE, UNCONFIRMED_MAX, State, StateUpdate, compute_delta
 
 FLAGS: Final = kinds.UNRELIABLE | kinds.LATEST
 
@@ -108,7 +108,7 @@ class SnapshotEncoder:
         encoded = self._cache.get((id(old), id(view)))
         if encoded is None:
             removed: list[tuple[str, ...]] = []
-            state = msgspec.Raw(_encode(view if old is None else changes(old, view, removed)))
+            state = msgspec.Raw(_encode(view if old is None else compute_delta(old, view, removed)))
             encoded = self._cache[id(old), id(view)] = state, removed, (old, view)  # references prevent id() reuse
 
         delta, removed_paths, _ = encoded

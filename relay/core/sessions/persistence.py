@@ -36,7 +36,7 @@ from relay.core.sessions.outbox import LIMIT_EXEMPT
 from relay.core.sessions.positions import ChannelPositions
 from relay.core.sessions.session import trim_resume_buffer
 from relay.dialects.base import PersistentSessionState
-from relay.dialects.registry import ROWS
+from relay.dialects.registry import SPECS_BY_NAME
 from relay.errors import RelayError
 from relay.interfaces.records import SessionChange, StoredSession
 from relay.util.log_throttle import LogThrottle
@@ -333,7 +333,7 @@ class SessionPersistence:
 
         options = self._hub.config.stored_sessions
         away_s = self._hub.config.timing.resume_window_s if machine.window_s is None else machine.window_s
-        dialect = ROWS.get(peer.dialect)
+        dialect = SPECS_BY_NAME.get(peer.dialect)
         can_restore = (
             dialect is not None
             and dialect.restored is not None
@@ -556,7 +556,7 @@ class SessionPersistence:
         return session
 
     def _restore(self, record: StoredSession, decoded: dict[int, Message], now_ms: int) -> Session | None:
-        dialect = ROWS.get(record.dialect)
+        dialect = SPECS_BY_NAME.get(record.dialect)
         if dialect is None or dialect.restored is None:
             return None
 

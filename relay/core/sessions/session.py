@@ -22,7 +22,7 @@ from relay.interfaces import IPeer
 from relay.wire import kinds
 from relay.wire.binary import encode_frame
 from relay.wire.contracts import BINARY_STREAM, WS_BINARY
-from relay.wire.message import Message, counted
+from relay.wire.message import Message, for_ordered_stream
 from relay.wire.senders import sender_of
 
 if TYPE_CHECKING:
@@ -278,7 +278,7 @@ class Session:
             frame = b""
         else:
             if message.flags & peer.apart:
-                message = counted(message, peer.apart)
+                message = for_ordered_stream(message, peer.apart)
             frame = peer.encode(message)
 
         if self.unacked is not None:
@@ -442,7 +442,7 @@ class Session:
                 continue
             try:
                 # Clear any out-of-band flag: the message was numbered when buffered, so it must be counted.
-                frame = encode(counted(message, peer.apart))
+                frame = encode(for_ordered_stream(message, peer.apart))
             except errors.RelayError:
                 skipped += 1  # not encodable in this protocol; skip it so that later frames keep their numbers
                 continue

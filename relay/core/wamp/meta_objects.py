@@ -10,7 +10,7 @@ import msgspec
 from relay.core.realm import Channel, Procedure
 from relay.dialects.wamp.dealer import POLICIES
 from relay.dialects.wamp.match_table import PREFIX, WILDCARD
-from relay.dialects.wamp.session_procedures import iso
+from relay.dialects.wamp.session_procedures import format_iso_time
 from relay.dialects.wamp.uris import EXACT, uri_of, wamp_id_of
 from relay.wire import names
 from relay.wire.audience import authid_of
@@ -86,7 +86,13 @@ def object_details(meta_object: MetaObject) -> Answer:
         since_ms = min(
             (member.since for member in target.members.values() if meta_object.prefix in member.prefixes), default=0
         )
-    return {"id": meta_object.id, "created": iso(since_ms), "uri": meta_object.uri, "match": meta_object.match, **extra}
+    return {
+        "id": meta_object.id,
+        "created": format_iso_time(since_ms),
+        "uri": meta_object.uri,
+        "match": meta_object.match,
+        **extra,
+    }
 
 
 def session_details(session: Session) -> Answer:

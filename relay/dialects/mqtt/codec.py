@@ -68,7 +68,7 @@ class Reader:
             raise MqttProtocolError(MALFORMED, "a packet ends inside a field")
         return self.data[at : self.at]
 
-    def number(self, size: int) -> int:
+    def read_integer(self, size: int) -> int:
         """Read an unsigned integer of ``size`` bytes."""
         return int.from_bytes(self.read_bytes(size))
 
@@ -86,7 +86,7 @@ class Reader:
 
     def binary(self) -> bytes:
         """Read length-prefixed bytes."""
-        return self.read_bytes(self.number(2))
+        return self.read_bytes(self.read_integer(size=2))
 
     def text(self) -> str:
         """Read a length-prefixed string."""
@@ -141,7 +141,7 @@ def text_of(data: bytes) -> str:
 
 
 def _read_flag(reader: Reader) -> int:
-    value = reader.number(1)
+    value = reader.read_integer(size=1)
     if value > 1:
         raise MqttProtocolError(PROTOCOL, f"a property must be 0 or 1, not {value}")
     return value
@@ -149,7 +149,7 @@ def _read_flag(reader: Reader) -> int:
 
 def _positive_integer_reader(size: int, reason: int = PROTOCOL) -> Callable[[Reader], int]:
     def read(reader: Reader) -> int:
-        value = reader.number(size) if size else reader.length()
+        value = reader.read_integer(size) if size else reader.length()
         if not value:
             raise MqttProtocolError(reason, "a property is 0, which is not allowed")
         return value
@@ -158,7 +158,7 @@ def _positive_integer_reader(size: int, reason: int = PROTOCOL) -> Callable[[Rea
 
 
 def _integer_reader(size: int) -> Callable[[Reader], int]:
-    return lambda reader: reader.number(size)
+    return lambda reader: reader.read_integer(size)
 
 
 def _read_response_topic(reader: Reader) -> str:
@@ -255,11 +255,11 @@ def text(value: str) -> bytes:
 
 def properties(values: Properties) -> bytes:
     """Encode a property list with its length prefix."""
-    inner = entries(values)
+    inner = encode_property_entries(values)
     return length(len(inner)) + inner
 
 
-def entries(values: Properties) -> bytes:
+def encode_property_entries(values: Properties) -> bytes:
     """Encode a property list without its length prefix."""
     parts = []
     for identifier, value in values.items():

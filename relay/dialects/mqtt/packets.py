@@ -200,7 +200,7 @@ def publish(first: int, body: Reader, level: int) -> Publish:
 
 
 def _read_packet_id(body: Reader) -> int:
-    packet_id = body.number(2)
+    packet_id = body.read_integer(size=2)
     if not packet_id:
         raise MqttProtocolError(PROTOCOL, "a packet id must not be 0")
     return packet_id
@@ -215,7 +215,7 @@ def _read_filter(body: Reader) -> str:
 
 def _read_connect(first: int, body: Reader, level: int) -> Connect:
     name = body.text()
-    number = body.number(1)
+    number = body.read_integer(size=1)
     protocol_level = NAMES.get((name, number & ~BRIDGE))
     bridge = bool(number & BRIDGE)
     if protocol_level is None or (bridge and protocol_level == V5):
@@ -223,9 +223,9 @@ def _read_connect(first: int, body: Reader, level: int) -> Connect:
             raise UnsupportedVersion(number)
         raise MqttProtocolError(None, f"{name!r} is not supported")
 
-    flags = body.number(1)
+    flags = body.read_integer(size=1)
     _check_connect_flags(flags, protocol_level)
-    keep_alive_s = body.number(2)
+    keep_alive_s = body.read_integer(size=2)
     properties = body.properties("C") if protocol_level == V5 else NONE
     if codec.DATA in properties and codec.METHOD not in properties:
         raise MqttProtocolError(PROTOCOL, "authentication data without a method")
@@ -259,7 +259,7 @@ def _read_ack(first: int, body: Reader, level: int) -> Ack:
     packet_id = _read_packet_id(body)
     code = 0
     if level == V5 and body.at < body.end:
-        code = body.number(1)
+        code = body.read_integer(size=1)
         if code not in (_PUBLISH_CODES if first in (PUBACK, PUBREC) else _RELEASE_CODES):
             raise MqttProtocolError(PROTOCOL, f"the reason code {code:#04x} is not defined for this acknowledgement")
         if body.at < body.end:
@@ -273,7 +273,7 @@ def _read_subscribe(first: int, body: Reader, level: int) -> Subscribe:
     requests = []
     while body.at < body.end:
         text = _read_filter(body)
-        options = body.number(1)
+        options = body.read_integer(size=1)
         qos = options & 3
         no_local = bool(options & 0x04)
         as_published = bool(options & 0x08)
@@ -315,7 +315,7 @@ def _read_auth(first: int, body: Reader, level: int) -> Auth:
 
 def _read_code_and_properties(body: Reader, packet_letter: str) -> tuple[int, Properties]:
     """Read an optional reason code, followed by optional properties."""
-    code = body.number(1) if body.at < body.end else 0
+    code = body.read_integer(size=1) if body.at < body.end else 0
     properties = body.properties(packet_letter) if body.at < body.end else NONE
     return code, properties
 

@@ -200,7 +200,7 @@ class EncodedPublish(SharedEncoding):
             properties[USER_PROPERTY] = _with_trace_context(properties.get(USER_PROPERTY, []), fields)
         if remaining_s is not None:
             properties[codec.EXPIRY] = min(remaining_s, EXPIRY_S_MAX)
-        return codec.entries(properties)
+        return codec.encode_property_entries(properties)
 
 
 def _with_trace_context(pairs: list[Any], fields: Fields) -> list[Any]:

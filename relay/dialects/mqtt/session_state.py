@@ -137,7 +137,7 @@ class MqttSessionState:
         return {**self.dump(), PENDING: msgspec.msgpack.encode((self.last_request_seq, self.inbound_qos2))}
 
 
-def restored(parts: Mapping[str, bytes]) -> MqttSessionState:
+def load_session_state(parts: Mapping[str, bytes]) -> MqttSessionState:
     """Load the state from the result of ``MqttSessionState.dump`` or ``hand_over``."""
     session_state = MqttSessionState()
     session_state.window.restored(parts)

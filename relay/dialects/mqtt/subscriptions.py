@@ -16,7 +16,7 @@ from typing import Final
 
 import msgspec
 
-from relay.dialects.mqtt.codec import SUBSCRIPTION, entries
+from relay.dialects.mqtt.codec import SUBSCRIPTION, encode_property_entries
 from relay.dialects.mqtt.packets import SubscriptionRequest
 from relay.dialects.mqtt.topics import HIDDEN, SYSTEM, TopicFilter
 from relay.wire import names
@@ -58,7 +58,7 @@ def _build_options(
     """Build delivery options, cached so that sessions share equal instances."""
     return DeliveryOptions(
         qos,
-        b"".join(entries({SUBSCRIPTION: identifier}) for identifier in subscription_ids),
+        b"".join(encode_property_entries({SUBSCRIPTION: identifier}) for identifier in subscription_ids),
         as_published,
         has_no_local,
         own,

@@ -39,7 +39,7 @@ def loads(data: bytes) -> Any:
     return cbor2.loads(data, semantic_decoders=_OPAQUE_TAGS, str_errors="replace")
 
 
-def untagged(tagged: cbor2.CBORTag) -> Any:
+def decode_tagged(tagged: cbor2.CBORTag) -> Any:
     """Return the value that ``tagged`` represents. If the tag is unknown or misused, return the content as it is.
 
     Raises ``ValueError`` for a reference.
@@ -55,7 +55,7 @@ def untagged(tagged: cbor2.CBORTag) -> Any:
         if tag == DECIMAL and isinstance(content, list | tuple):
             exponent, mantissa = content
             if isinstance(mantissa, cbor2.CBORTag):
-                mantissa = untagged(mantissa)
+                mantissa = decode_tagged(mantissa)
             if type(exponent) is int and type(mantissa) is int:
                 return Decimal(f"{mantissa}e{exponent}")
     except (cbor2.CBORError, ArithmeticError, ValueError):

@@ -21,7 +21,7 @@ import msgspec
 from msgspec import Raw
 
 from relay.dialects.payloads import require_json
-from relay.dialects.wamp.cbor_values import untagged
+from relay.dialects.wamp.cbor_values import decode_tagged
 from relay.errors import BadBody
 from relay.wire import kinds
 from relay.wire.bodies import decode_body
@@ -119,7 +119,7 @@ def to_json_value(value: Any) -> Any:
             _convert_key(key): item if type(item) in NUMBERS else to_json_value(item) for key, item in value.items()
         }
     if isinstance(value, cbor2.CBORTag):
-        return to_json_value(untagged(value))
+        return to_json_value(decode_tagged(value))
     if value is cbor2.undefined or isinstance(value, msgspec.msgpack.Ext | cbor2.CBORSimpleValue):
         return None
     return value

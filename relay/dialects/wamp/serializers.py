@@ -19,7 +19,7 @@ from relay.dialects.wamp.messages import ABSENT, ID_MAX, Incoming
 from relay.errors import BadBody, RemoteProtocolError
 from relay.wire import kinds
 from relay.wire.bodies import decode_body
-from relay.wire.lenient_json import repaired
+from relay.wire.lenient_json import repair_json
 from relay.wire.message import Message
 
 Tail = tuple[int, bytes]
@@ -96,7 +96,7 @@ class JsonSerializer:
             try:
                 return self._decode(data)
             except msgspec.DecodeError:
-                return self._decode(repaired(data))
+                return self._decode(repair_json(data))
         except FAULTS as error:
             raise RemoteProtocolError(f"invalid WAMP message: {error}") from None
 
@@ -356,6 +356,6 @@ def _restore_integer_ids(value: Any) -> Any:
 def _untagged(value: object) -> object:
     """Convert a value in a CBOR message's options that MessagePack cannot represent.
 
-    A value with a CBOR tag is converted by ``cbor_values.untagged``. Any other value becomes null.
+    A value with a CBOR tag is converted by ``cbor_values.decode_tagged``. Any other value becomes null.
     """
-    return cbor_values.untagged(value) if isinstance(value, cbor2.CBORTag) else None
+    return cbor_values.decode_tagged(value) if isinstance(value, cbor2.CBORTag) else None

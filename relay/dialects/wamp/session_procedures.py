@@ -208,7 +208,7 @@ class SessionProcedures:
             return  # Skip a publication that has no JSON form, as a replay does.
         events.collected.append(
             {
-                "timestamp": iso(accepted_at),
+                "timestamp": format_iso_time(accepted_at),
                 "subscription": events.entry.id,
                 "publication": encoded.publication,
                 "details": {"topic": events.topic},
@@ -229,7 +229,7 @@ class SessionProcedures:
             raise BadBody(f"{message.procedure}: {error}") from None
 
 
-def iso(unix_ms: float) -> str:
+def format_iso_time(unix_ms: float) -> str:
     """Format a Unix time in milliseconds as WAMP's ISO 8601 timestamp."""
     return datetime.fromtimestamp(unix_ms / 1000, UTC).isoformat(timespec="milliseconds").replace("+00:00", "Z")
 

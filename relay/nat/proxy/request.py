@@ -30,7 +30,7 @@ from relay.http.exchange import SLOW
 from relay.http.framing import BadFraming, ChunkedFraming, ContentLengthFraming, Framing
 from relay.http.head import CHUNKED, ParsedHead
 from relay.http.message import HttpError
-from relay.http.response_writer import LAST_CHUNK, ResponseWriter, chunk, encode_response_head
+from relay.http.response_writer import LAST_CHUNK, ResponseWriter, encode_chunk, encode_response_head
 from relay.http.site import render_plain_error
 from relay.nat.proxy import headers
 from relay.nat.proxy.backend import Backend, BackendConnection
@@ -412,7 +412,7 @@ class RequestForwarder:
             self._pool.response_counts[self._status // 100] += 1
         if self._chunked:
             if piece:
-                piece = chunk(piece)
+                piece = encode_chunk(piece)
             if done:
                 piece += LAST_CHUNK
         connection.write(start + piece)

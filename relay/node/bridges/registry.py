@@ -16,7 +16,7 @@ from twisted.internet.defer import Deferred
 from twisted.logger import Logger
 
 from relay.bridges.registries.base import Poller, ServiceCatalog, ServiceDirectory, servers_of
-from relay.bridges.registries.http_client import RegistryHttpClient, RegistryServers, authorities
+from relay.bridges.registries.http_client import RegistryHttpClient, RegistryServers, optional_trust_root
 from relay.bridges.registries.kubernetes import Kubernetes
 from relay.bridges.registries.node_discovery import CatalogNodeDiscovery
 from relay.bridges.registries.servicecomb import ServiceComb
@@ -116,7 +116,9 @@ def catalog_for(section: Registry, reactor: IReactor, account: str = ACCOUNT) ->
     pod_ca = os.path.join(account, "ca.crt")
     if not ca and section.kind == "kubernetes" and os.path.exists(pod_ca):
         ca = pod_ca
-    client = RegistryHttpClient(reactor, authorities(ca, "registry.ca"), section.timeout_s, section.answer_bytes_max)
+    client = RegistryHttpClient(
+        reactor, optional_trust_root(ca, "registry.ca"), section.timeout_s, section.answer_bytes_max
+    )
     servers = RegistryServers(servers_of(section, os.environ), client.send)
 
     if section.kind == "kubernetes":
@@ -136,7 +138,7 @@ def _directory_for(service: OutsideService, section: Registry, catalog: ServiceC
 
 def create_service_client(service: OutsideService, reactor: IReactor) -> ServiceClient:
     """Create the client for an external service. Raise ``ConfigError`` if its CA cannot be loaded."""
-    trust = authorities(service.ca, "registry.services.ca")
+    trust = optional_trust_root(service.ca, "registry.services.ca")
     if service.protocol == "grpc":
         from relay.bridges.services.grpc_client import GrpcServiceClient  # imported lazily: requires h2
 

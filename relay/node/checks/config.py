@@ -15,7 +15,7 @@ from twisted.application.reactors import getReactorTypes
 
 from relay.compat.registry import integrations_for
 from relay.config import Config
-from relay.config.loader.error_messages import nearest
+from relay.config.loader.error_messages import suggest_closest
 from relay.config.proxy import Proxy
 from relay.errors import ConfigError
 from relay.node.checks.auth import check_anonymous, check_authentication
@@ -121,7 +121,7 @@ def _check_miscellaneous(config: Config) -> Iterator[str]:
     if config.reactor not in ("auto", "uv"):
         reactor_names = {"auto", "uv", *(installer.shortName for installer in getReactorTypes())}
         if config.reactor not in reactor_names:
-            yield f"reactor: there is no reactor {config.reactor!r}{nearest(config.reactor, reactor_names)}"
+            yield f"reactor: there is no reactor {config.reactor!r}{suggest_closest(config.reactor, reactor_names)}"
     for index, plugin in enumerate(config.handlers.plugins):
         if not _PLUGIN.fullmatch(plugin):
             yield f"handlers.plugins[{index}]: expected module:attribute, got {plugin!r}"

@@ -121,7 +121,7 @@ def open_storage(config: Cluster, directory: Path, incarnation: bytes, reactor: 
     try:
         wal.open()
         snapshots.open()
-        markers.begin()
+        markers.check_and_mark()
     except ConfigError:
         raise
     except RelayError as error:

@@ -24,7 +24,7 @@ from relay.http.site import Route
 from relay.node.auth import AuthService
 from relay.node.core import CoreService
 from relay.node.service import NodeService, NodeServices
-from relay.protocols.http.streaming import shared
+from relay.protocols.http.streaming import checked_cors_headers
 from relay.wire import kinds
 from relay.wire.files import STORE
 from relay.wire.message import Message
@@ -83,7 +83,7 @@ class FileService(NodeService):
         from relay.nat.files.http_api import FileHttpApi
 
         return FileHttpApi(
-            self.repository, self._node[AuthService].identify_token, shared, self._approve_upload
+            self.repository, self._node[AuthService].identify_token, checked_cors_headers, self._approve_upload
         ).routes()
 
     async def _approve_upload(self, identity: Identity, to: str) -> None:

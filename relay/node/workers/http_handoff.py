@@ -83,10 +83,10 @@ class HttpHandoff:
     def stop(self) -> None:
         """Do nothing, because worker 0 closes the connections."""
 
-    def serve_connection(self, arrival: PendingConnection, transport: Any, data: bytes) -> None:
+    def serve_connection(self, pending: PendingConnection, transport: Any, data: bytes) -> None:
         """Hand off a gRPC connection. This implements ``relay.protocols.listener_context.GrpcAcceptor``."""
-        arrival.cancel_handshake_timeout()
-        switch_protocol(transport, self.serve(arrival), data)
+        pending.cancel_handshake_timeout()
+        switch_protocol(transport, self.serve(pending), data)
 
     def should_hand_off(self, protocol: str, data: bytes) -> bool | None:
         """Return whether an MQTT connection must be handed to worker 0, judging by its first bytes, ``data``.
@@ -102,25 +102,25 @@ class HttpHandoff:
             return None if len(data) <= self._listener_context.listener.http.request_bytes_max else False
         return OVER_WEBSOCKET.search(data, 0, end) is not None
 
-    def serve(self, arrival: PendingConnection) -> Protocol:
+    def serve(self, pending: PendingConnection) -> Protocol:
         """Connect to worker 0 and return the protocol for the client's side."""
-        remote = arrival.remote
+        remote = pending.remote
         port = remote.port if isinstance(remote, IPv4Address | IPv6Address) else 0
         header = HandoffHeader(
             self._listener_context.name,
-            arrival.host,
+            pending.host,
             port,
-            arrival.local,
-            arrival.secure,
-            arrival.certificate,
-            arrival.unix,
-            arrival.uses_secure_channel,
-            arrival.key,
+            pending.local,
+            pending.secure,
+            pending.certificate,
+            pending.unix,
+            pending.uses_secure_channel,
+            pending.key,
         )
         client = ClientEnd(_encode(header), self._listener_context)
 
         # Worker 0 counts it from now on.
-        self._listener_context.remove_connection(arrival.host)
+        self._listener_context.remove_connection(pending.host)
         factory = Factory.forProtocol(lambda: client.primary_end)
         factory.noisy = False
         connecting = clientFromString(self._reactor, ADDRESS.format(self._directory)).connect(factory)
@@ -259,7 +259,7 @@ class HandoffReceiver(Protocol):
 
         address_type = IPv6Address if ":" in header.host else IPv4Address
         remote = address_type("TCP", header.host, header.port)
-        arrival = PendingConnection(
+        pending = PendingConnection(
             listener_context,
             remote if header.host else None,
             header.host,
@@ -269,13 +269,13 @@ class HandoffReceiver(Protocol):
             uses_secure_channel=header.channel,
             key=header.key,
         )
-        arrival.local = header.local
+        pending.local = header.local
 
         # As in the accepting worker, a trusted proxy's connection is not counted until it names the client.
         listener_context.add_connection("" if listener_context.address_resolver.trusts(header.host) else header.host)
-        detector = ProtocolDetector(arrival)
+        detector = ProtocolDetector(pending)
         switch_protocol(self.transport, detector)
-        arrival.unix = header.unix  # it was True so that no TCP options were set on the handoff socket
+        pending.unix = header.unix  # it was True so that no TCP options were set on the handoff socket
         detector.dataReceived(self._data[end:])
 
 

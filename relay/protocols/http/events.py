@@ -40,14 +40,14 @@ from relay.protocols.http.event_stream import (
     Refusal,
 )
 from relay.protocols.http.streaming import (
-    arrival_of,
+    checked_cors_headers,
     encode_stream_head,
     long_poll,
+    pending_connection_of,
     preflight,
-    shared,
     streaming_response,
 )
-from relay.wire.handshake import EPOCH_MAX, WHOLE_MAX, Position
+from relay.wire.handshake import EPOCH_MAX, SAFE_INTEGER_MAX, Position
 
 PATH: Final = "/events"
 FIELDS: Final = ("channel", "format", "last", "retained", "since", "subscription_token", "ticket", "wait_s")
@@ -91,7 +91,7 @@ class EventsEndpoint:
         ]
 
     async def _handle_request(self, request: Request) -> Response:
-        headers = shared(request)
+        headers = checked_cors_headers(request)
         try:
             return await self._subscribe(request, headers)
         except HttpError as refused:
@@ -99,7 +99,7 @@ class EventsEndpoint:
             raise HttpError(refused.status, refused.message, [*refused.headers, *headers]) from None
 
     async def _subscribe(self, request: Request, headers: Headers) -> Response:
-        listener_context = arrival_of(request).listener_context
+        listener_context = pending_connection_of(request).listener_context
         settings = listener_context.listener.http
         options = parse_request(request, settings.event_channels_max, settings.poll_s_max)
 
@@ -191,7 +191,7 @@ def parse_event_id(last_id: str, count: int) -> tuple[Position | None, ...]:
         valid = offset.isdecimal() and dash and len(offset) < 17 and len(epoch) <= EPOCH_MAX and EPOCH.fullmatch(epoch)
         if not part.strip():
             positions.append(None)
-        elif valid and int(offset) <= WHOLE_MAX:
+        elif valid and int(offset) <= SAFE_INTEGER_MAX:
             positions.append(Position(int(offset), epoch))
         else:
             raise _invalid(f"{part!r} is not a valid event id, such as 17-9f3a; omit it to start afresh")
@@ -206,7 +206,7 @@ def _parse_number(name: str, text: str) -> float:
         number = float(text)
     except ValueError:
         number = -1.0
-    if not 0 <= number <= WHOLE_MAX:
+    if not 0 <= number <= SAFE_INTEGER_MAX:
         raise _invalid(f"{name} must be a non-negative number, not {text!r}")
     return number
 

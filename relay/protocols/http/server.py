@@ -53,7 +53,7 @@ class RequestHead(SetupProtocol):
 
     def process_buffer(self) -> None:
         """Hand the connection over once the headers are complete. Reject the request if they are too large."""
-        listener_context = self.arrival.listener_context
+        listener_context = self.pending.listener_context
         end = self.data.find(HEAD_END)
         if end < 0 or end > listener_context.listener.http.request_bytes_max:
             if len(self.data) > listener_context.listener.http.request_bytes_max:
@@ -66,12 +66,12 @@ class RequestHead(SetupProtocol):
         if websockets is not None and (
             listener_context.http is None or (UPGRADE.search(data, 0, end) and not _is_routed(listener_context, data))
         ):
-            refusal = websockets.serve(self.arrival, self.transport, data, end + len(HEAD_END))
+            refusal = websockets.serve(self.pending, self.transport, data, end + len(HEAD_END))
             if refusal:
                 self.refuse(refusal)
         elif listener_context.http is not None:
-            self.arrival.cancel_handshake_timeout()
-            switch_protocol(self.transport, listener_context.http.serve(self.arrival), data)
+            self.pending.cancel_handshake_timeout()
+            switch_protocol(self.transport, listener_context.http.serve(self.pending), data)
         else:
             self.drop()
 
@@ -87,12 +87,12 @@ def _is_routed(listener_context: ListenerContext, head: bytes) -> bool:
 class ListenerHttpPeer(HttpPeer, frozen=True, kw_only=True):
     """An HTTP client, together with the listener's information about its connection."""
 
-    arrival: PendingConnection
+    pending: PendingConnection
 
     def caller(self, headers: Headers) -> client_address.ClientAddress:
         """Resolve the client's address using the listener's trusted proxies and allowed origins."""
-        arrival = self.arrival
-        return arrival.listener_context.address_resolver.client(arrival.host, headers, arrival.local)
+        pending = self.pending
+        return pending.listener_context.address_resolver.client(pending.host, headers, pending.local)
 
 
 class AdmittedRoutes:
@@ -156,13 +156,13 @@ class HttpServer:
         """Close each connection after its next response, or at its idle timeout."""
         self._factory.closing = True
 
-    def serve(self, arrival: PendingConnection) -> HttpConnection:
+    def serve(self, pending: PendingConnection) -> HttpConnection:
         """Create the protocol for a new connection."""
         listener_context = self._listener_context
         client = ListenerHttpPeer(
-            arrival.remote, arrival.host, arrival.secure, listener_context.name, arrival.certificate, arrival=arrival
+            pending.remote, pending.host, pending.secure, listener_context.name, pending.certificate, pending=pending
         )
-        return self._factory.connection(client, lambda: listener_context.remove_connection(arrival.host))
+        return self._factory.connection(client, lambda: listener_context.remove_connection(pending.host))
 
     def find(self, request: Request) -> Route:
         """Return the request's route.
@@ -221,8 +221,8 @@ class HttpServer:
         def take_over(transport: Any, data: bytes, lost: Callable[[], None]) -> None:
             # The WebSocket releases the connection count itself, so ``lost`` is not called.
             assert isinstance(request.client, ListenerHttpPeer) and self._listener_context.websockets is not None
-            arrival = request.client.arrival
-            arrival.start_handshake_timeout(transport)
-            switch_protocol(transport, self._listener_context.websockets.build_handshake_protocol(arrival), head + data)
+            pending = request.client.pending
+            pending.start_handshake_timeout(transport)
+            switch_protocol(transport, self._listener_context.websockets.build_handshake_protocol(pending), head + data)
 
         return Response(status=TAKEN_OVER, tunnel=take_over)

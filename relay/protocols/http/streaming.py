@@ -46,16 +46,16 @@ PREFLIGHT_S: Final = b"7200"
 class HttpStreamWriter(StreamOutput):
     """Writes each frame of a protocol adapter (dialect) as an event or a line of the response."""
 
-    __slots__ = ("later", "protocol")
+    __slots__ = ("call_soon", "protocol")
 
     adapter: HttpStreamProtocol
 
     def __init__(
-        self, adapter: DialectProtocol, outbox: Outbox, later: Callable[[Callable[[], object]], object]
+        self, adapter: DialectProtocol, outbox: Outbox, call_soon: Callable[[Callable[[], object]], object]
     ) -> None:
         super().__init__(adapter, outbox)
         self.protocol: HttpStreamConnection | None = None
-        self.later = later
+        self.call_soon = call_soon
 
     def framed(self, frame: bytes) -> bytes:
         adapter = self.adapter
@@ -74,12 +74,12 @@ class HttpStreamWriter(StreamOutput):
     def feed(self, data: bytes) -> None:
         """Feed data from a follow-up request to the connection in the next reactor iteration."""
         if self.protocol is not None:
-            self.later(partial(self.protocol.client_sent, data))
+            self.call_soon(partial(self.protocol.client_sent, data))
 
     def leave(self) -> None:
         """End the session normally in the next reactor iteration."""
         if self.protocol is not None:
-            self.later(partial(self.protocol.receive, write(kinds.GOODBYE, Goodbye(kinds.NORMAL))))
+            self.call_soon(partial(self.protocol.receive, write(kinds.GOODBYE, Goodbye(kinds.NORMAL))))
 
 
 class HttpStreamPeer(Peer):
@@ -89,9 +89,9 @@ class HttpStreamPeer(Peer):
 
     machine: HttpStreamProtocol
 
-    def __init__(self, arrival: PendingConnection, transport: Any, adapter: HttpStreamProtocol) -> None:
-        self.clock = arrival.listener_context.clock
-        super().__init__(arrival, transport, "https" if arrival.secure else "http", adapter)
+    def __init__(self, pending: PendingConnection, transport: Any, adapter: HttpStreamProtocol) -> None:
+        self.clock = pending.listener_context.clock
+        super().__init__(pending, transport, "https" if pending.secure else "http", adapter)
 
     def build_output(self, adapter: DialectProtocol, whole: bool) -> StreamOutput:
         return HttpStreamWriter(adapter, self.outbox, partial(self.clock.callLater, 0))
@@ -108,8 +108,8 @@ class HttpStreamConnection(DialectStreamProtocol):
 
     peer: HttpStreamPeer
 
-    def __init__(self, arrival: PendingConnection, transport: Any, adapter: HttpStreamProtocol) -> None:
-        super().__init__(arrival.listener_context, HttpStreamPeer(arrival, transport, adapter), adapter)
+    def __init__(self, pending: PendingConnection, transport: Any, adapter: HttpStreamProtocol) -> None:
+        super().__init__(pending.listener_context, HttpStreamPeer(pending, transport, adapter), adapter)
 
     def connectionMade(self) -> None:
         head = self.peer.machine.head
@@ -136,11 +136,11 @@ def encode_stream_head(content_type: bytes, headers: Headers) -> bytes:
     return encode_response_head(200, [*fields, *headers], b"", b"close")
 
 
-def arrival_of(request: Request) -> PendingConnection:
+def pending_connection_of(request: Request) -> PendingConnection:
     """Return the listener's information about the request's connection."""
     client = request.client
     assert isinstance(client, ListenerHttpPeer)
-    return client.arrival
+    return client.pending
 
 
 def streaming_response(request: Request, adapter: HttpStreamProtocol, data: bytes = b"") -> Response:
@@ -148,14 +148,14 @@ def streaming_response(request: Request, adapter: HttpStreamProtocol, data: byte
 
     ``data`` is the adapter's first input. May raise ``HttpError``.
     """
-    arrival = arrival_of(request)
-    denial = resolve_client_address(arrival, request.headers)
+    pending = pending_connection_of(request)
+    denial = resolve_client_address(pending, request.headers)
     if denial is not None:
         raise HttpError(*denial)
 
     def take_over(transport: Any, unread: bytes, lost: Callable[[], None]) -> None:
         # The stream releases the connection count itself, so ``lost`` is not called.
-        protocol = HttpStreamConnection(arrival, transport, adapter)
+        protocol = HttpStreamConnection(pending, transport, adapter)
         switch_protocol(transport, protocol)
         protocol.client_sent(data)
 
@@ -180,8 +180,8 @@ def upgrade_to_websocket(request: Request, adapter: DialectProtocol) -> Response
         required_headers = [(b"Upgrade", b"websocket"), (b"Sec-WebSocket-Version", b"13")]
         raise HttpError(HTTPStatus.UPGRADE_REQUIRED, "this path accepts WebSocket connections only", required_headers)
 
-    arrival = arrival_of(request)
-    denial = resolve_client_address(arrival, request.headers)
+    pending = pending_connection_of(request)
+    denial = resolve_client_address(pending, request.headers)
     if denial is not None:
         raise HttpError(*denial)
 
@@ -193,26 +193,26 @@ def upgrade_to_websocket(request: Request, adapter: DialectProtocol) -> Response
             )
         )
         spec = DialectSpec(name=adapter.name, protocol=adapter.name, text=adapter.text, messages=lambda _: adapter)
-        switch_protocol(transport, build_websocket(arrival, transport, spec), unread)
+        switch_protocol(transport, build_websocket(pending, transport, spec), unread)
 
     return Response(status=TAKEN_OVER, tunnel=take_over)
 
 
 class BufferingTransport:
-    """A transport that buffers its output for a long poll. It calls ``done`` after each write and when it is closed."""
+    """A transport that buffers the output of a long poll. It calls ``on_output`` after each write and on closing."""
 
-    def __init__(self, done: Callable[[], None]) -> None:
-        self._done = done
+    def __init__(self, on_output: Callable[[], None]) -> None:
+        self._on_output = on_output
         self.written: list[bytes] = []
 
     def write(self, data: bytes) -> None:
         """Buffer ``data``."""
         self.written.append(data)
-        self._done()
+        self._on_output()
 
     def loseConnection(self) -> None:
         """End the poll, because the core has closed the connection."""
-        self._done()
+        self._on_output()
 
     abortConnection = loseConnection
 
@@ -241,31 +241,32 @@ async def long_poll(request: Request, adapter: HttpStreamProtocol, wait_s: float
     """
     client = request.client
     caller = request.caller
-    listener_context = arrival_of(request).listener_context
-    if caller.address != arrival_of(request).host and listener_context.is_at_address_limit(caller.address):
+    listener_context = pending_connection_of(request).listener_context
+    is_behind_proxy = caller.address != pending_connection_of(request).host
+    if is_behind_proxy and listener_context.is_at_address_limit(caller.address):
         text = f"{caller.address} has reached its connection limit (limits.connections_per_address_max)"
         raise HttpError(HTTPStatus.TOO_MANY_REQUESTS, text)
 
     # Track this request separately, because a proxy may reuse the connection for another client.
-    arrival = PendingConnection(
+    pending = PendingConnection(
         listener_context, client.address, caller.address, secure=client.secure, certificate=client.certificate
     )
-    arrival.local = caller.local
-    arrival.store_headers(request.headers)
-    listener_context.add_connection(arrival.host)
+    pending.local = caller.local
+    pending.store_headers(request.headers)
+    listener_context.add_connection(pending.host)
     ready: Deferred[None] = Deferred()
 
     def fire() -> None:
         if not ready.called:
             ready.callback(None)
 
-    def done() -> None:
+    def on_output() -> None:
         # Defer this, because the core may be in the middle of a delivery.
         listener_context.clock.callLater(0, fire)
 
-    transport = BufferingTransport(done)
-    protocol = HttpStreamConnection(arrival, transport, adapter)
-    timeout = listener_context.wheel.call_later(wait_s, done)
+    transport = BufferingTransport(on_output)
+    protocol = HttpStreamConnection(pending, transport, adapter)
+    timeout = listener_context.wheel.call_later(wait_s, on_output)
     try:
         protocol.makeConnection(transport)
         protocol.client_sent(b"")
@@ -280,20 +281,20 @@ async def long_poll(request: Request, adapter: HttpStreamProtocol, wait_s: float
 # --- pages of other sites -------------------------------------------------------------------------------------------
 
 
-def shared(request: Request) -> Headers:
+def checked_cors_headers(request: Request) -> Headers:
     """Return the CORS headers for a request. Raise ``HttpError`` if its origin is not in ``websocket.origins``."""
     page_origin = request.all(b"origin").decode("latin-1")
     if not page_origin:
         return []
 
-    arrival = arrival_of(request)
-    listener_context = arrival.listener_context
+    pending = pending_connection_of(request)
+    listener_context = pending.listener_context
     if not origin.allows(
         listener_context.listener.websocket.origins, page_origin, request.all(b"host").decode("latin-1")
     ):
         text = f"pages from {page_origin} may not connect here; websocket.origins of the listener names those that may"
         if listener_context.on_refused is not None:
-            listener_context.on_refused(arrival.host, page_origin, text)
+            listener_context.on_refused(pending.host, page_origin, text)
         raise HttpError(HTTPStatus.FORBIDDEN, text)
 
     return [
@@ -307,7 +308,7 @@ async def preflight(request: Request) -> Response:
     """Respond to a CORS preflight request."""
     requested_headers = request.all(b"access-control-request-headers")
     headers = [
-        *shared(request),
+        *checked_cors_headers(request),
         (b"Access-Control-Allow-Methods", b"GET, POST"),
         (b"Access-Control-Max-Age", PREFLIGHT_S),
     ]

@@ -38,21 +38,21 @@ class WebSiteServer:
         """Close each connection after its next response, or at its idle timeout."""
         self._site.closing = True
 
-    def serve(self, arrival: PendingConnection) -> HTTPChannel:
+    def serve(self, pending: PendingConnection) -> HTTPChannel:
         """Create the protocol for a new connection."""
-        return _ListenerChannel(self._site, arrival, self._body_bytes_max())
+        return _ListenerChannel(self._site, pending, self._body_bytes_max())
 
 
 def listener_peer(request: Any) -> HttpPeer:
     """Return the listener's information about the client of a request that came through a ``WebSiteServer``."""
-    arrival: PendingConnection = request.channel.arrival
+    pending: PendingConnection = request.channel.pending
     return ListenerHttpPeer(
-        arrival.remote,
-        arrival.host,
-        arrival.secure,
-        arrival.listener_context.name,
-        arrival.certificate,
-        arrival=arrival,
+        pending.remote,
+        pending.host,
+        pending.secure,
+        pending.listener_context.name,
+        pending.certificate,
+        pending=pending,
     )
 
 
@@ -100,17 +100,17 @@ class _ListenerChannel(HTTPChannel):
 
     requestFactory = _BoundedRequest  # noqa: N815 - Twisted's name
 
-    def __init__(self, site: Site, arrival: PendingConnection, body_bytes_max: int) -> None:
+    def __init__(self, site: Site, pending: PendingConnection, body_bytes_max: int) -> None:
         super().__init__()  # type: ignore[no-untyped-call]  # Twisted's is untyped
-        settings = arrival.listener_context.listener.http
-        self.arrival = arrival
+        settings = pending.listener_context.listener.http
+        self.pending = pending
         self.body_bytes_max = body_bytes_max
         self.rejected = False
         self.factory = self.site = site
-        self.callLater = arrival.listener_context.clock.callLater  # type: ignore[method-assign, assignment]  # as Site does
+        self.callLater = pending.listener_context.clock.callLater  # type: ignore[method-assign, assignment]  # as Site does
         self.timeOut = settings.idle_timeout_s  # type: ignore[assignment]  # Twisted declares it as None
         self.totalHeadersSize = settings.request_bytes_max
 
     def connectionLost(self, reason: Failure) -> None:  # type: ignore[override]  # HTTPChannel has no default either
-        self.arrival.listener_context.remove_connection(self.arrival.host)
+        self.pending.listener_context.remove_connection(self.pending.host)
         super().connectionLost(reason)  # type: ignore[no-untyped-call]  # Twisted's is untyped

@@ -170,7 +170,7 @@ class QuicAcceptor:
         if protocol is None:
             return None
         if isinstance(protocol, ProtocolDetector):
-            protocol.arrival.secure = True
+            protocol.pending.secure = True
 
         port.transports.add(transport)
         port.handshake_count += 1

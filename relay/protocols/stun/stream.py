@@ -27,11 +27,11 @@ class StunStream(SetupProtocol):
 
     __slots__ = ("_client", "_full", "allocations", "padded")
 
-    def __init__(self, arrival: PendingConnection) -> None:
-        super().__init__(arrival)
+    def __init__(self, pending: PendingConnection) -> None:
+        super().__init__(pending)
         self.allocations: dict[Any, Allocation] = {}
         self.padded = True
-        self._client = arrival.host or "127.0.0.1", int(getattr(arrival.remote, "port", 0))
+        self._client = pending.host or "127.0.0.1", int(getattr(pending.remote, "port", 0))
         self._full = False
 
     def process_buffer(self) -> None:
@@ -60,12 +60,12 @@ class StunStream(SetupProtocol):
     def released(self) -> None:
         """Restart the handshake timeout, within which the client must create another allocation."""
         if self.transport is not None:
-            self.arrival.cancel_handshake_timeout()
-            self.arrival.start_handshake_timeout(self.transport)
+            self.pending.cancel_handshake_timeout()
+            self.pending.start_handshake_timeout(self.transport)
 
     def _handle_message(self, message: bytes, is_channel_data: bool) -> None:
         allocation = self.allocations.get(self._client)
-        turn = self.arrival.listener_context.turn()
+        turn = self.pending.listener_context.turn()
         if is_channel_data and allocation is not None:
             allocation.forward_channel_data([message])
         elif not stun.is_stun(message):
@@ -76,7 +76,7 @@ class StunStream(SetupProtocol):
         elif turn is not None:
             turn.receive(self, message, self._client)
             if self.allocations:
-                self.arrival.cancel_handshake_timeout()
+                self.pending.cancel_handshake_timeout()
 
     # --- IProtocol, IPushProducer -----------------------------------------------------------------------------------
 
@@ -88,7 +88,7 @@ class StunStream(SetupProtocol):
     def connectionLost(self, reason: Failure) -> None:
         """Release the connection's allocation."""
         super().connectionLost(reason)
-        turn = self.arrival.listener_context.turn()
+        turn = self.pending.listener_context.turn()
         for allocation in list(self.allocations.values()):
             assert turn is not None
             turn.release(allocation)

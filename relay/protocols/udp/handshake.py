@@ -65,8 +65,8 @@ class UdpAcceptor:
         if transport.handshake is not None:
             self.in_handshake -= 1
             self._port.factory.listener_context.remove_connection(host_of(transport.address))
-            if transport.arrival is not None:
-                transport.arrival.cancel_handshake_timeout()
+            if transport.pending_connection is not None:
+                transport.pending_connection.cancel_handshake_timeout()
 
     def _handle_hello(self, datagram: bytes, address: Address, now: float) -> bool:
         try:
@@ -119,14 +119,14 @@ class UdpAcceptor:
         transport.accept_packet = packets.encode_accept(packets.Accept(hello.nonce, connection_id, secure_reply))
         port.connections[connection_id] = self._transports_by_hello[hello_key] = transport
 
-        arrival = PendingConnection(listener_context, address, host)
+        pending_connection = PendingConnection(listener_context, address, host)
         if handshake is None:
-            _connect_to_core(transport, arrival)
+            _connect_to_core(transport, pending_connection)
         else:
             transport.handshake = handshake
-            transport.arrival = arrival
+            transport.pending_connection = pending_connection
             self.in_handshake += 1
-            arrival.start_handshake_timeout(transport)
+            pending_connection.start_handshake_timeout(transport)
         port.send([transport.accept_packet], peer_address)
         return True
 
@@ -140,19 +140,19 @@ class UdpAcceptor:
             return False
 
         handshake = transport.handshake
-        arrival = transport.arrival
-        if handshake is not None and arrival is not None:
+        pending_connection = transport.pending_connection
+        if handshake is not None and pending_connection is not None:
             try:
                 keys = handshake.finish(datagram[packets.HEAD_BYTES :])
             except RemoteProtocolError:
                 return False
             self.in_handshake -= 1
             transport.secure(keys, now)
-            transport.arrival = None
-            arrival.cancel_handshake_timeout()
-            arrival.secure = arrival.uses_secure_channel = True
-            arrival.key = b64encode(keys.peer).decode()
-            _connect_to_core(transport, arrival)
+            transport.pending_connection = None
+            pending_connection.cancel_handshake_timeout()
+            pending_connection.secure = pending_connection.uses_secure_channel = True
+            pending_connection.key = b64encode(keys.peer).decode()
+            _connect_to_core(transport, pending_connection)
 
         # Acknowledge a repeated finish too, because it means that our acknowledgement was lost.
         transport.link.acknowledge_now(now)
@@ -160,11 +160,11 @@ class UdpAcceptor:
         return True
 
 
-def _connect_to_core(transport: UdpTransport, arrival: PendingConnection) -> None:
+def _connect_to_core(transport: UdpTransport, pending_connection: PendingConnection) -> None:
     dialect = DatagramFrames()
-    peer = Peer(arrival, transport, "udp", dialect)
+    peer = Peer(pending_connection, transport, "udp", dialect)
     peer.loose = transport.send_unreliably
     peer.apart = kinds.UNRELIABLE
     peer.fits = transport.link.frame_bytes_max
-    transport.protocol = stream = StreamProtocol(arrival.listener_context, peer, dialect)
+    transport.protocol = stream = StreamProtocol(pending_connection.listener_context, peer, dialect)
     stream.makeConnection(transport)

@@ -73,7 +73,6 @@ class UdpTransport(DatagramTransport):
         "_rekey_at",
         "_sealer",
         "accept_packet",
-        "arrival",
         "bufferSize",
         "challenged_at",
         "connection",
@@ -83,6 +82,7 @@ class UdpTransport(DatagramTransport):
         "link",
         "needs_validation",
         "peer_address",
+        "pending_connection",
         "token",
     )
     _port: UdpPort
@@ -107,7 +107,7 @@ class UdpTransport(DatagramTransport):
         """
         self.accept_packet = b""
         self.handshake: ServerHandshake | None = None
-        self.arrival: PendingConnection | None = None
+        self.pending_connection: PendingConnection | None = None
         """The ``PendingConnection`` while the secure channel's handshake is in progress, and otherwise None."""
         self.needs_validation = False
         self.challenged_at = 0.0

@@ -46,10 +46,11 @@ class LogRollbackMarkers:
         self._log_directory = log_directory
         self._updates = LoopingCall(self._update)
         self._updates.clock = clock
+        # Only markers of the same data directory are compared. A lineage is a positive 64-bit integer.
         self._lineage = int.from_bytes(incarnation[:LINEAGE_BYTES], "big") + 1
         self._markers = RollbackMarkers(directory)
 
-    def begin(self) -> None:
+    def check_and_mark(self) -> None:
         """Check the open log against the existing markers, and create this run's marker.
 
         Raises ``ConfigError`` if the log was rolled back, or ``OSError``.
@@ -88,10 +89,13 @@ class LogRollbackMarkers:
         self._markers.close()
 
     def _update(self) -> None:
-        self._markers.write(max(self._read_synced_position(), self._markers.counter), 0)
+        # An unreadable hint file must not move the marker back.
+        position = max(self._read_synced_position(), self._markers.counter)
+        self._markers.write(counter=position, copied=0)
 
     def _read_synced_position(self) -> int:
         hint = read_hint(OsFileSystem(), self._log_directory)
         if hint is None:
             return 0
+        # The segment and the offset within it form one number that only grows.
         return hint.sequence << SEQUENCE_SHIFT | hint.offset

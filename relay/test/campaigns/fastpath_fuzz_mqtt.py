@@ -91,7 +91,7 @@ class Device(Client):
     def hear(self, data: bytes) -> None:
         reader = Reader(data)
         while reader.at < reader.end:
-            first = reader.number(1)
+            first = reader.read_integer(1)
             self.packets.append(decode_server_packet(first, Reader(reader.read_bytes(reader.length())), self.level))
 
 

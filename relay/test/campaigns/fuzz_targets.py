@@ -33,7 +33,7 @@ from relay.compat.majula.protocol import frames as majula
 from relay.compat.teleport.protocol import frames as teleport
 from relay.config import ChannelHistory, ChannelRule, Config, Timing
 from relay.core.wamp.meta_api import add_procedures
-from relay.dialects.registry import ROWS
+from relay.dialects.registry import SPECS_BY_NAME
 from relay.errors import RemoteProtocolError
 from relay.http.message import HttpPeer
 from relay.http.site import Route, Site
@@ -66,7 +66,7 @@ from relay.test.support.samples.stun_messages import REQUEST as STUN_REQUEST
 from relay.util.timer_wheel import TimerWheel
 from relay.wire import kinds
 from relay.wire.binary import encode_frame
-from relay.wire.grpc_lengths import framed as grpc_message
+from relay.wire.grpc_lengths import add_length_prefix as grpc_message
 from relay.wire.handshake import write
 from relay.wire.message import Message
 from relay.wire.text import encode_json
@@ -126,7 +126,7 @@ class Client:
 
     def connect(self, door):
         transport = door.connect()
-        row = ROWS[self.dialect]
+        row = SPECS_BY_NAME[self.dialect]
         if self.websocket:
             transport.feed(request_head(row.path or "/ws", row.subprotocols[0] if row.subprotocols else ""))
             assert transport.take().startswith(b"HTTP/1.1 101 "), self.dialect
@@ -138,7 +138,7 @@ class Client:
         for unit in units:
             data = self.frame(unit) if framed else unit
             if self.websocket:
-                data = client_frame(TEXT if ROWS[self.dialect].text else BINARY, data, MASK)
+                data = client_frame(TEXT if SPECS_BY_NAME[self.dialect].text else BINARY, data, MASK)
             transport.feed(data)
 
 
@@ -179,7 +179,7 @@ def subscribe_bystanders(core):
     """Subscribe a client of several protocols to the seeds' channel. Return their listeners and transports."""
     results = []
     for client, subscription in BYSTANDERS:
-        door = new_door(core, ROWS[client.dialect].protocol)
+        door = new_door(core, SPECS_BY_NAME[client.dialect].protocol)
         transport = client.connect(door)
         client.send(transport, [*client.login, subscription])
         results.append((door, transport))
@@ -196,7 +196,7 @@ def dialect_target(*clients):
         seeds += [seed(number, unit) for unit in units] + [seed(number, *units)]
 
     def start():
-        core, door = new_node(ROWS[clients[0].dialect].protocol)
+        core, door = new_node(SPECS_BY_NAME[clients[0].dialect].protocol)
         bystanders = subscribe_bystanders(core)
 
         def parse(data):

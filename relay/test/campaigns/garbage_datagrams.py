@@ -17,7 +17,7 @@ from typing import Any, Final
 from relay.client.aio import AsyncioRuntime
 from relay.client.options import ClientOptions
 from relay.client.protocol.reconnect import parse
-from relay.client.transports.datagram import maker
+from relay.client.transports.datagram import connection_factory_for
 from relay.errors import RelayError
 from relay.test.campaigns.garbage_inputs import binary_units, hello, mutated
 from relay.wire import kinds
@@ -113,7 +113,7 @@ async def attack(url: str, options: ClientOptions, rng: random.Random, tried: Co
     address = parse(url)
     line = _Line()
     taken: Any = line
-    make: Callable[..., Any] = maker(address, options, AsyncioRuntime(loop, options), taken)
+    make: Callable[..., Any] = connection_factory_for(address, options, AsyncioRuntime(loop, options), taken)
     name = f"{address.scheme}{' in the secure channel' if address.key else ''}"
     transport, protocol = await loop.create_datagram_endpoint(
         lambda: _Attack(make, rng, tried, name), remote_addr=(address.host, address.port)

@@ -8,7 +8,7 @@ from unittest import mock
 from twisted.logger import Logger
 from twisted.trial.unittest import SynchronousTestCase
 
-from relay.dialects.registry import ROWS
+from relay.dialects.registry import SPECS_BY_NAME
 from relay.test.campaigns.fuzz import ALLOCATED_BYTES_MAX, Fuzzer
 from relay.test.campaigns.fuzz_targets import TARGETS, Target
 
@@ -26,7 +26,7 @@ class SampleTests(SynchronousTestCase):
 
     def test_every_registered_protocol_has_a_target(self):
         covered = {dialect for target in TARGETS.values() for dialect in target.dialects}
-        self.assertEqual(covered, set(ROWS))
+        self.assertEqual(covered, set(SPECS_BY_NAME))
 
 
 class FuzzerTests(SynchronousTestCase):

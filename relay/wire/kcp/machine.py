@@ -42,7 +42,7 @@ from relay.wire.kcp.segment import (
     PUSH,
     TELL,
     Segment,
-    near,
+    expand_sequence_number,
 )
 
 WINDOW_PEER_DEFAULT: Final = 32
@@ -255,7 +255,7 @@ class Kcp:
             if regular:
                 self._peer_window = window
             if cmd == ACK:
-                sn = near(sn, self.next_sn)
+                sn = expand_sequence_number(sn, self.next_sn)
                 segment = self.in_flight.get(sn)
                 if segment is not None:
                     if segment.ts == ts:
@@ -269,7 +269,7 @@ class Kcp:
                     highest_acked = sn
                     highest_acked_ts = ts
             elif cmd == PUSH:
-                sn = near(sn, self.expected)
+                sn = expand_sequence_number(sn, self.expected)
                 if frg >= self._options.receive_window:
                     raise RemoteProtocolError("a message of more fragments than the receive window")
                 self._receive_segment(sn, ts, frg, payload, offset, end)
@@ -278,7 +278,7 @@ class Kcp:
             elif cmd != TELL:
                 raise RemoteProtocolError(f"the unknown command {cmd}")
 
-            una = near(una, self.next_sn)
+            una = expand_sequence_number(una, self.next_sn)
             if self.una < una <= self.next_sn:
                 self._process_cumulative_ack(una)
             offset = end
@@ -318,10 +318,10 @@ class Kcp:
 
     def fresh(self, cmd: int, sn: int, una: int) -> bool:
         """Return whether a segment with these header values would carry new data or a new acknowledgement."""
-        sn = near(sn, self.expected)
+        sn = expand_sequence_number(sn, self.expected)
         is_in_window = self.expected <= sn < self.expected + self._options.receive_window
         has_new_data = cmd == PUSH and is_in_window and sn not in self._early
-        has_new_ack = self.una < near(una, self.next_sn) <= self.next_sn
+        has_new_ack = self.una < expand_sequence_number(una, self.next_sn) <= self.next_sn
         return has_new_data or has_new_ack
 
     # --- inside: in -----------------------------------------------------------------------------------------------

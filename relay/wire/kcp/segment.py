@@ -12,8 +12,8 @@
           20   size  u32   bytes of data that follow
 
 Integers are little-endian, and a datagram holds one or more segments. On the wire, sequence numbers wrap around at 32
-bits. In memory they are unbounded, and ``near`` converts them. Source: skywind3000/kcp ``ikcp.c`` and xtaci/kcp-go
-``kcp.go``.
+bits. In memory they are unbounded, and ``expand_sequence_number`` converts them. Source: skywind3000/kcp ``ikcp.c`` and
+xtaci/kcp-go ``kcp.go``.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ FRAGMENTS_MAX: Final = 255
 WINDOW_MAX: Final = 65_535
 
 
-def near(wire: int, reference: int) -> int:
+def expand_sequence_number(wire: int, reference: int) -> int:
     """Expand the 32-bit sequence number ``wire`` to the full number nearest to ``reference``."""
     distance = (wire - reference) & MASK
     return reference + distance - (distance & HALF) * 2
@@ -91,3 +91,7 @@ def first_of(payload: bytes) -> tuple[int, int, int, int] | None:
             return None
         offset += HEADER_BYTES + length
     return first if offset == size else None
+
+
+# The name in earlier releases.
+near = expand_sequence_number

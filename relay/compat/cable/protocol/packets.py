@@ -21,7 +21,7 @@ from typing import Final
 
 from relay._aliases import renamed_parameters
 from relay.errors import RemoteProtocolError
-from relay.wire.protobuf_fields import read_varint, sized
+from relay.wire.protobuf_fields import prefix_with_length, read_varint
 
 CONNECT, CONNACK, MESSAGE, REQUEST, RESPONSE, PING, PONG, CLOSE = range(8)
 USER, CHANNEL, CLIENT = 1, 2, 3
@@ -64,7 +64,7 @@ def encode_packet(type_: int, body: bytes = NO_PROPERTIES) -> bytes:
 
 def encode_text(value: str) -> bytes:
     """Encode a length-prefixed string."""
-    return sized(value.encode())
+    return prefix_with_length(value.encode())
 
 
 def encode_properties(values: Properties) -> bytes:

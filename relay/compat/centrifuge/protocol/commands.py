@@ -17,11 +17,11 @@ from msgspec import Meta, Raw
 
 from relay.compat.centrifuge.protocol.codes import BAD_COMMAND, CentrifugeProtocolError
 from relay.compat.centrifuge.protocol.filters import Filter
-from relay.wire.handshake import EPOCH_MAX, WHOLE_MAX
-from relay.wire.lenient_json import repaired
+from relay.wire.handshake import EPOCH_MAX, SAFE_INTEGER_MAX
+from relay.wire.lenient_json import repair_json
 
 Id = Annotated[int, Meta(ge=0, le=0xFFFF_FFFF)]
-Offset = Annotated[int, Meta(ge=0, le=WHOLE_MAX)]
+Offset = Annotated[int, Meta(ge=0, le=SAFE_INTEGER_MAX)]
 Epoch = Annotated[str, Meta(max_length=EPOCH_MAX)]
 NO_DATA: Final = Raw(b"")
 
@@ -179,7 +179,7 @@ def read(data: bytes, commands_max: int) -> Iterator[tuple[int, object]]:
             try:
                 command = _decode_command(line)
             except msgspec.DecodeError:
-                command = _decode_command(repaired(line))
+                command = _decode_command(repair_json(line))
         except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
             raise CentrifugeProtocolError(BAD_COMMAND, f"invalid command: {error}") from None
         yield unpack_command(command, line.strip() == b"{}")

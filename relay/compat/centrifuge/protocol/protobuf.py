@@ -16,7 +16,7 @@ from msgspec import Raw
 from relay.compat.centrifuge.protocol import commands
 from relay.compat.centrifuge.protocol.codes import BAD_COMMAND, CentrifugeProtocolError
 from relay.compat.centrifuge.protocol.filters import Filter
-from relay.wire.protobuf_fields import LENGTH, Malformed, read_fields, read_varint, sized, varint
+from relay.wire.protobuf_fields import LENGTH, Malformed, prefix_with_length, read_fields, read_varint, varint
 
 NUMBER: Final = "number"
 SIGNED: Final = "signed"
@@ -219,7 +219,7 @@ def decode_emulation(data: bytes) -> commands.Emulation:
 
 def write(document: dict[str, Any]) -> bytes:
     """Encode a length-prefixed reply."""
-    return sized(_encode_message(document, "reply"))
+    return prefix_with_length(_encode_message(document, "reply"))
 
 
 def _decode_message(data: bytes, table: str) -> Any:
@@ -284,7 +284,10 @@ def _encode_message(document: dict[str, Any], table: str) -> bytes:
         if kind.startswith(MAP):
             item_kind = kind.removeprefix(MAP)
             payloads = [
-                _MAP_KEY_TAG + sized(key.encode()) + _MAP_VALUE_TAG + sized(_encode_value(item, item_kind))
+                _MAP_KEY_TAG
+                + prefix_with_length(key.encode())
+                + _MAP_VALUE_TAG
+                + prefix_with_length(_encode_value(item, item_kind))
                 for key, item in value.items()
             ]
         elif kind.startswith(LIST):
@@ -292,7 +295,7 @@ def _encode_message(document: dict[str, Any], table: str) -> bytes:
             payloads = [_encode_value(item, item_kind) for item in value]
         else:
             payloads = [_encode_value(value, kind)]
-        parts += [varint(number << 3 | LENGTH) + sized(payload) for payload in payloads]
+        parts += [varint(number << 3 | LENGTH) + prefix_with_length(payload) for payload in payloads]
     return b"".join(parts)
 
 

@@ -13,7 +13,7 @@ from urllib.parse import urlsplit
 import msgspec
 
 from relay.compat.due.protocol import link
-from relay.config.addresses import written
+from relay.config.addresses import format_host_port
 from relay.config.due import DuePeer
 from relay.dialects.length_prefixed import parse_integer
 from relay.errors import Denied, NoProvider
@@ -129,7 +129,7 @@ class RouteTable:
 
 def endpoint_of(host: str, port: int) -> str:
     """Format an address as a registry endpoint URL."""
-    return f"drpc://{written(host, port)}?is_secure=false"
+    return f"drpc://{format_host_port(host, port)}?is_secure=false"
 
 
 def parse_instance(value: bytes) -> Instance | None:

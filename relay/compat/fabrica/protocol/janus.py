@@ -30,7 +30,7 @@ from relay.errors import RemoteProtocolError
 from relay.wire import kinds
 from relay.wire.handshake import Goodbye, Login, read
 from relay.wire.message import Message
-from relay.wire.protobuf_fields import FlatMessage, flat
+from relay.wire.protobuf_fields import FlatMessage, encode_flat_message
 
 SYSTEM: Final = 1
 HANDSHAKE, HEARTBEAT, UNEXPECTED_ERROR, LOGOUT = 1, 2, 3, 4
@@ -38,6 +38,18 @@ HANDSHAKE, HEARTBEAT, UNEXPECTED_ERROR, LOGOUT = 1, 2, 3, 4
 FIRST_INDEX: Final = 1
 SUCCEEDED: Final = 1
 KEY_BYTES: Final = 32
+
+# The numbers of the protobuf fields in the system packets.
+HANDSHAKE_KEY: Final = 1
+HANDSHAKE_SIGNATURE: Final = 2
+REQUEST_TOKEN: Final = 3
+REQUEST_TIME: Final = 5
+RESPONSE_TIME: Final = 3
+RESPONSE_INDEX: Final = 5
+HEARTBEAT_TIME: Final = 1
+HEARTBEAT_CODE: Final = 2
+LOGOUT_CODE: Final = 1
+
 LOGOUT_CODES: Final = {kinds.UNAUTHORIZED: 2, kinds.EXPIRED: 2, kinds.REPLACED: 3, kinds.KICKED: 4, kinds.REVOKED: 5}
 
 
@@ -70,6 +82,7 @@ class JanusProtocol(PackProtocol):
             raise RemoteProtocolError(f"a packet has the index {packet.index}, not {self._expected_index}")
         self._expected_index += 1
 
+        # A packet that names no target object is about the sender's own account.
         if not packet.obj:
             account = parse_integer(self.identity.user)
             if account is not None and account in INT64_RANGE:
@@ -85,7 +98,8 @@ class JanusProtocol(PackProtocol):
             self._report_failure(message, self.take_pending(message) or Packet())
         elif message.kind == kinds.GOODBYE and self._welcomed:
             code = LOGOUT_CODES.get(read(message, Goodbye).reason, 0)
-            self.write(self._encode_and_encrypt(Packet(SYSTEM, LOGOUT, data=flat((1, code)))))
+            logout = Packet(SYSTEM, LOGOUT, data=encode_flat_message((LOGOUT_CODE, code)))
+            self.write(self._encode_and_encrypt(logout))
         else:
             super().send(shared, key, flags)
 
@@ -98,18 +112,23 @@ class JanusProtocol(PackProtocol):
             raise RemoteProtocolError("a handshake is expected first")
         request = FlatMessage(packet.data or b"")
         now_s = self.setting.wall()
-        client_time_s = request.number(5)
+        client_time_s = request.number(REQUEST_TIME)
         if abs(client_time_s - now_s) > self._janus.clock_skew_s_max:
             raise RemoteProtocolError("the client's clock is too far from the node's (janus.clock_skew_s_max)")
 
         key = bytes(KEY_BYTES)
         signature = b""
         if self._janus.encrypted:
-            key, signature = self._exchange_keys(key=request.data(1), signature=request.data(2), now_s=now_s)
-        answer = flat((1, key), (2, signature), (3, int(now_s)), (5, FIRST_INDEX))
+            key, signature = self._exchange_keys(request.data(HANDSHAKE_KEY), request.data(HANDSHAKE_SIGNATURE), now_s)
+        answer = encode_flat_message(
+            (HANDSHAKE_KEY, key),
+            (HANDSHAKE_SIGNATURE, signature),
+            (RESPONSE_TIME, int(now_s)),
+            (RESPONSE_INDEX, FIRST_INDEX),
+        )
         self._handshake_response = packets.to_protobuf(Packet(packet.mod, packet.seq, data=answer))
 
-        token = decode_utf8(request.data(3), "the token")
+        token = decode_utf8(request.data(REQUEST_TOKEN), "the token")
         return hello(Login(token=token, client=self.name, silence_s=self._janus.idle_timeout_s))
 
     def _exchange_keys(self, key: bytes, signature: bytes, now_s: float) -> tuple[bytes, bytes]:
@@ -135,7 +154,7 @@ class JanusProtocol(PackProtocol):
         instead of reporting an error.
         """
         if (request.mod, request.seq) == (SYSTEM, HEARTBEAT) and error.get(kinds.ERROR_CODE) == errors.NoProvider.code:
-            request.data = flat((1, int(self.setting.wall())), (2, SUCCEEDED))
+            request.data = encode_flat_message((HEARTBEAT_TIME, int(self.setting.wall())), (HEARTBEAT_CODE, SUCCEEDED))
             self.write(self._encode_and_encrypt(request))
         else:
             self.log_error(error, f"{packets.name_of(self.name, request.mod, request.seq)} has failed")

@@ -20,7 +20,7 @@ from relay.dialects.length_prefixed import UNPACK_LIMITS, parse_integer
 from relay.errors import FrameTooLarge, RemoteProtocolError
 from relay.wire import kinds
 from relay.wire.message import Message
-from relay.wire.protobuf_fields import FlatMessage, flat
+from relay.wire.protobuf_fields import FlatMessage, encode_flat_message
 
 DATA: Final = 1
 COMPRESS: Final = 20
@@ -103,7 +103,7 @@ def to_protobuf(packet: Packet) -> bytes:
     if is_compressed:
         data = zlib.compress(data, 1)
     numbers = [(number, getattr(packet, key) or 0) for key, number in FIELD_NUMBERS.items()]
-    return flat((DATA, data), *numbers, (COMPRESS, is_compressed))
+    return encode_flat_message((DATA, data), *numbers, (COMPRESS, is_compressed))
 
 
 def name_of(prefix: str, mod: int, seq: int) -> str:

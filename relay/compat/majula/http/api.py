@@ -21,7 +21,7 @@ from relay.admin.dispatcher import Caller
 from relay.compat.majula.http.auth import (
     SECRETS,
     ApiAccess,
-    admit,
+    credentials_for_session,
     error_response,
     json_response,
     to_http_error,
@@ -37,8 +37,8 @@ from relay.http.message import Headers, HttpError, Request, Response, RouteLimit
 from relay.http.response_writer import encode_response_head
 from relay.http.site import Route
 from relay.protocols.http.streaming import (
-    arrival_of,
     encode_stream_head,
+    pending_connection_of,
     preflight,
     streaming_response,
     upgrade_to_websocket,
@@ -85,16 +85,18 @@ class MajulaApi:
 
         if path == "ws":
             backend = WebSocketBackend(self._operations, caller)
-            context = arrival_of(request).listener_context
-            return upgrade_to_websocket(request, MajulaClientProtocol(context, backend, client, partial(admit, caller)))
+            context = pending_connection_of(request).listener_context
+            return upgrade_to_websocket(
+                request, MajulaClientProtocol(context, backend, client, partial(credentials_for_session, caller))
+            )
         if path in ("h", "sub"):
             topic = require_strings(args, "topic")[0] if path == "sub" else ""
             protocol = MajulaSseProtocol(
-                arrival_of(request).listener_context,
+                pending_connection_of(request).listener_context,
                 node_id=self._operations.config.node,
                 client=client,
                 topic=topic,
-                admit=partial(admit, caller),
+                admit=partial(credentials_for_session, caller),
                 start=encode_stream_head(b"text/event-stream", headers),
                 refusal=partial(_raw_error_response, headers),
             )

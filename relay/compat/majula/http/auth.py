@@ -41,7 +41,7 @@ from relay.core.authorization import explicit_patterns, is_allowed
 from relay.core.identity import Identity
 from relay.core.permissions import permissions_for
 from relay.http.message import JSON, NO_STORE, Handler, Headers, HttpError, Request, Response
-from relay.protocols.http.streaming import arrival_of, shared
+from relay.protocols.http.streaming import checked_cors_headers, pending_connection_of
 
 ANONYMOUS: Final = b"anonymous"
 """The ``source`` of a caller that is admitted with anonymous permissions."""
@@ -80,7 +80,7 @@ class ApiAccess:
         if not request.caller.local:
             raise HttpError(HTTPStatus.UNAUTHORIZED, KEY_NEEDED, CHALLENGE)
 
-        listener = arrival_of(request).listener_context.listener
+        listener = pending_connection_of(request).listener_context.listener
         anonymous = anonymous_settings_for(config, listener)
         if config.api.this_machine != "auto" or not anonymous.enabled:
             return self._keys.identify_caller(request)
@@ -108,7 +108,7 @@ def with_read_access(caller: Caller) -> Caller:
     return caller
 
 
-def admit(caller: Caller, user: str) -> tuple[Identity | None, str]:
+def credentials_for_session(caller: Caller, user: str) -> tuple[Identity | None, str]:
     """Return the identity or token for a new session, as ``relay.compat.majula.protocol.login.Admit`` requires.
 
     If ``user`` is empty, the session can only receive messages.
@@ -152,7 +152,7 @@ def with_origin_check(serve: Callable[[Request, Headers], Awaitable[Response]]) 
     """Wrap a handler with the origin check and error conversion. ``serve`` receives the CORS headers to send."""
 
     async def handler(request: Request) -> Response:
-        headers = shared(request)
+        headers = checked_cors_headers(request)
         if not headers and is_cross_origin(request):
             text = "pages of other origins may use this API by fetch only, if websocket.origins names them"
             raise HttpError(HTTPStatus.FORBIDDEN, text)

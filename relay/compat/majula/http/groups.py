@@ -23,7 +23,7 @@ from relay.config.auth import Permit
 from relay.core.permissions import Permissions
 from relay.core.sessions.internal_session import SEQ
 from relay.wire import kinds
-from relay.wire.bodies import shallow
+from relay.wire.bodies import check_nesting
 from relay.wire.message import Message
 
 if TYPE_CHECKING:
@@ -140,6 +140,6 @@ def _decode_value(pair: bytes) -> object:
     entry = msgspec.json.decode(pair)
     text = entry.get("value", entry.get("data", ""))
     try:
-        return shallow(msgspec.json.decode(text))
+        return check_nesting(msgspec.json.decode(text))
     except DECODE_ERRORS:
         return text

@@ -32,7 +32,7 @@ from relay.core.rpc.system_access import SystemProcedureGuard
 from relay.core.sessions.internal_session import SEQ
 from relay.dialects.payloads import is_json
 from relay.wire import kinds
-from relay.wire.bodies import shallow
+from relay.wire.bodies import check_nesting
 from relay.wire.message import Message
 
 if TYPE_CHECKING:
@@ -145,7 +145,7 @@ class MajulaOperations:
 
         result = next((value for value in (reply.body, reply.text, reply.data) if value is not UNSET), None)
         try:
-            failure = packages.error_in(shallow(result), config.node, node)
+            failure = packages.error_in(check_nesting(result), config.node, node)
         except DecodeError as error:
             failure = f"the result: {error}"
         if failure is not None:

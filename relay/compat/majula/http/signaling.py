@@ -16,7 +16,7 @@ from relay.admin.schema import sessions
 from relay.admin.schema.base import PAGE_MAX
 from relay.compat.majula.http.auth import (
     ApiAccess,
-    admit,
+    credentials_for_session,
     error_response,
     json_response,
     with_origin_check,
@@ -26,7 +26,7 @@ from relay.compat.majula.protocol.signaling import NAME, Signaling, to_datetime
 from relay.config.majula import MajulaSignaling
 from relay.http.message import Headers, Request, Response
 from relay.http.site import Route
-from relay.protocols.http.streaming import arrival_of, upgrade_to_websocket
+from relay.protocols.http.streaming import pending_connection_of, upgrade_to_websocket
 
 HEALTH_CACHE_S: Final = 1.0
 """How long the counts in the ``/api/health`` response are cached.
@@ -55,7 +55,7 @@ class SignalingApi:
 
     async def _connect(self, request: Request, headers: Headers) -> Response:
         caller = await self._access.authenticate(request)
-        listener_context = arrival_of(request).listener_context
+        listener_context = pending_connection_of(request).listener_context
 
         def record_activity(realm: str, node: str, name: str) -> None:
             self._last_seen.pop((realm, node), None)
@@ -63,15 +63,19 @@ class SignalingApi:
             while len(self._last_seen) > listener_context.listener.majula_signaling.nodes_max:
                 del self._last_seen[next(iter(self._last_seen))]
 
-        return upgrade_to_websocket(request, Signaling(listener_context, partial(admit, caller), record_activity))
+        return upgrade_to_websocket(
+            request, Signaling(listener_context, partial(credentials_for_session, caller), record_activity)
+        )
 
     async def _list(self, request: Request, headers: Headers) -> Response:
         caller = with_read_access(await self._access.authenticate(request))
-        nodes = await self._describe_nodes(caller, arrival_of(request).listener_context.listener.majula_signaling)
+        nodes = await self._describe_nodes(
+            caller, pending_connection_of(request).listener_context.listener.majula_signaling
+        )
         return json_response({"nodes": nodes or None, "count": len(nodes)}, headers=headers)
 
     async def _health(self, request: Request, headers: Headers) -> Response:
-        listener = arrival_of(request).listener_context.listener
+        listener = pending_connection_of(request).listener_context.listener
         now = self._wall()
         if not 0 <= now - self._counted_at < HEALTH_CACHE_S:
             self._counted_at = now  # set first, so that concurrent requests use the old counts

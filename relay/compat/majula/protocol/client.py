@@ -24,7 +24,7 @@ from relay.config.majula import Majula
 from relay.dialects.base import DialectProtocol, DialectScheduler, ListenerSettings, SharedEncoding
 from relay.dialects.length_prefixed import NO_MESSAGES, RESPONSE_KINDS, error_text, hello
 from relay.wire import kinds
-from relay.wire.bodies import shallow
+from relay.wire.bodies import check_nesting
 from relay.wire.handshake import Goodbye, Login, write
 from relay.wire.message import Fields, Message
 from relay.wire.names import to_text
@@ -98,7 +98,7 @@ class MajulaClientProtocol(DialectProtocol):
     def receive(self, data: bytes) -> Iterable[Message]:
         try:
             package = msgspec.json.decode(data, type=Package)
-            shallow([package.args, package.result])
+            check_nesting([package.args, package.result])
         except DECODE_ERRORS as error:
             unreadable = errors.BadBody(f"the package cannot be read: {error}")
             self.line.rejected(unreadable, 0)

@@ -24,7 +24,7 @@ from relay.compat.majula.protocol.login import check_id
 from relay.config.majula import Majula
 from relay.dialects.base import SharedEncoding
 from relay.wire import kinds
-from relay.wire.bodies import shallow
+from relay.wire.bodies import check_nesting
 from relay.wire.message import Fields, Message
 
 Args = dict[str, Any]
@@ -70,7 +70,7 @@ def encode_package(package: Package) -> bytes:
 def parse_object(text: bytes | str) -> Args | None:
     """Parse a JSON object. Return None if ``text`` is anything else."""
     try:
-        return shallow(msgspec.json.decode(text, type=Args))
+        return check_nesting(msgspec.json.decode(text, type=Args))
     except DECODE_ERRORS:
         return None
 
@@ -82,7 +82,7 @@ def value_of(message: Message) -> object:
     """
     try:
         if message.codec in (kinds.JSON, kinds.WAMP):
-            return shallow(msgspec.json.decode(message.body))
+            return check_nesting(msgspec.json.decode(message.body))
         return message.body.decode() if message.body else None
     except DECODE_ERRORS:
         return message.body or None

@@ -40,7 +40,7 @@ from relay.core.sessions.migration.tables import (
 )
 from relay.core.sessions.positions import covered_by
 from relay.core.sessions.session import Session, buffered_bytes
-from relay.dialects.registry import ROWS
+from relay.dialects.registry import SPECS_BY_NAME
 from relay.util.node_ids import NodeMask
 from relay.wire import kinds
 from relay.wire.handshake import RegisterOptions
@@ -338,7 +338,7 @@ class IncomingMigration:
         start_resume_window(self._migrations, session, final_state.window_s)
 
         if final_state.memory is not None:
-            restored = ROWS[self._dialect].restored
+            restored = SPECS_BY_NAME[self._dialect].restored
             assert restored is not None
             session.protocol_state = restored(final_state.memory)
             self._migrations.announce_persistent(session, self._dialect)

@@ -63,7 +63,7 @@ CHALLENGE: Final = "the session is connected; confirm that its client is still w
 Fetched = Callable[["Session | None"], object]
 
 
-def challenge(now_s: float) -> str:
+def format_challenge(now_s: float) -> str:
     """Build the error text that asks a node to repeat its takeover request."""
     return f"{CHALLENGE}{now_s!r}"
 

@@ -25,11 +25,11 @@ from relay.core.sessions.migration.lookup import (
     Postponements,
     RecentResumes,
     SessionLookup,
-    challenge,
+    format_challenge,
     is_confirmed,
 )
 from relay.core.sessions.migration.outgoing import OutgoingMigration, Reply
-from relay.dialects.registry import ROWS
+from relay.dialects.registry import SPECS_BY_NAME
 from relay.util.node_ids import NodeMask
 from relay.wire import internode, kinds
 from relay.wire.internode import Target
@@ -183,7 +183,7 @@ class MigrationManager:
         if request.given_up:
             raise errors.Conflict(OVERTAKEN)  # the request may have been delayed, and is never repeated
         if request.confirms and not is_confirmed(request, connection):
-            raise errors.Unavailable(challenge(self.hub.clock.seconds()))
+            raise errors.Unavailable(format_challenge(self.hub.clock.seconds()))
 
     def can_migrate(self, session: Session) -> bool:
         """Return whether a session can migrate. It cannot if it consumes a queue that exists only on this node."""
@@ -307,7 +307,7 @@ class MigrationManager:
 
         This is for sessions that hold the state of a third-party protocol.
         """
-        row = ROWS.get(dialect)
+        row = SPECS_BY_NAME.get(dialect)
         if session not in self.dialects and session.device and row is not None and row.restored is not None:
             self.dialects[session] = dialect
             self.remote_nodes.moved(

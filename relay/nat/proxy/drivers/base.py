@@ -68,8 +68,11 @@ class Rule(NamedTuple):
         a route that the built-in proxy must handle. To prevent that, the pattern of a rule that forwards to the
         built-in proxy also matches every path that contains ``;``.
         """
-        plain = f"{escape_regex(self.prefix)}(/|$)"
-        return f"({plain}|/[^;]*;)" if self.pool == BUILTIN_POOL and self.prefix else plain
+        below_prefix = f"{escape_regex(self.prefix)}(/|$)"
+        if self.pool == BUILTIN_POOL and self.prefix:
+            any_path_with_parameters = "/[^;]*;"
+            return f"({below_prefix}|{any_path_with_parameters})"
+        return below_prefix
 
 
 class Server(NamedTuple):
@@ -127,7 +130,9 @@ class ExternalProxyDriver:
         self._node_address = node
         self._program: child_process.ChildProcess | None = None
         self._executable = self._options.program or self.name
-        self._needs_update = self._is_updating = self._stopped = False
+        self._needs_update = False
+        self._is_updating = False
+        self._stopped = False
         self._retry_at = 0.0
         self._waiters: list[Deferred[None]] = []
 
@@ -271,11 +276,11 @@ class ExternalProxyDriver:
                 continue
             is_wildcard = offer.route.host[:1] in ("", "*")
             if is_wildcard or table_hosts.intersection(matching_host_patterns(offer.route.host)):
-                routes.append((offer.route, False))
+                routes.append((offer.route, False))  # only the built-in proxy can serve a tunnel
 
         rules = []
         if proxy.options.acme is not None:
-            rules.append(Rule("", CHALLENGE_PATH.rstrip("/"), BUILTIN_POOL))
+            rules.append(Rule(host="", prefix=CHALLENGE_PATH.rstrip("/"), pool=BUILTIN_POOL))
         for route, can_serve in sorted(routes, key=lambda pair: rank_of(pair[0]), reverse=True):
             host, prefix = host_and_path_of(route)
             if can_serve:
@@ -298,7 +303,9 @@ class ExternalProxyDriver:
 
 def _is_socket_address(address: str) -> bool:
     """Return whether ``address`` is a Unix socket or an IP address, which the external proxy can connect to itself."""
-    if address.startswith((UNIX, TUNNEL, PROCEDURE, MAJULA_NODE)):
-        return address.startswith(UNIX)
+    if address.startswith(UNIX):
+        return True
+    if address.startswith((TUNNEL, PROCEDURE, MAJULA_NODE)):
+        return False
     host = host_and_port(address)[0]
     return isIPAddress(host) or isIPv6Address(host)

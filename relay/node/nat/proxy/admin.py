@@ -15,7 +15,7 @@ from relay import errors
 from relay.admin.dispatcher import AdminDispatcher, Caller
 from relay.admin.handlers.bodies import floats_to_ints
 from relay.admin.schema import proxy as table
-from relay.config.loader.error_messages import nearest
+from relay.config.loader.error_messages import suggest_closest
 from relay.config.loader.load import read_part
 from relay.config.proxy import Backend, Table
 
@@ -127,7 +127,7 @@ class ProxyOperations:
         old = runtime.proxy.table
         pools = {pool.name: pool for pool in old.pools}
         if request.pool not in pools:
-            raise errors.NotFound(f"there is no pool {request.pool!r}{nearest(request.pool, pools)}")
+            raise errors.NotFound(f"there is no pool {request.pool!r}{suggest_closest(request.pool, pools)}")
 
         backends = {backend.address: backend for backend in pools[request.pool].backends}
         edit(backends)
@@ -138,7 +138,7 @@ class ProxyOperations:
 
 def _find_backend(backends: Backends, request: table.NameProxyBackend) -> Backend:
     if request.backend not in backends:
-        hint = nearest(request.backend, backends)
+        hint = suggest_closest(request.backend, backends)
         raise errors.NotFound(f"pool {request.pool} has no backend {request.backend!r}{hint}")
     return backends[request.backend]
 

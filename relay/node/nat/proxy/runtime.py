@@ -15,7 +15,7 @@ from relay.admin.dispatcher import Caller
 from relay.admin.handlers.router_requests import RouterRequester
 from relay.compat.registry import BUILTIN_INTEGRATIONS
 from relay.config import Config, Listener
-from relay.config.addresses import written
+from relay.config.addresses import format_host_port
 from relay.config.proxy import Table
 from relay.core.sessions.internal_session import SEQ
 from relay.dialects.registry import PROXY
@@ -54,7 +54,9 @@ class ProxyListener:
     def __init__(self, proxy: Proxy, listener_context: ListenerContext, contexts: TlsContexts | None) -> None:
         self.listener_context = listener_context
         self.contexts = contexts
-        self._frontend = ProxyFrontend(proxy, lambda: listener_context.address_resolver, self._admits, self._refused)
+        self._frontend = ProxyFrontend(
+            proxy, lambda: listener_context.address_resolver, self._admits, self._count_refusal
+        )
         self.configure()
 
     def configure(self) -> None:
@@ -73,9 +75,10 @@ class ProxyListener:
         return self._frontend.connection(client, lambda: listener_context.remove_connection(pending.host))
 
     def _admits(self, address: str) -> bool:
-        return not self.listener_context.gate.admit(address, self.listener_context.name)
+        rejection_reason = self.listener_context.gate.admit(address, self.listener_context.name)
+        return not rejection_reason
 
-    def _refused(self) -> None:
+    def _count_refusal(self) -> None:
         self.listener_context.refused += 1
 
 
@@ -97,7 +100,7 @@ class ProxyRuntime:
         self._acceptors: dict[str, ProxyListener] = {}
         self._acme = AcmeRunner(node.reactor, self._has_certificate, self._reload_certificates)
         self.proxy = Proxy(
-            config.proxy, node.reactor, core.hub.wheel, self._create_connector, switch_protocol, self._https_port
+            config.proxy, node.reactor, core.hub.wheel, self._create_connector, switch_protocol, self._https_port_suffix
         )
         self.versions = TableHistory(directory / "tables.json" if node.owns_data else None)
         self.driver: ExternalProxyDriver | None = None
@@ -133,7 +136,7 @@ class ProxyRuntime:
 
     def check(self, table: Table) -> None:
         """Raise ``Conflict`` if the routing table is invalid."""
-        problems = [*validation.problems(table, self.proxy.options), *self._missing_links(table)]
+        problems = [*validation.problems(table, self.proxy.options), *self._unreachable_backend_problems(table)]
         if not problems and self.driver is not None:
             problems = list(self.driver.problems(table))
         if problems:
@@ -185,22 +188,23 @@ class ProxyRuntime:
         """Save the routing table in ``config`` as a new version, unless it equals the previously configured table."""
         table = Table(routes=config.proxy.routes, pools=config.proxy.pools)
         if table == self.versions.saved.configured:
-            if self.versions.newest.table != table and not self.proxy.pools:
+            is_starting = not self.proxy.pools
+            if is_starting and self.versions.newest.table != table:
                 number = self.versions.newest.number
                 log.info("the proxy uses version {number} of its table, not the configured one", number=number)
             return
 
-        problems = list(self._missing_links(table))
+        problems = list(self._unreachable_backend_problems(table))
         if self.driver is not None:
             problems.extend(self.driver.problems(table))
         if problems:
             raise errors.ConfigError(f"proxy.{problems[0]}")
         try:
-            self.versions.add(table, time.time(), BY_FILE, "read")
+            self.versions.add(table, time.time(), by=BY_FILE, description="read")
         except errors.Unavailable as error:
             raise errors.ConfigError(str(error)) from None
 
-    def _missing_links(self, table: Table) -> Iterator[str]:
+    def _unreachable_backend_problems(self, table: Table) -> Iterator[str]:
         """Yield an error for each pool with a backend in another system's network that the node has not joined."""
         for index, pool in enumerate(table.pools):
             addresses = [backend.address for backend in pool.backends]
@@ -230,7 +234,7 @@ class ProxyRuntime:
     def _listeners(self) -> Iterator[Listener]:
         return (listener for listener in self._config.listeners if PROXY in listener.protocols)
 
-    def _https_port(self) -> str:
+    def _https_port_suffix(self) -> str:
         ports = [
             parse_endpoint(listener.address).options.get("port", "443")
             for listener in self._listeners()
@@ -250,12 +254,13 @@ class ProxyRuntime:
                 if address.kind == "unix":
                     return UNIX + str(Path(address.options["address"]).absolute())
                 if address.options.get("port", "0") != "0":
-                    return written(address.interface or "127.0.0.1", int(address.options["port"]))
+                    return format_host_port(address.interface or "127.0.0.1", int(address.options["port"]))
         return ""
 
     def _tls_contexts(self) -> Iterator[TlsContexts]:
         for name, acceptor in self._acceptors.items():
-            if acceptor.contexts is not None and self._core.listener_contexts.get(name) is acceptor.listener_context:
+            is_listening = self._core.listener_contexts.get(name) is acceptor.listener_context
+            if is_listening and acceptor.contexts is not None:
                 yield acceptor.contexts
 
     def _has_certificate(self, host: str) -> bool:

@@ -21,7 +21,7 @@ from relay.cluster.membership.peer_finder import AbsenceTracker
 from relay.cluster.mesh import Mesh, link_options
 from relay.cluster.routing.multihop.codec import HUB
 from relay.cluster.routing.multihop.router import MultiHopRouter
-from relay.config.addresses import host_and_port, multicast_group, written
+from relay.config.addresses import format_host_port, host_and_port, multicast_group
 from relay.interfaces import IRegistry
 from relay.test.support.fixtures import reactor
 from relay.test.support.fixtures.reactor import ReactorTestCase
@@ -47,7 +47,7 @@ class WordsTests(SynchronousTestCase):
     def test_addresses_are_parsed_with_clear_errors(self):
         for text, pair in (("a.b:1", ("a.b", 1)), ("[::1]:7400", ("::1", 7400)), (" h:65535\n", ("h", 65_535))):
             self.assertEqual(host_and_port(text), pair)
-            self.assertEqual(written(*pair), text.strip())
+            self.assertEqual(format_host_port(*pair), text.strip())
         for text in ("host", "host:", ":1", "h:0", "h:65536", "h:x", "h:²"):
             self.assertIn("expected HOST:PORT", str(self.assertRaises(ValueError, host_and_port, text)))
         self.assertIn("in brackets", str(self.assertRaises(ValueError, host_and_port, "::1:7400")))

@@ -12,7 +12,7 @@ from relay.cli.config_check import examine
 from relay.config import Config
 from relay.config.endpoints import endpoint_for
 from relay.config.loader.load import review
-from relay.config.loader.paths import found
+from relay.config.loader.paths import resolve_file_path
 from relay.config.types import Sent
 from relay.errors import ConfigError
 from relay.node.checks.preflight import check_ports, with_port_overrides
@@ -174,12 +174,12 @@ class PathTests(ConfigCase):
         (folder / "key.pem").touch()
         (folder / "$odd").touch()
         environ = {"PLACE": str(folder)}
-        self.assertEqual(found("~/x", {}), os.path.expanduser("~/x"))
-        self.assertEqual(found("$PLACE/a", environ), f"{folder}/a")
-        self.assertEqual(found("${PLACE}/a", environ), f"{folder}/a")
-        self.assertEqual(found("key.pem", {}, str(folder)), f"{folder}/key.pem")
-        self.assertEqual(found(f"{folder}/$odd", {}), f"{folder}/$odd")
-        self.assertIn("NOWHERE is not set", str(self.assertRaises(ConfigError, found, "$NOWHERE/a", {})))
+        self.assertEqual(resolve_file_path("~/x", {}), os.path.expanduser("~/x"))
+        self.assertEqual(resolve_file_path("$PLACE/a", environ), f"{folder}/a")
+        self.assertEqual(resolve_file_path("${PLACE}/a", environ), f"{folder}/a")
+        self.assertEqual(resolve_file_path("key.pem", {}, str(folder)), f"{folder}/key.pem")
+        self.assertEqual(resolve_file_path(f"{folder}/$odd", {}), f"{folder}/$odd")
+        self.assertIn("NOWHERE is not set", str(self.assertRaises(ConfigError, resolve_file_path, "$NOWHERE/a", {})))
 
     def test_only_file_settings_are_treated_as_paths(self) -> None:
         loaded = self.load("data: $HERE/data\nlog: {file: '${HERE}/log'}\nchannels: [{pattern: $HERE}]", HERE="/tmp")

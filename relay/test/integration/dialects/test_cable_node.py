@@ -25,7 +25,7 @@ from relay.test.support.samples.cable_packets import (
     connect,
 )
 from relay.test.support.servers.node_process import NodeProcess
-from relay.wire.protobuf_fields import flat
+from relay.wire.protobuf_fields import encode_flat_message
 
 KEY: Final = "a-key-of-the-back-end"
 ADMIN_KEY: Final = "a-key-of-the-operator"
@@ -119,20 +119,24 @@ class BackEnds(SynchronousTestCase):
 
         def call(method: str, *fields: tuple[int, int | bytes], key: str = KEY) -> bytes:
             rpc = channel.unary_unary(f"/pb.CableService/{method}")
-            response: bytes = rpc(flat(*fields), WAIT_S, metadata=[("x-api-key", key)])
+            response: bytes = rpc(encode_flat_message(*fields), WAIT_S, metadata=[("x-api-key", key)])
             return response
 
         user = (1, b"u7")
-        both = flat((1, 2), (2, 2))
-        role = flat((1, b"c1"), (2, b"owner"))
+        both = encode_flat_message((1, 2), (2, 2))
+        role = encode_flat_message((1, b"c1"), (2, b"owner"))
         with self.assertRaises(grpc.RpcError) as refused:
             call("KickUser", user, key="")
         self.assertEqual(refused.exception.code(), grpc.StatusCode.UNAUTHENTICATED)
-        self.assertEqual((call("IsOnline", user), call("SendToUser", user, (4, b"hi"))), (flat((1, 1)), both))
+        self.assertEqual(
+            (call("IsOnline", user), call("SendToUser", user, (4, b"hi"))), (encode_flat_message((1, 1)), both)
+        )
         self.assert_clients_receive(TO_USER)
         self.assertEqual(call("SendToAll", (2, 2), (3, b"hi")), both)
         self.assert_clients_receive(b"\x20\x04\x02\0hi")
-        self.assertEqual((call("JoinChannel", user, (2, role)), call("ListChannels", user)), (b"", flat((1, role))))
+        self.assertEqual(
+            (call("JoinChannel", user, (2, role)), call("ListChannels", user)), (b"", encode_flat_message((1, role)))
+        )
         self.assertEqual(call("SendToChannel", (1, b"c1"), (3, 1), (4, b"hi")), both)
         self.assert_clients_receive(TO_CHANNEL)
         self.assertEqual([call("LeaveChannel", user, (2, role)), call("ListChannels", user)], [b"", b""])
@@ -147,7 +151,7 @@ class BackEnds(SynchronousTestCase):
 
         def call(method: str, network: bytes = b"tcp", key: str = ADMIN_KEY) -> grpc.StatusCode:
             rpc = channel.unary_unary(f"/pb.CableService/{method}")
-            return rpc.future(flat((1, network)), WAIT_S, metadata=[("x-api-key", key)]).code()
+            return rpc.future(encode_flat_message((1, network)), WAIT_S, metadata=[("x-api-key", key)]).code()
 
         self.assertEqual(call("StartListener", key=KEY), grpc.StatusCode.PERMISSION_DENIED)
         self.assertEqual({call("StartListener", network) for network in (b"wss", b"")}, {grpc.StatusCode.NOT_FOUND})

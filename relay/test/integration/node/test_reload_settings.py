@@ -373,7 +373,7 @@ class DeclarationTests(SynchronousTestCase):
         for section in schema._all_sections():
             declared = READ.get(section.cls, ()) + MADE.get(section.cls, ())
             for setting in section.fields:
-                is_text = isinstance(schema.bare(setting.type), msgspec.inspect.StrType)
+                is_text = isinstance(schema.strip_metadata(setting.type), msgspec.inspect.StrType)
                 names_file = re.search(r"\b(file|directory)\b", schema.description(setting.type))
                 if is_text and names_file and setting.name not in declared:
                     undeclared.add(f"{section.cls.__name__}.{setting.name}")

@@ -9,7 +9,7 @@ from centrifuge.protocol import client_pb2
 from google.protobuf.json_format import ParseDict
 
 from relay.test.support.fixtures.centrifuge import Json
-from relay.wire.protobuf_fields import sized
+from relay.wire.protobuf_fields import prefix_with_length
 
 pb: Any = client_pb2
 
@@ -18,7 +18,7 @@ def encoded(said: Json) -> bytes:
     """A command as an SDK writes it."""
     said = json.loads(json.dumps(said), object_hook=_with_bytes)
     data = ParseDict(said, pb.Command()).SerializeToString()
-    return sized(data)
+    return prefix_with_length(data)
 
 
 def _with_bytes(said: Json) -> Json:

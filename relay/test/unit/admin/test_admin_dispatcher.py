@@ -24,7 +24,7 @@ from relay.admin.schema.sessions import EndSessions, ListSessions, RefreshSessio
 from relay.app import Application
 from relay.cli.main import COMMANDS
 from relay.config import Config, Handlers
-from relay.config.loader.schema import bare, description
+from relay.config.loader.schema import description, strip_metadata
 from relay.config_auth import Auth, Permit
 from relay.core.auth.revocations import FILE, Revocation, Revocations
 from relay.core.identity import Identity
@@ -60,7 +60,7 @@ class TableTests(SynchronousTestCase):
             self.assertEqual(len(set(numbers)), len(numbers), struct)
             for field in type_info.fields:
                 self.assertTrue(description(field.type), (struct, field.name))
-                inner = getattr(bare(field.type), "item_type", None)
+                inner = getattr(strip_metadata(field.type), "item_type", None)
                 item: Any = getattr(inner, "cls", None)
                 if item is not None and item not in seen:
                     seen.add(item)

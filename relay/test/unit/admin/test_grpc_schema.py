@@ -24,7 +24,7 @@ from relay.test.support.strategies import messages as any_message
 from relay.test.support.strategies import runs
 from relay.test.tools.make_proto import PROTO, RECORD, broken, declared
 from relay.wire import grpc_frames, kinds
-from relay.wire.grpc_lengths import PREFIX, framed
+from relay.wire.grpc_lengths import PREFIX, add_length_prefix
 from relay.wire.message import Message
 from relay.wire.protobuf import GeneratedClasses, descriptor, text
 
@@ -109,7 +109,7 @@ class FrameTests(SynchronousTestCase):
     @given(st.binary(max_size=200))
     def test_garbage_gives_messages_or_one_error(self, data: bytes):
         parser = GrpcFrames()
-        parser.receive(framed(data))
+        parser.receive(add_length_prefix(data))
 
     def test_invalid_large_or_compressed_frames_are_refused(self):
         frame = grpc_frames.Frame
@@ -123,12 +123,12 @@ class FrameTests(SynchronousTestCase):
         ):
             parser = GrpcFrames()
             data = wrong.SerializeToString()
-            self.assertEqual(parser.receive(framed(data)), [])
+            self.assertEqual(parser.receive(add_length_prefix(data)), [])
             self.assertIsNotNone(parser.failed, wrong)
 
         parser = GrpcFrames()
-        good = framed(frame(kind=kinds.PUBLISH, name="a").SerializeToString())
-        self.assertEqual([received.name for received in parser.receive(good + framed(b"") + good)], ["a"])
+        good = add_length_prefix(frame(kind=kinds.PUBLISH, name="a").SerializeToString())
+        self.assertEqual([received.name for received in parser.receive(good + add_length_prefix(b"") + good)], ["a"])
         self.assertIsNotNone(parser.failed)
 
         parser = GrpcFrames(100)

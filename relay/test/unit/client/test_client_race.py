@@ -12,7 +12,16 @@ from relay.client.options import ClientOptions, Identity
 from relay.client.protocol import effects
 from relay.client.protocol.connection import CannotConnect
 from relay.client.protocol.core import ClientCore
-from relay.client.protocol.reconnect import FENCED, OPEN, PROVED, REMEMBER_S, Address, ReconnectPolicy, parse, preferred
+from relay.client.protocol.reconnect import (
+    FENCED,
+    OPEN,
+    PROVED,
+    REMEMBER_S,
+    Address,
+    ReconnectPolicy,
+    address_with_fallbacks,
+    parse,
+)
 from relay.client.transports.datagram import in_turn
 from relay.errors import ConfigError
 from relay.test.support.fixtures.client import ClientHarness
@@ -31,7 +40,7 @@ class RaceHarness(ClientHarness):
     def __init__(self, *ways: str, **options: Any) -> None:
         super().__init__()
         self.core = ClientCore(
-            [preferred([parse(way) for way in ways])], Identity(), ClientOptions(**options), lambda: 0.5
+            [address_with_fallbacks([parse(way) for way in ways])], Identity(), ClientOptions(**options), lambda: 0.5
         )
         self.link = self.core.link
         self.link.start(self.now)
@@ -249,9 +258,9 @@ class AddressTests(unittest.TestCase):
         self.assertRaises(ConfigError, parse, "auto://host?form=json")
 
     def test_nested_alternatives_are_flattened(self) -> None:
-        both = preferred([parse("auto://host"), parse("tcp://host:8000"), parse("ws://host/ws")])
+        both = address_with_fallbacks([parse("auto://host"), parse("tcp://host:8000"), parse("ws://host/ws")])
         self.assertEqual([address.scheme for address in both.ways], ["udp", "tcp", "ws"])
-        self.assertRaises(ConfigError, preferred, [])
+        self.assertRaises(ConfigError, address_with_fallbacks, [])
 
     def test_redirect_cannot_lower_protection(self) -> None:
         for url, expected in (
@@ -264,7 +273,7 @@ class AddressTests(unittest.TestCase):
             ("auto://a", OPEN),
         ):
             self.assertEqual(parse(url).protection, expected, url)
-        mixed = preferred([parse("tls://a"), parse("ws://a/ws")])
+        mixed = address_with_fallbacks([parse("tls://a"), parse("ws://a/ws")])
         self.assertEqual(mixed.protection, OPEN)
 
     def test_a_pinned_client_is_not_led_astray(self) -> None:

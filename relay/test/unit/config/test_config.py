@@ -25,7 +25,7 @@ def settings() -> list[tuple[str, inspect.Field]]:
 class StructTests(SynchronousTestCase):
     def test_every_setting_has_a_description(self):
         for name, field in settings():
-            if not isinstance(config_shape.bare(field.type), inspect.StructType):
+            if not isinstance(config_shape.strip_metadata(field.type), inspect.StructType):
                 self.assertTrue(config_shape.description(field.type), f"{name}.{field.name}")
         for cls in sections():
             self.assertTrue(cls.__doc__, cls)

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import click
 
-from relay.cli.config_check import conflicts, examine
+from relay.cli.config_check import examine, find_conflicts
 from relay.cli.param_types import FiniteRange
 from relay.config.loader.load import read, read_listener
-from relay.config.quantities import quantity
+from relay.config.quantities import parse_quantity
 from relay.test.support.fixtures.config import ConfigCase
 
 
@@ -29,7 +29,7 @@ class CoercionTests(ConfigCase):
             ("channels_max", "1,000", None),
             ("channels_max", "1 000", None),
         ):
-            self.assertEqual(quantity(name, text), number, (name, text))
+            self.assertEqual(parse_quantity(name, text), number, (name, text))
 
     def test_files_and_variables_agree(self):
         strict = self.load(
@@ -75,7 +75,7 @@ class CoercionTests(ConfigCase):
         self.assertIn('got "1B"', self.load_error("limits: {frame_bytes_max: 1B}"))
 
     def test_show_reports_an_invalid_address(self):
-        self.assertIn("listeners[0].address", conflicts(self.file("listeners: [{address: nowhere}]"), {})[0])
+        self.assertIn("listeners[0].address", find_conflicts(self.file("listeners: [{address: nowhere}]"), {})[0])
 
     def test_guessed_name_lists_the_sections_settings(self):
         self.assertIn("the settings of redis are address, ", self.load_error("redis: {url: x}"))

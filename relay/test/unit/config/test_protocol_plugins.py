@@ -22,13 +22,13 @@ class RegisterTests(SynchronousTestCase):
     def register(self, value, protocol="toy"):
         entry = importlib.metadata.EntryPoint("toy", value, GROUP)
         self.patch(importlib.metadata, "entry_points", lambda group: [entry])
-        self.patch(registry, "ROWS", dict(registry.ROWS))
+        self.patch(registry, "SPECS_BY_NAME", dict(registry.SPECS_BY_NAME))
         self.addCleanup(PLUGIN_INTEGRATIONS.pop, "toy", None)
         register_protocols(Config(listeners=(Listener(address="tcp:1", protocols=(protocol,)),)))
 
     def test_all_specs_are_registered(self):
         self.register(f"{__name__}:GOOD")
-        self.assertLessEqual({"toy.a", "toy.b"}, set(registry.ROWS))
+        self.assertLessEqual({"toy.a", "toy.b"}, set(registry.SPECS_BY_NAME))
 
     def test_loaded_plugin_does_not_affect_a_node_that_does_not_use_it(self):
         self.register(f"{__name__}:GOOD")

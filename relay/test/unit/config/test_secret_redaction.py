@@ -12,7 +12,7 @@ from twisted.trial.unittest import SynchronousTestCase
 
 from relay.admin.monitoring.log_buffer import LogBuffer
 from relay.admin.monitoring.rejection_log import RejectionLog
-from relay.config.loader.error_messages import shown
+from relay.config.loader.error_messages import format_for_error
 from relay.config.loader.load import load, mask_secrets, read
 from relay.errors import ConfigError
 from relay.node.config_view import list_settings
@@ -51,7 +51,13 @@ class RedactTests(SynchronousTestCase):
         recent(event)
         rejections.record_invalid_key("", URL)
 
-        for text in (text_line(event), json_line(event), str(recent._lines), str(list(rejections)), shown([URL])):
+        for text in (
+            text_line(event),
+            json_line(event),
+            str(recent._lines),
+            str(list(rejections)),
+            format_for_error([URL]),
+        ):
             self.assertIn("hooks.example", text)
             self.assertNotIn("hunter2", text)
 

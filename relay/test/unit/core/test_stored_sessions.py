@@ -81,8 +81,8 @@ class Node:
 
 class Restarts(SynchronousTestCase):
     def setUp(self) -> None:
-        registry.ROWS[ROW.name] = ROW
-        self.addCleanup(registry.ROWS.pop, ROW.name)
+        registry.SPECS_BY_NAME[ROW.name] = ROW
+        self.addCleanup(registry.SPECS_BY_NAME.pop, ROW.name)
         self.disk = FakeSessionStore()
         verifyObject(ISessionStore, self.disk)
 
@@ -303,8 +303,8 @@ class Restarts(SynchronousTestCase):
 
 class Limits(SynchronousTestCase):
     def setUp(self) -> None:
-        registry.ROWS[ROW.name] = ROW
-        self.addCleanup(registry.ROWS.pop, ROW.name)
+        registry.SPECS_BY_NAME[ROW.name] = ROW
+        self.addCleanup(registry.SPECS_BY_NAME.pop, ROW.name)
         self.disk = FakeSessionStore()
 
     def test_oldest_messages_are_dropped_over_byte_limit(self) -> None:

@@ -106,8 +106,8 @@ class Asked(SynchronousTestCase):
             dialect_spec("pages", subprotocols=("pages",), messages=nothing),
         )
         for spec in rows:
-            registry.ROWS[spec.name] = spec
-            self.addCleanup(registry.ROWS.pop, spec.name)
+            registry.SPECS_BY_NAME[spec.name] = spec
+            self.addCleanup(registry.SPECS_BY_NAME.pop, spec.name)
 
     def test_first_supported_subprotocol_is_chosen(self) -> None:
         offers = SubprotocolSelector(("websocket", "one", "two"), "/ws")
@@ -125,11 +125,11 @@ class Asked(SynchronousTestCase):
             self.assertEqual(chosen and (chosen[0].name, chosen[1]), expected)
         self.assertIsNone(SubprotocolSelector(("websocket",), "/ws").choose("/ws", ("one.a",)))
 
-        nobody = registry.ROWS["two"].messages
-        registry.ROWS["three"] = DialectSpec(
+        nobody = registry.SPECS_BY_NAME["two"].messages
+        registry.SPECS_BY_NAME["three"] = DialectSpec(
             name="three", protocol="two", path="/two", queries=("a=3",), messages=nobody
         )
-        self.addCleanup(registry.ROWS.pop, "three")
+        self.addCleanup(registry.SPECS_BY_NAME.pop, "three")
         offers = SubprotocolSelector(("websocket", "two"), "/ws")
         for path, query, name in (("/two", ("b", "a=3"), "three"), ("/two", ("a=33",), "two"), ("/ws", ("a=3",), None)):
             chosen = offers.choose(path, (), query)

@@ -52,8 +52,8 @@ ROW = registry.DialectSpec(
 
 class ToyTests(SynchronousTestCase):
     def setUp(self) -> None:
-        registry.ROWS[ROW.name] = ROW
-        self.addCleanup(registry.ROWS.pop, ROW.name)
+        registry.SPECS_BY_NAME[ROW.name] = ROW
+        self.addCleanup(registry.SPECS_BY_NAME.pop, ROW.name)
         self.core = Core(Config(timing=Timing(resume_window_s=30)))
         self.door = ListenerHarness("toy", "websocket")
         self.door.listener_context.gate = self.core.gate

@@ -39,7 +39,7 @@ from relay.test.support.samples.fabrica_packets import (
 from relay.test.support.strategies import runs
 from relay.wire import kinds
 from relay.wire.handshake import Hello
-from relay.wire.protobuf_fields import FlatMessage, flat
+from relay.wire.protobuf_fields import FlatMessage, encode_flat_message
 
 NUMBERS = st.integers(-(2**63), 2**63 - 1)
 TOKEN_KEY = "0123456789abcdef0123456789abcdef"
@@ -144,7 +144,9 @@ class JanusTests(FramedCase):
 
     def test_heartbeat_is_answered_and_replay_closes(self) -> None:
         client = self.client()
-        self.assertEqual(list(self.packets(client, HEARTBEAT)), [Packet(1, 2, 42, 1, flat((1, NOW), (2, 1)), ver=0)])
+        self.assertEqual(
+            list(self.packets(client, HEARTBEAT)), [Packet(1, 2, 42, 1, encode_flat_message((1, NOW), (2, 1)), ver=0)]
+        )
         self.assertEqual(([packet.seq for packet in self.packets(client, HEARTBEAT)], client.ended), ([4], "half"))
 
     def test_calls_errors_and_pushes_become_packets(self) -> None:
@@ -168,7 +170,7 @@ class JanusTests(FramedCase):
             (HANDSHAKE.replace(b"\x1e\x05", b"\x1e\x06"), 0),
             (HANDSHAKE.replace(b"8Uzi", b"9Uzi"), 0),
             (HANDSHAKE, 6),
-            (HANDSHAKE.replace(flat((5, NOW)), flat((5, NOW + 10**8 + 1))), 10**8 + 1),
+            (HANDSHAKE.replace(encode_flat_message((5, NOW)), encode_flat_message((5, NOW + 10**8 + 1))), 10**8 + 1),
             (HEARTBEAT, 0),
         ):
             self.use()
@@ -181,9 +183,11 @@ class JanusTests(FramedCase):
         client = self.door.connect()
         answer = FlatMessage(packets.from_protobuf(self.exchange(client, HANDSHAKE)[4:], 0).data or b"")
         self.assertEqual((answer.data(1), answer.data(2)), (bytes(32), b""))
-        self.assertEqual(packets.from_protobuf(self.exchange(client, framed(flat((4, 1), (5, 2))))[4:], 0).seq, 2)
+        self.assertEqual(
+            packets.from_protobuf(self.exchange(client, framed(encode_flat_message((4, 1), (5, 2))))[4:], 0).seq, 2
+        )
 
-        self.exchange(client, framed(flat((1, zlib.compress(bytes(2**21))), (20, 1))))
+        self.exchange(client, framed(encode_flat_message((1, zlib.compress(bytes(2**21))), (20, 1))))
         self.assertEqual(client.ended, "half")
 
     def test_pem_keys_are_accepted_and_validated(self) -> None:

@@ -24,7 +24,7 @@ from relay.test.support.fixtures.wamp import ROLES, WampNode
 from relay.test.support.samples.wamp_codes import CALL, ERROR, HELLO, INVOCATION, PUBLISH, REGISTER, SUBSCRIBE, YIELD
 from relay.test.support.strategies import runs
 from relay.wire import kinds
-from relay.wire.lenient_json import repaired
+from relay.wire.lenient_json import repair_json
 
 WHEN = datetime.datetime(2026, 5, 1, tzinfo=datetime.UTC)
 SHARED = [{1: math.inf}, {None: 1}, {(1, 2): True}, math.nan, "\0text", "\0AAAA", b"", 5e9, WHEN, {b"k": b"v"}]
@@ -254,7 +254,7 @@ class PayloadTests(SynchronousTestCase):
 
     def test_repair_changes_only_invalid_values(self):
         value = ["\ud83d", "😀", "\\ud83d", 'a "NaN', math.nan, -math.inf]
-        self.assertEqual(json.loads(repaired(json.dumps(value).encode())), ["\ufffd", *value[1:4], None, None])
+        self.assertEqual(json.loads(repair_json(json.dumps(value).encode())), ["\ufffd", *value[1:4], None, None])
 
     def test_anonymous_authid_is_the_same_everywhere(self):
         node = WampNode()

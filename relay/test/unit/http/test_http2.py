@@ -31,7 +31,7 @@ from relay.test.campaigns.garbage_inputs import mutated
 from relay.test.support.fakes import WireTransport
 from relay.test.support.samples.grpc_headers import HEAD
 from relay.util.timer_wheel import TimerWheel
-from relay.wire.grpc_lengths import PREFIX, framed
+from relay.wire.grpc_lengths import PREFIX, add_length_prefix
 
 BYTES_MAX = 300_000
 
@@ -111,7 +111,7 @@ class Http2Tests(SynchronousTestCase):
     def test_large_request_waits_for_admission(self):
         self.admission = Deferred()
         self.assertEqual(self.start_call("/guarded").messages, [b"hi"])
-        response = self.start_call("/guarded", framed(bytes(100_000)))
+        response = self.start_call("/guarded", add_length_prefix(bytes(100_000)))
         self.assertFalse(response.ended)
         self.admission.callback(None)
         self.exchange()
@@ -119,7 +119,7 @@ class Http2Tests(SynchronousTestCase):
 
     def test_large_request_is_rejected_before_it_is_complete(self):
         self.admission = Deferred()
-        response = self.start_call("/guarded", framed(bytes(200_000))[:100_000], end=False)
+        response = self.start_call("/guarded", add_length_prefix(bytes(200_000))[:100_000], end=False)
         self.admission.errback(status.GrpcError(status.UNAUTHENTICATED, "a key is needed"))
         self.exchange()
         self.assertEqual(response.status, status.UNAUTHENTICATED)
@@ -174,7 +174,9 @@ class Http2Tests(SynchronousTestCase):
         elif isinstance(event, events.StreamReset):
             response.reset = event.error_code
 
-    def start_call(self, path: str, data: bytes = framed(b"hi"), end: bool = True, **more: str) -> CallResponse:
+    def start_call(
+        self, path: str, data: bytes = add_length_prefix(b"hi"), end: bool = True, **more: str
+    ) -> CallResponse:
         """Start a call, and return its response so far."""
         stream_id = self.client.get_next_available_stream_id()
         response = self.responses[stream_id] = CallResponse()
@@ -199,11 +201,11 @@ class Http2Tests(SynchronousTestCase):
 
     def test_unary_calls_of_any_size_are_answered(self):
         for message in (b"hi", b"", bytes(BYTES_MAX)):
-            response = self.start_call("/echo", framed(message))
+            response = self.start_call("/echo", add_length_prefix(message))
             self.assertEqual((response.messages, response.status, response.ended), ([message], status.OK, True))
             self.assertEqual(response.headers[b":status"], b"200")
 
-        streamed = self.start_call("/each", framed(b"a") + framed(b"b"))
+        streamed = self.start_call("/each", add_length_prefix(b"a") + add_length_prefix(b"b"))
         self.assertEqual((streamed.messages, streamed.status), ([b"A", b"B"], 0))
 
     def test_error_is_sent_in_one_header_block(self):
@@ -214,9 +216,9 @@ class Http2Tests(SynchronousTestCase):
         )
 
         for data, code in (
-            (framed(b"a") + framed(b"b"), status.INVALID_ARGUMENT),
+            (add_length_prefix(b"a") + add_length_prefix(b"b"), status.INVALID_ARGUMENT),
             (b"", status.INVALID_ARGUMENT),
-            (framed(b"abc")[:-1], status.INVALID_ARGUMENT),
+            (add_length_prefix(b"abc")[:-1], status.INVALID_ARGUMENT),
             (PREFIX.pack(1, 2) + b"hi", status.UNIMPLEMENTED),
             (PREFIX.pack(0, BYTES_MAX + 1), status.RESOURCE_EXHAUSTED),
         ):
@@ -256,7 +258,7 @@ class Http2Tests(SynchronousTestCase):
             # The request and its reset arrive in one read, before any response is possible.
             stream_id = self.client.get_next_available_stream_id()
             self.client.send_headers(stream_id, [(":path", path), *HEAD])
-            self.client.send_data(stream_id, framed(b"hi"), end_stream=True)
+            self.client.send_data(stream_id, add_length_prefix(b"hi"), end_stream=True)
             self.client.reset_stream(stream_id, ErrorCodes.CANCEL)
             self.exchange()
         self.assertEqual((self.start_call("/echo").messages, self.cancelled), ([b"hi"], 1))
@@ -267,9 +269,9 @@ class Http2Tests(SynchronousTestCase):
         self.assertEqual((self.cancelled, self.connections_lost), (3, 1))
 
     def test_client_goaway_lets_its_calls_finish(self):
-        response = self.start_call("/each", framed(b"a"), end=False)
+        response = self.start_call("/each", add_length_prefix(b"a"), end=False)
         self.transport.feed(GoAwayFrame(0).serialize())
-        self.client.send_data(1, framed(b"b"), end_stream=True)
+        self.client.send_data(1, add_length_prefix(b"b"), end_stream=True)
         self.exchange()
         self.assertEqual((response.messages, response.status, self.transport.ended), ([b"A", b"B"], 0, ""))
         self.pass_time(0.1)
@@ -282,10 +284,10 @@ class Http2Tests(SynchronousTestCase):
         self.assertEqual((self.cancelled, self.connections_lost), (1, 1))
 
     def test_call_rejected_in_one_read_does_not_affect_others(self):
-        other = self.start_call("/each", framed(b"a"), end=False)
+        other = self.start_call("/each", add_length_prefix(b"a"), end=False)
         for path, more, data in (
-            ("/unknown", [], framed(b"x")),
-            ("/echo", [("grpc-timeout", "soon")], framed(b"x")),
+            ("/unknown", [], add_length_prefix(b"x")),
+            ("/echo", [("grpc-timeout", "soon")], add_length_prefix(b"x")),
             ("/echo", [], PREFIX.pack(1, 1) + b"x"),
         ):
             stream_id = self.client.get_next_available_stream_id()
@@ -318,7 +320,7 @@ class Http2Tests(SynchronousTestCase):
         self.assertEqual(response.status, status.DEADLINE_EXCEEDED)
 
     def test_stopped_listener_finishes_calls_in_flight(self):
-        response = self.start_call("/each", framed(b"a"), end=False)
+        response = self.start_call("/each", add_length_prefix(b"a"), end=False)
         self.transport.protocol.close_gracefully()
         received = self.transport.take()
         self.assertEqual((received[3], self.transport.ended), (7, ""), "one frame, GOAWAY")
@@ -338,7 +340,7 @@ class Http2Tests(SynchronousTestCase):
     def test_header_cache_follows_hpack_table(self):
         for attempt in range(12):
             more = {"x": str(attempt // 4)} if attempt % 4 == 0 else {}
-            self.assertEqual(self.start_call("/echo", framed(b"hi"), True, **more).messages, [b"hi"])
+            self.assertEqual(self.start_call("/echo", add_length_prefix(b"hi"), True, **more).messages, [b"hi"])
             self.assertEqual(self.start_call("/each").messages, [b"HI"])
 
         for _ in range(2):
@@ -390,7 +392,7 @@ class Http2Tests(SynchronousTestCase):
 
     def test_settings_change_all_windows(self):
         self.client.update_settings({SettingCodes.INITIAL_WINDOW_SIZE: 10})
-        response = self.start_call("/echo", framed(bytes(100)))
+        response = self.start_call("/echo", add_length_prefix(bytes(100)))
         self.client.update_settings({SettingCodes.INITIAL_WINDOW_SIZE: 1000})
         self.exchange()
         self.assertEqual(response.messages, [bytes(100)])
@@ -406,13 +408,13 @@ class Http2Tests(SynchronousTestCase):
         self.assertEqual((self.start_call("/never").reset, self.transport.ended), (ErrorCodes.REFUSED_STREAM, ""))
 
         self.open(calls_max=1)
-        self.assertEqual(self.start_call("/echo", framed(bytes(BYTES_MAX))).status, 0)
+        self.assertEqual(self.start_call("/echo", add_length_prefix(bytes(BYTES_MAX))).status, 0)
 
     def test_unfinished_request_bodies_are_limited(self):
         """Only the oldest unfinished request gets window updates."""
         self.patch(connections, "BODIES_BYTES_MAX", 0)
-        self.start_call("/echo", framed(bytes(BYTES_MAX))[:100_000], end=False)
-        self.start_call("/echo", framed(bytes(BYTES_MAX))[:60_000], end=False)
+        self.start_call("/echo", add_length_prefix(bytes(BYTES_MAX))[:100_000], end=False)
+        self.start_call("/echo", add_length_prefix(bytes(BYTES_MAX))[:60_000], end=False)
         self.assertEqual(self.client.local_flow_control_window(3), WINDOW_BYTES - 60_000)
 
         self.client.reset_stream(1, ErrorCodes.CANCEL)
@@ -488,7 +490,9 @@ class Http2Tests(SynchronousTestCase):
             for path in rng.choices(("/echo", "/each", "/never", "/count", "/unknown"), k=3):
                 stream_id = client.get_next_available_stream_id()
                 client.send_headers(stream_id, [(":path", path), *HEAD])
-                client.send_data(stream_id, framed(bytes(rng.randrange(2000))), end_stream=rng.random() < 0.7)
+                client.send_data(
+                    stream_id, add_length_prefix(bytes(rng.randrange(2000))), end_stream=rng.random() < 0.7
+                )
                 if rng.random() < 0.3:
                     client.reset_stream(stream_id)
 

@@ -27,12 +27,12 @@ class PeerCase(SynchronousTestCase):
         self.door = ListenerHarness(
             timing=Timing(close_timeout_s=2.0), slow=Slow(queue_bytes_max=100, stalled_s_max=5.0)
         )
-        self.arrival = PendingConnection(self.door.listener_context, CLIENT, CLIENT.host, certificate="device-7")
+        self.pending = PendingConnection(self.door.listener_context, CLIENT, CLIENT.host, certificate="device-7")
         self.transport = WireTransport(CLIENT)
         self.door.transports.append(self.transport)
 
     def peer(self, label: str = "tcp") -> Any:
-        peer = Peer(self.arrival, self.transport, label, JsonLines())
+        peer = Peer(self.pending, self.transport, label, JsonLines())
         self.transport.registerProducer(peer.outbox, True)
 
         class DiscardingProtocol:
@@ -57,7 +57,7 @@ class PeerTests(PeerCase):
         peer = self.peer()
         self.assertTrue(verifyObject(IPeer, peer))
         self.assertTrue(verifyObject(IPushProducer, peer.outbox))
-        self.assertTrue(verifyObject(IPeer, WebSocketPeer(self.arrival, self.transport, "ws", WebSocketJson())))
+        self.assertTrue(verifyObject(IPeer, WebSocketPeer(self.pending, self.transport, "ws", WebSocketJson())))
 
     def test_peer_describes_its_connection(self):
         peer = self.peer("tls")
@@ -226,6 +226,6 @@ class ClosingTests(PeerCase):
 
     def test_core_learns_whether_close_was_clean(self):
         for error, clean in ((ConnectionDone(), True), (ConnectionLost(), False), (ConnectionAborted(), False)):
-            text, was_clean = Peer(self.arrival, self.transport, "tcp", JsonLines()).transport_lost(Failure(error))
+            text, was_clean = Peer(self.pending, self.transport, "tcp", JsonLines()).transport_lost(Failure(error))
             self.assertEqual(was_clean, clean)
             self.assertIn("onnection", text)

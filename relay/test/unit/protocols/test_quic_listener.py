@@ -16,7 +16,7 @@ from twisted.trial.unittest import SynchronousTestCase
 from relay.bench.certificates import make_certificate
 from relay.client.options import ClientOptions, TlsFiles
 from relay.client.protocol.reconnect import parse
-from relay.client.transports.datagram import maker
+from relay.client.transports.datagram import connection_factory_for
 from relay.client.transports.quic import (
     TICKETS_EACH_MAX,
     TICKETS_MAX,
@@ -103,7 +103,7 @@ class Listeners(SynchronousTestCase):
             with self.assertRaises(ConfigError):
                 certificate_of(self.tls)
             with self.assertRaisesRegex(ConfigError, "needs aioquic"):
-                maker(parse("quic://h"), ClientOptions(), None, None)  # type: ignore[arg-type]
+                connection_factory_for(parse("quic://h"), ClientOptions(), None, None)  # type: ignore[arg-type]
         check_package()
 
     def test_certificate_files_are_checked_and_reloaded(self):

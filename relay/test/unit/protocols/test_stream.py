@@ -294,7 +294,7 @@ class ConversationTests(SynchronousTestCase):
     def test_closed_connection_is_freed(self):
         door = ListenerHarness()
         transport = door.connect()
-        pending_connection = weakref.ref(transport.protocol.arrival)
+        pending_connection = weakref.ref(transport.protocol.pending)
         transport.feed(binary_stream(*MESSAGES))
         self.assertIsNone(pending_connection())
 

@@ -59,7 +59,9 @@ class VectorTests(SynchronousTestCase):
         for full in (0, 1, 2**32 - 1, 2**32, 2**32 + 5, 2**40 + 3):
             for distance in (-5, 0, 7, 2**31 - 1, -(2**31) + 1):
                 if full + distance >= 0:
-                    self.assertEqual(segment.near((full + distance) & segment.MASK, full), full + distance)
+                    self.assertEqual(
+                        segment.expand_sequence_number((full + distance) & segment.MASK, full), full + distance
+                    )
 
 
 class RuleTests(SynchronousTestCase):

@@ -280,9 +280,9 @@ class PlainTests(SynchronousTestCase):
 class ChoiceTests(SynchronousTestCase):
     def test_relay_pure_or_other_version_disables_extension(self) -> None:
         with mock.patch.dict("os.environ", {"RELAY_PURE": "1"}):
-            self.assertIsNone(speedups.compiled("relay.wire._plain", speedups.VERSION))
-        self.assertIsNone(speedups.compiled("relay.wire._plain", 0))
-        self.assertIsNone(speedups.compiled("relay.wire._missing", speedups.VERSION))
+            self.assertIsNone(speedups.import_extension("relay.wire._plain", speedups.VERSION))
+        self.assertIsNone(speedups.import_extension("relay.wire._plain", 0))
+        self.assertIsNone(speedups.import_extension("relay.wire._missing", speedups.VERSION))
 
     def test_everything_works_without_extension(self) -> None:
         with mock.patch.multiple(binary, compiled_take=None, compiled_frame=None):

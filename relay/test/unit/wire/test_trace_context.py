@@ -8,7 +8,14 @@ from relay.cli.trace_env import environment
 from relay.client.events import Event
 from relay.wire import kinds
 from relay.wire.message import Message
-from relay.wire.trace_context import TraceParent, continued, fields_of_headers, read_parent, read_state, write_parent
+from relay.wire.trace_context import (
+    TraceParent,
+    fields_of_headers,
+    read_parent,
+    read_state,
+    with_trace_context_of,
+    write_parent,
+)
 
 TRACE = "4bf92f3577b34da6a3ce929d0e0e4736"
 SPAN = "00f067aa0ba902b7"
@@ -82,11 +89,11 @@ class FieldTests(SynchronousTestCase):
     def test_derived_message_continues_trace(self):
         cause = {kinds.TRACEPARENT: TRACEPARENT_TEXT, kinds.TRACESTATE: "a=1", kinds.USER: "ann"}
         trace = {kinds.TRACEPARENT: TRACEPARENT_TEXT, kinds.TRACESTATE: "a=1"}
-        self.assertEqual(continued(None, cause), trace)
-        self.assertEqual(continued({kinds.TTL_MS: 5}, cause), {kinds.TTL_MS: 5, **trace})
-        self.assertEqual(continued({kinds.TRACEPARENT: "other"}, cause), {kinds.TRACEPARENT: "other"})
-        self.assertIsNone(continued(None, {kinds.USER: "ann"}))
-        self.assertIsNone(continued(None, None))
+        self.assertEqual(with_trace_context_of(None, cause), trace)
+        self.assertEqual(with_trace_context_of({kinds.TTL_MS: 5}, cause), {kinds.TTL_MS: 5, **trace})
+        self.assertEqual(with_trace_context_of({kinds.TRACEPARENT: "other"}, cause), {kinds.TRACEPARENT: "other"})
+        self.assertIsNone(with_trace_context_of(None, {kinds.USER: "ann"}))
+        self.assertIsNone(with_trace_context_of(None, None))
 
 
 class EnvironmentTests(SynchronousTestCase):

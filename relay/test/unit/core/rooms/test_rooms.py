@@ -17,7 +17,16 @@ from relay.core.rooms.room_types import RoomTypes
 from relay.rooms import Grid, Member, Room
 from relay.test.support.fixtures.rooms import Game, RoomCase
 from relay.wire import kinds
-from relay.wire.rooms import STATE, UNCONFIRMED_MAX, UNFINISHED_MAX, Reassembler, StateUpdate, changed, changes, pieces
+from relay.wire.rooms import (
+    STATE,
+    UNCONFIRMED_MAX,
+    UNFINISHED_MAX,
+    Reassembler,
+    StateUpdate,
+    apply_delta,
+    compute_delta,
+    pieces,
+)
 
 KEYS = st.sampled_from("abc")
 STATES = st.dictionaries(
@@ -37,8 +46,8 @@ class PureTests(SynchronousTestCase):
     def test_applying_changes_yields_new_state(self, old, new):
         before = copy.deepcopy(old)
         gone = list[tuple[str, ...]]()
-        delta = changes(old, new, gone)
-        self.assertEqual((changed(old, delta, gone), old, bool(delta or gone)), (new, before, old != new))
+        delta = compute_delta(old, new, gone)
+        self.assertEqual((apply_delta(old, delta, gone), old, bool(delta or gone)), (new, before, old != new))
 
     @settings(max_examples=50, deadline=None, database=None)
     @given(st.lists(st.tuples(st.integers(-30, 30), st.integers(-30, 30)), min_size=1), st.integers(1, 20))

@@ -31,7 +31,7 @@ from relay.test.support.samples.centrifuge_codes import (
 )
 from relay.test.support.strategies import runs
 from relay.wire import kinds
-from relay.wire.protobuf_fields import read_fields, sized, varint
+from relay.wire.protobuf_fields import prefix_with_length, read_fields, varint
 from relay.wire.websocket import TEXT, client_frame
 
 CONFIG = Config(timing=Timing(resume_window_s=30), channels=(ChannelRule(pattern="kept.**", history=ChannelHistory()),))
@@ -111,19 +111,19 @@ class TwoWays(SynchronousTestCase):
         self.assertEqual(events.receive(), [pub])
 
     def test_protobuf_streams_are_length_prefixed(self) -> None:
-        connect = sized(b"\x08\x01\x22\x00")
+        connect = prefix_with_length(b"\x08\x01\x22\x00")
         kind = "application/octet-stream"
         transport = self.node.ask("/connection/http_stream", connect, Content_Type=kind)
         head, _, reply = transport.take().partition(b"\r\n\r\n")
         self.assertIn(b"Content-Type: application/octet-stream", head)
         connect_result: Any = dict(read_fields(dict(read_fields(reply[1:]))[5]))  # type: ignore[arg-type]
 
-        body = varint(2 << 3 | 2) + sized(connect_result[9])
-        subscribe = sized(b"\x08\x02\x2a\x03\x0a\x01a")
-        body += varint(3 << 3 | 2) + sized(subscribe)
+        body = varint(2 << 3 | 2) + prefix_with_length(connect_result[9])
+        subscribe = prefix_with_length(b"\x08\x02\x2a\x03\x0a\x01a")
+        body += varint(3 << 3 | 2) + prefix_with_length(subscribe)
         self.assertEqual(self.node.answer("/emulation", body, Content_Type=kind).status, 204)
         self.node.turn()
-        self.assertEqual(transport.take(), sized(b"\x08\x02\x32\x00"))
+        self.assertEqual(transport.take(), prefix_with_length(b"\x08\x02\x32\x00"))
 
     def test_sending_needs_session_secret(self) -> None:
         stream = Stream(self.node, "/connection/http_stream", CONNECT)

@@ -37,7 +37,7 @@ class LogMarkTests(TestCase):
 
         wal.open()
         try:
-            marks.begin()
+            marks.check_and_mark()
             marks.start()
             storage = wal.group(1)
             for _ in range(entries):
