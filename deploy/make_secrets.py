@@ -12,7 +12,7 @@ import sys
 
 def main(file: str) -> None:
     keys = {name: f"relay_{secrets.token_urlsafe(32)}" for name in ("backend", "operator")}
-    variables = {"TOKEN_KEY": secrets.token_hex(32), "CLUSTER_SECRET": secrets.token_hex(32)}
+    variables = {name: secrets.token_hex(32) for name in ("TOKEN_KEY", "CLUSTER_SECRET", "REDIS_PASSWORD")}
     for index, key in enumerate(keys.values()):
         variables[f"RELAY_API__KEYS__{index}__HASH"] = f"sha256${hashlib.sha256(key.encode()).hexdigest()}"
     try:

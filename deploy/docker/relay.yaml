@@ -1,4 +1,4 @@
-# The configuration of the image and of both Compose files. It holds no secrets: they come from the environment, in
+# The configuration of the image and of all Compose files. It holds no secrets: they come from the environment, in
 # the variables that deploy/make_secrets.py writes. docs/reference/configuration.md lists all settings.
 
 data: /var/lib/relay/data

@@ -1,6 +1,6 @@
 apiVersion: v2
 name: relay
-description: A real-time messaging server, as one node or a Raft cluster
+description: A real-time messaging server, as one node, as nodes that share a Redis, or as a Raft cluster
 type: application
 version: 0.4.0
 appVersion: "0.4.0"

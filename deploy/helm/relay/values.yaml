@@ -7,8 +7,20 @@ image:
   pullPolicy: IfNotPresent
   pullSecrets: []                       # [{name: my-registry}]
 
-# 1 is a single node; 3 or 5 is a cluster. It cannot be changed after the installation.
+# relay's redis section. With an address, the chart creates a Deployment whose pods keep all their state in that Redis.
+redis:
+  address: ""                           # tcp:HOST:PORT or tls:HOST:PORT
+  # password: {env: REDIS_PASSWORD}     # a variable of the Secret
+
+# With Redis, any number. Without it, 1 is a single node, 3, 5 or 7 is a cluster, and the number cannot be changed later.
 replicas: 3
+
+# Only with Redis. It takes the place of replicas.
+autoscaling:
+  enabled: false
+  minReplicas: 2
+  maxReplicas: 10
+  targetCPU: 500m                       # the average for each pod; a pod without workers can use about one core
 
 # Set one of these two. The variables are those that deploy/make_secrets.py writes.
 existingSecret: ""                      # the name of a Secret that holds them
@@ -56,14 +68,14 @@ service:
   type: ClusterIP
   annotations: {}
 
-persistence:
+persistence:                            # not used with Redis
   size: 20Gi
   storageClass: ""                      # empty: the default class
 
 resources:
   requests: {cpu: 500m, memory: 512Mi}
 
-readinessPath: ""                       # empty: /readyz, or /readyz?exclude=disk for a single node
+readinessPath: ""                       # empty: /readyz, or /readyz?exclude=disk outside a cluster
 terminationGracePeriodSeconds: 60       # time for the sessions to migrate
 
 podAnnotations: {}

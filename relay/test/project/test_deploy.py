@@ -26,6 +26,7 @@ from relay.test.support.requirements import require
 from relay.test.support.servers.conda import conda_prefix
 from relay.test.support.servers.kubernetes import KubernetesApiServer
 from relay.test.support.servers.node_process import NodeProcess
+from relay.test.support.servers.redis_process import RedisProcess
 from relay.test.support.servers.registry_servers import EtcdServer
 
 HELM = "kubernetes-helm=4.2.0"
@@ -65,9 +66,50 @@ class DeployCase(SynchronousTestCase):
         )
         return config
 
+    def started(self, server):
+        self.addCleanup(server.close)
+        server.start()
+        return server
+
+    def node(self, text, arguments, environment, cluster_port=0):
+        """Prepare a node that runs as its container would, but on free loopback ports and in its own directory."""
+        node = NodeProcess()
+        self.addCleanup(node.close)
+        node.admin = free_port()
+        for inside, port in ((8080, node.web), (8000, node.stream), (9080, node.admin), (7400, cluster_port)):
+            text = re.sub(rf"tcp:{inside}$", f"tcp:{port}:interface=127.0.0.1", text, flags=re.MULTILINE)
+        node.config = yaml.safe_load(text.replace("/var/lib/relay", str(node.folder)))
+        node.environment = environment
+        node.inside = lambda _: [
+            RELAY,
+            *(argument.replace(CONFIG_PATH, str(node.file)) for argument in arguments),
+        ]
+        return node
+
+    def assert_nodes_share_history(self, first, second):
+        """Start two nodes in turn, and check that the second has what was published before it started."""
+        first.start()
+        backend = {"Authorization": f"Bearer {self.backend}"}
+        self.assertEqual(status_of(first.web, "/api/v1/publish/room.1", backend, b"shared"), 200)
+
+        second.start()
+        login = ("--url", second.tcp, "--token", self.operator)
+        result = run_relay("subscribe", "room.1", "--last=1", "--count=1", *login)
+        self.assertIn("shared", result.stdout, result.stderr)
+
+        result = run_relay("cluster", "status", "--wait=60", *login)
+        self.assertEqual(result.returncode, 0, result.stdout + result.stderr)
+        for node in (first, second):
+            self.assertIn(node.environment["RELAY_NODE_NAME"], result.stdout)
+            self.addCleanup(node.kill)  # An orderly stop would wait for a load balancer.
+
 
 def ports_of(config):
     return {int(listener.address.removeprefix("tcp:")) for listener in config.listeners}
+
+
+def environment_of(service):
+    return {name: value.replace("$$", "$") for name, value in service["environment"].items()}
 
 
 class DockerTests(DeployCase):
@@ -80,8 +122,7 @@ class DockerTests(DeployCase):
     def config_of(self, service):
         """Return the configuration that a service's container would load."""
         (mount,) = [volume for volume in service["volumes"] if volume["target"] == CONFIG_PATH]
-        environment = {name: value.replace("$$", "$") for name, value in service["environment"].items()}
-        config = self.checked((DOCKER / Path(mount["source"]).name).read_text(), environment)
+        config = self.checked((DOCKER / Path(mount["source"]).name).read_text(), environment_of(service))
         self.assertEqual({port["target"] for port in service["ports"]}, ports_of(config))
         self.assertEqual({port["host_ip"] for port in service["ports"]}, {"127.0.0.1"})
         self.assertTrue((ROOT / service["build"]["dockerfile"]).is_file())
@@ -110,6 +151,33 @@ class DockerTests(DeployCase):
         }
         published = {port["published"] for one in services.values() for port in one["ports"]}
         self.assertEqual((len(volumes), len(published)), (3, 9))
+
+    def start_valkey(self, service):
+        """Run the command of the Redis service on a free loopback port."""
+        valkey = RedisProcess(valkey=True)
+        self.addCleanup(valkey.close)
+        *shell, script = service["command"]
+        script = script.replace("$$", "$") + f" --bind 127.0.0.1 --port {valkey.port}"
+        environment = environment_of(service) | {"PATH": f"{Path(valkey.program).parent}:/bin"}
+        valkey.launch([*shell, script], lambda: valkey.ask("PING"), environment)
+        return valkey
+
+    def test_redis_is_private(self):
+        service = self.services("compose.redis.yaml")["redis"]
+        self.assertNotIn("ports", service)
+        self.assertIn(b"NOAUTH", self.start_valkey(service).ask("PING"))
+
+    def test_two_nodes_share_redis(self):
+        services = self.services("compose.redis.yaml")
+        valkey = self.start_valkey(services.pop("redis"))
+        text = (DOCKER / "relay.yaml").read_text()
+        nodes = []
+        for service in services.values():
+            self.assertEqual(self.config_of(service).redis.address, "tcp:redis:6379")
+            self.assertEqual(service["build"]["args"]["EXTRAS"], "redis")
+            environment = environment_of(service) | {"RELAY_REDIS__ADDRESS": valkey.address}
+            nodes.append(self.node(text, ["run", f"--config={CONFIG_PATH}"], environment))
+        self.assert_nodes_share_history(*nodes)
 
     def test_image_starts_node_with_banner(self):
         text = (DOCKER / "Dockerfile").read_text()
@@ -173,6 +241,12 @@ def config_text(objects):
     return objects["ConfigMap", "relay"]["data"]["relay.yaml"]
 
 
+def redis_values():
+    """Return the manual's values for running on Redis."""
+    manual = (DOCS / "deployment" / "kubernetes.md").read_text()
+    return yaml.safe_load(re.search(r"```yaml\n(redis:.*?)```", manual, re.DOTALL)[1])
+
+
 class ChartTests(ChartCase):
     def test_chart_passes_helm_lint(self):
         result = self.helm("lint", "--strict")
@@ -219,6 +293,9 @@ class ChartTests(ChartCase):
             ({"secrets": {}}, "set either existingSecret or secrets"),
             ({"existingSecret": "both"}, "set either existingSecret or secrets"),
             ({"replicas": 2}, "replicas"),
+            ({"autoscaling": {"enabled": True}}, "autoscaling needs redis.address"),
+            ({"redis": {"address": "redis://redis.example"}}, "tcp|tls"),
+            ({"config": {"store": {"kind": "redis"}}}, "set the value redis.address"),
             ({"config": {"listeners": []}}, "config.listeners is set by the chart"),
         ):
             result = self.helm("template", "relay", **values)
@@ -227,11 +304,6 @@ class ChartTests(ChartCase):
 
 
 class ApiServerTests(ChartCase):
-    def started(self, server):
-        self.addCleanup(server.close)
-        server.start()
-        return server
-
     def create(self, manifest):
         """Submit an object as a dry run, with unknown fields as errors. Return why it was rejected, or ""."""
         version = manifest["apiVersion"]
@@ -249,8 +321,8 @@ class ApiServerTests(ChartCase):
         self.api = self.started(KubernetesApiServer(self.started(EtcdServer())))
         metadata = {"name": NAMESPACE, "labels": {"pod-security.kubernetes.io/enforce": "restricted"}}
         self.api.ask("POST", "/api/v1/namespaces", {"apiVersion": "v1", "kind": "Namespace", "metadata": metadata})
-        for replicas in (1, 3):
-            objects = self.render(replicas=replicas)
+        for values in (redis_values(), {"replicas": 1}, {"replicas": 3}):
+            objects = self.render(**values)
             for key, manifest in objects.items():
                 self.assertEqual(self.create(manifest), "", key)
         spec = objects["StatefulSet", "relay"]["spec"]["template"]["spec"]
@@ -262,21 +334,6 @@ class ApiServerTests(ChartCase):
 
 
 class RenderedClusterTests(ChartCase):
-    def node(self, text, container, environment, cluster_port):
-        """Prepare a node that runs as its container would, but on free loopback ports and in its own directory."""
-        node = NodeProcess()
-        self.addCleanup(node.close)
-        node.admin = free_port()
-        for inside, port in ((8080, node.web), (8000, node.stream), (9080, node.admin), (7400, cluster_port)):
-            text = re.sub(rf"tcp:{inside}$", f"tcp:{port}:interface=127.0.0.1", text, flags=re.MULTILINE)
-        node.config = yaml.safe_load(text.replace("/var/lib/relay", str(node.folder)))
-        node.environment = environment
-        node.inside = lambda _: [
-            RELAY,
-            *(argument.replace(CONFIG_PATH, str(node.file)) for argument in container["args"]),
-        ]
-        return node
-
     def test_three_nodes_form_a_cluster(self):
         """The nodes pass their probes, and serve the back end, the operator and Prometheus."""
         objects = self.render(config={"timing": {"unready_s": 0, "drain_s": 0, "handover_s": 0.1}})
@@ -285,7 +342,10 @@ class RenderedClusterTests(ChartCase):
         ports = {host: free_port() for host in pods}
         for host, port in ports.items():
             text = text.replace(f"{host}:7400", f"127.0.0.1:{port}")
-        nodes = [self.node(text, *pods[host], ports[host]) for host in pods]
+        nodes = [
+            self.node(text, container["args"], environment, ports[host])
+            for host, (container, environment) in pods.items()
+        ]
         with ThreadPoolExecutor(len(nodes)) as pool:
             list(pool.map(NodeProcess.start, nodes))
 
@@ -307,3 +367,32 @@ class RenderedClusterTests(ChartCase):
         remote = {"Host": "relay-1.relay-nodes:9080"}  # A request that does not name localhost is not local.
         statuses = [status_of(first.admin, "/metrics", remote | headers) for headers in ({}, backend, operator)]
         self.assertEqual(statuses, [403, 403, 200])
+
+
+class RedisChartTests(ChartCase):
+    def test_autoscaler_controls_the_number_of_pods(self):
+        objects = self.render(**redis_values())
+        target = objects["HorizontalPodAutoscaler", "relay"]["spec"]["scaleTargetRef"]
+        self.assertNotIn("replicas", objects[target["kind"], target["name"]]["spec"])
+        self.assertNotIn(("StatefulSet", "relay"), objects)
+
+    def test_even_number_of_replicas_is_accepted(self):
+        objects = self.render(redis=redis_values()["redis"], replicas=2)
+        self.assertEqual(objects["Deployment", "relay"]["spec"]["replicas"], 2)
+        self.assertNotIn(("HorizontalPodAutoscaler", "relay"), objects)
+
+    def test_two_pods_share_redis(self):
+        redis = self.started(RedisProcess("--requirepass", self.secrets["REDIS_PASSWORD"]))
+        values = redis_values()
+        values["redis"]["address"] = redis.address
+        objects = self.render(**values)
+        (container,) = objects["Deployment", "relay"]["spec"]["template"]["spec"]["containers"]
+        (variable,) = container["env"]
+        self.assertEqual(variable["valueFrom"]["fieldRef"]["fieldPath"], "metadata.name")
+
+        nodes = [
+            self.node(config_text(objects), container["args"], self.secrets | {variable["name"]: pod_name})
+            for pod_name in ("relay-5d8f-abcde", "relay-5d8f-fghij")
+        ]
+        self.assert_nodes_share_history(*nodes)
+        self.assertEqual(status_of(nodes[0].admin, container["readinessProbe"]["httpGet"]["path"]), 200)

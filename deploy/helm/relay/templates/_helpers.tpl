@@ -15,6 +15,11 @@ app.kubernetes.io/managed-by: {{ .Release.Service }}
 helm.sh/chart: {{ .Chart.Name }}-{{ .Chart.Version }}
 {{- end -}}
 
+{{/* "true" if the pods form a Raft cluster, and otherwise empty. */}}
+{{- define "relay.clustered" -}}
+{{- if and (gt (int .Values.replicas) 1) (not .Values.redis.address) }}true{{ end -}}
+{{- end -}}
+
 {{/* relay.yaml, which is the same for all pods. Each pod gets its node number from the environment. */}}
 {{- define "relay.config" -}}
 {{- $name := include "relay.name" . -}}
@@ -32,7 +37,12 @@ helm.sh/chart: {{ .Chart.Name }}-{{ .Chart.Version }}
   {{- $listeners = append $listeners (merge $fixed (get $.Values.listeners .)) -}}
 {{- end -}}
 {{- $_ = set $config "listeners" $listeners -}}
-{{- if gt (int .Values.replicas) 1 -}}
+{{- if .Values.redis.address -}}
+  {{- $_ = set $config "redis" (merge (deepCopy .Values.redis) ($config.redis | default dict)) -}}
+  {{- $_ = set $config "store" (merge (dict "kind" "redis") ($config.store | default dict)) -}}
+{{- else if eq (dig "store" "kind" "" $config) "redis" -}}
+  {{- fail "to keep the state in Redis, set the value redis.address instead of config.store.kind" -}}
+{{- else if include "relay.clustered" . -}}
   {{- $peers := list -}}
   {{- range untilStep 1 (int (add1 .Values.replicas)) 1 -}}
     {{- $address := printf "tcp:%s-%d.%s-nodes.%s.svc:7400" $name . $name $.Release.Namespace -}}

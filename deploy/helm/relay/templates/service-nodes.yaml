@@ -10,5 +10,7 @@ spec:
   publishNotReadyAddresses: true
   selector: {{- include "relay.selector" . | nindent 4 }}
   ports:
+    {{- if not .Values.redis.address }}
     - {name: cluster, port: 7400, targetPort: cluster}
+    {{- end }}
     - {name: admin, port: 9080, targetPort: admin}

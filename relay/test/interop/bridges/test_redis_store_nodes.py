@@ -2,29 +2,36 @@
 
 import asyncio
 import json
+import os
 import re
 import shutil
+import signal
 import subprocess
 import sys
 import threading
 import time
 import urllib.request
+from collections import defaultdict
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
 import jwt
 import msgspec
 from twisted.trial.unittest import SynchronousTestCase
 
+from relay.bench.ports import free_port
 from relay.client.aio import connect
 from relay.config import Config
 from relay.errors import Unauthenticated, Unavailable
 from relay.node.checks.redis import check_redis
+from relay.test.support.deployment import RELAY
 from relay.test.support.fixtures import mqtt
 from relay.test.support.fixtures.mqtt_socket import MqttSocket
-from relay.test.support.paths import DOCS
+from relay.test.support.paths import DOCS, EXAMPLES
 from relay.test.support.polling import until, when_available
+from relay.test.support.requirements import require
 from relay.test.support.servers.node_process import NodeProcess, inherited
 from relay.test.support.servers.redis_process import RedisProcess, linked
+from relay.test.support.servers.server_process import ServerProcess, is_listening
 
 SECRET = "only-for-this-test-" + "x" * 32
 QUEUES = [f"jobs.{number}" for number in range(12)]
@@ -189,6 +196,44 @@ class NodeTests(SynchronousTestCase):
         jobs = []
         asyncio.run(scenario())
 
+    def back_up_redis(self, backup):
+        self.redis.call("CONFIG", "SET", "repl-diskless-sync-delay", 0)
+        subprocess.run(["redis-cli", "-p", str(self.redis.port), "--rdb", backup], check=True, capture_output=True)
+        subprocess.run(["redis-check-rdb", backup], check=True, capture_output=True)
+
+    def restore_redis(self, backup):
+        """Follow the manual's procedure, and then restart Redis from its append-only file."""
+        self.redis.kill()
+        shutil.copy(backup, self.redis.folder / "dump.rdb")
+        self.redis.start()
+        self.redis.call("CONFIG", "SET", "appendonly", "yes")
+        self.redis.wait_until(lambda: self.redis.info()["aof_rewrite_in_progress"] == "0")
+        self.redis.stop()
+        self.redis.settings += ("--appendonly", "yes")
+        self.redis.start()
+
+    def test_snapshot_of_redis_is_restored(self):
+        async def scenario():
+            node = self.start_node()
+            await self.create_state(node)
+            backup = node.folder / "relay.rdb"
+            self.back_up_redis(backup)
+            async with await login(node) as client:
+                lost_publication = await client.publish("kept.door", "lost")
+                lost_job = await client.enqueue(QUEUES[0], "lost")
+            node.stop()
+
+            self.restore_redis(backup)
+            successor = self.start_node()
+            await self.assert_has_state(successor)
+            async with await login(successor) as client:
+                publication = await client.publish("kept.door", "new")
+                job = await client.enqueue(QUEUES[0], "new")
+            self.assertNotEqual(publication.epoch, lost_publication.epoch)
+            self.assertGreater(job.offset, lost_job.offset)
+
+        asyncio.run(scenario())
+
     def test_data_of_two_nodes_is_merged_and_moved(self):
         async def publish(node, value):
             async with await login(node) as client:
@@ -232,6 +277,30 @@ class NodeTests(SynchronousTestCase):
                 await until(lambda node=node: "same store.kind" in str(api(node, "cluster.status")))
 
         asyncio.run(scenario())
+
+
+class ExampleTests(SynchronousTestCase):
+    def test_one_command_runs_redis_and_two_nodes(self):
+        require("checkout", "redis-server")
+        example = ServerProcess("example")
+        self.addCleanup(example.close)
+        shutil.copytree(EXAMPLES / "redis", example.folder, dirs_exist_ok=True)
+        ports = defaultdict(free_port)
+        for file in example.folder.glob("*.yaml"):
+            file.write_text(re.sub(r"\b80\d\d\b", lambda match: str(ports[match[0]]), file.read_text()))
+
+        environment = inherited() | {"RELAY": RELAY, "RELAY_TIMING__UNREADY_S": "0"}
+        example.spawn([str(example.folder / "start")], environment, start_new_session=True)
+        self.addCleanup(example.stop)
+        example.wait_until(lambda: is_listening(ports["8001"]) and is_listening(ports["8002"]))
+        run_cli("publish", "room.1", "hello", f"--url=tcp://127.0.0.1:{ports['8001']}")
+        result = run_cli("subscribe", "room.1", "--last=1", "--count=1", f"--url=tcp://127.0.0.1:{ports['8002']}")
+        self.assertIn("hello", result.stdout)
+
+        os.killpg(example.pid, signal.SIGINT)  # Ctrl-C signals the whole process group.
+        self.assertEqual(example.process.wait(60), 0)
+        self.assertNotIn("final writes to Redis failed", example.log)
+        self.assertFalse((example.folder / "relay-data/redis/redis.sock").exists())
 
 
 class ConfigurationTests(SynchronousTestCase):
