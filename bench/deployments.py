@@ -30,14 +30,18 @@ import peers
 from relay.bench.certificates import make_certificate
 from relay.bench.load import LoadFailed
 from relay.bench.ports import free_port
-from relay.bench.server import START_S, Server, temp_directory
+from relay.bench.server import START_S, Server, process, temp_directory
+from relay.test.support.servers import npm
 
 ROOT = Path(__file__).parent.parent
 LOCAL = "127.0.0.1"
 RATE_LIMIT = 10_000_000
 """Frames per second for each session. The limit is enforced but never reached."""
 MQTT_USERS = 100
-RELAY_DIALECTS = {"wss": "relay-json-sdk", "tcp": "relay-sdk"}
+RELAY_DIALECTS = {"wss": "relay-json-sdk", "ws": "relay-json-sdk", "tcp": "relay-sdk"}
+REDIS_HISTORY_MESSAGES = 100
+REDIS_HISTORY_S = 3600
+JOB_PACKAGES = {"bullmq": "6.9.0", "ioredis": "6.2.0", "ws": "8.23.4"}
 
 
 @attrs.frozen
@@ -48,6 +52,8 @@ class Deployment:
         dialects: The load generator's dialect for each transport.
         ca: The path of the servers' certificate.
         issue: Returns a user's token, or is None if clients are anonymous.
+        stores: The servers that hold its data. Their CPU time counts too.
+        options: Further options for the load generator.
     """
 
     name: str
@@ -56,6 +62,8 @@ class Deployment:
     dialects: dict[str, str]
     ca: str = ""
     issue: credentials.Issue | None = None
+    stores: Sequence[Server] = ()
+    options: dict[str, object] = attrs.field(factory=dict)
 
     def address(self, transport: str) -> str:
         """Return the URLs of all nodes, joined by commas."""
@@ -111,12 +119,13 @@ def relay(nodes: int = 1, production: bool = True, **sections: Any) -> Iterator[
         servers = []
         for number, link in links.items():
             directory = stack.enter_context(temp_directory())
-            ports = {"wss": free_port(), "tcp": free_port(), "http": free_port()}
             listeners = {
                 "wss": {"protocols": ["http", "websocket"], "tls": {"certificate": certificate, "key": key}},
                 "tcp": {"protocols": ["relay", "mqtt"]},
+                "ws": {"protocols": ["http", "websocket"]},
                 "http": {"protocols": ["admin"]},
             }
+            ports = {name: free_port() for name in listeners}
             config = {
                 "data": str(directory / "data"),
                 "listeners": [
@@ -133,7 +142,7 @@ def relay(nodes: int = 1, production: bool = True, **sections: Any) -> Iterator[
             }
             if production:
                 config |= {"auth": issuer.settings(shared), "limits": {"frames_per_s_max": RATE_LIMIT}}
-            if nodes > 1:
+            if nodes > 1 and "redis" not in sections:
                 config["cluster"] = {
                     "name": "bench",
                     "node": number,
@@ -142,13 +151,33 @@ def relay(nodes: int = 1, production: bool = True, **sections: Any) -> Iterator[
                     "secret": "b" * 32,
                 }
             (directory / "relay.json").write_text(json.dumps(config))
-            urls = {name: f"{name}://{LOCAL}:{port}" + "/ws" * (name == "wss") for name, port in ports.items()}
+            urls = {name: f"{name}://{LOCAL}:{port}" + "/ws" * name.startswith("ws") for name, port in ports.items()}
             command = relay_command(ROOT, directory / "relay.json")
             servers.append(stack.enter_context(Server(command, urls, directory, pinned="workers" not in sections)))
         for server in servers:
             wait_until(functools.partial(responds, server.addresses["http"] + "/readyz"), "relay to be ready")
         issue = issuer.token if production else None
         yield Deployment("relay", peers.commit(), servers, RELAY_DIALECTS, certificate, issue)
+
+
+@contextlib.contextmanager
+def relay_on_redis(redis: Server, nodes: int, production: bool = True) -> Iterator[Deployment]:
+    """Run nodes that keep their state in ``redis``, with a history for every room."""
+    history = {"kind": "durable", "messages_max": REDIS_HISTORY_MESSAGES, "age_s_max": REDIS_HISTORY_S}
+    sections = {
+        "store": {"kind": "redis"},
+        "redis": {"address": redis.addresses["tcp"].replace("//", ""), "prefix": f"relay{secrets.token_hex(2)}"},
+        "channels": [{"pattern": "room.**", "history": history}],
+    }
+    with relay(nodes, production, **sections) as deployment:
+        yield attrs.evolve(deployment, stores=[redis])
+
+
+@contextlib.contextmanager
+def relay_for_jobs(redis: Server, nodes: int) -> Iterator[Deployment]:
+    """Run the plain case on ``redis``, for ``peers/job_clients.mjs``."""
+    with relay_on_redis(redis, nodes, production=False) as deployment:
+        yield attrs.evolve(deployment, options={"modules": npm.packages(JOB_PACKAGES)})
 
 
 def relay_with_plugin(name: str, production: bool) -> AbstractContextManager[Deployment]:
@@ -264,30 +293,62 @@ def _create_stream(server: Server, token: str, replicas: int) -> bool:
 
 
 @contextlib.contextmanager
-def centrifugo() -> Iterator[Deployment]:
-    """Run Centrifugo with its memory engine, JWTs and metrics, and without its usage statistics."""
+def centrifugo(redis: Server | None = None, nodes: int = 1) -> Iterator[Deployment]:
+    """Run Centrifugo with JWTs and metrics, and without its usage statistics.
+
+    With ``redis``, it uses its Redis engine and every channel has a history. Otherwise it uses its memory engine.
+    """
     program = peers.go_program("github.com/centrifugal/centrifugo/v6", peers.CENTRIFUGO)
-    port, secret = free_port(), secrets.token_hex(32)
-    with temp_directory() as directory:
-        certificate, key = make_certificate(str(directory))
+    secret = secrets.token_hex(32)
+    allowed = ("allow_subscribe_for_client", "allow_publish_for_client", "allow_user_limited_channels")
+    channel_options: dict[str, object] = dict.fromkeys(allowed, True)
+    config: dict[str, object] = {
+        "client": {"token": {"hmac_secret_key": secret}},
+        "channel": {"without_namespace": channel_options},
+        "prometheus": {"enabled": True},
+        "usage_stats": {"disabled": True},
+        "log": {"level": "warn"},
+    }
+    stores = []
+    if redis is not None:
+        stores.append(redis)
+        config["engine"] = {"type": "redis", "redis": {"address": redis.addresses["tcp"].removeprefix("tcp://")}}
+        channel_options.update(history_size=REDIS_HISTORY_MESSAGES, history_ttl=f"{REDIS_HISTORY_S}s")
+
+    def issue(user: str) -> str:
+        return jwt.encode({"sub": user, "exp": credentials.expiry()}, secret)
+
+    with ExitStack() as stack:
+        certificate, key = make_certificate(str(stack.enter_context(temp_directory())))
         tls = {"enabled": True, "cert_pem": certificate, "key_pem": key}
-        allowed = ("allow_subscribe_for_client", "allow_publish_for_client", "allow_user_limited_channels")
-        config = {
-            "http_server": {"address": LOCAL, "port": port, "tls": tls},
-            "client": {"token": {"hmac_secret_key": secret}},
-            "channel": {"without_namespace": dict.fromkeys(allowed, True)},
-            "prometheus": {"enabled": True},
-            "usage_stats": {"disabled": True},
-            "log": {"level": "warn"},
-        }
-        (directory / "config.json").write_text(json.dumps(config))
-        urls = {"wss": f"wss://{LOCAL}:{port}/connection/websocket"}
+        servers = []
+        for _ in range(nodes):
+            directory = stack.enter_context(temp_directory())
+            port = free_port()
+            config["http_server"] = {"address": LOCAL, "port": port, "tls": tls}
+            (directory / "config.json").write_text(json.dumps(config))
+            urls = {"wss": f"wss://{LOCAL}:{port}/connection/websocket"}
+            servers.append(stack.enter_context(Server([str(program), "-c", "config.json"], urls, directory)))
+        yield Deployment("Centrifugo", peers.CENTRIFUGO, servers, {"wss": "centrifuge"}, certificate, issue, stores)
 
-        def issue(user: str) -> str:
-            return jwt.encode({"sub": user, "exp": credentials.expiry()}, secret)
 
-        with Server([str(program), "-c", "config.json"], urls, directory) as server:
-            yield Deployment("Centrifugo", peers.CENTRIFUGO, [server], {"wss": "centrifuge"}, certificate, issue)
+@contextlib.contextmanager
+def redis_server() -> Iterator[Deployment]:
+    """Run Redis with an append-only file. It is never rewritten, because that would burden an arbitrary round."""
+    program = peers.executable("redis-server")
+    version = peers.output(program, "--version").partition(" v=")[2].split()[0]
+    port = free_port()
+    command = [program, "--bind", LOCAL, "--port", str(port), "--save", ""]
+    command += ["--appendonly", "yes", "--auto-aof-rewrite-percentage", "0"]
+    with process(command, {"tcp": f"tcp://{LOCAL}:{port}"}) as server:
+        yield Deployment("Redis", version, [server], dialects={})
+
+
+@contextlib.contextmanager
+def bullmq(redis: Server) -> Iterator[Deployment]:
+    """Install BullMQ, whose clients connect directly to ``redis``."""
+    options = {"modules": npm.packages(JOB_PACKAGES)}
+    yield Deployment("BullMQ", JOB_PACKAGES["bullmq"], [redis], {"tcp": "bullmq"}, options=options)
 
 
 @contextlib.contextmanager
@@ -329,7 +390,16 @@ STARTERS: dict[str, Callable[[], AbstractContextManager[Deployment]]] = {
     "jetstream-synced-cluster": lambda: nats(nodes=3, jetstream="sync_interval: always"),
     "centrifugo": centrifugo,
     "mosquitto": mosquitto,
+    "redis": redis_server,
 }
+STARTERS_ON_REDIS: dict[str, Callable[[Server], AbstractContextManager[Deployment]]] = {
+    "relay-redis": lambda redis: relay_on_redis(redis, nodes=2),
+    "relay-jobs-1": lambda redis: relay_for_jobs(redis, nodes=1),
+    "relay-jobs-2": lambda redis: relay_for_jobs(redis, nodes=2),
+    "centrifugo-redis": lambda redis: centrifugo(redis, nodes=2),
+    "bullmq": bullmq,
+}
+"""The deployments that share the server of the deployment "redis"."""
 
 
 class Pool:
@@ -344,16 +414,22 @@ class Pool:
         self._running: dict[str, tuple[Deployment, ExitStack]] = {}
 
     def get(self, name: str) -> Deployment:
-        """Return the deployment with this name in ``STARTERS``."""
+        """Return the deployment with this name in ``STARTERS`` or ``STARTERS_ON_REDIS``."""
         if name not in self._running:
             stack = ExitStack()
-            deployment = stack.enter_context(STARTERS[name]())
+            if name in STARTERS_ON_REDIS:
+                (redis,) = self.get("redis").servers
+                deployment = stack.enter_context(STARTERS_ON_REDIS[name](redis))
+            else:
+                deployment = stack.enter_context(STARTERS[name]())
             self._running[name] = deployment, stack
             self.versions.add(f"{deployment.name} {deployment.version}")
         return self._running[name][0]
 
     def stop(self, keep: Sequence[str] = ()) -> None:
         """Stop all deployments except those in ``keep``."""
+        if any(name in STARTERS_ON_REDIS for name in keep):
+            keep = [*keep, "redis"]
         with ExitStack() as stopping:
             for name in [name for name in self._running if name not in keep]:
                 stopping.push(self._running.pop(name)[1])

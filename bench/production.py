@@ -15,7 +15,7 @@ from pathlib import Path
 import attrs
 import footprint
 import rounds
-from deployments import Deployment, Pool
+from deployments import REDIS_HISTORY_MESSAGES, Deployment, Pool
 from figures import Figure, Target
 from rounds import Generator, Round
 
@@ -27,6 +27,7 @@ INTEREST_S = 0.5
 """The time allowed for subscriptions to reach other nodes or workers."""
 PLACEMENT_ATTEMPTS = 20
 PYTHON_CLIENTS = (sys.executable, str(Path(__file__).parent / "peers" / "python_clients.py"))
+JOB_CLIENTS = ("node", str(Path(__file__).parent / "peers" / "job_clients.mjs"))
 
 Options = Mapping[str, object]
 
@@ -48,6 +49,10 @@ DURABLE = {
 }
 MQTT_PAIRS = {"workload": "push", "dialect": "mqtt", "connections": 50, "window": 50, "users": 100}
 HANDSHAKES = {"workload": "join", "connections": 10_000, "members": 10, "window": 16, "users": 10_000}
+CHANNELS = {"workload": "rooms", "connections": 200, "members": 1, "window": 50, "users": 200}
+JOBS = {"window": 100, "users": 2}
+WARMUP_JOBS = 10_000
+"""Enough jobs for Node.js to optimize the clients' code."""
 ACK = {"ack": True}
 SIZES = {"1k": ("1 KiB", {"payload": 1024}), "16k": ("16 KiB", {"payload": 16_384, "window": 16})}
 
@@ -71,12 +76,14 @@ class Side:
         options: Options for the generator, in addition to the row's.
         label: Replaces the deployment's name in the results.
         workers: If not 0, the clients reconnect until they are spread over exactly this many of the node's workers.
+        transport: Replaces the row's transport.
     """
 
     deployment: str
     options: Options = attrs.field(factory=dict)
     label: str = ""
     workers: int = 0
+    transport: str = ""
 
 
 @attrs.frozen
@@ -89,6 +96,8 @@ class Comparison:
     Attributes:
         longer: Multiplies the length of a round and of its warm-up, for workloads with a long latency.
         client: A program to run instead of ``bench/load``. Its own CPU time is measured instead of the server's.
+        is_end_to_end: Whether to measure the CPU time of the client and the servers together.
+        warmup_count: Rounds are discarded until they have counted this much.
     """
 
     name: str
@@ -100,6 +109,8 @@ class Comparison:
     transport: str = "wss"
     longer: int = 1
     client: Sequence[str] = ()
+    is_end_to_end: bool = False
+    warmup_count: int = 1
 
     @property
     def deployments(self) -> tuple[str, ...]:
@@ -142,22 +153,26 @@ class Comparison:
         )
 
     def _cost_us(self, result: Round) -> float:
+        if self.is_end_to_end:
+            return (result.generator_cpu_s + result.server_cpu_s) / result.count * 1e6
         return (result.generator_cpu_s if self.client else result.server_cpu_s) / result.count * 1e6
 
     @contextlib.contextmanager
     def _connected(self, pool: Pool, side: Side, settings: Settings, number: int) -> Iterator[Generator]:
-        """Connect a generator for one side, and run a round that is discarded."""
+        """Connect a generator for one side, and warm it up with rounds that are discarded."""
         deployment = pool.get(side.deployment)
         timing = {"seconds": settings.seconds * self.longer, "warmup": WARMUP_S * self.longer}
         options = {**COMMON, **timing, **self.options, **side.options}
         for name in ("channel", "procedure"):
             options[name] = f"{options[name]}.{number}"  # both sides may use the same server
         for _ in range(PLACEMENT_ATTEMPTS):
-            with rounds.connected(deployment, self.transport, options, self.client) as generator:
+            with rounds.connected(deployment, side.transport or self.transport, options, self.client) as generator:
                 if len(deployment.servers) > 1 or side.workers:
                     time.sleep(INTEREST_S)
                 before = _worker_cpu_s(deployment)
-                generator.run_round()
+                count = 0
+                while count < self.warmup_count:
+                    count += generator.run_round().count
                 used = [now - then for now, then in zip(_worker_cpu_s(deployment), before, strict=True)]
                 if side.workers in (0, sum(each > sum(used) / 10 for each in used)):
                     yield generator
@@ -215,6 +230,28 @@ def _cost(name: str, title: str, workload: Options, side: Side, most: float = 2)
 def _python(name: str, title: str, workload: Options, target: Target) -> Row:
     sides = Side("relay-plain"), Side("nats-plain", label="nats-py")
     return Comparison(name, title, workload, target, *sides, "tcp", client=PYTHON_CLIENTS)
+
+
+def _redis_history(name: str, title: str, workload: Options) -> Row:
+    sides = Side("relay-redis"), Side("centrifugo-redis")
+    # Fill the histories first, so that each publication also evicts one.
+    deliveries = int(str(workload["connections"])) * REDIS_HISTORY_MESSAGES
+    return Comparison(name, title, {**workload, **ACK}, Target(1.0, 1.5), *sides, longer=2, warmup_count=deliveries)
+
+
+def _redis_jobs(name: str, title: str, deployment: str) -> Row:
+    sides = Side(deployment, transport="ws"), Side("bullmq", transport="tcp")
+    return Comparison(
+        name,
+        title,
+        JOBS,
+        Target(1.0, 1.5),
+        *sides,
+        longer=2,
+        client=JOB_CLIENTS,
+        is_end_to_end=True,
+        warmup_count=WARMUP_JOBS,
+    )
 
 
 _CENTRIFUGO = {"baseline": Side("centrifugo")}
@@ -275,6 +312,13 @@ GROUPS: dict[str, Sequence[Row]] = {
     "cluster": (
         Comparison("cluster-calls", "Calls between nodes", CALLS, Target(0.7, 1.2), *_CLUSTERS),
         Comparison("cluster-calls-tcp", "Calls between nodes, TCP", CALLS, Target(0.7, 1.2), *_CLUSTERS, "tcp"),
+    ),
+    "redis": (
+        _redis_history("redis-stream", "Stream, history in Redis", STREAM),
+        _redis_history("redis-rooms", "Rooms, history in Redis", ROOMS),
+        _redis_history("redis-channels", "Channels, history in Redis", CHANNELS),
+        _redis_jobs("redis-jobs-1", "Jobs in Redis, one node", "relay-jobs-1"),
+        _redis_jobs("redis-jobs-2", "Jobs in Redis, two nodes", "relay-jobs-2"),
     ),
     "python": (
         _python("python-publish", "Python publish, TCP", STREAM, Target(0.7, 1)),

@@ -92,6 +92,7 @@ def connected(
         command: A program with the same interface as ``bench/load``, to run instead of it.
     """
     flags = {"address": deployment.address(transport), "dialect": deployment.dialects[transport], **options}
+    flags |= deployment.options
     users = int(str(flags.pop("users")))
     with temp_directory() as directory:
         if transport == "wss":
@@ -102,7 +103,7 @@ def connected(
         core, pipe = cores()[1], subprocess.PIPE
         process = subprocess.Popen(argv, stdin=pipe, stdout=pipe, stderr=pipe, text=True, preexec_fn=lambda: pin(core))
         try:
-            generator = Generator(process, [server.pid for server in deployment.servers])
+            generator = Generator(process, [server.pid for server in (*deployment.servers, *deployment.stores)])
             generator.wait_for("open")
             yield generator
             process.communicate(timeout=TIMEOUT_S)
