@@ -21,6 +21,7 @@ from relay.interfaces.records import POSITIONS_PART
 from relay.wire import kinds, names
 
 if TYPE_CHECKING:
+    from relay.config import ChannelRule
     from relay.core.sessions.session import Session
     from relay.wire.message import Message
 
@@ -94,7 +95,7 @@ class ChannelPositions:
     def subscriptions_changed(self) -> None:
         """Add start times for new subscriptions, and delete the times and positions of those that have ended."""
         session = self._session
-        has_durable_rules = any(rule.history and rule.history.kind == "durable" for rule in session.hub.config.channels)
+        has_durable_rules = any(_has_durable_history(session, rule) for rule in session.hub.config.channels)
         previous = self._since_ms
         self._since_ms = {}
         for name, subscription in session.subscriptions.items():
@@ -202,8 +203,12 @@ def rebase_positions(
 
 def is_durable(session: Session, channel: str) -> bool:
     """Return whether ``channel`` has a durable history."""
-    history = None if channel.startswith("$") else session.hub.channel_rule(channel).history
-    return history is not None and history.kind == "durable"
+    return not channel.startswith("$") and _has_durable_history(session, session.hub.channel_rule(channel))
+
+
+def _has_durable_history(session: Session, rule: ChannelRule) -> bool:
+    # The Redis store keeps histories of every kind.
+    return rule.history is not None and (rule.history.kind == "durable" or session.hub.config.store.kind == "redis")
 
 
 def is_subscribed_to(session: Session, name: str) -> bool:
