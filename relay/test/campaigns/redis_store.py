@@ -7,7 +7,8 @@ from its replica shortly before it is killed, so it really loses writes. Produce
 continue until they have reached their totals and all faults are over.
 
 Every acknowledged publication must be stored once and in order, every job must be delivered, first deliveries must be
-in order for each ordering key, and a schedule that is due whenever a node starts must fire once.
+in order for each ordering key, and a schedule that is due whenever a node starts must fire once. Another schedule
+must fire once in every minute. Progress is printed to standard error.
 """
 
 from __future__ import annotations
@@ -19,6 +20,10 @@ import shutil
 import sys
 import time
 from collections import Counter, defaultdict
+from collections.abc import Callable
+from functools import partial
+from operator import attrgetter
+from typing import NamedTuple
 
 from relay.client.aio import connect
 from relay.errors import RelayError
@@ -34,7 +39,15 @@ ORDERING_KEYS = {f"{queue}/{number}": queue for queue in QUEUES for number in ra
 PAUSE_S = 0.2
 """The delay before a retry, and between the messages of a producer that has reached its total."""
 CUT_OFF_S = 0.5
-MUST_BE_ZERO = ("channels that differ", "jobs lost", "jobs out of order")
+MUST_BE_ZERO = ("channels that differ", "jobs lost", "jobs out of order", "minutes without exactly one run")
+
+
+class Fault(NamedTuple):
+    """A fault that is injected once ``share_of_load`` of all messages have been acknowledged."""
+
+    share_of_load: float
+    description: str
+    inject: Callable[[], None]
 
 
 class Load:
@@ -94,21 +107,52 @@ def replace(node):
     node.start()
 
 
+def kill_primary(cluster, shard):
+    cluster.cut_off_replica(shard)
+    time.sleep(CUT_OFF_S)
+    cluster.fail_over(shard)
+
+
+def plan_faults(cluster, nodes, options):
+    """Return the faults in order, with those of each kind spread evenly over the load."""
+    faults = [Fault(0.5, f"moved {options.slots} slots", partial(cluster.reshard, 0, 1, options.slots))]
+    for number in range(options.replacements):
+        node = number % NODES
+        faults.append(Fault(number / options.replacements, f"replaced node {node}", partial(replace, nodes[node])))
+    for number in range(options.failovers):
+        shard = number % len(cluster.primaries)
+        inject = partial(kill_primary, cluster, shard)
+        faults.append(Fault(number / options.failovers, f"killed the primary of shard {shard}", inject))
+    return sorted(faults, key=attrgetter("share_of_load"))
+
+
 async def inject_faults(cluster, nodes, load, options):
-    for step in range(max(options.replacements, options.failovers)):
+    started = time.monotonic()
+    for fault in plan_faults(cluster, nodes, options):
         await load.wait_for_progress()
-        if step < options.replacements:
-            await asyncio.to_thread(replace, nodes[step % NODES])
-        if step < options.failovers:
-            shard = step % len(cluster.primaries)
-            cluster.cut_off_replica(shard)
-            await asyncio.sleep(CUT_OFF_S)
-            await asyncio.to_thread(cluster.fail_over, shard)
+        while load.acknowledged.total() < fault.share_of_load * (options.publications + options.jobs):
+            await load.wait_for_progress()
+        await asyncio.to_thread(fault.inject)
+        progress = f"{time.monotonic() - started:4.0f} s, {load.acknowledged.total():7} acknowledged"
+        print(f"{progress}, longest wait {load.longest_wait_s:.1f} s: {fault.description}", file=sys.stderr)
 
     await load.wait_for_progress()
-    await asyncio.to_thread(cluster.reshard, 0, 1, options.slots)
-    await load.wait_for_progress()
     load.faults_are_over = True
+
+
+async def count_schedule_errors(client, first_minute):
+    """Return the number of minutes since ``first_minute``, and in how many the schedule did not fire exactly once."""
+    minutes = range(first_minute, int(time.time() // 60) + 1)
+    fired = {}
+
+    def record(job):
+        fired[job.offset] = job.accepted_at // 60_000
+
+    await client.consume("minutely", record)
+    await holds_within(TIMEOUT_S, lambda: set(minutes) <= set(fired.values()))
+    await asyncio.sleep(PAUSE_S)  # A duplicate of the last run would follow it.
+    runs = Counter(fired.values())
+    return len(minutes), sum(runs[minute] != 1 for minute in minutes)
 
 
 async def exercise(cluster, nodes, options):
@@ -116,6 +160,7 @@ async def exercise(cluster, nodes, options):
         clients = [await stack.enter_async_context(await connect(node.tcp, user="load")) for node in nodes]
         load = Load(clients)
         scheduled = set()
+        first_minute = int(time.time() // 60) + 1
         for client in clients:
             await client.consume("cron", lambda job: scheduled.add(job.offset))
             for queue in QUEUES:
@@ -129,6 +174,9 @@ async def exercise(cluster, nodes, options):
         await holds_within(TIMEOUT_S, lambda: not load.count_missing_jobs(), interval_s=PAUSE_S)
 
         counts = Counter({"jobs lost": load.count_missing_jobs(), "schedule runs": len(scheduled)})
+        counts["minutes"], counts["minutes without exactly one run"] = await count_schedule_errors(
+            clients[0], first_minute
+        )
         for name in CHANNELS:
             counts["publications"] += load.acknowledged[name]
             counts["channels that differ"] += await stored_payloads(clients[0], name) != [
@@ -154,7 +202,10 @@ def campaign(options):
             "redis": {"address": cluster.primaries[0].address, "wait_replicas": options.wait_replicas},
             "workers": options.workers,
             "channels": [{"pattern": "kept.*", "history": {"kind": "durable", "messages_max": 0, "bytes_max": 0}}],
-            "schedules": [{"name": "once", "cron": cron, "queue": "cron", "missed_s": 36_000}],
+            "schedules": [
+                {"name": "once", "cron": cron, "queue": "cron", "missed_s": 36_000},
+                {"name": "minutely", "cron": "* * * * *", "queue": "minutely"},
+            ],
         }
         nodes = [stack.enter_context(contextlib.closing(NodeProcess(config))).start() for _ in range(NODES)]
         try:

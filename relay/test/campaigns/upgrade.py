@@ -14,10 +14,12 @@ from __future__ import annotations
 
 import argparse
 import asyncio
+import contextlib
 import signal
 import subprocess
 import sys
 import tempfile
+from collections.abc import Iterator
 from functools import partial
 from pathlib import Path
 from typing import Final
@@ -126,7 +128,7 @@ async def _write_ballast(node: FaultNode) -> None:
             await asyncio.gather(*map(patiently, writes))
 
 
-def install(revision: str, folder: Path) -> str:
+def install(revision: str, folder: Path, extras: str = "") -> str:
     """Install a revision of this repository into ``folder``, and return its interpreter."""
     source = folder / "source"
     python = folder / "venv" / "bin" / "python"
@@ -135,25 +137,39 @@ def install(revision: str, folder: Path) -> str:
     archive = run(["git", "archive", revision], cwd=Path(relay.__file__).parents[1], stdout=subprocess.PIPE).stdout
     run(["tar", "-x"], cwd=source, input=archive)
     run([sys.executable, "-m", "venv", str(folder / "venv")])
-    run([str(python), "-m", "pip", "install", "--quiet", str(source)], stdout=sys.stderr)
+    run([str(python), "-m", "pip", "install", "--quiet", f"{source}{extras}"], stdout=sys.stderr)
     return str(python)
+
+
+def add_version_options(parser: argparse.ArgumentParser) -> None:
+    """Add the options that select the version to upgrade from."""
+    old = parser.add_mutually_exclusive_group(required=True)
+    old.add_argument("--revision", help="the Git revision to upgrade from")
+    old.add_argument("--python", type=Path, help="the interpreter of an installation to upgrade from")
+
+
+@contextlib.contextmanager
+def old_installation(parser: argparse.ArgumentParser, options: argparse.Namespace, extras: str = "") -> Iterator[str]:
+    """Yield the interpreter of the version to upgrade from. A revision is installed temporarily, with ``extras``."""
+    if options.python and not options.python.with_name("twistd").is_file():
+        parser.error(f"there is no twistd next to {options.python}; give the python of a virtual environment")
+    with tempfile.TemporaryDirectory(prefix="relay-upgrade-") as folder:
+        try:
+            python = (
+                str(options.python.absolute()) if options.python else install(options.revision, Path(folder), extras)
+            )
+        except subprocess.CalledProcessError as error:
+            parser.error(f"cannot install {options.revision}: {error}")
+        yield python
 
 
 def main(arguments: list[str]) -> int:
     """Run the command and return its exit status."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    old = parser.add_mutually_exclusive_group(required=True)
-    old.add_argument("--revision", help="the Git revision to upgrade from")
-    old.add_argument("--python", type=Path, help="the interpreter of an installation to upgrade from")
+    add_version_options(parser)
     faults.add_load_options(parser)
     options = parser.parse_args(arguments)
-    if options.python and not options.python.with_name("twistd").is_file():
-        parser.error(f"there is no twistd next to {options.python}; give the python of a virtual environment")
-    with tempfile.TemporaryDirectory(prefix="relay-upgrade-") as folder:
-        try:
-            python = str(options.python.absolute()) if options.python else install(options.revision, Path(folder))
-        except subprocess.CalledProcessError as error:
-            parser.error(f"cannot install {options.revision}: {error}")
+    with old_installation(parser, options) as python:
         return faults.run_and_report(Upgrade(options, python))
 
 
