@@ -6,6 +6,7 @@ shared_subscriptions                    subscriptions that divide messages among
 subscription_grants                     per-subscription tokens and their expiry
 memberships                             subscriptions that apply to all sessions of a user
 histories, publish_batch                storing publications before delivery
+plain_events                            decoding the events of shared histories quickly
 history_requests, recovery              reading history, and replaying missed events on subscribe
 continuity                              keeping events of a cluster-wide history in order and without gaps
 recent_channels                         the cluster-wide histories that had publications recently

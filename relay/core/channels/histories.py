@@ -29,6 +29,7 @@ from relay.config.history import ChannelHistory
 from relay.core.channels.continuity import Continuity, position_of
 from relay.core.channels.event_filters import deliver_locally, subscribers_of
 from relay.core.channels.last_values import LastValueCache
+from relay.core.channels.plain_events import decode_plain_event
 from relay.core.channels.recent_channels import RecentChannels
 from relay.core.channels.shared_subscriptions import SharedSubscriptions
 from relay.core.frame_order import HISTORY, FrameSequencer
@@ -461,7 +462,7 @@ class HistoryManager:
         realm = self._hub.realms.get(realm_name)
         rule = self._hub.channel_rule(channel)
         history = rule.history
-        if history is not None and history.kind == "durable":
+        if history is not None and (history.kind == "durable" or self._all_in_redis):
             self.recent.published(realm_name, channel, publication.at_ms)
 
         is_retained = publication.retained or rule.retained or (history is not None and history.retained)
@@ -473,7 +474,11 @@ class HistoryManager:
             if not self.continuity.advance(realm_name, channel, local_channel, epoch, publication.offset):
                 return True
 
-        event = event_of(publication, epoch, int(self._hub.unix_time() * 1000))
+        event = None
+        if not (is_retained or rule.timestamp):
+            event = decode_plain_event(realm_name, publication, epoch)
+        if event is None:
+            event = event_of(publication, epoch, int(self._hub.unix_time() * 1000))
         if is_retained:
             event.fields = {**(event.fields or {}), kinds.KEPT: True}
             self.last_values.cache(realm_name, event, publication.at_ms, publication.expires_ms)

@@ -27,10 +27,10 @@ if TYPE_CHECKING:
     from relay.core.sessions.session import Session
 
 
-def is_batchable(rule: ChannelRule) -> bool:
+def is_batchable(rule: ChannelRule, store_kind: str) -> bool:
     """Return whether ``rule`` stores events durably and unmodified, so that they can be batched."""
     history = rule.history
-    if history is None or history.kind != "durable":
+    if history is None or (history.kind == "memory" and store_kind != "redis"):
         return False
     return rule.echo and not (rule.retained or rule.timestamp or history.retained)
 

@@ -110,8 +110,9 @@ class CachedRoute:
         self.inspected = is_inspected(hub, kind, name)
 
         self.echo = kind != kinds.PUBLISH or rule.echo
-        self.durable = kind == kinds.PUBLISH and publish_batch.is_batchable(rule)
-        self.has_memory_history = kind == kinds.PUBLISH and rule.history is not None and rule.history.kind == "memory"
+        self.durable = kind == kinds.PUBLISH and publish_batch.is_batchable(rule, hub.config.store.kind)
+        is_in_memory = rule.history is not None and rule.history.kind == "memory" and hub.config.store.kind != "redis"
+        self.has_memory_history = kind == kinds.PUBLISH and is_in_memory
         self.history: IEventHistory | None = None
         if kind == kinds.PUBLISH:
             is_stored = rule.history is not None and not self.has_memory_history
