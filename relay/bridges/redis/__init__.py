@@ -6,6 +6,7 @@ Modules:
     cluster              the slot map and redirections of a Redis Cluster
     client               sends commands to a single server or a cluster, whichever it finds
     history, scripts     channel history
+    history_catalog      lists the channels that have a history
     shard_subscriber     receives publications from the shards of a cluster
     history_subscriber   delivers publications once each, and fetches missed ones
     transport            links between nodes

@@ -14,6 +14,7 @@ from collections.abc import Callable
 from typing import Any, Final
 
 import attrs
+import hiredis
 from twisted.internet import defer
 from twisted.internet.defer import Deferred, FirstError, fail, gatherResults
 from twisted.internet.error import ConnectionClosed
@@ -22,7 +23,15 @@ from twisted.internet.task import LoopingCall
 from twisted.logger import Logger
 from twisted.python.failure import Failure
 from txredisapi import ConnectionError as NotConnected
-from txredisapi import RedisError, RedisFactory, RedisProtocol, ResponseError, SubscriberFactory, SubscriberProtocol
+from txredisapi import (
+    InvalidData,
+    RedisError,
+    RedisFactory,
+    RedisProtocol,
+    ResponseError,
+    SubscriberFactory,
+    SubscriberProtocol,
+)
 from zope.interface import implementer
 
 from relay.bridges.redis.durability import Durability, WriteConfirmer
@@ -135,9 +144,6 @@ class RedisConnection:
 
         self._factory = _CommandFactory(None, None, 1) if message is None else _SubscriberFactory()
         self._factory.owner = self
-        # Return replies as raw bytes, without guessing their type.
-        self._factory.charset = None
-        self._factory.convertNumbers = False
         self._factory.replyTimeout = login.timeout_s if answers else None
 
         self._role_checks = LoopingCall(self._check_role)
@@ -341,11 +347,24 @@ class _ReportingMixin(ExplainingMixin):
         self.factory.owner.lost(self)
 
 
-class _Commands(_ReportingMixin, RedisProtocol):  # type: ignore[misc]  # txredisapi has no types
+class _RawDataMixin:
+    """A mixin for txredisapi protocols that replaces their conversion of each argument and each part of a reply."""
+
+    def _build_command(self, *words: Word, **options: object) -> bytes:
+        try:
+            return hiredis.pack_command(words)
+        except UnicodeEncodeError as error:
+            raise InvalidData(f"an argument is not valid Unicode: {error.reason}") from None
+
+    def tryConvertData(self, data: object) -> object:  # noqa: N802 - txredisapi's
+        return data
+
+
+class _Commands(_RawDataMixin, _ReportingMixin, RedisProtocol):  # type: ignore[misc]  # txredisapi has no types
     pass
 
 
-class _Subscriber(_ReportingMixin, SubscriberProtocol):  # type: ignore[misc]  # as above
+class _Subscriber(_RawDataMixin, _ReportingMixin, SubscriberProtocol):  # type: ignore[misc]  # as above
     def messageReceived(self, pattern: object, channel: bytes, message: bytes) -> None:  # noqa: N802 - txredisapi's
         self.factory.owner.message(channel, message)
 

@@ -18,24 +18,24 @@ each part is sent to the shard that holds that partition.
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from struct import Struct
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 from zlib import crc32
 
 import msgspec
-from twisted.internet.defer import Deferred
+from twisted.internet.defer import Deferred, FirstError, gatherResults
 from twisted.python.failure import Failure
 from txredisapi import RedisError, ResponseError
 from zope.interface import implementer
 
+from relay.bridges.redis import scripts
 from relay.bridges.redis.client import ID_LETTERS, RedisClient
 from relay.bridges.redis.connection import NotSent, Word, log
 from relay.bridges.redis.durability import NotConfirmed
-from relay.bridges.redis.scripts import APPEND, PURGE, READ
 from relay.errors import Conflict, Full, RelayError, Unavailable
-from relay.interfaces import ISharedHistory
+from relay.interfaces import IRunHistory, ISharedHistory
 from relay.interfaces.records import HistoryAppend, HistoryQuery, HistoryResult, Publication
 
 EPOCH_BYTES: Final = 6
@@ -51,11 +51,19 @@ compromise.
 """
 REJECTION_MS: Final = 10_000
 """How long ``RedisHistory.rejection`` keeps returning the error after Redis has rejected a write."""
-_DUPLICATE: Final = 1
-_CONFLICT: Final = 2
-_BROADCAST: Final = Struct(">dddHHH")
-_LENGTH: Final = Struct(">I")
+MEASURED_CHANNELS_MAX: Final = 200
+"""The most channels that are measured at once. Redis serves no other client while a script runs."""
+REALM_LIMIT_REACHED: Final = "the realm's limit is reached (store.realm_bytes_max); delete data, or raise the limit"
+_BROADCAST: Final = Struct(">IdddHHH")
+_LENGTH_BYTES: Final = 4
 _pack: Final = msgspec.msgpack.Encoder().encode
+
+
+class HistorySize(NamedTuple):
+    """The size of one channel's history."""
+
+    publications: int
+    frame_bytes: int
 
 
 class _PendingBatch:
@@ -71,7 +79,7 @@ class _PendingBatch:
         self.calls = calls
 
 
-@implementer(ISharedHistory)
+@implementer(ISharedHistory, IRunHistory)
 class RedisHistory:
     """The Redis implementation of ``ISharedHistory``.
 
@@ -81,6 +89,7 @@ class RedisHistory:
 
     Attributes:
         broadcast_channel: The pub/sub channel on which a single Redis sends all publications.
+        full_realms: The realms whose histories may not grow.
     """
 
     def __init__(
@@ -92,6 +101,7 @@ class RedisHistory:
         random_bytes: Callable[[int], bytes],
     ) -> None:
         self.broadcast_channel = f"{names}:history"
+        self.full_realms: frozenset[str] = frozenset()
         self._client = client
         self._names = names
         self._idle_ms = idle_ms
@@ -121,10 +131,10 @@ class RedisHistory:
         """Return the first characters of the server's ``run_id``, or "" if Redis is a cluster."""
         return "" if self._client.cluster is not None else self._client.entry.info.get("run_id", "0")[:ID_LETTERS]
 
-    def _evaluate(self, script: str, prefix: str, *arguments: Word) -> Deferred[Any]:
+    def _evaluate(self, script: str, prefix: str, *arguments: Word, durable: bool = False) -> Deferred[Any]:
         key = f"{prefix}:lineage"
         words = ("EVAL", script, 2, key, f"{prefix}:forgotten", *arguments, self._client.replication_id(key))
-        return self._client.execute(key, *words, durable=script is not READ)
+        return self._client.execute(key, *words, durable=durable)
 
     # --- IHistory ---------------------------------------------------------------------------------------------------
 
@@ -138,57 +148,72 @@ class RedisHistory:
         self._pending.append(pending)
         new_epoch = self._random_bytes(EPOCH_BYTES).hex()
         for partition, part in parts.items():
-            packed = _pack(
-                [
-                    (
-                        append.realm,
-                        append.channel,
-                        append.at_ms,
-                        append.expires_ms,
-                        append.retention.messages_max,
-                        append.retention.bytes_max,
-                        append.retention.age_ms_max,
-                        append.retained,
-                        append.key,
-                        append.key_until_ms,
-                        str(append.digest),
-                        _deletion_counter(append.realm, append.channel),
-                    )
-                    for append in part
-                ]
-            )
+            rows, frames = self._encode_appends(part)
             prefix = self._prefix(partition)
-            self._evaluate(
-                APPEND,
-                prefix,
-                packed,
-                f"{prefix}:h:",
-                self._run_id(),
-                self._idle_ms,
-                f"{prefix}:history",
-                new_epoch,
-                *[append.frame for append in part],
-            ).addBoth(partial(self._appended, pending, part))
+            arguments = (rows, f"{prefix}:h:", self._run_id(), self._idle_ms, f"{prefix}:history", new_epoch)
+            reply = self._evaluate(scripts.APPEND, prefix, *arguments, *frames, durable=True)
+            reply.addBoth(partial(self._appended, pending, part))
         self._finish(pending)
+
+    def takes_run(self, realm: str, channel: str, count: int, size: int) -> bool:
+        """Accept runs of any size."""
+        return True
+
+    def _encode_appends(self, appends: list[HistoryAppend]) -> tuple[bytes, list[bytes]]:
+        """Return the rows and the frames for the ``APPEND`` script."""
+        rows = []
+        frames: list[bytes] = []
+        for append in appends:
+            first_position = scripts.FIRST_FRAME_POSITION + len(frames)
+            frames.append(append.frame)
+            frames += append.more
+
+            retention = append.retention
+            row: tuple[object, ...] = (
+                append.realm,
+                append.channel,
+                first_position,
+                first_position + len(append.more),
+                append.at_ms,
+                append.expires_ms,
+                retention.messages_max,
+                retention.bytes_max,
+                retention.age_ms_max,
+                _deletion_counter(append.realm, append.channel),
+                append.realm in self.full_realms,
+                append.retained,
+            )
+            if append.key:
+                row += (append.key, append.key_until_ms, str(append.digest))
+            rows.append(row)
+        return _pack(rows), frames
 
     def _appended(self, pending: _PendingBatch, part: list[HistoryAppend], result: Any) -> None:
         try:
             if isinstance(result, Failure):
                 if result.check(ResponseError, NotConfirmed):
-                    self._rejection = result.getErrorMessage().partition(" script: ")[0].rstrip(".")
-                    self._rejected_at_ms = self._now_ms()
+                    self._record_rejection(result.getErrorMessage())
                 error = to_relay_error(result)
                 for append in part:
                     append.error = error
                 return
-            for append, (offset, epoch, status) in zip(part, result, strict=True):
+            for append, (offset, epoch, status) in zip(part, msgspec.msgpack.decode(result), strict=True):
                 append.offset = offset
-                append.epoch = epoch.decode()
-                append.repeated = status == _DUPLICATE
-                if status == _CONFLICT:
+                append.epoch = epoch
+                append.repeated = status == scripts.DUPLICATE
+                if status == scripts.CONFLICT:
                     append.error = Conflict("another message was stored under that idempotency key")
+                elif status == scripts.REALM_FULL:
+                    append.error = Full(REALM_LIMIT_REACHED)
+                elif status == scripts.FAILED:
+                    self._record_rejection(epoch)
+                    append.error = Unavailable(f"redis: {epoch}", outcome="unknown")
         finally:
             self._finish(pending)
+
+    def _record_rejection(self, message: str) -> None:
+        self._rejection = message.partition(" script: ")[0].rstrip(".")
+        self._rejected_at_ms = self._now_ms()
 
     def _finish(self, pending: _PendingBatch) -> None:
         """Record that one script call has finished, and report any batches that are now complete.
@@ -225,7 +250,7 @@ class RedisHistory:
 
         prefix = self._prefix(self.partition(query.realm, query.channel))
         self._evaluate(
-            READ,
+            scripts.READ,
             prefix,
             f"{prefix}:h:{query.realm}\0{query.channel}",
             now_ms,
@@ -243,9 +268,33 @@ class RedisHistory:
     def purge(self, realm: str, channel: str, done: Callable[[RelayError | None], None]) -> None:
         """Delete a channel's history and its epoch. The next publication starts a new epoch."""
         prefix = self._prefix(self.partition(realm, channel))
-        self._evaluate(PURGE, prefix, f"{prefix}:h:{realm}\0{channel}", _deletion_counter(realm, channel)).addCallbacks(
-            lambda _: done(None), lambda failure: done(to_relay_error(failure))
-        )
+        key = f"{prefix}:h:{realm}\0{channel}"
+        reply = self._evaluate(scripts.PURGE, prefix, key, _deletion_counter(realm, channel), durable=True)
+        reply.addCallbacks(lambda _: done(None), lambda failure: done(to_relay_error(failure)))
+
+    async def measure(self, realm: str, channels: Iterable[str]) -> dict[str, HistorySize]:
+        """Return the sizes of those of ``channels`` that have publications. Raises ``RelayError``."""
+        names = list(channels)
+        sizes = {}
+
+        async def measure_part(partition: int, part: list[str]) -> None:
+            prefix = self._prefix(partition)
+            rows = [(f"{prefix}:h:{realm}\0{name}", _deletion_counter(realm, name)) for name in part]
+            reply = await self._evaluate(scripts.MEASURE, prefix, _pack(rows), self._now_ms(), self._idle_ms)
+            for name, (publications, frame_bytes) in zip(part, reply, strict=True):
+                if publications:
+                    sizes[name] = HistorySize(publications, frame_bytes)
+
+        for start in range(0, len(names), MEASURED_CHANNELS_MAX):
+            parts: dict[int, list[str]] = {}
+            for name in names[start : start + MEASURED_CHANNELS_MAX]:
+                parts.setdefault(self.partition(realm, name), []).append(name)
+            calls = [Deferred.fromCoroutine(measure_part(partition, part)) for partition, part in parts.items()]
+            try:
+                await gatherResults(calls, consumeErrors=True)
+            except FirstError as error:
+                raise to_relay_error(error.subFailure) from None
+        return sizes
 
 
 def decode_broadcast(content: bytes) -> list[tuple[str, str, str, Publication]]:
@@ -256,14 +305,13 @@ def decode_broadcast(content: bytes) -> list[tuple[str, str, str, Publication]]:
     publications = []
     position = 0
     while position < len(content):
-        (length,) = _LENGTH.unpack_from(content, position)
-        position += _LENGTH.size
-        offset, at_ms, expires_ms, realm_size, channel_size, epoch_size = _BROADCAST.unpack_from(content, position)
+        header = _BROADCAST.unpack_from(content, position)
+        length, offset, at_ms, expires_ms, realm_size, channel_size, epoch_size = header
         realm_start = position + _BROADCAST.size
         channel_start = realm_start + realm_size
         epoch_start = channel_start + channel_size
         frame_start = epoch_start + epoch_size
-        position += length
+        position += _LENGTH_BYTES + length
 
         realm = content[realm_start:channel_start].decode()
         channel = content[channel_start:epoch_start].decode()

@@ -168,8 +168,10 @@ class RedisHistorySubscriber:
         positions.move_to_end(key)
         last.move(epoch, publication.offset)
         last.stale = False
-        last.latest_ms = max(last.latest_ms, publication.at_ms)
-        self._on_publication(*key, epoch, publication)
+        if publication.at_ms > last.latest_ms:
+            last.latest_ms = publication.at_ms
+        realm, channel = key
+        self._on_publication(realm, channel, epoch, publication)
 
     def _evict(self) -> None:
         """Make room for another position.

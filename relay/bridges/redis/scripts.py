@@ -69,43 +69,67 @@ local function lineage(run)
   redis.pcall('HSET', deletions, 'primary', run .. ' ' .. id .. ' ' .. suffix)
   return suffix
 end
-local function text(number) return string.format('%.0f', number) end
+-- Formatting is slow, and a batch has the same times and limits many times.
+local texts = {}
+local function text(number)
+  texts[number] = texts[number] or string.format('%.0f', number)
+  return texts[number]
+end
 local function number(text) return tonumber(text) or 0 end
+local function is_over_limit(state, count, size)
+  return (state.cm > 0 and count > state.cm) or (state.bm > 0 and size > state.bm)
+end
 -- Delete the publications that have expired or exceed the channel's limits, oldest first, and update `state`.
-local function trim(name, state, now)
-  local stream, before = name .. '\\0s', state.b
-  local count = redis.call('XLEN', stream)
-  while count > 0 do
-    local oldest = redis.call('XRANGE', stream, '-', '+', 'COUNT', 1)[1]
-    local values = oldest[2]
-    local at, expires = number(values[4]), number(values[6])
-    if not ((state.cm > 0 and count > state.cm) or (state.bm > 0 and state.b > state.bm)
-        or (state.am > 0 and at < now - state.am) or (expires > 0 and expires <= now)) then
-      state.first = number(string.match(oldest[1], '^%d+'))
-      break
+local function trim(state, now)
+  local PAGE_MAX = 64
+  local page_size = state.cm > 0 and math.max(state.count - state.cm, 0) + 1 or 1
+  while state.count > 0 do
+    local entries = redis.call('XRANGE', state.stream, '-', '+', 'COUNT', text(math.min(page_size, PAGE_MAX)))
+    local removed = 0
+    for _, entry in ipairs(entries) do
+      local values = entry[2]
+      if not is_over_limit(state, state.count, state.b) then
+        local is_too_old = state.am > 0 and number(values[4]) < now - state.am
+        local has_expired = values[6] ~= '0' and number(values[6]) <= now
+        if not (is_too_old or has_expired) then break end
+      end
+      state.b = state.b - #values[2]
+      state.count = state.count - 1
+      removed = removed + 1
     end
-    redis.call('XDEL', stream, oldest[1])
-    state.b, count = state.b - #values[2], count - 1
+    if removed == 0 then return end
+    redis.call('XTRIM', state.stream, 'MAXLEN', text(state.count))
+    if removed < #entries then return end
+    page_size = 2 * page_size
   end
-  if count == 0 then state.first = state.l + 1 end
-  if state.b ~= before then redis.call('HSET', name, 'b', text(state.b)) end
-  state.count = count
 end
 local function delete_channel(name, slot)
   if redis.call('DEL', name, name .. '\\0s') > 0 then redis.call('HINCRBY', deletions, slot, 1) end
 end
--- Return the channel's state, or nil if it does not exist or has been empty for too long.
-local function find(name, now, idle, slot)
-  local rows = redis.call('HMGET', name, 'e', 'l', 'b', 'u', 'cm', 'bm', 'am', 'rx', 'ro')
+-- Return the channel's state as it is stored, or nil if it does not exist.
+local function load(name)
+  local rows = redis.call('HMGET', name, 'e', 'l', 'b', 'u', 'cm', 'bm', 'am', 'rx')
   if not rows[1] then return nil end
-  local state = {e = rows[1], l = number(rows[2]), b = number(rows[3]), u = number(rows[4]),
-    cm = number(rows[5]), bm = number(rows[6]), am = number(rows[7])}
-  trim(name, state, now)
-  if rows[9] and number(rows[8]) > 0 and number(rows[8]) <= now then
-    redis.call('HDEL', name, 'ro', 'rf', 'rt', 'rx')
-    rows[9] = false
+  local stream = name .. '\\0s'
+  return {e = rows[1], l = number(rows[2]), b = number(rows[3]), u = number(rows[4]),
+    cm = number(rows[5]), bm = number(rows[6]), am = number(rows[7]), rx = tonumber(rows[8]),
+    name = name, stream = stream, count = redis.call('XLEN', stream)}
+end
+local function expire_last_value(state, now)
+  if state.rx and state.rx > 0 and state.rx <= now then
+    redis.call('HDEL', state.name, 'ro', 'rf', 'rt', 'rx')
+    state.rx = nil
   end
-  if state.count == 0 and not rows[9] and now - state.u > idle then
+end
+-- Delete what has expired. Return the channel's state, or nil if it does not exist or has been empty for too long.
+local function find(name, now, idle, slot)
+  local state = load(name)
+  if not state then return nil end
+  local bytes_before = state.b
+  trim(state, now)
+  if state.b ~= bytes_before then redis.call('HSET', name, 'b', text(state.b)) end
+  expire_last_value(state, now)
+  if state.count == 0 and not state.rx and now - state.u > idle then
     delete_channel(name, slot)
     return nil
   end
@@ -117,70 +141,119 @@ end
 APPEND: Final = (
     COMMON
     + """
+local STORED, DUPLICATE, CONFLICT, REALM_FULL, FAILED = 0, 1, 2, 3, 4
 local batch, prefix, idle, new_epoch = cmsgpack.unpack(ARGV[1]), ARGV[2], tonumber(ARGV[4]), ARGV[6]
 -- Redis checks maxmemory only at a script's first write, and only if that command can use memory.
-redis.call('HINCRBY', prefix .. batch[1][1] .. '\\0' .. batch[1][2], 'l', 0)
-local run, answers, broadcast = lineage(ARGV[3]), {}, {}
-for index, entry in ipairs(batch) do
-  local frame = ARGV[6 + index]
-  local realm, channel, now, expires, cm, bm, am, retained, key, until_, digest, slot = unpack(entry)
-  local name = prefix .. realm .. '\\0' .. channel
-  local state = find(name, now, idle, slot)
+redis.call('HINCRBY', prefix .. batch[1][1] .. '\\0' .. batch[1][2], 'l', '0')
+local run, broadcast = lineage(ARGV[3]), {}
+
+-- Each channel is loaded, trimmed and saved once, however many publications the batch has for it.
+local states = {}
+local function open(name, now, slot)
+  local state = load(name)
+  if state and now - state.u > idle then state = find(name, now, idle, slot) end
   if not state then
     -- A stream without its hash was left by an eviction: its offsets mean nothing any more.
-    redis.call('DEL', name .. '\\0s')
-    state = {e = new_epoch, l = 0, b = 0}
-    redis.call('HSET', name, 'e', new_epoch)
+    redis.call('DEL', name, name .. '\\0s')
+    state = {e = new_epoch, l = 0, b = 0, count = 0, name = name, stream = name .. '\\0s'}
   end
-  local epoch = state.e .. '.' .. run
-  local stored = false
-  if key ~= '' then
-    key = name .. '\\0' .. state.e .. '\\0' .. key
-    stored = redis.call('GET', key)
-    if stored then
-      local offset, other, ending = string.match(stored, '^(%d+) (%d+) (%d+)$')
-      if tonumber(ending) <= now then stored = false
-      elseif digest ~= '0' and other ~= '0' and digest ~= other then answers[index] = {0, epoch, 2}
-      else answers[index] = {tonumber(offset), epoch, 1} end
-    end
-  end
-  if not stored then
-    state.l, state.b = state.l + 1, state.b + #frame
-    redis.call('XADD', name .. '\\0s', text(state.l) .. '-0', 'f', frame, 't', text(now), 'x', text(expires))
-    redis.call('HSET', name, 'l', text(state.l), 'b', text(state.b), 'u', text(now), 'cm', text(cm), 'bm', text(bm),
-      'am', text(am))
-    if retained then
-      redis.call('HSET', name, 'ro', text(state.l), 'rf', frame, 'rt', text(now), 'rx', text(expires))
-    end
-    state.cm, state.bm, state.am = cm, bm, am
-    trim(name, state, now)
-    if key ~= '' then
-      local value = text(state.l) .. ' ' .. digest .. ' ' .. text(until_)
-      redis.call('SET', key, value, 'PX', text(math.max(1, until_ - now)))
-    end
-    for _, channel_key in ipairs({name, name .. '\\0s'}) do
-      if am > 0 then redis.call('PEXPIRE', channel_key, text(am + idle)) else redis.call('PERSIST', channel_key) end
-    end
-    answers[index] = {state.l, epoch, 0}
-    -- Half a millisecond marks a last value. Earlier versions, whose format has no such flag, round it away.
-    local record = struct.pack('>dddHHH', state.l, retained and now + 0.5 or now, expires, #realm, #channel, #epoch)
-      .. realm .. channel .. epoch .. frame
-    broadcast[#broadcast + 1] = struct.pack('>I4', #record) .. record
+  states[name] = state
+  return state
+end
+local function set_limits(state, now, cm, bm, am)
+  if state.count > 0 then trim(state, now) end
+  state.cm, state.bm, state.am = cm, bm, am
+  redis.call('HSET', state.name, 'e', state.e, 'cm', text(cm), 'bm', text(bm), 'am', text(am))
+  redis.call('PERSIST', state.name)
+  redis.call('PERSIST', state.stream)
+end
+local function save(state)
+  trim(state, state.u)
+  expire_last_value(state, state.u)
+  redis.call('HSET', state.name, 'l', text(state.l), 'b', text(state.b), 'u', text(state.u))
+  if state.am > 0 then
+    redis.call('PEXPIRE', state.name, text(state.am + idle))
+    redis.call('PEXPIRE', state.stream, text(state.am + idle))
   end
 end
+
+local function append(realm, channel, first, last, now, expires, cm, bm, am, slot, is_realm_full, retained, key,
+    key_until, digest)
+  local name = prefix .. realm .. '\\0' .. channel
+  local state = states[name] or open(name, now, slot)
+  local epoch = state.e .. '.' .. run
+  key = key and name .. '\\0' .. state.e .. '\\0' .. key
+  local original = key and redis.call('GET', key)
+  if original then
+    local offset, original_digest, original_until = string.match(original, '^(%d+) (%d+) (%d+)$')
+    if tonumber(original_until) > now then
+      if digest ~= '0' and original_digest ~= '0' and digest ~= original_digest then return 0, epoch, CONFLICT end
+      return tonumber(offset), epoch, DUPLICATE
+    end
+  end
+  -- A channel at its own limit makes room for each publication.
+  if is_realm_full and not is_over_limit({cm = cm, bm = bm}, state.count + 1, state.b + #ARGV[first]) then
+    return 0, epoch, REALM_FULL
+  end
+
+  if cm ~= state.cm or bm ~= state.bm or am ~= state.am then set_limits(state, now, cm, bm, am) end
+  state.u = now
+  state.has_changed = true
+  local first_offset = state.l + 1
+  -- Half a millisecond marks a last value. Earlier versions, whose format has no such flag, round it away.
+  local header = struct.pack('>ddHHH', retained and now + 0.5 or now, expires, #realm, #channel, #epoch)
+    .. realm .. channel .. epoch
+  for position = first, last do
+    local frame = ARGV[position]
+    state.l = state.l + 1
+    state.b = state.b + #frame
+    state.count = state.count + 1
+    redis.call('XADD', state.stream, text(state.l), 'f', frame, 't', text(now), 'x', text(expires))
+    broadcast[#broadcast + 1] = struct.pack('>I4d', 8 + #header + #frame, state.l) .. header .. frame
+  end
+
+  if retained then
+    redis.call('HSET', name, 'ro', text(state.l), 'rf', ARGV[last], 'rt', text(now), 'rx', text(expires))
+    state.rx = expires
+  end
+  if key then
+    local value = text(state.l) .. ' ' .. digest .. ' ' .. text(key_until)
+    redis.call('SET', key, value, 'PX', text(math.max(1, key_until - now)))
+  end
+  return first_offset, epoch, STORED
+end
+
+-- Redis does not roll a script back, so the other rows must be saved and reported even if one fails.
+local answers = {}
+for index, row in ipairs(batch) do
+  local has_succeeded, result, epoch, status = pcall(append, unpack(row))
+  answers[index] = has_succeeded and {result, epoch, status} or {0, result.err or result, FAILED}
+end
+for _, state in pairs(states) do
+  if state.has_changed then save(state) end
+end
 if #broadcast > 0 then redis.call(ARGV[3] == '' and 'SPUBLISH' or 'PUBLISH', ARGV[5], table.concat(broadcast)) end
-return answers
+return cmsgpack.pack(answers)
 """
 )
 """The script that stores and publishes a batch of publications.
 
 Its arguments are the batch (in MessagePack), the key prefix, the server's run ID, the idle time, the pub/sub channel
 and the epoch for new channels. The frames follow as separate arguments, because the MessagePack library in Redis has no
-binary type.
+binary type. Each row of the batch holds the arguments of the Lua function ``append``, in which ``first`` and ``last``
+are the positions of the row's frames among the script's arguments.
 
-It returns the offset, epoch and status of each publication. The status is 0 if the publication was stored, 1 if it is a
-duplicate, or 2 if its idempotency key was already used for different content.
+It returns the first offset, the epoch and the status of each row, in MessagePack.
 """
+FIRST_FRAME_POSITION: Final = 7
+
+# The statuses that ``APPEND`` returns.
+STORED: Final = 0
+DUPLICATE: Final = 1
+CONFLICT: Final = 2
+REALM_FULL: Final = 3
+FAILED: Final = 4
+"""Redis rejected one of the row's commands. Its error message takes the place of the epoch."""
 
 READ: Final = (
     COMMON
@@ -213,7 +286,7 @@ end
 local retained = redis.call('HMGET', name, 'ro', 'rt', 'rx', 'rf')
 if retained[1] then retained = {number(retained[1]), number(retained[2]), number(retained[3]), retained[4]}
 else retained = {} end
-return {state.e .. '.' .. run, state.first, state.l, rows, retained, forgotten}
+return {state.e .. '.' .. run, state.l - state.count + 1, state.l, rows, retained, forgotten}
 """
 )
 """The script that reads one page of a channel's history.
@@ -221,6 +294,23 @@ return {state.e .. '.' .. run, state.first, state.l, rows, retained, forgotten}
 Its arguments are the channel's key, the current time, the idle time, the server's run ID, the lowest and highest stream
 IDs, the earliest publication time, the maximum count, the maximum size, 1 to read backwards, and the channel's field in
 ``forgotten``.
+"""
+
+MEASURE: Final = (
+    COMMON
+    + """
+local now, idle, sizes = tonumber(ARGV[2]), tonumber(ARGV[3]), {}
+for index, channel in ipairs(cmsgpack.unpack(ARGV[1])) do
+  local name, slot = unpack(channel)
+  local state = find(name, now, idle, slot)
+  sizes[index] = state and {state.count, state.b} or {0, 0}
+end
+return sizes
+"""
+)
+"""The script that returns the number of publications and their size in bytes, for each of some channels.
+
+Its arguments are the channels' keys with their fields in ``forgotten`` (in MessagePack), the time and the idle time.
 """
 
 PURGE: Final = COMMON + "delete_channel(ARGV[1], ARGV[2])"

@@ -17,6 +17,7 @@ from relay.bridges.redis.client import RedisClient
 from relay.bridges.redis.connection import RedisCredentials
 from relay.bridges.redis.durability import Durability
 from relay.bridges.redis.history import RedisHistory
+from relay.bridges.redis.history_catalog import RedisHistoryCatalog
 from relay.bridges.redis.presence import RedisPresence
 from relay.bridges.redis.sentinel import SentinelEndpoint
 from relay.bridges.redis.tls import FallbackTlsEndpoint
@@ -24,6 +25,7 @@ from relay.config.addresses import host_and_port
 from relay.config.redis import Redis
 from relay.interfaces import IPresence
 from relay.interfaces.problems import Problem
+from relay.interfaces.storage import IHistoryCatalog
 from relay.node.service import NodeService, NodeServices
 from relay.node.storage import StorageService
 from relay.protocols.listener import endpoint_words
@@ -42,10 +44,12 @@ class RedisStorageService(NodeService):
         names: The prefix of all Redis keys.
         history: The history store. It is None if the node is part of a relay cluster or mesh, because publications
             stored in Redis would not reach the other nodes of that cluster or mesh.
+        catalog: Lists the channels of ``history``, if there is one.
         presence: The store of last-seen times, which also writes to the node's own store.
     """
 
     def __init__(self, node: NodeServices) -> None:
+        self._node = node
         config = node.config
         local_presence = node[StorageService].presence
         assert config.redis is not None
@@ -53,11 +57,23 @@ class RedisStorageService(NodeService):
         self.client = client_for(config.redis, node.reactor, writes=shared)
         self.names = key_prefix(config.redis)
         self.history: RedisHistory | None = None
+        self.catalog: RedisHistoryCatalog | None = None
         self.presence: IPresence | None = local_presence
         if shared:
             self.presence = RedisPresence(self.client, self.names, config.store.users_max, local_presence)
             idle_ms = int(config.store.channel_idle_s * 1000)
             self.history = RedisHistory(self.client, self.names, idle_ms, now_ms, os.urandom)
+            self.catalog = RedisHistoryCatalog(
+                self.client, self.names, self.history, config.store.channels_max, node.reactor
+            )
+
+    def history_catalogs(self) -> Iterator[IHistoryCatalog]:
+        """Yield the catalog in one worker, if any history is in Redis. An outage is reported by ``problems``."""
+        config = self._node.config
+        history_kinds = {rule.history.kind for rule in config.channels if rule.history is not None}
+        has_histories = config.store.kind == "redis" or "redis" in history_kinds
+        if self.catalog is not None and has_histories and self._node.owns_data and self.client.up:
+            yield self.catalog
 
     def problems(self) -> Iterator[Problem]:
         """Report that Redis is unreachable or rejects writes.

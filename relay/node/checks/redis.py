@@ -59,5 +59,3 @@ def _check_store(config: Config) -> Iterator[str]:
     for name in ("cluster", "mesh", "bus"):
         if getattr(config, name) is not None:
             yield f"store.kind: redis cannot be combined with the {name} section; remove that section"
-    if config.store.realm_bytes_max:
-        yield "store.realm_bytes_max: not supported with store.kind redis; limit each channel and queue instead"

@@ -18,7 +18,7 @@ from twisted.logger import Logger
 from twisted.python.failure import Failure
 
 from relay.bridges.redis.durability import describe_risks
-from relay.bridges.redis.state import command_log, last_values, roster
+from relay.bridges.redis.state import command_log, last_values, realm_quota, roster
 from relay.bridges.redis.state.outboxes import RedisOutboxes
 from relay.bridges.redis.state.queues import RedisQueues
 from relay.bridges.redis.state.retaining_history import RetainingHistory
@@ -88,6 +88,23 @@ class RedisStateService(NodeService):
         if self._is_primary_worker:
             self._maintainers += [*routing.pollers.values(), *self.outboxes.pollers]
         links.on_store_changed.append(self._store_changed)
+        if node.config.store.realm_bytes_max:
+            self._limit_realms(storage, node.config.store.realm_bytes_max)
+
+    def _limit_realms(self, storage: RedisStorageService, bytes_max: int) -> None:
+        assert storage.catalog is not None and storage.history is not None
+        quota = realm_quota.RealmQuota(
+            self._client,
+            storage.names,
+            self._roster,
+            storage.catalog,
+            storage.history,
+            self.queues,
+            bytes_max,
+            self._reactor,
+        )
+        self._followers[realm_quota.TAG] = quota.reader
+        self._maintainers.append(quota.measurer)
 
     def collaborators(self, found: HubCollaborators) -> HubCollaborators:
         return attrs.evolve(found, shared_tables=self.keys.tables)
@@ -136,8 +153,9 @@ class RedisStateService(NodeService):
         await self._wait_until(lambda: self._client.has_connected)
         self._roster.poller.start()
         await self._wait_until(lambda: self._roster.poller.has_succeeded)  # This verifies the format of the data.
-        self.keys.log.poller.start()
-        self._values.poller.start()
+        for poller in self._followers.values():
+            if not poller.is_started:
+                poller.start()
         await self._wait_until(lambda: all(poller.has_succeeded for poller in self._followers.values()))
         self.keys.load_tables()
         await self._wait_until(self._has_met_peers, self._startup_wait_s)

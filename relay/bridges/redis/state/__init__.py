@@ -9,4 +9,5 @@ Modules:
     last_values       last values (retained messages), with ``retaining_history``
     sessions          persistent sessions and wills, with ``session_partition`` and ``session_scripts``
     outboxes          undelivered events of webhooks and broker sinks
+    realm_quota       measures the realms for ``store.realm_bytes_max``
 """

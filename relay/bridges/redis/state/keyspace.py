@@ -92,6 +92,11 @@ class OrderedResults:
         self._outputs: deque[Deferred[Any]] = deque()
         self._results: dict[Deferred[Any], object] = {}
 
+    @property
+    def is_empty(self) -> bool:
+        """Whether all results have been passed on."""
+        return not self._outputs
+
     def add(self, source: Deferred[T]) -> Deferred[T]:
         """Return a Deferred that fires with the result of ``source``, after all those returned earlier."""
         output: Deferred[T] = Deferred()

@@ -11,6 +11,7 @@ acquires the partition next reads it afresh.
 from __future__ import annotations
 
 import secrets
+from collections import Counter
 from collections.abc import Callable
 from typing import Any, Final
 
@@ -80,6 +81,22 @@ class QueuePartition:
                 states[name] = QueueState(realm, queue, waiting, dead, size, first, last, bool(paused))
             if cursor == b"0":
                 return list(states.values())
+
+    async def measure_realms(self) -> Counter[str]:
+        """Return the size in bytes of each realm's queues, whoever owns the partition. Raises ``RelayError``."""
+        queue_bytes: dict[bytes, int] = {}
+        cursor = b"0"
+        while True:
+            cursor, sizes = await self._keyspace.run(queue_scripts.MEASURE, cursor)
+            queue_bytes.update(sizes)
+            if cursor == b"0":
+                break
+
+        realm_bytes: Counter[str] = Counter()
+        for name, size in queue_bytes.items():
+            realm, _, _ = name.decode().partition("\0")
+            realm_bytes[realm] += size
+        return realm_bytes
 
     def read(self, script: str, *arguments: Word) -> Deferred[Any]:
         """Run a fenced script that changes nothing."""

@@ -1,7 +1,7 @@
 """The Lua scripts that store one partition of the queues.
 
-All but ``ACQUIRE`` are fenced. Their first two arguments are the owner's token and the number of writes that it has
-sent before. Unless both match, the script fails without effect; see ``queue_partition``.
+All but ``ACQUIRE`` and ``MEASURE`` are fenced. Their first two arguments are the owner's token and the number of writes
+that it has sent before. Unless both match, the script fails without effect; see ``queue_partition``.
 
 A queue's name is its realm, a zero byte and its stored name. Each queue has two lists, ``waiting`` and ``dead``.
 """
@@ -19,6 +19,7 @@ CONFLICT: Final = 2
 QUEUE_FULL: Final = 3
 TOO_MANY_QUEUES: Final = 4
 REDIS_FULL: Final = 5
+REALM_FULL: Final = 6
 
 ACQUIRE: Final = (
     PRELUDE
@@ -33,6 +34,20 @@ if has_new_primary() or has_lost_writes then
   redis.call('HSET', state, 'skip_to', text(math.max(microseconds(), get_number('skip_to'))))
 end
 redis.call('HSET', state, 'owner', token, 'sequence', 0)
+"""
+)
+
+MEASURE: Final = (
+    PRELUDE
+    + """
+local cursor, fields = unpack(redis.call('HSCAN', prefix .. 'queues', ARGV[1], 'COUNT', 500))
+local sizes = {}
+for index = 1, #fields, 2 do
+  local queue = cmsgpack.unpack(fields[index + 1])
+  local size = queue.waiting + queue.dead
+  if size > 0 then sizes[#sizes + 1] = {fields[index], size} end
+end
+return {cursor, sizes}
 """
 )
 
@@ -53,7 +68,7 @@ local function messages_key(list, name) return prefix .. list .. '-messages:' ..
 _WRITING: Final = (
     _FENCED
     + """
-local STORED, DUPLICATE, CONFLICT, QUEUE_FULL, TOO_MANY_QUEUES, REDIS_FULL = 0, 1, 2, 3, 4, 5
+local STORED, DUPLICATE, CONFLICT, QUEUE_FULL, TOO_MANY_QUEUES, REDIS_FULL, REALM_FULL = 0, 1, 2, 3, 4, 5, 6
 local is_full = begin_writing()
 redis.call('HINCRBY', state, 'sequence', 1)
 
@@ -109,7 +124,7 @@ PUT: Final = (
     _WRITING
     + """
 local queues_max, skip_to = tonumber(ARGV[3]), get_number('skip_to')
-local function put(body, name, size, now, due, expires, key, key_until, digest, bytes_max)
+local function put(body, name, size, now, due, expires, key, key_until, digest, bytes_max, is_realm_full)
   local key_field = #name .. ' ' .. name .. key
   local original = key ~= '' and redis.call('HGET', keys, key_field)
   if original then
@@ -121,6 +136,7 @@ local function put(body, name, size, now, due, expires, key, key_until, digest, 
   end
 
   if is_full then return REDIS_FULL, 0 end
+  if is_realm_full then return REALM_FULL, 0 end
   local queue = find_queue(name) or create_queue(name, queues_max)
   if not queue then return TOO_MANY_QUEUES, 0 end
   if bytes_max > 0 and queue.waiting + queue.dead + size > bytes_max then return QUEUE_FULL, 0 end

@@ -11,6 +11,7 @@ from twisted.internet.defer import Deferred
 from zope.interface import implementer
 
 from relay.bridges.redis.client import RedisClient
+from relay.bridges.redis.history import REALM_LIMIT_REACHED
 from relay.bridges.redis.state import queue_scripts as scripts
 from relay.bridges.redis.state.keyspace import OUT_OF_MEMORY, partition_of, report_to
 from relay.bridges.redis.state.queue_partition import QueuePartition
@@ -41,12 +42,16 @@ class RedisQueues:
     """The Redis implementation of ``IQueueStore``. A queue can be used only while its partition is acquired.
 
     The records of a batch are reported separately for each partition, so that a failed shard does not delay the others.
+
+    Attributes:
+        full_realms: The realms whose queues accept no messages.
     """
 
     def __init__(
         self, client: RedisClient, names: str, options: Store, now_ms: Callable[[], int], partitions: int = PARTITIONS
     ) -> None:
         self.partitions = [QueuePartition(client, names, number) for number in range(partitions)]
+        self.full_realms: frozenset[str] = frozenset()
         self._queues_max = math.ceil(options.queues_max / partitions)
         self._trim_rows = options.trim_rows
         self._now_ms = now_ms
@@ -137,7 +142,7 @@ class RedisQueues:
             report_to(done, Deferred.fromCoroutine(write_in_steps(partition, records)))
 
     async def _put(self, partition: QueuePartition, puts: list[QueuePut]) -> None:
-        rows = msgpack.encode([_put_row(put) for put in puts])
+        rows = msgpack.encode([_put_row(put, put.realm in self.full_realms) for put in puts])
         bodies = [msgpack.encode((put.at_ms, put.priority, put.ordering_key, put.frame)) for put in puts]
         try:
             results = await partition.write(scripts.PUT, self._queues_max, rows, *bodies)
@@ -195,7 +200,7 @@ def _list_name(dead: bool) -> str:
     return "dead" if dead else "waiting"
 
 
-def _put_row(put: QueuePut) -> tuple[object, ...]:
+def _put_row(put: QueuePut, is_realm_full: bool) -> tuple[object, ...]:
     key_until_ms = put.at_ms + RETRY_KEY_MS if put.key.startswith(OWN_KEY) else put.key_until_ms
     return (
         _name(put.realm, put.queue),
@@ -207,6 +212,7 @@ def _put_row(put: QueuePut) -> tuple[object, ...]:
         key_until_ms,
         str(put.digest),  # Lua's numbers have only 53 bits.
         put.queue_bytes_max,
+        is_realm_full,
     )
 
 
@@ -220,6 +226,8 @@ def _put_error(put: QueuePut, status: int) -> RelayError:
         return Conflict(f"the idempotency key was already used for a different message ({put.number})")
     if status == scripts.QUEUE_FULL:
         return Full(f"the queue is full: its limit is {put.queue_bytes_max} bytes")
+    if status == scripts.REALM_FULL:
+        return Full(REALM_LIMIT_REACHED)
     return Full(OUT_OF_MEMORY if status == scripts.REDIS_FULL else TOO_MANY_QUEUES)
 
 

@@ -13,16 +13,16 @@ from zope.interface import implementer
 from relay.bridges.redis.state.keyspace import OrderedResults, report_to
 from relay.bridges.redis.state.last_values import RedisLastValues
 from relay.errors import RelayError
-from relay.interfaces import ISharedHistory
+from relay.interfaces import IRunHistory, ISharedHistory
 from relay.interfaces.records import HistoryAppend, HistoryQuery, HistoryResult, LastValue
 from relay.wire.binary import decode_frame
 
 
-@implementer(ISharedHistory)
+@implementer(ISharedHistory, IRunHistory)
 class RetainingHistory:
     """Wraps ``history``, and reports a retained publication as stored only once ``last_values`` has it too."""
 
-    def __init__(self, history: ISharedHistory, last_values: RedisLastValues) -> None:
+    def __init__(self, history: IRunHistory, last_values: RedisLastValues) -> None:
         self._history = history
         self._last_values = last_values
         self._batches = OrderedResults()
@@ -31,9 +31,16 @@ class RetainingHistory:
         """Store and publish a batch."""
 
         def stored(batch: Sequence[HistoryAppend]) -> None:
-            report_to(done, self._batches.add(Deferred.fromCoroutine(self._copy_last_values(batch))))
+            if self._batches.is_empty and not any(append.retained for append in batch):
+                done(batch)
+            else:
+                report_to(done, self._batches.add(Deferred.fromCoroutine(self._copy_last_values(batch))))
 
         self._history.append(batch, stored)
+
+    def takes_run(self, realm: str, channel: str, count: int, size: int) -> bool:
+        """Return whether the wrapped history accepts a run. A run has no last value."""
+        return self._history.takes_run(realm, channel, count, size)
 
     def read(self, wanted: HistoryQuery, done: Callable[[HistoryResult], None]) -> None:
         """Read a page of history."""

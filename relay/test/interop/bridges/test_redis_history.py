@@ -6,15 +6,21 @@ import os
 from typing import Any
 
 from twisted.internet import reactor
+from twisted.internet.defer import Deferred
+from twisted.internet.task import Clock
 
+from relay.bridges.redis import history_catalog
+from relay.bridges.redis.connection import NotSent
 from relay.bridges.redis.history import RedisHistory
 from relay.bridges.redis.presence import RedisPresence
 from relay.config.store import Store
+from relay.interfaces.records import HistoryAppend, HistoryQuery, Retention
 from relay.store.memory.store import MemoryStore
 from relay.test.support.fixtures.redis import RedisTestCase
 from relay.test.support.models.store_contract import LogContract
 from relay.test.support.models.store_contract_queues import PresenceContract
 from relay.test.support.polling import until_twisted
+from relay.test.support.servers.redis_cluster import RedisClusterProcesses
 
 
 class Shared:
@@ -50,9 +56,82 @@ class RedisTests(LogContract, PresenceContract, RedisTestCase):
         await until_twisted(reactor, lambda: len(times) >= 2)
         self.assertEqual(times, [5, 5])
 
+    async def test_runs_get_consecutive_offsets_and_are_trimmed(self):
+        store = self.store()
+        frames = [b"%03d" % number for number in range(1, 301)]
+        retention = Retention(bytes_max=6)
+        runs = [
+            HistoryAppend("r", "c", first, self.now_ms, retention, more=more)
+            for first, *more in (frames[:200], frames[200:])
+        ]
+        await self.ask(store, store.history.append, runs)
+
+        self.assertEqual([run.offset for run in runs], [1, 201])
+        page = await self.ask(store, store.history.read, HistoryQuery("r", "c", limit=10))
+        self.assertEqual([(row.offset, row.frame) for row in page.publications], [(299, b"299"), (300, b"300")])
+
+    async def test_damaged_channel_does_not_damage_others_in_its_batch(self):
+        store = self.store()
+        await self.connection.execute("SET", "test:h:r\0damaged", "not a hash")
+        batch = [self.publication(), self.publication(channel="damaged")]
+        await self.ask(store, store.history.append, batch)
+        self.assertIsNone(batch[0].error)
+        self.assertIn("WRONGTYPE", str(batch[1].error))
+        self.assertEqual(await self.append(store, self.publication()), [2])
+
+    async def test_argument_with_a_lone_surrogate_is_not_sent(self):
+        with self.assertRaises(NotSent):
+            await self.connection.execute("GET", "\ud800")
+
     def settled(self, store: Shared) -> Any:
         """Wait for all earlier commands, which Redis answers in order."""
         return self.connection.execute("PING")
 
     async def trimmed(self, store: Shared) -> None:
         """Do nothing, because reads trim the history."""
+
+
+class CatalogTests(RedisTestCase):
+    channels = frozenset(f"room.{number}" for number in range(20))
+
+    async def create_channels(self, server):
+        client = await self.connected(server.address)
+        self.clock = Clock()
+        self.store = self.history(client)
+        self.catalog = history_catalog.RedisHistoryCatalog(
+            client, "relay:0", self.store, channels_max=100, clock=self.clock
+        )
+        for channel in self.channels:
+            await self.stored(self.store, channel)
+
+    async def list_names(self, realm="r"):
+        page = Deferred()
+        self.catalog.names(realm, "", page.callback)
+        names, _ = await page
+        return set(names)
+
+    async def test_channels_of_all_shards_are_listed_and_counted(self):
+        cluster = RedisClusterProcesses(shards=2, replicas=False)
+        self.addCleanup(cluster.close)
+        await self.create_channels(cluster.start().primaries[0])
+        self.assertEqual(await self.list_names(), self.channels)
+        self.assertEqual(await self.list_names("other"), set())
+
+        counts = Deferred()
+        self.catalog.counts("r", [*self.channels, "unused"], counts.callback)
+        self.assertEqual(await counts, dict.fromkeys(self.channels, 1))
+
+    async def test_long_scan_is_reused_for_a_while(self):
+        self.patch(history_catalog, "KEYS_PER_STEP", 2)
+        await self.create_channels(self.server())
+        await self.list_names()
+        await self.stored(self.store, "new")
+        self.assertEqual(await self.list_names(), self.channels)
+        self.clock.advance(10)
+        self.assertIn("new", await self.list_names())
+
+    async def test_acl_without_scan_lists_nothing(self):
+        server = self.server()
+        server.call("ACL", "SETUSER", "default", "-scan")
+        await self.create_channels(server)
+        self.assertEqual(await self.list_names(), set())

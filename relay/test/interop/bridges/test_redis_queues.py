@@ -2,13 +2,16 @@
 
 from types import SimpleNamespace
 
+from twisted.internet import reactor
+
+from relay.bridges.redis.history_catalog import RedisHistoryCatalog
 from relay.bridges.redis.state.queues import RedisQueues
-from relay.config import Config
-from relay.config.redis import Redis
+from relay.bridges.redis.state.realm_quota import RealmQuota
+from relay.bridges.redis.state.roster import Roster
 from relay.config.store import Store
+from relay.core.queues.window import OVERHEAD_BYTES
 from relay.errors import Full, NotFound, Unavailable
-from relay.interfaces.records import ACKED
-from relay.node.checks.redis import check_redis
+from relay.interfaces.records import ACKED, HistoryAppend, Retention
 from relay.test.support.fixtures.redis import RedisTestCase
 from relay.test.support.models.store_contract_queues import QueueContract
 
@@ -41,10 +44,46 @@ class RedisQueueTests(QueueContract, RedisTestCase):
         (put,) = await self.ask(store, store.queues.put, [self.message()])
         return put.error
 
-    def test_queues_and_histories_share_realm_limit(self):
-        """This store cannot enforce that limit, so the setting is refused."""
-        config = Config(store=Store(kind="redis", realm_bytes_max=1), redis=Redis())
-        self.assertIn("realm_bytes_max: not supported", " ".join(check_redis(config)))
+    async def fill_realm(self):
+        """Fill the realm "r" with a job and two publications. Return the store and a function that measures again."""
+        store = self.store()
+        store.history = self.history(self.client)
+        catalog = RedisHistoryCatalog(self.client, "relay:0", store.history, channels_max=10, clock=reactor)
+        roster = Roster(self.client, "test", "holder", 1, reactor)
+        bytes_max = 3 * OVERHEAD_BYTES
+        quota = RealmQuota(self.client, "test", roster, catalog, store.history, store.queues, bytes_max, reactor)
+
+        async def measure():
+            await quota.measure_realms()
+            await quota.read_full_realms()
+
+        await self.put(store, self.message())
+        for _ in range(2):
+            self.assertIsNone(await self.append_error(store))
+            await measure()
+        return store, measure
+
+    async def append_error(self, store, realm="r", **limits):
+        append = HistoryAppend(realm, "c", b"x", self.now_ms, Retention(**limits))
+        await self.ask(store, store.history.append, [append])
+        return append.error
+
+    async def test_queues_and_histories_share_realm_limit(self):
+        """Unlike in the other stores, the limit applies only after a measurement."""
+        store, _ = await self.fill_realm()
+        self.assertIsInstance(await self.put_error(store), Full)
+        self.assertIsInstance(await self.append_error(store), Full)
+        self.assertIsNone(await self.append_error(store, realm="other"))
+
+    async def test_full_realm_accepts_channel_that_evicts(self):
+        store, _ = await self.fill_realm()
+        self.assertIsNone(await self.append_error(store, messages_max=2))
+
+    async def test_acknowledgement_frees_full_realm(self):
+        store, measure = await self.fill_realm()
+        await self.settle(store, 1, ACKED)
+        await measure()
+        self.assertIsNone(await self.put_error(store))
 
     async def test_former_owner_cannot_write(self):
         former = self.store()

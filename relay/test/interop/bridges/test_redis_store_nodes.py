@@ -21,7 +21,7 @@ from twisted.trial.unittest import SynchronousTestCase
 from relay.bench.ports import free_port
 from relay.client.aio import connect
 from relay.config import Config
-from relay.errors import Unauthenticated, Unavailable
+from relay.errors import Full, Unauthenticated, Unavailable
 from relay.node.checks.redis import check_redis
 from relay.test.support.deployment import RELAY
 from relay.test.support.fixtures import mqtt
@@ -103,10 +103,10 @@ class NodeTests(SynchronousTestCase):
         for node in self.nodes:
             self.assertNotIn("Traceback", node.log)
 
-    def start_node(self, store="redis", **settings):
+    def start_node(self, store="redis", realm_bytes_max=0, **settings):
         url = f"http://127.0.0.1:{self.webhook.server_port}/"
         config = {
-            "store": {"kind": store},
+            "store": {"kind": store, "realm_bytes_max": realm_bytes_max},
             "redis": {"address": self.redis.address, "username": "relay", "password": "PASSWORD", "silent_s": 3},
             "auth": {"jwt": [{"algorithms": ["HS256"], "secret": SECRET}]},
             "api": {"this_machine": "admin"},
@@ -135,6 +135,8 @@ class NodeTests(SynchronousTestCase):
     async def assert_has_state(self, node):
         with self.assertRaises(Unauthenticated):
             await login(node, jti="stolen")
+        (door,) = api(node, "channel.list", stored=True, search="kept.door")["channels"]
+        self.assertEqual(door["stored"], 1)
         async with await login(node) as client:
             self.assertEqual(await receive_jobs(client, QUEUES, len(QUEUES)), list(range(len(QUEUES))))
             self.assertEqual(await receive_jobs(client, ["$inbox"], 1), ["mail"])
@@ -194,6 +196,34 @@ class NodeTests(SynchronousTestCase):
                 self.assertEqual(sensor.receive().payload, b"offline")
 
         jobs = []
+        asyncio.run(scenario())
+
+    def test_adopted_session_gets_what_it_missed_in_every_kind_of_history(self):
+        history_kinds = {"memory", "durable", "redis"}
+        channels = [{"pattern": f"kept.{kind}", "history": {"kind": kind}} for kind in history_kinds]
+        doomed = self.start_node(channels=channels)
+        survivor = self.start_node(channels=channels)
+        with device(doomed, "sensor", clean=False) as sensor:
+            sensor.request(mqtt.subscribe(1, "kept/+", options=1))
+            doomed.kill()
+
+        for kind in history_kinds:
+            api(survivor, f"publish/kept.{kind}", kind=kind)
+        with device(survivor, "sensor", clean=False) as sensor:
+            received = {json.loads(sensor.receive().payload)["kind"] for _ in history_kinds}
+        self.assertEqual(received, history_kinds)
+
+    def test_full_realm_rejects_jobs(self):
+        async def scenario():
+            async with await login(self.start_node(realm_bytes_max=50_000)) as client:
+                await client.publish("kept.large", bytes(50_000))
+
+                async def enqueue():
+                    await client.enqueue("jobs", 1)
+
+                with self.assertRaisesRegex(Full, "realm_bytes_max"):
+                    await until(enqueue, "a rejection", interval_s=0.2)
+
         asyncio.run(scenario())
 
     def back_up_redis(self, backup):
