@@ -280,6 +280,12 @@ class NodeCollector(Collector):
         hub = self._admission.hub
         counts = {action.name.lower(): count for action, count in hub.overload.counts.items()}
         yield _labelled_counter("relay_overload", "Actions taken because the node was overloaded.", "action", counts)
+        yield GaugeMetricFamily("relay_buffer_budget_bytes", "The memory budget for buffers.", hub.buffer_bytes_max)
+        yield GaugeMetricFamily(
+            "relay_buffer_bytes",
+            "Estimated use of the memory budget; 0 while the whole process is smaller than the budget.",
+            hub.metrics.buffer_bytes,
+        )
 
     def _collect_stores(self) -> Iterator[Metric]:
         store_stats = self._store_stats()

@@ -1,12 +1,16 @@
 """Resource limits, and the policy for clients that read too slowly: the ``limits`` and ``slow`` sections."""
 
-from typing import Annotated, Literal
+from typing import Annotated, Final, Literal
 
 from msgspec import Meta
 
 from relay.config.types import Count, Positive, PositiveSeconds, Seconds, Section
 
 SlowPolicy = Literal["disconnect", "drop_oldest", "latest"]
+
+
+_QUEUE_BYTES: Final = 1_048_576
+_BURST_BYTES: Final = 67_108_864
 
 
 class Slow(Section, frozen=True, kw_only=True):
@@ -22,17 +26,36 @@ class Slow(Section, frozen=True, kw_only=True):
     ] = "disconnect"
     queue_bytes_max: Annotated[
         Positive, Meta(description="bytes that may wait for one receiver before the policy applies")
-    ] = 1_048_576
+    ] = _QUEUE_BYTES
+    burst_bytes_max: Annotated[
+        Positive | None,
+        Meta(
+            description="bytes that may wait for a receiver that keeps reading, while `limits.buffer_bytes_max` "
+            "allows; null: 64 MiB, or `queue_bytes_max` if you have set that"
+        ),
+    ] = None
     stalled_s_max: Annotated[
         PositiveSeconds,
         Meta(description="a client that reads nothing for this long is disconnected, regardless of the policy"),
     ] = 10.0
+
+    def _effective_burst_bytes_max(self) -> int:
+        if self.burst_bytes_max is not None:
+            return self.burst_bytes_max
+        return _BURST_BYTES if self.queue_bytes_max == _QUEUE_BYTES else self.queue_bytes_max
 
 
 class Limits(Section, frozen=True, kw_only=True):
     """Limits, per session unless the description says otherwise."""
 
     connections_max: Annotated[Positive, Meta(description="connections to the node")] = 100_000
+    buffer_bytes_max: Annotated[
+        Positive | None,
+        Meta(
+            description="memory for the send queues, resume buffers and offline messages of the whole node; null: a "
+            "quarter of the container's or host's memory"
+        ),
+    ] = None
     connections_per_address_max: Annotated[
         Positive, Meta(description="connections from one address; loopback has no limit")
     ] = 1000

@@ -13,6 +13,7 @@ tracing; ``on_refused`` feeds the rejection log, and ``on_lifecycle_event`` feed
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final
@@ -118,6 +119,7 @@ class Hub:
         "_rules",
         "active_observers",
         "authorizer",
+        "buffer_bytes_max",
         "clock",
         "clock_watch",
         "config",
@@ -180,6 +182,8 @@ class Hub:
         self.clock_watch = ClockWatch(clock, wall)
         self.metrics = Metrics(hooks.seconds, hooks.errors)
         self.overload = OverloadMonitor(clock.seconds)
+        self.buffer_bytes_max = sys.maxsize
+        """This process's part of the node's memory budget (``relay.core.sessions.memory_budget``)."""
         self.realms: dict[str, Realm] = {}
         self.sessions: dict[str, Session] = {}
         self.local_providers: dict[str, ILocalProvider] = {}

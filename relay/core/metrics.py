@@ -31,6 +31,7 @@ class Metrics:
 
     __slots__ = (
         "accepted",
+        "buffer_bytes",
         "bytes_in",
         "bytes_out",
         "call_timeouts",
@@ -80,6 +81,8 @@ class Metrics:
         """Connections ended, by reason."""
         self.errors: defaultdict[str, int] = defaultdict(int)
         """Error replies, by error name."""
+        self.buffer_bytes = 0
+        """The memory of all sessions' buffers, as last measured by ``MemoryBudget``."""
         self.drops = 0
         """Frames dropped because of slow consumers."""
         self.delivered = 0

@@ -20,6 +20,9 @@ class OverloadAction(Enum):
     """Something that an overloaded node does. The name is the metric's label, and the value describes it."""
 
     DISCONNECTED = "slow clients are disconnected to free memory"
+    SPILLED = "offline messages are moved from memory to disk"
+    SPILL_FAILED = "offline messages exceed the memory budget, and cannot be moved to the data directory"
+    RESUME_BUFFER_DROPPED = "resume buffers are dropped to free memory"
 
 
 class OverloadMonitor:

@@ -327,6 +327,10 @@ class DialectProtocol:
         """
         return ()
 
+    def _queued_messages(self) -> Iterable[SharedEncoding]:
+        """Iterate over the messages that ``own_queue_bytes`` counts, for the node's memory budget."""
+        return ()
+
     def unfinished(self) -> Iterable[Message]:
         """Return the undelivered messages of shared subscriptions.
 

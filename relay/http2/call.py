@@ -107,6 +107,11 @@ class GrpcCall(TimerEntry):
 
     # --- for the receiver -----------------------------------------------------------------------------------------
 
+    @property
+    def unsent(self) -> int:
+        """The number of bytes that are waiting for the flow-control window."""
+        return len(self.pending_output)
+
     def write(self, data: bytes) -> None:
         """Send ``data`` as flow control allows."""
         if not self.closed and self.final_trailers is None:

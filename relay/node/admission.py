@@ -4,8 +4,10 @@ from __future__ import annotations
 
 from twisted.internet.defer import Deferred
 
+from relay.admin.metrics import resident_bytes
 from relay.config import Config
 from relay.core.sessions.admission import ConnectionAdmission
+from relay.core.sessions.memory_budget import MemoryBudget
 from relay.node.auth import AuthService
 from relay.node.core import CoreService
 from relay.node.service import NodeService, NodeServices
@@ -24,6 +26,11 @@ class AdmissionService(NodeService):
         core = node[CoreService]
         self.admission = ConnectionAdmission(core.hub, core.router, core.sessions, node[AuthService].identify)
         self.admission.set_listeners(node.config.listeners)
+
+    def startService(self) -> None:
+        """Start enforcing the memory budget on the admitted clients."""
+        super().startService()
+        MemoryBudget(self.admission, resident_bytes).start()
 
     def reconfigure(self, config: Config) -> None:
         """Apply the new allow and deny lists to future connections, and the new rate limits to all connections."""

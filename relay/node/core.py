@@ -42,6 +42,7 @@ from relay.node.storage import StorageService
 from relay.protocols.listener_context import ListenerContext
 from relay.util.atomic_write import atomic_write, sync_parents
 from relay.util.iteration_end import iteration_end_scheduler
+from relay.util.memory_limit import memory_limit_bytes
 from relay.util.monotonic_clock import monotonic_with_suspend
 from relay.util.version import installed_version
 
@@ -51,6 +52,8 @@ if TYPE_CHECKING:
 NODE_ID_BYTES: Final = 8
 NODE_ID_FILE: Final = "node.id"
 INCARNATION_BYTES: Final = 3
+BUFFER_SHARE: Final = 1 / 4
+"""The default memory budget, as a fraction of the memory that the node may use."""
 
 
 class CoreService(NodeService):
@@ -84,6 +87,8 @@ class CoreService(NodeService):
         self._has_peers = config.cluster is not None and not config.cluster.alone
         wall = time.time if self.cluster_clock is None else self.cluster_clock.now
         hub = self.hub = Hub(config, reactor, self.flusher, self.hooks, wall, node.collaborators)
+        self._process_count = 1 if node.worker is None else node.worker.count
+        self._set_memory_budget(config)
 
         worker = 0 if node.worker is None else node.worker.number
         owner = bytes.fromhex(self.node_id) + worker.to_bytes(1, "big") + os.urandom(INCARNATION_BYTES)
@@ -180,8 +185,13 @@ class CoreService(NodeService):
     def reconfigure(self, config: Config) -> None:
         """Apply the new limits, rules and schedules."""
         self.hub.reconfigure(config)
+        self._set_memory_budget(config)
         self.router.queues.registry.reconfigure()
         self.router.queues.schedules.reconfigure()
+
+    def _set_memory_budget(self, config: Config) -> None:
+        node_budget = config.limits.buffer_bytes_max or int(memory_limit_bytes() * BUFFER_SHARE)
+        self.hub.buffer_bytes_max = node_budget // self._process_count
 
     def problems(self) -> Iterator[Problem]:
         """Yield a problem while the node is overloaded."""

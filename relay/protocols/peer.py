@@ -20,14 +20,24 @@ from twisted.internet.error import ConnectionDone
 from twisted.python.failure import Failure
 from zope.interface import implementer
 
-from relay.core.sessions.outbox import CONTROL, JOIN_BYTES_MAX, AlignedOutbox, BufferedPeer, Outbox, WriteThroughOutbox
-from relay.dialects.base import DialectProtocol
+from relay.core.sessions.outbox import (
+    CONTROL,
+    JOIN_BYTES_MAX,
+    AlignedOutbox,
+    BufferedPeer,
+    Outbox,
+    WriteThroughOutbox,
+    transport_backlog,
+)
+from relay.core.sessions.session import message_memory_bytes
+from relay.dialects.base import DialectProtocol, SharedEncoding
 from relay.errors import Full, Unsupported
 from relay.interfaces import IPeer
 from relay.protocols.dialect_output import StreamOutput
 from relay.protocols.encoding_guard import guard_encoder
 from relay.protocols.hang_up import has_hung_up
 from relay.protocols.send_buffer import shrink_send_buffer
+from relay.util.proportional_size import proportional_bytes
 from relay.wire import kinds
 
 if TYPE_CHECKING:
@@ -42,6 +52,8 @@ LINGER_BYTES_MAX: Final = 1_048_576
 SECURE: Final = frozenset(("tls", "wss", "https"))
 """The labels of TLS transports, which have their own close handshake and no half-close."""
 
+QUEUE_ENTRY_BYTES: Final = 250
+"""The memory that a protocol adapter needs to track one message in its own queue."""
 NOT_PAUSED: Final[frozenset[str]] = frozenset()
 
 
@@ -161,6 +173,21 @@ class Peer(BufferedPeer):
             total += output.gate.bytes
         return total
 
+    def memory_bytes(self) -> int:
+        """Estimate the memory of the output that has not left the process."""
+        total = self.outbox.memory_bytes() + transport_backlog(self._io)
+        adapter = self.machine
+        if adapter is not None and adapter.own_queue_bytes:
+            total += proportional_bytes(adapter._queued_messages(), _encoding_memory_bytes)
+            total += QUEUE_ENTRY_BYTES * sum(1 for _ in adapter._queued_messages())
+        return total
+
+    def abort(self) -> None:
+        """Drop the connection and its unsent output."""
+        self.outbox.abandon()
+        if self._io is not None:
+            self._io.abortConnection()
+
     def unsent(self) -> int:
         """Return how many of the session's frames are known never to have reached the transport.
 
@@ -243,8 +270,6 @@ class Peer(BufferedPeer):
         self._orderly = orderly
         if last:
             self.outbox.send(last, None, CONTROL)
-        self.outbox.close()
-        io.unregisterProducer()
         if self._pauses:
             # The client's close can only be detected while reading.
             self._pauses = NOT_PAUSED
@@ -252,6 +277,13 @@ class Peer(BufferedPeer):
 
         listener_context = self._listener_context
         self._deadline = listener_context.wheel.call_later(listener_context.timing.close_timeout_s, io.abortConnection)
+        self.outbox.close(self._close_transport)
+
+    def _close_transport(self) -> None:
+        io = self._io
+        if io is None:  # The last write has found the connection lost.
+            return
+        io.unregisterProducer()
         half_close = None if self.transport in SECURE else getattr(io, "loseWriteConnection", None)
         if half_close is not None:
             half_close()
@@ -282,6 +314,10 @@ class Peer(BufferedPeer):
     def _overflow(self) -> None:
         # This handler is used until a session exists and installs its own.
         self.close(kinds.SLOW_CONSUMER)
+
+
+def _encoding_memory_bytes(shared: SharedEncoding) -> int:
+    return message_memory_bytes(shared.message)
 
 
 def _record_only(skip_frame: Callable[[int], Frame], output: StreamOutput) -> Callable[[int], bytes]:

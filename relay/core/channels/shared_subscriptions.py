@@ -175,6 +175,7 @@ class SharedSubscriptions:
 
         undelivered = list(unfinished())
         unsent = session.sent - session.possibly_sent
+        session.load_spilled()
         if session.unacked and unsent > 0:
             undelivered += list(session.unacked)[-unsent:]
         for message in undelivered:

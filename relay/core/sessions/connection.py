@@ -27,7 +27,7 @@ from relay.core.identity import Identity
 from relay.core.sessions import stale_hellos
 from relay.core.sessions.manager import hash_secret
 from relay.core.sessions.migration.messages import TakeoverRequest
-from relay.core.sessions.outbox import CONTROL
+from relay.core.sessions.outbox import CONTROL, BufferedPeer
 from relay.core.sessions.rate_limit import ConnectionRateLimiter
 from relay.core.sessions.remote_counts import count_remote_sessions
 from relay.core.sessions.session import NO_RESUME_BUFFER, Session
@@ -202,6 +202,8 @@ class Connection(TimerEntry):
         goodbye = Goodbye(reason, name, reconnect, to, after_ms, text)
         self._admission.metrics.frames_out[kinds.GOODBYE] += 1
         peer = self.peer
+        if reason != kinds.DRAIN and isinstance(peer, BufferedPeer) and peer.outbox.has_borrowed_backlog():
+            peer.outbox.discard_backlog()  # The goodbye frame would not arrive within close_timeout_s.
         peer.send(peer.encode(write(kinds.GOODBYE, goodbye)), None, CONTROL)
 
         is_awaited = reason == kinds.DRAIN and self._admission.hub.migrations is not None

@@ -272,6 +272,7 @@ class SessionManager:
 
     def release_connection(self, session: Session) -> None:
         """Prepare a session for a new connection, by closing its old connection or cancelling its resume timer."""
+        session.load_spilled()
         old_connection = self.connections.pop(session, None)
         if old_connection is not None:
             # The old connection is presumably dead but has not timed out yet.

@@ -4,13 +4,16 @@
                 │ the transport pauses (backpressure)
                 ▼
              held ── expired, or superseded by a newer frame with the same key: dropped
-                │    over queue_bytes_max: drop what the policy allows, else ``overflow``
+                │    over queue_bytes_max: drop what the policy allows, else borrow, else ``overflow``
                 │ the transport resumes
                 ▼
-             frames
+             one write of 64 KiB after another, until it pauses again
 
 A *slow consumer* is a client that reads more slowly than the server sends. The slow-consumer policy decides whether to
 drop frames or to disconnect it. A *skip frame* tells the client how many frames were dropped.
+
+A client that keeps reading *borrows* memory for a burst: its queue may grow to ``burst_bytes_max``. Held frames are
+shared with other connections, whereas the transport makes a private copy, so a backlog is never written all at once.
 
 Invariants:
 
@@ -30,6 +33,8 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable
+from itertools import takewhile
+from operator import attrgetter
 from typing import Any, Final
 
 from twisted.internet.interfaces import IPushProducer
@@ -38,6 +43,7 @@ from zope.interface import implementer
 
 from relay.config import Slow
 from relay.dialects.base import PACED
+from relay.util.proportional_size import estimate_proportional_bytes
 from relay.wire.kinds import UNRELIABLE
 
 log = Logger(namespace="relay.core.sessions")
@@ -93,8 +99,10 @@ SKIPS_MIN: Final = 64
 SKIP: Final = 0x40
 """Internal flag for an entry that represents ``count`` dropped frames. Its ``key`` is None."""
 
-_NOT_SWEPT: Final = -1.0
-"""The progress time of a stalled outbox that ``Flusher.sweep`` has not seen yet."""
+BORROWER_STALLED_S_MAX: Final = 3.0
+"""A client that has read nothing for this long may no longer exceed ``queue_bytes_max``."""
+HELD_FRAME_BYTES: Final = 72
+"""The memory of a ``_HeldFrame`` and its place in the queue."""
 
 _NO_FRAMES: Final[list[bytes]] = []
 """The frame list of every empty outbox. It must never be modified.
@@ -125,8 +133,8 @@ class Flusher:
         self.scheduled = False
         self._before_flush: dict[Callable[[], object], None] = {}
         self.dirty: list[Outbox] = []
-        # Outboxes whose transport is paused, with the time of their last progress (set by ``sweep``).
-        self.stalled: dict[Outbox, float] = {}
+        self.stalled: dict[Outbox, None] = {}
+        """The outboxes whose transport is paused."""
 
     def schedule(self) -> None:
         """Schedule ``flush`` for the end of this reactor iteration."""
@@ -163,12 +171,12 @@ class Flusher:
         A peer is stalled if at least ``stall_bytes`` are queued for it and it has made no progress for
         ``stalled_s_max``. Call this once a second.
         """
-        for outbox, progressed_at in list(self.stalled.items()):
-            if progressed_at == _NOT_SWEPT or outbox.has_progressed():
-                self.stalled[outbox] = now
-            elif now - progressed_at > outbox.slow.stalled_s_max and outbox.queued_bytes >= outbox.stall_bytes:
-                self.stalled.pop(outbox, None)
+        for outbox in list(self.stalled):
+            stalled_s = outbox.check_stalled_s(now)
+            if stalled_s > outbox.slow.stalled_s_max and outbox.queued_bytes >= outbox.stall_bytes:
                 outbox.overflow()
+            elif stalled_s >= BORROWER_STALLED_S_MAX and outbox.is_borrowing:
+                outbox.stop_borrowing()
 
 
 class _HeldFrame:
@@ -200,11 +208,15 @@ class Outbox:
         "_held",
         "_last_backlog_bytes",
         "_latest_by_key",
+        "_may_borrow",
+        "_on_drained",
         "_overflowed",
         "_oversized",
+        "_progressed_s",
         "_unmerged_skips",
         "_unsent",
         "_write",
+        "is_borrowing",
         "on_overflow",
         "paused",
         "queued_bytes",
@@ -237,6 +249,10 @@ class Outbox:
         self._last_backlog_bytes = 0
         self._unmerged_skips = 0
         self._unsent = 0
+        self._progressed_s: float | None = None
+        self._on_drained: Callable[[], None] | None = None
+        self._may_borrow = True
+        self.is_borrowing = False
 
     @property
     def direct_write(self) -> Callable[[bytes], object] | None:
@@ -273,14 +289,26 @@ class Outbox:
             self.queued_bytes = 0
             self._write(frames[0] if len(frames) == 1 else b"".join(frames))
 
-    def has_progressed(self) -> bool:
-        """Return whether the paused transport has sent anything since the last call.
+    def check_stalled_s(self, now: float) -> float:
+        """Return for how long the calls of this method have seen output waiting and none of it leaving.
 
         A large frame can keep a slow link paused for a long time even though it is making progress.
         """
         previous = self._last_backlog_bytes
-        self._last_backlog_bytes = _transport_backlog(self._write)
-        return self._last_backlog_bytes < previous
+        backlog = self._last_backlog_bytes = transport_backlog(getattr(self._write, "__self__", None))
+        if not backlog and not self.paused:
+            self._progressed_s = None
+            return 0.0
+        if self._progressed_s is None or backlog < previous:
+            self._progressed_s = now
+        return now - self._progressed_s
+
+    def memory_bytes(self) -> int:
+        """Estimate this outbox's share of the memory of the held frames."""
+        if not self._held:
+            return 0
+        frame_bytes = estimate_proportional_bytes(self._held, self.queued_bytes, attrgetter("frame"), len)
+        return frame_bytes + HELD_FRAME_BYTES * len(self._held)
 
     def unsent(self) -> int:
         """Return the number of session frames that were definitely never passed to the transport.
@@ -290,13 +318,35 @@ class Outbox:
         """
         return self._unsent
 
-    def close(self) -> None:
-        """Write everything that is buffered, and discard any later frames."""
-        if self._held:
-            self._release()
+    def close(self, on_drained: Callable[[], None] = lambda: None) -> None:
+        """Discard any later frames, and call ``on_drained`` once the buffered ones have been written.
+
+        A large backlog is written only as fast as the transport accepts it.
+        """
+        self.on_overflow = None
+        if self._held and self.queued_bytes > JOIN_BYTES_MAX:
+            self._on_drained = on_drained
+            return
+
+        while self._held:
+            self._write_held()
         self.paused = False
         self.flush()
         self.abandon()
+        on_drained()
+
+    def has_borrowed_backlog(self) -> bool:
+        """Return whether the queue is over its limit as a result of borrowing."""
+        has_borrowed = self.is_borrowing or not self._may_borrow
+        return has_borrowed and self.queued_bytes - self._exempt_bytes > self.slow.queue_bytes_max
+
+    def discard_backlog(self) -> None:
+        """Discard the held frames, so that a goodbye frame is the next to leave. The connection must then close."""
+        # A leading control frame may be the rest of a frame whose beginning has been written.
+        self._held = deque(takewhile(lambda held: held.flags & CONTROL, self._held or ()))
+        self._latest_by_key = self._oversized = None
+        self.queued_bytes = sum(len(held.frame) for held in self._held) + sum(map(len, self._frames))
+        self._exempt_bytes = sum(len(held.frame) for held in self._held if held.flags & LIMIT_EXEMPT)
 
     def abandon(self) -> None:
         """Discard all frames, because the transport is gone."""
@@ -306,6 +356,8 @@ class Outbox:
         self._write = None
         self.on_overflow = None
         self.skip_frame = None
+        self._on_drained = None
+        self.is_borrowing = False
         self._frames = _NO_FRAMES
         self._held = self._latest_by_key = self._oversized = None
         self.queued_bytes = self._exempt_bytes = 0
@@ -321,23 +373,35 @@ class Outbox:
 
     def pauseProducing(self) -> None:
         """Start buffering, because the transport's buffer is full."""
-        if not self.paused and self._write is not None:
+        if self._write is not None:
             self.paused = True
-            self._flusher.stalled[self] = _NOT_SWEPT
+            self._flusher.stalled[self] = None
             if self._frames:
                 # Their flags were not recorded, so these frames are never dropped or counted as unsent.
-                self._held = deque(_HeldFrame(frame, None, CONTROL) for frame in self._frames)
+                self._held = deque(_HeldFrame(frame, None, CONTROL | LIMIT_EXEMPT) for frame in self._frames)
                 self._exempt_bytes = self.queued_bytes  # they would have been written in this iteration
                 self._frames = _NO_FRAMES
 
     def resumeProducing(self) -> None:
-        """Write the buffered frames, because the transport has drained."""
-        if self.paused and self._write is not None:
-            self.paused = False
-            self._flusher.stalled.pop(self, None)
-            if self._held:
-                self._release()
-                self.flush()
+        """Write the held frames until the transport pauses again."""
+        stalled = self._flusher.stalled
+        if self not in stalled:
+            return
+        del stalled[self]
+        self._progressed_s = None
+
+        # The outbox stays paused meanwhile, so that a frame that is sent during a write cannot overtake the held ones.
+        while self._held and self not in stalled:
+            self._write_held()
+        if self._held or self._write is None:
+            return
+
+        self._held = self._latest_by_key = None
+        self.is_borrowing = False
+        self._may_borrow = True
+        self.paused = self in stalled
+        if self._on_drained is not None:
+            self.close(self._on_drained)
 
     def stopProducing(self) -> None:
         """Discard all frames, because the connection is lost."""
@@ -346,7 +410,7 @@ class Outbox:
     # --- a slow peer ----------------------------------------------------------------------------------------------
 
     def _hold(self, frame: bytes, key: str | None, flags: int) -> None:
-        if self._write is None:
+        if self._write is None or self._on_drained is not None:
             return
         if self._held is None:
             self._held = deque()
@@ -369,19 +433,34 @@ class Outbox:
             self._exempt_bytes += len(frame)
         # After an overflow the connection is about to close, so do not scan the long queue for each new frame.
         elif self.queued_bytes - self._exempt_bytes > self.slow.queue_bytes_max and not self._overflowed:
-            self._drop_oldest(held)
+            if not self.is_borrowing:
+                self._drop_oldest(held)
+            elif self.queued_bytes - self._exempt_bytes > self.slow._effective_burst_bytes_max():
+                self.stop_borrowing()
+
+    def stop_borrowing(self) -> None:
+        """Apply the policy at ``queue_bytes_max``, now and until the client has caught up."""
+        self._may_borrow = False
+        self.is_borrowing = False
+        if self._held and self.queued_bytes - self._exempt_bytes > self.slow.queue_bytes_max:
+            self._drop_oldest(self._held[-1])
 
     def _policy(self, flags: int) -> int:
-        policy = flags & POLICY_MASK or POLICIES[self.slow.policy]
-        return DROP_OLDEST if policy == DISCONNECT and flags & LOSSY else policy
+        return flags & POLICY_MASK or POLICIES[self.slow.policy]
 
-    def _skip(self, held: _HeldFrame) -> None:
-        """Drop a buffered frame, leaving an entry that reports it as skipped."""
+    def _stop_counting(self, held: _HeldFrame) -> None:
+        """Remove a frame that is about to be written or dropped from the totals and indexes."""
         self.queued_bytes -= len(held.frame)
         if held.flags & LIMIT_EXEMPT:
             self._exempt_bytes -= len(held.frame)
         if held is self._oversized:
             self._oversized = None
+        if held.key is not None and self._latest_by_key is not None and self._latest_by_key.get(held.key) is held:
+            del self._latest_by_key[held.key]
+
+    def _skip(self, held: _HeldFrame) -> None:
+        """Drop a buffered frame, leaving an entry that reports it as skipped."""
+        self._stop_counting(held)
         held.frame = b""
         held.flags = SKIP
         held.key = None
@@ -390,37 +469,37 @@ class Outbox:
         self.skipped += 1
 
     def _drop_oldest(self, newest: _HeldFrame) -> None:
-        """Drop the oldest droppable frames, and overflow if that does not free enough space.
+        """Drop the oldest droppable frames, and borrow or overflow if that does not free enough space.
 
         ``newest`` is the frame that was just buffered. If it is a droppable frame that alone exceeds the queue limit,
         this call does not drop it. It is also exempted from the limit, unless another oversized frame is already
         exempt.
 
         Frames are dropped until the queue is at most 7/8 full, so that a consistently slow peer causes only occasional
-        scans. If too few frames can be dropped to reach that level, the outbox overflows.
+        scans. Unreliable frames whose policy is to disconnect are dropped only if the outbox cannot borrow.
         """
         assert self._held is not None
         target_bytes = self.slow.queue_bytes_max - self.slow.queue_bytes_max // 8
         is_oversized = bool(newest.flags & DROPPABLE) and len(newest.frame) > self.slow.queue_bytes_max
+        can_borrow = self._may_borrow and self.slow._effective_burst_bytes_max() > self.slow.queue_bytes_max
 
         for held in self._held:
             if self.queued_bytes - self._exempt_bytes <= target_bytes or (is_oversized and held is newest):
                 break
-            if held.flags & DROPPABLE and self._policy(held.flags) != DISCONNECT:
-                if (
-                    held.key is not None
-                    and self._latest_by_key is not None
-                    and self._latest_by_key.get(held.key) is held
-                ):
-                    del self._latest_by_key[held.key]
+            is_expendable = held.flags & LOSSY and not can_borrow
+            if held.flags & DROPPABLE and (is_expendable or self._policy(held.flags) != DISCONNECT):
                 self._skip(held)
         self._merge_skips()
 
-        if is_oversized and self._oversized is None:
+        if is_oversized and self._oversized is None and not newest.flags & LIMIT_EXEMPT:
             self._oversized = newest
             newest.flags |= LIMIT_EXEMPT
             self._exempt_bytes += len(newest.frame)
-        if self.queued_bytes - self._exempt_bytes > target_bytes:
+        if self.queued_bytes - self._exempt_bytes <= target_bytes:
+            return
+        if can_borrow:
+            self.is_borrowing = True
+        else:
             self.overflow()
 
     def _merge_skips(self) -> None:
@@ -435,23 +514,34 @@ class Outbox:
         self._held = merged
         self._unmerged_skips = 0
 
-    def _release(self) -> None:
-        """Move the buffered entries back to the frame list, dropping those that have expired."""
-        assert self._held is not None
+    def _write_held(self) -> None:
+        """Write about ``JOIN_BYTES_MAX`` of the oldest held frames, dropping those that have expired."""
         now_ms = int(self._flusher.seconds() * 1000)
-        for held in self._held:
+        frames: list[bytes] = []
+        size = skipped = 0
+        while self._held and size < JOIN_BYTES_MAX:
+            held = self._held.popleft()
             if 0 < held.flags >> EXPIRY_SHIFT <= now_ms:
                 self._skip(held)
-        self._merge_skips()
+            if held.flags == SKIP:
+                skipped += held.count
+                continue
 
-        self._frames = [*self._frames]  # copy, because the list may be the shared _NO_FRAMES
-        for held in self._held:
-            if held.flags != SKIP:
-                self._frames.append(held.frame)
-            elif self.skip_frame is not None:
-                self._frames.append(self.skip_frame(held.count))
-        self._held = self._latest_by_key = self._oversized = None
-        self._exempt_bytes = 0
+            self._stop_counting(held)
+            if skipped and self.skip_frame is not None:
+                frames.append(self.skip_frame(skipped))
+            skipped = 0
+            frames.append(held.frame)
+            size += len(held.frame)
+
+        if skipped and self.skip_frame is not None:
+            frames.append(self.skip_frame(skipped))
+        if frames:
+            self._write_frames(frames)
+
+    def _write_frames(self, frames: list[bytes]) -> None:
+        assert self._write is not None
+        self._write(b"".join(frames))
 
 
 class WriteThroughOutbox(Outbox):
@@ -487,13 +577,15 @@ class AlignedOutbox(Outbox):
     def flush(self) -> None:
         """Write all queued frames, in as few calls as the limit allows."""
         self._dirty = False
-        write = self._write
         frames = self._frames
-        if not frames or write is None or self.paused:
-            return
+        if frames and self._write is not None and not self.paused:
+            self._frames = _NO_FRAMES
+            self.queued_bytes = 0
+            self._write_frames(frames)
 
-        self._frames = _NO_FRAMES
-        self.queued_bytes = 0
+    def _write_frames(self, frames: list[bytes]) -> None:
+        write = self._write
+        assert write is not None
         start = size = 0
         for index, frame in enumerate(frames):
             if size and size + len(frame) > ALIGNED_BYTES_MAX:
@@ -513,15 +605,20 @@ class BufferedPeer:
 
     __slots__ = ("encode", "encoding", "ended", "outbox", "send")
 
+    ended: str
     outbox: Outbox
 
+    def memory_bytes(self) -> int:
+        """Estimate the memory of the output that has not left the process."""
+        raise NotImplementedError
 
-def _transport_backlog(write: Callable[[bytes], object] | None) -> int:
-    """Return the number of bytes that a transport has not yet passed to the kernel, or 0 if that is unknown.
+    def abort(self) -> None:
+        """Drop the connection and its unsent output."""
+        raise NotImplementedError
 
-    ``write`` is the transport's write method.
-    """
-    transport: Any = getattr(write, "__self__", None)
+
+def transport_backlog(transport: Any) -> int:
+    """Return the number of bytes that a transport has not yet passed to the kernel, or 0 if that is unknown."""
     transport = getattr(transport, "below", transport)
     unsent = getattr(transport, "unsent", None)
     if isinstance(unsent, int):

@@ -19,11 +19,12 @@ it would be kept for at least ``stored_sessions.away_s_min`` seconds after its c
 
 from __future__ import annotations
 
+import sqlite3
 from collections import deque
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from functools import partial
 from itertools import islice
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, Protocol, runtime_checkable
 
 import msgspec
 from twisted.logger import Logger
@@ -31,10 +32,13 @@ from twisted.logger import Logger
 from relay.config.auth import Permit
 from relay.core.channels.subscription_grants import SubscriptionGrant
 from relay.core.identity import Identity
+from relay.core.overload import OverloadAction
 from relay.core.sessions.identity_record import IdentityRecord
 from relay.core.sessions.outbox import LIMIT_EXEMPT
 from relay.core.sessions.positions import ChannelPositions
+from relay.core.sessions.restored_messages import RestoredMessages
 from relay.core.sessions.session import trim_resume_buffer
+from relay.core.sessions.spill import SpillFile
 from relay.dialects.base import PersistentSessionState
 from relay.dialects.registry import SPECS_BY_NAME
 from relay.errors import RelayError
@@ -58,6 +62,9 @@ log = Logger(namespace="relay.core.stored_sessions")
 
 FOREVER_S: Final = 366 * 24 * 3600
 """The expiry interval stored for sessions that never expire."""
+SHARING_S: Final = 30.0
+"""Sessions that are restored within this period share their common messages."""
+SPILL_RETRY_S: Final = 10.0
 CORE_PART: Final = "core"
 """The name of the part of a stored session that holds ``PersistedState``.
 
@@ -101,6 +108,14 @@ def credential_of(identity: Identity) -> dict[str, Any]:
 
 
 decode_core_state: Final = msgspec.msgpack.Decoder(PersistedState).decode
+
+
+@runtime_checkable
+class StreamingSessionStore(Protocol):
+    """An ``ISessionStore`` that need not have all its sessions in memory at once."""
+
+    def take_one_by_one(self) -> Iterator[StoredSession]:
+        """Yield the sessions that ``take`` would return."""
 
 
 class WriteBarrier:
@@ -252,6 +267,8 @@ class PersistentSession:
         change.parts |= dict.fromkeys(self._parts.keys() - parts.keys(), b"")
         self._parts = parts
 
+        if self.written < session.spilled_until:
+            session.load_spilled()
         change.done = session.sent - len(session.unacked)
         unwritten_count = min(session.sent - self.written, len(session.unacked))
         unwritten = islice(session.unacked, len(session.unacked) - unwritten_count, None)
@@ -312,6 +329,9 @@ class SessionPersistence:
         self._count = 0
         self._log_throttle = LogThrottle(hub.clock, 60.0)
         self.last_stored_batch = 0
+        self._restored_messages: RestoredMessages | None = None
+        self._spill_file = SpillFile(hub.config.data)
+        self._spill_retry_s = 0.0
 
     def __len__(self) -> int:
         return self._count
@@ -439,6 +459,23 @@ class SessionPersistence:
             self._count -= 1
             session.persistent.mark_changed()
 
+    def spill(self, session: Session) -> None:
+        """Move a disconnected session's messages from memory to disk. If the disk fails, they stay in memory."""
+        now_s = self._hub.clock.seconds()
+        if now_s < self._spill_retry_s:
+            return
+        # Messages that the store has not been given yet would have to be loaded again at once.
+        last_frame = session.sent if session.persistent is None else session.persistent.written
+        try:
+            session.spill(self._spill_file, last_frame)
+        except (OSError, sqlite3.Error) as error:
+            self._spill_retry_s = now_s + SPILL_RETRY_S
+            self._hub.overload.record(OverloadAction.SPILL_FAILED)
+            if self._log_throttle.check("spill") is not None:
+                log.warn("offline messages cannot be moved to disk: {error}; check the data directory", error=error)
+        else:
+            self._hub.overload.record(OverloadAction.SPILLED)
+
     # --- batches --------------------------------------------------------------------------------------------------
 
     def add_to_batch(self, stored: PersistentSession) -> None:
@@ -530,21 +567,22 @@ class SessionPersistence:
         """Restore the sessions in ``store`` and use it from now on. New sessions get numbers above ``first``."""
         self._store = store
         self._number = first
-        records = store.take()
-        decoded: dict[int, Message] = {}
+        records = store.take_one_by_one() if isinstance(store, StreamingSessionStore) else store.take()
         for stored in records:
             self._number = max(self._number, stored.number)
-            self.restore(stored, decoded)
+            self.restore(stored)
+        self._forget_restored_messages()
 
-    def restore(self, record: StoredSession, decoded: dict[int, Message] | None = None) -> Session | None:
-        """Restore one session. If it is expired, revoked or unreadable, delete it from the store and return None.
+    def _forget_restored_messages(self) -> None:
+        self._restored_messages = None
 
-        Args:
-            decoded: The messages of the sessions restored so far, by the ``id`` of their frames, which the caller must
-                keep alive. Sessions that share a frame in the store then share its message in memory.
-        """
-        if decoded is None:
-            decoded = {}
+    def restore(self, record: StoredSession) -> Session | None:
+        """Restore one session. If it is expired, revoked or unreadable, delete it from the store and return None."""
+        if self._restored_messages is None:
+            self._restored_messages = RestoredMessages()
+            self._hub.wheel.call_later(SHARING_S, self._forget_restored_messages)
+        decoded = self._restored_messages
+
         assert self._store is not None
         session = None
         try:
@@ -553,9 +591,11 @@ class SessionPersistence:
             log.failure("restoring the session of {device!r} of {user!r}", device=record.device, user=record.user)
         if session is None:
             self._store.change([SessionChange(record.number, ended=True)], lambda error: None)
+        elif decoded.total_bytes > self._hub.buffer_bytes_max / 2:
+            self.spill(session)  # The budget is not enforced during start-up.
         return session
 
-    def _restore(self, record: StoredSession, decoded: dict[int, Message], now_ms: int) -> Session | None:
+    def _restore(self, record: StoredSession, decoded: RestoredMessages, now_ms: int) -> Session | None:
         dialect = SPECS_BY_NAME.get(record.dialect)
         if dialect is None or dialect.restored is None:
             return None
@@ -569,12 +609,7 @@ class SessionPersistence:
 
         protocol_state = dialect.restored({name: value for name, value in record.parts.items() if name != CORE_PART})
         received = protocol_state.received
-        messages = {}
-        for position, frame in record.messages:
-            if id(frame) not in decoded:
-                decoded[id(frame)] = decode_frame(frame)
-            messages[position] = decoded[id(frame)]
-
+        messages = decoded.decode(record.messages)
         sent = max([protocol_state.seen, *messages])
         unacked = deque(messages.get(index, FILLER) for index in range(received + 1, sent + 1))
         session = self._sessions.restore(identity, record.device, protocol_state, sent, unacked, remaining_s)

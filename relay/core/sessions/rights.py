@@ -161,6 +161,7 @@ class SessionRights:
         Messages that are already in flight are kept, because the client may have partly acknowledged them.
         """
         permissions = session.identity.permissions
+        session.load_spilled()
         buffered = session.unacked
         state = session.protocol_state
         if not buffered or not isinstance(state, PersistentSessionState) or allows_everything(permissions, "subscribe"):

@@ -11,14 +11,17 @@ different encoding. Stale messages are not resent, but keep their numbers (``rel
 from __future__ import annotations
 
 from collections import deque
+from itertools import islice
 from typing import TYPE_CHECKING, Final, Protocol
 
 from relay import errors
 from relay.core.fastpath.extension import release
 from relay.core.sessions.outbox import CONTROL, LIMIT_EXEMPT, BufferedPeer
+from relay.core.sessions.spill import SpillFile, pop_oldest, spill_range
 from relay.core.sessions.stale_messages import PLACEHOLDER, replace_stale
 from relay.dialects.base import PersistentSessionState
 from relay.interfaces import IPeer
+from relay.util.proportional_size import estimate_proportional_bytes, proportional_bytes
 from relay.wire import kinds
 from relay.wire.binary import encode_frame
 from relay.wire.contracts import BINARY_STREAM, WS_BINARY
@@ -40,6 +43,8 @@ if TYPE_CHECKING:
 
 MESSAGE_OVERHEAD_BYTES = 128
 """The estimated memory cost of a buffered message in bytes, excluding its body and fields."""
+OBJECT_OVERHEAD_BYTES = 256
+"""What a typical message's name, field dictionary and object headers take in addition to ``buffered_bytes``."""
 MAP_ENTRY_BYTES = 160
 """The estimated memory overhead of one metadata or tag entry: two string objects and a dict slot."""
 PLACEHOLDER_BYTES = 8
@@ -74,6 +79,11 @@ def buffered_bytes(message: Message) -> int:
             elif isinstance(value, _SIZED):
                 size += len(value)
     return size
+
+
+def message_memory_bytes(message: Message) -> int:
+    """Estimate what ``message`` takes from the node's memory budget."""
+    return _entry_bytes(message) + OBJECT_OVERHEAD_BYTES
 
 
 def _entry_bytes(message: Message) -> int:
@@ -149,6 +159,7 @@ class Session:
         "secret_hash",
         "sender",
         "sent",
+        "spilled_until",
         "started_at",
         "subscribed_bytes",
         "subscribed_patterns",
@@ -185,6 +196,8 @@ class Session:
         """The total number of frames that the client has acknowledged, according to its latest report."""
         self.unacked: deque[Message] | None = None
         self.unacked_bytes = 0
+        self.spilled_until = 0
+        """The frames up to this number may be on disk instead of in ``unacked`` (``relay.core.sessions.spill``)."""
         self.next_stale_scan = 0
         """The value that ``sent`` must reach before ``unacked`` is scanned for stale messages again.
 
@@ -387,6 +400,36 @@ class Session:
                 oldest = unacked.popleft()
                 self.unacked_bytes -= PLACEHOLDER_BYTES if oldest is PLACEHOLDER else buffered_bytes(oldest)
 
+    def resume_memory_bytes(self) -> int:
+        """Estimate this session's share of the memory of its resume buffer, apart from what has been spilled."""
+        unacked = self.unacked
+        assert unacked is not None
+        count = min(len(unacked), self.sent - self.spilled_until)
+        if count < len(unacked):
+            size = proportional_bytes(islice(reversed(unacked), count), message_memory_bytes)
+        else:
+            total = self.unacked_bytes + OBJECT_OVERHEAD_BYTES * count
+            size = estimate_proportional_bytes(unacked, total, lambda message: message, message_memory_bytes)
+        return size + PLACEHOLDER_BYTES * count
+
+    def spill(self, file: SpillFile, last_frame: int) -> None:
+        """Move the messages up to the number ``last_frame`` to disk. Raises the errors of ``SpillFile.write``."""
+        assert self.peer is None and self.unacked is not None
+        self.release_acknowledged()
+        released = self.sent - len(self.unacked)
+        start = max(0, self.spilled_until - released)
+        stop = last_frame - released
+        if start < stop:
+            spill_range(self.unacked, start, stop, file)
+            self.spilled_until = last_frame
+
+    def load_spilled(self) -> None:
+        """Bring all spilled messages back into the resume buffer."""
+        if self.spilled_until and self.unacked:
+            remaining = self.unacked.copy()  # A read error must leave the buffer intact.
+            self.unacked = deque(pop_oldest(remaining) for _ in self.unacked)
+        self.spilled_until = 0
+
     def acknowledge(self, received: int, uncounted: int = 0) -> bool:
         """Release the frames that the client has acknowledged.
 
@@ -523,7 +566,7 @@ def trim_resume_buffer(session: Session, protocol_state: PersistentSessionState)
         return
 
     while session.unacked_bytes > limit:
-        session.unacked_bytes -= buffered_bytes(unacked.popleft())
+        session.unacked_bytes -= buffered_bytes(pop_oldest(unacked))
         session.hub.metrics.drops += 1
     protocol_state.skip(session.sent + 1 - len(unacked))
 

@@ -369,6 +369,9 @@ class MqttProtocol(DialectProtocol):
     def own_queue_bytes(self) -> int:  # type: ignore[override]  # a plain attribute in the base class
         return self._session_state.window.backlog_bytes
 
+    def _queued_messages(self) -> Iterable[SharedEncoding]:
+        return (delivery[0] for delivery in self._session_state.window.waiting())
+
     def close_code(self, reason: int) -> int:
         """Always close the WebSocket normally, because MQTT reports the reason itself."""
         return 1000

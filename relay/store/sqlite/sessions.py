@@ -9,9 +9,11 @@ from __future__ import annotations
 
 import sqlite3
 from collections import defaultdict
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import closing
 from typing import TYPE_CHECKING, Final
 
+from msgspec import structs
 from zope.interface import implementer
 
 from relay.errors import Full, RelayError
@@ -35,6 +37,11 @@ _RELEASE_FRAMES: Final = (
 )
 _DELETE_MESSAGES: Final = "DELETE FROM session_messages WHERE session = ?1 AND place <= ?2"
 _DELETE_UNREFERENCED: Final = "DELETE FROM session_frames WHERE refs <= 0"
+_READ_MESSAGES: Final = (
+    "SELECT place, frames.frame FROM session_messages AS messages JOIN session_frames AS frames"
+    " ON frames.id = messages.frame WHERE session = ? ORDER BY place"
+)
+_FIND_MISSING_FRAME: Final = "SELECT 1 FROM session_messages WHERE frame NOT IN (SELECT id FROM session_frames)"
 _POSITION_MAX: Final = (1 << 63) - 1
 
 
@@ -48,31 +55,44 @@ class SqliteSessions:
         self._last_frame_id = 0
 
     def open(self, connection: sqlite3.Connection) -> None:
-        """Load all stored sessions. Raises ``sqlite3.Error``."""
+        """Load all stored sessions, and verify their messages without keeping them. Raises ``sqlite3.Error``."""
         parts: defaultdict[int, dict[str, bytes]] = defaultdict(dict)
         query = "SELECT session, part, value, checksum FROM session_parts"
         for number, part, value, stored in connection.execute(query):
             parts[number][part] = require_intact(stored, value, number, part)
 
         query = "SELECT id, frame, checksum FROM session_frames"
-        frames = {number: require_intact(stored, frame, number) for number, frame, stored in connection.execute(query)}
-        messages: defaultdict[int, list[tuple[int, bytes]]] = defaultdict(list)
-        rows = connection.execute("SELECT session, place, frame FROM session_messages ORDER BY session, place")
-        for number, position, frame in rows:
-            messages[number].append((position, frames[frame]))
+        for number, frame, stored in connection.execute(query):
+            require_intact(stored, frame, number)
+            self._last_frame_id = max(self._last_frame_id, number)
+        if connection.execute(_FIND_MISSING_FRAME).fetchone():
+            raise ChecksumMismatch("a stored session")
 
         session_rows = connection.execute("SELECT id, dialect, realm, user, device, ends_ms FROM sessions ORDER BY id")
         self._loaded = [
-            StoredSession(number, dialect, realm, user, device, ends_ms, parts[number], messages[number])
+            StoredSession(number, dialect, realm, user, device, ends_ms, parts[number], messages=[])
             for number, dialect, realm, user, device, ends_ms in session_rows
         ]
-        self._last_frame_id = max(frames, default=0)
 
     def take(self) -> Sequence[StoredSession]:
         """Return the sessions loaded by ``open``, and drop the reference to them."""
+        distinct: dict[bytes, bytes] = {}
+        sessions = []
+        for session in self.take_one_by_one():
+            messages = [(position, distinct.setdefault(frame, frame)) for position, frame in session.messages]
+            sessions.append(structs.replace(session, messages=messages))
+        return sessions
+
+    def take_one_by_one(self) -> Iterator[StoredSession]:
+        """Like ``take``, but read each session's messages in turn, because all of them may not fit in memory."""
         sessions = self._loaded
         self._loaded = ()
-        return sessions
+        if not sessions:
+            return
+        with closing(self._store.connect_reader()) as connection:
+            for session in sessions:
+                messages = connection.execute(_READ_MESSAGES, (session.number,)).fetchall()
+                yield structs.replace(session, messages=messages)
 
     def change(self, batch: Sequence[SessionChange], done: Callable[[RelayError | None], None]) -> None:
         """Write a batch of session changes, then call ``done`` with None or an error."""

@@ -153,6 +153,10 @@ class SqliteStore:
         self._reader = SqliteReader(self._connections[-1], self._now_ms)
         self._connections.append(self._file.checkpoint_connection())
 
+    def connect_reader(self) -> sqlite3.Connection:
+        """Open another read-only connection, which the caller must close."""
+        return self._file.connect_reader()
+
     def _load(self, connection: sqlite3.Connection) -> None:
         """Read the data that the node keeps in memory."""
         self.last_values.open(connection)
