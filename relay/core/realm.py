@@ -71,15 +71,28 @@ class Subscription:
             not sent again. It is reset to 0 when a later live event arrives.
         epoch: The history epoch to which the offset in ``seen_offset`` belongs.
         selector: The filter for live events, if any.
+        encoded_member: The cached JSON of its entry in a large channel's member list, or b"".
     """
 
-    __slots__ = ("channel", "epoch", "id", "options", "prefixes", "recovery", "seen_offset", "selector", "since")
+    __slots__ = (
+        "channel",
+        "encoded_member",
+        "epoch",
+        "id",
+        "options",
+        "prefixes",
+        "recovery",
+        "seen_offset",
+        "selector",
+        "since",
+    )
 
     def __init__(self, channel: Channel, options: SubscribeOptions, since: int, id_: str) -> None:
         self.channel = channel
         self.id = id_
         self.options = options
         self.since = since
+        self.encoded_member = b""
         self.prefixes: tuple[str, ...] = ALL_PREFIXES
         self.recovery: RecoveryState | None = None
         self.seen_offset = 0

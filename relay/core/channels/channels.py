@@ -288,8 +288,8 @@ class Channels:
             lifetime = {} if grant is None else grant.lifetime(self._hub.unix_time())
             if not options.presence:
                 return lifetime
-            members = self._presence.members(session.realm, name, True, remote_members[0]())
-            return {"count": members.count, "presence": members.members, **lifetime}
+            count, members = self._presence.list_for_client(session, name, remote_members[0]())
+            return {"count": count, "presence": members, **lifetime}
 
         def after_presence_query(then: Callable[[], None]) -> None:
             if not options.presence:

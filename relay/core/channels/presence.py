@@ -9,7 +9,7 @@ channels. Any subscriber that sets the ``presence`` option is a watcher and rece
                        watcher of the channel is itself a member
 
 A member that returns within the grace period (``presence_grace``) is treated as never having left. Applying the events
-to the initial member list always gives the current list.
+to the initial member list always gives the current list. Large channels batch their events (``presence_batches``).
 
 In a cluster, member lists include the members on all nodes, and each node notifies its own watchers. ``joined`` and
 ``left`` come from the member's node, while each node detects ``occupied`` and ``vacated`` itself
@@ -19,12 +19,15 @@ In a cluster, member lists include the members on all nodes, and each node notif
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
-from itertools import chain, starmap
+from itertools import chain, islice, starmap
 from typing import TYPE_CHECKING
+
+import msgspec
 
 from relay import errors
 from relay.config import ChannelRule
 from relay.core.authorization import authorize
+from relay.core.channels.presence_batches import PresenceBatcher
 from relay.core.channels.presence_grace import AbsentMember, PresenceGrace
 from relay.core.channels.user_presence import UserPresenceTracker
 from relay.core.lifecycle_events import LifecycleEvent
@@ -42,6 +45,9 @@ if TYPE_CHECKING:
 
 RemoteMembers = Callable[[], Sequence[Members]]
 """Returns the current members on other nodes."""
+CACHED_MEMBERS_MIN = 50
+"""A channel with at least this many local members keeps their encoded list entries."""
+MEMBER_OVERHEAD_BYTES = 100
 NO_PRESENCE_RULE = ChannelRule(pattern="**", presence=False)
 """The rule for relay's built-in ``$`` channels, which have no presence."""
 
@@ -52,6 +58,7 @@ class Presence:
     def __init__(self, hub: Hub, seen: IPresence | None = None) -> None:
         self._hub = hub
         self.absences = PresenceGrace(hub.wheel, self._grace_expired)
+        self.batcher = PresenceBatcher(hub)
         self.users = UserPresenceTracker(hub, seen)
 
     # --- requests -------------------------------------------------------------------------------------------------
@@ -72,6 +79,7 @@ class Presence:
 
         def answer(others: RemoteMembers, unanswered: int) -> None:
             def send() -> None:
+                self.batcher.catch_up(session, name)
                 members = self.members(session.realm, name, not options.count_only, others())
                 session.send(with_unanswered(unanswered, write(kinds.REPLY, members, message.seq)), ahead=True)
 
@@ -125,6 +133,36 @@ class Presence:
             members.append(member)
         return Members(count, tuple(members))
 
+    def list_for_client(self, session: Session, name: str, others: Sequence[Members]) -> tuple[int, msgspec.Raw]:
+        """Return the count and the JSON list of ``members``, after sending ``session`` the events that they include."""
+        self.batcher.catch_up(session, name)
+        realm = session.realm
+        channel = realm.channels.get(name)
+        encoded = None
+        if channel is not None and len(channel.members) >= CACHED_MEMBERS_MIN:
+            encoded = self._join_cached_entries(realm, channel, others)
+
+        listing = self.members(realm, name, listed=encoded is None, others=others)
+        return listing.count, msgspec.Raw(encoded or msgspec.json.encode(listing.members))
+
+    def _join_cached_entries(self, realm: Realm, channel: Channel, others: Sequence[Members]) -> bytes | None:
+        """Return a channel's encoded member list, or None if it may have to be truncated to fit in a frame."""
+        limits = self._hub.config.limits
+        local: Iterable[tuple[Session, Subscription]] = channel.members.items()
+        if channel.offline_count:
+            local = ((session, subscription) for session, subscription in local if not session.is_offline)
+        entries = [
+            subscription.encoded_member or _cache_entry(session, subscription)
+            for session, subscription in islice(local, limits.presence_list_max)
+        ]
+        uncached = chain(self.absences.members(realm.name, channel.name), *(remote.members for remote in others))
+        entries += map(msgspec.json.encode, islice(uncached, limits.presence_list_max - len(entries)))
+
+        encoded = b"[%b]" % b",".join(entries)
+        if len(encoded) + MEMBER_OVERHEAD_BYTES * len(entries) > limits.frame_bytes_max:
+            return None
+        return encoded
+
     def watch(self, channel: Channel, session: Session, enabled: bool) -> None:
         """Start or stop sending the channel's presence events to ``session``."""
         remote_nodes = self._hub.remote_nodes
@@ -134,8 +172,10 @@ class Presence:
                 if remote_nodes is not None:
                     remote_nodes.watched(session.realm.name, channel.name, True)
             channel.presence_watchers[session] = None
+            self.batcher.add_watcher(channel, session)
         elif channel.presence_watchers is not None:
             channel.presence_watchers.pop(session, None)
+            self.batcher.remove_watcher(channel, session)
             if not channel.presence_watchers:
                 channel.presence_watchers = None
                 if remote_nodes is not None:
@@ -193,6 +233,7 @@ class Presence:
 
     def announce_update(self, session: Session, subscription: Subscription, previous: Member) -> None:
         """Announce a member's info and role, if they differ from those in its ``previous`` entry."""
+        subscription.encoded_member = b""
         if session.is_offline or subscription.channel.is_pattern:
             return
         member = member_of(session, subscription)
@@ -220,6 +261,7 @@ class Presence:
             if not subscription.channel.is_pattern:
                 subscription.channel.offline_count -= 1
                 subscription.since = int(self._hub.unix_time() * 1000)
+                subscription.encoded_member = b""
                 self.joined(session, subscription)
         if session.user and session.realm.count_online(session.user) == 1:
             self.users.user_connected(session.realm, session.user)
@@ -231,6 +273,8 @@ class Presence:
             before: The result of ``member_entries`` before the change.
             sender: The value of ``session.sender`` before the change, which identifies the old user.
         """
+        for subscription in session.subscriptions.values():
+            subscription.encoded_member = b""
         for subscription, member in before:
             name = subscription.channel.name
             self._announce(kinds.LEFT, name, session, member, sender)
@@ -325,6 +369,19 @@ class Presence:
         channel = realm.channels.get(event.name)
         if event.kind == kinds.UPDATED:
             watchers = _watchers_of_updates([channel, *realm.patterns.match(event.name)])
+            for session in watchers:
+                self.batcher.catch_up(session, event.name)
+        elif channel is not None and channel.presence_watchers and self.batcher.applies_to(channel):
+            self.batcher.add_event(channel, event, member)
+            pattern_watchers: dict[Session, None] = {}
+            _add_watchers(pattern_watchers, realm, event.name)
+            watchers = {}
+            for session in pattern_watchers:
+                # Watchers of patterns never wait, so that the event keeps its place between occupied and vacated.
+                if session in channel.presence_watchers:
+                    self.batcher.catch_up(session, event.name)
+                else:
+                    watchers[session] = None
         else:
             watchers = dict(channel.presence_watchers) if channel is not None and channel.presence_watchers else {}
             _add_watchers(watchers, realm, event.name)
@@ -379,7 +436,13 @@ def _watchers_of_updates(channels: Iterable[Channel | None]) -> dict[Session, No
 def _member_bytes(member: Member) -> int:
     """Estimate the encoded size of a member list entry."""
     info = 0 if member.info is None else len(member.info)
-    return 100 + len(member.session) + len(member.user) + len(member.device) + len(member.role) + len(member.id) + info
+    texts = len(member.session) + len(member.user) + len(member.device) + len(member.role) + len(member.id)
+    return MEMBER_OVERHEAD_BYTES + texts + info
+
+
+def _cache_entry(session: Session, subscription: Subscription) -> bytes:
+    subscription.encoded_member = msgspec.json.encode(member_of(session, subscription))
+    return subscription.encoded_member
 
 
 def member_of(session: Session, subscription: Subscription) -> Member:

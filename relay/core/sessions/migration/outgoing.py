@@ -104,6 +104,7 @@ class OutgoingMigration:
         """The session's entries in presence member lists, which are kept until it has arrived at the new node."""
         self._until_s = migrations.hub.clock.seconds() + MARKER_TIMEOUT_S
 
+        migrations.router.presence.batcher.prepare_migration(session)
         session.migration = self
         self._window_s = migrations.sessions.persistence.remaining_s(session)
         if session.peer is not None:

@@ -1,0 +1,168 @@
+"""Sends the joins and leaves of large channels in batches.
+
+If each of N joins went to N watchers at once, a room would cost N² writes to fill. A large channel's events are instead
+appended to a backlog, and each watcher periodically gets what it has not seen, in one write. The frames are the usual
+ones, in the usual order, so clients need not know about batches.
+
+A watcher must ``catch_up`` before anything that depends on the events so far, such as a member list.
+"""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+from collections.abc import Iterator
+from typing import TYPE_CHECKING, Final
+
+from relay.core.sessions.message_batch import MessageBatch, split_into_batches
+
+if TYPE_CHECKING:
+    from relay.core.hub import Hub
+    from relay.core.realm import Channel
+    from relay.core.sessions.session import Session
+    from relay.wire.message import Message
+
+WATCHERS_MIN: Final = 50
+"""A channel with fewer watchers in this process gets its events immediately."""
+DELAY_S_MIN: Final = 0.1
+DELAY_S_MAX: Final = 1.0
+WRITES_PER_S: Final = 5000
+"""The delay grows with the number of waiting watchers, so that all channels together cause about this many writes."""
+BACKLOG_EVENTS_MAX: Final = 10_000
+"""Beyond this backlog, each new event makes one watcher catch up, which slows down whatever causes the events."""
+
+
+class _Backlog:
+    """The events of one channel that some watcher has not been sent. They are numbered consecutively.
+
+    Attributes:
+        positions: The number of each watcher's next event, in ascending order.
+        migrating: The watchers that need each event at once, because a migration must know which node it came from.
+    """
+
+    def __init__(self, watchers: dict[Session, None]) -> None:
+        self.events: list[Message] = []
+        self.positions = OrderedDict.fromkeys(watchers, 0)
+        self.migrating = {session: None for session in watchers if session.migration is not None}
+        self._first = 0
+        self._batches: list[MessageBatch] = []
+        self._batches_range = 0, 0
+
+    @property
+    def end(self) -> int:
+        """The number of the next event."""
+        return self._first + len(self.events)
+
+    def skip_to_end(self, session: Session) -> None:
+        """Record that a watcher needs none of the events so far."""
+        self.positions[session] = self.end
+        self.positions.move_to_end(session)
+
+    def catch_up(self, session: Session) -> None:
+        """Send a session the events that it has not seen, if it is a watcher."""
+        end = self.end
+        start = self.positions.get(session, end)
+        if start == end:
+            return
+        self.skip_to_end(session)
+
+        # Consecutive watchers usually need the same events.
+        if self._batches_range != (start, end):
+            self._batches_range = start, end
+            self._batches = split_into_batches(self.events[start - self._first :])
+        for batch in self._batches:
+            batch.send(session)
+
+    def trim(self) -> None:
+        """Forget the events that every watcher has been sent."""
+        oldest = next(iter(self.positions.values()), self.end)
+        del self.events[: oldest - self._first]
+        self._first = oldest
+
+
+class PresenceBatcher:
+    """Holds the backlogs of all large channels, and sends them in rounds."""
+
+    def __init__(self, hub: Hub) -> None:
+        self._hub = hub
+        self._backlogs: dict[Channel, _Backlog] = {}
+        self._is_round_pending = False
+
+    def applies_to(self, channel: Channel) -> bool:
+        """Return whether the channel's next event must go through ``add_event``."""
+        watchers = channel.presence_watchers
+        return watchers is not None and (len(watchers) >= WATCHERS_MIN or channel in self._backlogs)
+
+    def add_event(self, channel: Channel, event: Message, member: Session | None) -> None:
+        """Queue an event for the channel's watchers other than ``member``."""
+        backlog = self._backlogs.get(channel)
+        if backlog is None:
+            assert channel.presence_watchers is not None
+            backlog = self._backlogs[channel] = _Backlog(channel.presence_watchers)
+            self._schedule_round()
+
+        if member in backlog.positions:
+            backlog.catch_up(member)
+            backlog.events.append(event)
+            backlog.skip_to_end(member)
+        else:
+            backlog.events.append(event)
+
+        for session in list(backlog.migrating):
+            backlog.catch_up(session)
+            if session.migration is None:
+                del backlog.migrating[session]
+        if len(backlog.events) > BACKLOG_EVENTS_MAX:
+            backlog.catch_up(next(iter(backlog.positions)))
+            backlog.trim()
+
+    def add_watcher(self, channel: Channel, session: Session) -> None:
+        """Send ``session`` the events from now on."""
+        backlog = self._backlogs.get(channel)
+        if backlog is not None and session not in backlog.positions:
+            backlog.skip_to_end(session)
+            if session.migration is not None:
+                backlog.migrating[session] = None
+
+    def remove_watcher(self, channel: Channel, session: Session) -> None:
+        """Stop sending events to ``session``, including those in the backlog."""
+        backlog = self._backlogs.get(channel)
+        if backlog is not None:
+            backlog.positions.pop(session, None)
+            backlog.migrating.pop(session, None)
+
+    def catch_up(self, session: Session, name: str) -> None:
+        """Send ``session`` the waiting events of the channel ``name``."""
+        subscription = session.subscriptions.get(name)
+        if subscription is not None and subscription.channel in self._backlogs:
+            self._backlogs[subscription.channel].catch_up(session)
+
+    def prepare_migration(self, session: Session) -> None:
+        """Send a session all its waiting events, and any later ones at once. Call this before it starts to migrate."""
+        for subscription in session.subscriptions.values():
+            backlog = self._backlogs.get(subscription.channel)
+            if backlog is not None and session in backlog.positions:
+                backlog.catch_up(session)
+                backlog.migrating[session] = None
+
+    def _schedule_round(self) -> None:
+        if self._is_round_pending or not self._backlogs:
+            return
+        self._is_round_pending = True
+        watcher_count = sum(len(backlog.positions) for backlog in self._backlogs.values())
+        delay_s = min(max(DELAY_S_MIN, watcher_count / WRITES_PER_S), DELAY_S_MAX)
+        self._hub.wheel.call_later(delay_s, lambda: self._hub.scheduler.run(self._send_round()))
+
+    def _send_round(self) -> Iterator[None]:
+        try:
+            for channel, backlog in list(self._backlogs.items()):
+                if not backlog.events:
+                    # It has been quiet for a whole round. Until now, it has counted towards the delay.
+                    del self._backlogs[channel]
+                    continue
+                for session in list(backlog.positions):
+                    backlog.catch_up(session)
+                    yield
+                backlog.trim()
+        finally:
+            self._is_round_pending = False
+            self._schedule_round()

@@ -1,0 +1,98 @@
+"""Delivers the same series of messages to one session after another, at almost no cost per message."""
+
+from __future__ import annotations
+
+from collections import Counter, deque
+from typing import TYPE_CHECKING, Final
+
+from relay.core.sessions.outbox import DROPPABLE, BufferedPeer
+from relay.core.sessions.session import NO_RESUME_BUFFER, buffered_bytes
+from relay.errors import RelayError
+from relay.wire.contracts import BINARY_STREAM, WS_BINARY, WS_JSON
+
+if TYPE_CHECKING:
+    from relay.core.sessions.session import Session
+    from relay.interfaces import IPeer
+    from relay.wire.contracts import Frame
+    from relay.wire.message import Message
+
+MESSAGES_MAX: Final = 100
+"""The size of a batch. A slow client's transport can push back between batches."""
+_JOINABLE_ENCODINGS: Final = (BINARY_STREAM, WS_BINARY, WS_JSON)
+
+
+def split_into_batches(messages: list[Message]) -> list[MessageBatch]:
+    """Divide ``messages`` into batches, keeping their order."""
+    return [MessageBatch(messages[start : start + MESSAGES_MAX]) for start in range(0, len(messages), MESSAGES_MAX)]
+
+
+class _EncodedBatch:
+    """A batch in the encoding of ``peer``. Raises ``RelayError`` if that cannot express one of the messages."""
+
+    def __init__(self, messages: list[Message], peer: IPeer) -> None:
+        self.frames: list[Frame] = [peer.encode(message) for message in messages]
+        self.joined = b"".join(self.frames) if peer.encoding in _JOINABLE_ENCODINGS else b""
+        self.bytes_by_kind: Counter[int] = Counter()
+        for message, frame in zip(messages, self.frames, strict=True):
+            self.bytes_by_kind[message.kind] += len(frame)
+
+
+class MessageBatch:
+    """Messages without flags or delivery options, which are encoded once for each encoding."""
+
+    def __init__(self, messages: list[Message]) -> None:
+        self._messages = messages
+        self._buffered_bytes = sum(map(buffered_bytes, messages))
+        self._count_by_kind = Counter(message.kind for message in messages)
+        self._encoded: dict[int, _EncodedBatch] = {}
+
+    def send(self, session: Session) -> None:
+        """Do what ``Hub.deliver_accepted`` would do for each message and this session."""
+        peer = session.peer
+        if session.migration is not None or session.protocol_state is not None:
+            self._send_singly(session)
+            return
+        if peer is None:
+            self._record_sent(session)
+            return
+
+        encoded = self._encoded.get(peer.encoding)
+        if encoded is None:
+            try:
+                encoded = self._encoded[peer.encoding] = _EncodedBatch(self._messages, peer)
+            except RelayError:
+                self._send_singly(session)  # This reports the faulty message, and delivers the others.
+                return
+
+        self._record_sent(session)
+        for kind, size in encoded.bytes_by_kind.items():
+            session.hub.metrics.bytes_out[kind] += size
+        if encoded.joined and isinstance(peer, BufferedPeer) and not peer.outbox.paused:
+            peer.send(encoded.joined)
+        else:
+            for frame in encoded.frames:
+                peer.send(frame, None, DROPPABLE)
+
+    def _send_singly(self, session: Session) -> None:
+        for message in self._messages:
+            session.hub.deliver_accepted(message, (session,), skip=None, policy=None)
+
+    def _record_sent(self, session: Session) -> None:
+        """Count the messages, and add them to the session's resume buffer."""
+        hub = session.hub
+        hub.metrics.delivered += len(self._messages)
+        for kind, count in self._count_by_kind.items():
+            hub.metrics.frames_out[kind] += count
+
+        if session.unacked is None:
+            session.sent += len(self._messages)
+        elif session.unacked_bytes + self._buffered_bytes <= hub.config.timing.resume_bytes_max:
+            if session.unacked is NO_RESUME_BUFFER:
+                session.unacked = deque()
+            session.unacked.extend(self._messages)
+            session.unacked_bytes += self._buffered_bytes
+            session.sent += len(self._messages)
+        else:
+            for message in self._messages:
+                session.buffer_for_resume(message)
+                session.sent += 1
