@@ -24,7 +24,6 @@ import msgspec.inspect as inspect
 from relay.config.addresses import host_and_port
 from relay.config.cluster import Cluster, ClusterPeer
 from relay.config.endpoints import endpoint_for
-from relay.config.limits import Slow
 from relay.config.listener import Listener
 from relay.config.loader import schema
 from relay.config.loader.parsers import Tree
@@ -56,9 +55,6 @@ def coerce_to_type(value: Tree, shape: inspect.Type | None = None, name: str = "
             key, convert = _ENDPOINTS[section.cls]
             if key in settings:
                 settings[key] = convert(str(settings[key]), settings) or settings[key]
-        if section is not None and section.cls is Slow and settings.get("queue_bytes_max") == Slow().queue_bytes_max:
-            # A limit that the user has set is strict. Later code could not tell this one from the default.
-            settings.setdefault("burst_bytes_max", settings["queue_bytes_max"])
         return settings
     if isinstance(value, list):
         return [_coerce_child(item, shape, 0, name) for item in value]

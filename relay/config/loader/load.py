@@ -73,6 +73,7 @@ def load(path: str | None, environ: Mapping[str, str]) -> Config:
 def read(path: str | None, environ: Mapping[str, str]) -> Config:
     """Load the configuration without resolving references to secrets. Raises ``ConfigError``."""
     tree, source = _read_merged(path, environ)
+    _keep_queue_limits_strict(tree, environ)
     try:
         config = msgspec.convert(tree, Config)
     except msgspec.ValidationError as error:
@@ -150,6 +151,7 @@ def review(
     """
     problems: list[str] = []
     tree, source = _read_merged(path, environ, problems, sent)
+    _keep_queue_limits_strict(tree, environ)
     invalid_paths: list[Path] = []
     while True:
         try:
@@ -214,6 +216,24 @@ def _read_merged(
 
     merged = _merge(_without_empty_sections(remote, schema.root()), local)
     return coerce_to_type(merged), merged_source
+
+
+def _keep_queue_limits_strict(tree: Tree, environ: Mapping[str, str]) -> None:
+    """Turn off borrowing wherever the user has set ``slow.queue_bytes_max`` to its default value.
+
+    Any other value turns it off by itself, but this one cannot be told from the default once the tree is converted.
+    """
+    default = Config().slow.queue_bytes_max
+    listeners = _value_at(tree, ("listeners",))
+    owners = [tree, *listeners] if isinstance(listeners, list) else [tree]
+    for owner in owners:
+        if _value_at(owner, ("slow", "queue_bytes_max")) == default:
+            owner["slow"].setdefault("burst_bytes_max", default)
+
+    # A variable fills in the defaults of its whole section, so ``burst_bytes_max`` is present already.
+    if "RELAY_SLOW__QUEUE_BYTES_MAX" in environ and _value_at(tree, ("slow", "queue_bytes_max")) == default:
+        if tree["slow"]["burst_bytes_max"] is None:
+            tree["slow"]["burst_bytes_max"] = default
 
 
 def _format_location(file: str, line_number: int | None) -> str:

@@ -438,6 +438,12 @@ class Outbox:
             elif self.queued_bytes - self._exempt_bytes > self.slow._effective_burst_bytes_max():
                 self.stop_borrowing()
 
+    def _can_borrow(self) -> bool:
+        if not self._may_borrow or self.slow._effective_burst_bytes_max() <= self.slow.queue_bytes_max:
+            return False
+        # A queue of nothing but pongs is not a burst. Its client may not even have logged in.
+        return any(not held.flags & CONTROL for held in self._held or ())
+
     def stop_borrowing(self) -> None:
         """Apply the policy at ``queue_bytes_max``, now and until the client has caught up."""
         self._may_borrow = False
@@ -481,7 +487,7 @@ class Outbox:
         assert self._held is not None
         target_bytes = self.slow.queue_bytes_max - self.slow.queue_bytes_max // 8
         is_oversized = bool(newest.flags & DROPPABLE) and len(newest.frame) > self.slow.queue_bytes_max
-        can_borrow = self._may_borrow and self.slow._effective_burst_bytes_max() > self.slow.queue_bytes_max
+        can_borrow = self._can_borrow()
 
         for held in self._held:
             if self.queued_bytes - self._exempt_bytes <= target_bytes or (is_oversized and held is newest):

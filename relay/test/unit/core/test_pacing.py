@@ -156,4 +156,7 @@ class NativePacingTests(SynchronousTestCase):
     def test_waiting_requests_are_bounded(self):
         self.fill_channel(Config(limits=Limits(subscriptions_max=5, pending_pulls_max=5)))
         self.send(*[{"kind": "presence", "name": "hall", "seq": seq} for seq in range(1, 31)])
+        outbox = self.client.producer
+        while outbox.queued_bytes:  # The connection closes after its backlog.
+            outbox.resumeProducing()
         self.assertEqual(self.client.ended, "half")

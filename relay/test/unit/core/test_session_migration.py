@@ -12,6 +12,7 @@ from relay.config import ChannelRule, Config
 from relay.config.auth import Permit
 from relay.config.history import ChannelHistory
 from relay.config.queues import QueueRule
+from relay.core.channels import presence_batches
 from relay.core.identity import Identity
 from relay.core.permissions import permissions_for
 from relay.core.rpc.remote_calls import OutboundRemoteCall
@@ -299,6 +300,23 @@ class MoveTests(MessageTestCase):
         self.assertTrue(self.ann.migrate_to(2).resumed)
         self.all.settle(0.1)
         self.assertEqual(self.changes(), {(kinds.JOINED, "eve"), (kinds.LEFT, "zoe")})
+
+    def test_migrating_watcher_gets_each_batched_event_once(self):
+        self.patch(presence_batches, "WATCHERS_MIN", 1)
+        for client in (self.bob, self.eve, self.ann.client):
+            self.ask(client, kinds.SUBSCRIBE, "room", {"presence": True})
+        users = [f"u{number:02}" for number in range(60)]
+        clients = [self.all.connect(1 + number % 3, user) for number, user in enumerate(users)]
+        for number, client in enumerate(clients):
+            self.all.clock.callLater(number / 200, client.send, kinds.SUBSCRIBE, "room")
+
+        self.all.settle(0.02)
+        for node in (3, 2, 1):
+            self.assertTrue(self.ann.migrate_to(node).resumed)
+        self.all.settle(1.0)
+        self.ann.read()
+        joined = [read(message, Member).user for message in self.ann.arrived if message.kind == kinds.JOINED]
+        self.assertEqual(sorted(joined), users)
 
     def test_watchers_list_includes_changes_during_migration(self):
         ann, bob, eve = map(Member, ("ann", "bob", "eve"))

@@ -101,6 +101,7 @@ class SessionTests(SynchronousTestCase):
 
     def test_slow_consumer_policy_applies(self):
         world = KcpHarness(on_receive=None)
+        world.listener_context.slow = Slow(burst_bytes_max=Slow().queue_bytes_max)
         Client(world).send(binary_stream(publication("first")))
         del world.clients[HOME]
         peer = world.gate.last.peer

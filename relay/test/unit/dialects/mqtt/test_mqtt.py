@@ -5,6 +5,7 @@ from __future__ import annotations
 from twisted.trial.unittest import SynchronousTestCase
 
 from relay.config import Limits as CoreLimits
+from relay.config import Slow
 from relay.config.auth import Permit
 from relay.core.identity import Identity
 from relay.core.permissions import permissions_for
@@ -327,6 +328,7 @@ class Publishing(SynchronousTestCase):
         self.assertEqual(fourth.payload, b"3")
 
     def test_slow_reader_drops_qos0_or_is_disconnected(self) -> None:
+        self.node.door.listener_context.slow = Slow(burst_bytes_max=Slow().queue_bytes_max)
         sender = self.node.connected("b")
         for qos, ended in ((0, ""), (1, "half")):
             client = self.node.connected("a", clean=False)
@@ -335,6 +337,7 @@ class Publishing(SynchronousTestCase):
             for number in range(12):
                 sender.publish("t", bytes((number,)) * 200_000, qos)
             self.node.core.pass_time(0.1)
+            client.transport.protocol.peer.outbox.resumeProducing()  # A connection closes after its backlog.
             self.assertEqual(client.transport.ended, ended)
 
         client = self.node.connected("c")
