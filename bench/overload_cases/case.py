@@ -32,9 +32,9 @@ class Figure:
         text = f"{self.name}: {round(self.value, 2):,}"
         verdict = "met" if self.is_met else "MISSED"
         if self.most is not None:
-            text += f" (at most {self.most:g}: {verdict})"
+            text += f" (at most {round(self.most, 2):,}: {verdict})"
         if self.least is not None:
-            text += f" (at least {self.least:g}: {verdict})"
+            text += f" (at least {round(self.least, 2):,}: {verdict})"
         return text
 
 

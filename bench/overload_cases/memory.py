@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import itertools
 import time
+from collections import Counter
 from collections.abc import Iterator
 
 from overload_cases.case import Case, Figure, poll
 from overload_cases.clients import Crowd, JsonClient, MqttClient
 from overload_cases.servers import Server, Testbed
+from relay.bench.load import LoadFailed
 
 BODY_BYTES = 1024
 GROWTH_MIB_MAX = 1024
@@ -52,6 +54,8 @@ def frozen(
     with node.measure() as cost:
         # The publish command would skip the messages that a busy server does not read in time.
         for _ in range(messages // 35):
+            if node.memory_mib("VmData") > 0.95 * cap_mib:
+                raise LoadFailed(f"the server reached its memory cap after {publisher.stats()['acked']} messages")
             publisher.command("burst", 35 * rooms)
             time.sleep(0.05)
             publisher.wait_until_published()
@@ -114,24 +118,26 @@ def offline(
 
 
 def burst(testbed: Testbed, megabytes: int = 20, mbit: int = 20, trials: int = 20) -> Iterator[Figure]:
-    """A burst goes to one subscriber, which keeps reading at a limited rate."""
+    """One subscriber after another gets a burst of its own, and keeps reading at a limited rate."""
     node = testbed.start_server()
-    complete = sum(_is_burst_delivered(node, f"room.{trial}", megabytes, mbit) for trial in range(trials))
-    yield Figure("bursts that arrived on one connection", complete, least=trials)
-    yield Figure("peak memory, MiB", node.memory_mib("VmHWM"))
-
-
-def _is_burst_delivered(node: Server, channel: str, megabytes: int, mbit: int) -> bool:
     count = megabytes * 1_000_000 // BODY_BYTES
-    subscriber = Crowd([node], subscribe=channel, readrate=mbit * 1_000_000 / 8, internet=True)
-    publisher = Crowd([node], publish=channel, size=BODY_BYTES)
-    publisher.command("burst", count)
-    publisher.wait_until_published()
+    subscribers = []
+    for trial in range(trials):
+        channel = f"room.{trial}"
+        subscribers.append(Crowd([node], subscribe=channel, readrate=mbit * 1_000_000 / 8, internet=True))
+        publisher = Crowd([node], publish=channel, size=BODY_BYTES)
+        publisher.command("burst", count)
+        publisher.wait_until_published()
+        time.sleep(1)
+
+    def results() -> list[Counter[str]]:
+        return [subscriber.stats() for subscriber in subscribers]
 
     transfer_s = megabytes * 8 / mbit
-    poll(lambda: subscriber.stats()["events"] == count or subscriber.stats()["closed"], 3 + 2 * transfer_s)
-    stats = subscriber.stats()
-    return stats["events"] == count and not stats["closed"]
+    poll(lambda: all(stats["events"] == count or stats["closed"] for stats in results()), 3 + 2 * transfer_s)
+    complete = sum(stats["events"] == count and not stats["closed"] for stats in results())
+    yield Figure("bursts that arrived on one connection", complete, least=trials)
+    yield Figure("peak memory, MiB", node.memory_mib("VmHWM"))
 
 
 CASES = (Case(refusals), Case(frozen), Case(offline), Case(burst, applies_to_nats=True))
