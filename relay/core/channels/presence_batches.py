@@ -100,7 +100,7 @@ class PresenceBatcher:
             backlog = self._backlogs[channel] = _Backlog(channel.presence_watchers)
             self._schedule_round()
 
-        if member in backlog.positions:
+        if member is not None and member in backlog.positions:
             backlog.catch_up(member)
             backlog.events.append(event)
             backlog.skip_to_end(member)
