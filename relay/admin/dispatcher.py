@@ -16,6 +16,7 @@ import attrs
 import msgspec
 from twisted.internet.interfaces import IReactorTime
 from twisted.logger import Logger
+from twisted.python.failure import Failure
 
 from relay import errors
 from relay.admin.schema.base import Operation, Permission, Reply, Request
@@ -23,6 +24,7 @@ from relay.admin.schema.catalog import OPERATIONS
 from relay.config.auth import EVERYTHING as EVERY_PATTERN
 from relay.core.observers import call_in_trace
 from relay.core.permissions import Permissions
+from relay.util.coroutines import shield
 from relay.util.log_throttle import LogThrottle
 from relay.wire import kinds
 from relay.wire.message import Fields
@@ -143,10 +145,20 @@ class AdminDispatcher:
     async def execute(self, operation: Operation[RequestT, ReplyT], request: RequestT, caller: Caller) -> ReplyT:
         """Run an operation and return its reply.
 
+        An operator's change is completed and audited even if the caller cancels, as one does that ends its own session.
+
         Raises:
             Denied: If the caller lacks the permission.
             RelayError: If the operation fails.
         """
+        work = self._execute_and_audit(operation, request, caller)
+        if operation.is_read_only or operation.permission == "publish":
+            return await work
+        return await shield(work, _log_unexpected_failure)
+
+    async def _execute_and_audit(
+        self, operation: Operation[RequestT, ReplyT], request: RequestT, caller: Caller
+    ) -> ReplyT:
         try:
             _check_permissions(operation, request, caller)
             if operation.is_streaming:
@@ -211,6 +223,11 @@ class AdminDispatcher:
             outcome=outcome,
             more=f" ({suppressed} more like it)" if suppressed else "",
         )
+
+
+def _log_unexpected_failure(failure: Failure) -> None:
+    if not isinstance(failure.value, errors.RelayError):  # those are in the audit log
+        log.failure("an operation failed after its caller had left", failure)
 
 
 def _check_permissions(operation: Operation[Any, Any], request: Request, caller: Caller) -> None:

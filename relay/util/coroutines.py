@@ -6,11 +6,12 @@ Most application coroutines never suspend. Running one as a plain call costs 0.3
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Coroutine, Generator
+from collections.abc import Callable, Coroutine, Generator
 from types import coroutine as generator_coroutine
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from twisted.internet.defer import Deferred
+from twisted.python.failure import Failure
 
 if TYPE_CHECKING:
     from relay.util.call_timing import CallTimer
@@ -40,6 +41,23 @@ def run_eagerly(
         result: T = stop.value
         return result
     return Deferred.fromCoroutine(_continue(coroutine, awaited, operations, label))
+
+
+def shield(coroutine: Coroutine[Any, Any, T], on_late_failure: Callable[[Failure], object]) -> Deferred[T]:
+    """Start a coroutine, and return a Deferred for its result that can be cancelled without stopping it.
+
+    If the coroutine fails after such a cancellation, the failure goes to ``on_late_failure``.
+    """
+    result: Deferred[T] = Deferred()
+
+    def report(outcome: T | Failure) -> None:
+        if not result.called:
+            result.callback(outcome)
+        elif isinstance(outcome, Failure):
+            on_late_failure(outcome)
+
+    Deferred.fromCoroutine(coroutine).addBoth(report)
+    return result
 
 
 @generator_coroutine

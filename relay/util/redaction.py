@@ -38,6 +38,12 @@ def redact(text: str) -> str:
     return text
 
 
+def is_jwt(text: str) -> bool:
+    """Return whether ``text`` has the form of a whole JSON Web Token."""
+    match = _JWT.fullmatch(text)
+    return match is not None and match[1] is not None
+
+
 def redact_bytes(data: bytes) -> bytes:
     """Like ``redact``, for a body in any encoding."""
     return redact(data.decode("latin-1")).encode("latin-1")

@@ -30,6 +30,7 @@ from relay.admin.schema.sessions import (
     session_counter,
 )
 from relay.core.auth.revocations import Revocation, Revocations, replicate
+from relay.util.redaction import is_jwt
 from relay.wire import kinds
 
 if TYPE_CHECKING:
@@ -122,6 +123,8 @@ class SessionOperations:
         """
         if bool(request.token) == bool(request.user):
             raise errors.BadBody("give either token or user")
+        if is_jwt(request.token):
+            raise errors.BadBody("give the token's id (its claim jti) or its user, not the whole token")
 
         realm = caller.realm or "default"
         count_max = self._hub.config.auth.revocations_max

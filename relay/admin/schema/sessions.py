@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Annotated, Final, Literal
 
-from msgspec import Meta
+from msgspec import Meta, structs
 
 from relay.admin.schema.base import (
     NETWORK,
@@ -22,6 +22,7 @@ from relay.admin.schema.base import (
     field,
 )
 from relay.config.types import SECONDS_MAX, WHOLE_MAX
+from relay.util.redaction import redact
 
 CODE_MIN: Final = 3000
 """The lowest close code that an operator may choose. The WebSocket protocol reserves the lower codes."""
@@ -231,6 +232,10 @@ class RevokeToken(Request, frozen=True, kw_only=True):
             le=WHOLE_MAX,
         ),
     ] = 0
+
+    def redacted(self) -> RevokeToken:
+        """Mask a whole token that was given in place of its ID."""
+        return structs.replace(self, token=redact(self.token))
 
 
 REVOKE_TOKEN: Final = Operation(

@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any
 
 import msgspec
-from twisted.internet.defer import Deferred, maybeDeferred
+from twisted.internet.defer import CancelledError, Deferred, maybeDeferred
 from twisted.logger import capturedLogs, formatEvent
 from twisted.trial.unittest import SynchronousTestCase
 
@@ -121,6 +121,18 @@ class SessionTests(OperationsCase):
     def users(self, caller: Caller = OPERATOR, **filters: str) -> list[str]:
         page: SessionPage = self.ask(operations.LIST_SESSIONS, msgspec.convert(filters, ListSessions), caller)
         return [session.user for session in page.sessions]
+
+    def test_change_is_completed_and_audited_after_caller_leaves(self):
+        clients = [self.guest(f"user{number}") for number in range(40)]
+        request = EndSessions(everybody=True)
+        with capturedLogs() as events:
+            reply = Deferred.fromCoroutine(self.dispatcher.execute(operations.END_SESSIONS, request, OPERATOR))
+            reply.cancel()
+            self.failureResultOf(reply, CancelledError)
+            self.core.pass_time(1)
+
+        self.assertEqual({client.goodbye().reason for client in clients}, {kinds.KICKED})
+        self.assertEqual([event["outcome"] for event in events if event.get("operation") == "session.end"], ["done"])
 
     def test_sessions_are_listed_newest_first_within_realm(self):
         self.guest("ann", "203.0.113.7", token="t1", device="phone")
@@ -245,6 +257,15 @@ class RevocationTests(OperationsCase):
         self.assertRaises(Unauthenticated, self.revocations.check, old)
         self.assertRaises(Unauthenticated, self.open_revocations().check, old)
         self.guest("ann", token="t2")
+
+    def test_whole_token_is_refused_and_not_logged(self):
+        token = "eyJhbGciOiJIUzI1NiJ9.eyJzdWIiOiJhbm4ifQ.c2ln"
+        with capturedLogs() as events:
+            message = self.rejection(errors.BadBody, operations.REVOKE_TOKEN, RevokeToken(token=token))
+
+        self.assertIn("jti", message)
+        self.assertEqual(len(self.revocations), 0)
+        self.assertNotIn(token, formatEvent(events[-1]))
 
     def test_revocation_needs_exactly_one_target(self):
         self.rejection(errors.BadBody, operations.REVOKE_TOKEN, RevokeToken())
