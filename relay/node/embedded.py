@@ -266,7 +266,8 @@ class RelayService(MultiService):
         parts[ListenersService].control.overrides.prune(full_config)
         self.config = plan.config
 
-        log.info("applied the changed configuration: {live}", live=", ".join(plan.applied) or "no changes")
+        if plan.applied or not plan.pending:
+            log.info("applied the changed configuration: {live}", live=", ".join(plan.applied) or "no changes")
         if plan.pending:
             log.warn("restart the node to apply: {restart}", restart=", ".join(plan.pending))
         return plan.applied, plan.pending

@@ -2,16 +2,11 @@
 
 from __future__ import annotations
 
-from typing import Final
-
 from relay.config import Config
 from relay.config.loader._reload import ReloadPlan, plan_reload
 from relay.config.loader.parsers import read_file
 from relay.errors import ConfigError
 from relay.node.checks.config import check
-
-SMALLEST_LINK_FRAME_BYTES: Final = (4 << 20) - (128 << 10)
-"""Links between single-process nodes outside a cluster can carry client frames of this size, whatever the limit was."""
 
 
 def plan_node_reload(started: Config, running: Config, wanted: Config) -> ReloadPlan:
@@ -40,8 +35,13 @@ def _exceeds_link_capacity(started: Config, frame_bytes: int) -> bool:
         return False
     if started.cluster is not None or started.workers != 1:
         return True
-    has_links = any(section is not None for section in (started.mesh, started.redis, started.bus))
-    return has_links and frame_bytes > SMALLEST_LINK_FRAME_BYTES
+    if started.mesh is None and started.redis is None and started.bus is None:
+        return False
+
+    # A single node does not load the routing modules.
+    from relay.cluster.routing.peers import FRAME_OVERHEAD, MessageOptions
+
+    return frame_bytes + FRAME_OVERHEAD > MessageOptions().frame_bytes_max
 
 
 def reject_emptied_file(path: str | None, running: Config, wanted: Config) -> None:
