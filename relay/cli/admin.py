@@ -13,6 +13,7 @@ from typing import Any, Final
 
 import click
 import msgspec.inspect as inspect
+from click.core import ParameterSource
 
 from relay.admin.schema.base import Operation
 from relay.admin.schema.catalog import OPERATIONS
@@ -20,9 +21,14 @@ from relay.admin.schema.traces import FOLLOW
 from relay.cli import cluster_backup
 from relay.cli.client import connection
 from relay.cli.cluster import status, token
+from relay.cli.confirmation import require_confirmation
 from relay.cli.param_types import FiniteRange
 from relay.cli.raft import init
 from relay.config.loader.schema import description, strip_metadata
+
+DESTRUCTIVE_OPERATIONS: Final = frozenset(
+    ("channel.purge", "channel.remove", "cluster.remove", "queue.purge", "queue.remove", "session.end", "token.revoke")
+)
 
 
 def group(noun: str, help_text: str) -> click.Group:
@@ -39,6 +45,7 @@ def _build_command(operation: Operation[Any, Any], noun: str) -> click.Command:
     def command(**options: Any) -> None:
         from relay.cli.admin_run import run
 
+        _reject_user_meant_as_filter(options)
         request = {name: options.pop(key) for key, name in field_names.items()}
         raise SystemExit(run(operation, request, options))
 
@@ -59,7 +66,19 @@ def _build_command(operation: Operation[Any, Any], noun: str) -> click.Command:
         field_names[key] = field.name
 
     click_command.params = [*options, *click_command.params]
+    if operation.name in DESTRUCTIVE_OPERATIONS:
+        require_confirmation(click_command)
     return click_command
+
+
+def _reject_user_meant_as_filter(options: dict[str, Any]) -> None:
+    """Raise ``UsageError`` for ``--user`` with a token, since the operation would otherwise apply to every user."""
+    is_user_typed = click.get_current_context().get_parameter_source("user") is ParameterSource.COMMANDLINE
+    is_filter_unused = "of_user" in options and not options["of_user"]
+    if is_user_typed and is_filter_unused and options["token"]:
+        raise click.UsageError(
+            "--user is the name to log in with, which the token already decides; to select a user, use --of-user"
+        )
 
 
 def _request_fields(struct: type) -> tuple[inspect.Field, ...]:

@@ -34,7 +34,15 @@ from relay.client.events import Answer, Call, Event
 from relay.client.options import KcpSettings, SecureChannel, TlsFiles
 from relay.client.protocol.effects import Changed
 from relay.client.protocol.reconnect import FIRST_USE
-from relay.errors import ApplicationError, BadBody, ConfigError, DeadlineExceeded, FrameTooLarge, RelayError
+from relay.errors import (
+    ApplicationError,
+    BadBody,
+    ConfigError,
+    DeadlineExceeded,
+    FrameTooLarge,
+    RelayError,
+    Unauthenticated,
+)
 from relay.node.key_files import KnownKeys, read_identity
 from relay.wire.names import is_pattern
 
@@ -85,6 +93,9 @@ async def _run_with_signals(command: Command, options: Options, endless: bool) -
         if isinstance(error, CannotWrite):
             discard_stdout()
         show_error(error, options["as_json"])
+        has_credentials = options["token"] or options["password"] or options["key"]
+        if isinstance(error, Unauthenticated) and not has_credentials and not options["as_json"]:
+            print("relay: give a token or API key with --token or RELAY_TOKEN", file=sys.stderr)
         return exit_status(error)
     except asyncio.CancelledError:
         return 0 if endless else INTERRUPTED

@@ -6,8 +6,10 @@ from typing import Any, Final, NoReturn
 
 import click
 
+from relay.cli.admin import group
 from relay.cli.aliases import alias
 from relay.cli.client import body_options, combine_options, connection
+from relay.cli.confirmation import require_confirmation
 from relay.cli.param_types import FiniteRange
 
 YEAR_S: Final = 366 * 86_400
@@ -118,5 +120,8 @@ _add_simple_command("resume", "Resume delivering from QUEUE.")
 _add_simple_command("purge", "Remove all messages, including unacknowledged ones. Dead letters are kept.")
 _add_simple_command("requeue", "Move dead letters back into QUEUE.", _offset_options)
 _add_simple_command("remove", "Remove dead letters.", _offset_options)
+require_confirmation(queue.commands["purge"])
+require_confirmation(queue.commands["remove"])
+queue.add_command(group("queue", help_text="").commands["list"])
 queue.add_command(alias(enqueue, "put"))
 queue.add_command(alias(queue.commands["dead-letters"], "dead"))

@@ -1,0 +1,25 @@
+"""Makes a destructive command ask before it runs on a terminal."""
+
+from __future__ import annotations
+
+import sys
+from typing import Any
+
+import click
+
+
+def require_confirmation(command: click.Command) -> None:
+    """Make ``command`` ask first, and give it the option ``--yes``. Without a terminal, it runs at once."""
+    run = command.callback
+    assert run is not None
+
+    def confirm_and_run(yes: bool, **options: Any) -> None:
+        if not yes and sys.stdin is not None and sys.stdin.isatty() and sys.stderr.isatty():
+            path = click.get_current_context().command_path
+            if not click.confirm(f"{path}: {command.help} This cannot be undone. Continue?", err=True):
+                raise click.ClickException("nothing was changed")
+        run(**options)
+
+    help_text = "Do not ask for confirmation on a terminal. [RELAY_YES]"
+    command.params.insert(0, click.Option(["--yes", "-y"], is_flag=True, envvar="RELAY_YES", help=help_text))
+    command.callback = confirm_and_run
