@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import json
 from pathlib import Path
 
@@ -63,7 +64,10 @@ class ImportCase(CommandCase):
             (directory / name).parent.mkdir(parents=True, exist_ok=True)
             (directory / name).write_text(text, "utf-8")
 
-        result = self.run_command("import", server, str(directory / next(iter(files))))
+        path = directory.absolute() / next(iter(files))
+        # Importers look in the working directory first, where other tests may have left files.
+        with contextlib.chdir(directory.parent):
+            result = self.run_command("import", server, str(path))
         if result.exception is not None:
             raise result.exception
 
