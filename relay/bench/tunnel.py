@@ -32,16 +32,23 @@ from relay.nat.proxy.child_process import find_executable
 
 ROUNDS: Final = 3
 RELAY: Final = (sys.executable, "-c", "from relay.cli.main import main; main()")
-LOADS: Final = (
-    ("one stream", ("/large", "-c", "1"), LARGE_BYTES * 8 / 1e9, "Gbit/s", 2.9),
-    ("requests on 32 keep-alive connections", ("/",), 1e-3, "k/s", 10.0),
-    ("requests with a new connection each", ("/", "-H", "Connection: close"), 1e-3, "k/s", 3.2),
-)
-"""The loads to run.
 
-Each row holds a name, wrk's arguments, a conversion factor, a unit, and the rate that relay should reach. The factor
-converts requests per second to that unit.
-"""
+
+class TunnelLoad(NamedTuple):
+    """A load for wrk, and the rate that relay should reach in ``unit``."""
+
+    name: str
+    wrk_arguments: tuple[str, ...]
+    target: float
+    unit: str = "k/s"
+    units_per_request: float = 1e-3
+
+
+LOADS: Final = (
+    TunnelLoad("one stream", ("/large", "-c", "1"), target=2.9, unit="Gbit/s", units_per_request=LARGE_BYTES * 8 / 1e9),
+    TunnelLoad("requests on 32 keep-alive connections", ("/",), target=10.0),
+    TunnelLoad("requests with a new connection each", ("/", "-H", "Connection: close"), target=3.2),
+)
 
 
 class TunnelSetup(NamedTuple):
@@ -56,26 +63,31 @@ def measure(reactor: str, seconds: float) -> list[Measurement]:
     missing = [program for program in ("wrk", "nginx") if find_executable(program) is None]
     if missing:
         raise ConfigError(f"this benchmark needs {', '.join(missing)}: apt install wrk nginx-light")
-    ports, measurements = (free_port(), free_port()), []
+
+    ports = (free_port(), free_port())
     with temp_directory() as directory, backend(directory, ports), contextlib.ExitStack() as stack:
         setups = {"relay": stack.enter_context(_relay(reactor, ports[0])), "no tunnel": TunnelSetup(ports[0])}
         if find_executable("frps") and find_executable("frpc"):
             setups["frp"] = stack.enter_context(_frp(ports[0]))
-        for name, arguments, scale, unit, minimum in LOADS:
-            rounds = [
-                [_turn(setup, ceil(seconds / ROUNDS), arguments) for setup in setups.values()] for _ in range(ROUNDS)
-            ]
-            for label, own in zip(setups, zip(*rounds, strict=True), strict=True):
-                rate, *per_core_rates = (statistics.median(samples) * scale for samples in zip(*own, strict=True))
-                measurements.append(
-                    Measurement(f"{name}, {label}", rate, unit, least=minimum if label == "relay" else None)
-                )
-                for side, value in zip(("server", "client"), per_core_rates, strict=False):
-                    measurements.append(Measurement(f"    tunnel {side} per core, by CPU time", value, unit))
-    return measurements
+        return [measurement for load in LOADS for measurement in _measure_load(load, setups, seconds)]
 
 
-def _turn(setup: TunnelSetup, seconds: int, arguments: tuple[str, ...]) -> list[float]:
+def _measure_load(load: TunnelLoad, setups: dict[str, TunnelSetup], seconds: float) -> Iterator[Measurement]:
+    rounds_by_setup: dict[str, list[list[float]]] = {label: [] for label in setups}
+    for _ in range(ROUNDS):
+        for label, setup in setups.items():
+            rounds_by_setup[label].append(_measure_rates(setup, ceil(seconds / ROUNDS), load.wrk_arguments))
+
+    for label, rounds in rounds_by_setup.items():
+        medians = [statistics.median(samples) for samples in zip(*rounds, strict=True)]
+        rate, *per_core_rates = [median * load.units_per_request for median in medians]
+        target = load.target if label == "relay" else None
+        yield Measurement(f"{load.name}, {label}", rate, load.unit, least=target)
+        for side, per_core_rate in zip(("server", "client"), per_core_rates, strict=False):
+            yield Measurement(f"    tunnel {side} per core, by CPU time", per_core_rate, load.unit)
+
+
+def _measure_rates(setup: TunnelSetup, seconds: int, arguments: tuple[str, ...]) -> list[float]:
     """Run wrk once. Return the requests per second, followed by the requests per CPU second of each process."""
     before = [cpu_s(pid) for pid in setup.pids]
     load = wait_for_wrk(start_wrk(setup.port, seconds, *arguments))
@@ -112,18 +124,19 @@ def _relay(reactor: str, service: int) -> Iterator[TunnelSetup]:
 @contextlib.contextmanager
 def _frp(service: int) -> Iterator[TunnelSetup]:
     """Run an frp tunnel with its defaults: TLS and one multiplexed connection."""
-    control, port = free_port(), free_port()
+    control = free_port()
+    port = free_port()
     tunnel = {"name": "bench", "type": "tcp", "localPort": service, "remotePort": port}
     with temp_directory() as directory:
-        argv = _with_file(directory, "frps", {"bindAddr": "127.0.0.1", "bindPort": control})
+        argv = _write_config(directory, "frps", {"bindAddr": "127.0.0.1", "bindPort": control})
         with Server(argv, {"control": f"tcp://127.0.0.1:{control}"}, directory) as server:
-            argv = _with_file(
+            argv = _write_config(
                 directory, "frpc", {"serverAddr": "127.0.0.1", "serverPort": control, "proxies": [tunnel]}
             )
             with _client(argv, port) as client:
                 yield TunnelSetup(port, (server.pid, client.pid))
 
 
-def _with_file(directory: Path, program: str, settings: dict[str, object]) -> list[str]:
+def _write_config(directory: Path, program: str, settings: dict[str, object]) -> list[str]:
     (directory / f"{program}.json").write_text(json.dumps(settings | {"log": {"level": "warn"}}))
     return [str(find_executable(program)), "-c", str(directory / f"{program}.json")]

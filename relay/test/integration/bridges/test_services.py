@@ -26,21 +26,26 @@ from relay.wire import kinds
 from relay.wire.message import Message
 
 PARENT = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01"
+# The encoded responses of gRPC's health service.
+SERVING = b"\x08\x01"
+NOT_SERVING = b"\x08\x02"
 
 
 class Choice(SynchronousTestCase):
     """The node is in zone ``a`` of the region ``north``."""
 
-    def chosen(self, count: int, *instances: Instance) -> str:
-        """Return the addresses chosen for ``count`` calls, joined into one string."""
-        balancer = InstanceBalancer("a", "north")
+    def choose_addresses(self, count: int, *instances: Instance) -> str:
+        """Return the addresses choose_addresses for ``count`` calls, joined into one string."""
+        balancer = InstanceBalancer(zone="a", region="north")
         balancer.update(instances)
         for entry in balancer.by_address.values():
-            entry.healthy = entry.instance.address != "ill"
-        return "".join(choice.instance.address for _ in range(count) if (choice := balancer.choose()))
+            entry.healthy = entry.instance.address != "unhealthy"
+        choices = [balancer.choose() for _ in range(count)]
+        return "".join(choice.instance.address for choice in choices if choice is not None)
 
     def test_choices_follow_weights(self):
-        choices = self.chosen(12, Instance("x", 3), Instance("y", 2), Instance("z"), Instance("0", 0))
+        weights = {"x": 3, "y": 2, "z": 1, "unused": 0}
+        choices = self.choose_addresses(12, *(Instance(address, weight) for address, weight in weights.items()))
         self.assertEqual(Counter(choices), {"x": 6, "y": 4, "z": 2})
         self.assertNotIn("xxx", choices)
 
@@ -51,12 +56,12 @@ class Choice(SynchronousTestCase):
         """
         far = Instance("f", zone="a", region="south")
         region = Instance("r", zone="b", region="north")
-        ill = Instance("ill", zone="a")
-        drains = Instance("d", zone="a", draining=True)
-        self.assertEqual(self.chosen(2, far, region, Instance("z", zone="a")), "zz")
-        self.assertEqual(self.chosen(2, far, region, ill, drains), "rr")
-        self.assertEqual(self.chosen(2, far, ill, drains), "ff")
-        self.assertEqual(self.chosen(2, ill, drains), "")
+        unhealthy = Instance("unhealthy", zone="a")
+        draining = Instance("d", zone="a", draining=True)
+        self.assertEqual(self.choose_addresses(2, far, region, Instance("z", zone="a")), "zz")
+        self.assertEqual(self.choose_addresses(2, far, region, unhealthy, draining), "rr")
+        self.assertEqual(self.choose_addresses(2, far, unhealthy, draining), "ff")
+        self.assertEqual(self.choose_addresses(2, unhealthy, draining), "")
 
 
 class FakeCatalog:
@@ -84,20 +89,33 @@ class Fairness(SynchronousTestCase):
         provider.instances.update([Instance("x")])
         provider.instances.by_address["x"].healthy = True
 
-        def refusal(user: str) -> str:
+        def error_of_call_by(user: str) -> str:
             answer = FakeResponder()
             core.connect(user)
             provider.pull([*core.hub.sessions.values()][-1], Message(kinds.PULL, "p"), answer)
             return str(answer.error or "")
 
-        self.assertEqual([refusal("ann") for _ in range(9)], [""] * 9)
-        self.assertIn("client_percent", refusal("ann"))
-        self.assertEqual(refusal("bob"), "")
+        self.assertEqual([error_of_call_by("ann") for _ in range(9)], [""] * 9)
+        self.assertIn("client_percent", error_of_call_by("ann"))
+        self.assertEqual(error_of_call_by("bob"), "")
         held[0].callback((b"", kinds.RAW))
-        self.assertEqual(refusal("ann"), "")
+        self.assertEqual(error_of_call_by("ann"), "")
 
 
-class Calling(WithServers):
+def stopping_provider(test):
+    """Run a coroutine test on the case's own reactor, and stop its provider afterwards."""
+
+    def run(self):
+        async def body():
+            await test(self)
+            await self.provider.stop()
+
+        self.drive(body)
+
+    return run
+
+
+class ProviderCase(WithServers):
     async def start_provider(self, paths: list[str], addresses: list[str], **settings: Any) -> None:
         """Start a provider with one procedure per path, named after the path."""
         procedures = tuple(ServiceProcedure(name=path, path=path) for path in paths)
@@ -116,7 +134,7 @@ class Calling(WithServers):
 
     def start_call(self, name: str, body: bytes = b"", codec: int = kinds.RAW) -> FakeResponder:
         answer = FakeResponder()
-        message = Message(kinds.PULL, name, body, codec, 0, 1, {kinds.TRACEPARENT: PARENT})
+        message = Message(kinds.PULL, name, body, codec, seq=1, fields={kinds.TRACEPARENT: PARENT})
         self.provider.pull(self.session, message, answer)
         return answer
 
@@ -131,57 +149,114 @@ class Calling(WithServers):
     async def wait_for_usable_instances(self, count: int) -> None:
         await self.until(lambda: len(self.provider.instances.usable()) == count)
 
-    def test_http_service_calls_skip_unreachable_instance(self):
-        """A call that reached an instance is not retried. Also covers errors, limits, health checks and draining."""
-        held: list[Any] = []
-        health = [200]
 
-        def answer(request: Any) -> Any:
-            if request.path == b"/hold":
-                held.append(request)
-                return NOT_DONE_YET
-            request.setResponseCode({b"/health": health[0], b"/busy": 503}.get(request.path, 200))
-            request.setHeader("content-type", request.getHeader("content-type") or "text/plain")
-            values = (request.getHeader(header) or "" for header in ("relay-user", "traceparent"))
-            return " ".join(values).encode() if request.path == b"/who" else request.content.read()
+class HttpServiceTests(ProviderCase):
+    paths = ("/echo", "/who", "/busy", "/hold")
 
-        async def body() -> None:
-            address = f"127.0.0.1:{self.reactor.listenTCP(0, self.site(answer), interface='127.0.0.1').getHost().port}"
-            paths = ["/echo", "/who", "/busy", "/hold"]
-            await self.start_provider(paths, [self.closed_port(), address, "beyond-the-limit"], reply_bytes_max=100)
-            await self.wait_for_usable_instances(2)
+    def start_server(self):
+        self.held_requests = []
+        self.statuses = {b"/health": 200, b"/busy": 503}
+        port = self.reactor.listenTCP(0, self.site(self.respond), interface="127.0.0.1")
+        self.address = f"127.0.0.1:{port.getHost().port}"
+
+    def respond(self, request):
+        if request.path == b"/hold":
+            self.held_requests.append(request)
+            return NOT_DONE_YET
+
+        request.setResponseCode(self.statuses.get(request.path, 200))
+        request.setHeader("content-type", request.getHeader("content-type") or "text/plain")
+        if request.path == b"/who":
+            return f"{request.getHeader('relay-user')} {request.getHeader('traceparent')}".encode()
+        return request.content.read()
+
+    async def start(self, **settings):
+        self.start_server()
+        await self.start_provider(self.paths, [self.address], **settings)
+        await self.wait_for_usable_instances(1)
+
+    async def start_held_call(self):
+        count_before = len(self.held_requests)
+        call = self.start_call("/hold")
+        await self.until(lambda: len(self.held_requests) > count_before)
+        return call
+
+    @stopping_provider
+    async def test_unreachable_instance_is_skipped(self):
+        self.start_server()
+        await self.start_provider(self.paths, [self.closed_port(), self.address, "beyond-the-limit"])
+        await self.wait_for_usable_instances(2)
+        for _ in range(4):
             self.assertEqual(await self.call("/echo", b"[1]", kinds.JSON), (b"[1]", kinds.JSON))
-            self.assertEqual((await self.call("/who"))[0], f"j%C3%B6rg {PARENT}".encode())
-            busy = await self.call("/busy", b"later")
-            self.assertEqual((busy.app_code, str(busy), busy.temporary), (1503, "later", True))
-            self.assertIn("more than 100 bytes", str(await self.call("/echo", bytes(101))))
-            await self.provider.stop()
 
-            await self.start_provider(paths, [address], health="/health", calls_max=2)
-            await self.wait_for_usable_instances(1)
-            lost = self.start_call("/hold")
-            await self.until(lambda: held)
-            pending = self.start_call("/hold")
-            self.assertIsInstance(await self.call("/echo"), errors.Full)
-            await self.until(lambda: len(held) == 2)
-            held[0].transport.abortConnection()
-            self.assertEqual((await self.outcome_of(lost)).outcome, "unknown")
-            for health[0], count in ((500, 0), (200, 1)):
-                await self.wait_for_usable_instances(count)
-            self.catalog.all = [Instance(address, draining=True)]
-            await self.wait_for_usable_instances(0)
-            self.assertIsInstance(await self.call("/echo"), errors.NoProvider)
-            held[1].finish()
-            self.assertEqual((await self.outcome_of(pending), len(held)), ((b"", kinds.RAW), 2))
-            self.assertEqual(self.provider.outcomes, {"answered": 1, "failed": 0, "lost": 1, "refused": 2})
-            await self.provider.stop()
+    @stopping_provider
+    async def test_user_and_trace_are_sent_as_headers(self):
+        await self.start()
+        body, _ = await self.call("/who")
+        self.assertEqual(body.decode(), f"j%C3%B6rg {PARENT}")
 
-        self.drive(body)
+    @stopping_provider
+    async def test_error_status_becomes_application_error(self):
+        await self.start()
+        error = await self.call("/busy", b"later")
+        self.assertEqual((error.app_code, str(error), error.temporary), (1503, "later", True))
 
+    @stopping_provider
+    async def test_reply_size_is_limited(self):
+        await self.start(reply_bytes_max=100)
+        self.assertIn("more than 100 bytes", str(await self.call("/echo", bytes(101))))
+
+    @stopping_provider
+    async def test_concurrent_calls_are_limited(self):
+        await self.start(calls_max=2)
+        calls = [await self.start_held_call() for _ in range(2)]
+        self.assertIsInstance(await self.call("/echo"), errors.Full)
+
+        for request, call in zip(self.held_requests, calls, strict=True):
+            request.finish()
+            await self.outcome_of(call)
+        self.assertEqual(self.provider.outcomes, {"answered": 2, "failed": 0, "lost": 0, "refused": 1})
+
+    @stopping_provider
+    async def test_call_that_reached_an_instance_is_not_retried(self):
+        await self.start()
+        call = await self.start_held_call()
+        self.held_requests[0].transport.abortConnection()
+
+        self.assertEqual((await self.outcome_of(call)).outcome, "unknown")
+        self.assertEqual(len(self.held_requests), 1)
+        self.assertEqual(self.provider.outcomes, {"answered": 0, "failed": 0, "lost": 1, "refused": 0})
+
+    @stopping_provider
+    async def test_running_call_survives_failed_health_check(self):
+        await self.start(health="/health")
+        call = await self.start_held_call()
+        self.statuses[b"/health"] = 500
+        await self.wait_for_usable_instances(0)
+        self.statuses[b"/health"] = 200
+        await self.wait_for_usable_instances(1)
+
+        self.held_requests[0].finish()
+        self.assertEqual(await self.outcome_of(call), (b"", kinds.RAW))
+
+    @stopping_provider
+    async def test_draining_instance_only_finishes_its_calls(self):
+        await self.start()
+        call = await self.start_held_call()
+        self.catalog.all = [Instance(self.address, draining=True)]
+        await self.wait_for_usable_instances(0)
+        self.assertIsInstance(await self.call("/echo"), errors.NoProvider)
+
+        self.held_requests[0].finish()
+        self.assertEqual(await self.outcome_of(call), (b"", kinds.RAW))
+        self.assertEqual(self.provider.outcomes, {"answered": 1, "failed": 0, "lost": 0, "refused": 1})
+
+
+class GrpcServiceTests(ProviderCase):
     def grpc_server(self) -> str:
         """Start a server that accepts four concurrent calls per connection, and return its address."""
         self.release = threading.Event()
-        self.health = [b"\x08\x01"]
+        self.health = SERVING
         self.holding: list[Any] = []
         self.addCleanup(self.release.set)
 
@@ -193,7 +268,7 @@ class Calling(WithServers):
         methods = {
             "Echo": lambda request, context: request,
             "Hold": hold,
-            "Check": lambda request, context: self.health[0],
+            "Check": lambda request, context: self.health,
             "Who": lambda request, context: dict(context.invocation_metadata())["relay-user"].encode(),
             "Fail": lambda request, context: context.abort(grpc.StatusCode.NOT_FOUND, "kein Kunde ö"),
         }
@@ -205,39 +280,70 @@ class Calling(WithServers):
         self.addCleanup(lambda: self.server.stop(0).wait())
         return f"127.0.0.1:{port}"
 
-    def test_grpc_service_calls_work_end_to_end(self):
-        """Covers messages over the HTTP/2 window, more calls than streams, cancellation and graceful shutdown."""
-        address = self.grpc_server()
+    async def start(self):
+        paths = [f"/t/{method}" for method in ("Echo", "Who", "Fail", "Hold", "None")]
+        addresses = [self.closed_port(), self.grpc_server()]
+        await self.start_provider(paths, addresses, protocol="grpc", health="/t/Check", reply_bytes_max=300_000)
+        await self.wait_for_usable_instances(1)
 
-        async def body() -> None:
-            paths = [f"/t/{method}" for method in ("Echo", "Who", "Fail", "Hold", "None")]
-            addresses = [self.closed_port(), address]
-            await self.start_provider(paths, addresses, protocol="grpc", health="/t/Check", reply_bytes_max=300_000)
-            await self.wait_for_usable_instances(1)
-            for size in (0, 300_000):
-                self.assertEqual(await self.call("/t/Echo", bytes(size)), (bytes(size), kinds.PROTOBUF))
-            self.assertIn("more than 300000 bytes", str(await self.call("/t/Echo", bytes(300_001))))
-            many = [self.start_call("/t/Echo", b"%d" % number) for number in range(20)]
-            self.assertEqual(
-                [(await self.outcome_of(call))[0] for call in many], [b"%d" % number for number in range(20)]
-            )
-            self.assertEqual((await self.call("/t/Who"))[0], b"j%C3%B6rg")
-            failed = await self.call("/t/Fail")
-            self.assertEqual((failed.app_code, str(failed)), (1005, "kein Kunde ö"))
-            self.assertEqual((await self.call("/t/None", bytes(200_000))).app_code, 1012)
-            self.assertIsInstance(await self.call("/t/Echo", b"{}", kinds.JSON), errors.BadBody)
-            for self.health[0], count in ((b"\x08\x02", 0), (b"\x08\x01", 1)):
-                await self.wait_for_usable_instances(count)
-            cancelled = self.start_call("/t/Hold")
-            await self.until(lambda: self.holding)
-            cancelled.cancel()
-            await self.until(lambda: not self.holding[0].is_active())
-            pending = self.start_call("/t/Hold")
-            await self.until(lambda: len(self.holding) == 2)
-            self.server.stop(120)
-            await self.wait_for_usable_instances(0)
-            self.release.set()
-            self.assertEqual((await self.outcome_of(pending))[0], b"late")
-            await self.provider.stop()
+    @stopping_provider
+    async def test_messages_may_exceed_the_window_but_not_the_limit(self):
+        await self.start()
+        self.assertIn("more than 300000 bytes", str(await self.call("/t/Echo", bytes(300_001))))
+        for size in (0, 300_000):
+            self.assertEqual(await self.call("/t/Echo", bytes(size)), (bytes(size), kinds.PROTOBUF))
 
-        self.drive(body)
+    @stopping_provider
+    async def test_calls_wait_for_a_free_stream(self):
+        await self.start()
+        bodies = [b"%d" % number for number in range(20)]
+        calls = {body: self.start_call("/t/Echo", body) for body in bodies}
+        for body, call in calls.items():
+            self.assertEqual(await self.outcome_of(call), (body, kinds.PROTOBUF))
+
+    @stopping_provider
+    async def test_user_is_sent_as_metadata(self):
+        await self.start()
+        self.assertEqual(await self.call("/t/Who"), (b"j%C3%B6rg", kinds.PROTOBUF))
+
+    @stopping_provider
+    async def test_status_becomes_application_error(self):
+        await self.start()
+        unimplemented = await self.call("/t/None", bytes(200_000))
+        not_found = await self.call("/t/Fail")
+        self.assertEqual(unimplemented.app_code, 1012)
+        self.assertEqual((not_found.app_code, str(not_found)), (1005, "kein Kunde ö"))
+
+    @stopping_provider
+    async def test_json_is_refused(self):
+        await self.start()
+        self.assertIsInstance(await self.call("/t/Echo", b"{}", kinds.JSON), errors.BadBody)
+
+    @stopping_provider
+    async def test_instance_is_usable_only_while_serving(self):
+        await self.start()
+        self.health = NOT_SERVING
+        await self.wait_for_usable_instances(0)
+        self.health = SERVING
+        await self.wait_for_usable_instances(1)
+        self.assertEqual(await self.call("/t/Echo"), (b"", kinds.PROTOBUF))
+
+    @stopping_provider
+    async def test_cancellation_reaches_the_server(self):
+        await self.start()
+        call = self.start_call("/t/Hold")
+        await self.until(lambda: self.holding)
+        call.cancel()
+        await self.until(lambda: not self.holding[0].is_active())
+        self.assertEqual(await self.call("/t/Echo"), (b"", kinds.PROTOBUF))
+
+    @stopping_provider
+    async def test_running_call_survives_graceful_shutdown(self):
+        await self.start()
+        call = self.start_call("/t/Hold")
+        await self.until(lambda: self.holding)
+        self.server.stop(grace=120)
+        await self.wait_for_usable_instances(0)
+
+        self.release.set()
+        self.assertEqual(await self.outcome_of(call), (b"late", kinds.PROTOBUF))

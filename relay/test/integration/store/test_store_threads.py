@@ -22,6 +22,17 @@ from relay.store.sqlite import store as sqlite
 from relay.store.sqlite.store import SqliteStore
 from relay.test.support.models.store_contract import Contract
 
+# Two fields in the header of SQLite's WAL index.
+FRAMES_WRITTEN = slice(16, 20)
+FRAMES_COPIED = slice(96, 100)
+
+
+def submit(method: Callable[..., None], *arguments: Any) -> Deferred[Any]:
+    """Call a store's method, and return a Deferred for the value that it passes to its callback."""
+    result: Deferred[Any] = Deferred()
+    method(*arguments, result.callback)
+    return result
+
 
 class ThreadTests(Contract, TestCase):
     def create_stores(self, **settings: Any) -> StoreFactory:
@@ -55,28 +66,28 @@ class ThreadTests(Contract, TestCase):
         queues = stores.queue_store
         presence = stores.presence
         stores.start()
-        ends: list[Deferred[Any]] = []
-
-        def submit(method: Callable[..., None], *arguments: Any) -> Deferred[Any]:
-            answer: Deferred[Any] = Deferred()
-            method(*arguments, answer.callback)
-            return answer
 
         def settle(batch: Any) -> Deferred[Any]:
             presence.seen([("r", f"u{put.number}", put.number) for put in batch])
             return submit(queues.settle, [QueueSettlement("r", put.queue, put.number, ACKED) for put in batch])
 
-        for n in range(200):
-            ends.append(submit(history.append, [self.publication(bytes(500), f"c{n % 7}") for _ in range(10)]))
-            ends.append(
-                submit(queues.put, [self.message(bytes(200), f"q{n % 5}") for _ in range(10)]).addCallback(settle)
-            )
-            ends.append(submit(history.read, HistoryQuery("r", f"c{n % 7}", limit=1000)))
-        results = await gatherResults(ends)
-        for page in results[2::3]:
+        appends = []
+        settlements = []
+        reads = []
+        for number in range(200):
+            channel = f"c{number % 7}"
+            jobs = [self.message(bytes(200), f"q{number % 5}") for _ in range(10)]
+            appends.append(submit(history.append, [self.publication(bytes(500), channel) for _ in range(10)]))
+            settlements.append(submit(queues.put, jobs).addCallback(settle))
+            reads.append(submit(history.read, HistoryQuery("r", channel, limit=1000)))
+
+        await gatherResults(appends)
+        for page in await gatherResults(reads):
             offsets = [publication.offset for publication in page.publications]
             self.assertEqual(offsets, list(range(1, len(offsets) + 1)))
-        self.assertEqual([settlement.error for batch in results[1::3] for settlement in batch], [None] * 2000)
+        settled_batches = await gatherResults(settlements)
+        self.assertEqual([settlement.error for batch in settled_batches for settlement in batch], [None] * 2000)
+
         pages = await gatherResults([submit(history.read, HistoryQuery("r", f"c{n}", limit=1000)) for n in range(7)])
         self.assertEqual(sum(len(page.publications) for page in pages), 2000)
         self.assertEqual(await submit(queues.states), [])
@@ -93,6 +104,7 @@ class ThreadTests(Contract, TestCase):
         for _ in range(100):
             history.append([self.publication()], answers.append)
         presence.seen([("r", "u", 5)])
+
         stopped = stores.stop()
         late = self.publication()
         history.append([late], lambda _: None)
@@ -100,13 +112,14 @@ class ThreadTests(Contract, TestCase):
         states: list[Any] = []
         queues.states(states.append)
         self.assertIsInstance(states[0], Unavailable)
+
         await stopped
         self.assertEqual([batch[0].offset for batch in answers], list(range(1, 101)))
-        again = SqliteStore(os.path.join(self.directory, "relay.db"), Store(), lambda: self.now_ms, os.urandom)
-        again.open()
-        self.addCleanup(again.stop)
-        self.assertEqual(again.reader.read(HistoryQuery("r", "c", limit=1)).last, 100)
-        self.assertEqual(again.reader.last_seen("r", "u"), 5)
+        reopened = SqliteStore(os.path.join(self.directory, "relay.db"), Store(), lambda: self.now_ms, os.urandom)
+        reopened.open()
+        self.addCleanup(reopened.stop)
+        self.assertEqual(reopened.reader.read(HistoryQuery("r", "c", limit=1)).last, 100)
+        self.assertEqual(reopened.reader.last_seen("r", "u"), 5)
 
     async def test_full_disk_is_logged_once(self) -> None:
         """Small writes may succeed while the disk is nearly full, so recovery is logged only once it lasts."""
@@ -116,6 +129,7 @@ class ThreadTests(Contract, TestCase):
         store = SqliteStore(os.path.join(self.mktemp(), "relay.db"), Store(), lambda: self.now_ms, os.urandom)
         store.open()
         self.addCleanup(store.stop)
+
         for _ in range(4):
             store.writer.disk_full_error = "the disk is full"
             store.writer.counters.disk_full_errors += 1
@@ -124,6 +138,7 @@ class ThreadTests(Contract, TestCase):
             store.complete_writes([])
             store.tick()
         self.assertEqual(logged, ["full"])
+
         store.tick()
         store.tick()
         self.assertEqual(logged, ["full", "room"])
@@ -137,9 +152,7 @@ class ThreadTests(Contract, TestCase):
         stores.start()
         sizes = []
         for _ in range(150):
-            answer: Deferred[Any] = Deferred()
-            history.append([self.publication(bytes(20_000)) for _ in range(5)], answer.callback)
-            await answer
+            await submit(history.append, [self.publication(bytes(20_000)) for _ in range(5)])
             sizes.append(self.log_bytes())
         self.assertTrue(max(sizes) < 5_000_000, max(sizes))
 
@@ -154,8 +167,8 @@ class ThreadTests(Contract, TestCase):
             def execute(self, sql: str, *parameters: Any) -> sqlite3.Cursor:
                 """At the start of each checkpoint, record whether the log's index says that everything is copied."""
                 if "wal_checkpoint" in sql and threading.current_thread().name == "store-keeper":
-                    head = os.pread(index, 100, 0)
-                    copied.append(head[16:20] == head[96:100])
+                    header = os.pread(index, FRAMES_COPIED.stop, 0)
+                    copied.append(header[FRAMES_WRITTEN] == header[FRAMES_COPIED])
                 return super().execute(sql, *parameters)
 
         real = sqlite3.connect
@@ -167,15 +180,13 @@ class ThreadTests(Contract, TestCase):
         index = os.open(os.path.join(self.directory, "relay.db-shm"), os.O_RDONLY)
         self.addCleanup(os.close, index)
         self.addCleanup(stores.stop)  # closing a file would release all of the process's locks on it
+
         for n in range(40):
-            answer: Deferred[Any] = Deferred()
-            history.append([self.publication(bytes(100_000)) for _ in range(5 * (n % 2))], answer.callback)
-            await answer
+            await submit(history.append, [self.publication(bytes(100_000)) for _ in range(5 * (n % 2))])
             for _ in range(20):
-                paused: Deferred[Any] = Deferred()
-                queues.pause("r", "q", True, paused.callback)
-                await paused
-        self.assertEqual((any(copied), bool(copied)), (False, True))
+                await submit(queues.pause, "r", "q", True)  # changes nothing after the first time
+
+        self.assertEqual(set(copied), {False})
 
     async def test_log_shrinks_after_reader_ends(self) -> None:
         warnings: list[dict[str, Any]] = []
@@ -187,9 +198,7 @@ class ThreadTests(Contract, TestCase):
 
         async def write(times: int) -> None:
             for _ in range(times):
-                answer: Deferred[Any] = Deferred()
-                history.append([self.publication(bytes(20_000)) for _ in range(5)], answer.callback)
-                await answer
+                await submit(history.append, [self.publication(bytes(20_000)) for _ in range(5)])
 
         await write(1)
         reader = sqlite3.connect(os.path.join(self.directory, "relay.db"), isolation_level=None)
@@ -199,9 +208,11 @@ class ThreadTests(Contract, TestCase):
         await write(20)
         self.assertTrue(self.log_bytes() > 2_000_000)
         self.assertEqual(stores.statistics()["log_bytes"], self.log_bytes())
+
         stores._tick()
         stores._tick()
         self.assertEqual([warning["size"] for warning in warnings], [self.log_bytes()])
+
         reader.execute("COMMIT")
         await write(20)
         self.assertTrue(self.log_bytes() < 1_000_000, self.log_bytes())
@@ -232,9 +243,8 @@ class ThreadTests(Contract, TestCase):
         path = self.write_corrupt_file()
         self.assert_queue_store_fails(stores)
         os.remove(path)
-        answer: Deferred[Any] = Deferred()
-        stores.queue_store.put([self.message()], answer.callback)
-        self.assertEqual((await answer)[0].number, 1)
+        (put,) = await submit(stores.queue_store.put, [self.message()])
+        self.assertEqual(put.number, 1)
 
     async def test_memory_kind_keeps_everything_in_memory(self) -> None:
         clock = Clock()

@@ -21,14 +21,18 @@ from relay.wire.message import Message
 class SeriesTests(FastPathCase):
     """Ann publishes to the durable channel ``safe``. Both implementations must agree after each step."""
 
+    # SAFE is three publications, of which the first and the last ask for a reply.
+    # A client's ``send`` returns the number of frames that the fast path left to Python.
+
     def test_durable_batch_is_delivered_after_storing(self) -> None:
         for members in ((), (self.bob,)):
             for member in members:
                 member.send(request_with(kinds.SUBSCRIBE, "safe"))
-            self.stored()
-            self.assertEqual(self.ann.send(*SAFE) + self.ann.send(*SAFE), 0 if members else 3)
+            self.complete_writes()
+            frames_left_to_python = self.ann.send(*SAFE) + self.ann.send(*SAFE)
+            self.assertEqual(frames_left_to_python, 0 if members else len(SAFE))
             self.assertEqual(self.ann.take() + self.bob.take(), [])
-            answers = self.stored()
+            answers = self.complete_writes()
             self.assertEqual(
                 [(message.seq, message.get(kinds.REACHED)) for message in answers], [(7, len(members))] * 4
             )
@@ -47,7 +51,7 @@ class SeriesTests(FastPathCase):
 
         for reached, name in ((0, "other"), (1, "safe"), (2, "$group.workers.safe")):
             self.bob.send(request_with(kinds.SUBSCRIBE, name))
-            self.stored()
+            self.complete_writes()
             self.assertEqual(self.ann.send(*SAFE), 0)
             self.twins.both(lambda side: side.core.store())
             self.twins.agree()
@@ -67,14 +71,14 @@ class SeriesTests(FastPathCase):
     def test_store_error_reaches_each_publication(self) -> None:
         self.connect_clients(config=Config(history=HistoryLimits(waiting_bytes_max=70)))
         self.ann.send(SAFE[0])
-        self.stored()
+        self.complete_writes()
 
         self.ann.send(*SAFE[:2])
         self.ann.send(*SAFE[:2])
         self.assertEqual([message.get(kinds.ERROR_NAME) for message in self.ann.take()], ["full"] * 2)
 
         self.twins.both(lambda side: setattr(side.core.durable, "failing", errors.Unavailable()))
-        self.assertEqual([message.get(kinds.ERROR_NAME) for message in self.stored()], ["unavailable"] * 2)
+        self.assertEqual([message.get(kinds.ERROR_NAME) for message in self.complete_writes()], ["unavailable"] * 2)
 
     def test_batched_replies_match_single_ones(self) -> None:
         for form, resume in (("tcp", True), ("joined", True), ("ws", True), ("tcp", False)):
@@ -85,11 +89,14 @@ class SeriesTests(FastPathCase):
             self.ann.send(Message(kinds.PONG, fields={kinds.RECEIVED: self.ann.received}))
             self.assertEqual(session_of(self.twins.sides[0], "ann").unacked_bytes, 0)
             self.twins.both(lambda side: side.core.pass_time(self.twins.config.timing.heartbeat_s * 0.6))
-            self.assertEqual((self.publish_batch(), len(NO_RESUME_BUFFER)), ([7, 9], 0))
+            self.assertEqual(self.publish_batch(), [7, 9])
+            self.assertEqual(len(NO_RESUME_BUFFER), 0)
 
     def test_batch_without_acks_gets_no_replies(self) -> None:
         self.publish_batch()
-        self.assertEqual((self.ann.send(SAFE[1], SAFE[1]), self.stored()), (0, []))
+        without_reply = SAFE[1]
+        self.assertEqual(self.ann.send(without_reply, without_reply), 0)
+        self.assertEqual(self.complete_writes(), [])
 
     def test_older_replies_are_evicted_from_resume_buffer(self) -> None:
         self.connect_clients(config=Config(timing=Timing(resume_bytes_max=1000, resume_ack_bytes=500)))
@@ -108,24 +115,24 @@ class SeriesTests(FastPathCase):
             self.publish_batch()
             self.assertEqual(self.ann.send(*SAFE), 0)
             self.twins.both(change)
-            self.assertNotIn(kinds.REPLY, [message.kind for message in self.stored()])
+            self.assertNotIn(kinds.REPLY, [message.kind for message in self.complete_writes()])
 
     def test_replies_follow_encoding_of_resumed_connection(self) -> None:
         self.publish_batch()
         self.publish_batch()
         self.ann.send(*SAFE)
 
-        self.ann.received -= 2
+        self.ann.received -= 2  # the last two replies were lost with the connection
         self.ann = self.twins.client("json", "ann", was=self.ann)
-        offsets = [message.get(kinds.OFFSET) for message in self.stored() if message.kind == kinds.REPLY]
+        offsets = [message.get(kinds.OFFSET) for message in self.complete_writes() if message.kind == kinds.REPLY]
         self.assertEqual(offsets, [4, 6, 7, 9])
 
     def publish_batch(self) -> list[int]:
         """Publish and store three messages, and return the offsets in Ann's replies."""
         self.ann.send(*SAFE)
-        return [message.get(kinds.OFFSET) for message in self.stored() if message.kind == kinds.REPLY]
+        return [message.get(kinds.OFFSET) for message in self.complete_writes() if message.kind == kinds.REPLY]
 
-    def stored(self) -> list[Message]:
+    def complete_writes(self) -> list[Message]:
         """Complete the pending writes, and return the frames that Ann has received."""
         self.twins.both(lambda side: side.core.store())
         self.twins.agree()

@@ -74,8 +74,8 @@ class StartUpTests(SynchronousTestCase):
 
     def setUp(self):
         self.now_s = int(time.time()) - 3 * DAY_S
-        self.steady_s = 0.0
-        self.patch(core, "monotonic_with_suspend", lambda: self.steady_s)
+        self.monotonic_s = 0.0
+        self.patch(core, "monotonic_with_suspend", lambda: self.monotonic_s)
         self.patch(auth, "deferToThreadPool", lambda reactor, pool, call, *arguments: succeed(call(*arguments)))
         self.rows = [
             Revocation(realm="default", token="old", until=self.now_s - 60),
@@ -95,16 +95,16 @@ class StartUpTests(SynchronousTestCase):
         if len(nodes) > 1:
             self.clock.update_agreed_time(nodes)
 
-    def agree(self):
+    def hear_time_from_majority(self):
         for node in (2, 3):
             self.clock.handshake_received(node, [f"clock {self.now_s * 1000}"])
 
     def assert_kept(self, *tokens):
         self.auth.tick(0.0)
+        in_memory = [revocation.token for revocation in self.auth.revocations]
         in_file = [msgspec.json.decode(line)["token"] for line in (self.data / FILE).read_bytes().split()]
-        self.assertEqual(
-            ([revocation.token for revocation in self.auth.revocations], in_file), (list(tokens), list(tokens))
-        )
+        self.assertEqual(in_memory, list(tokens))
+        self.assertEqual(in_file, list(tokens))
 
     def table_sync(self, revocations, count_max):
         """Return a ``SharedTableSync`` that has received the rows, and the list of the rows that it deletes."""
@@ -126,19 +126,19 @@ class StartUpTests(SynchronousTestCase):
         self.assertRaises(Unauthenticated, self.auth.revocations.check, identity)
         self.failureResultOf(self.auth.revocations.add(Revocation(realm="default", token="new"), 2), LimitExceeded)
 
-        self.agree()
+        self.hear_time_from_majority()
         self.assert_kept("live")
         self.assertRaises(Unauthenticated, self.auth.revocations.check, identity)
 
     def test_replicated_revocations_are_kept_until_the_time_is_known(self):
         (self.data / FILE).unlink()
         self.start()
-        sync, deleted = self.table_sync(self.auth.revocations, 1)
+        sync, deleted = self.table_sync(self.auth.revocations, count_max=1)
         self.assert_kept("old", "live")
         sync.poll()
         self.assertEqual(deleted, [])
 
-        self.agree()
+        self.hear_time_from_majority()
         sync.poll()
         self.assertEqual(deleted, [self.rows[0].row_name])
         self.assert_kept("live")
@@ -146,7 +146,7 @@ class StartUpTests(SynchronousTestCase):
     def test_other_workers_delete_no_rows_and_stay_within_the_limit(self):
         self.start()
         revocations = Revocations(self.data, time.time, None, False, lambda: False)
-        sync, deleted = self.table_sync(revocations, 2)
+        sync, deleted = self.table_sync(revocations, count_max=2)
         sync.poll()
         self.assertEqual((len(revocations), deleted), (2, []))
         self.successResultOf(revocations.add(Revocation(realm="default", token="new"), 2))
@@ -154,24 +154,24 @@ class StartUpTests(SynchronousTestCase):
 
     def test_own_clock_is_used_with_older_voters(self):
         self.start()
-        self.clock.handshake_received(2, [])
+        self.clock.handshake_received(2, [])  # an older release sends no time
         self.assert_kept("old", "live")
-        self.steady_s += OLDER_VOTER_S
+        self.monotonic_s += OLDER_VOTER_S
         self.assert_kept()
 
     def test_upgraded_voter_is_no_reason_to_use_own_clock(self):
         self.start()
         self.clock.handshake_received(2, [])
         self.clock.handshake_received(2, [f"clock {self.now_s * 1000}"])
-        self.steady_s += OLDER_VOTER_S
+        self.monotonic_s += OLDER_VOTER_S
         self.assert_kept("old", "live")
 
     def test_own_clock_is_used_without_a_cluster(self):
-        self.start(())
+        self.start(nodes=())
         self.assert_kept()
 
     def test_own_clock_is_used_in_a_single_node_cluster(self):
-        self.start((1,))
+        self.start(nodes=(1,))
         self.assert_kept()
 
     def test_last_values_are_kept_until_the_time_is_known(self):
@@ -180,7 +180,7 @@ class StartUpTests(SynchronousTestCase):
         deleted = []
         for revocation in self.rows:
             frame = encode_frame(Message(kinds.EVENT, revocation.token, b"x"))
-            stored.append(LastValue("default", revocation.token, frame, 1, revocation.until * 1000))
+            stored.append(LastValue("default", revocation.token, frame, at_ms=1, expires_ms=revocation.until * 1000))
         store = SimpleNamespace(take=lambda: stored, keep=lambda batch, done: deleted.extend(batch))
         values = self.core.router.last_values
         values.load(store, 1000, self.core.is_time_trusted)
@@ -188,7 +188,7 @@ class StartUpTests(SynchronousTestCase):
         values.submit()
         self.assertEqual((values.count, deleted), (2, []))
 
-        self.agree()
+        self.hear_time_from_majority()
         values.sweep()
         values.submit()
         self.assertEqual((values.count, [value.channel for value in deleted]), (1, ["old"]))
