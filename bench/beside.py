@@ -79,9 +79,13 @@ def cpu_us(row: str, server: Server, seconds: float) -> float:
 
 
 def _line(row: str, rounds: list[list[float]]) -> tuple[str, ...]:
-    """Return a workload's table row: the medians, their ratios, and a verdict that allows for the noise."""
-    now, then, again = (statistics.median(each) for each in zip(*rounds, strict=True))
-    ratio, itself = now / then, again / then
+    """Return a workload's table row: the median times and ratios, and a verdict that allows for the noise.
+
+    Ratios are taken within each round, because the machine's speed drifts between rounds.
+    """
+    now, then, _ = (statistics.median(times) for times in zip(*rounds, strict=True))
+    ratio = statistics.median(checkout / revision for checkout, revision, _ in rounds)
+    itself = statistics.median(control / revision for _, revision, control in rounds)
     noise = max(itself, 1 / itself)
     verdict = "met" if ratio <= max(MOST, noise) else "missed"
     if len(rounds) < LEAST_ROUNDS:
