@@ -39,6 +39,8 @@ ORDERING_KEYS = {f"{queue}/{number}": queue for queue in QUEUES for number in ra
 PAUSE_S = 0.2
 """The delay before a retry, and between the messages of a producer that has reached its total."""
 CUT_OFF_S = 0.5
+SLOTS_PER_MOVE = 300
+"""Moving this many slots can take a minute on a busy machine, during which no other fault is injected."""
 MUST_BE_ZERO = ("channels that differ", "jobs lost", "jobs out of order", "minutes without exactly one run")
 
 
@@ -115,7 +117,7 @@ def kill_primary(cluster, shard):
 
 def plan_faults(cluster, nodes, options):
     """Return the faults in order, with those of each kind spread evenly over the load."""
-    faults = [Fault(0.5, f"moved {options.slots} slots", partial(cluster.reshard, 0, 1, options.slots))]
+    faults = []
     for number in range(options.replacements):
         node = number % NODES
         faults.append(Fault(number / options.replacements, f"replaced node {node}", partial(replace, nodes[node])))
@@ -123,6 +125,10 @@ def plan_faults(cluster, nodes, options):
         shard = number % len(cluster.primaries)
         inject = partial(kill_primary, cluster, shard)
         faults.append(Fault(number / options.failovers, f"killed the primary of shard {shard}", inject))
+    for moved in range(0, options.slots, SLOTS_PER_MOVE):
+        count = min(SLOTS_PER_MOVE, options.slots - moved)
+        inject = partial(cluster.reshard, source=0, target=1, slots=count)
+        faults.append(Fault(moved / options.slots, f"moved {count} slots", inject))
     return sorted(faults, key=attrgetter("share_of_load"))
 
 

@@ -37,6 +37,7 @@ from relay.test.support.fixtures.mqtt_socket import MqttSocket
 from relay.test.support.polling import TIMEOUT_S, holds_within, until
 from relay.test.support.servers.node_process import NodeProcess, report, twistd_command
 from relay.test.support.servers.redis_process import RedisProcess, linked
+from relay.testing._process import responds_ok
 
 SECRET = secrets.token_hex(32)
 USERS = ("ann", "bob")
@@ -44,6 +45,19 @@ USERS = ("ann", "bob")
 SHARED_CHANNELS = CHANNELS[::2]
 CONSUMED_QUEUES = QUEUES[::2]
 MUST_BE_ZERO = ("publications lost", "channels out of order", "subscriptions that differ", "jobs lost")
+
+
+class UpgradableNode(NodeProcess):
+    """A node that runs the installation of the interpreter ``python``."""
+
+    def __init__(self, config, python):
+        super().__init__(config)
+        self.python = python
+        self.inside = lambda command: twistd_command(self.file, self.python)
+
+    def ready(self):
+        """Exclude no problems, because earlier versions do not know all of today's kinds."""
+        return responds_ok(self.web, "/readyz")
 
 
 def create_token(user, **claims):
@@ -93,7 +107,7 @@ async def upgrade_in_turn(nodes, load, hold_s):
     await hold()
     for node in nodes:
         await asyncio.to_thread(node.stop)
-        node.inside = list
+        node.python = sys.executable
         await asyncio.to_thread(node.start)
         await hold()
     load.faults_are_over = True
@@ -109,7 +123,7 @@ async def upgrade_under_load(nodes, hold_s):
                 await client.consume(queue, load.job_received)
 
         received = defaultdict(list)
-        subscriber = await stack.enter_async_context(await connect([node.tcp for node in nodes], token=token))
+        subscriber = await stack.enter_async_context(await connect(*(node.tcp for node in nodes), token=token))
         for name in SHARED_CHANNELS:
             await subscriber.subscribe(name, lambda event: received[event.name].append(event.value))
 
@@ -187,9 +201,8 @@ def campaign(old_python, hold_s):
             "api": {"this_machine": "admin"},
             "channels": rules,
         }
-        nodes = [stack.enter_context(contextlib.closing(NodeProcess(config))) for _ in USERS]
+        nodes = [stack.enter_context(contextlib.closing(UpgradableNode(config, old_python))) for _ in USERS]
         for node in nodes:
-            node.inside = lambda _, file=node.file: twistd_command(file, old_python)
             node.start()
 
         figures = asyncio.run(exercise(nodes, hold_s))
