@@ -9,6 +9,7 @@ Packages:
     auth        authenticators, tokens and revocations
     sessions    connections, the session lifecycle, resumption and migration between nodes
     channels    publish/subscribe, history, last values (retained messages) and presence
+    journal     MQTT's QoS 1 and 2 between nodes
     rpc         procedure registration, load balancing and pending calls
     queues      work queues
     rooms       game rooms

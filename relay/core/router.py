@@ -75,7 +75,7 @@ class Router:
         self.presence = Presence(hub, seen)
         read_slots = RecoveryLimiter(hub)
         self.last_values = self.histories.last_values
-        self.channels = Channels(hub, self.presence, self.histories, self.last_values, read_slots)
+        self.channels = Channels(hub, self.presence, self.histories, self.last_values, read_slots, self.sequencer)
         self.procedures = ProcedureRouter(hub, random)
         self.queues = Queues(hub, self.channels.publish_in_realm, self.sequencer)
         self._store_backlogs = self.sequencer.backlogs
@@ -160,6 +160,8 @@ class Router:
                 policy = self.histories.policy_for(message.name)
                 if policy is not None:
                     return HISTORY if policy.durable and message.get(kinds.AUDIENCE) is None else ""
+                if self.channels.journal.applies_to(session.realm.name, message):
+                    return HISTORY
                 awaits_store = message.seq and self.last_values.store is not None
                 if awaits_store and self.last_values.applies_to(self._hub.channel_rule(message.name), message):
                     return LAST_VALUES

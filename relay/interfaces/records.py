@@ -174,6 +174,8 @@ class LastValue(msgspec.Struct, frozen=True, gc=False):
     epoch: str = ""
 
 
+_JOURNAL_PART: Final = "journal"
+"""The name prefix of the parts of a stored session that hold its position in the session journal."""
 POSITIONS_PART: Final = "positions"
 """A stored session consists of named parts. Those with this prefix hold the session's positions in durable channels."""
 

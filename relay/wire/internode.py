@@ -58,7 +58,8 @@ class Target(msgspec.Struct, array_like=True, frozen=True):
         PROCEDURE   A provider of procedure ``name``.
         DEVICE *    A device claim: ``device`` of user ``name`` is starting a session on another node. Close that
                     device's local session. If ``text`` is set, only report whether the local session is connected.
-        CHOSEN      The subscribers of channel ``name`` that match ``audience``.
+        CHOSEN      The subscribers of channel ``name`` that match ``audience``. Here and in ``KEPT``, ``text``
+                    names the publication's entry in the session journal, if it has one.
         GROUP       One member of the shared subscription ``name``.
         COMMANDS    Commands for session ``name``, which its client sent to a node that does not host the session. They
                     are in the message body, and ``text`` is the client's credential.

@@ -195,8 +195,10 @@ FOLLOWED: Final = 134
 WORTH_UNTIL: Final = 135
 # The payload as a WAMP client sent it, if it is too large for metadata (``relay.dialects.wamp.originals``).
 ORIGINAL: Final = 136
+# In a live event: the epoch and offset of its entry in the session journal (``relay.core.journal``).
+_JOURNAL_ENTRY: Final = 137
 OFF_WIRE: Final = frozenset(
-    (REFUSE, AUDIENCE, BEYOND, TAKE_OVER, ASKED_BY, KEPT, ENDS_AT, FOLLOWED, WORTH_UNTIL, ORIGINAL)
+    (REFUSE, AUDIENCE, BEYOND, TAKE_OVER, ASKED_BY, KEPT, ENDS_AT, FOLLOWED, WORTH_UNTIL, ORIGINAL, _JOURNAL_ENTRY)
 )
 
 FieldType = Literal["uint", "text", "bytes", "present", "map", "filters", "outcome"]

@@ -26,7 +26,7 @@ from relay.cluster.slots.manager import SlotGroup, SlotManager
 from relay.cluster.slots.orphaned_sessions import OrphanAdopter, group_for_device
 from relay.config.cluster import MEMBERS
 from relay.errors import RelayError, Unavailable
-from relay.interfaces.records import POSITIONS_PART, OwnedSession, SessionChange, StoredSession
+from relay.interfaces.records import _JOURNAL_PART, POSITIONS_PART, OwnedSession, SessionChange, StoredSession
 from relay.interfaces.slot_commands import AdoptSessions, SessionRow, UpdateSessions
 from relay.interfaces.storage import ISessionHolder, ISessionStore, ISharedSessions
 from relay.util.node_ids import NodeId
@@ -102,7 +102,9 @@ class _CommandPacker:
 
         if row is first_row:
             return
-        positions = {name: value for name, value in change.parts.items() if name.startswith(POSITIONS_PART)}
+        positions = {
+            name: value for name, value in change.parts.items() if name.startswith((POSITIONS_PART, _JOURNAL_PART))
+        }
         if positions:
             first_row.parts = {name: value for name, value in change.parts.items() if name not in positions}
             self._reserve(size)

@@ -32,6 +32,8 @@ from relay.core.channels.recovery import Recovery, RecoveryLimiter
 from relay.core.channels.subscription_grants import SubscriptionGrant, SubscriptionGrants
 from relay.core.hub import FORWARDED_FLAGS, FORWARDED_IN_EVENTS, error_message
 from relay.core.internode.outbound import EMPTY_TALLY, make_reply_callback, publish_remote
+from relay.core.journal.journal import SessionJournal
+from relay.core.journal.publisher import JournalPublisher
 from relay.core.realm import Channel, Position, Subscription
 from relay.core.sessions.pacing import when_ready
 from relay.core.sessions.positions import is_subscribed_to
@@ -45,6 +47,7 @@ if TYPE_CHECKING:
     from relay.core.channels.histories import HistoryManager, HistoryPolicy
     from relay.core.channels.last_values import LastValueCache
     from relay.core.channels.presence import Presence, RemoteMembers
+    from relay.core.frame_order import FrameSequencer
     from relay.core.hub import Hub
     from relay.core.realm import Realm
     from relay.core.sessions.session import Session
@@ -60,6 +63,7 @@ class Channels:
         histories: HistoryManager,
         last_values: LastValueCache,
         read_slots: RecoveryLimiter,
+        sequencer: FrameSequencer,
     ) -> None:
         self._hub = hub
         self._last_values = last_values
@@ -67,6 +71,9 @@ class Channels:
         self._histories = histories
         self._read_slots = read_slots
         self.shared_subscriptions = histories.shared_subscriptions
+        self.journal = SessionJournal(hub, histories)
+        self._journal_publisher = JournalPublisher(hub, self.journal, histories, sequencer)
+        self._journaled_realms = self.journal.filters.by_realm
         self.grants = SubscriptionGrants(hub, self.revoke)
         self.pending_replies: dict[Session, int] = {}
         """For each session, the number of subscribe requests that are waiting for other nodes."""
@@ -93,6 +100,9 @@ class Channels:
             counter.add((session.realm.name, message.name))
 
         if rule.history is None:
+            if self._journaled_realms and self.journal.applies_to(session.realm.name, message):
+                self._journal_publisher.publish(session.realm.name, event, message, session, skip)
+                return
             if rule.retained or message.flags & kinds.RETAINED:
                 self._publish_retained(session, rule, event, message, skip)
                 return
@@ -151,6 +161,9 @@ class Channels:
         if counter is not None and not arrived:
             counter.add((realm, message.name))
 
+        if self._journaled_realms and not arrived and rule.history is None and self.journal.applies_to(realm, message):
+            return self._journal_publisher.publish(realm, event, message, None, skip)
+
         is_retained = self._last_values.applies_to(rule, message)
         if rule.history is not None and not self._histories.try_fast_append(realm, rule, event, message):
             if event.get(kinds.AUDIENCE) is None:
@@ -173,6 +186,14 @@ class Channels:
         if self._hub.may_have_shared_subscriptions and not arrived:
             reached += self.shared_subscriptions.publish(realm, event, skip)
         return reached
+
+    def deliver_journal_copy(self, realm: str, message: Message, entry_id: str, *, is_retained: bool) -> int:
+        """Deliver a publication that another node has added to the session journal, and return the number reached."""
+        event = message
+        if is_retained:  # The other node has sent the request instead of the event.
+            event, _ = self._build_event(self._hub.channel_rule(message.name), message, None)
+            self._last_values.publish(realm, event, arrived=True)
+        return self._journal_publisher.deliver_remote_copy(realm, event, entry_id)
 
     def _build_event(
         self, rule: ChannelRule, message: Message, publisher: Session | None
@@ -341,7 +362,8 @@ class Channels:
             self.pending_replies[session] = self.pending_replies.get(session, 0) + 1
             # Once the client has the reply, publications from every node must reach it. That also applies to a second
             # subscriber immediately after the first. Channels with history reach all nodes anyway.
-            self._hub.remote_nodes.when_told(partial(after_presence_query, reply))
+            on_announced = partial(after_presence_query, reply)
+            self.journal.when_subscribed(session, name, partial(self._hub.remote_nodes.when_told, on_announced))
         else:
             after_presence_query(reply)
 

@@ -35,6 +35,7 @@ from relay.core.channels.shared_subscriptions import SharedSubscriptions
 from relay.core.frame_order import HISTORY, FrameSequencer
 from relay.core.idempotency import check_key, digest_of
 from relay.core.internode.outbound import EMPTY_TALLY, make_reply_callback, publish_remote
+from relay.core.journal.entries import JOURNAL_REALM
 from relay.interfaces import IEventHistory, IHistory, IRunHistory, ISharedHistory
 from relay.interfaces.records import HistoryAppend, HistoryResult, Publication, Retention
 from relay.wire import kinds
@@ -144,6 +145,7 @@ class HistoryManager:
         shared_subscriptions: The node's shared subscriptions.
         continuity: Detects late and missing publications of shared histories.
         recent: The channels with a cluster-wide history that had publications recently.
+        on_journal_entry: Called with the channel, the epoch and each new entry of a session journal.
     """
 
     def __init__(
@@ -162,6 +164,7 @@ class HistoryManager:
         self.shared_subscriptions = SharedSubscriptions(hub)
         self.continuity = Continuity()
         self.recent = RecentChannels()
+        self.on_journal_entry: list[Callable[[str, str, Publication], object]] = []
         self._stores = {"memory": memory, "durable": durable, "redis": shared}
         self._empty_epochs = {"memory": f"-{start}", "durable": f"-{node}", "redis": "-"}
         self._sequencer = sequencer
@@ -376,12 +379,7 @@ class HistoryManager:
         publisher = pending.publisher
         pending.shared = policy.is_shared
         size = pending.size = len(append.frame)
-        limit = self._hub.config.history.waiting_bytes_max
-        if self.waiting_bytes + size > limit:
-            raise errors.Full(
-                f"publications of {self.waiting_bytes} bytes are waiting to be stored; at most {limit} are allowed "
-                "(history.waiting_bytes_max)"
-            )
+        self.check_capacity(size)
 
         append.context = pending
         self.add_to_batch(policy, append, size)
@@ -390,6 +388,15 @@ class HistoryManager:
             return pending.deferred
         self._sequencer.begin_writes(publisher, HISTORY)
         return 0
+
+    def check_capacity(self, size: int) -> None:
+        """Raise ``Full`` unless another ``size`` bytes may wait to be stored."""
+        limit = self._hub.config.history.waiting_bytes_max
+        if self.waiting_bytes + size > limit:
+            raise errors.Full(
+                f"publications of {self.waiting_bytes} bytes are waiting to be stored; at most {limit} are allowed "
+                "(history.waiting_bytes_max)"
+            )
 
     def add_to_batch(self, policy: HistoryPolicy, append: HistoryAppend, size: int) -> None:
         """Add ``append``, whose frames total ``size`` bytes, to the batch for this reactor iteration."""
@@ -459,6 +466,11 @@ class HistoryManager:
         Returns:
             False if the channel has no local subscribers and no last value.
         """
+        if realm_name == JOURNAL_REALM:
+            for callback in self.on_journal_entry:
+                callback(channel, epoch, publication)
+            return True
+
         realm = self._hub.realms.get(realm_name)
         rule = self._hub.channel_rule(channel)
         history = rule.history

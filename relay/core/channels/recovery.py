@@ -391,9 +391,12 @@ class Recovery:
         # A failure would close the session, and a persistent session would then lose its buffered messages. Skip the
         # trimmed events instead.
         may_skip = self.filling and self._session.persistent is not None
-        if self._offset < page.last and page.first > self._offset + 1 and not may_skip:
-            self._fail(errors.Unavailable("the history was trimmed while it was read"))
-            return
+        if self._offset < page.last and page.first > self._offset + 1:
+            error = errors.Unavailable("the history was trimmed while it was read")
+            if not may_skip:
+                self._fail(error)
+                return
+            self._session.report_loss(error, self._name)
 
         self._epoch = page.epoch
         tags = tuple((self._subscription.options.tags or {}).items())

@@ -186,6 +186,7 @@ class FastPath:
         self.store_backlogs = router.sequencer.backlogs
         self.paths = [0] * len(PATHS)
         self._router = router
+        router.channels.journal.filters.on_changed.append(self.refresh)
         self.refresh()
 
     def refresh(self) -> None:
@@ -216,6 +217,12 @@ class FastPath:
             route = CachedRoute(self.hub, key[0], key[1:].decode(), self._router.procedures.may_be_registered)
         except (UnicodeDecodeError, errors.RelayError):
             return None
+        if key[0] == kinds.PUBLISH and self.hub.channel_rule(route.name).history is None:
+            # All realms share a route, so the Python code decides whether the session journal applies.
+            filters = self._router.channels.journal.filters
+            if any(filters.matches(realm, route.name) for realm in filters.by_realm):
+                route.is_eligible = False
+
         if len(self.routes) >= RULE_CACHE_MAX:
             self.routes.clear()
         self.routes[key] = route

@@ -129,7 +129,16 @@ class LocalNode:
         )
 
     def _publish_to_audience(self, realm: str, target: Target, message: Message) -> Outcome:
+        if target.text:
+            return self._deliver_journal_copy(realm, target, message)
         reached = self.publish(realm, message)
+        return reached, reached
+
+    def _deliver_journal_copy(self, realm: str, target: Target, message: Message) -> Outcome:
+        if self._fences.is_late(message):
+            return 0, 0
+        is_retained = target.what == internode.KEPT
+        reached = self._router.channels.deliver_journal_copy(realm, message, target.text, is_retained=is_retained)
         return reached, reached
 
     def _publish_to_group(self, realm: str, target: Target, message: Message) -> Outcome:
@@ -139,6 +148,8 @@ class LocalNode:
         return self._forward(realm, target, message, node_masks[0]) or (0, 0)
 
     def _store_and_publish(self, realm: str, target: Target, message: Message) -> Outcome:
+        if target.text:
+            return self._deliver_journal_copy(realm, target, message)
         if self._hub.config.store.kind == "redis" and self._hub.channel_rule(message.name).history is not None:
             # The sender has a store of its own. If each receiver stored this in Redis, it would be there several times.
             return self._publish_to_audience(realm, target, message)

@@ -29,7 +29,6 @@ if TYPE_CHECKING:
 STORED_FIELDS: Final = FORWARDED_IN_EVENTS | {kinds.IDEMPOTENCY_KEY}
 STORED_FLAGS: Final = FORWARDED_FLAGS | kinds.NO_ECHO | kinds.RETAINED
 """The fields and flags of a publication that affect how a history stores it."""
-TO_HISTORIES: Final = Target(internode.KEPT)
 EMPTY_TALLY: Final = DeliveryTally()
 """Delivery counts of zero, used when no other node was involved."""
 NOT_CONNECTED: Final = "the target user or session is not connected"
@@ -157,11 +156,14 @@ def publish_remote(
     is_stored: bool,
     publisher: Session | None,
     done: Done | None,
+    journal_entry: str = "",
 ) -> int:
     """Send a publication to other nodes, and return the number of nodes involved.
 
     ``is_stored`` means that every node stores the channel's history. The original request ``message`` is then sent to
     all nodes, and each stores it under an offset of its own. Otherwise only ``event`` is sent.
+
+    ``journal_entry`` identifies the publication's entry in the session journal, if it has one.
     """
     assert hub.remote_nodes is not None
     audience = None
@@ -171,9 +173,9 @@ def publish_remote(
             return 0  # the audience is a local function that other nodes cannot apply, so do not forward
 
     if not is_stored:
-        if audience is None:
+        if audience is None and not journal_entry:
             return hub.remote_nodes.publish(realm, event, publisher, done)
-        target = Target(internode.CHOSEN, event.name, audience=audience)
+        target = Target(internode.CHOSEN, event.name, text=journal_entry, audience=audience)
         return hub.remote_nodes.tell(realm, target, event, publisher, done)
 
     fields = None
@@ -181,7 +183,7 @@ def publish_remote(
         fields = {number: value for number, value in message.fields.items() if number in STORED_FIELDS}
     flags = message.flags & STORED_FLAGS
     request = Message(kinds.PUBLISH, message.name, message.body, message.codec, flags, 0, fields or None, event.sender)
-    target = TO_HISTORIES if audience is None else Target(internode.KEPT, audience=audience)
+    target = Target(internode.KEPT, text=journal_entry, audience=audience)
     return hub.remote_nodes.tell(realm, target, request, publisher, done)
 
 

@@ -254,4 +254,4 @@ class GapFill:
             session.sent += 1
 
     def _report_loss(self, gap: _Gap, error: errors.RelayError) -> None:
-        self._session.report_drop(error, gap.channel)
+        self._session.report_loss(error, gap.channel)

@@ -594,6 +594,8 @@ def _continued_session(realm: Realm, identity: Identity, device: str, peer: IPee
     existing = realm.devices.get((identity.user, device))
     if existing is None or existing.protocol_state is None or not peer.machine.knows(existing.protocol_state):
         return None
+    if existing.persistent is not None and existing.persistent.is_incomplete:
+        return None  # A new session is the only way to tell the client that it has missed messages.
     return existing if can_resume(existing, existing.protocol_state.received) else None
 
 

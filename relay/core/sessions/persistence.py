@@ -51,6 +51,7 @@ from relay.wire.message import Message
 
 if TYPE_CHECKING:
     from relay.core.hub import Hub
+    from relay.core.journal.cursor import JournalCursor
     from relay.core.router import Router
     from relay.core.sessions.manager import SessionManager
     from relay.core.sessions.replication import ReplicatedSessions
@@ -70,6 +71,8 @@ CORE_PART: Final = "core"
 
 A session is stored as several named parts. The others hold the protocol adapter's state and the channel positions.
 """
+INCOMPLETE_PART: Final = "incomplete"
+"""The name of a part that is present only if messages for the session were dropped."""
 FILLER: Final = Message(kinds.REPLY)
 """A placeholder for a frame that was not stored. No protocol adapter sends anything for it."""
 
@@ -163,6 +166,8 @@ class PersistentSession:
         away_s: How long the session waits for its client.
         positions: The last offset that the session received in each durable channel. It is None outside a cluster,
             where the offsets are not needed.
+        cursor: The session's place in the session journal, or None if it does not read the journal.
+        is_incomplete: Whether ``mark_incomplete`` has taken effect.
         adoptable: Whether the cluster may have stored a copy of the session. If this node fails, another node can adopt
             the session by restoring that copy.
         adopted: Whether this node adopted the session from a node that was unreachable.
@@ -175,9 +180,11 @@ class PersistentSession:
         "adoptable",
         "adopted",
         "away_s",
+        "cursor",
         "dialect",
         "ends_ms",
         "is_in_store",
+        "is_incomplete",
         "number",
         "positions",
         "session",
@@ -198,6 +205,8 @@ class PersistentSession:
         self.written = session.sent
         self.positions = None if owner.replicated is None else ChannelPositions(session)
         self.adoptable = self.adopted = False
+        self.cursor: JournalCursor | None = None
+        self.is_incomplete = False
 
     def load_record(self, record: StoredSession, away_s: float, ends_ms: int) -> None:
         """Initialize from a stored session. Its client may have been connected when the session was last stored."""
@@ -206,8 +215,7 @@ class PersistentSession:
         self.is_in_store = True
         self._parts = record.parts
         self._has_core_changes = False
-        if self.positions is not None:
-            self.positions.load(record.parts, stored=True)
+        self.load_positions(record.parts, stored=True)
         if not record.ends_ms:
             self.mark_core_changed()
 
@@ -234,13 +242,37 @@ class PersistentSession:
         """
         self._owner.add_to_batch(self)
 
+    def write_then(self, callback: Callable[[], object]) -> None:
+        """Write the session, and call ``callback`` once that has succeeded or failed."""
+        self._owner.write_then(self, callback)
+
+    def mark_incomplete(self) -> None:
+        """Record that messages were dropped. If the session is replicated, its client's next login starts a new one."""
+        if self._owner.replicated is not None:
+            self.is_incomplete = True
+            self.mark_changed()
+
+    def load_positions(self, parts: Mapping[str, bytes], *, stored: bool) -> None:
+        """Load the result of ``dump_positions``. ``stored`` is true if it comes from the store."""
+        if self.positions is not None:
+            self.positions.load(parts, stored=stored)
+            self.is_incomplete = INCOMPLETE_PART in parts
+            self._owner.journal.update_cursor(self.session, parts)
+
     def dump_positions(self) -> Mapping[str, bytes]:
-        """Serialize the session's positions in durable channels, as a mapping from part name to bytes."""
+        """Serialize the session's positions in durable channels and in the journal, as named parts."""
         if self.positions is None:
             return {}
         if self._has_core_changes:
             self.positions.subscriptions_changed()
-        return self.positions.dump()
+            self._owner.journal.update_cursor(self.session, parts={})
+
+        parts = dict(self.positions.dump())
+        if self.cursor is not None:
+            parts |= self.cursor.dump()
+        if self.is_incomplete:
+            parts[INCOMPLETE_PART] = b"1"
+        return parts
 
     def collect_changes(self, frames: dict[int, bytes]) -> SessionChange:
         """Return the changes since the last call. ``frames`` caches this batch's encoded messages by ``id()``."""
@@ -315,6 +347,7 @@ class SessionPersistence:
         self._router = router
         self.groups = router.channels.shared_subscriptions
         self.histories = router.histories
+        self.journal = router.channels.journal
         self.wills = wills
         self._store: ISessionStore | None = None
         self._changed: dict[PersistentSession, None] = {}
@@ -428,8 +461,7 @@ class SessionPersistence:
         stored = session.persistent = PersistentSession(self, session, dialect, self.allocate_number())
         stored.away_s = min(away_s, FOREVER_S)
         stored.ends_ms = int((self._hub.unix_time() + stored.away_s) * 1000)
-        if stored.positions is not None:
-            stored.positions.load(parts)
+        stored.load_positions(parts, stored=False)
         stored.mark_core_changed()
 
     def will_changed(self, session: Session) -> None:
@@ -457,6 +489,7 @@ class SessionPersistence:
         """Schedule the removal of an ended session from the store."""
         if session.persistent is not None:
             self._count -= 1
+            self.journal.close_cursor(session)
             session.persistent.mark_changed()
 
     def spill(self, session: Session) -> None:

@@ -253,8 +253,7 @@ class ReplicatedSessions:
         ``fetch_device_session`` has just tried to store that session in the cluster, to learn whether another node has
         adopted it.
         """
-        local = self._find_local(device)
-        if local is None or local.migration is not None:
+        if not _is_ready(self._find_local(device)):
             self._poll(device, done, self._hub.clock.seconds() + FETCH_S)
         else:
             done(Unavailable(UNSTORED) if self._is_cluster_unreachable else None)
@@ -266,8 +265,7 @@ class ReplicatedSessions:
 
     def _poll(self, device: Device, done: LookupCallback, until_s: float) -> None:
         def claimed(result: OwnedSession | RelayError | None) -> None:
-            local = self._find_local(device)
-            has_arrived = local is not None and local.migration is None
+            has_arrived = _is_ready(self._find_local(device))
             has_only_wills = isinstance(result, OwnedSession) and result.dialect == WILLS_ONLY
             if result is None or has_arrived or has_only_wills:
                 done(None)
@@ -278,15 +276,14 @@ class ReplicatedSessions:
                 done(Unavailable(f"the device's session is currently unavailable: {reason}"))
 
         def fetched(session: Session | None) -> None:
-            if session is None:
+            if not _is_ready(session):
                 self._store.claim(device, claimed)
             else:
                 done(None)
 
         assert self._hub.migrations is not None
         if not self._hub.migrations.fetch(TakeoverRequest(device=device), fetched):
-            local = self._find_local(device)
-            fetched(local if local is not None and local.migration is None else None)
+            fetched(self._find_local(device))
 
     # --- ISessionHolder ---------------------------------------------------------------------------------------------
 
@@ -341,3 +338,11 @@ class ReplicatedSessions:
             connection.close(kinds.UNAVAILABLE, "this node was disconnected from the cluster; reconnect")
         sessions.wills.export_wills(session)
         sessions.end(session, "another node has taken it over")
+
+
+def _is_ready(session: Session | None) -> bool:
+    """Return whether a session has fully arrived, so that its client can be told whether it has lost any messages."""
+    if session is None or session.migration is not None:
+        return False
+    cursor = None if session.persistent is None else session.persistent.cursor
+    return cursor is None or cursor.is_verified

@@ -367,6 +367,12 @@ class Session:
         if self.hub.on_refused is not None:
             self.hub.on_refused(self, Message(kinds.EVENT, name), error)
 
+    def report_loss(self, error: errors.RelayError, name: str = "") -> None:
+        """Like ``report_drop``, for events that the client was promised. See ``PersistentSession.mark_incomplete``."""
+        self.report_drop(error, name)
+        if self.persistent is not None:
+            self.persistent.mark_incomplete()
+
     def send_control(self, message: Message) -> None:
         """Send a connection-level frame, which is neither counted nor buffered."""
         peer = self.peer
@@ -566,7 +572,10 @@ def trim_resume_buffer(session: Session, protocol_state: PersistentSessionState)
         return
 
     while session.unacked_bytes > limit:
-        session.unacked_bytes -= buffered_bytes(pop_oldest(unacked))
+        dropped = pop_oldest(unacked)
+        session.unacked_bytes -= buffered_bytes(dropped)
+        if session.persistent is not None and dropped.kind == kinds.EVENT and not dropped.flags & kinds.UNRELIABLE:
+            session.persistent.mark_incomplete()
         session.hub.metrics.drops += 1
     protocol_state.skip(session.sent + 1 - len(unacked))
 

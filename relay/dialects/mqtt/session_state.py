@@ -98,6 +98,11 @@ class MqttSessionState:
         self.inbound_qos2.update(other.inbound_qos2)
         self.response_prefix = self.response_prefix or other.response_prefix
 
+    def reliable_names(self) -> set[str]:
+        """Return the core's names and patterns of the subscriptions with QoS 1 or 2."""
+        reliable = (subscription for subscription in self.subscriptions if subscription.request.qos)
+        return {name for subscription in reliable for name in subscription.filter.core_names}
+
     def expect(self, frames: int) -> None:
         """Allow a backlog of ``frames`` frames to be queued."""
         self.window.expect(frames)

@@ -65,6 +65,7 @@ class NodeConnector:
 
         self._requests = PeerRpc(self.exchange, hub.wheel)
         core.sessions.memberships.serve(self._requests)
+        core.router.channels.journal.filters.serve(self._requests)
         serve_session_counts(hub, self._requests)
 
     def extend(self, collaborators: HubCollaborators) -> HubCollaborators:

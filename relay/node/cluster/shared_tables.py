@@ -1,4 +1,4 @@
-"""Applies changes in the cluster-wide tables to this node: users' channel memberships and revoked tokens."""
+"""Applies changes in the cluster-wide tables to this node: channel memberships, revoked tokens and journal filters."""
 
 from __future__ import annotations
 
@@ -16,6 +16,7 @@ from relay.core.auth.revocations import TABLE as REVOKED
 from relay.core.auth.revocations import Revocation, Revocations
 from relay.core.channels.memberships import MEMBERS
 from relay.core.hub import Hub
+from relay.core.journal.filters import TABLE as JOURNAL_FILTERS
 from relay.core.sessions.manager import SessionManager
 from relay.core.sessions.session import Session
 from relay.errors import Full, RelayError, Unauthenticated
@@ -40,7 +41,11 @@ class SharedTableSync:
         self._revocations = revocations
         self._unchecked_expiries: dict[str, int] = {}
         """The expiry time of each revocation that arrived before the cluster's time was known, by row name."""
-        self.tables = {MEMBERS: self._membership_changed, REVOKED: self._revocation_changed}
+        self.tables = {
+            MEMBERS: self._membership_changed,
+            REVOKED: self._revocation_changed,
+            JOURNAL_FILTERS: sessions.persistence.journal.filters.row_changed,
+        }
 
     def local_rows(self) -> list[KeyRecord]:
         """Return this node's revoked tokens and users as records for the cluster's key-value store.

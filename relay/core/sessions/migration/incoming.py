@@ -24,6 +24,7 @@ from relay.config.auth import Permit
 from relay.core.channels.subscription_grants import SubscriptionGrant
 from relay.core.identity import Identity
 from relay.core.internode.outbound import age_of
+from relay.core.journal.cursor import covered_by_journal
 from relay.core.permissions import Permissions
 from relay.core.queues.migration import import_consumers
 from relay.core.realm import procedure_key
@@ -372,10 +373,12 @@ class IncomingMigration:
         """Append the messages ``buffered`` on this node to the old node's, and return those that were not dropped."""
         transferred_keys = set(filter(None, map(_deduplication_key, self._transferred)))
         was_received = covered_by(final_state.memory or {})
+        is_in_journal = covered_by_journal(session.realm, final_state.memory or {})
         is_kept = [
             _deduplication_key(message) not in transferred_keys
             and continuation.includes(message)
             and not was_received(message)
+            and not is_in_journal(message)
             for message in buffered
         ]
         kept = deque(compress(buffered, is_kept))

@@ -275,9 +275,10 @@ class OutgoingMigration:
 
         # Leave the stored copy unchanged until the session has arrived.
         stored = session.persistent
+        parts = {} if stored is None else stored.dump_positions()
+        migrations.router.channels.journal.close_cursor(session)
         session.persistent = None
         will, waiting = migrations.sessions.wills.export_wills(session)
-        parts = {} if stored is None else stored.dump_positions()
         state = session.protocol_state
 
         final_state = messages.FinalState(

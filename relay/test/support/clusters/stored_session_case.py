@@ -7,7 +7,11 @@ from typing import Any
 from twisted.trial.unittest import SynchronousTestCase
 
 from relay.test.support.clusters.whole_cluster import WholeCluster
-from relay.test.support.fixtures.mqtt import CONFIG, PUBACK, MqttClient, MqttNode, ack, subscribe
+from relay.test.support.fixtures.mqtt import CONFIG, PUBACK, MqttClient, MqttNode, Published, ack, publish, subscribe
+
+PUBREC = 0x50
+PUBREL = 0x62
+PUBCOMP = 0x70
 
 
 class StoredSessionCase(SynchronousTestCase):
@@ -53,3 +57,48 @@ class StoredSessionCase(SynchronousTestCase):
             payloads += [packet.payload for packet in packets]
             packets = self.exchange(client, *[ack(PUBACK, packet.id) for packet in packets])
         return payloads
+
+
+class Qos2Case(StoredSessionCase):
+    """``ann`` subscribes on node 1, and ``bob`` publishes to ``topic`` on node 2."""
+
+    topic = "plain/a"
+
+    def setUp(self):
+        self.begin()
+        self.last_packet_id = 0
+        self.delivered = []
+        self.unreleased = set()
+
+    def listen(self, *filters):
+        """Start a persistent session for ``ann``, and subscribe with QoS 2."""
+        self.ann = self.connected(1, "ann", clean=False)
+        self.exchange(self.ann, subscribe(1, *filters, options=2))
+
+    def send(self, *payloads, topic=None):
+        """Publish as ``bob``, and wait for each PUBREC."""
+        for payload in payloads:
+            self.last_packet_id += 1
+            self.bob.send_raw(publish(topic or self.topic, payload, 2, self.last_packet_id))
+            self.assertEqual(self.all.until(self.bob.receive), [(PUBREC, self.last_packet_id, 0)])
+
+    def receive(self, packets):
+        """Play the receiver's part of QoS 2 until the server is silent."""
+        while packets:
+            answers = []
+            for packet in packets:
+                if isinstance(packet, Published):
+                    if packet.id not in self.unreleased:
+                        self.delivered.append(packet.payload)
+                    self.unreleased.add(packet.id)
+                    answers.append(ack(PUBREC, packet.id))
+                elif packet[0] == PUBREL:
+                    self.unreleased.discard(packet[1])
+                    answers.append(ack(PUBCOMP, packet[1]))
+            packets = self.exchange(self.ann, *answers)
+
+    def reconnect(self, node=3, **more):
+        """Continue the session of ``ann``, and receive its waiting messages."""
+        self.ann = self.connected(node, "ann", clean=False, **more)
+        self.assertEqual(self.ann.welcome[1:], (1, 0))
+        self.receive(self.ann.inbox)

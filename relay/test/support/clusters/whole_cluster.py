@@ -5,11 +5,14 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
+from relay.cluster.coordination.shared_tables import ReplicatedTables
+from relay.cluster.routing.peer_rpc import PeerRpc
 from relay.cluster.slots.memory_leader import MemoryLeader
 from relay.cluster.slots.memory_node import MemoryNode, SlotLeaders
 from relay.cluster.slots.orphaned_sessions import OrphanAdopter
 from relay.cluster.slots.sessions import SlotSessions
 from relay.config import Config
+from relay.core.journal.filters import TABLE as JOURNAL_FILTERS
 from relay.core.sessions.replication import ReplicatedSessions
 from relay.node.cluster.slot_stores import CATCH_UP_S
 from relay.store.factory import StoreFactory
@@ -88,6 +91,17 @@ class WholeCluster:
                 group.catch_up(done)
 
         core.hub.migrations.set_catch_up(lambda then: self.memories[node].when_flushed(lambda: catch_up(then)))
+
+    def share_journal(self, node: int) -> None:
+        """Let a node use the session journal. This includes ``share_histories``."""
+        self.share_histories(node)
+        core = self.cores[node]
+        filters = core.router.channels.journal.filters
+        requests = PeerRpc(self.messages.messages[node], core.hub.wheel)
+        filters.serve(requests)
+        tables = ReplicatedTables(core.clock, {JOURNAL_FILTERS: filters.row_changed})
+        tables.start(self.slots.nodes[node].keys)
+        core.add_collaborators(shared_tables=tables, peer_requests=requests)
 
     def close(self) -> None:
         """Close all files."""

@@ -6,54 +6,17 @@ from relay.core.sessions import positions
 from relay.core.sessions.persistence import PersistentSession
 from relay.dialects.mqtt import session_state
 from relay.interfaces.records import StoredSession
-from relay.test.support.clusters.stored_session_case import StoredSessionCase
-from relay.test.support.fixtures.mqtt import MqttNode, Published, ack, publish, subscribe, unsubscribe
-
-PUBREC = 0x50
-PUBREL = 0x62
-PUBCOMP = 0x70
+from relay.test.support.clusters.stored_session_case import PUBCOMP, PUBREC, PUBREL, Qos2Case
+from relay.test.support.fixtures.mqtt import MqttNode, ack, publish, subscribe, unsubscribe
 
 
-class GapFillTests(StoredSessionCase):
-    """``ann`` subscribes on node 1, and ``bob`` publishes on node 2."""
+class GapFillTests(Qos2Case):
+    topic = "disk/a"
 
     def setUp(self):
-        self.begin()
+        super().setUp()
         for node in self.all.cores:
             self.all.share_histories(node)
-        self.last_packet_id = 0
-        self.delivered = []
-        self.unreleased = set()
-
-    def listen(self, *filters):
-        self.ann = self.connected(1, "ann", clean=False)
-        self.exchange(self.ann, subscribe(1, *filters, options=2))
-
-    def send(self, *payloads, topic="disk/a"):
-        for payload in payloads:
-            self.last_packet_id += 1
-            self.bob.send_raw(publish(topic, payload, 2, self.last_packet_id))
-            self.assertEqual(self.all.until(self.bob.receive), [(PUBREC, self.last_packet_id, 0)])
-
-    def receive(self, packets):
-        """Play the receiver's part of QoS 2 until the server is silent."""
-        while packets:
-            answers = []
-            for packet in packets:
-                if isinstance(packet, Published):
-                    if packet.id not in self.unreleased:
-                        self.delivered.append(packet.payload)
-                    self.unreleased.add(packet.id)
-                    answers.append(ack(PUBREC, packet.id))
-                elif packet[0] == PUBREL:
-                    self.unreleased.discard(packet[1])
-                    answers.append(ack(PUBCOMP, packet[1]))
-            packets = self.exchange(self.ann, *answers)
-
-    def reconnect(self, node=3, **more):
-        self.ann = self.connected(node, "ann", clean=False, **more)
-        self.assertEqual(self.ann.welcome[1:], (1, 0))
-        self.receive(self.ann.inbox)
 
     def send_during_rebuild(self, payload):
         slot = self.all.slots.nodes[1].slots.group_for("default", "disk.a")

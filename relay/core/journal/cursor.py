@@ -1,0 +1,124 @@
+"""Tracks which entries of the session journal one persistent session has yet to receive."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from typing import TYPE_CHECKING, Final
+
+import msgspec
+
+from relay.core.sessions.positions import Position
+from relay.interfaces.records import _JOURNAL_PART
+from relay.wire import kinds
+
+if TYPE_CHECKING:
+    from relay.core.journal.filters import JournalFilters
+    from relay.core.journal.reader import JournalReader
+    from relay.core.realm import Realm
+    from relay.core.sessions.session import Session
+    from relay.wire.message import Message
+
+POSITION_PART: Final = _JOURNAL_PART
+STARTS_PART: Final = f"{_JOURNAL_PART}.starts"
+
+_decode_position: Final = msgspec.msgpack.Decoder(Position).decode
+_decode_starts: Final = msgspec.msgpack.Decoder(dict[str, int]).decode
+
+
+class JournalCursor:
+    """One session's position in the journal, and the subscriptions that it receives from there.
+
+    Attributes:
+        own_position: The last entry that the session has read, or None if it shares the position of its reader.
+        start_offsets: For each subscription, the offset after which its events come from the journal. Earlier events
+            arrive as live copies. A subscription has no offset until the reader has found the end of the journal.
+        is_verified: Whether it is known if the journal still has everything that the session missed.
+    """
+
+    __slots__ = ("_filters", "_names", "is_verified", "own_position", "reader", "session", "start_offsets")
+
+    def __init__(
+        self, session: Session, reader: JournalReader, filters: JournalFilters, parts: Mapping[str, bytes]
+    ) -> None:
+        self.session = session
+        self.reader = reader
+        self._filters = filters
+        self._names: set[str] = set()
+        self.own_position: Position | None = None
+        self.start_offsets: dict[str, int] = {}
+        if POSITION_PART in parts:
+            self.own_position = _decode_position(parts[POSITION_PART])
+            self.start_offsets = _decode_starts(parts[STARTS_PART])
+        self.is_verified = self.own_position is None
+
+    @property
+    def position(self) -> Position | None:
+        """The last entry that the session has read, or None if the reader has not found the end of the journal yet."""
+        return self.own_position or self.reader.position
+
+    def set_subscriptions(self, names: set[str]) -> None:
+        """Set the names and patterns that the session receives from the journal."""
+        realm = self.session.realm.name
+        for name in names - self._names:
+            self._filters.acquire((realm, name))
+        for name in self._names - names:
+            self._filters.release((realm, name))
+        self._names = names
+
+        if self.reader.position is not None:
+            end_offset = self.reader.end_offset()
+            self.start_offsets = {name: self.start_offsets.get(name, end_offset) for name in sorted(names)}
+
+    def is_starting(self, name: str) -> bool:
+        """Return whether a subscription needs the journal, but cannot rely on it yet."""
+        if name not in self._names:
+            return False
+        return name not in self.start_offsets or not self._filters.is_registered((self.session.realm.name, name))
+
+    def covers(self, channel: str, epoch: str, offset: int) -> bool:
+        """Return whether the session receives an entry from the journal, rather than as a live copy."""
+        position = self.position
+        return position is not None and _covers(
+            self.session.realm, position, self.start_offsets, channel, epoch, offset
+        )
+
+    def dump(self) -> dict[str, bytes]:
+        """Serialize the cursor as parts of a stored session."""
+        if self.position is None:
+            return {}
+        return {
+            POSITION_PART: msgspec.msgpack.encode(self.position),
+            STARTS_PART: msgspec.msgpack.encode(self.start_offsets),
+        }
+
+    def close(self) -> None:
+        """Stop reading. The position stays as it is, because the session may still be written once more."""
+        self.own_position = self.position
+        self.reader.remove(self)
+        for name in self._names:
+            self._filters.release((self.session.realm.name, name))
+        self._names = set()
+
+
+def covered_by_journal(realm: Realm, parts: Mapping[str, bytes]) -> Callable[[Message], bool]:
+    """Return a function that recognizes the live copies which a session with the stored ``parts`` must not receive."""
+    if POSITION_PART not in parts:
+        return lambda message: False
+    position = _decode_position(parts[POSITION_PART])
+    start_offsets = _decode_starts(parts[STARTS_PART])
+
+    def is_covered(message: Message) -> bool:
+        entry = message.get(kinds._JOURNAL_ENTRY)
+        return entry is not None and _covers(realm, position, start_offsets, message.name, *entry)
+
+    return is_covered
+
+
+def _covers(
+    realm: Realm, position: Position, start_offsets: dict[str, int], channel: str, epoch: str, offset: int
+) -> bool:
+    is_other_epoch = position.epoch not in ("", epoch)  # Offsets of different epochs cannot be compared.
+    for name in (channel, *(pattern.name for pattern in realm.patterns.match(channel))):
+        if name in start_offsets and (is_other_epoch or start_offsets[name] < offset):
+            return True
+    return False

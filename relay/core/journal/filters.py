@@ -1,0 +1,222 @@
+"""The names and patterns (*filters*) whose publications go through the session journal.
+
+They are rows of a shared table, so every node knows them even while a subscriber's node is down. A node adds the rows
+that its sessions need. The lowest-numbered node deletes those that no node has needed in two consecutive sweeps.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable
+from itertools import islice
+from typing import TYPE_CHECKING, Final
+
+import msgspec
+from twisted.internet.defer import Deferred, gatherResults
+from twisted.logger import Logger
+
+from relay.errors import RelayError
+from relay.util.log_throttle import LogThrottle
+from relay.wire.names import PatternTable
+
+if TYPE_CHECKING:
+    from relay.core.hub import Hub
+    from relay.core.internode.interfaces import PeerRequests
+
+log = Logger(namespace="relay.core.journal")
+
+TABLE: Final = "journal"
+FIND_NEEDED: Final = "journal.find_needed"
+ROWS_PER_WIDTH: Final = 5000
+"""Whenever the table has grown by this many rows, new filters are widened by one more step (see ``_covering_rows``)."""
+WRITES_MAX: Final = 64
+ROWS_PER_REQUEST: Final = 500
+RETRY_S: Final = 1.0
+SWEEP_S: Final = 60.0
+"""The time between sweeps. It is much longer than the takeover of a lost node's sessions."""
+
+Filter = tuple[str, str]
+"""A realm, and a name or pattern."""
+
+_decode_row: Final = msgspec.json.Decoder(Filter).decode
+
+
+class JournalFilters:
+    """One process's copy of the table.
+
+    Attributes:
+        by_realm: The filters of each realm that has any.
+        on_changed: Called after a row has been added or deleted.
+    """
+
+    def __init__(self, hub: Hub) -> None:
+        self.by_realm: dict[str, PatternTable[str]] = {}
+        self.on_changed: list[Callable[[], object]] = []
+        self._hub = hub
+        self._rows: set[Filter] = set()
+        self._session_counts: Counter[Filter] = Counter()
+        self._needed_rows: dict[Filter, set[Filter]] = {}
+        """For each row, the filters of local sessions that rely on it."""
+        self._unregistered: set[Filter] = set()
+        self._unneeded_at_last_sweep: set[Filter] = set()
+        self._is_registering = False
+        self._is_sweep_scheduled = False
+        self._log_throttle = LogThrottle(hub.clock)
+
+    def serve(self, requests: PeerRequests) -> None:
+        """Answer the sweeps of other processes."""
+        requests.register(FIND_NEEDED, list[Filter], lambda rows: [row for row in rows if row in self._needed_rows])
+
+    def matches(self, realm: str, channel: str) -> bool:
+        """Return whether any filter matches a channel."""
+        patterns = self.by_realm.get(realm)
+        return patterns is not None and bool(patterns.match(channel))
+
+    def row_changed(self, value: bytes | None, before: bytes | None) -> None:
+        """Apply a change to the shared table."""
+        if value is not None:
+            self._add_row(_decode_row(value))
+        elif before is not None:
+            self._remove_row(_decode_row(before))
+        for callback in self.on_changed:
+            callback()
+
+    def _add_row(self, row: Filter) -> None:
+        realm, pattern = row
+        self._rows.add(row)
+        self.by_realm.setdefault(realm, PatternTable()).add(pattern, pattern)
+        self._schedule_sweep()
+
+    def _remove_row(self, row: Filter) -> None:
+        if row not in self._rows:
+            return
+        realm, pattern = row
+        self._rows.remove(row)
+        self.by_realm[realm].remove(pattern, pattern)
+        if not len(self.by_realm[realm]):
+            del self.by_realm[realm]
+
+        # A session may have subscribed during the sweep, or Redis may have lost the row.
+        self._unregistered.update(self._needed_rows.pop(row, ()))
+        self._start_registering()
+
+    # --- the filters of local sessions --------------------------------------------------------------------------------
+
+    def acquire(self, needed: Filter) -> None:
+        """Record that one more session needs a filter, and register it in the background if necessary."""
+        self._session_counts[needed] += 1
+        if not self._use_existing_row(needed):
+            self._unregistered.add(needed)
+            self._start_registering()
+
+    def release(self, needed: Filter) -> None:
+        """Undo one call of ``acquire``."""
+        self._session_counts[needed] -= 1
+        if self._session_counts[needed]:
+            return
+        del self._session_counts[needed]
+        self._unregistered.discard(needed)
+        for row in self._needed_rows.keys() & _covering_rows(needed):
+            self._needed_rows[row].discard(needed)
+            if not self._needed_rows[row]:
+                del self._needed_rows[row]
+
+    def is_registered(self, needed: Filter) -> bool:
+        """Return whether the table has a row for a filter that was acquired."""
+        return needed not in self._unregistered
+
+    def _use_existing_row(self, needed: Filter) -> bool:
+        for row in _covering_rows(needed):
+            if row in self._rows:
+                self._needed_rows.setdefault(row, set()).add(needed)
+                self._unregistered.discard(needed)
+                return True
+        return False
+
+    def _start_registering(self) -> None:
+        if self._unregistered and not self._is_registering:
+            self._is_registering = True
+            self._hub.clock.callLater(0, self._register_batch)
+
+    def _register_batch(self) -> None:
+        if not self._unregistered:
+            self._is_registering = False
+            return
+
+        writes = []
+        for needed in list(islice(self._unregistered, WRITES_MAX)):
+            if not self._use_existing_row(needed):
+                candidates = _covering_rows(needed)
+                row = candidates[min(len(self._rows) // ROWS_PER_WIDTH, len(candidates) - 1)]
+                writes.append(Deferred.fromCoroutine(self._write_row(row, msgspec.json.encode(row))))
+
+        def written(successes: list[bool]) -> None:
+            if all(successes):
+                self._hub.clock.callLater(0, self._register_batch)
+            else:
+                self._hub.wheel.call_later(RETRY_S, self._register_batch)
+
+        gatherResults(writes).addCallback(written)
+
+    async def _write_row(self, row: Filter, value: bytes | None) -> bool:
+        """Store a row, or delete it if ``value`` is None. Return whether that succeeded."""
+        assert self._hub.shared_tables is not None
+        try:
+            await self._hub.shared_tables.put(TABLE, "\n".join(row), value)
+        except RelayError as error:
+            if self._log_throttle.check("write") is not None:
+                log.warn("the filters of persistent sessions could not be stored; retrying: {error}", error=str(error))
+            return False
+        return True
+
+    # --- deleting unneeded rows ---------------------------------------------------------------------------------------
+
+    def _schedule_sweep(self) -> None:
+        if self._rows and not self._is_sweep_scheduled:
+            self._is_sweep_scheduled = True
+            self._hub.wheel.call_later(SWEEP_S, lambda: Deferred.fromCoroutine(self._sweep()))
+
+    async def _sweep(self) -> None:
+        previous = self._unneeded_at_last_sweep
+        self._unneeded_at_last_sweep = set()
+        try:
+            unneeded = await self._find_unneeded_rows()
+            self._unneeded_at_last_sweep = unneeded - previous
+            for row in unneeded & previous:
+                if not await self._write_row(row, None):
+                    break
+        except RelayError as error:
+            log.info("unneeded filters of persistent sessions will be deleted later: {error}", error=str(error))
+        finally:
+            self._is_sweep_scheduled = False
+            self._schedule_sweep()
+
+    async def _find_unneeded_rows(self) -> set[Filter]:
+        """Return the rows that no process needs, or none if another process does the sweeps. Raises ``RelayError``."""
+        requests = self._hub.peer_requests
+        tables = self._hub.shared_tables
+        if requests is None or tables is None or any(peer < requests.node for peer in requests.peers()):
+            return set()
+
+        await tables.synchronize()  # This fails on a node that is cut off, and so cannot ask the others.
+        unneeded = self._rows - self._needed_rows.keys()
+        for peer in requests.peers():
+            rows = list(unneeded)
+            for start in range(0, len(rows), ROWS_PER_REQUEST):
+                needed = await requests.call(peer, FIND_NEEDED, rows[start : start + ROWS_PER_REQUEST], list[Filter])
+                unneeded.difference_update(needed)
+        return unneeded
+
+
+def _covering_rows(needed: Filter) -> list[Filter]:
+    """Return a filter and its wider forms, such as ``devices.17.commands``, ``devices.*.commands`` and ``**``.
+
+    A fleet in which each device has its own topic would otherwise fill the key-value store.
+    """
+    realm, pattern = needed
+    segments = pattern.split(".")
+    if len(segments) > 2:
+        segments[1:-1] = ["*"] * (len(segments) - 2)
+    elif segments[-1] != "**":
+        segments[-1] = "*"
+    return [needed, (realm, ".".join(segments)), (realm, "**")]

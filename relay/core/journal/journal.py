@@ -1,0 +1,126 @@
+"""Connects a node's persistent sessions to the session journals of their realms."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from typing import TYPE_CHECKING, Final
+
+from relay import errors
+from relay.config import ChannelRule
+from relay.config.history import ChannelHistory
+from relay.core.channels.histories import HistoryManager, HistoryPolicy
+from relay.core.journal.cursor import JournalCursor
+from relay.core.journal.entries import journal_channel
+from relay.core.journal.filters import JournalFilters
+from relay.core.journal.reader import JournalReader
+from relay.interfaces.records import Publication
+from relay.wire import kinds, names
+
+if TYPE_CHECKING:
+    from relay.core.hub import Hub
+    from relay.core.sessions.session import Session
+    from relay.wire.message import Message
+
+SUBSCRIBE_WAIT_S: Final = 10.0
+"""The longest time for which the reply to a subscription waits for the journal."""
+
+
+class SessionJournal:
+    """Owns a node's journal filters, readers and cursors."""
+
+    def __init__(self, hub: Hub, histories: HistoryManager) -> None:
+        self.filters = JournalFilters(hub)
+        self._hub = hub
+        self._histories = histories
+        self._readers: dict[str, JournalReader] = {}
+        """The readers, by the channel of their journal."""
+        self._policy = HistoryPolicy(ChannelRule(pattern="**"), ChannelHistory(kind="durable"))
+        histories.on_journal_entry.append(self._entry_stored)
+
+    def open_policy(self) -> HistoryPolicy:
+        """Return the history policy whose ``store`` holds the journals. Raises ``Unavailable``."""
+        self._histories.store_for(self._policy)
+        return self._policy
+
+    def applies_to(self, realm: str, message: Message) -> bool:
+        """Return whether a publication on a channel without a history must go through the journal."""
+        return (
+            not message.flags & kinds.UNRELIABLE
+            and self.filters.matches(realm, message.name)
+            and message.get(kinds.AUDIENCE) is None
+            and self._hub.config.stored_sessions.journal_bytes_max > 0
+        )
+
+    def find_reader(self, realm: str) -> JournalReader | None:
+        """Return a realm's reader, or None if no local session needs one."""
+        return self._readers.get(journal_channel(realm)) if self._readers else None
+
+    def _entry_stored(self, channel: str, epoch: str, entry: Publication) -> None:
+        reader = self._readers.get(channel)
+        if reader is not None:
+            reader.entry_stored(epoch, entry)
+
+    def update_cursor(self, session: Session, parts: Mapping[str, bytes]) -> None:
+        """Create, update or delete a replicated session's cursor, according to its subscriptions.
+
+        A new cursor continues from the position in the stored ``parts``, if they have one.
+        """
+        stored = session.persistent
+        if stored is None or self._hub.sessions.get(session.id) is not session:
+            return  # The session has migrated to another node.
+
+        subscriptions = self._journaled_subscriptions(session)
+        if not subscriptions:
+            self.close_cursor(session)
+            stored.cursor = None
+            return
+
+        if stored.cursor is None:
+            realm = session.realm.name
+            store = self._histories.store_for(self._policy)
+            reader = self.find_reader(realm) or JournalReader(self._hub, store, realm)
+            stored.cursor = JournalCursor(session, reader, self.filters, parts)
+            self._readers[journal_channel(realm)] = reader
+            reader.add(stored.cursor)
+        stored.cursor.set_subscriptions(subscriptions)
+
+    def close_cursor(self, session: Session) -> None:
+        """Stop delivering the journal to a session, if it has a cursor."""
+        cursor = None if session.persistent is None else session.persistent.cursor
+        if cursor is None or session not in cursor.reader.cursors:
+            return
+        cursor.close()
+        if not cursor.reader.cursors:
+            del self._readers[journal_channel(session.realm.name)]
+
+    def _journaled_subscriptions(self, session: Session) -> set[str]:
+        hub = self._hub
+        # The method is optional, because the protocol of session states is public and does not include it.
+        reliable_names = getattr(session.protocol_state, "reliable_names", None)
+        if reliable_names is None or hub.shared_tables is None or not hub.config.stored_sessions.journal_bytes_max:
+            return set()
+        return {
+            name
+            for name in session.subscriptions.keys() & reliable_names()
+            if not name.startswith("$") and (names.is_pattern(name) or hub.channel_rule(name).history is None)
+        }
+
+    def when_subscribed(self, session: Session, name: str, callback: Callable[[], object]) -> None:
+        """Call ``callback`` once a persistent session's new subscription would survive the loss of this node."""
+        hub = self._hub
+        stored = session.persistent
+        if stored is None or stored.positions is None or hub.shared_tables is None:
+            callback()
+            return
+        deadline_s = hub.clock.seconds() + SUBSCRIBE_WAIT_S
+
+        def check() -> None:
+            if stored.cursor is None or not stored.cursor.is_starting(name):
+                callback()
+            elif hub.clock.seconds() < deadline_s:
+                hub.wheel.call_later(0, check)
+            else:
+                session.report_loss(errors.Unavailable("the subscription could not be added to the journal"), name)
+                callback()
+
+        stored.write_then(check)  # The cursor is updated when the session is written.

@@ -1,0 +1,227 @@
+"""Tests for MQTT's QoS 1 and 2 between nodes, on topics without a history."""
+
+from msgspec import structs
+
+from relay.config.sessions import StoredSessions
+from relay.core.journal import filters
+from relay.core.journal.entries import JOURNAL_REALM, journal_channel
+from relay.interfaces.records import HistoryQuery
+from relay.test.support.clusters.stored_session_case import PUBREC, Qos2Case
+from relay.test.support.fixtures.mqtt import MqttNode, publish, subscribe, unsubscribe
+from relay.wire import kinds
+from relay.wire.message import Message
+
+JOURNAL = (JOURNAL_REALM, journal_channel("default"))
+
+
+class JournalCase(Qos2Case):
+    def setUp(self):
+        super().setUp()
+        for node in self.all.cores:
+            self.all.share_journal(node)
+
+    def configure(self, **settings):
+        for core in self.all.cores.values():
+            core.hub.reconfigure(structs.replace(core.hub.config, stored_sessions=StoredSessions(**settings)))
+
+    def read_journal(self):
+        pages = []
+        self.all.slots.nodes[2].history.read(HistoryQuery(*JOURNAL, limit=1), pages.append)
+        return self.all.until(lambda: pages)[0]
+
+    def trim_journal(self):
+        for node in self.all.cores:
+            self.all.slots.nodes[node].slots.group_for(*JOURNAL).store.tick()
+        self.all.run(0.1)
+        self.assertGreater(self.read_journal().first, 1)
+
+    def is_session_present(self, node):
+        _, is_present, return_code = self.connected(node, "ann", clean=False).welcome
+        self.assertEqual(return_code, 0)
+        return bool(is_present)
+
+
+class DeliveryTests(JournalCase):
+    def test_takeover_keeps_all_topics_of_a_wildcard_in_order(self):
+        self.listen("plain/#")
+        self.send(b"1")
+        self.receive(self.exchange(self.ann))
+
+        self.all.kill(1)
+        self.send(b"2", topic="plain/b")
+        self.send(b"3")
+        self.reconnect()
+        self.send(b"4")
+        self.receive(self.exchange(self.ann))
+        self.assertEqual(self.delivered, [b"1", b"2", b"3", b"4"])
+
+    def test_continuous_traffic_during_a_partition(self):
+        self.listen("plain/a")
+        payloads = [b"%d" % number for number in range(30)]
+        for number, payload in enumerate(payloads):
+            self.send(payload)
+            if number == 3:
+                self.all.partition(1)
+            self.all.run(0.06)
+            self.receive(self.ann.receive())
+        self.reconnect()
+        self.assertEqual(self.delivered, payloads)
+
+    def test_continuous_traffic_during_a_migration(self):
+        self.listen("plain/a")
+        self.ann.lose()
+        self.ann = MqttNode(core=self.all.cores[3]).client("ann", clean=False)
+        payloads = [b"%d" % number for number in range(30)]
+        for packet_id, payload in enumerate(payloads, 1):
+            self.bob.send_raw(publish("plain/a", payload, 2, packet_id))
+            self.all.run(0.001)
+        _, *packets = self.all.until(self.ann.receive)
+        self.receive(packets + self.exchange(self.ann))
+        self.assertEqual(self.delivered, payloads)
+
+    def test_entry_without_a_notification_is_found(self):
+        self.listen("plain/a")
+        self.all.slots.nodes[1].on_delivered.clear()
+        self.send(b"1")
+        self.receive(self.all.until(self.ann.receive))
+        self.assertEqual(self.delivered, [b"1"])
+
+    def test_resent_qos2_message_reaches_each_subscriber_once(self):
+        """The publisher's node dies before it has stored the packet ID."""
+        self.listen("plain/a")
+        self.exchange(self.bob, subscribe(1, "plain/a"))
+        publisher = self.connected(3, "carl", clean=False)
+        self.patch(self.all.cores[3].sessions.persistence, "submit", lambda: None)
+        publisher.send_raw(publish("plain/a", b"x", 2, 7))
+        self.assertEqual(len(self.all.until(self.bob.receive)), 1)
+
+        self.all.kill(3)
+        publisher = self.connected(1, "carl", clean=False)
+        publisher.send_raw(publish("plain/a", b"x", 2, 7, again=True))
+        self.assertEqual(self.all.until(publisher.receive), [(PUBREC, 7, 0)])
+        self.receive(self.exchange(self.ann))
+        self.assertEqual(self.delivered, [b"x"])
+        self.assertEqual(self.bob.receive(), [])
+
+    def test_isolated_node_does_not_acknowledge(self):
+        self.listen("plain/a")
+        self.all.partition(2)
+        self.bob.send_raw(publish("plain/a", b"x", 1, 1))
+        self.all.until(lambda: self.bob.ended)
+        self.assertEqual(self.bob.receive(), [])
+
+    def test_retained_message_is_delivered_once_and_retained(self):
+        self.listen("plain/a")
+        self.exchange(self.bob, publish("plain/a", b"x", 2, 1, retain=True))
+        (live,) = self.ann.receive()
+        self.assertEqual((live.payload, live.retain), (b"x", False))
+        _, retained = self.exchange(self.connected(3, "carl"), subscribe(1, "plain/a"))
+        self.assertEqual((retained.payload, retained.retain), (b"x", True))
+
+    def test_publication_of_the_server_survives_a_takeover(self):
+        self.listen("plain/a")
+        self.all.kill(1)
+        result = self.all.cores[2].router.channels.publish_in_realm("default", Message(kinds.PUBLISH, "plain.a", b"x"))
+        self.all.until(lambda: result.called)
+        self.successResultOf(result)
+        self.assertEqual(self.payloads(self.connected(3, "ann", clean=False)), [b"x"])
+
+    def test_earlier_entries_are_not_replayed(self):
+        self.subscribe_and_disconnect("carl", node=3)
+        self.send(b"old", topic="t")
+        self.listen("t")
+        self.all.kill(1)
+        self.send(b"new", topic="t")
+        self.reconnect()
+        self.assertEqual(self.delivered, [b"new"])
+
+
+class SessionPresentTests(JournalCase):
+    def test_session_that_missed_trimmed_entries_is_not_present(self):
+        self.configure(journal_bytes_max=2000)
+        self.listen("plain/a")
+        for adopter in self.all.orphans.values():
+            self.patch(adopter, "_check_holders", lambda slot, holders: None)  # Only a login adopts the session.
+        self.all.kill(1)
+        self.send(*[bytes(500)] * 8)
+        self.trim_journal()
+        self.assertFalse(self.is_session_present(3))
+
+    def test_idle_session_outlives_the_entries_of_others(self):
+        self.configure(journal_bytes_max=2000)
+        self.listen("plain/a")
+        self.subscribe_and_disconnect("carl", node=3)
+        self.send(*[bytes(500)] * 8, topic="t")
+        self.trim_journal()
+        self.all.kill(1)
+        self.assertTrue(self.is_session_present(3))
+
+    def test_overflow_is_remembered_across_a_takeover(self):
+        self.configure(session_bytes_max=2000)
+        self.listen("plain/a")
+        self.ann.lose()
+        self.send(*[bytes(500)] * 4)
+        self.all.run(0.1)
+        self.all.kill(1)
+        self.assertFalse(self.is_session_present(3))
+
+    def test_session_is_not_present_after_the_journal_was_lost(self):
+        self.listen("plain/a")
+        self.send(b"1")
+        self.all.slots.nodes[2].history.purge(*JOURNAL, self.assertIsNone)
+        self.send(b"2")
+        self.receive(self.exchange(self.ann))
+        self.assertEqual(self.delivered, [b"1", b"2"])
+        self.assertFalse(self.is_session_present(1))
+
+
+class FilterTests(JournalCase):
+    def is_journaled(self, channel):
+        return self.all.cores[2].router.channels.journal.filters.matches("default", channel)
+
+    def test_only_reliable_subscriptions_of_persistent_sessions_are_registered(self):
+        self.listen("reliable")
+        self.exchange(self.ann, subscribe(2, "unreliable", options=0))
+        self.exchange(self.bob, subscribe(1, "clean", options=2))
+        self.assertEqual(list(filter(self.is_journaled, ["reliable", "unreliable", "clean"])), ["reliable"])
+
+    def test_qos0_bypasses_the_journal(self):
+        self.listen("plain/a")
+        self.exchange(self.bob, publish("plain/a", b"x"))
+        self.assertEqual([packet.payload for packet in self.ann.receive()], [b"x"])
+        self.assertEqual(self.read_journal().last, 0)
+
+    def test_journal_can_be_turned_off(self):
+        self.listen("plain/a")
+        self.configure(journal_bytes_max=0)
+        self.send(b"1")
+        self.receive(self.exchange(self.ann))
+        self.assertEqual(self.delivered, [b"1"])
+        self.assertEqual(self.read_journal().last, 0)
+
+    def test_only_unneeded_filters_are_deleted(self):
+        self.patch(filters, "SWEEP_S", 0.3)
+        self.subscribe_and_disconnect("carl", node=3)
+        self.listen("plain/a")
+        changes = []
+        self.all.cores[2].hub.shared_tables.on_changed.append(lambda table, key, value: changes.append(value))
+        self.exchange(self.ann, unsubscribe(2, "plain/a"))
+        self.all.run(1.5)
+        self.assertFalse(self.is_journaled("plain.a"))
+        self.assertEqual(changes, [None])
+
+    def test_needed_filter_is_restored(self):
+        self.listen("plain/a")
+        changes = []
+        self.all.cores[2].hub.shared_tables.on_changed.append(lambda table, key, value: changes.append(value))
+        self.all.cores[3].hub.shared_tables.want(filters.TABLE, "default\nplain.a", None)
+        self.all.run(0.3)
+        self.assertEqual(changes, [None, b'["default","plain.a"]'])
+        self.assertTrue(self.is_journaled("plain.a"))
+
+    def test_filters_are_widened_when_there_are_many(self):
+        self.patch(filters, "ROWS_PER_WIDTH", 1)
+        self.listen("devices/1/commands")
+        self.exchange(self.ann, subscribe(2, "devices/2/commands", options=1))
+        self.assertTrue(self.is_journaled("devices.3.commands"))
+        self.assertFalse(self.is_journaled("devices.3.readings"))
