@@ -3,6 +3,7 @@
 Modules:
     brokers/      Kafka, NATS, RabbitMQ, MQTT and Redis as sources, sinks and message buses
     webhooks      HTTP notifications of lifecycle events
+    lifecycle     pairs those events with their counterparts, across restarts and crashes
     outbox/       the durable outbox used by webhooks and sinks
     redis/        history, presence, users and inter-node messaging through a shared Redis
     registries/   service discovery with etcd, Consul, ZooKeeper and Kubernetes

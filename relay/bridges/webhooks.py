@@ -352,15 +352,24 @@ class WebhookDispatcher(Service):
             if self.running:
                 sender.start()
 
-    def enqueue(self, lifecycle_event: LifecycleEvent) -> None:
-        """Queue an event for every webhook that subscribes to it."""
+    def new_event_id(self) -> str:
+        """Return a unique event ID."""
         self._event_count += 1
+        return f"{self._id_prefix}-{self._event_count:x}"
+
+    def has_capacity_for(self, event: LifecycleEvent) -> bool:
+        """Return whether an event that could also be sent later should be queued now."""
+        return all(sender.outbox.is_less_than_half_full for sender in self if sender.subscribes_to(event))
+
+    def enqueue(self, lifecycle_event: LifecycleEvent, event_id: str = "") -> None:
+        """Queue an event for every webhook that subscribes to it. By default, it gets a new ID."""
+        event_id = event_id or self.new_event_id()
         event = b""
         lifecycle_event = with_current_trace(lifecycle_event)
         for sender in self._senders.values():
             if sender.subscribes_to(lifecycle_event):
                 if not event:
-                    head = f'{{"id":"{self._id_prefix}-{self._event_count:x}",'.encode()
+                    head = f'{{"id":"{event_id}",'.encode()
                     event = head + msgspec.json.encode(lifecycle_event)[1:]
                 sender.outbox.add(_ordering_key(lifecycle_event), event, lifecycle_event.at)
 

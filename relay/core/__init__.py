@@ -26,6 +26,7 @@ Modules:
     authorization                 the one place that decides whether an action is allowed
     node_api                      the API for handlers and plugins
     observers, lifecycle_events   hooks for tracing and webhooks
+    lifecycle_subjects            whether what a webhook has announced is still present
     metrics, system_topics        counters, and MQTT's ``$SYS`` topics
     publication_counter           publication rates by channel, for operators
     idempotency, timestamps       validation helpers

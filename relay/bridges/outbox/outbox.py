@@ -192,6 +192,12 @@ class DurableOutbox:
         self._submit()
         self._stopped = True
 
+    @property
+    def is_less_than_half_full(self) -> bool:
+        """Whether both the number and the size of the pending events are below half of their limits."""
+        config = self.config
+        return self._counts.waiting * 2 < config.pending_max and self._usage.bytes.used * 2 < config.pending_bytes_max
+
     def add(self, partition: str, event: bytes, at_ms: int, client: str = "") -> None:
         """Queue ``event`` for delivery in ``partition``.
 

@@ -18,7 +18,7 @@ from relay.core.authorization import USER_CHANNEL_PREFIX, authorize
 from relay.core.lifecycle_events import LifecycleEvent
 from relay.wire import kinds
 from relay.wire.handshake import SubscribeOptions, UserPresence, write
-from relay.wire.internode import PRESENCE, PresenceQuery
+from relay.wire.internode import PRESENCE, USER, PresenceQuery, Target
 from relay.wire.message import Message
 from relay.wire.names import check_name
 
@@ -35,6 +35,8 @@ BATCH_MAX: Final = 1000
 """The number of last-seen times per batch. A full batch is written immediately."""
 BATCH_S: Final = 1.0
 """The delay before a partial batch is written."""
+REMOTE_LOGIN_S: Final = 1.0
+"""The shortest grace period for a user who may just have logged in on another node."""
 
 Join = Callable[["Session", str, SubscribeOptions], object]
 """Subscribes a session to a channel."""
@@ -76,6 +78,11 @@ class UserPresenceTracker:
         if remote_nodes is None or not remote_nodes.ask(PresenceQuery(PRESENCE, realm, user), on_remote_presence):
             on_remote_presence(tuple, 0)
 
+    def is_online(self, realm: str, user: str) -> bool:
+        """Return whether the user is online on this node, or in their grace period."""
+        local_realm = self._hub.realms.get(realm)
+        return (realm, user) in self._grace_timers or (local_realm is not None and local_realm.count_online(user) > 0)
+
     def find(self, realm: str, user: str, done: Callable[[UserPresence | errors.RelayError], None]) -> None:
         """Call ``done`` with the user's presence on this node, or with the store's error."""
         local_realm = self._hub.realms.get(realm)
@@ -116,10 +123,23 @@ class UserPresenceTracker:
         self._record_seen(realm.name, user)
         key = (realm.name, user)
         grace_s = self._hub.config.timing.presence_grace_s
+        if grace_s < REMOTE_LOGIN_S and self._may_be_logging_in_remotely(*key):
+            grace_s = REMOTE_LOGIN_S
         if grace_s > 0 and len(self._grace_timers) < self._hub.config.limits.absent_members_max:
             self._grace_timers[key] = self._hub.wheel.call_later(grace_s, lambda: self._grace_expired(*key))
         else:
             self._set_online(*key, False)
+
+    def _may_be_logging_in_remotely(self, realm: str, user: str) -> bool:
+        """Return whether another node has announced a user who is still online here, but not their presence.
+
+        A node announces the user before it welcomes their client, and their presence only afterwards.
+        """
+        remote_nodes = self._hub.remote_nodes
+        if remote_nodes is None or not remote_nodes.find(realm, Target(USER, user)):
+            return False
+        # This repeats the current announcement. The result tells whether the user is online only here.
+        return remote_nodes.occupied(realm, PREFIX + user, True)
 
     def stop(self) -> None:
         """Record all online users as seen now, because the node is stopping."""

@@ -13,11 +13,13 @@ from relay.admin.handlers.webhooks import without_secrets
 from relay.admin.schema.webhooks import WebhookShown
 from relay.config import Config
 from relay.core.lifecycle_events import LifecycleEvent
+from relay.core.lifecycle_subjects import SubjectFinder
 from relay.node.core import CoreService
 from relay.node.service import NodeService, NodeServices
 from relay.node.storage import outbox_store
 
 if TYPE_CHECKING:
+    from relay.bridges.lifecycle.tracker import LifecycleTracker
     from relay.bridges.webhooks import WebhookDispatcher, WebhookSender
 
 
@@ -31,6 +33,7 @@ class WebhookService(NodeService):
     def __init__(self, node: NodeServices) -> None:
         self._node = node
         self.webhooks: WebhookDispatcher | None = None
+        self._tracker: LifecycleTracker | None = None
         self._observers: list[Callable[[LifecycleEvent], None]] = []
         self.reconfigure(node.config)
 
@@ -42,14 +45,20 @@ class WebhookService(NodeService):
     def startService(self) -> None:
         """Start sending, including events left over from the previous run."""
         super().startService()
-        if self.webhooks is not None:
+        self._start_webhooks()
+
+    def _start_webhooks(self) -> None:
+        if self.webhooks is not None and self._tracker is not None:
             self.webhooks.startService()
+            self._tracker.start()
 
     def stopService(self) -> None:
         """Stop sending. Unsent events stay in the store."""
         super().stopService()
-        if self.webhooks is not None:
+        if self.webhooks is not None and self._tracker is not None:
+            self._tracker.send_waiting_events()
             self.webhooks.stopService()
+            self._tracker.stop()
 
     def reconfigure(self, config: Config) -> None:
         """Apply the new webhook settings.
@@ -68,7 +77,9 @@ class WebhookService(NodeService):
         if self.webhooks is not None:
             self.webhooks.reconfigure(config.webhooks)
         elif config.webhooks:
-            from relay.bridges.webhooks import WebhookDispatcher  # only needed with webhooks
+            # Imported lazily, because most nodes have no webhooks.
+            from relay.bridges.lifecycle.tracker import LifecycleTracker
+            from relay.bridges.webhooks import WebhookDispatcher
 
             self.webhooks = WebhookDispatcher(
                 config.webhooks,
@@ -81,12 +92,13 @@ class WebhookService(NodeService):
                 random_bytes=os.urandom,
                 metrics=core.hub.metrics,
             )
+            self._tracker = LifecycleTracker(core.hub, SubjectFinder(core.hub, core.router.presence), self.webhooks)
             if self.running:
-                self.webhooks.startService()
+                self._start_webhooks()
 
         observers = list(self._observers)
-        if self.webhooks:
-            observers.append(self.webhooks.enqueue)
+        if self.webhooks and self._tracker is not None:
+            observers.append(self._tracker.report)
         if not observers:
             core.hub.on_lifecycle_event = None
         elif len(observers) == 1:

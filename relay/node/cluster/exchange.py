@@ -13,6 +13,7 @@ from relay.cluster.routing.peers import MessageOptions
 from relay.core.collaborators import HubCollaborators
 from relay.core.internode.inbound import LocalNode
 from relay.core.internode.interfaces import ISynchronizedTables
+from relay.core.lifecycle_subjects import SubjectFinder
 from relay.core.sessions.remote_counts import serve_session_counts
 from relay.interfaces import INodeTransport
 from relay.node.core import CoreService
@@ -66,6 +67,7 @@ class NodeConnector:
         self._requests = PeerRpc(self.exchange, hub.wheel)
         core.sessions.memberships.serve(self._requests)
         core.router.channels.journal.filters.serve(self._requests)
+        SubjectFinder(hub, core.router.presence).serve(self._requests)
         serve_session_counts(hub, self._requests)
 
     def extend(self, collaborators: HubCollaborators) -> HubCollaborators:

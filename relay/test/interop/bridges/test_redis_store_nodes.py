@@ -264,6 +264,46 @@ class NodeTests(SynchronousTestCase):
 
         asyncio.run(scenario())
 
+    def test_qos2_survives_a_redis_restart_and_a_killed_node(self):
+        """The restart gives the journal a new epoch, in which the session's stored position must be found."""
+
+        async def publish(client, value):
+            await when_available(lambda: client.publish("plain.sensor", value, level=2, idempotency_key=value))
+
+        async def scenario():
+            async with await login(survivor) as client:
+                await client.publish("plain.sensor", "before the subscription")
+                with device(doomed, "sensor", clean=False) as sensor:
+                    sensor.request(mqtt.subscribe(1, "plain/#", options=2))
+                    await publish(client, "1")
+                    self.assertEqual(sensor.receive().payload, b"1")
+                doomed.kill()
+                await client.publish("plain.sensor", "2")  # Without options, this could take the fast path.
+                self.redis.call("SAVE")
+                self.redis.kill()
+                self.redis.start()
+                await publish(client, "3")
+                await until(lambda: "sensor" in str(api(survivor, "session.list")))
+                await publish(client, "4")
+
+        doomed = self.start_node()
+        survivor = self.start_node()
+        asyncio.run(scenario())
+        with device(survivor, "sensor", clean=False) as sensor:
+            self.assertTrue(sensor.session_present)
+            self.assertEqual([sensor.receive().payload for _ in range(4)], [b"1", b"2", b"3", b"4"])
+
+    def test_successor_reports_that_the_users_of_a_killed_node_are_offline(self):
+        url = f"http://127.0.0.1:{self.webhook.server_port}/"
+        webhooks = [{"name": "w", "url": url, "secret": SECRET, "events": ["user_offline"]}]
+        self.webhook.status = 200
+        doomed = self.start_node(webhooks=webhooks)
+        with device(doomed, "lamp"):
+            doomed.wait_until(lambda: self.redis.call("KEYS", "*webhook.open"))
+            doomed.kill()
+        successor = self.start_node(webhooks=webhooks)
+        successor.wait_until(lambda: self.webhook.users == {"lamp"})
+
     def test_data_of_two_nodes_is_merged_and_moved(self):
         async def publish(node, value):
             async with await login(node) as client:

@@ -404,6 +404,7 @@ class ConfigurationTests(SynchronousTestCase):
         self.assertIsNone(hub.on_lifecycle_event)
         node.reconfigure(msgspec.structs.replace(config, webhooks=(webhook(),)))
         assert calls.webhooks is not None
-        self.assertEqual(hub.on_lifecycle_event, calls.webhooks.enqueue)
+        hub.on_lifecycle_event(LifecycleEvent("user_offline", "default", at=1, user="ann"))
+        self.assertEqual([sender.counts.waiting for sender in calls.webhooks], [1])
         node.reconfigure(config)
         self.assertIsNone(hub.on_lifecycle_event)

@@ -1,0 +1,251 @@
+"""Pairs lifecycle events with their counterparts, and sends the counterparts that a lost process could not send."""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+from hashlib import blake2b
+from typing import TYPE_CHECKING, Final
+
+from msgspec import structs
+from twisted.internet.defer import Deferred
+from twisted.internet.task import deferLater
+from twisted.logger import Logger
+
+from relay.bridges.lifecycle.replication import APPLY_CHANGES, ChangeBatch, TableReplicator
+from relay.bridges.lifecycle.table import OpenEvent, OpenEventTable
+from relay.core.lifecycle_events import LifecycleEvent, with_current_trace
+from relay.core.lifecycle_subjects import SubjectFinder, subject_of
+from relay.errors import RelayError
+
+if TYPE_CHECKING:
+    from relay.bridges.webhooks import WebhookDispatcher
+    from relay.core.hub import Hub
+
+log = Logger(namespace="relay.bridges.webhooks")
+
+COUNTERPARTS: Final = {
+    "session_started": "session_ended",
+    "user_online": "user_offline",
+    "joined": "left",
+    "occupied": "vacated",
+}
+SHARED_OPENINGS: Final = ("occupied", "user_online")
+"""The events that a node also reports about the clients of other nodes."""
+COUNTERPART_ID_SUFFIX: Final = "-end"
+LOST_SESSION_REASON: Final = "its node stopped or was lost"
+TICK_S: Final = 0.5
+AUDIT_S: Final = 60.0
+"""The time between audits, in which the subjects of all open events are looked up."""
+AUDIT_DELAY_S: Final = 1.5
+"""The time until the next audit if a subject may be gone."""
+SUBJECTS_PER_REQUEST: Final = 500
+CLOSED_IDS_MAX: Final = 100_000
+TABLE_WAIT_S: Final = 5.0
+"""The longest time for which events wait for the table of a new node."""
+WAITING_EVENTS_MAX: Final = 500_000
+
+
+class LifecycleTracker:
+    """Passes a node's lifecycle events to its webhooks."""
+
+    def __init__(self, hub: Hub, finder: SubjectFinder, webhooks: WebhookDispatcher) -> None:
+        self._hub = hub
+        self._finder = finder
+        self._webhooks = webhooks
+        self._table = OpenEventTable(hub, webhooks.store, self._event_loaded)
+        self._replicator = TableReplicator(hub, self._table)
+        self._closed_ids: OrderedDict[str, bool] = OrderedDict()
+        """For each recently closed event, whether it was this node that sent the counterpart."""
+        self._disputed: dict[str, OpenEvent] = {}
+        """The events that this node has closed, but that another node had open afterwards."""
+        self._absent_at_last_audit: set[str] = set()
+        self._loaded_ids: set[str] = set()
+        """The open events that are known only from the store, and not from a running node."""
+        self._waiting_events: list[LifecycleEvent] = []
+        self._wait_until_s = 0.0
+        self._next_audit_s = 0.0
+        self._is_auditing = False
+        self._is_running = False
+
+    def start(self) -> None:
+        """Load the open events, and start exchanging and auditing them."""
+        self._is_running = True
+        if self._hub.peer_requests is not None:
+            self._hub.peer_requests.register(APPLY_CHANGES, ChangeBatch, self._apply_changes)
+        self._next_audit_s = self._hub.clock.seconds() + AUDIT_S
+        self._table.start()
+        self._hub.wheel.call_later(0, self._tick)
+
+    def stop(self) -> None:
+        """Stop. The open events are left to the other nodes, or to the next run."""
+        self._is_running = False
+        self._table.stop()
+
+    def report(self, event: LifecycleEvent) -> None:
+        """Send an event of this node to the webhooks.
+
+        When two nodes meet, each sees the other's channels and users as new. Events then wait for the other node's
+        table, which shows what has already been announced.
+        """
+        if self._waiting_events:
+            self._waiting_events.append(with_current_trace(event))
+            if len(self._waiting_events) >= WAITING_EVENTS_MAX:
+                self.send_waiting_events()
+        elif event.event in SHARED_OPENINGS and self._replicator.is_awaiting_table:
+            self._waiting_events.append(with_current_trace(event))
+            self._wait_until_s = self._hub.clock.seconds() + TABLE_WAIT_S
+        else:
+            self._pair_and_send(event)
+
+    def send_waiting_events(self) -> None:
+        """Send the events that are waiting for the table of another node."""
+        self._replicator.stop_awaiting_tables()
+        events = self._waiting_events
+        self._waiting_events = []
+        for event in events:
+            self._pair_and_send(event)
+
+    def _pair_and_send(self, event: LifecycleEvent) -> None:
+        open_events = list(self._table.by_subject.get(subject_of(event), ()))
+        if event.event in SHARED_OPENINGS and any(earlier.id not in self._loaded_ids for earlier in open_events):
+            return  # Another node has already announced it.
+
+        if event.event in COUNTERPARTS:
+            for earlier in open_events:  # The subject has returned before an audit noticed its absence.
+                self._close(earlier, _counterpart_of(earlier.decode(), event.at))
+            self._open(self._webhooks.new_event_id(), event)
+        elif open_events:
+            for earlier in open_events:
+                self._close(earlier, event)
+        else:
+            self._webhooks.enqueue(event)
+
+    def _open(self, event_id: str, event: LifecycleEvent) -> None:
+        counterpart = _counterpart_of(event, event.at)
+        if any(sender.subscribes_to(counterpart) for sender in self._webhooks):
+            open_event = OpenEvent.of(event_id, event)
+            self._table.add(open_event)
+            self._table.store(open_event)
+            self._replicator.broadcast(open_event)
+        self._webhooks.enqueue(event, event_id)
+
+    def _close(self, event: OpenEvent, counterpart: LifecycleEvent) -> None:
+        self._webhooks.enqueue(counterpart, event.id + COUNTERPART_ID_SUFFIX)
+        self._record_closed(event.id, by_this_node=True)
+        self._replicator.broadcast(event.id)
+
+    def _record_closed(self, event_id: str, *, by_this_node: bool) -> None:
+        self._table.remove(event_id)
+        self._loaded_ids.discard(event_id)
+        self._closed_ids.setdefault(event_id, by_this_node)
+        if len(self._closed_ids) > CLOSED_IDS_MAX:
+            self._closed_ids.popitem(last=False)
+
+    # --- events of other nodes and earlier runs -----------------------------------------------------------------------
+
+    def _event_loaded(self, event: OpenEvent) -> None:
+        if event.id not in self._closed_ids and event.id not in self._table.by_id:
+            self._loaded_ids.add(event.id)
+            self._table.add(event)
+            self._replicator.broadcast(event)
+            self._request_audit()
+
+    def _apply_changes(self, batch: ChangeBatch) -> None:
+        if batch.wants_table:
+            self._replicator.send_table(batch.sender)
+        for change in batch.changes:
+            if isinstance(change, str):
+                self._record_closed(change, by_this_node=False)
+            elif change.id in self._closed_ids:
+                self._correct_peer(change)
+            else:
+                self._table.add(change)
+                self._loaded_ids.discard(change.id)
+        if batch.ends_table:
+            self._replicator.table_received(batch.sender)
+            self._request_audit()
+            self._check_waiting_events()
+
+    def _check_waiting_events(self) -> None:
+        has_timed_out = self._hub.clock.seconds() >= self._wait_until_s
+        if self._waiting_events and (has_timed_out or not self._replicator.is_awaiting_table):
+            self.send_waiting_events()
+
+    def _correct_peer(self, event: OpenEvent) -> None:
+        """Handle a closed event that another node still has open, because that node was stopped or cut off."""
+        self._replicator.broadcast(event.id)
+        was_closed_here = self._closed_ids[event.id]
+        if was_closed_here and len(self._disputed) < CLOSED_IDS_MAX:
+            self._disputed[event.id] = event
+            self._request_audit()
+
+    # --- audits -------------------------------------------------------------------------------------------------------
+
+    def _request_audit(self) -> None:
+        self._next_audit_s = min(self._next_audit_s, self._hub.clock.seconds() + AUDIT_DELAY_S)
+
+    def _tick(self) -> None:
+        if not self._is_running:
+            return
+        self._hub.wheel.call_later(TICK_S, self._tick)
+        self._table.tick()
+        if self._replicator.poll_peers():
+            self._request_audit()
+        self._check_waiting_events()
+        if not (self._is_auditing or self._waiting_events) and self._hub.clock.seconds() >= self._next_audit_s:
+            Deferred.fromCoroutine(self._audit())
+
+    async def _audit(self) -> None:
+        self._is_auditing = True
+        self._next_audit_s = self._hub.clock.seconds() + AUDIT_S
+        try:
+            await self._reopen_disputed_events()
+            if self._hub.remote_nodes is None or self._hub.remote_nodes.reports:
+                await self._close_events_of_absent_subjects()
+        except RelayError as error:
+            log.debug("the audit of open webhook events is postponed: {error}", error=str(error))
+            self._request_audit()
+        finally:
+            self._is_auditing = False
+
+    async def _close_events_of_absent_subjects(self) -> None:
+        """Close events after two audits in a row, because one can miss a migrating session or a late counterpart."""
+        previous = self._absent_at_last_audit
+        self._absent_at_last_audit = set()
+        newest_first = list(reversed(self._table.by_id.values()))  # so that ``left`` precedes ``vacated``
+        for start in range(0, len(newest_first), SUBJECTS_PER_REQUEST):
+            events = newest_first[start : start + SUBJECTS_PER_REQUEST]
+            absent = await self._finder.find_absent({event.subject for event in events})
+            if not self._is_running:
+                return
+            for event in events:
+                if event.subject in absent and event.id in self._table.by_id:
+                    self._subject_absent(event, is_confirmed=event.id in previous)
+            await deferLater(self._hub.clock, 0)
+
+    def _subject_absent(self, event: OpenEvent, *, is_confirmed: bool) -> None:
+        counterpart = _counterpart_of(event.decode(), int(self._hub.unix_time() * 1000))
+        if is_confirmed and self._webhooks.has_capacity_for(counterpart):
+            self._close(event, counterpart)
+        else:
+            self._absent_at_last_audit.add(event.id)
+            self._request_audit()
+
+    async def _reopen_disputed_events(self) -> None:
+        """Announce the subjects again that were only cut off by a partition."""
+        disputed = list(self._disputed.values())
+        for start in range(0, len(disputed), SUBJECTS_PER_REQUEST):
+            events = disputed[start : start + SUBJECTS_PER_REQUEST]
+            absent = await self._finder.find_absent({event.subject for event in events})
+            for event in events:
+                del self._disputed[event.id]
+                # Several nodes may reopen the event, so they must derive the same ID.
+                new_id = blake2b(event.id.encode(), digest_size=12).hexdigest()
+                is_announced = event.subject in self._table.by_subject or new_id in self._closed_ids
+                if event.subject not in absent and not is_announced:
+                    self._open(new_id, structs.replace(event.decode(), at=int(self._hub.unix_time() * 1000)))
+
+
+def _counterpart_of(event: LifecycleEvent, at_ms: int) -> LifecycleEvent:
+    reason = LOST_SESSION_REASON if event.event == "session_started" else ""
+    return structs.replace(event, event=COUNTERPARTS[event.event], at=at_ms, reason=reason, traceparent="")

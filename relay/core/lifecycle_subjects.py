@@ -1,0 +1,84 @@
+"""Checks whether the sessions, members, channels and users that lifecycle events have announced are still present."""
+
+from __future__ import annotations
+
+from functools import cache
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+from relay.errors import Unavailable
+
+if TYPE_CHECKING:
+    from relay.core.channels.presence import Presence
+    from relay.core.hub import Hub
+    from relay.core.internode.interfaces import PeerRequests
+    from relay.core.lifecycle_events import LifecycleEvent
+
+FIND_PRESENT: Final = "lifecycle.find_present"
+
+
+class Subject(NamedTuple):
+    """What a lifecycle event is about: a user, a session, a channel, or a channel's member, whose ID is ``session``."""
+
+    realm: str
+    channel: str = ""
+    session: str = ""
+    user: str = ""
+
+
+def subject_of(event: LifecycleEvent) -> Subject:
+    """Return an event's subject. An event and its counterpart have the same one."""
+    if event.channel or event.session:
+        return Subject(event.realm, event.channel, event.member or event.session)
+    return Subject(event.realm, user=event.user)
+
+
+class SubjectFinder:
+    """Looks for subjects in this process and in the others. A subject in its grace period counts as present."""
+
+    def __init__(self, hub: Hub, presence: Presence) -> None:
+        self._hub = hub
+        self._presence = presence
+
+    def serve(self, requests: PeerRequests) -> None:
+        """Answer the requests of other processes."""
+        requests.register(FIND_PRESENT, list[Subject], self._find_present)
+
+    async def find_absent(self, subjects: set[Subject]) -> set[Subject]:
+        """Return the subjects that no process has. Raises ``RelayError`` unless all processes respond."""
+        absent = subjects.difference(self._find_present(list(subjects)))
+        requests = self._hub.peer_requests
+        remote_nodes = self._hub.remote_nodes
+        if requests is None or remote_nodes is None:
+            return absent
+
+        peers = requests.peers()
+        if not remote_nodes.meeting.over or len(peers) < len(remote_nodes.others()):
+            raise Unavailable("a node was lost only recently, is not linked yet, or runs an earlier version")
+        for peer in peers:
+            if absent:
+                absent.difference_update(await requests.call(peer, FIND_PRESENT, list(absent), list[Subject]))
+        return absent
+
+    def _find_present(self, subjects: list[Subject]) -> list[Subject]:
+        member_ids = cache(self._member_ids)
+        present = []
+        for subject in subjects:
+            if subject.user:
+                is_present = self._presence.users.is_online(subject.realm, subject.user)
+            elif not subject.channel:
+                is_present = subject.session in self._hub.sessions
+            elif subject.session:
+                is_present = subject.session in member_ids(subject.realm, subject.channel)
+            else:
+                is_present = bool(member_ids(subject.realm, subject.channel))
+            if is_present:
+                present.append(subject)
+        return present
+
+    def _member_ids(self, realm_name: str, name: str) -> set[str]:
+        ids = {member.key for member in self._presence.absences.members(realm_name, name)}
+        realm = self._hub.realms.get(realm_name)
+        channel = None if realm is None else realm.channels.get(name)
+        if channel is not None:
+            ids.update(subscription.id for session, subscription in channel.members.items() if not session.is_offline)
+        return ids

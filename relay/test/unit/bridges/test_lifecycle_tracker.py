@@ -1,0 +1,188 @@
+"""Tests that each webhook event is followed by its counterpart, whatever happens to its node."""
+
+import json
+import os
+from collections import defaultdict
+
+from twisted.trial.unittest import SynchronousTestCase
+
+from relay.bridges.lifecycle import table
+from relay.bridges.lifecycle.tracker import LifecycleTracker
+from relay.bridges.webhooks import WebhookDispatcher
+from relay.cluster.routing.peer_rpc import PeerRpc
+from relay.core.lifecycle_subjects import SubjectFinder
+from relay.test.support.clusters.message_cluster import MessageCluster
+from relay.test.support.fakes_app import FakeAgent
+from relay.test.support.fixtures.webhook import memory, webhook
+from relay.wire import kinds
+
+ARRIVAL = ["session_started", "user_online", "occupied", "joined"]
+DEPARTURE = ["left", "vacated", "user_offline", "session_ended"]
+AUDITS_S = 7
+"""Long enough to forget a lost node and to complete two audits."""
+
+
+class AcceptingAgent(FakeAgent):
+    def __init__(self, clock):
+        super().__init__()
+        self.clock = clock
+
+    def request(self, *arguments, **options):
+        self.clock.callLater(0, self.answer, 200)
+        return super().request(*arguments, **options)
+
+
+class CounterpartTests(SynchronousTestCase):
+    def start_cluster(self, nodes, **settings):
+        self.cluster = MessageCluster(0, forget_s=1)
+        self.agent = AcceptingAgent(self.cluster.clock)
+        self.stores = defaultdict(memory)
+        self.config = webhook(**settings)
+        for node in range(1, nodes + 1):
+            self.start_node(node)
+
+    def start_node(self, node):
+        self.cluster.begin(node)
+        core = self.cluster.cores[node]
+        requests = PeerRpc(self.cluster.messages[node], core.hub.wheel)
+        core.add_collaborators(peer_requests=requests)
+        finder = SubjectFinder(core.hub, core.router.presence)
+        finder.serve(requests)
+
+        dispatcher = WebhookDispatcher(
+            [self.config],
+            store=self.stores[node],
+            agent=lambda: self.agent,
+            clock=core.clock,
+            wheel=core.hub.wheel,
+            unix_time=core.hub.unix_time,
+            random=lambda: 1.0,
+            random_bytes=os.urandom,
+            metrics=core.hub.metrics,
+        )
+        tracker = LifecycleTracker(core.hub, finder, dispatcher)
+        core.hub.on_lifecycle_event = tracker.report
+        dispatcher.startService()
+        tracker.start()
+        self.cluster.join(node)
+        self.cluster.settle(0.6)
+
+    def kill(self, node):
+        self.cluster.kill(node)
+        del self.cluster.cores[node]
+
+    def enter(self, node, user="ann", channel="call"):
+        client = self.cluster.connect(node, user)
+        client.send(kinds.SUBSCRIBE, channel)
+        self.cluster.settle(0.1)
+        return client
+
+    def received(self):
+        return [event for _, _, _, body in self.agent.seen for event in json.loads(body)["events"]]
+
+    def names(self, *wanted):
+        """Return the names of the received events, as seen by a receiver that ignores repeated IDs."""
+        by_id = {event["id"]: event["event"] for event in self.received()}
+        return [name for name in by_id.values() if name in wanted]
+
+    def assert_one_visit(self):
+        self.cluster.settle(AUDITS_S)
+        self.assertCountEqual([event["event"] for event in self.received()], ARRIVAL + DEPARTURE)
+
+    def test_restart_sends_the_counterparts(self):
+        self.start_cluster(1)
+        self.enter(1)
+        self.kill(1)
+        self.start_node(1)
+        self.assert_one_visit()
+        self.assertEqual(self.names("left", "vacated"), ["left", "vacated"])
+
+        joined, left = [event for event in self.received() if event["event"] in ("joined", "left")]
+        self.assertEqual(left, joined | {"event": "left", "id": joined["id"] + "-end", "at": left["at"]})
+
+    def test_closed_events_leave_the_store(self):
+        self.start_cluster(1)
+        self.enter(1).disconnect()
+        self.assert_one_visit()
+        rows = []
+        self.stores[1].load(table.REALM, table.QUEUE, 0, 10, False, rows.extend)
+        self.assertEqual(rows, [])
+
+    def test_events_alternate_if_the_user_returns_at_once(self):
+        self.start_cluster(1)
+        self.enter(1)
+        self.kill(1)
+        self.start_node(1)
+        self.enter(1)
+        self.cluster.settle(AUDITS_S)
+        self.assertEqual(self.names("user_online", "user_offline"), ["user_online", "user_offline", "user_online"])
+
+    def test_other_nodes_send_the_counterparts_for_a_lost_one(self):
+        self.start_cluster(3)
+        self.enter(1)
+        self.kill(1)
+        self.assert_one_visit()
+
+    def test_returning_node_does_not_repeat_the_counterparts(self):
+        self.start_cluster(2)
+        self.enter(1)
+        self.kill(1)
+        self.cluster.settle(AUDITS_S)
+        self.start_node(1)
+        self.assert_one_visit()
+
+    def test_restart_does_not_affect_the_clients_of_other_nodes(self):
+        self.start_cluster(2)
+        self.enter(2)
+        self.kill(1)
+        self.start_node(1)
+        self.cluster.settle(AUDITS_S)
+        self.assertCountEqual(self.names(*ARRIVAL, *DEPARTURE), ARRIVAL)
+
+    def test_new_node_does_not_announce_the_clients_of_others_again(self):
+        self.start_cluster(0)
+        self.start_node(2)
+        self.enter(2)
+        self.start_node(1)
+        self.start_node(3)
+        self.cluster.settle(AUDITS_S)
+        self.assertCountEqual(self.names(*ARRIVAL, *DEPARTURE), ARRIVAL)
+
+    def test_last_node_stores_the_events_of_a_lost_one(self):
+        self.start_cluster(2)
+        self.enter(2)
+        self.kill(1)
+        self.cluster.settle(2)
+        self.kill(2)
+        self.start_node(2)
+        self.assert_one_visit()
+
+    def test_member_joins_again_after_a_partition(self):
+        self.start_cluster(3)
+        ann = self.enter(1)
+        self.cluster.partition(3)
+        self.cluster.settle(AUDITS_S)
+        self.cluster.join(3)
+        self.cluster.settle(AUDITS_S)
+        ann.disconnect()
+        self.cluster.settle(0.1)
+        self.assertEqual(self.names("joined", "left"), ["joined", "left"] * 2)
+        self.assertEqual(self.names("occupied", "vacated"), ["occupied", "vacated"] * 2)
+
+    def test_counterparts_wait_for_space_in_the_outbox(self):
+        self.start_cluster(1, events=("left",), pending_max=4)
+        for number in range(5):
+            self.enter(1, f"user{number}")
+        self.kill(1)
+        self.start_node(1)
+        self.cluster.settle(2 * AUDITS_S)
+        self.assertEqual(self.names("left"), ["left"] * 5)
+
+    def test_overlapping_sessions_on_two_nodes_are_one_visit(self):
+        """The first session ends before its node has learned that the second has begun."""
+        self.start_cluster(2)
+        first = self.enter(1)
+        self.cluster.cores[2].hub.hooks.session_started = lambda session: first.disconnect()
+        self.cluster.connect(2, "ann").disconnect()
+        self.cluster.settle(2)
+        self.assertEqual(self.names("user_online", "user_offline"), ["user_online", "user_offline"])
