@@ -141,6 +141,17 @@ def password(from_stdin: bool) -> None:
 
 
 @config.command()
+@click.option("--count", type=click.IntRange(min=1), default=1, help="How many passwords to generate.")
+def device_password(count: int) -> None:
+    """Generate random passwords that are quick to check, and print each with its hash for auth.static."""
+    from relay.core.auth.passwords import generate_password
+
+    for _ in range(count):
+        text, stored = generate_password()
+        click.echo(f"{text} {stored.line()}")
+
+
+@config.command()
 @click.option("--stdin", "from_stdin", is_flag=True, help="Read the password from standard input, one line.")
 def wamp_password(from_stdin: bool) -> None:
     """Prompt for a password and print the auth.wamp credentials for the wampcra and scram methods."""

@@ -111,7 +111,11 @@ class StaticUser(Section, frozen=True, kw_only=True):
 
     name: Annotated[Name, Meta(description="user name")]
     password_scrypt: Annotated[
-        Secret, Meta(description="hash of the password: `scrypt$N$r$p$salt$hash`, or Mosquitto's `$6$…` or `$7$…`")
+        Secret,
+        Meta(
+            description="hash of the password: `scrypt$N$r$p$salt$hash`, `sha256$…` from "
+            "`relay config device-password`, or Mosquitto's `$6$…` or `$7$…`"
+        ),
     ]
     realm: Annotated[Name, Meta(description="the user's realm")] = "default"
     permissions: Annotated[Permit, Meta(description="permissions of the user's sessions")] = EVERYTHING

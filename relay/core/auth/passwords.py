@@ -8,6 +8,10 @@ The line includes the cost parameters, so the default cost can be raised without
 needs 128·N·r bytes of memory and hashes about 2·N·r·p·128 bytes. Both are limited, because a configuration may contain
 hashes pasted from elsewhere.
 
+A password that relay has generated is too random to guess, so it needs no slow hash. It is stored like an API key:
+
+    sha256$hash                   SHA-256 of the password, in hexadecimal
+
 The hashes in Mosquitto's password files can be verified too, so that imported users keep their passwords. relay never
 creates them, because they are much cheaper to attack:
 
@@ -22,6 +26,7 @@ import binascii
 import hashlib
 import hmac
 import re
+import secrets
 from typing import Final
 
 import attrs
@@ -37,10 +42,13 @@ MEMORY_BYTES_MAX: Final = 256 * 1024 * 1024
 WORK_MAX: Final = 2**24  # N·r·p
 PASSWORD_BYTES_MAX: Final = 1024
 ITERATIONS_MAX: Final = 5_000_000
+GENERATED_CHARACTERS: Final = 32
+"""The length of a generated password. Its hexadecimal digits hold 128 random bits."""
 
 _SCRYPT_LINE: Final = re.compile(
     r"scrypt\$([1-9][0-9]{0,8})\$([1-9][0-9]{0,4})\$([1-9][0-9]{0,4})\$([A-Za-z0-9+/=]{1,128})\$([A-Za-z0-9+/=]{1,128})"
 )
+_GENERATED_LINE: Final = re.compile(r"sha256\$([0-9a-f]{64})")
 _MOSQUITTO_LINE: Final = re.compile(r"\$(?:6|7\$([1-9][0-9]{0,8}))\$([A-Za-z0-9+/=]{1,128})\$([A-Za-z0-9+/]{86}==)")
 
 
@@ -96,7 +104,33 @@ class MosquittoHash:
         return attrs.evolve(self, digest=_decoy_digest(user, len(self.digest)))
 
 
-StoredHash = PasswordHash | MosquittoHash
+@attrs.frozen
+class GeneratedHash:
+    """The hash of a generated password, which is quick enough to check in the reactor thread."""
+
+    digest: bytes = attrs.field(repr=False)
+
+    def line(self) -> str:
+        """Format the hash as ``sha256$hash``."""
+        return f"sha256${self.digest.hex()}"
+
+    def verify(self, password: str) -> bool:
+        """Check ``password``. A short one never matches, because this hash would not protect it."""
+        digest = hashlib.sha256(password.encode("utf-8", "surrogatepass")).digest()
+        return len(password) >= GENERATED_CHARACTERS and hmac.compare_digest(digest, self.digest)
+
+    def decoy(self, user: str = "") -> GeneratedHash:
+        """Return a hash of equal cost that matches no password, for checking the unknown ``user`` in constant time."""
+        return GeneratedHash(_decoy_digest(user, len(self.digest)))
+
+
+StoredHash = PasswordHash | MosquittoHash | GeneratedHash
+
+
+def generate_password() -> tuple[str, GeneratedHash]:
+    """Return a new random password and its hash."""
+    password = secrets.token_hex(GENERATED_CHARACTERS // 2)
+    return password, GeneratedHash(hashlib.sha256(password.encode()).digest())
 
 
 def _decoy_digest(user: str, size: int) -> bytes:
@@ -118,6 +152,10 @@ def hash_password(
 
 def parse(line: str) -> StoredHash:
     """Parse a hash. Raises ``ValueError`` if it is invalid; the message never includes the hash itself."""
+    match = _GENERATED_LINE.fullmatch(line.strip())
+    if match is not None:
+        return GeneratedHash(bytes.fromhex(match[1]))
+
     match = _MOSQUITTO_LINE.fullmatch(line.strip())
     if match is not None:
         iterations = int(match[1] or 0)
@@ -127,7 +165,10 @@ def parse(line: str) -> StoredHash:
 
     match = _SCRYPT_LINE.fullmatch(line.strip())
     if match is None:
-        raise ValueError("expected scrypt$N$r$p$salt$hash with salt and hash in base64, or Mosquitto's $6$ or $7$ hash")
+        raise ValueError(
+            "expected scrypt$N$r$p$salt$hash with salt and hash in base64, sha256$hash in hexadecimal, "
+            "or Mosquitto's $6$ or $7$ hash"
+        )
     n, r, p = (int(number) for number in match.groups()[:3])
     _check_cost(n, r, p)
     return PasswordHash(n, r, p, *_salt_and_digest(match[4], match[5]))

@@ -23,7 +23,7 @@ from relay.core.auth.grant import (
     secret_text,
 )
 from relay.core.auth.password_pool import PasswordCheckPool
-from relay.core.auth.passwords import PASSWORD_BYTES_MAX, StoredHash, parse
+from relay.core.auth.passwords import PASSWORD_BYTES_MAX, GeneratedHash, StoredHash, parse
 from relay.core.identity import Identity
 from relay.errors import BadName, ConfigError, Unauthenticated
 from relay.interfaces import IAuthenticator, IPeer
@@ -74,29 +74,38 @@ class StaticAuthenticator:
             raise Unauthenticated(LOGIN_FAILED)
 
         account = self._find_account(hello)
-        if account is not None and self._pool.is_verified(account.password, hello.password, peer.address):
-            return account.identity
-        return self._verify(hello, account, peer.address)
-
-    async def _verify(self, hello: Hello, account: _Account | None, address: str) -> Identity:
         if account is not None:
             stored = account.password
         else:
             template = self._hashes[hash(hello.user) % len(self._hashes)]
             stored = template.decoy(hello.user)
 
-        is_correct = await self._pool(stored, hello.password, address)
-        if account is None:
-            raise Declined(LOGIN_FAILED)  # another authenticator may know the user
-        if not is_correct:
-            raise Unauthenticated(LOGIN_FAILED)
-        return account.identity
+        if isinstance(stored, GeneratedHash):
+            return _conclude_login(account, stored.verify(hello.password))
+        if account is not None and self._pool.is_verified(stored, hello.password, peer.address):
+            return account.identity
+        return self._verify_in_pool(account, stored, hello.password, peer.address)
+
+    async def _verify_in_pool(
+        self, account: _Account | None, stored: StoredHash, password: str, address: str
+    ) -> Identity:
+        is_correct = await self._pool(stored, password, address)
+        return _conclude_login(account, is_correct)
 
     def _find_account(self, hello: Hello) -> _Account | None:
         by_realm = self._users.get(hello.user, {})
         if not hello.realm and len(by_realm) == 1:
             return next(iter(by_realm.values()))
         return by_realm.get(hello.realm)
+
+
+def _conclude_login(account: _Account | None, is_correct: bool) -> Identity:
+    """Return the account's identity, or raise the error for an unknown user or a wrong password."""
+    if account is None:
+        raise Declined(LOGIN_FAILED)  # another authenticator may know the user
+    if not is_correct:
+        raise Unauthenticated(LOGIN_FAILED)
+    return account.identity
 
 
 def _load_account(user: StaticUser) -> _Account:

@@ -97,6 +97,12 @@ class ConfigCommandTests(CommandCase):
             password_hash = parse(line)
             self.assertEqual((password_hash.verify("hunter2"), password_hash.verify("hunter3")), (True, False))
 
+    def test_each_device_password_matches_only_its_own_hash(self):
+        first, first_hash, second, second_hash = self.run_command("device-password", "--count", "2").stdout.split()
+        self.assertTrue(parse(first_hash).verify(first))
+        self.assertTrue(parse(second_hash).verify(second))
+        self.assertFalse(parse(first_hash).verify(second))
+
     def test_empty_password_is_rejected(self):
         self.assertIsInstance(self.run_command("password", "--stdin", input="\n").exception, ConfigError)
 

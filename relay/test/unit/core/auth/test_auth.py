@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from hashlib import sha256
 from typing import Any
 
 from twisted.internet.defer import CancelledError, Deferred
@@ -14,7 +15,7 @@ from relay.config.types import SecretRef
 from relay.core.auth.anonymous import AnonymousAuthenticator
 from relay.core.auth.chain import AuthenticatorChain
 from relay.core.auth.grant import Declined, check_user
-from relay.core.auth.passwords import PasswordHash, hash_password
+from relay.core.auth.passwords import GeneratedHash, PasswordHash, generate_password, hash_password
 from relay.core.auth.static import StaticAuthenticator
 from relay.core.identity import Identity
 from relay.errors import AuthUnavailable, BadName, ConfigError, Denied, Expired, Unauthenticated
@@ -141,6 +142,32 @@ class AnonymousTests(AuthTestCase):
             identity = self.authentication().identify(hello, self.peer, "tenant")
             assert isinstance(identity, Identity)
             self.assertEqual(identity.realm, expected)
+
+
+class GeneratedPasswordTests(AuthTestCase):
+    def setUp(self):
+        super().setUp()
+        self.password, self.stored = generate_password()
+
+    def log_in(self, user, password, *plugins):
+        config = Auth(static=(StaticUser(name="sensor", password_scrypt=self.stored.line()),))
+        return self.authentication(config, *plugins).identify(Hello(user=user, password=password), self.peer)
+
+    def test_first_login_needs_no_thread(self):
+        self.assertEqual(self.log_in("sensor", self.password).user, "sensor")
+
+    def test_wrong_password_and_unknown_user_look_alike(self):
+        wrong = self.assertRaises(Unauthenticated, self.log_in, "sensor", "0" * 32)
+        unknown = self.assertRaises(Unauthenticated, self.log_in, "nobody", self.password)
+        self.assertEqual(str(wrong), str(unknown))
+
+    def test_unknown_user_is_passed_to_the_next_authenticator(self):
+        plugin = ScriptedAuthenticator("directory", fakes_app.identity())
+        self.assertIsInstance(self.log_in("nobody", "secret", plugin), Identity)
+
+    def test_short_password_never_matches(self):
+        self.stored = GeneratedHash(sha256(b"hunter2").digest())
+        self.assertRaises(Unauthenticated, self.log_in, "sensor", "hunter2")
 
 
 class StaticTests(AuthTestCase):
