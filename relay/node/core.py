@@ -25,6 +25,7 @@ from relay.core.frame_order import FrameSequencer
 from relay.core.hub import Hub
 from relay.core.node_api import NodeApi
 from relay.core.router import Router
+from relay.core.sessions.flush_backlog import FlushBacklog
 from relay.core.sessions.manager import SessionManager
 from relay.core.sessions.outbox import Flusher
 from relay.core.system_topics import NAME as SYSTEM
@@ -44,6 +45,7 @@ from relay.util.atomic_write import atomic_write, sync_parents
 from relay.util.iteration_end import iteration_end_scheduler
 from relay.util.memory_limit import memory_limit_bytes
 from relay.util.monotonic_clock import monotonic_with_suspend
+from relay.util.scheduler import Scheduler
 from relay.util.version import installed_version
 
 if TYPE_CHECKING:
@@ -80,7 +82,10 @@ class CoreService(NodeService):
         self.node_id = node_id(Path(config.data))
         self.plugins = load_plugins(config.handlers)
         self.hooks = Hooks(reactor, config.handlers.slow_operation_ms, self.plugins)
-        self.flusher = Flusher(iteration_end_scheduler(reactor), reactor.seconds)
+        self._flush_scheduler = Scheduler(reactor)  # Sending does not share its time with the hub's bulk work.
+        self.flusher = Flusher(
+            iteration_end_scheduler(reactor), reactor.seconds, backlog=FlushBacklog(self._flush_scheduler)
+        )
 
         section = config.cluster if node.owns_data else None
         self.cluster_clock = None if section is None else ClusterClock(section.node, time.time, monotonic_with_suspend)
@@ -175,6 +180,7 @@ class CoreService(NodeService):
         """Stop the timers, and flush the final writes of sessions and plugins to the stores."""
         super().stopService()
         self.router.presence.users.stop()
+        self._flush_scheduler.finish()
         self.hub.wheel.stop()
         self.hub.clock_watch.stop()
         self.router.histories.submit()

@@ -18,6 +18,7 @@ from relay.dialects.registry import GRPC, GRPC_FIRST, PROXY, SPECS_BY_NAME
 from relay.protocols import sniff
 from relay.protocols.disabled_protocols import report_stream
 from relay.protocols.grpc_disabled import GrpcDisabledProtocol
+from relay.protocols.hang_up import has_hung_up
 from relay.protocols.http.server import RequestHead
 from relay.protocols.listener_context import ListenerContext, PendingConnection, SetupProtocol, host_of, switch_protocol
 from relay.protocols.peer import Peer
@@ -117,7 +118,7 @@ class ProtocolDetector(SetupProtocol):
         elif detected == sniff.STUN:
             switch_protocol(self.transport, StunStream(pending), data)
         elif detected == sniff.TLS:
-            self._start_tls(data)
+            self._start_tls_in_turn(data)
         elif detected == sniff.RELAY_TUNNEL:
             assert context.tunnel_handshake is not None
             switch_protocol(self.transport, context.tunnel_handshake(pending), data)
@@ -165,7 +166,29 @@ class ProtocolDetector(SetupProtocol):
         if peer.machine is not None and hasattr(self.transport, "setTcpKeepAlive"):
             # Clients of other protocols may stay silent forever. TCP keepalive eventually detects dead ones.
             self.transport.setTcpKeepAlive(True)
-        switch_protocol(self.transport, protocol_class(pending.listener_context, peer, dialect), data)
+        protocol = protocol_class(pending.listener_context, peer, dialect)
+        protocol.enable_turns()
+        switch_protocol(self.transport, protocol, data)
+
+    def _start_tls_in_turn(self, data: bytes) -> None:
+        """Start the handshake when the reactor has time to finish it, unless the client has given up by then."""
+        transport = self.transport
+        if not getattr(transport, "takes_turns", False) or not transport.turn.is_busy():
+            self._start_tls(data)
+            return
+
+        def start() -> None:
+            if has_hung_up(transport):
+                transport.abortConnection()
+            else:
+                # The client is not to blame for the wait.
+                self.pending.cancel_handshake_timeout()
+                self.pending.start_handshake_timeout(transport)
+                transport.resumeProducing()
+                self._start_tls(data)
+
+        transport.pauseProducing()
+        transport.turn.postpone_setup(start)
 
     def _start_tls(self, data: bytes) -> None:
         tls = self.pending.listener_context.tls

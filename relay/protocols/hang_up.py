@@ -19,6 +19,8 @@ def has_hung_up(io: Any) -> bool:
     io = getattr(io, "below", io)
     while isinstance(io, ProtocolWrapper):
         io = io.transport
+    if getattr(io, "takes_turns", False) and io.disconnected:
+        return True  # The reactor is busy, and has not notified the protocol yet.
     descriptor = io.fileno() if hasattr(io, "fileno") else -1
     if descriptor < 0:
         return False

@@ -42,6 +42,9 @@ class MqttStreamProtocol(DialectStreamProtocol):
         """The largest packet that the fast path may handle, or 0 if the fast path cannot be used for the next read."""
 
     def dataReceived(self, data: bytes) -> None:
+        if len(data) > self.direct_bytes_max and self.receive_in_turns(data, self.dataReceived):
+            return
+
         # The fast path starts at a packet boundary, so first complete the packet that the last read ended in.
         while 0 < self._missing < len(data):
             packet_end = data[: self._missing]

@@ -13,7 +13,8 @@ connection is closed.
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any
+from functools import partial
+from typing import TYPE_CHECKING, Any, Final
 
 from twisted.internet.interfaces import IProtocol
 from twisted.logger import Logger
@@ -25,6 +26,7 @@ from relay.core.sessions.admission import ConnectionAdmission
 from relay.core.sessions.outbox import CONTROL
 from relay.dialects.relay_v1 import BinaryStream, JsonLines
 from relay.errors import FrameTooLarge, RelayError
+from relay.protocols.input_backlog import PORTION_BYTES_MIN, InputBacklog, portion_bytes_for
 from relay.protocols.rejection import HELP, is_typed
 from relay.wire import kinds
 from relay.wire.contracts import JSON_LINE, BoundedDialect
@@ -38,6 +40,9 @@ if TYPE_CHECKING:
 
 log = Logger()
 
+_ANY_SIZE: Final = 2**30 - 1
+"""Larger than any read, and small enough for CPython's fast comparison of integers."""
+
 
 @implementer(IProtocol)
 class StreamProtocol:
@@ -46,9 +51,20 @@ class StreamProtocol:
     Attributes:
         receive: Handles a decoded message. After the first message, this is ``IConnection.receive`` itself.
         fast_path: The C fast path. It is set after the first message, if the dialect supports it.
+        direct_bytes_max: ``dataReceived`` must offer any larger input to ``receive_in_turns``.
     """
 
-    __slots__ = ("connection", "dialect", "fast_path", "listener_context", "peer", "receive", "transport")
+    __slots__ = (
+        "_backlog",
+        "connection",
+        "dialect",
+        "direct_bytes_max",
+        "fast_path",
+        "listener_context",
+        "peer",
+        "receive",
+        "transport",
+    )
 
     fast_path_dialects: tuple[type, ...] = (BinaryStream,)
     """The dialects whose frames the fast path can read directly from ``dataReceived``."""
@@ -61,6 +77,8 @@ class StreamProtocol:
         self.connection: IConnection | None = None
         self.receive = self._receive_first
         self.fast_path: FastPath | None = None
+        self.direct_bytes_max = _ANY_SIZE
+        self._backlog: InputBacklog | None = None
 
     def fail(self, error: RelayError) -> None:
         """Handle a protocol violation: let the core send the close reason, then ensure that the connection closes."""
@@ -90,6 +108,45 @@ class StreamProtocol:
             self.receive(message)
         except Exception:  # noqa: BLE001 - a bug must not reach the reactor
             self.close_after_bug()
+
+    # --- taking turns -----------------------------------------------------------------------------------------------
+
+    def enable_turns(self) -> None:
+        """Allow input to be divided at any byte and handled in turns; see ``relay.protocols.input_backlog``."""
+        self.direct_bytes_max = PORTION_BYTES_MIN
+
+    def receive_in_turns(self, data: bytes, data_received: Callable[[bytes], None]) -> bool:
+        """Pass ``data`` to ``data_received`` in portions. Return False if the caller should handle it whole instead."""
+        if self._backlog is not None:
+            self._backlog.append(data)
+            return True
+
+        session = getattr(self.connection, "session", None)
+        if session is None or len(data) <= portion_bytes_for(session):
+            return False
+        flushes = session.hub.flusher.backlog
+        if flushes is None:
+            return False
+
+        handle = partial(self._receive_portion, data_received)
+        self._backlog = InputBacklog(session, self.peer, flushes, handle, self._remove_backlog)
+        self.direct_bytes_max = 0  # Further input must not overtake the backlog.
+        self._backlog.start(data)
+        return True
+
+    def finish_backlog(self) -> None:
+        """Handle the input that is still waiting for its turn, because the transport has closed."""
+        if self._backlog is not None:
+            self._backlog.handle_all()
+
+    def _receive_portion(self, data_received: Callable[[bytes], None], portion: bytes) -> None:
+        self.direct_bytes_max = _ANY_SIZE
+        data_received(portion)
+        self.direct_bytes_max = 0
+
+    def _remove_backlog(self) -> None:
+        self._backlog = None
+        self.direct_bytes_max = PORTION_BYTES_MIN
 
     # --- DialectScheduler -------------------------------------------------------------------------------------------
 
@@ -129,6 +186,8 @@ class StreamProtocol:
         if peer.ended:
             peer.discard(data)
             return
+        if len(data) > self.direct_bytes_max and self.receive_in_turns(data, self.dataReceived):
+            return
 
         try:
             if self.fast_path is not None:
@@ -151,6 +210,7 @@ class StreamProtocol:
 
     def connectionLost(self, reason: Failure) -> None:
         """Notify the core and release all references."""
+        self.finish_backlog()
         self.listener_context.remove_connection(self.peer.address)
         text, clean = self.peer.transport_lost(reason)
         connection = self.connection

@@ -108,12 +108,15 @@ class WebSocket(StreamProtocol):
         They are buffered because the C fast path handles only whole frames.
         """
         self._needed_bytes = 0
+        self.enable_turns()
 
     def dataReceived(self, data: bytes) -> None:
         """Decode WebSocket frames and pass their messages to the core."""
         peer = self.peer
         if peer.ended:
             peer.discard(data)
+            return
+        if len(data) > self.direct_bytes_max and self.receive_in_turns(data, self.dataReceived):
             return
 
         parser = self.parser

@@ -199,6 +199,13 @@ class AutobahnProtocol(WebSocketServerProtocol):  # type: ignore[misc]  # autoba
         if connection is not None and connection.peer.ended:
             connection.peer.discard(data)
             return
+        if (
+            connection is not None
+            and len(data) > connection.direct_bytes_max
+            and connection.receive_in_turns(data, self.dataReceived)
+        ):
+            return
+
         try:
             super().dataReceived(data)
         except Exception:  # noqa: BLE001 - input that Autobahn cannot parse is the client's fault
@@ -209,6 +216,8 @@ class AutobahnProtocol(WebSocketServerProtocol):  # type: ignore[misc]  # autoba
 
     def connectionLost(self, reason: Failure) -> None:
         """Notify the ``WebSocket``, or stop counting the connection if its handshake never completed."""
+        if self.websocket is not None:
+            self.websocket.finish_backlog()
         super().connectionLost(reason)
         # Autobahn's fired Deferreds refer to this object. Break the cycle so that it is freed without the GC.
         self.is_closed = self.is_open = self.transport = None

@@ -3,7 +3,7 @@
 An iteration (a "turn" in the API) is the batch of socket and timer callbacks between two polls. This module collects
 the writes and end-of-iteration callbacks of each iteration. A stream is "dirty" if it has buffered writes::
 
-    poll ─▶ read A ─▶ read B ─▶ timers ─▶ end of iteration: callbacks, then one send per dirty stream ─▶ poll
+    poll ─▶ read A ─▶ read B ─▶ timers ─▶ end of iteration: queued reads, callbacks, one send per dirty stream ─▶ poll
 
 Deferring this work adds no waiting time. It runs directly after the iteration's other callbacks, with no system call in
 between, and before the event loop sleeps.
@@ -25,6 +25,7 @@ from twisted.logger import Logger
 from twisted.python.log import ILogContext
 from zope.interface import Interface, implementer
 
+from relay.reactor.read_queue import Priority, ReadQueue
 from relay.reactor.sending import next_unsent
 
 if TYPE_CHECKING:
@@ -32,7 +33,10 @@ if TYPE_CHECKING:
 
 _log = Logger(namespace="relay.reactor.turn")
 
-#: The time that an iteration allows for large reads. After that, each connection gets 64 KiB and must then wait.
+#: The time for which an iteration handles input as it arrives. Later input goes through the ``ReadQueue``.
+DIRECT_READS_S = 0.01
+
+#: The time after which a connection gets no further portions of a large read in the same iteration.
 LARGE_READS_S = 0.002
 
 
@@ -69,9 +73,20 @@ class LoopIteration:
         dirty: The streams to flush. For speed, a stream appends itself directly to this list. It must then call
             ``schedule``, unless ``scheduled`` is already true.
         current_transport: The transport whose protocol is currently running, or None. It provides the log prefix.
+        deadline: The result of ``read_deadline``, or 0 if it has not been called in this iteration.
     """
 
-    __slots__ = ("_call_soon", "_calls", "_read_deadline", "current_transport", "dirty", "loop", "reactor", "scheduled")
+    __slots__ = (
+        "_call_soon",
+        "_calls",
+        "current_transport",
+        "deadline",
+        "dirty",
+        "loop",
+        "reactor",
+        "read_queue",
+        "scheduled",
+    )
 
     def __init__(self, loop: AbstractEventLoop, reactor: UvReactor) -> None:
         self.loop = loop
@@ -81,7 +96,8 @@ class LoopIteration:
         self.current_transport: HasLogPrefix | None = None
         self._calls: list[Callable[[], object]] = []
         self._call_soon = loop.call_soon
-        self._read_deadline = 0.0
+        self.deadline = 0.0
+        self.read_queue = ReadQueue(time.monotonic, time.thread_time)
 
     def schedule(self) -> None:
         """Schedule the end-of-iteration work. Call this at most once per iteration."""
@@ -95,18 +111,38 @@ class LoopIteration:
             self.schedule()
 
     def read_deadline(self) -> float:
-        """Return the monotonic time at which this iteration stops delivering the remainders of large reads.
+        """Return the monotonic time at which this iteration stops handling input as it arrives.
 
         The time is counted from the first call in the iteration.
         """
-        if not self._read_deadline:
-            self._read_deadline = time.monotonic() + LARGE_READS_S
+        if not self.deadline:
+            self.deadline = time.monotonic() + DIRECT_READS_S
             if not self.scheduled:
-                self.schedule()
-        return self._read_deadline
+                # ``schedule`` is inlined, because this runs in almost every iteration.
+                self.scheduled = True
+                self._call_soon(self._end)
+        return self.deadline
+
+    def is_busy(self) -> bool:
+        """Return whether input is waiting, or this iteration has no time left for it."""
+        return self.read_queue.size > 0 or time.monotonic() > self.read_deadline()
+
+    def enqueue(self, priority: Priority, function: Callable[[], object]) -> None:
+        """Call ``function`` when its turn in the read queue comes."""
+        self.read_queue.add(priority, function)
+        if not self.scheduled:
+            self.schedule()
+
+    def postpone_setup(self, function: Callable[[], object]) -> None:
+        """Call ``function``, which starts an expensive handshake, after the input of other connections."""
+        self.enqueue(Priority.SETUP, function)
 
     def _end(self) -> None:
         # ``scheduled`` stays set during the callbacks, so that their writes are flushed in this iteration.
+        read_queue = self.read_queue
+        if read_queue.size:
+            read_queue.serve()
+
         calls = self._calls
         if calls:
             self._calls = []
@@ -119,14 +155,14 @@ class LoopIteration:
         dirty = iter(self.dirty)
         self.dirty = []
         self.scheduled = False
-        self._read_deadline = 0.0
+        self.deadline = 0.0
         while (stream := next_unsent(dirty, None)) is not None:
             try:
                 stream.flush()
             except Exception:  # noqa: BLE001 - logged; the other streams must still be sent
                 _log.failure("sending at the end of the turn failed")
 
-        if self._calls and not self.scheduled:
+        if (self._calls or read_queue.size) and not self.scheduled:
             self.schedule()
 
 

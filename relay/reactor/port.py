@@ -133,6 +133,7 @@ class NativePort:
 
         Return None if the connection is rejected.
         """
+        stream.takes_turns = True
         if not self.connected:
             return None  # stopped meanwhile
 

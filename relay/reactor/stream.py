@@ -22,8 +22,9 @@ from __future__ import annotations
 import asyncio
 import socket
 import struct
-import time
 from contextlib import suppress
+from functools import partial
+from time import monotonic
 from typing import TYPE_CHECKING, Any, cast
 
 from twisted.internet import main
@@ -42,8 +43,10 @@ from twisted.python import log
 from twisted.python.failure import Failure
 from zope.interface import implementer
 
+from relay.reactor import iteration
 from relay.reactor.handle import BorrowedSocket, borrow_socket, log_prefix_of
 from relay.reactor.iteration import LoopIteration
+from relay.reactor.read_queue import Priority
 from relay.reactor.writer import CoalescedOutput
 
 if TYPE_CHECKING:
@@ -55,6 +58,9 @@ _LOST = Failure(main.CONNECTION_LOST)
 #: The most data that a protocol receives in one call, as with Twisted's own reactors. This limits what a protocol must
 #: still accept once it wants to pause.
 READ_BYTES = 64 * 1024
+
+#: A read of at most this size is served before larger ones.
+INTERACTIVE_BYTES_MAX = 4096
 
 _FULL_READ_BYTES = 256_000  # the size of uvloop's read buffer
 
@@ -71,6 +77,8 @@ class Stream(CoalescedOutput):
         owner: The port that accepted the connection, or the connector that made it. It is None for an existing socket
             that was passed to ``adoptStreamConnection``.
         sessionno: The sequence number that the port gave the connection when accepting it.
+        takes_turns: Whether input may have to wait in the read queue. A port sets this for the connections that it
+            accepts, and a protocol may clear it.
     """
 
     __slots__ = (
@@ -85,6 +93,7 @@ class Stream(CoalescedOutput):
         "protocol",
         "reading",
         "sessionno",
+        "takes_turns",
     )
 
     def __init__(self, turn: LoopIteration, uv: asyncio.Transport, owner: Any) -> None:
@@ -96,6 +105,7 @@ class Stream(CoalescedOutput):
         self._reason: Failure | None = None  # why the connection is being ended, once that is decided
         self.owner = owner
         self.sessionno = 0
+        self.takes_turns = False
         self.reading = True
         self._eof = False
         self._input_buffer: NativeProtocolProxy | ReadBacklog | None = None
@@ -123,12 +133,14 @@ class Stream(CoalescedOutput):
 
         If the protocol raises an exception, the connection is closed.
         """
-        if len(data) >= READ_BYTES and self._input_buffer is None:
+        turn = self.turn
+        if self._input_buffer is None and (
+            len(data) >= READ_BYTES or (self.takes_turns and monotonic() > (turn.deadline or turn.read_deadline()))
+        ):
             self._input_buffer = ReadBacklog(self, data)
             self._input_buffer.start()
             return
 
-        turn = self.turn
         turn.current_transport = self
         try:
             self.protocol.dataReceived(data)  # type: ignore[union-attr]  # there is one as long as there is data
@@ -157,7 +169,13 @@ class Stream(CoalescedOutput):
 
     def connection_lost(self, exc: Exception | None) -> None:
         """Notify the protocol. uvloop closes the descriptor as soon as this returns."""
-        self.connectionLost(_DONE if exc is None else _LOST)
+        reason = _DONE if exc is None else _LOST
+        protocol = self.protocol
+        if self.takes_turns and protocol is not None and monotonic() > self.turn.read_deadline():
+            # Thousands of connections can be lost together. Close now, but let the protocol clean up in turn.
+            self.protocol = None
+            self.turn.enqueue(Priority.INTERACTIVE, partial(protocol.connectionLost, self._reason or reason))
+        self.connectionLost(reason)
 
     # Connection lifecycle
 
@@ -199,7 +217,8 @@ class Stream(CoalescedOutput):
         turn = self.turn
         turn.reactor.closed(self)
 
-        if self._reason is None or not self._reason.check(ConnectionAborted):
+        is_aborted = self._reason is not None and self._reason.check(ConnectionAborted)
+        if not is_aborted and reason is not _LOST:
             # Send FIN now. Unlike close, shutdown does so even if another process has a copy of the descriptor.
             self._shutdown(socket.SHUT_RDWR)
         self.uv.abort()
@@ -401,11 +420,11 @@ class Stream(CoalescedOutput):
 
 
 class ReadBacklog:
-    """Delivers a large read in portions of ``READ_BYTES``.
+    """Delivers a read that is large, or for which the iteration has no time, in portions of ``READ_BYTES``.
 
     uvloop would read up to 32 times in a row from a fast peer, without polling. Receivers whose sockets are full could
-    not drain meanwhile, so a connection is limited to one read per reactor iteration. Once
-    ``LoopIteration.read_deadline`` has passed, it is limited to one portion, so that it cannot starve other sockets.
+    not drain meanwhile, so a connection is limited to one read per reactor iteration. It also gets only one turn
+    of ``LARGE_READS_S`` in each iteration, and waits for that in the read queue if the reactor is busy.
 
     Delivery stops while the stream is paused. uvloop does not read again until the backlog is empty, so the end of
     input cannot be reported before the data.
@@ -422,6 +441,11 @@ class ReadBacklog:
     def start(self) -> None:
         """Begin delivery, from within uvloop's read."""
         stream = self._stream
+        if stream.takes_turns and stream.turn.is_busy():
+            stream.uv.pause_reading()
+            self._wait_for_turn()
+            return
+
         self._deliver()
         is_delivered = self._offset >= len(self._data)
         if is_delivered and len(self._data) < _FULL_READ_BYTES:
@@ -430,31 +454,35 @@ class ReadBacklog:
 
         stream.uv.pause_reading()
         self._scheduled = True
-        loop = stream.turn.loop
-        if is_delivered:
-            loop.call_soon(self._continue_delivery)  # runs after the iteration's flush, and before the next poll
-        else:
-            loop.call_soon(
-                loop.call_soon, self._continue_delivery
-            )  # defer twice, so that the other sockets are polled first
+        # This runs after the iteration's flush, and before the next poll.
+        stream.turn.loop.call_soon(self._finish if is_delivered else self._wait_for_turn)
 
     def release(self) -> None:
         """Resume delivery."""
         if not self._scheduled:
-            self._continue_delivery()
+            self._wait_for_turn()
 
-    def _continue_delivery(self) -> None:
-        self._scheduled = False
+    def _wait_for_turn(self) -> None:
+        self._scheduled = True
+        turn = self._stream.turn
+        if not self._stream.takes_turns:
+            turn.loop.call_soon(self._take_turn)
+        elif len(self._data) <= INTERACTIVE_BYTES_MAX:
+            turn.enqueue(Priority.INTERACTIVE, self._take_turn)
+        else:
+            turn.enqueue(Priority.BULK, self._take_turn)
+
+    def _take_turn(self) -> None:
         if not self._may_deliver():
-            return
-        if self._offset >= len(self._data):
-            self._finish()
+            self._scheduled = False
             return
 
         self._deliver()
-        # Even after the last portion, wait for its responses to be sent: an end of input would discard them.
-        self._scheduled = True
-        self._stream.turn.loop.call_soon(self._continue_delivery)
+        if self._offset < len(self._data):
+            self._wait_for_turn()
+        else:
+            # Wait for the responses to be sent: an end of input would discard them.
+            self._stream.turn.loop.call_soon(self._finish)
 
     def _may_deliver(self) -> bool:
         return self._stream._input_buffer is self and self._stream.reading
@@ -462,12 +490,12 @@ class ReadBacklog:
     def _deliver(self) -> None:
         stream = self._stream
         data = self._data
-        deadline = stream.turn.read_deadline()
+        deadline = monotonic() + iteration.LARGE_READS_S
         while self._offset < len(data) and self._may_deliver():
             begin = self._offset
             self._offset = self._offset + READ_BYTES
             stream.data_received(data[begin : self._offset])
-            if time.monotonic() >= deadline:
+            if monotonic() >= deadline:
                 break
 
     def _finish(self) -> None:

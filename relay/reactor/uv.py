@@ -8,6 +8,7 @@ part of the reactor::
     their connections, and adoptStreamConnection           stream.py      uvloop reads and writes
     listenUDP, listenMulticast, adoptDatagramPort          datagram.py    uvloop receives
     end-of-iteration callbacks, write coalescing           iteration.py, writer.py
+    serving busy connections in turn                       read_queue.py
     processes, terminals, standard input, UNIX datagrams,
     other users of addReader and addWriter                 inherited      the loop's add_reader and add_writer
     timers, threads, signals                               inherited, with optimizations in this module
@@ -45,6 +46,7 @@ from relay.reactor.connector import Bind, TcpConnector, UnixConnector
 from relay.reactor.datagram import MulticastPort, NativeDatagrams, UdpPort
 from relay.reactor.iteration import IReactorTurn, IterationClock, LazyLogContext, LoopIteration
 from relay.reactor.port import AdoptedUnixPort, NativePort, TcpPort, UnixPort
+from relay.reactor.read_queue import Priority
 from relay.reactor.signals import Signals
 from relay.reactor.stream import PendingTransport, Stream, hand_over
 from relay.reactor.tcp import TcpServer
@@ -271,6 +273,7 @@ class UvReactor(AsyncioSelectorReactor):
         self._native.difference_update(natives)
         for native in natives:
             native.stopReading()
+        self.turn.read_queue.serve_class(Priority.INTERACTIVE)  # notifies the protocols of lost connections
         return [*super().removeAll(), *natives]
 
     def getReaders(self) -> list[Any]:

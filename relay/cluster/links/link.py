@@ -28,6 +28,7 @@ from typing import Any, Final
 
 from twisted.internet.interfaces import IPushProducer
 from twisted.internet.protocol import Protocol
+from twisted.protocols.policies import ProtocolWrapper
 from twisted.python.failure import Failure
 from zope.interface import implementer
 
@@ -219,7 +220,16 @@ class IncomingLink(_Link):
             keys = self.handshake.take_keys()
             if keys is not None:
                 self._opener = StreamOpener(keys.suite, keys.receiving)
+            self._read_before_clients()
             self._on_up(self, peer)
+
+    def _read_before_clients(self) -> None:
+        """Exempt the link from the reactor's read queue, so that busy clients cannot delay heartbeats."""
+        stream: Any = self.transport
+        while isinstance(stream, ProtocolWrapper):
+            stream = stream.transport
+        if hasattr(stream, "takes_turns"):
+            stream.takes_turns = False
 
 
 @implementer(IPushProducer)

@@ -42,6 +42,7 @@ from twisted.logger import Logger
 from zope.interface import implementer
 
 from relay.config import Slow
+from relay.core.sessions.flush_backlog import FLUSHES_AT_ONCE_MAX, FlushBacklog
 from relay.dialects.base import PACED
 from relay.util.proportional_size import estimate_proportional_bytes
 from relay.wire.kinds import UNRELIABLE
@@ -117,19 +118,24 @@ class Flusher:
     Args:
         at_turn_end: Schedules a function for the end of the iteration, by a reactor hook or ``callLater(0, f)``.
         seconds: The clock for frame expiry. With the default, frames never expire.
+        backlog: Takes over the outboxes that are too many for one iteration. Without it, all are flushed at once.
 
     Attributes:
         dirty: The outboxes to flush. For speed, an outbox appends itself. It must then call ``schedule``, unless
             ``scheduled`` is already true.
     """
 
-    __slots__ = ("_before_flush", "at_turn_end", "dirty", "scheduled", "seconds", "stalled")
+    __slots__ = ("_before_flush", "at_turn_end", "backlog", "dirty", "scheduled", "seconds", "stalled")
 
     def __init__(
-        self, at_turn_end: Callable[[Callable[[], None]], object], seconds: Callable[[], float] = lambda: 0.0
+        self,
+        at_turn_end: Callable[[Callable[[], None]], object],
+        seconds: Callable[[], float] = lambda: 0.0,
+        backlog: FlushBacklog | None = None,
     ) -> None:
         self.at_turn_end = at_turn_end
         self.seconds = seconds
+        self.backlog = backlog
         self.scheduled = False
         self._before_flush: dict[Callable[[], object], None] = {}
         self.dirty: list[Outbox] = []
@@ -162,6 +168,8 @@ class Flusher:
         self.scheduled = False
         dirty = self.dirty
         self.dirty = []
+        if len(dirty) > FLUSHES_AT_ONCE_MAX and self.backlog is not None:
+            dirty = self.backlog.postpone_excess(dirty)
         for outbox in dirty:
             outbox.flush()
 

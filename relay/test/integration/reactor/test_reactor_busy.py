@@ -12,7 +12,7 @@ from typing import Any
 
 from twisted.internet.task import deferLater
 
-from relay.reactor import iteration
+from relay.reactor import iteration, read_queue
 from relay.test.support.fixtures.reactor import ReactorTestCase, Recorder, Recorders
 from relay.test.support.servers.certificates import private_certificate
 
@@ -174,14 +174,6 @@ class BusyPeerTests(ReactorTestCase):
         self.assertEqual(first, again)
         self.assertGreater(second, first)
 
-    def test_one_portion_after_the_iterations_deadline(self):
-        """The iteration's deadline applies, however little time the connection itself has used."""
-        self.patch(iteration.LoopIteration, "read_deadline", lambda _: 0.0)
-        self.patch(iteration, "LARGE_READS_S", 3600.0)
-        protocol = Slow()
-        self.flood(protocol, self.listen_tcp, _connect)
-        self.assertEqual(max(protocol.turns), PORTION_BYTES)
-
     def test_response_to_large_request_survives_half_close(self):
         responses = []
 
@@ -205,6 +197,55 @@ class BusyPeerTests(ReactorTestCase):
 
         self.drive(body)
         self.assertEqual(responses, [b"done"] * len(sizes))
+
+
+class TakingTurnsTests(ReactorTestCase):
+    """The reactor has no time for direct reads, and serves one queued read of each priority per iteration."""
+
+    def setUp(self):
+        super().setUp()
+        self.patch(iteration, "DIRECT_READS_S", -1.0)
+        self.patch(read_queue, "SERVE_UNTIL_S", dict.fromkeys(read_queue.Priority, 0.0))
+        self.patch(read_queue, "SHARE_S_MIN", 0.0)
+
+    def order_of_delivery(self, sizes, is_last_exempt=False):
+        """Let one peer for each size send that much and close, all before the next poll. Return the sizes read."""
+        delivered = []
+        protocols = [Recorder() for _ in sizes]
+        for protocol in protocols:
+            protocol.dataReceived = lambda data: delivered.append(len(data))
+
+        async def body():
+            port = self.reactor.listenUNIX("turns", Recorders(iter(protocols).__next__))
+            peers = [_connect_unix(port.getHost()) for _ in sizes]
+            while not all(protocol.connected for protocol in protocols):
+                await deferLater(self.reactor, 0.001)
+            await deferLater(self.reactor, 0.01)  # uvloop starts reading an iteration after accepting.
+            if is_last_exempt:
+                protocols[-1].wire.takes_turns = False
+            for peer, size in zip(peers, sizes, strict=True):
+                peer.sendall(bytes(size))
+                peer.close()
+            for protocol in protocols:
+                await protocol.lost
+            await port.stopListening()
+
+        self.drive(body)
+        return delivered
+
+    def test_small_read_overtakes_large_ones(self):
+        self.assertEqual(self.order_of_delivery([8000, 8000, 8000, 10]), [10, 8000, 8000, 8000])
+
+    def test_small_reads_do_not_starve_a_large_one(self):
+        self.assertEqual(self.order_of_delivery([10, 10, 10, 8000]), [10, 8000, 10, 10])
+
+    def test_exempt_connection_goes_first(self):
+        self.assertEqual(self.order_of_delivery([10, 10, 8000], is_last_exempt=True), [8000, 10, 10])
+
+    def test_large_reads_alternate(self):
+        self.patch(iteration, "LARGE_READS_S", 0.0)
+        order = self.order_of_delivery([PORTION_BYTES + 5, PORTION_BYTES + 5])
+        self.assertEqual(order, [PORTION_BYTES, PORTION_BYTES, 5, 5])
 
 
 def _connect(address: Any) -> socket.socket:
