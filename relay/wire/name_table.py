@@ -13,11 +13,14 @@ more than ``DEPTH`` trie nodes.
 from __future__ import annotations
 
 import re
+from collections.abc import Callable, Iterator
+from itertools import chain
 from typing import Final, Generic, TypeVar
 
 from relay.wire.names import is_pattern
 
 DEPTH: Final = 4
+_NAMES_PER_STEP: Final = 2000
 
 T = TypeVar("T")
 
@@ -79,11 +82,25 @@ class NameTable(Generic[T]):
 
     def find(self, pattern: str) -> list[T]:
         """Return the values of all names that match ``pattern``, which may be a plain name."""
-        if not is_pattern(pattern):
-            value = self._values_by_name.get(pattern)
-            return [] if value is None else [value]
+        return list(chain.from_iterable(self._find_in_steps(pattern)))
 
-        matching: list[T] = []
+    def _find_in_steps(self, pattern: str) -> Iterator[list[T]]:
+        """Yield the result of ``find`` in parts that are quick to compute. The table may change between them."""
+        candidates, is_match = self._candidates(pattern)
+        values = self._values_by_name
+        for start in range(0, len(candidates), _NAMES_PER_STEP):
+            names = candidates[start : start + _NAMES_PER_STEP]
+            if is_match is not None:
+                names = list(filter(is_match, names))
+            yield [values[name] for name in names if name in values]
+
+    def _candidates(self, pattern: str) -> tuple[list[str], Callable[[str], object] | None]:
+        """Return the names that may match ``pattern``, and the test for them unless all are known to match."""
+        if not is_pattern(pattern):
+            return [pattern] if pattern in self._values_by_name else [], None
+
+        matching: list[str] = []
+        is_match = None
         nodes = self._find_nodes(pattern)
         segments = pattern.split(".")
         last = segments[-1]
@@ -92,17 +109,17 @@ class NameTable(Generic[T]):
             regex = r"\.".join([_WILDCARD_REGEX.get(segment) or re.escape(segment) for segment in segments])
             is_match = re.compile(regex, re.DOTALL).fullmatch
             for _, node in nodes:
-                matching += [value for name, value in node.values.items() if is_match(name)]
+                matching += node.values
         elif last not in _WILDCARD_REGEX:
-            matching += [node.values[prefix + last] for prefix, node in nodes if prefix + last in node.values]
+            matching += [prefix + last for prefix, node in nodes if prefix + last in node.values]
         else:
             unvisited = [node for _, node in nodes]
             while unvisited:
                 node = unvisited.pop()
-                matching += node.values.values()
+                matching += node.values
                 if last == "**":
                     unvisited += node.children.values()
-        return matching
+        return matching, is_match
 
     def _find_nodes(self, pattern: str) -> list[tuple[str, _Node[T]]]:
         """Return the nodes that match the indexed segments of ``pattern``, each with the prefix of its names."""

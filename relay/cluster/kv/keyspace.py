@@ -7,7 +7,7 @@ revision by one and records an event for each change in the watch history.
 from __future__ import annotations
 
 from bisect import bisect_left, insort
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 
 from relay.cluster.kv.commands import Event, Limits, Pair, utf8_bytes
 from relay.cluster.kv.watch_history import WatchHistory
@@ -77,13 +77,29 @@ class KeySpace:
 
     def delete(self, key: str) -> Pair | None:
         """Delete a key, and return its pair, if any."""
-        before = self._pairs.pop(key, None)
-        if before is not None:
-            del self._order[bisect_left(self._order, key)]
+        deleted = self.delete_all((key,))
+        return deleted[0] if deleted else None
+
+    def delete_all(self, keys: Iterable[str]) -> list[Pair]:
+        """Delete keys, and return the pairs of those that existed."""
+        deleted = []
+        # Each removal from the sorted list moves its whole tail, so adjacent keys are removed together.
+        start = end = 0
+        for key in keys:
+            before = self._pairs.pop(key, None)
+            if before is None:
+                continue
+            if end == len(self._order) or self._order[end] != key:
+                del self._order[start:end]
+                start = end = bisect_left(self._order, key)
+            end += 1
+
             self.bytes -= utf8_bytes(key) + len(before.value)
             tombstone = Pair(key, b"", before.create_revision, self.revision + 1, 0)
             self._changes.append(Event(tombstone, deleted=True))
-        return before
+            deleted.append(before)
+        del self._order[start:end]
+        return deleted
 
     def changed_keys(self) -> list[str]:
         """Return the keys changed since the last ``commit``, once for each change."""

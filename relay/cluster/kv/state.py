@@ -43,10 +43,7 @@ class KeyValueState:
 
     def delete(self, keys: Iterable[str]) -> int:
         """Delete keys, and return how many existed."""
-        count = 0
-        for key in keys:
-            before = self.keys.delete(key)
-            if before is not None:
-                count += 1
-                self.leases.detach(key, before.lease)
-        return count
+        deleted = self.keys.delete_all(keys)
+        for pair in deleted:
+            self.leases.detach(pair.key, pair.lease)
+        return len(deleted)

@@ -32,6 +32,7 @@ if TYPE_CHECKING:
     from relay.core.hub import Hub
     from relay.core.realm import Subscription
     from relay.core.sessions.session import Session
+    from relay.util.scheduler import Job
     from relay.wire.message import Message
 
 NAME_CACHE_S: Final = 10.0
@@ -55,10 +56,22 @@ class LastValueReplay:
         self._subscription = subscription
         self._options = subscription.options
         self._changes_at_start = table.changes
-        self._values: list[LastValueEntry] = table.find(session.realm.name, subscription.channel.name)
-        self._values.reverse()
+        self._values: list[LastValueEntry] = []
 
     def start(self) -> None:
+        """Find the values, and start sending them."""
+        self._hub.scheduler.run(self._find_values())
+
+    def _find_values(self) -> Job:
+        parts = self._table.find_in_steps(self._session.realm.name, self._subscription.channel.name)
+        self._values = next(parts, [])  # A small search is never interrupted, so that live events follow its values.
+        for entries in parts:
+            self._values += entries
+            yield
+        self._values.reverse()
+        self._request_page()
+
+    def _request_page(self) -> None:
         """Send the next page as soon as the peer can accept it."""
         if self._values:
             self._read_slots.acquire_for(self._session, self._on_read_slot, FIRST_BYTES)
@@ -69,7 +82,7 @@ class LastValueReplay:
         finally:
             self._read_slots.release()
         if self._values:
-            self._hub.clock.callLater(0, self.start)
+            self._hub.clock.callLater(0, self._request_page)
 
     def _send_page(self) -> None:
         session = self._session

@@ -357,10 +357,14 @@ class LastValueCache:
 
         The entries can still change or expire, so use ``event_of`` to read their current values.
         """
+        return [entry for entries in self.find_in_steps(realm, pattern) for entry in entries]
+
+    def find_in_steps(self, realm: str, pattern: str) -> Iterator[list[LastValueEntry]]:
+        """Yield the result of ``find`` in parts that are quick to compute. A part may be empty."""
         table = self._realms.get(realm)
-        if table is None:
-            return []
-        return [entry for entry in table.find(pattern) if pattern_reaches(pattern, entry.name)]
+        if table is not None:
+            for entries in table._find_in_steps(pattern):
+                yield [entry for entry in entries if pattern_reaches(pattern, entry.name)]
 
     def get(self, realm: str, name: str) -> LastValueEntry | None:
         """Return a channel's entry, or None."""

@@ -33,6 +33,7 @@ from relay.config.auth import Permit
 from relay.core.channels.subscription_grants import SubscriptionGrant
 from relay.core.identity import Identity
 from relay.core.overload import OverloadAction
+from relay.core.sessions.change_batch import ChangeBatch
 from relay.core.sessions.identity_record import IdentityRecord
 from relay.core.sessions.outbox import LIMIT_EXEMPT
 from relay.core.sessions.positions import ChannelPositions
@@ -44,6 +45,7 @@ from relay.dialects.registry import SPECS_BY_NAME
 from relay.errors import RelayError
 from relay.interfaces.records import SessionChange, StoredSession
 from relay.util.log_throttle import LogThrottle
+from relay.util.scheduler import Job
 from relay.wire import kinds
 from relay.wire.binary import decode_frame, encode_frame
 from relay.wire.handshake import SubscribeOptions
@@ -61,6 +63,10 @@ if TYPE_CHECKING:
 
 log = Logger(namespace="relay.core.stored_sessions")
 
+COLLECTED_AT_ONCE_MAX: Final = 500
+"""If more sessions than this have changed, their changes are collected over several reactor iterations."""
+COLLECTION_PASSES_MAX: Final = 3
+"""Limits the delay of a batch whose sessions keep changing while they are being collected."""
 FOREVER_S: Final = 366 * 24 * 3600
 """The expiry interval stored for sessions that never expire."""
 SHARING_S: Final = 30.0
@@ -274,8 +280,8 @@ class PersistentSession:
             parts[INCOMPLETE_PART] = b"1"
         return parts
 
-    def collect_changes(self, frames: dict[int, bytes]) -> SessionChange:
-        """Return the changes since the last call. ``frames`` caches this batch's encoded messages by ``id()``."""
+    def collect_changes(self, encode: Callable[[Message], bytes]) -> SessionChange:
+        """Return the changes since the last call. ``encode`` returns the frame to store for a message."""
         session = self.session
         change = SessionChange(self.number, ends_ms=self.ends_ms)
         if session.ended or session.unacked is None:
@@ -306,9 +312,7 @@ class PersistentSession:
         unwritten = islice(session.unacked, len(session.unacked) - unwritten_count, None)
         for index, message in enumerate(unwritten, start=session.sent - unwritten_count + 1):
             if message.kind == kinds.EVENT and not message.flags & kinds.UNRELIABLE:
-                frame = frames.get(id(message))
-                if frame is None:
-                    frame = frames[id(message)] = self._owner.encode_for_storage(message)
+                frame = encode(message)
                 if frame:
                     change.messages.append((index, frame))
         self.written = session.sent
@@ -351,6 +355,7 @@ class SessionPersistence:
         self.wills = wills
         self._store: ISessionStore | None = None
         self._changed: dict[PersistentSession, None] = {}
+        self._batch: ChangeBatch | None = None
         self._barriers: dict[WriteBarrier, None] = {}
         self._after_write: list[Callable[[], object]] = []
         self.replicated: ReplicatedSessions | None = None
@@ -513,8 +518,9 @@ class SessionPersistence:
 
     def add_to_batch(self, stored: PersistentSession) -> None:
         """Add a session to the next batch and hold back its output."""
-        if not self._changed:
-            self._hub.flusher.at_turn_end(self.submit)
+        if self._batch is None:
+            self._batch = ChangeBatch(self.encode_for_storage)
+            self._hub.flusher.at_turn_end(self._submit_in_slices)
             if self._store is not None:
                 self._hub.on_sent += (self._hold_reply,)
                 if self._hub.migrations is not None:
@@ -543,15 +549,37 @@ class SessionPersistence:
         output.gate.awaited_batch = self._batch_number
         self._barriers[output.gate] = None
 
+    def _submit_in_slices(self) -> None:
+        # A replicated batch is never delayed, because other nodes may claim its sessions meanwhile.
+        if self._batch is not None and len(self._changed) > COLLECTED_AT_ONCE_MAX and self.replicated is None:
+            self._hub.scheduler.run(self._collect_and_submit(self._batch))
+        else:
+            self.submit()
+
+    def _collect_and_submit(self, batch: ChangeBatch) -> Job:
+        """Collect most changes ahead of ``submit``. The batch stays open, so it is still a snapshot of one moment."""
+        try:
+            for _ in range(COLLECTION_PASSES_MAX * len(self._changed)):
+                if self._batch is not batch or not self._changed:
+                    break
+                stored = self._changed.popitem()[0]
+                batch.collect(stored)
+                yield
+        except Exception:  # noqa: BLE001 - logged; a batch that stayed open would block all later writes
+            log.failure("collecting the changes of a stored session failed")
+        self.submit()
+
     def submit(self) -> None:
         """Write the changes made in this reactor iteration. This is also called at shutdown."""
-        if self._store is None or not self._changed:
+        batch = self._batch
+        if self._store is None or batch is None:
             return
 
         self._hub.on_sent = tuple(observer for observer in self._hub.on_sent if observer != self._hold_reply)
-        changed = self._changed
+        uncollected = self._changed
         barriers = self._barriers
         callbacks = self._after_write
+        self._batch = None
         self._changed = {}
         self._barriers = {}
         self._after_write = []
@@ -560,8 +588,9 @@ class SessionPersistence:
 
         batch_number = self._batch_number
         self._batch_number += 1
-        frames: dict[int, bytes] = {}
-        batch = [stored.collect_changes(frames) for stored in changed]
+        for stored in uncollected:
+            batch.collect(stored)
+        changed = dict.fromkeys(batch.changes)
 
         def done(error: RelayError | None) -> None:
             self.last_stored_batch = batch_number
@@ -578,7 +607,7 @@ class SessionPersistence:
             for callback in callbacks:
                 callback()
 
-        self._store.change(batch, done)
+        self._store.change(list(batch.changes.values()), done)
 
     def encode_for_storage(self, message: Message) -> bytes:
         """Encode ``message`` for storage.

@@ -12,6 +12,8 @@ from zope.interface.verify import verifyObject
 from relay import errors
 from relay.config import Config, StoredSessions
 from relay.config import Limits as CoreLimits
+from relay.core.sessions import persistence
+from relay.core.sessions.change_batch import ChangeBatch
 from relay.dialects import registry
 from relay.dialects.inflight import InflightWindow
 from relay.interfaces import ISessionStore
@@ -19,11 +21,14 @@ from relay.interfaces.records import SessionChange, StoredSession
 from relay.store.sqlite.store import SqliteStore
 from relay.test.support.fakes import WireTransport
 from relay.test.support.faults.sqlite_faults import FileCase
+from relay.test.support.fixtures.busy_clock import BusyClock
 from relay.test.support.fixtures.core import Core
 from relay.test.support.fixtures.listener import ListenerHarness
 from relay.test.support.fixtures.session_store import FakeSessionStore
 from relay.test.support.fixtures.toy_dialect import Toy
+from relay.util.scheduler import SLICE_S
 from relay.wire import kinds
+from relay.wire.binary import decode_frame
 from relay.wire.message import Message
 
 AWAY_S = 7 * 86_400.0
@@ -54,8 +59,8 @@ ROW = registry.DialectSpec(
 class Node:
     """One incarnation of a node that uses the store ``disk`` and starts ``at`` seconds into the test."""
 
-    def __init__(self, disk: FakeSessionStore, at: float = 0.0, **options: Any) -> None:
-        self.core = Core(Config(stored_sessions=StoredSessions(**options)))
+    def __init__(self, disk: FakeSessionStore, at: float = 0.0, clock: BusyClock | None = None, **options: Any) -> None:
+        self.core = Core(Config(stored_sessions=StoredSessions(**options)), clock=clock)
         self.core.wall_offset_s = at
         self.disk = disk
         self.core.sessions.persistence.load(disk)
@@ -396,3 +401,58 @@ class OnSqlite(FileCase):
         await self.changed(store, SessionChange(1, done=1))
         await self.changed(store, *large)
         self.assertEqual(len(self.restarted(store).sessions.take()), 2)
+
+
+class LargeBatches(SynchronousTestCase):
+    """A broadcast has changed three offline sessions, and an iteration has time to collect only one of them."""
+
+    def setUp(self):
+        registry.ROWS[ROW.name] = ROW
+        self.addCleanup(registry.ROWS.pop, ROW.name)
+        self.disk = FakeSessionStore()
+        self.clock = BusyClock()
+        self.node = Node(self.disk, clock=self.clock)
+        for device in ("phone", "tablet", "watch"):
+            transport = self.node.client(device)
+            self.node.exchange(transport, "subscribe 1 a")
+            transport.lose()
+        self.clock.advance(0)
+
+        collect = ChangeBatch.collect
+
+        def collect_slowly(batch, stored):
+            self.clock.spend(1.1 * SLICE_S)
+            collect(batch, stored)
+
+        self.patch(ChangeBatch, "collect", collect_slowly)
+        self.patch(persistence, "COLLECTED_AT_ONCE_MAX", 1)
+        self.broadcast(b"first")
+
+    def broadcast(self, body):
+        self.node.core.node.publish("default", Message(kinds.PUBLISH, "a", body))
+        self.clock.iterate()
+
+    def stored_bodies(self):
+        return [[decode_frame(frame).body for _, frame in session.messages] for session in self.disk.sessions.values()]
+
+    def test_nothing_is_written_until_all_are_collected(self):
+        self.assertEqual(self.stored_bodies(), [[]] * 3)
+        self.clock.advance(0)
+        self.assertEqual(self.stored_bodies(), [[b"first"]] * 3)
+
+    def test_later_broadcast_joins_the_same_write(self):
+        self.disk.at_once = False
+        self.broadcast(b"second")
+        self.clock.advance(0)
+        self.assertEqual(len(self.disk.waiting), 1)
+        self.disk.complete_writes()
+        self.assertEqual(self.stored_bodies(), [[b"first", b"second"]] * 3)
+
+    def test_continuous_broadcasts_do_not_prevent_the_write(self):
+        for _ in range(12):
+            self.broadcast(b"more")
+        self.assertEqual([bodies[:1] for bodies in self.stored_bodies()], [[b"first"]] * 3)
+
+    def test_shutdown_writes_the_open_batch(self):
+        self.node.core.sessions.persistence.submit()
+        self.assertEqual(self.stored_bodies(), [[b"first"]] * 3)
