@@ -126,11 +126,21 @@ class Limits(Section, frozen=True, kw_only=True):
         1024
     )
     sessions_per_user_max: Annotated[Positive, Meta(description="sessions of one user")] = 1000
+    realm_sessions_max: Annotated[
+        Count, Meta(description="sessions of one realm on a node or worker, connected or not; 0: no limit")
+    ] = 0
+    realm_deliveries_per_s_max: Annotated[
+        Count,
+        Meta(
+            description="deliveries per second that one realm's publications and broadcasts may cause on the sender's "
+            "node or worker; further ones are rejected; 0: no limit"
+        ),
+    ] = 0
     detached_sessions_max: Annotated[
         Positive, Meta(description="sessions without a connection that can be resumed, on the node")
     ] = 100_000
     moving_sessions_max: Annotated[
-        Positive, Meta(description="concurrent session migrations to this node; further ones wait")
+        Positive, Meta(description="concurrent session migrations to this node, or fewer if they are slow; others wait")
     ] = 500
     will_bytes_max: Annotated[
         Positive, Meta(description="size of the last will message that relay publishes when a client is lost")

@@ -12,6 +12,8 @@ from typing import Final
 
 from relay.interfaces.problems import Problem
 
+INPUT_DELAY_S_MAX: Final = 0.5
+"""A node whose input waits longer than this is overloaded."""
 REPORT_S: Final = 60.0
 """How long after its last occurrence an action is still reported as a problem."""
 
@@ -23,6 +25,8 @@ class OverloadAction(Enum):
     SPILLED = "offline messages are moved from memory to disk"
     SPILL_FAILED = "offline messages exceed the memory budget, and cannot be moved to the data directory"
     RESUME_BUFFER_DROPPED = "resume buffers are dropped to free memory"
+    DELAYED = "clients wait for their input to be read"
+    POSTPONED = "returning clients are asked to try again later"
 
 
 class OverloadMonitor:
@@ -32,11 +36,21 @@ class OverloadMonitor:
         self._seconds = seconds
         self._last_seen_s: dict[OverloadAction, float] = {}
         self.counts = dict.fromkeys(OverloadAction, 0)
+        self.is_delaying_input = False
+        self.busy_s = 0.0
+        """The total time for which input has been delayed. It does not count against resume windows."""
 
     def record(self, action: OverloadAction, count: int = 1) -> None:
         """Record that the node has just taken ``action``, ``count`` times."""
         self.counts[action] += count
         self._last_seen_s[action] = self._seconds()
+
+    def record_input_delay(self, delay_s: float, period_s: float) -> None:
+        """Record how long the oldest input has been waiting. Call this every ``period_s`` seconds."""
+        self.is_delaying_input = delay_s > INPUT_DELAY_S_MAX
+        if self.is_delaying_input:
+            self.busy_s += period_s
+            self.record(OverloadAction.DELAYED)
 
     def problems(self) -> Iterator[Problem]:
         """Yield one problem that lists the recent actions, if there are any.

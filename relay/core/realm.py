@@ -17,6 +17,7 @@ from relay.wire.names import PatternTable
 
 if TYPE_CHECKING:
     from relay.core.sessions.session import Session
+    from relay.util.token_bucket import TokenBucket
     from relay.wire.handshake import SubscribeOptions
     from relay.wire.message import Message
 
@@ -227,6 +228,7 @@ class Realm:
 
     __slots__ = (
         "channels",
+        "delivery_bucket",
         "devices",
         "directory",
         "name",
@@ -241,6 +243,7 @@ class Realm:
     def __init__(self, name: str, directory: IDirectory) -> None:
         self.name = name
         self.directory = directory
+        self.delivery_bucket: TokenBucket | None = None
         self.sessions: dict[Session, None] = {}
         self.users: dict[str, dict[Session, None]] = {}
         self.devices: dict[tuple[str, str], Session] = {}

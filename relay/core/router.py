@@ -35,6 +35,7 @@ from relay.core.frame_order import HISTORY, LAST_VALUES, QUEUE, FrameSequencer
 from relay.core.hub import FORWARDED_FIELDS, FORWARDED_FLAGS
 from relay.core.internode.outbound import EMPTY_TALLY, NOT_CONNECTED, make_reply_callback, resolve_receivers, target_of
 from relay.core.queues.queues import Queues
+from relay.core.realm_limits import charge_deliveries
 from relay.core.rpc.procedures import ProcedureRouter
 from relay.wire import internode, kinds
 from relay.wire.handshake import SubscribeOptions, read
@@ -360,6 +361,7 @@ class Router:
         elif fields is not None and kinds.ALL in fields:
             authorize(session, "broadcast", "message", message.name)
             everyone = session.realm.sessions
+            charge_deliveries(hub, session.realm, len(everyone))
             reached = hub.deliver(outgoing, everyone, skip)
             self._forward_and_reply(session, message, outgoing, Target(internode.ALL), len(everyone), reached)
         else:

@@ -209,6 +209,9 @@ class CoreService(NodeService):
         metrics.lag_s = 0.0 if self._next_tick_at is None else max(0.0, now_s - self._next_tick_at)
         metrics.lag_s_max = max(metrics.lag_s_max, metrics.lag_s)
         self._next_tick_at = now_s + TICK_S
+        iteration = getattr(self._reactor, "turn", None)  # Only relay's own reactor queues input.
+        if iteration is not None:
+            self.hub.overload.record_input_delay(iteration.read_queue.delay_s(), TICK_S)
 
         self.flusher.sweep(now_s)
         self.router.last_values.sweep()

@@ -34,6 +34,7 @@ FEATURES: Final = (
     internode.LED,
     internode.ORDER,
     internode.FENCES,
+    internode._HOLDS,
     internode.ROOMS,
     PEER_REQUESTS,
     internode._PRESENCE_UPDATES,

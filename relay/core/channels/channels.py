@@ -25,6 +25,7 @@ from relay.core.channels.event_filters import (
     install_filter,
     options_bytes,
     stop_filtering,
+    subscribers_of,
 )
 from relay.core.channels.last_value_requests import LastValueReplay
 from relay.core.channels.presence import member_of
@@ -35,6 +36,7 @@ from relay.core.internode.outbound import EMPTY_TALLY, make_reply_callback, publ
 from relay.core.journal.journal import SessionJournal
 from relay.core.journal.publisher import JournalPublisher
 from relay.core.realm import Channel, Position, Subscription
+from relay.core.realm_limits import charge_deliveries
 from relay.core.sessions.pacing import when_ready
 from relay.core.sessions.positions import is_subscribed_to
 from relay.core.timestamps import check_ms
@@ -89,11 +91,14 @@ class Channels:
             )
             recovery.fill(position)
 
-    def publish(self, session: Session, message: Message) -> None:
+    def publish(self, session: Session, message: Message, is_will: bool = False) -> None:
         """Publish a client's message to the subscribers of its channel and of all matching patterns."""
         authorize(session, "publish", "channel", message.name)
         rule = self._hub.channel_rule(message.name)
         event, skip = self._build_event(rule, message, session)
+        # A will has no client that could try again.
+        if self._hub.config.limits.realm_deliveries_per_s_max and not is_will:
+            charge_deliveries(self._hub, session.realm, len(subscribers_of(session.realm, message.name)))
         counter = self._hub.metrics.publications
         if counter is not None:
             counter.end_batch(1)

@@ -19,7 +19,7 @@ delayed event if both have the same conflation key, which marks them as updates 
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 from typing import TYPE_CHECKING, Final
 
 from relay import errors
@@ -295,7 +295,7 @@ def deliver_locally(
     return hub.deliver(event, sessions, skip, policy)
 
 
-def subscribers_of(realm: Realm, name: str) -> Iterable[Session]:
+def subscribers_of(realm: Realm, name: str) -> Collection[Session]:
     """Return the distinct sessions subscribed to ``name``, directly or by pattern, without applying filters."""
     channel = realm.channels.get(name)
     patterns = realm.patterns.match(name) if len(realm.patterns) else ()

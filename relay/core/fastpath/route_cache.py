@@ -75,7 +75,7 @@ class CachedRoute:
 
     Attributes:
         is_eligible: Whether these frames may use the fast path.
-        inspected: Whether a hook or an observer must see the frames that this node's clients send.
+        inspected: Whether a hook, an observer or a limit must see the frames that this node's clients send.
         echo: Whether the sender also receives its own publications.
         durable: Whether publications must be stored before delivery.
         has_memory_history: Whether publications are added to an in-memory history. If so, ``history`` holds its store.
@@ -108,6 +108,8 @@ class CachedRoute:
         self._may_be_registered = may_be_registered
         self.allowed_permissions: Permissions | None = None
         self.inspected = is_inspected(hub, kind, name)
+        if kind == kinds.PUBLISH and hub.config.limits.realm_deliveries_per_s_max:
+            self.inspected = True  # Only ``Channels.publish`` applies the limit.
 
         self.echo = kind != kinds.PUBLISH or rule.echo
         self.durable = kind == kinds.PUBLISH and publish_batch.is_batchable(rule, hub.config.store.kind)

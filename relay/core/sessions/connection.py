@@ -75,6 +75,8 @@ PERIODS_TO_CLOSE: Final = 5
 A period is half a heartbeat interval. A silent client is pinged after one interval, and disconnected after 2.5
 intervals.
 """
+PERIODS_TO_CLOSE_WHEN_BUSY: Final = 4 * PERIODS_TO_CLOSE
+"""The limit while the node is behind with reading, because a client may then only seem to be silent."""
 
 
 @implementer(IConnection)
@@ -252,7 +254,8 @@ class Connection(TimerEntry):
             self._silent_periods = 0
         else:
             self._silent_periods += 1
-        if self._silent_periods >= PERIODS_TO_CLOSE:
+        is_busy = self._admission.hub.overload.is_delaying_input
+        if self._silent_periods >= (PERIODS_TO_CLOSE_WHEN_BUSY if is_busy else PERIODS_TO_CLOSE):
             self.close(kinds.IDLE, "the client sent nothing for too long, not even an answer to a ping")
             return
 
@@ -354,8 +357,8 @@ class Connection(TimerEntry):
             log.failure("authentication failed", failure=failure)
         self.refuse(failure.value)
 
-    def refuse(self, error: BaseException | None) -> None:
-        """Fail the handshake with the close reason that corresponds to ``error``."""
+    def refuse(self, error: BaseException | None, retry_within_s: float = 0.0) -> None:
+        """Fail the handshake with the close reason that corresponds to ``error``, and optionally a retry period."""
         if not isinstance(error, errors.RelayError):
             error = errors.InternalError()
         self._admission.handshake_failed(self.peer, error)
@@ -369,7 +372,7 @@ class Connection(TimerEntry):
             reason = kinds.LIMIT
         elif isinstance(error, errors.InternalError):
             reason = kinds.INTERNAL
-        self.close(reason, str(error))
+        self.close(reason, str(error), after_ms=int(retry_within_s * 1000))
 
     def _start_session(
         self,

@@ -29,7 +29,9 @@ from relay.core.channels.memberships import Memberships
 from relay.core.channels.presence_grace import away_s_for
 from relay.core.lifecycle_events import LifecycleEvent
 from relay.core.realm import Realm
+from relay.core.realm_limits import check_session_count
 from relay.core.sessions.persistence import SessionPersistence
+from relay.core.sessions.resume_window import ResumeWindow
 from relay.core.sessions.rights import SessionRights
 from relay.core.sessions.session import NO_RESUME_BUFFER, Session, buffered_bytes, skip_frame
 from relay.core.sessions.tokens import TokenIndex
@@ -99,6 +101,8 @@ class SessionManager:
             return existing
 
         try:
+            if (identity.user, device) not in realm.devices:  # Otherwise it replaces a session.
+                check_session_count(hub, realm)
             self._enforce_session_limits(realm, identity.user, device, isinstance(hello, Login), remote_sessions)
         except errors.RelayError:
             _drop_realm_if_empty(hub, realm)
@@ -324,7 +328,7 @@ class SessionManager:
 
         self.detached_count += 1
         self._router.queues.sessions.away(session)
-        window = hub.wheel.call_later(window_s, lambda: self.end(session, f"{text}; not resumed", window_s))
+        window = ResumeWindow(hub, window_s, lambda: self.end(session, f"{text}; not resumed", window_s))
         session.resume_timer = window
         self.persistence.detached(session, window_s)
         session.is_reconnect_expected = awaited
@@ -368,8 +372,8 @@ class SessionManager:
         hub.sessions[session.id] = session
         realm.add_session(session)
         self.detached_count += 1
-        session.resume_timer = hub.wheel.call_later(
-            remaining_s, lambda: self.end(session, "its client did not reconnect", remaining_s)
+        session.resume_timer = ResumeWindow(
+            hub, remaining_s, lambda: self.end(session, "its client did not reconnect", remaining_s)
         )
         return session
 

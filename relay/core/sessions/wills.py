@@ -223,7 +223,7 @@ class Wills:
                     message = hub.check_size(result if isinstance(result, Message) else await result)
             if session.ended:
                 session.realm = hub.realms.get(session.realm.name, session.realm)  # it may have been recreated
-            self._router.channels.publish(session, message)
+            self._router.channels.publish(session, message, is_will=True)
         except errors.RelayError as error:
             self._hub.metrics.errors[error.label] += 1
         except Exception:  # noqa: BLE001 - a bug here must not prevent the session from ending

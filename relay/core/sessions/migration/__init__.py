@@ -19,6 +19,7 @@ Calls that were in flight continue to pass through the old node until they finis
     lookup          finds the session that a client wants to resume
     outgoing        the old node's side of a migration
     incoming        the new node's side
+    pacing          limits concurrent migrations, and lets them share round trips
     handover        migrates all sessions at shutdown
     barrier         preserves the order of a session's messages across a migration
     fences          drops what a stalled link delivers after a migration

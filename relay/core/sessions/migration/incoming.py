@@ -31,7 +31,6 @@ from relay.core.realm import procedure_key
 from relay.core.rpc.pending_calls import RoutedCall, error_of
 from relay.core.sessions.manager import get_or_create_realm
 from relay.core.sessions.migration import messages, positions, presence
-from relay.core.sessions.migration.outgoing import POLL_S
 from relay.core.sessions.migration.pending_calls import LINGER_S, PreviousNode
 from relay.core.sessions.migration.tables import (
     announce_failed_arrival,
@@ -290,7 +289,7 @@ class IncomingMigration:
         if self._marker_request is not None:
             self._remote_nodes.when_told(self._request_markers)
         self._try_complete()
-        self._hub.wheel.call_later(POLL_S, self._poll)
+        self._hub.wheel.call_later(self._migrations.poll_s, self._poll)
 
     def _try_complete(self) -> None:
         """Complete the migration once all state and markers have arrived."""
@@ -324,7 +323,8 @@ class IncomingMigration:
             return
 
         continuation = positions.Continuation(final_state.positions, buffered)
-        buffered = self._merge_buffers(session, final_state, buffered, continuation)
+        known_members = presence.index_members(final_state.seen)
+        self._merge_buffers(session, final_state, buffered, continuation, known_members)
         self._origin.restore_calls(final_state.calls, final_state.pending)
         will = None if final_state.will is None else final_state.will.to_will()
         self._migrations.sessions.wills.import_wills(session, will, [record.to_will() for record in final_state.wills])
@@ -355,7 +355,7 @@ class IncomingMigration:
             # The device may have started another session meanwhile, on a node that could not be notified.
             older = Target.for_older_session(session.user, session.device, age_of(session), connected=True)
             self._remote_nodes.tell(session.realm.name, older, EMPTY_MESSAGE, None, None)
-        presence.send_changes(self._migrations, session, presence.index_members(final_state.seen, buffered))
+        presence.send_changes(self._migrations, session, known_members)
 
         self._hub.wheel.call_later(LINGER_S, self._origin.release_if_idle)
         self._migrations.arrivals.end(self._ticket)
@@ -369,8 +369,9 @@ class IncomingMigration:
         final_state: messages.FinalState,
         buffered: deque[Message],
         continuation: positions.Continuation,
-    ) -> deque[Message]:
-        """Append the messages ``buffered`` on this node to the old node's, and return those that were not dropped."""
+        known_members: dict[str, presence.MembersByKey],
+    ) -> None:
+        """Append the messages ``buffered`` on this node to the old node's, and apply them to ``known_members``."""
         transferred_keys = set(filter(None, map(_deduplication_key, self._transferred)))
         was_received = covered_by(final_state.memory or {})
         is_in_journal = covered_by_journal(session.realm, final_state.memory or {})
@@ -379,6 +380,7 @@ class IncomingMigration:
             and continuation.includes(message)
             and not was_received(message)
             and not is_in_journal(message)
+            and presence.apply_if_new(known_members, message)
             for message in buffered
         ]
         kept = deque(compress(buffered, is_kept))
@@ -394,7 +396,6 @@ class IncomingMigration:
         session.received = final_state.received
         session.unacked = deque([*self._transferred, *kept])
         session.unacked_bytes = sum(map(buffered_bytes, session.unacked))
-        return kept
 
     def fail(self, error: errors.RelayError) -> None:
         """Abort the migration and remove the partly created session."""

@@ -5,6 +5,8 @@ If the session is migrating between other nodes, the search is retried.
 A search makes no new requests after ``FETCH_S`` seconds, because the client waits only so long for its welcome. On a
 busy cluster that may not be enough. The client is then asked to reconnect, and its session is kept. It gets a new
 session only if its attempts at this node keep failing for ``RETRY_WINDOW_S`` seconds, or if the old node is lost.
+Attempts that fail only because too many sessions are arriving do not count. If the queue of waiting searches is too
+long for one more to finish, the client is refused at once, and told when to try again.
 
 A resume request (a hello) can go stale during the search: the client may give up and resume on another connection
 before this node notices. A stale request must not take the session back, so a session is never taken from a connection
@@ -25,13 +27,15 @@ import msgspec
 from twisted.logger import Logger
 
 from relay import errors
+from relay.core.overload import OverloadAction
 from relay.core.sessions.connection import AUTHENTICATING, Connection
 from relay.core.sessions.migration import messages
 from relay.core.sessions.migration.incoming import IncomingMigration
 from relay.core.sessions.migration.outgoing import POLL_S
+from relay.core.sessions.migration.pacing import TARGET_S
 from relay.util.node_ids import NodeMask
 from relay.wire import kinds
-from relay.wire.internode import ORDER, SESSION, TAKE, Target
+from relay.wire.internode import _HOLDS, ORDER, SESSION, TAKE, Target
 from relay.wire.message import Message
 
 if TYPE_CHECKING:
@@ -46,6 +50,10 @@ FETCH_S: Final = 5.0
 """How long a connection waits for its session to be fetched."""
 RETRY_WINDOW_S: Final = 10.0
 """For this many seconds after a client's first search has timed out, it is asked to reconnect and try again."""
+QUEUE_S_MAX: Final = 3.0
+"""The longest expected wait with which a search is queued. The rest of ``FETCH_S`` is for the migration."""
+RETRY_WITHIN_S: Final = 2 * QUEUE_S_MAX
+"""A refused client picks a random time in this period. On average, the queue has then been served."""
 SETTLE_S: Final = 0.25
 """For this many seconds after a session is resumed, other nodes may not take it over.
 
@@ -57,6 +65,7 @@ noticed whether its connection to the client is gone.
 NOT_HERE: Final = "the session is not here"
 OVERTAKEN: Final = "the session has gone on over a later connection"
 POSTPONED: Final = "the session has not arrived from its node yet; reconnect"
+TOO_BUSY: Final = "too many sessions are moving to this node; try again later"
 
 CHALLENGE: Final = "the session is connected; confirm that its client is still waiting at "
 
@@ -171,6 +180,8 @@ class SessionLookup:
         self._connection = connection
         self._started_s = migrations.hub.clock.seconds()
         self._hello_s = migrations.resumes.held.get(connection, self._started_s)
+        self._requested_s = 0.0
+        """When the latest migration started."""
         self._node = self._excluded_mask = 0
         self._obstacle = "another migration is in progress"
         """The reason why the session has not arrived yet."""
@@ -195,6 +206,7 @@ class SessionLookup:
         name = self._request.name
         needs_welcome = self._request.device is None or self._challenges
         if needs_welcome and self._connection is not None and self._connection.peer.hung_up():
+            self._hold_session()
             self._reject_stale_hello()  # reading is paused, so the connection has not noticed
         if self._connection is not None and self._connection.state != AUTHENTICATING:
             return
@@ -210,11 +222,9 @@ class SessionLookup:
         elif node_mask < 0 or name in migrations.arriving:
             migrations.hub.wheel.call_later(POLL_S, self.proceed)
         elif migrations.at_capacity:
-            # Queue instead of polling: thousands of pollers would slow down the migrations that they wait for.
-            migrations.queued_lookups[self] = migrations.hub.wheel.call_later(
-                FETCH_S - self._waited_s(), self._leave_queue
-            )
+            self._join_queue()
         else:
+            self._requested_s = migrations.hub.clock.seconds()
             request = msgspec.structs.replace(
                 self._request,
                 move=migrations.new_migration_name(),
@@ -223,6 +233,34 @@ class SessionLookup:
                 challenged_s=self._challenges.get(node_mask),
             )
             migrations.arriving[name] = IncomingMigration(migrations, node_mask, request, self._on_migrated)
+
+    def _join_queue(self) -> None:
+        """Wait until another migration may start, or refuse the client if that would take too long."""
+        migrations = self._migrations
+        if migrations.limit.expected_wait_s(len(migrations.queued_lookups)) > QUEUE_S_MAX:
+            self._refuse_as_busy()
+            return
+        # Queue instead of polling: thousands of pollers would slow down the migrations that they wait for.
+        migrations.queued_lookups[self] = migrations.hub.wheel.call_later(FETCH_S - self._waited_s(), self._leave_queue)
+
+    def _refuse_as_busy(self) -> None:
+        if self._connection is None:
+            self._done(None)
+            return
+        self._migrations.hub.overload.record(OverloadAction.POSTPONED)
+        self._hold_session()
+        self._connection.refuse(errors.Unavailable(TOO_BUSY), retry_within_s=RETRY_WITHIN_S)
+
+    def _hold_session(self) -> None:
+        """Ask the old node to keep the session until its client has had time to try again."""
+        if self._node > 0 and self._migrations.remote_nodes.knows(_HOLDS):
+            hold_s = RETRY_WITHIN_S + self._migrations.hub.config.timing.resume_window_s
+            self._notify_old_node(self._node, msgspec.structs.replace(self._request, hold_s=hold_s))
+
+    def _notify_old_node(self, node_mask: NodeMask, request: messages.TakeoverRequest) -> None:
+        message = Message(kinds.PULL, body=msgspec.json.encode(request))
+        target = Target(TAKE, node=node_mask)
+        self._migrations.remote_nodes.pull(node_mask, "-", target, message, None, lambda reply: None)
 
     def _leave_queue(self) -> None:
         """Stop waiting, because another migration may now start or the wait has timed out."""
@@ -233,7 +271,10 @@ class SessionLookup:
         """Ask the client to reconnect, or give up on its session."""
         if self._connection is None:
             self._done(None)
+        elif self._migrations.at_capacity or self._migrations.queued_lookups:
+            self._refuse_as_busy()
         elif self._migrations.postponements.allow(self._request.name):
+            self._hold_session()
             self._connection.refuse(errors.Unavailable(POSTPONED))
         else:
             self._give_up(node_mask)
@@ -249,11 +290,9 @@ class SessionLookup:
             reason=self._obstacle,
         )
 
-        remote_nodes = self._migrations.remote_nodes
-        if node_mask > 0 and remote_nodes.knows(ORDER):
+        if node_mask > 0 and self._migrations.remote_nodes.knows(ORDER):
             request = msgspec.structs.replace(self._request, waited_s=self._age_s(), given_up=True)
-            message = Message(kinds.PULL, body=msgspec.json.encode(request))
-            remote_nodes.pull(node_mask, "-", Target(TAKE, node=node_mask), message, None, lambda reply: None)
+            self._notify_old_node(node_mask, request)
         self._done(None)
 
     def _not_found(self, reason: str) -> None:
@@ -271,6 +310,9 @@ class SessionLookup:
         migrations = self._migrations
         del migrations.arriving[self._request.name]
         self._obstacle = str(error)
+        duration_s = migrations.hub.clock.seconds() - self._requested_s
+        if session is not None or duration_s > TARGET_S:  # A quick rejection says nothing about the load.
+            migrations.limit.record(duration_s, is_saturated=bool(migrations.queued_lookups))
         while migrations.queued_lookups and not migrations.at_capacity:
             next(iter(migrations.queued_lookups))._leave_queue()
 

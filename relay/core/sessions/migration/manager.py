@@ -7,7 +7,7 @@ import math
 from collections import OrderedDict
 from collections.abc import Callable, Iterable
 from itertools import count
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
 from twisted.internet.defer import Deferred
 
@@ -28,11 +28,13 @@ from relay.core.sessions.migration.lookup import (
     format_challenge,
     is_confirmed,
 )
-from relay.core.sessions.migration.outgoing import OutgoingMigration, Reply
+from relay.core.sessions.migration.outgoing import POLL_S, OutgoingMigration, Reply
+from relay.core.sessions.migration.pacing import MigrationLimit, SharedRequest
+from relay.core.sessions.resume_window import ResumeWindow
 from relay.dialects.registry import SPECS_BY_NAME
 from relay.util.node_ids import NodeMask
 from relay.wire import internode, kinds
-from relay.wire.internode import Target
+from relay.wire.internode import DeliveryTally, Target
 from relay.wire.message import Message
 from relay.wire.names import is_pattern
 
@@ -45,6 +47,9 @@ if TYPE_CHECKING:
     from relay.interfaces import IRemoteNodes
     from relay.util.timer_wheel import TimerEntry
     from relay.wire.internode import MessageOrigin
+
+POLLS_PER_S_MAX: Final = 500
+"""How often all migrations in progress together check their deadlines."""
 
 CaughtUp = Callable[[bool], object]
 
@@ -81,6 +86,9 @@ class MigrationManager:
         self.arriving: dict[str, IncomingMigration] = {}
         self.queued_lookups: OrderedDict[SessionLookup, TimerEntry] = OrderedDict()
         """The lookups that are waiting because too many migrations are in progress, each with its timeout."""
+        self.limit = MigrationLimit(lambda: hub.config.limits.moving_sessions_max)
+        self.confirm_delivery: SharedRequest[bool] = SharedRequest(hub.flusher.at_turn_end, self._confirm_delivery)
+        """Reports whether all nodes have processed what this node has sent so far (see ``barrier``)."""
         self._handing_over: ShutdownHandover | None = None
         self._catch_up: Callable[[CaughtUp], object] | None = None
 
@@ -93,7 +101,12 @@ class MigrationManager:
     @property
     def at_capacity(self) -> bool:
         """Whether the limit on concurrent incoming migrations has been reached."""
-        return len(self.arriving) >= self.hub.config.limits.moving_sessions_max
+        return len(self.arriving) >= self.limit.concurrent_max
+
+    @property
+    def poll_s(self) -> float:
+        """The interval at which a migration checks for timeouts and lost nodes."""
+        return max(POLL_S, (len(self.arrivals) + len(self.departures)) / POLLS_PER_S_MAX)
 
     def set_catch_up(self, catch_up: Callable[[CaughtUp], object]) -> None:
         """Set the function that waits for this node to catch up with the histories that all nodes share.
@@ -102,7 +115,7 @@ class MigrationManager:
         publication that any node had delivered at the time of the call. If that cannot be confirmed within a short
         time, it calls ``done(False)``.
         """
-        self._catch_up = catch_up
+        self._catch_up = SharedRequest(self.hub.flusher.at_turn_end, catch_up)
 
     # --- requests from local clients --------------------------------------------------------------------------------
 
@@ -153,6 +166,10 @@ class MigrationManager:
         is_trusted = request.device is not None or (was_offered and not request.secret)
         if not is_trusted and not hmac.compare_digest(session.secret_hash, request.secret):
             raise errors.Denied("the secret is wrong")
+        if request.hold_s:
+            if isinstance(session.resume_timer, ResumeWindow):
+                session.resume_timer.hold(request.hold_s)
+            raise errors.Unavailable("the session waits here for its client")
         self._check_not_stale(session, request)
 
         if request.given_up:
@@ -246,6 +263,15 @@ class MigrationManager:
             self._catch_up(then)
         else:
             then(True)
+
+    def _confirm_delivery(self, done: Callable[[bool], object]) -> None:
+        are_all_linked = all(peer.bit for peer in self.remote_nodes.others())
+
+        def answered(tally: DeliveryTally) -> None:
+            done(are_all_linked and not tally.unsure)
+
+        if not self.remote_nodes.tell("-", Target(internode.BEHIND), Message(0), None, answered):
+            answered(DeliveryTally())
 
     def others_mask(self) -> int:
         """Return a bitmask of the other nodes."""

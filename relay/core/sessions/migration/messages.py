@@ -62,6 +62,7 @@ class TakeoverRequest(msgspec.Struct, frozen=True):
             request, as confirmation that the client is still waiting (see ``lookup``).
         challenged_s: If this request answers a challenge, the time that the challenge contained. It was measured on the
             clock of the challenging node.
+        hold_s: If not 0, the session stays where it is for at least this long, because its client will try again.
     """
 
     session: str = ""
@@ -73,6 +74,7 @@ class TakeoverRequest(msgspec.Struct, frozen=True):
     given_up: bool = False
     confirms: bool = False
     challenged_s: float | None = None
+    hold_s: float = 0.0
 
     @property
     def exact(self) -> bool:

@@ -26,7 +26,7 @@ from relay.core.sessions.session import Session, buffered_bytes
 from relay.dialects.base import PersistentSessionState
 from relay.util.node_ids import NodeMask
 from relay.wire import kinds
-from relay.wire.internode import BEHIND, ORDER, DeliveryTally, Target
+from relay.wire.internode import ORDER
 from relay.wire.message import Message
 
 if TYPE_CHECKING:
@@ -240,7 +240,7 @@ class OutgoingMigration:
         """Poll for progress, since a failed node never sends its marker."""
         self._try_leave()
         if not (self.departed or self._done):
-            self._migrations.hub.wheel.call_later(POLL_S, self._poll_markers)
+            self._migrations.hub.wheel.call_later(self._migrations.poll_s, self._poll_markers)
 
     def _try_leave(self) -> None:
         """Release the session once every node has sent its marker, or on timeout."""
@@ -328,14 +328,11 @@ class OutgoingMigration:
             migrations.hub.wheel.call_later(POLL_S, self._send_clear)
             return
 
-        are_all_linked = all(peer.bit for peer in migrations.remote_nodes.others())
-
-        def answered(tally: DeliveryTally) -> None:
-            step = messages.step(messages.CLEAR, b"" if are_all_linked and not tally.unsure else messages.UNCONFIRMED)
+        def answered(is_confirmed: bool) -> None:
+            step = messages.step(messages.CLEAR, b"" if is_confirmed else messages.UNCONFIRMED)
             migrations.departures.when_finished().addCallback(lambda _: self._done or self._reply(step))
 
-        if not migrations.remote_nodes.tell("-", Target(BEHIND), Message(0), None, answered):
-            answered(DeliveryTally())
+        migrations.confirm_delivery(answered)
 
     def _delete_stored_copy(self) -> None:
         """Delete this node's stored copy of the session.
@@ -374,8 +371,9 @@ class OutgoingMigration:
         session = self.session
         if self._done:
             return
-        if self.busy or self._sending or self._migrations.hub.clock.seconds() < self._until_s:
-            self._migrations.hub.wheel.call_later(CALLS_POLL_S, self._finish_when_idle)
+        linger_s = self._until_s - self._migrations.hub.clock.seconds()
+        if self.busy or self._sending or linger_s > 0:
+            self._migrations.hub.wheel.call_later(max(linger_s, CALLS_POLL_S), self._finish_when_idle)
             return
 
         self._done = True

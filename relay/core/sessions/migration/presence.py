@@ -15,7 +15,7 @@ to the new node. The new node needs the lists for two things:
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
@@ -122,20 +122,34 @@ def _undo_event(after: Members, event: Message) -> Members:
     return Members(after.count - len(after.members) + len(before), tuple(before))
 
 
-def index_members(seen: dict[str, Members], own: Iterable[Message]) -> dict[str, MembersByKey]:
-    """Index the member lists in ``seen`` by member key, and bring them up to date.
+def index_members(seen: dict[str, Members]) -> dict[str, MembersByKey]:
+    """Index the member lists in ``seen`` by member key.
 
-    ``own`` holds the messages that the new node has buffered for the session. The presence events among them are
-    applied to the lists. Truncated lists are omitted, because they cannot show that a member is absent.
+    Truncated lists are omitted, because they cannot show that a member is absent.
     """
-    by_channel = {name: _by_key(listing) for name, listing in seen.items() if listing.count == len(listing.members)}
-    for message in own:
-        if message.kind in (kinds.JOINED, kinds.LEFT, kinds.UPDATED) and message.name in by_channel:
-            member = read(message, Member)
-            previous = by_channel[message.name].pop(member.key, None)
-            if message.kind == kinds.JOINED or (message.kind == kinds.UPDATED and previous is not None):
-                by_channel[message.name][member.key] = member
-    return by_channel
+    return {name: _by_key(listing) for name, listing in seen.items() if listing.count == len(listing.members)}
+
+
+def apply_if_new(by_channel: dict[str, MembersByKey], message: Message) -> bool:
+    """Update a session's member lists with a message that the new node has buffered, and return whether to send it.
+
+    If a busy node sends its member list late, the new node reports all those members as having joined. A session that
+    already knows them must not get these events.
+    """
+    if message.kind not in (kinds.JOINED, kinds.LEFT, kinds.UPDATED) or message.name not in by_channel:
+        return True
+
+    members = by_channel[message.name]
+    member = read(message, Member)
+    is_known = member.key in members
+    if message.kind == kinds.JOINED:
+        members.setdefault(member.key, member)
+        return not is_known
+    if message.kind == kinds.LEFT:
+        members.pop(member.key, None)
+    elif is_known:
+        members[member.key] = member
+    return True
 
 
 def send_changes(migrations: MigrationManager, session: Session, before: dict[str, MembersByKey]) -> None:

@@ -8,6 +8,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Final
 
 from relay.core.channels.presence import member_of
+from relay.core.sessions.resume_window import ResumeWindow
 from relay.wire import kinds
 from relay.wire.handshake import write
 from relay.wire.internode import WATCHERS, Target
@@ -100,7 +101,7 @@ def start_resume_window(migrations: MigrationManager, session: Session, window_s
     sessions = migrations.sessions
     wheel = migrations.hub.wheel
     sessions.detached_count += 1
-    window = wheel.call_later(window_s, lambda: sessions.end(session, "it moved; not resumed", window_s))
+    window = ResumeWindow(migrations.hub, window_s, lambda: sessions.end(session, "it moved; not resumed", window_s))
     session.resume_timer = window
     grace_s = sessions.grace_s(session)
     if session.is_reconnect_expected or grace_s > 0:  # otherwise its callers already know, or it is about to resume

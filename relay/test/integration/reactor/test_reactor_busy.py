@@ -217,9 +217,11 @@ class TakingTurnsTests(ReactorTestCase):
 
         async def body():
             port = self.reactor.listenUNIX("turns", Recorders(iter(protocols).__next__))
-            peers = [_connect_unix(port.getHost()) for _ in sizes]
-            while not all(protocol.connected for protocol in protocols):
-                await deferLater(self.reactor, 0.001)
+            peers = []
+            for protocol in protocols:
+                peers.append(_connect_unix(port.getHost()))
+                while not protocol.connected:
+                    await deferLater(self.reactor, 0.001)
             await deferLater(self.reactor, 0.01)  # uvloop starts reading an iteration after accepting.
             if is_last_exempt:
                 protocols[-1].wire.takes_turns = False

@@ -1,0 +1,47 @@
+"""Limits that keep one realm from using up a node. Each process applies them to its own sessions."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from relay import errors
+from relay.util.token_bucket import TokenBucket
+
+if TYPE_CHECKING:
+    from relay.core.hub import Hub
+    from relay.core.realm import Realm
+
+
+def check_session_count(hub: Hub, realm: Realm) -> None:
+    """Raise ``LimitExceeded`` if the realm may not start another session."""
+    limit = hub.config.limits.realm_sessions_max
+    if limit and len(realm.sessions) >= limit:
+        raise errors.LimitExceeded(
+            f"realm {realm.name} has reached its limit of {limit} sessions on this node (limits.realm_sessions_max)"
+        )
+
+
+def charge_deliveries(hub: Hub, realm: Realm, count: int) -> None:
+    """Charge a client's message to ``count`` receivers, or raise ``LimitExceeded`` if the realm is over its rate.
+
+    The message that exceeds the rate is still accepted, so that no channel is too large to publish to.
+    """
+    limits = hub.config.limits
+    rate = limits.realm_deliveries_per_s_max
+    if not rate:
+        return
+
+    now_s = hub.clock.seconds()
+    depth = rate * limits.rate_burst_s
+    bucket = realm.delivery_bucket
+    if bucket is None or bucket.rate != rate or bucket.depth != depth:
+        bucket = realm.delivery_bucket = TokenBucket(rate, depth, now_s)
+
+    wait_s = bucket.take(0, now_s)
+    if wait_s > 0:
+        raise errors.LimitExceeded(
+            f"realm {realm.name} causes more than {rate} deliveries per second (limits.realm_deliveries_per_s_max); "
+            f"try again in {wait_s:.2f} s",
+            temporary=True,
+        )
+    bucket.take(count, now_s)

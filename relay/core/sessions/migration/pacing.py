@@ -1,0 +1,75 @@
+"""Keeps a storm of migrations efficient: they share their round trips, and only as many start as can finish."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Final, Generic, TypeVar
+
+from twisted.logger import Logger
+
+log = Logger(namespace="relay.core.moves")
+
+TARGET_S: Final = 1.0
+"""How long a migration may take under load. Those that take much longer miss their deadlines and start again."""
+CONCURRENT_MIN: Final = 64
+SMOOTHING: Final = 0.05
+"""The weight of one migration in the average duration."""
+
+T = TypeVar("T")
+
+
+class MigrationLimit:
+    """Adapts the number of concurrent incoming migrations to how long they take, like a congestion window."""
+
+    def __init__(self, configured_max: Callable[[], int]) -> None:
+        self._configured_max = configured_max
+        self._window = CONCURRENT_MIN
+        self._average_s = 0.0
+
+    @property
+    def concurrent_max(self) -> int:
+        """The number of migrations that may be in progress."""
+        return min(self._window, self._configured_max())
+
+    def record(self, duration_s: float, is_saturated: bool) -> None:
+        """Record a migration that has ended. ``is_saturated`` is true if others are waiting to start."""
+        self._average_s += SMOOTHING * (duration_s - self._average_s)
+        if duration_s > TARGET_S or not is_saturated:
+            self._window = max(CONCURRENT_MIN, self._window - 1)
+        elif duration_s < TARGET_S / 2 and self._window < self._configured_max():
+            self._window += 1
+
+    def expected_wait_s(self, waiting: int) -> float:
+        """Estimate when a migration would start if ``waiting`` others are ahead of it."""
+        return waiting * self._average_s / self.concurrent_max
+
+
+class SharedRequest(Generic[T]):
+    """Makes one request at the end of a reactor iteration for all callers in that iteration.
+
+    A caller never joins a request that is already in flight, because its result could be too old.
+    """
+
+    def __init__(
+        self, at_turn_end: Callable[[Callable[[], None]], object], request: Callable[[Callable[[T], None]], object]
+    ) -> None:
+        self._at_turn_end = at_turn_end
+        self._request = request
+        self._callbacks: list[Callable[[T], object]] = []
+
+    def __call__(self, callback: Callable[[T], object]) -> None:
+        """Call ``callback`` with the result of the next request."""
+        self._callbacks.append(callback)
+        if len(self._callbacks) == 1:
+            self._at_turn_end(self._send)
+
+    def _send(self) -> None:
+        callbacks = self._callbacks
+        self._callbacks = []
+
+        def on_result(result: T) -> None:
+            for callback in callbacks:
+                with log.failuresHandled("continuing a migration"):
+                    callback(result)
+
+        self._request(on_result)

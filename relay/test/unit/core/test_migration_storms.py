@@ -1,0 +1,101 @@
+"""Tests for many sessions that migrate at once (``relay.core.sessions.migration.pacing``)."""
+
+from twisted.trial.unittest import SynchronousTestCase
+
+from relay.config import Config, Limits, Timing
+from relay.core.sessions.migration.pacing import CONCURRENT_MIN, TARGET_S, MigrationLimit, SharedRequest
+from relay.test.support.clusters.migration import MigratingClient, RaceTestCase, migrations_of
+from relay.test.support.fixtures.core import FakeClient
+from relay.wire import kinds
+from relay.wire.handshake import Resume
+
+
+def send_resume(client, node):
+    """Drop a client's connection, and ask ``node`` for its session without letting any time pass."""
+    client.disconnect()
+    client.client = FakeClient(client.cluster.cores[node])
+    resume = Resume(client.welcome.session, client.welcome.secret, client.received)
+    client.client.send(kinds.HELLO, body={"features": ["resume"], "resume": resume}, seq=0)
+    return client.client
+
+
+class MigrationLimitTests(SynchronousTestCase):
+    def setUp(self):
+        self.limit = MigrationLimit(configured_max=lambda: 100)
+        for _ in range(200):
+            self.limit.record(TARGET_S / 10, is_saturated=True)
+
+    def test_quick_migrations_raise_the_limit_to_the_setting(self):
+        self.assertEqual(self.limit.concurrent_max, 100)
+
+    def test_slow_migrations_lower_the_limit(self):
+        for _ in range(200):
+            self.limit.record(2 * TARGET_S, is_saturated=True)
+        self.assertEqual(self.limit.concurrent_max, CONCURRENT_MIN)
+
+
+class SharedRequestTests(SynchronousTestCase):
+    def test_caller_does_not_join_a_request_in_flight(self):
+        at_turn_end, requests, early, late = [], [], [], []
+        shared = SharedRequest(at_turn_end.append, requests.append)
+        shared(early.append)
+        at_turn_end.pop()()
+        shared(late.append)
+        requests.pop()("first result")
+        self.assertEqual((early, late), (["first result"], []))
+
+
+class BatchTests(RaceTestCase):
+    def test_simultaneous_migrations_share_their_read_barriers(self):
+        barriers = []
+
+        def catch_up(done):
+            barriers.append(done)
+            done(True)
+
+        migrations_of(self.all.cores[2]).set_catch_up(catch_up)
+        clients = [MigratingClient(self.all, 1, f"user{number}") for number in range(10)]
+        for client in clients:
+            self.ask(client.client, kinds.SUBSCRIBE, "news.*")
+
+        connections = [send_resume(client, 2) for client in clients]
+        self.all.settle(0.5)
+        self.assertEqual([self.resumed(connection) for connection in connections], [[True]] * 10)
+        self.assertEqual(len(barriers), 2)
+
+    def test_late_member_list_causes_no_presence_events(self):
+        self.ask(self.eve, kinds.SUBSCRIBE, "room")
+        self.ask(self.ann.client, kinds.SUBSCRIBE, "room", {"presence": True})
+        release = self.stall_link(3, 2)
+        connection = send_resume(self.ann, 2)
+        self.all.settle(0.4)
+        release()
+        self.all.settle(1.0)
+        self.assertEqual(self.resumed(connection), [True])
+        self.assertEqual(connection.receive(kinds.JOINED, kinds.LEFT), [])
+
+
+class RefusalTests(RaceTestCase):
+    """Node 2 has one slow migration in progress and one waiting when Ann arrives."""
+
+    config = Config(limits=Limits(moving_sessions_max=1), timing=Timing(resume_window_s=2))
+
+    def setUp(self):
+        super().setUp()
+        for _ in range(100):
+            migrations_of(self.all.cores[2]).limit.record(4.0, is_saturated=True)
+        for client in [MigratingClient(self.all, 1, user) for user in ("joe", "kim")]:
+            send_resume(client, 2)
+        self.refused = send_resume(self.ann, 2)
+
+    def test_client_is_refused_at_once_with_a_retry_time(self):
+        goodbye = self.refused.goodbye()
+        self.assertEqual((goodbye.reason, goodbye.reconnect_after_ms), (kinds.UNAVAILABLE, 6000))
+
+    def test_session_outlasts_its_resume_window(self):
+        self.all.settle(6.0)
+        self.assertTrue(self.ann.resume_on(2).resumed)
+
+    def test_session_expires_if_the_client_does_not_return(self):
+        self.all.settle(9.0)
+        self.assertNotIn(self.ann.welcome.session, self.all.cores[1].hub.sessions)

@@ -1,0 +1,154 @@
+"""Tests that connections take turns: by the deliveries that they cause, and for their handshakes."""
+
+from functools import partial
+
+from twisted.internet.task import Clock
+from twisted.trial.unittest import SynchronousTestCase
+
+from relay.config import Slow, WebSocket
+from relay.core.sessions.flush_backlog import FLUSHES_AT_ONCE_MAX, FlushBacklog
+from relay.core.sessions.outbox import Flusher, Outbox
+from relay.protocols import input_backlog
+from relay.reactor.read_queue import SETUP_ABANDONED_S, SETUP_STALE_S, Priority, ReadQueue
+from relay.test.support.fixtures.busy_clock import BusyClock
+from relay.test.support.fixtures.core import Core
+from relay.test.support.fixtures.listener import (
+    ListenerHarness,
+    binary_stream,
+    open_websocket,
+    publication,
+    websocket_frames,
+)
+from relay.util.scheduler import Scheduler
+from relay.wire import kinds
+from relay.wire.binary import encode_stream
+from relay.wire.handshake import Hello, write
+
+HELLO = write(kinds.HELLO, Hello(user="publisher"))
+BODIES = [b"%0100d" % number for number in range(50)]
+
+
+class StreamBurstTests(SynchronousTestCase):
+    """One read holds 50 publications, and a turn allows five deliveries."""
+
+    def setUp(self):
+        self.patch(input_backlog, "DELIVERIES_PER_TURN", 5)
+        self.core = Core()
+        self.subscriber = self.core.connect("ann")
+        self.subscriber.send(kinds.SUBSCRIBE, "room")
+        self.transport = self.connect()
+        self.transport.feed(b"".join(map(self.encode, BODIES)))
+
+    def listen(self, *protocols, **options):
+        listener = ListenerHarness(*protocols, **options)
+        listener.listener_context.gate = self.core.gate
+        return listener
+
+    def connect(self):
+        transport = self.listen("relay").connect()
+        transport.feed(binary_stream(HELLO))
+        return transport
+
+    def encode(self, body):
+        return encode_stream(publication("room", body))
+
+    def delivered(self):
+        return [event.body for event in self.subscriber.receive(kinds.EVENT)]
+
+    def test_turn_ends_early_and_pauses_the_publisher(self):
+        self.assertIn(len(self.delivered()), range(5, 20))
+        self.assertEqual(self.transport.producerState, "paused")
+
+    def test_later_turns_deliver_the_rest_and_resume_the_publisher(self):
+        self.core.clock.advance(0)
+        self.assertEqual(self.delivered(), BODIES)
+        self.assertEqual(self.transport.producerState, "producing")
+
+    def test_further_input_does_not_overtake(self):
+        self.transport.feed(self.encode(b"last"))
+        self.core.clock.advance(0)
+        self.assertEqual(self.delivered(), [*BODIES, b"last"])
+
+    def test_nothing_is_lost_if_the_publisher_closes(self):
+        self.transport.lose()
+        self.core.clock.advance(0)
+        self.assertEqual(self.delivered(), BODIES)
+
+
+class WebSocketBurstTests(StreamBurstTests):
+    def connect(self):
+        transport = open_websocket(self.listen("websocket"))
+        transport.feed(websocket_frames(HELLO))
+        return transport
+
+    def encode(self, body):
+        return websocket_frames(publication("room", body))
+
+
+class CompressedWebSocketBurstTests(WebSocketBurstTests):
+    def connect(self):
+        listener = self.listen("websocket", websocket=WebSocket(compression=True))
+        transport = open_websocket(listener, headers={"Sec-WebSocket-Extensions": "permessage-deflate"})
+        transport.feed(websocket_frames(HELLO))
+        return transport
+
+
+class MqttBurstTests(StreamBurstTests):
+    CONNECT = b"\x10\x0d\x00\x04MQTT\x04\x02\x00\x00\x00\x01d"
+    PUBLISH = 0x30
+
+    def connect(self):
+        transport = self.listen("mqtt").connect()
+        transport.feed(self.CONNECT)
+        return transport
+
+    def encode(self, body):
+        payload = b"\x00\x04room" + body
+        return bytes([self.PUBLISH, len(payload)]) + payload
+
+
+class LargeFlushTests(SynchronousTestCase):
+    """A broadcast has reached twice as many outboxes as one iteration flushes, and a reply one more."""
+
+    def setUp(self):
+        self.clock = BusyClock()
+        self.backlog = FlushBacklog(Scheduler(self.clock))
+        flusher = Flusher(partial(self.clock.callLater, 0), backlog=self.backlog)
+        self.written = []
+        self.frames = [b"broadcast"] * (2 * FLUSHES_AT_ONCE_MAX) + [b"reply"]
+        for frame in self.frames:
+            Outbox(flusher, self.written.append, Slow(), on_overflow=self.fail).send(frame)
+        self.clock.iterate()
+
+    def test_smallest_output_is_sent_in_the_first_iteration(self):
+        self.assertEqual(len(self.written), FLUSHES_AT_ONCE_MAX)
+        self.assertIn(b"reply", self.written)
+
+    def test_next_turn_starts_after_all_output_is_sent(self):
+        written_before_turn = []
+        self.backlog.wait_for_turn(lambda: written_before_turn.extend(self.written))
+        self.clock.advance(0)
+        self.assertCountEqual(written_before_turn, self.frames)
+        self.assertEqual(self.backlog.size, 0)
+
+
+class HandshakeOrderTests(SynchronousTestCase):
+    def order_after(self, wait_s):
+        clock = Clock()
+        queue = ReadQueue(clock.seconds, cpu_seconds=clock.seconds)
+        served = []
+        queue.add(Priority.SETUP, partial(served.append, "old"))
+        clock.advance(wait_s)
+        queue.add(Priority.SETUP, partial(served.append, "new"))
+        queue.add(Priority.BULK, partial(served.append, "established"))
+        queue.serve()
+        return served
+
+    def test_handshakes_follow_established_connections(self):
+        self.assertEqual(self.order_after(0.1), ["established", "old", "new"])
+
+    def test_newest_goes_first_once_clients_may_give_up(self):
+        self.assertEqual(self.order_after(SETUP_STALE_S + 1), ["established", "new", "old"])
+
+    def test_abandoned_handshake_leaves_the_queue(self):
+        self.assertEqual(self.order_after(SETUP_ABANDONED_S + 1), ["established", "old", "new"])
