@@ -322,7 +322,10 @@ class MoveTests(MessageTestCase):
         ann, bob, eve = map(Member, ("ann", "bob", "eve"))
         own = [write(kinds.JOINED, eve, 0, "room"), write(kinds.LEFT, ann, 0, "room"), write(kinds.JOINED, bob, 0, "x")]
         seen = {"room": Members(2, (ann, bob)), "large": Members(2, (ann,))}
-        self.assertEqual(presence.index_members(seen, own), {"room": {"bob": bob, "eve": eve}})
+        known = presence.index_members(seen)
+        for event in own:
+            presence.apply_if_new(known, event)
+        self.assertEqual(known, {"room": {"bob": bob, "eve": eve}})
 
     def test_a_member_dies_later(self):
         """The watcher learns that a member's node has died, although its new node had no watchers before."""
