@@ -29,7 +29,7 @@ SLICE_S: Final = 0.01
 
 log = Logger(namespace="relay.scheduler")
 
-Job = Iterator[object]
+Job = Iterator[None]
 
 
 class Scheduler:
