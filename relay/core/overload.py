@@ -46,7 +46,7 @@ class OverloadMonitor:
         self._last_seen_s[action] = self._seconds()
 
     def record_input_delay(self, delay_s: float, period_s: float) -> None:
-        """Record how long the oldest input has been waiting. Call this every ``period_s`` seconds."""
+        """Record how long the oldest input has been waiting. ``period_s`` is the time since the previous call."""
         self.is_delaying_input = delay_s > INPUT_DELAY_S_MAX
         if self.is_delaying_input:
             self.busy_s += period_s

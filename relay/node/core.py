@@ -211,7 +211,7 @@ class CoreService(NodeService):
         self._next_tick_at = now_s + TICK_S
         iteration = getattr(self._reactor, "turn", None)  # Only relay's own reactor queues input.
         if iteration is not None:
-            self.hub.overload.record_input_delay(iteration.read_queue.delay_s(), TICK_S)
+            self.hub.overload.record_input_delay(iteration.read_queue.delay_s(), TICK_S + metrics.lag_s)
 
         self.flusher.sweep(now_s)
         self.router.last_values.sweep()

@@ -271,7 +271,7 @@ class SessionLookup:
         """Ask the client to reconnect, or give up on its session."""
         if self._connection is None:
             self._done(None)
-        elif self._migrations.at_capacity or self._migrations.queued_lookups:
+        elif self._migrations.is_overloaded:
             self._refuse_as_busy()
         elif self._migrations.postponements.allow(self._request.name):
             self._hold_session()

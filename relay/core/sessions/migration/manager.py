@@ -104,6 +104,11 @@ class MigrationManager:
         return len(self.arriving) >= self.limit.concurrent_max
 
     @property
+    def is_overloaded(self) -> bool:
+        """Whether a migration may be late only because this node has too much to do."""
+        return self.at_capacity or bool(self.queued_lookups) or self.hub.overload.is_delaying_input
+
+    @property
     def poll_s(self) -> float:
         """The interval at which a migration checks for timeouts and lost nodes."""
         return max(POLL_S, (len(self.arrivals) + len(self.departures)) / POLLS_PER_S_MAX)

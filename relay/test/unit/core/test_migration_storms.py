@@ -1,5 +1,7 @@
 """Tests for many sessions that migrate at once (``relay.core.sessions.migration.pacing``)."""
 
+import random
+
 from twisted.trial.unittest import SynchronousTestCase
 
 from relay.config import Config, Limits, Timing
@@ -73,6 +75,40 @@ class BatchTests(RaceTestCase):
         self.all.settle(1.0)
         self.assertEqual(self.resumed(connection), [True])
         self.assertEqual(connection.receive(kinds.JOINED, kinds.LEFT), [])
+
+
+class PresenceStormTests(RaceTestCase):
+    """The watchers of a room move from node 1 to random nodes at random times, over links that deliver in bursts."""
+
+    def run_storm(self, seed, delivery_chance):
+        """Return the presence events that the clients received."""
+        rng = random.Random(seed)
+        clients = [MigratingClient(self.all, 1, f"user{number}") for number in range(12)]
+        for client in clients:
+            self.ask(client.client, kinds.SUBSCRIBE, f"room{seed}", {"presence": True})
+        for client in clients:
+            client.read()
+            client.arrived.clear()
+
+        waiting = list(clients)
+        for _ in range(200):
+            if waiting and rng.random() < 0.2:
+                send_resume(waiting.pop(), rng.choice((2, 3)))
+            for transport in self.all.transports.values():
+                for target in transport.links:
+                    if rng.random() < delivery_chance:
+                        transport.held.discard(target)
+                        transport.carry(target)
+                    transport.held.add(target)
+            self.all.settle(0.05)
+
+        for client in clients:
+            self.assertEqual(self.resumed(client.client), [True])
+            client.read()
+        return [kinds.KINDS[message.kind] for client in clients for message in client.arrived]
+
+    def test_nobody_appears_to_join_or_leave(self):
+        self.assertEqual(self.run_storm(seed=1, delivery_chance=0.3), [])
 
 
 class RefusalTests(RaceTestCase):
