@@ -102,7 +102,7 @@ class MoveTests(MessageTestCase):
         core = self.all.cores[1]
         self.ask(self.all.connect(1, "zoe"), kinds.PUBLISH, "room", b"old", flags=kinds.RETAINED)
         callbacks: list[Any] = []
-        self.patch(core.router.presence, "query_other_nodes", lambda *args, **more: callbacks.append(args[3]))
+        self.patch(core.router.presence, "query_other_nodes", lambda *args, done, **more: callbacks.append(done))
         self.ann.client.send(kinds.SUBSCRIBE, "room", {"presence": True, "retained": True})
         self.ann.client.send(kinds.SUBSCRIBE, "other")
         self.all.settle(0.1)
