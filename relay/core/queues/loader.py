@@ -5,6 +5,8 @@ the next messages from the store and offers them to the window, until the end of
 
 A message in the window that is delayed or waiting for a retry gets its own timer. The window may also skip a delayed
 message, leaving it in the store. All skipped messages of a queue share one timer, set for the earliest of them.
+Skipped
+messages that can now be delivered are read before any new ones.
 
 Each queue has at most one store read in progress. A message may be stored during that read without being added to the
 window. In that case ``QueueWindow.missed`` is set, so that the end of the read is not mistaken for the end of the
@@ -13,7 +15,7 @@ queue.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
@@ -27,11 +29,14 @@ from relay.interfaces.records import is_end
 if TYPE_CHECKING:
     from relay.core.queues.queue import Queue
     from relay.core.queues.registry import QueueRegistry
+    from relay.core.queues.skipped_delays import SkippedDelays
     from relay.core.queues.window import QueueWindow
     from relay.interfaces.records import QueueItem
 
 log = Logger(namespace="relay.core.queue_reading")
 
+REFILL_MARGIN: Final = 16
+"""A refill reads this many messages more than the previous one could use."""
 TIMER_S_MAX: Final = 86_400.0
 """The maximum delay of a timer. If a message is due later than this, its timer is set again once a day."""
 
@@ -64,7 +69,9 @@ class QueueLoader:
 
     def _set_alarm(self, queue: Queue, window: QueueWindow, now_ms: int) -> None:
         """Set a timer for the earliest delayed message that the window skipped."""
-        due_ms = window.skipped_due_ms
+        if window.skipped_delays is None:
+            return
+        due_ms = window.skipped_delays.next_due_ms
         if due_ms and (queue.alarm is None or due_ms < queue.alarm_due_ms):
             if queue.alarm is not None:
                 queue.alarm.cancel()
@@ -75,12 +82,11 @@ class QueueLoader:
     def _on_alarm(self, queue: Queue) -> None:
         queue.alarm = None
         window = queue.window
-        if window is not None:
-            if window.skipped_due_ms <= self._registry.now_ms():
-                window.rescan_delayed()
-                queue.run()
-            else:
-                self._set_alarm(queue, window, self._registry.now_ms())
+        if window is not None and window.skipped_delays is not None:
+            now_ms = self._registry.now_ms()
+            window.skipped_delays.advance(now_ms)
+            self._set_alarm(queue, window, now_ms)
+            queue.run()
 
     def clock_set(self, queue: Queue, by_ms: int) -> None:
         """Adjust timers after the system clock jumps by ``by_ms``.
@@ -115,40 +121,111 @@ class QueueLoader:
                 return False
             limit = 1
 
-        queue.is_reading = True
-        window.missed = False
-        done = partial(self._loaded, queue, window, window.cursor, limit)
-        self._registry.store.load(queue.realm, queue.name, window.cursor, limit, False, done)
+        refill_number = window.next_refill_number()
+        if window.skipped_delays is not None and window.skipped_delays.has_due_block:
+            self._read_due_block(queue, window, window.skipped_delays, limit)
+        elif refill_number:
+            self._refill_keys(queue, window, refill_number, min(limit, window.refill_count))
+        elif not window.caught_up:
+            self._read_next_page(queue, window, limit)
+        else:
+            return False
         return not queue.is_reading
 
-    def _loaded(
-        self, queue: Queue, window: QueueWindow, after: int, limit: int, items: Sequence[QueueItem] | errors.RelayError
-    ) -> None:
-        if isinstance(items, errors.RelayError):
-            log.warn("reading queue {queue}: {error}", queue=queue.name, error=str(items))
-            self._registry.wheel.call_later(READ_RETRY_S, partial(_retry_read, queue))
-            return
+    def _read_next_page(self, queue: Queue, window: QueueWindow, limit: int) -> None:
+        after = window.cursor
 
-        queue.is_reading = False
-        # If the cursor was rewound during the read, earlier messages (perhaps with the same ordering key) must come
-        # first. Discard these; they will be reloaded.
-        if window is queue.window and window.cursor != after:
-            window.stale.clear()
-        elif window is queue.window:
-            now_ms = self._registry.now_ms()
-            for item in items:
-                if not window.knows(item.number):
-                    self.offer(window, WindowEntry.of(queue, item), now_ms)
-            window.stale.clear()
+        def add_page(items: Sequence[QueueItem], is_last_page: bool) -> None:
+            # If the cursor was rewound during the read, earlier messages (perhaps with the same ordering key) must come
+            # first. Discard these; they will be reloaded.
+            if window.cursor != after:
+                return
 
+            self._offer_items(queue, window, items)
             if items:
                 window.cursor = items[-1].number
                 window.highest_read = max(window.highest_read, window.cursor)
-            if is_end(items, limit) and not window.missed:
+            if is_last_page and not window.missed:
                 window.caught_up = True
-                self._recount(queue, window)
-            window.end_rescan_early()
-        queue.run()
+
+        window.missed = False
+        self._load(queue, window, after, limit, add_page)
+
+    def _read_due_block(self, queue: Queue, window: QueueWindow, delays: SkippedDelays, limit: int) -> None:
+        """Load a block of skipped delayed messages, of which at least one is due."""
+        numbers = delays.next_numbers()
+        after = numbers[0] - 1
+
+        def add_page(items: Sequence[QueueItem], is_last_page: bool) -> None:
+            skipped_numbers = set(numbers)
+            self._offer_items(queue, window, [item for item in items if item.number in skipped_numbers])
+            delays.mark_read(numbers[-1] if is_last_page else items[-1].number)
+
+        self._load(queue, window, after, min(limit, numbers[-1] - after), add_page)
+
+    def _refill_keys(self, queue: Queue, window: QueueWindow, needed_number: int, limit: int) -> None:
+        """Load the blocked messages that were skipped around ``needed_number``, whatever their ordering keys."""
+        cursor = window.cursor
+        lowest_start = needed_number - limit // 2
+        start = min(number for number in window.skipped_keys.values() if number >= lowest_start)
+
+        def add_page(items: Sequence[QueueItem], is_last_page: bool) -> None:
+            if window.cursor < cursor:  # after a rewind, the page may lack a requeued message
+                return
+
+            end = cursor if is_last_page else min(cursor, items[-1].number)
+            keys = {key for key, number in window.skipped_keys.items() if start <= number <= end}
+            for key in keys:
+                del window.skipped_keys[key]
+            candidates = [item for item in items if item.ordering_key in keys and item.number <= end]
+            self._offer_items(queue, window, candidates)
+
+            if end < needed_number:
+                window.refill_count = 1  # large messages filled the page, so start exactly at that number next time
+            elif keys <= window.skipped_keys.keys():  # no key could use the whole page
+                first_unused = max((window.skipped_keys[key] for key in keys), default=start)
+                window.refill_count = sum(item.number < first_unused for item in items) + REFILL_MARGIN
+            else:
+                window.refill_count = 2 * limit
+
+            if end < window.cursor:
+                for key in keys:
+                    window.skipped_keys.setdefault(key, end + 1)
+
+        self._load(queue, window, start - 1, limit, add_page)
+
+    def _offer_items(self, queue: Queue, window: QueueWindow, items: Sequence[QueueItem]) -> None:
+        now_ms = self._registry.now_ms()
+        for item in items:
+            if not window.knows(item.number):
+                self.offer(window, WindowEntry.of(queue, item), now_ms)
+
+    def _load(
+        self,
+        queue: Queue,
+        window: QueueWindow,
+        after: int,
+        limit: int,
+        add_page: Callable[[Sequence[QueueItem], bool], None],
+    ) -> None:
+        """Read from the store, and call ``add_page(items, is_last_page)`` if that succeeds."""
+
+        def loaded(items: Sequence[QueueItem] | errors.RelayError) -> None:
+            if isinstance(items, errors.RelayError):
+                log.warn("reading queue {queue}: {error}", queue=queue.name, error=str(items))
+                self._registry.wheel.call_later(READ_RETRY_S, partial(_retry_read, queue))
+                return
+
+            queue.is_reading = False
+            if window is queue.window:
+                add_page(items, is_end(items, limit))
+                window.stale.clear()
+                if window.caught_up:
+                    self._recount(queue, window)
+            queue.run()
+
+        queue.is_reading = True
+        self._registry.store.load(queue.realm, queue.name, after, limit, False, loaded)
 
     def _recount(self, queue: Queue, window: QueueWindow) -> None:
         """Correct the queue's counts, which may include messages that have expired in the store.
@@ -156,7 +233,7 @@ class QueueLoader:
         The counts can be corrected only when all waiting messages are in memory.
         """
         in_memory = len(window.entries) + len(window.settling)
-        if not window.skipped_from and not window.skipped_keys and in_memory < queue.waiting:
+        if not window.skipped_delays and not window.skipped_keys and in_memory < queue.waiting:
             self._registry.metrics.queue_expired += queue.waiting - in_memory
             queue.counts.expired += queue.waiting - in_memory
             queue.waiting = in_memory

@@ -12,15 +12,9 @@ their numbers, starting after ``cursor``. Two kinds of message cannot be deliver
 - A *blocked* message is waiting for an earlier message with the same ordering key. The window keeps the first blocked
   messages that it finds.
 
-Other delayed and blocked messages are *skipped*. They stay in the store, and the window remembers only the number from
-which to read again. Such a read is called a *rescan*. A rescan for delayed messages starts when the earliest skipped
-message is due (``skipped_due_ms``). A rescan for an ordering key starts when no message with that key is left in
-memory.
-
-Memory use is therefore bounded however large the queue is. If a queue has far more delayed messages than fit in memory,
-it is rescanned repeatedly, because each rescan can keep only half as many delayed messages as the window's ``size``. A
-rescan for an ordering key stops at the first message with that key. Loading then continues from where it was before the
-rescan (see ``end_rescan_early``).
+Other delayed and blocked messages are *skipped*: they stay in the store, and ``loader`` reads them again later without
+moving the cursor. Delayed messages are found through ``skipped_delays`` when they are due. For an ordering key, the
+window remembers the first skipped number, and is *refilled* from there when no message with that key is left in memory.
 
 For each ordering key, only the first message can be ready, leased or retrying; the others are blocked. A delayed
 message does not block the other messages with its key until it is due.
@@ -36,8 +30,10 @@ from __future__ import annotations
 
 import heapq
 from collections import deque
+from operator import attrgetter
 from typing import TYPE_CHECKING, Final
 
+from relay.core.queues.skipped_delays import SkippedDelays
 from relay.interfaces.records import PRIORITIES
 from relay.util.timer_wheel import TimerEntry
 
@@ -160,6 +156,7 @@ class QueueWindow:
 
     Attributes:
         size: Maximum number of ready messages. Delayed and blocked messages are each limited to half of this.
+            If some ordering keys have used up that half, the others share a second one.
         bytes_max: Maximum total size of the ready messages.
         total_bytes: The size of all messages in the window, including those being settled. It is part of
             ``memory.bytes``.
@@ -170,20 +167,20 @@ class QueueWindow:
         "caught_up",
         "counts",
         "cursor",
-        "cursor_before_rescan",
         "delayed",
+        "drained_keys",
         "entries",
         "highest_read",
         "key_queues",
+        "latest_due_ms",
         "memory",
         "missed",
         "ready",
         "ready_bytes",
-        "rescan_keys",
+        "refill_count",
         "settling",
         "size",
-        "skipped_due_ms",
-        "skipped_from",
+        "skipped_delays",
         "skipped_keys",
         "stale",
         "total_bytes",
@@ -210,13 +207,15 @@ class QueueWindow:
         """Whether every stored message is in memory or has been skipped."""
         self.missed = False
         """Whether a message was stored during the current store read, but was not added to the window."""
-        self.skipped_due_ms = 0
-        self.skipped_from = 0
+        self.latest_due_ms = 0
+        """An upper bound for the due times in ``delayed``."""
+        self.skipped_delays: SkippedDelays | None = None
         self.skipped_keys: dict[str, int] = {}
-        self.rescan_keys: dict[str, None] = {}
-        """The ordering keys that the current rescan is looking for."""
-        self.cursor_before_rescan = 0
-        """The cursor position from before the rescan, or 0 if there is no rescan."""
+        """For each ordering key with skipped messages, the number from which they were skipped."""
+        self.drained_keys: dict[str, None] = {}
+        """The ordering keys that may need a refill, in the order in which they ran out of messages."""
+        self.refill_count = size
+        """The number of messages to read in the next refill. It follows the number that the last one could use."""
 
     # --- loading ------------------------------------------------------------------------------------------------------
 
@@ -229,8 +228,12 @@ class QueueWindow:
 
         The result is 0 if enough messages are ready, or if none are left to load.
         """
+        has_due_block = self.skipped_delays is not None and self.skipped_delays.has_due_block
+        if self.caught_up and not self.drained_keys and not has_due_block:
+            return 0
+
         ready = self.counts[READY]
-        if self.caught_up or ready * 2 >= self.size or (ready and self.ready_bytes >= self.bytes_max):
+        if ready * 2 >= self.size or (ready and self.ready_bytes >= self.bytes_max):
             return 0
         return self.size - ready
 
@@ -266,13 +269,19 @@ class QueueWindow:
 
     def _offer_delayed(self, entry: WindowEntry) -> bool:
         if self.counts[DELAYED] * 2 >= self.size:
-            latest = max(self.delayed, key=lambda other: other.due_ms)
-            if latest.due_ms <= entry.due_ms:
-                _skip(self, entry)
+            latest = entry
+            if entry.due_ms < self.latest_due_ms:
+                latest = max(entry, *reversed(self.delayed), key=attrgetter("due_ms"))
+                self.latest_due_ms = latest.due_ms
+            if self.skipped_delays is None:
+                self.skipped_delays = SkippedDelays()
+            self.skipped_delays.add(latest.number, latest.due_ms)
+            if latest is entry:
                 return False
             latest.cancel()
             self.forget(latest)
-            _skip(self, latest)
+
+        self.latest_due_ms = max(self.latest_due_ms, entry.due_ms)
         self.entries[entry.number] = entry
         self.move(entry, DELAYED)
         return True
@@ -282,19 +291,36 @@ class QueueWindow:
         key = entry.key
         first_skipped = self.skipped_keys.get(key)
         key_queue = self.key_queues.get(key)
-        if first_skipped is not None and first_skipped < entry.number:
+        if first_skipped is not None and first_skipped <= entry.number:
             return False
 
         if key_queue is None:
             self.key_queues[key] = OrderingKeyQueue(entry)
-        elif self.counts[BLOCKED] * 2 >= self.size:
+        elif not self._can_block(key_queue):
             self.skipped_keys[key] = entry.number
             return False
         else:
             heapq.heappush(key_queue.others, entry)
-        if first_skipped == entry.number:
-            del self.skipped_keys[key]  # the rescan that found it will continue with the later messages
         return True
+
+    def _can_block(self, key_queue: OrderingKeyQueue) -> bool:
+        """Return whether one more message may wait in memory for this ordering key."""
+        blocked = self.counts[BLOCKED]
+        if blocked * 2 < self.size:
+            return True
+        fair_share = self.size // (2 * len(self.key_queues))
+        return blocked < self.size and len(key_queue.others) < fair_share
+
+    def next_refill_number(self) -> int:
+        """Return the first skipped number of the next key that needs a refill, or 0. Drop the keys that need none."""
+        while self.drained_keys:
+            key = next(iter(self.drained_keys))
+            if key in self.skipped_keys and key not in self.key_queues:
+                if self.skipped_keys[key] <= self.cursor:
+                    return self.skipped_keys[key]
+                del self.skipped_keys[key]  # the cursor has yet to pass its messages
+            del self.drained_keys[key]
+        return 0
 
     # --- states ---------------------------------------------------------------------------------------------------
 
@@ -383,33 +409,8 @@ class QueueWindow:
 
     def rescan(self, number: int) -> None:
         """Reload the queue from message ``number`` to the end."""
-        self.rescan_keys.clear()
-        self.cursor_before_rescan = 0
         self.cursor = min(self.cursor, number - 1)
         self.caught_up = False
-
-    def end_rescan_early(self) -> None:
-        """End a rescan early if it has found a message for every ordering key that it was looking for.
-
-        Call this after each read. The cursor then skips ahead to ``cursor_before_rescan``, its position before the
-        rescan.
-        """
-        if self.cursor_before_rescan and not self.caught_up and self.cursor < self.cursor_before_rescan:
-            if any(key not in self.key_queues for key in self.rescan_keys):
-                return
-            # Treat any further messages with these keys as skipped, to be loaded when their key's queue empties.
-            for key in self.rescan_keys:
-                self.skipped_keys.setdefault(key, self.cursor + 1)
-            self.cursor = self.cursor_before_rescan
-        self.rescan_keys.clear()
-        self.cursor_before_rescan = 0
-
-    def rescan_delayed(self) -> None:
-        """Reload the skipped delayed messages, now that the earliest is due."""
-        number = self.skipped_from
-        self.skipped_due_ms = self.skipped_from = 0
-        if number:
-            self.rescan(number)
 
     def _leave_key_queue(self, entry: WindowEntry) -> WindowEntry | None:
         key = entry.key
@@ -429,17 +430,6 @@ class QueueWindow:
             return first
 
         del self.key_queues[key]
-        number = self.skipped_keys.pop(key, 0)
-        if number:
-            # Rescan from the first skipped message until one with this key is found.
-            self.rescan_keys[key] = None
-            self.cursor_before_rescan = max(self.cursor_before_rescan, self.cursor)
-            self.cursor = min(self.cursor, number - 1)
-            self.caught_up = False
+        if key in self.skipped_keys:
+            self.drained_keys[key] = None
         return None
-
-
-def _skip(window: QueueWindow, entry: WindowEntry) -> None:
-    """Record that a delayed message did not fit in the window. It is reloaded when the first such message is due."""
-    window.skipped_due_ms = min(window.skipped_due_ms or entry.due_ms, entry.due_ms)
-    window.skipped_from = min(window.skipped_from or entry.number, entry.number)

@@ -1,0 +1,80 @@
+"""Tests that delayed and blocked jobs beyond a queue's window are delivered without rereading the queue."""
+
+import random
+
+from twisted.trial.unittest import SynchronousTestCase
+
+from relay.config.queues import QueueRule
+from relay.core.queues.skipped_delays import BLOCK_SIZE
+from relay.errors import Unavailable
+from relay.test.support.fixtures.queue import QueueCore
+from relay.wire import kinds
+
+JOBS = 1000
+
+
+class BacklogTests(SynchronousTestCase):
+    def setUp(self):
+        self.core = QueueCore(QueueRule(pattern="jobs", window=100))
+        self.producer = self.core.connect("ann")
+        self.rows_read = 0
+        self.read_errors = []
+        self.load = self.core.queue_store.load
+        self.patch(self.core.queue_store, "load", self.counting_load)
+
+    def counting_load(self, realm, queue, after, limit, dead, done):
+        items = []
+        self.load(realm, queue, after, limit, dead, items.extend)
+        self.rows_read += len(items)
+        done(self.read_errors.pop() if self.read_errors else items)
+
+    def start_worker(self):
+        self.worker = self.core.worker()
+        self.rows_read = 0
+
+    def acknowledge_all(self):
+        numbers = []
+        while deliveries := self.core.deliveries(self.worker):
+            for number, _ in deliveries:
+                numbers.append(number)
+                self.worker.send(kinds.ACK, "jobs", offset=number, seq=0)
+        return numbers
+
+    def put_delayed(self, count, delay_s):
+        due_ms = int((self.core.hub.unix_time() + delay_s) * 1000)
+        return [self.core.put(self.producer, deliver_at=due_ms).get(kinds.OFFSET) for _ in range(count)]
+
+    def assert_delivered_in_order(self, keys):
+        for key in keys:
+            self.core.put(self.producer, ordering_key=key)
+        self.start_worker()
+
+        def key_of(number):
+            return keys[number - 1]
+
+        self.assertEqual(sorted(self.acknowledge_all(), key=key_of), sorted(range(1, JOBS + 1), key=key_of))
+        self.assertLess(self.rows_read, 4 * JOBS)
+
+    def test_mixed_ordering_keys(self):
+        self.assert_delivered_in_order(random.Random(1).choices("abcde", k=JOBS))
+
+    def test_ordering_keys_in_runs(self):
+        self.assert_delivered_in_order(sorted(random.Random(1).choices("abcde", k=JOBS)))
+
+    def test_due_jobs_are_loaded_without_the_later_ones(self):
+        self.put_delayed(JOBS, delay_s=3600)
+        due = self.put_delayed(200, delay_s=1)
+        self.start_worker()
+        self.core.pass_time(2)
+        self.assertEqual(sorted(self.acknowledge_all()), due)
+        self.assertLess(self.rows_read, len(due) + 2 * BLOCK_SIZE)
+
+    def test_due_jobs_survive_a_failed_read(self):
+        due = self.put_delayed(200, delay_s=1)
+        self.start_worker()
+        self.read_errors.append(Unavailable("the store is locked"))
+        delivered = []
+        for _ in range(3):
+            self.core.pass_time(2)
+            delivered += self.acknowledge_all()
+        self.assertEqual(sorted(delivered), due)
