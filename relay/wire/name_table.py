@@ -5,21 +5,22 @@
 
 ``relay.wire.names.PatternTable`` does the reverse: it stores patterns and is searched by name.
 
-The names are kept in a trie, which is indexed by every segment of a name except the last, to a maximum of ``DEPTH``
-segments. The cost of a lookup therefore depends only on the names that share the pattern's prefix, and no name adds
-more than ``DEPTH`` trie nodes.
+The names are kept in a trie, which is indexed by every segment of a name except the last. A branch stays a single
+*bucket* until it has more than ``_BUCKET_NAMES_MAX`` names, so that a long name does not add a node for each segment.
+The cost of a lookup depends only on the names that share the pattern's prefix, at any depth.
 """
 
 from __future__ import annotations
 
-import re
-from collections.abc import Callable, Iterator
-from itertools import chain
+from collections.abc import Iterator
+from itertools import chain, islice
 from typing import Final, Generic, TypeVar
 
 from relay.wire.names import is_pattern
 
 DEPTH: Final = 4
+"""The depth of the trie in earlier versions. The name is kept for compatibility."""
+_BUCKET_NAMES_MAX: Final = 16
 _NAMES_PER_STEP: Final = 2000
 
 T = TypeVar("T")
@@ -28,14 +29,24 @@ T = TypeVar("T")
 class _Node(Generic[T]):
     """A trie node. It holds the names that consist of its prefix and exactly one more segment.
 
-    A node at the maximum depth, ``DEPTH``, holds all names that start with its prefix.
+    A bucket has no children, and holds all names that start with its prefix.
     """
 
-    __slots__ = ("children", "values")
+    __slots__ = ("children", "is_bucket", "values")
 
     def __init__(self) -> None:
         self.children: dict[str, _Node[T]] = {}
         self.values: dict[str, T] = {}
+        self.is_bucket = True
+
+    def split(self, depth: int) -> None:
+        """Move the longer names of a bucket, whose prefix has ``depth`` segments, into new buckets below it."""
+        self.is_bucket = False
+        for name in list(self.values):
+            segments = _index_segments(name)
+            if len(segments) > depth:
+                child = self.children.setdefault(segments[depth], _Node())
+                child.values[name] = self.values.pop(name)
 
 
 class NameTable(Generic[T]):
@@ -56,11 +67,19 @@ class NameTable(Generic[T]):
         """Set or replace the value for ``name``, which the caller must have validated."""
         self._values_by_name[name] = value
         node = self._root
-        for segment in _index_segments(name):
+        for depth, segment in enumerate(_index_segments(name)):
+            if node.is_bucket:
+                if len(node.values) < _BUCKET_NAMES_MAX:
+                    break
+                node.split(depth)
             child = node.children.get(segment)
             if child is None:
                 child = node.children[segment] = _Node()
             node = child
+        else:
+            # The name ends at this node, which must not grow without limit as a bucket either.
+            if node.is_bucket and len(node.values) >= _BUCKET_NAMES_MAX:
+                node.split(name.count("."))
         node.values[name] = value
 
     def remove(self, name: str) -> T | None:
@@ -70,8 +89,11 @@ class NameTable(Generic[T]):
             return None
 
         path = [self._root]
-        segments = _index_segments(name)
-        for segment in segments:
+        segments = []
+        for segment in _index_segments(name):
+            if path[-1].is_bucket:
+                break
+            segments.append(segment)
             path.append(path[-1].children[segment])
         del path[-1].values[name]
 
@@ -86,58 +108,53 @@ class NameTable(Generic[T]):
 
     def _find_in_steps(self, pattern: str) -> Iterator[list[T]]:
         """Yield the result of ``find`` in parts that are quick to compute. The table may change between them."""
-        candidates, is_match = self._candidates(pattern)
         values = self._values_by_name
-        for start in range(0, len(candidates), _NAMES_PER_STEP):
-            names = candidates[start : start + _NAMES_PER_STEP]
-            if is_match is not None:
-                names = list(filter(is_match, names))
-            yield [values[name] for name in names if name in values]
+        search = self._search(pattern)
+        while names := list(islice(search, _NAMES_PER_STEP)):
+            yield [values[name] for name in names if name is not None and name in values]
 
-    def _candidates(self, pattern: str) -> tuple[list[str], Callable[[str], object] | None]:
-        """Return the names that may match ``pattern``, and the test for them unless all are known to match."""
+    def _search(self, pattern: str) -> Iterator[str | None]:
+        """Yield the matching names, and None for each node without any, so that the caller can pause in any search."""
         if not is_pattern(pattern):
-            return [pattern] if pattern in self._values_by_name else [], None
+            if pattern in self._values_by_name:
+                yield pattern
+            return
 
-        matching: list[str] = []
-        is_match = None
-        nodes = self._find_nodes(pattern)
         segments = pattern.split(".")
-        last = segments[-1]
-        if len(segments) > DEPTH + (last == "**"):
-            # The names in these nodes differ in more than the last segment.
-            regex = r"\.".join([_WILDCARD_REGEX.get(segment) or re.escape(segment) for segment in segments])
-            is_match = re.compile(regex, re.DOTALL).fullmatch
-            for _, node in nodes:
+        unvisited = [(self._root, "", 0)]
+        while unvisited:
+            node, prefix, depth = unvisited.pop()
+            segment = segments[depth]
+            is_last = depth == len(segments) - 1
+            matching: list[str] = []
+            if segment == "**":
                 matching += node.values
-        elif last not in _WILDCARD_REGEX:
-            matching += [prefix + last for prefix, node in nodes if prefix + last in node.values]
-        else:
-            unvisited = [node for _, node in nodes]
-            while unvisited:
-                node = unvisited.pop()
+                unvisited += [(child, prefix, depth) for child in reversed(node.children.values())]
+            elif node.is_bucket:
+                remaining = segments[depth:]
+                matching += [name for name in node.values if _matches(remaining, name[len(prefix) :])]
+            elif is_last and segment == "*":
                 matching += node.values
-                if last == "**":
-                    unvisited += node.children.values()
-        return matching, is_match
-
-    def _find_nodes(self, pattern: str) -> list[tuple[str, _Node[T]]]:
-        """Return the nodes that match the indexed segments of ``pattern``, each with the prefix of its names."""
-        nodes = [("", self._root)]
-        for segment in _index_segments(pattern):
-            next_nodes = []
-            for prefix, node in nodes:
-                if segment == "*":
-                    next_nodes += [(f"{prefix}{key}.", child) for key, child in node.children.items()]
-                elif segment in node.children:
-                    next_nodes.append((f"{prefix}{segment}.", node.children[segment]))
-            nodes = next_nodes
-        return nodes
+            elif is_last:
+                if prefix + segment in node.values:
+                    matching.append(prefix + segment)
+            elif segment == "*":
+                unvisited += [(child, f"{prefix}{key}.", depth + 1) for key, child in reversed(node.children.items())]
+            elif segment in node.children:
+                unvisited.append((node.children[segment], f"{prefix}{segment}.", depth + 1))
+            yield from matching or [None]
 
 
-_WILDCARD_REGEX: Final = {"*": r"[^.]*", "**": r".*"}
+def _matches(pattern_segments: list[str], name: str) -> bool:
+    segments = name.split(".")
+    for expected, segment in zip(pattern_segments, segments, strict=False):
+        if expected == "**":
+            return True
+        if expected not in ("*", segment):
+            return False
+    return len(segments) == len(pattern_segments)
 
 
 def _index_segments(name: str) -> list[str]:
     """Return the segments under which ``name`` is indexed."""
-    return name.split(".", DEPTH)[:-1]
+    return name.split(".")[:-1]

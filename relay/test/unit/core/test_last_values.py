@@ -25,7 +25,7 @@ from relay.test.support.fixtures.last_values import (
     publish_retained,
     request_last_values,
 )
-from relay.wire import kinds
+from relay.wire import kinds, name_table
 from relay.wire.message import Message
 from relay.wire.name_table import NameTable
 from relay.wire.names import matches
@@ -353,6 +353,18 @@ patterns = st.tuples(
 
 
 class Table(SynchronousTestCase):
+    def setUp(self) -> None:
+        self.patch(name_table, "_BUCKET_NAMES_MAX", 2)
+
+    def test_deep_lookup_examines_only_its_branch(self) -> None:
+        table: NameTable[int] = NameTable()
+        for number in range(100):
+            table.put(f"acme.eu.plant.hall.devices.{number}.state", number)
+        examined = []
+        self.patch(name_table, "_matches", lambda segments, name: examined.append(name))
+        table.find("acme.eu.plant.hall.devices.7.*")
+        self.assertEqual(examined, ["state"])
+
     @given(st.lists(st.tuples(names, st.booleans()), max_size=25), patterns)
     @settings(max_examples=300, deadline=None)
     def test_lookup_matches_brute_force(self, changes: list[tuple[str, bool]], pattern: str) -> None:
