@@ -30,9 +30,11 @@ LEVEL_2: Final = 2
 Such a series of publications (a *run*) may be a single item in the Raft log. It may also be a single row in a store
 that is copied to another node.
 """
+LEVEL_3: Final = 3
+"""The third feature level, which allows the ``ResetEpochs`` command."""
 OLDER_SCHEMAS: Final = {0: 4, LEVEL_1: 5}
 """Maps each earlier level to the newest store schema version that every node at that level can open."""
-SUPPORTED_LEVEL: Final = LEVEL_2
+SUPPORTED_LEVEL: Final = LEVEL_3
 """The highest level that this release can apply. A node that announces none is at level 0."""
 FEATURE: Final = f"level {SUPPORTED_LEVEL}"
 """The string in ``Hello.features`` with which this node announces its supported level in the link handshake."""

@@ -299,6 +299,16 @@ class ReportDigest(msgspec.Struct, array_like=True, tag="digest"):
     digest: bytes
 
 
+class ResetEpochs(msgspec.Struct, array_like=True, tag="epochs"):
+    """Give every channel a new epoch, because the group has lost entries that ``node`` had committed.
+
+    ``index`` is the first index after that node's log. The command needs feature level 3.
+    """
+
+    node: Whole
+    index: Whole
+
+
 Operation = (
     Appends
     | PurgeChannel
@@ -307,6 +317,7 @@ Operation = (
     | AdvanceTime
     | Audit
     | ReportDigest
+    | ResetEpochs
     | Import
     | ImportRecords
     | Puts

@@ -137,6 +137,7 @@ class Replica:
         "quiet",
         "raw",
         "reads",
+        "record_fork",
     )
 
     def __init__(self, number: int, host: ReplicaHost, machine: IStateMachine, storage: Storage, applied: int) -> None:
@@ -153,6 +154,8 @@ class Replica:
         self._idle_ticks = 0
         self._throttle = None
         self.file_machine: IFileReplicaMachine | None = None
+        self.record_fork: Callable[[int, int], bool] = lambda node, index: True
+        """Called before a forked node gets a copy of the state, which is withheld until the result is True."""
         self.forked = False
         self.copying_to: set[int] = set()
         if IFileReplicaMachine.providedBy(machine):

@@ -46,7 +46,7 @@ from relay.cluster.slots.state_machine import OnPublication, SlotMachine
 from relay.cluster.slots.supervision import REBUILDING, ReplicaSupervisor
 from relay.errors import ConfigError, Full, RelayError, Unavailable
 from relay.interfaces.records import LastValue
-from relay.interfaces.slot_commands import DropIdleChannels, ImportRecords
+from relay.interfaces.slot_commands import DropIdleChannels, ImportRecords, ResetEpochs
 
 if TYPE_CHECKING:
     from relay.cluster.coordination.kv_client import KeyValueClient
@@ -123,7 +123,7 @@ class SlotGroup:
         self.proposer = proposer
         self.caught_up = False
         self.on_imported: list[Callable[[], object]] = []
-        """Called when an import has added data to a group that was already serving clients."""
+        """Called when an import or new epochs have changed a group that was already serving clients."""
         self._machine = machine
         self._catching_up: dict[object, Callable[[RelayError | None], object]] = {}
         machine.on_restored.append(proposer.snapshot_restored)
@@ -471,6 +471,7 @@ class SlotManager:
         supervisor = ReplicaSupervisor(group, store, proposer, groups.level, self.time, self._clock.seconds)
         slot = SlotGroup(group, store, machine, proposer, key_expiry, supervisor)
 
+        groups.replicas[number].record_fork = supervisor.record_fork
         machine.on_applied = partial(self._entry_applied, slot)
         machine.on_leader = partial(self._leader_changed, number)
         machine.on_restored.append(partial(self._report_skipped_publications, slot))
@@ -492,7 +493,8 @@ class SlotManager:
         if not is_own or type(operation) is ImportRecords:
             for callback in self.on_foreign_entry:
                 callback(slot, entry)
-        if type(operation) is ImportRecords and operation.end is not None and self._by_slot:
+        ends_import = type(operation) is ImportRecords and operation.end is not None
+        if self._by_slot and (ends_import or type(operation) is ResetEpochs):
             self._report_skipped_publications(slot)
             for imported in slot.on_imported:
                 imported()

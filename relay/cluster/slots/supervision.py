@@ -19,13 +19,13 @@ from functools import partial
 from typing import Final
 
 from relay.cluster.clock import ClusterClock
-from relay.cluster.feature_level import LEVEL_1, FeatureLevel
+from relay.cluster.feature_level import LEVEL_1, LEVEL_3, FeatureLevel
 from relay.cluster.multiraft.group import RaftGroup
 from relay.cluster.slots.interfaces import AppliedEntry, ReplicaStore
 from relay.cluster.slots.proposer import OrderedProposer
 from relay.errors import RelayError
 from relay.interfaces.problems import Problem
-from relay.interfaces.slot_commands import AdvanceTime, Audit, Operation, ReportDigest
+from relay.interfaces.slot_commands import AdvanceTime, Audit, Operation, ReportDigest, ResetEpochs
 
 AUDIT_S: Final = 30.0
 VERIFY_S: Final = 86_400.0
@@ -66,6 +66,7 @@ class ReplicaSupervisor:
         self._is_proposing = False  # one of this object's commands is in flight
         self._reported_index = 0  # the index of the audit for which this node last reported
         self._reports: dict[int, dict[int, bytes]] = {}  # by audit and node
+        self._recorded_forks: dict[int, int] = {}  # the index in the last ``ResetEpochs`` for each node
         self._lacks_majority_digest = False
 
     def write_refusal(self) -> str:
@@ -99,11 +100,27 @@ class ReplicaSupervisor:
             if len(self._reports) > AUDITS_KEPT:
                 del self._reports[min(self._reports)]
             self._compare_digests()
+        elif type(operation) is ResetEpochs:
+            self._recorded_forks[operation.node] = operation.index
+            self._has_changed = True
         elif type(operation) is Audit:
             self._has_changed = False
             self._audit_at_s = self._monotonic_s() + AUDIT_S
         else:
             self._has_changed = True
+
+    def record_fork(self, node: int, index: int) -> bool:
+        """Start new epochs, because ``node`` has committed entries before ``index`` that the group has lost.
+
+        Return whether the node's data may now be replaced. Until then, the node keeps asking, so a crash or a leader
+        change cannot hide the loss from subscribers.
+        """
+        # Older nodes cannot apply the command, and the repair must not wait for their upgrade.
+        if self._recorded_forks.get(node) == index or not self._level.allows(LEVEL_3):
+            return True
+        if not self._is_proposing:
+            self._propose(ResetEpochs(node, index))
+        return False
 
     def poll(self) -> None:
         """Start any periodic task that is due: verifying the file, auditing, or advancing the log's time."""
@@ -158,7 +175,7 @@ class ReplicaSupervisor:
                 f"has diverged: it differs from a majority at entry {index} of the log", diverged=True
             )
 
-    def _propose(self, operation: AdvanceTime | Audit | ReportDigest) -> None:
+    def _propose(self, operation: AdvanceTime | Audit | ReportDigest | ResetEpochs) -> None:
         def done(entry: AppliedEntry | None, error: RelayError | None) -> None:
             self._is_proposing = False
             if error is not None and type(operation) is not AdvanceTime:

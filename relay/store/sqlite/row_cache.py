@@ -22,6 +22,7 @@ CACHED_MAX: Final = 100_000
 If the cache exceeds this size, it is cleared after the next commit.
 """
 EPOCH_BYTES: Final = 8
+PURGE_STEP_BYTES: Final = 4
 
 _CHANNEL: Final = (
     "SELECT epoch, last, kept, bytes, retained_bytes, used_ms, messages_max, bytes_max, age_ms_max FROM channels"
@@ -338,6 +339,18 @@ class RowCache:
             "INSERT INTO counters VALUES (?, 1) ON CONFLICT (name) DO UPDATE SET value = value + 1",
             (f"{PURGE_COUNTER}.{counter_index(realm.name, name)}",),
         )
+
+    def reset_epochs(self) -> None:
+        """Give every channel a new epoch, including the channels that have no publications yet."""
+        epoch = self._random_bytes(EPOCH_BYTES).hex()
+        self._connection.execute("UPDATE channels SET epoch = ?", (epoch,))
+        for realm in self.realms.values():
+            for channel in realm.channels_by_number.values():
+                channel.epoch = epoch
+
+        # The epoch of an empty channel is derived from this counter. Clients may have seen its next few values.
+        step = 1 + int.from_bytes(self._random_bytes(PURGE_STEP_BYTES), "big")
+        self._connection.execute("UPDATE counters SET value = value + ? WHERE name = ?", (step, PURGE_COUNTER))
 
     def get_queue(self, realm: str, name: str, queues_max: int = 0) -> QueueRow | None:
         """Find or create a queue.

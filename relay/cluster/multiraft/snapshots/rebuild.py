@@ -7,7 +7,8 @@
 
 Usually only the state machine is damaged. The log is intact, so the replica continues to vote and to append entries
 while it waits for the copy. A replica has diverged if its committed entries differ from the leader's
-(``Replica.forked``). In that case it appends nothing, and the snapshot replaces its log as well.
+(``Replica.forked``). In that case it appends nothing, and the snapshot replaces its log as well. The
+leader first lets its state machine record that committed entries were lost (``Replica.record_fork``).
 """
 
 from __future__ import annotations
@@ -76,6 +77,9 @@ class Rebuilder:
         raft = replica.raw.raft
         index = replica.applier.index
         if replica.file_machine is None or replica.file_machine.needed_index or node not in raft.progress:
+            return
+
+        if request.forked and not replica.record_fork(node, request.index):
             return
 
         if index >= request.index and not self._sender.is_sending_to(node):

@@ -43,6 +43,7 @@ from relay.interfaces.slot_commands import (
     PurgeChannel,
     PurgeQueue,
     Puts,
+    ResetEpochs,
     SetLastValues,
     Settles,
     UpdateSessions,
@@ -311,6 +312,8 @@ class ReplicaWriter(SqliteWriter):
         elif type(operation) is Audit:
             self._advance_time(operation.now_ms)
             self._running_checksum = max(self._running_checksum, 0)
+        elif type(operation) is ResetEpochs:
+            self.row_cache.reset_epochs()
         elif type(operation) is PurgeChannel:
             self.channels.purge(operation.realm, operation.channel)
         elif type(operation) is DropIdleChannels:
