@@ -14,7 +14,7 @@ Rows that were written before schema version 5 have the checksum ``MISSING``, un
 from __future__ import annotations
 
 import sqlite3
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any, Final, NamedTuple
 
 import msgspec
@@ -40,6 +40,15 @@ class ChecksumMismatch(sqlite3.DatabaseError):
 
     def __init__(self, description: str) -> None:
         super().__init__(f"{description} fails its checksum")
+
+
+OnDamage = Callable[[sqlite3.Error], None]
+"""Called when a read meets a damaged row. If it returns, the read continues without the row."""
+
+
+def raise_damage(error: sqlite3.Error) -> None:
+    """Fail the read that met a damaged row. Replicas do this, because another node has an intact copy."""
+    raise error
 
 
 class CheckedTable(NamedTuple):
@@ -82,6 +91,13 @@ def checksum(message: bytes, numbers: int, text: str = "") -> int:
 def is_intact(stored: object, message: object, numbers: int, text: str = "") -> bool:
     """Return whether a row that was read matches its ``stored`` checksum, or has none yet."""
     return stored == MISSING or (isinstance(message, bytes) and stored == checksum(message, numbers, text))
+
+
+def is_row_intact(stored: object, message: object, numbers: Sequence[Any], text: object = "") -> bool:
+    """Return whether a row matches its checksum, allowing for damage that has changed the type of a column."""
+    if not isinstance(text, str) or not all(isinstance(number, int) for number in numbers):
+        return False
+    return is_intact(stored, message, sum(numbers), text)
 
 
 def adjusted_checksum_sql(stored: str, before: Sequence[str], after: Sequence[str]) -> str:

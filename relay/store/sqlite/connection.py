@@ -70,6 +70,11 @@ def connect(
         if _truncates_blobs():
             aggregate: Any = _BlobConcatenation  # The type stubs allow only aggregates of one integer.
             connection.create_aggregate("group_concat", 2, aggregate)
+    except UnicodeDecodeError:  # SQLite's error message quotes the damaged text
+        connection.close()
+        error = sqlite3.DatabaseError("malformed database schema")
+        error.sqlite_errorcode = sqlite3.SQLITE_CORRUPT
+        raise error from None
     except BaseException:
         connection.close()
         raise

@@ -61,6 +61,11 @@ def is_corrupt(error: BaseException) -> bool:
     return isinstance(error, sqlite3.Error) and primary_code(error) in (sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_NOTADB)
 
 
+def is_damaged_row(error: sqlite3.Error) -> bool:
+    """Return whether a query failed on a wrong checksum, invalid UTF-8, or text that has turned into a blob."""
+    return isinstance(error, ChecksumMismatch) or str(error).startswith(("Could not decode", "JSON cannot hold BLOB"))
+
+
 def is_interrupted(error: BaseException) -> bool:
     """Return whether ``error`` means that a read was aborted because SQLite's write-ahead log (WAL) grew too large."""
     return isinstance(error, sqlite3.Error) and primary_code(error) == sqlite3.SQLITE_INTERRUPT

@@ -11,6 +11,7 @@ from typing import Final, NoReturn
 from relay.errors import ConfigError
 from relay.store.filesystem import File, OsFileSystem
 from relay.store.rollback_markers import FileGeneration, RollbackMarkers
+from relay.store.sqlite import metadata
 from relay.store.sqlite.connection import connect
 from relay.store.sqlite.errors import is_busy, is_corrupt, is_full
 from relay.store.sqlite.rollback_markers import advance_counter, check_wal_matches, generation_of
@@ -21,12 +22,12 @@ EXIT_STATUS_FATAL: Final = 70
 CHECK_BYTES_MAX: Final = 33_554_432
 """Files up to this size are fully checked at start-up, which takes a tenth of a second.
 
-In a larger file, structural corruption is found only when the damaged part is read. The process then terminates.
+A larger file is checked only in the background. If a query meets structural corruption, the process terminates.
 """
 PAGE_BYTES: Final = 4096
 """The database's page size.
 
-It is small because a commit writes whole pages to the WAL. A single publication costs two pages, or 8 KiB.
+It is small because a commit writes whole pages to the WAL. Even a single publication changes several.
 """
 LOCK_SUFFIX: Final = ".lock"
 LINEAGE_BYTES: Final = 7
@@ -173,7 +174,7 @@ class StoreFile:
             connection.execute(NO_TEMPORARY_FILES)
             _checkpoint_wal(connection, self.path)
             if os.path.getsize(self.path) <= CHECK_BYTES_MAX:
-                problem = quick_check(connection)
+                problem = quick_check(connection) or metadata.find_metadata_damage(connection)
                 if problem:
                     raise ConfigError(describe_damage(self.path, problem))
         except sqlite3.Error as error:
@@ -236,6 +237,8 @@ def prepare_schema(connection: sqlite3.Connection, path: str) -> None:
         raise ConfigError(f"{path} is not a relay store")
     elif version > VERSION:
         raise ConfigError(f"{path} has version {version}, from a newer relay; this one supports up to {VERSION}")
+    elif version < VERSION and version not in MIGRATIONS:
+        raise ConfigError(describe_damage(path, f"there is no schema version {version}"))
     else:
         for old_version in range(version, VERSION):
             _run_script(connection, f"{MIGRATIONS[old_version]} PRAGMA user_version = {old_version + 1};")
@@ -245,9 +248,22 @@ def prepare_schema(connection: sqlite3.Connection, path: str) -> None:
     if missing:
         raise ConfigError(describe_damage(path, f"table {missing[0]} is missing"))
 
+    create_metadata_indexes(connection, path, *metadata.INDEXES)
     mode = connection.execute("PRAGMA journal_mode = WAL").fetchone()[0]
     if mode != "wal":
         raise ConfigError(f"{path}: this file system has no shared memory for SQLite's write-ahead log")
+
+
+def create_metadata_indexes(connection: sqlite3.Connection, path: str, *indexes: metadata.MetadataIndex) -> None:
+    """Create those of ``indexes`` that the file lacks. On a full disk, that is left to a later start."""
+    try:
+        with connection:
+            connection.execute("BEGIN")
+            for index in indexes:
+                metadata.create_index(connection, index)
+    except sqlite3.Error as error:
+        if not is_full(error, path):
+            raise
 
 
 def _run_script(connection: sqlite3.Connection, sql: str) -> None:

@@ -20,7 +20,7 @@ from relay.interfaces import ILastValues
 from relay.interfaces.records import LastValue
 from relay.store.quota import OVERHEAD_BYTES
 from relay.store.sqlite.bulk_statements import BulkStatement
-from relay.store.sqlite.checksums import ChecksumMismatch, checksum, is_intact
+from relay.store.sqlite.checksums import ChecksumMismatch, OnDamage, checksum, is_row_intact, raise_damage
 from relay.store.sqlite.ops import CallOp
 from relay.store.sqlite.reader import ReadOp
 
@@ -39,9 +39,10 @@ A row is deleted only if its expiry time matches too. This protects a newer valu
 through the Raft log.
 """
 _SELECT_ALL: Final = (
-    "SELECT r.name, l.channel, l.frame, l.at_ms, l.expires_ms, 0, '', l.checksum, 0, l.channel"
+    "SELECT r.name, l.channel, CAST(l.frame AS BLOB), l.at_ms, l.expires_ms, 0, '', l.checksum, 0, l.channel"
     " FROM last_values l JOIN realms r ON r.id = l.realm UNION ALL"
-    " SELECT r.name, n.name, t.frame, t.at_ms, t.expires_ms, t.offset, c.epoch, t.checksum, t.channel, ''"
+    " SELECT r.name, n.name, CAST(t.frame AS BLOB), t.at_ms,"
+    " t.expires_ms, t.offset, c.epoch, t.checksum, t.channel, ''"
     " FROM retained t"
     " JOIN realms r ON r.id = t.realm JOIN channels c ON c.realm = t.realm AND c.channel = t.channel"
     " JOIN channel_names n ON n.realm = t.realm AND n.channel = t.channel"
@@ -58,7 +59,7 @@ class SqliteLastValues:
 
     def open(self, connection: sqlite3.Connection) -> None:
         """Load all last values. Raises ``sqlite3.Error``."""
-        self._loaded = read_all(connection)
+        self._loaded = read_all(connection, self._store.report_damage)
 
     def take(self) -> Sequence[LastValue]:
         """Return the values loaded by ``open``, and drop the reference to them."""
@@ -97,16 +98,16 @@ class ReplicaLastValues(SqliteLastValues):
         self._store.submit(CallOp(lambda writer: None, on_written))
 
 
-def read_all(connection: sqlite3.Connection) -> list[LastValue]:
+def read_all(connection: sqlite3.Connection, on_damage: OnDamage = raise_damage) -> list[LastValue]:
     """Return the last values of all channels. Raises ``sqlite3.Error``."""
     values = []
     for *columns, stored_checksum, channel_number, text in connection.execute(_SELECT_ALL):
         value = LastValue(*columns)
-        if not is_intact(
-            stored_checksum, value.frame, channel_number + value.offset + value.at_ms + value.expires_ms, text
-        ):
-            raise ChecksumMismatch("a last value")
-        values.append(value)
+        numbers = channel_number, value.offset, value.at_ms, value.expires_ms
+        if is_row_intact(stored_checksum, value.frame, numbers, text):
+            values.append(value)
+        else:
+            on_damage(ChecksumMismatch(f"the last value of channel {value.channel!r}"))
     return values
 
 

@@ -17,9 +17,10 @@ from relay.errors import NotFound, RelayError, Unavailable
 from relay.interfaces.records import HistoryQuery, HistoryResult, Publication, QueueItem, QueueState
 from relay.store.purge_counters import counter_index
 from relay.store.quota import READ_BYTES_MAX
+from relay.store.sqlite import intact_rows
 from relay.store.sqlite.bulk_statements import parse_integer_rows
-from relay.store.sqlite.checksums import ChecksumMismatch, is_intact
-from relay.store.sqlite.errors import is_busy
+from relay.store.sqlite.checksums import ChecksumMismatch, OnDamage, is_intact, is_row_intact, raise_damage
+from relay.store.sqlite.errors import is_busy, is_damaged_row
 from relay.store.sqlite.packing import FRAME_BYTES_SQL, unpack
 from relay.store.sqlite.schema import PURGE_COUNTER
 
@@ -29,7 +30,7 @@ _CHANNEL: Final = (
 )
 _LIVE: Final = "realm = ?1 AND channel = ?2 AND (expires_ms = 0 OR expires_ms > ?3)"
 _FIRST: Final = f"SELECT offset - more FROM publications WHERE {_LIVE} ORDER BY offset LIMIT 1"
-_RETAINED: Final = f"SELECT offset, at_ms, expires_ms, frame, checksum FROM retained WHERE {_LIVE}"
+_RETAINED: Final = f"SELECT offset, at_ms, expires_ms, CAST(frame AS BLOB), checksum FROM retained WHERE {_LIVE}"
 _NEAREST: Final = (
     "SELECT offset, at_ms FROM publications WHERE realm = ? AND channel = ? AND offset >= ? ORDER BY offset LIMIT 1"
 )
@@ -91,7 +92,10 @@ _OFFSET_MAX: Final = (1 << 63) - 1
 class SqliteReader:
     """Runs queries on the read connection, from one thread at a time. Every method may raise ``sqlite3.Error``."""
 
-    def __init__(self, connection: sqlite3.Connection, now_ms: Callable[[], int]) -> None:
+    def __init__(
+        self, connection: sqlite3.Connection, now_ms: Callable[[], int], on_damage: OnDamage = raise_damage
+    ) -> None:
+        self._on_damage = on_damage
         self._connection = connection
         self._now_ms = now_ms
 
@@ -109,27 +113,49 @@ class SqliteReader:
             first_row = execute(_FIRST, live_parameters).fetchone()
             first = first_row[0] if first_row is not None else last + 1
 
-            retained = None
-            if retained_bytes:
-                value = execute(_RETAINED, live_parameters).fetchone()
-                retained = _decode_last_value(channel, *value) if value is not None else None
+            retained = self._read_last_value(*live_parameters) if retained_bytes else None
 
             publications: tuple[Publication, ...] = ()
             if query.limit > 0:
                 after = min(query.after, _OFFSET_MAX)
                 if query.since_ms:
                     after = max(after, self._first_since(realm, channel, first, last, query.since_ms) - 1)
-                sql = _PAGE_BACKWARDS if query.backwards else _PAGE_FORWARDS
                 before = min(query.before or _OFFSET_MAX, _OFFSET_MAX)
-                bytes_max = query.bytes_max or READ_BYTES_MAX
-                text, frames = execute(sql, (*live_parameters, after, before, query.limit, bytes_max)).fetchone()
-                rows = _decode_publications(channel, text, frames, query.backwards)
-                publications = _select_page(rows, after, before, query.limit, bytes_max)
+                publications, damaged_offset = self._read_page((*live_parameters, after, before), query)
+                if not query.backwards:
+                    # Recovery reads forwards, and must not succeed across a damaged row.
+                    first = max(first, damaged_offset + 1)
 
             purge_count = self._read_purge_count(query)
             return HistoryResult(epoch, first, last, publications, retained, forgotten=purge_count)
         finally:
             execute("COMMIT")
+
+    def _read_last_value(self, realm: int, channel: int, now_ms: int) -> Publication | None:
+        row = self._connection.execute(_RETAINED, (realm, channel, now_ms)).fetchone()
+        if row is None:
+            return None
+
+        offset, at_ms, expires_ms, frame, stored_checksum = row
+        if not is_row_intact(stored_checksum, frame, (channel, offset, at_ms, expires_ms)):
+            self._on_damage(ChecksumMismatch(f"the last value of channel {channel}"))
+            return None
+        return Publication(offset, at_ms, expires_ms, frame)
+
+    def _read_page(self, parameters: Sequence[int], query: HistoryQuery) -> tuple[tuple[Publication, ...], int]:
+        """Return a page of publications, and the highest offset that was skipped as damaged (or 0)."""
+        _, channel, _, after, before = parameters
+        sql = _PAGE_BACKWARDS if query.backwards else _PAGE_FORWARDS
+        bytes_max = query.bytes_max or READ_BYTES_MAX
+        try:
+            text, frames = self._connection.execute(sql, (*parameters, query.limit, bytes_max)).fetchone()
+            rows = _decode_publications(channel, text, frames, query.backwards)
+            return _select_page(rows, after, before, query.limit, bytes_max), 0
+        except ChecksumMismatch as error:
+            self._on_damage(error)
+
+        intact, damaged_offset = intact_rows.read_publications(self._connection, parameters, query)
+        return _select_page(intact, after, before, query.limit, bytes_max), damaged_offset
 
     def _read_purge_count(self, query: HistoryQuery) -> int:
         slot_name = str(counter_index(query.realm, query.channel))
@@ -156,8 +182,15 @@ class SqliteReader:
             else:
                 sql = _WAITING
                 parameters = (realm_number, queue_number, generation, after, self._now_ms())
-            text, frames = execute(sql, (*parameters, limit, READ_BYTES_MAX)).fetchone()
-            return _decode_queue_items(queue_number, text, frames)
+
+            try:
+                text, frames = execute(sql, (*parameters, limit, READ_BYTES_MAX)).fetchone()
+                return _decode_queue_items(queue_number, text, frames)
+            except sqlite3.Error as error:
+                if not is_damaged_row(error):
+                    raise
+                self._on_damage(error)
+            return intact_rows.read_messages(self._connection, parameters, limit, dead=dead)
         finally:
             execute("COMMIT")
 
@@ -245,14 +278,6 @@ class ReadOp:
     def complete(self) -> None:
         """Pass the result to the caller."""
         self._done(self._result)
-
-
-def _decode_last_value(
-    channel: int, offset: int, at_ms: int, expires_ms: int, frame: bytes, stored_checksum: int
-) -> Publication:
-    if not is_intact(stored_checksum, frame, channel + offset + at_ms + expires_ms):
-        raise ChecksumMismatch(f"the last value of channel {channel}")
-    return Publication(offset, at_ms, expires_ms, frame)
 
 
 def _decode_publications(

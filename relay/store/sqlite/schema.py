@@ -22,7 +22,8 @@
     garbage           realm, kind, owner                    purged data awaiting incremental deletion
     counters          name                                  the next realm, channel or queue number, and others
 
-Every row with a frame or a session part also has a checksum (see ``checksums``).
+Every row with a frame or a session part also has a checksum (see ``checksums``). The other values are stored twice
+(see ``metadata``).
 
 The keys that are used for lookups start with the realm. The indexes on time do not, because they are used for trimming,
 which covers all realms at once.

@@ -21,7 +21,7 @@ from relay.interfaces import ISessionStore
 from relay.interfaces.records import SessionChange, StoredSession
 from relay.store.quota import OVERHEAD_BYTES
 from relay.store.sqlite.bulk_statements import BulkStatement
-from relay.store.sqlite.checksums import ChecksumMismatch, checksum, is_intact
+from relay.store.sqlite.checksums import ChecksumMismatch, checksum, is_intact, is_row_intact
 from relay.store.sqlite.ops import CallOp
 
 if TYPE_CHECKING:
@@ -38,10 +38,10 @@ _RELEASE_FRAMES: Final = (
 _DELETE_MESSAGES: Final = "DELETE FROM session_messages WHERE session = ?1 AND place <= ?2"
 _DELETE_UNREFERENCED: Final = "DELETE FROM session_frames WHERE refs <= 0"
 _READ_MESSAGES: Final = (
-    "SELECT place, frames.frame FROM session_messages AS messages JOIN session_frames AS frames"
+    "SELECT place, CAST(frames.frame AS BLOB) FROM session_messages AS messages JOIN session_frames AS frames"
     " ON frames.id = messages.frame WHERE session = ? ORDER BY place"
 )
-_FIND_MISSING_FRAME: Final = "SELECT 1 FROM session_messages WHERE frame NOT IN (SELECT id FROM session_frames)"
+_FIND_MISSING_FRAME: Final = "SELECT session FROM session_messages WHERE frame NOT IN (SELECT id FROM session_frames)"
 _POSITION_MAX: Final = (1 << 63) - 1
 
 
@@ -55,24 +55,36 @@ class SqliteSessions:
         self._last_frame_id = 0
 
     def open(self, connection: sqlite3.Connection) -> None:
-        """Load all stored sessions, and verify their messages without keeping them. Raises ``sqlite3.Error``."""
-        parts: defaultdict[int, dict[str, bytes]] = defaultdict(dict)
-        query = "SELECT session, part, value, checksum FROM session_parts"
-        for number, part, value, stored in connection.execute(query):
-            parts[number][part] = require_intact(stored, value, number, part)
+        """Load the stored sessions, and verify their messages without keeping them. Raises ``sqlite3.Error``.
 
-        query = "SELECT id, frame, checksum FROM session_frames"
-        for number, frame, stored in connection.execute(query):
-            require_intact(stored, frame, number)
-            self._last_frame_id = max(self._last_frame_id, number)
-        if connection.execute(_FIND_MISSING_FRAME).fetchone():
-            raise ChecksumMismatch("a stored session")
+        A session with a damaged part or message is skipped as a whole, so that its client learns of the loss.
+        """
+        damaged_sessions = set()
+        parts: defaultdict[int, dict[str, bytes]] = defaultdict(dict)
+        query = "SELECT session, part, CAST(value AS BLOB), checksum FROM session_parts"
+        for number, part, value, stored in connection.execute(query):
+            if is_row_intact(stored, value, (number,), part):
+                parts[number][part] = value
+            else:
+                damaged_sessions.add(number)
+
+        rows = connection.execute("SELECT id, CAST(frame AS BLOB), checksum FROM session_frames")
+        damaged_frames = {frame_id for frame_id, frame, stored in rows if not is_intact(stored, frame, frame_id)}
+        if damaged_frames:
+            rows = connection.execute("SELECT session, frame FROM session_messages")
+            damaged_sessions.update(number for number, frame_id in rows if frame_id in damaged_frames)
+        damaged_sessions.update(number for (number,) in connection.execute(_FIND_MISSING_FRAME))
+
+        for number in damaged_sessions:
+            self._store.report_damage(ChecksumMismatch(f"stored session {number}"))
 
         session_rows = connection.execute("SELECT id, dialect, realm, user, device, ends_ms FROM sessions ORDER BY id")
         self._loaded = [
             StoredSession(number, dialect, realm, user, device, ends_ms, parts[number], messages=[])
             for number, dialect, realm, user, device, ends_ms in session_rows
+            if number not in damaged_sessions
         ]
+        self._last_frame_id = connection.execute("SELECT ifnull(max(id), 0) FROM session_frames").fetchone()[0]
 
     def take(self) -> Sequence[StoredSession]:
         """Return the sessions loaded by ``open``, and drop the reference to them."""

@@ -22,7 +22,7 @@ from twisted.logger import Logger
 from zope.interface import implementer
 
 from relay.config.store import Store
-from relay.errors import Full, InternalError, RelayError, Unavailable
+from relay.errors import Full, RelayError, Unavailable
 from relay.interfaces import IPresence, IQueueStore, IRunHistory
 from relay.interfaces.records import (
     HistoryAppend,
@@ -36,19 +36,24 @@ from relay.interfaces.records import (
 from relay.interfaces.storage import IHistoryCatalog
 from relay.store.age_clock import AgeClock
 from relay.store.sqlite.checkpoint import has_wal_reset_bug, wal_size
-from relay.store.sqlite.checksums import ChecksumMismatch
-from relay.store.sqlite.errors import StoreFailed, is_corrupt
+from relay.store.sqlite.connection import connect
+from relay.store.sqlite.errors import StoreFailed, is_corrupt, is_interrupted
 from relay.store.sqlite.file import StoreFile, describe_damage, end_process
 from relay.store.sqlite.last_values import SqliteLastValues
 from relay.store.sqlite.ops import AppendOp, CallOp, Op, PutOp, SettleOp
 from relay.store.sqlite.reader import ReadOp, SqliteReader
+from relay.store.sqlite.replica.verification import BackgroundReader, is_damage, verify
 from relay.store.sqlite.rollback_markers import NUMBERS_SKIPPED
 from relay.store.sqlite.sessions import SqliteSessions
 from relay.store.sqlite.threads import SqliteThreads
+from relay.store.sqlite.tools.check import LOG_BYTES_MAX
 from relay.store.sqlite.writer import SqliteWriter
 
 WAL_WARNING_FACTOR: Final = 16
 """Log a warning when the WAL exceeds this multiple of ``store.wal_bytes``."""
+VERIFY_INTERVAL_MS: Final = 86_400_000
+"""The interval at which the whole file is verified. That also happens after each start."""
+DAMAGE_LOGGED_MAX: Final = 100
 
 log = Logger(namespace="relay.store.sqlite")
 
@@ -101,6 +106,9 @@ class SqliteStore:
         self._writer: SqliteWriter | None = None
         self._reader: SqliteReader | None = None
         self._threads: SqliteThreads | None = None
+        self._verifier = BackgroundReader(self._connect_readonly, self._query_failed)
+        self._verify_at_ms = 0
+        self._logged_damage: set[str] = set()
 
         self.waiting_bytes = 0
         self._refused_bytes = 0
@@ -140,6 +148,7 @@ class SqliteStore:
 
     def start(self, call_in_loop: Callable[..., object]) -> None:
         """Start the store's threads. ``call_in_loop`` is ``reactor.callFromThread``."""
+        self._verifier.threaded = True
         self._threads = SqliteThreads(self, self.options.wal_bytes, call_in_loop)
         self._threads.start()
 
@@ -150,7 +159,7 @@ class SqliteStore:
             connection, self.path, self.options, self._now_ms, self._random_bytes, self._file.markers, self._age_clock
         )
         self._connections.append(self._file.connect_reader())
-        self._reader = SqliteReader(self._connections[-1], self._now_ms)
+        self._reader = SqliteReader(self._connections[-1], self._now_ms, self.report_damage)
         self._connections.append(self._file.checkpoint_connection())
 
     def connect_reader(self) -> sqlite3.Connection:
@@ -212,6 +221,7 @@ class SqliteStore:
         self.presence.flush()
         self._log_space_available()
         self._warn_if_wal_large()
+        self._verify_if_due()
         self.submit(CallOp(lambda writer: writer.tick(), None))
 
     def run_once(self) -> None:
@@ -224,6 +234,39 @@ class SqliteStore:
             op = self.pending_reads.popleft()
             self.run_read(op)
             self.complete_reads([op])
+
+    # --- damage ---------------------------------------------------------------------------------------------------
+
+    def verify(self) -> None:
+        """Start checking the whole file in the background."""
+        self.submit(CallOp(lambda writer: self._verifier.run(verify), None))
+
+    def report_damage(self, error: sqlite3.Error) -> None:
+        """Log and record damage that leaves the rest of the file usable. This may be called from any thread."""
+        message = describe_damage(self.path, str(error))
+        self.damage = self.damage or message
+        if message not in self._logged_damage and len(self._logged_damage) < DAMAGE_LOGGED_MAX:
+            self._logged_damage.add(message)
+            log.error("{damage}", damage=message)
+
+    def _verify_if_due(self) -> None:
+        if self._threads is None:
+            return
+        if wal_size(self.path) > LOG_BYTES_MAX:
+            # SQLite cannot reset the WAL during a long read.
+            self.submit(CallOp(lambda writer: self._verifier.cancel(), None))
+        elif self._now_ms() >= self._verify_at_ms:
+            self._verify_at_ms = self._now_ms() + VERIFY_INTERVAL_MS
+            self.verify()
+
+    def _query_failed(self, error: sqlite3.Error) -> None:
+        if is_damage(error):
+            self.report_damage(error)
+        elif self._stopped is None or not is_interrupted(error):
+            log.warn("{path} could not be verified: {error}", path=self.path, error=str(error))
+
+    def _connect_readonly(self) -> sqlite3.Connection:
+        return connect(self.path, self.options.cache_bytes // 2, readonly=True)
 
     # --- the loop's side ------------------------------------------------------------------------------------------
 
@@ -336,17 +379,8 @@ class SqliteStore:
         self.writer.run(ops)
 
     def run_read(self, op: ReadOp) -> None:
-        """Execute a read. Raises ``sqlite3.Error``.
-
-        If the read finds a message that fails its checksum, only that read fails, and the store remains in use.
-        """
-        try:
-            op.run(self.reader)
-        except ChecksumMismatch as error:
-            if not self.damage:
-                self.damage = describe_damage(self.path, str(error))
-                log.error("{damage}", damage=self.damage)
-            op.fail(InternalError("a stored message is damaged; see the node's log", outcome="not_done"))
+        """Execute a read, which skips and reports damaged messages. Raises ``sqlite3.Error``."""
+        op.run(self.reader)
 
     def run_checkpoint(self) -> int:
         """Checkpoint the WAL while the writer continues, and return the WAL's size in bytes."""
@@ -362,6 +396,7 @@ class SqliteStore:
         self._on_fatal(error)
 
     def _close(self) -> None:
+        self._verifier.cancel()
         if self._connections and self._writer is not None and self.fatal_error is None:
             self._file.mark_clean_shutdown(self._connections[0])
         for connection in self._connections:

@@ -37,10 +37,10 @@ from twisted.logger import Logger
 from relay.config.store import Store
 from relay.errors import ConfigError, Unavailable
 from relay.store.age_clock import AgeClock
-from relay.store.sqlite.connection import connect
 from relay.store.sqlite.errors import StoreFailed, is_corrupt, is_interrupted
-from relay.store.sqlite.file import StoreFile, describe_damage, end_process
+from relay.store.sqlite.file import StoreFile, create_metadata_indexes, describe_damage, end_process
 from relay.store.sqlite.last_values import ReplicaLastValues
+from relay.store.sqlite.metadata import POSITION_INDEX
 from relay.store.sqlite.ops import CallOp, Op
 from relay.store.sqlite.reader import ReadOp
 from relay.store.sqlite.replica import snapshots
@@ -54,6 +54,8 @@ from relay.store.sqlite.tools.replace import remove_database
 
 DAMAGED_SUFFIX: Final = ".damaged"
 """The suffix added to the name of a file that cannot be opened. The file is kept until another node sends a copy."""
+DIVERGED_SUFFIX: Final = ".diverged"
+"""The suffix of the last file that was replaced after a divergence. It may hold data that no other node has."""
 REBUILDING: Final = "this node's copy of the data is damaged and is being rebuilt; try again, or use another node"
 NAMES_MAX: Final = 10_000_000
 """The maximum number of channels, and also of queues, in one Raft group.
@@ -88,11 +90,12 @@ def options_for(options: Store) -> Store:
 class ReplicaFile(StoreFile):
     """A replica's database file, which may safely be rolled back or lost."""
 
-    def set_aside(self) -> None:
+    def set_aside(self, new_suffix: str) -> None:
         """Rename the closed file, so that ``open`` creates an empty one."""
+        remove_database(self.path + new_suffix)
         for suffix in ("-wal", ""):
             with contextlib.suppress(FileNotFoundError):
-                os.replace(self.path + suffix, self.path + DAMAGED_SUFFIX + suffix)
+                os.replace(self.path + suffix, self.path + new_suffix + suffix)
         remove_database(self.path)
 
     def _mark_in_use(self, connection: sqlite3.Connection) -> None:
@@ -100,7 +103,11 @@ class ReplicaFile(StoreFile):
         execute("PRAGMA synchronous = NORMAL")
         for statement in (*TABLES, INDEX):
             execute(statement)
+        self._create_position_table(connection)
+        create_metadata_indexes(connection, self.path, POSITION_INDEX)
 
+    def _create_position_table(self, connection: sqlite3.Connection) -> None:
+        execute = connection.execute
         columns = {name for _, name, *_ in execute("PRAGMA table_info(log_place)")}
         if columns >= POSITION_COLUMNS.keys():
             return
@@ -174,7 +181,6 @@ class SqliteReplica(SqliteStore):
         self._delayed_reads: list[ReadOp] = []  # waiting for the buffered entries to be written
 
         self._expiry = ExpirySearch()
-        self._verifier = BackgroundReader(self._connect_readonly, self._query_failed)
         self._auditor = BackgroundReader(self._connect_readonly, self._query_failed)
         # The reader, the checkpointer and the snapshot thread each hold one while they use the file.
         self._read_lock = threading.Lock()
@@ -190,7 +196,7 @@ class SqliteReplica(SqliteStore):
             if not str(error).startswith(damage_prefix):
                 raise
             log.warn("{problem}; rebuilding it", problem=str(error).rpartition(": see")[0])
-            self._file.set_aside()
+            self._file.set_aside(DAMAGED_SUFFIX)
             super().open()
 
     def _load(self, connection: sqlite3.Connection) -> None:
@@ -277,7 +283,6 @@ class SqliteReplica(SqliteStore):
     def start(self, call_in_loop: Callable[..., object]) -> None:
         """Start the store's threads."""
         self._started = True
-        self._verifier.threaded = True
         self._auditor.threaded = True
         self._call_in_loop = call_in_loop
         snapshots.remove_leftovers(self.path)
@@ -403,9 +408,12 @@ class SqliteReplica(SqliteStore):
 
     # --- damage ---------------------------------------------------------------------------------------------------
 
-    def verify(self) -> None:
-        """Start checking the whole file in the background."""
-        self.submit(CallOp(lambda writer: self._verifier.run(verify), None))
+    def report_damage(self, error: sqlite3.Error) -> None:
+        """Fail the read instead of skipping the row, so that the file is rebuilt from another node."""
+        raise error
+
+    def _verify_if_due(self) -> None:
+        """Do nothing, because the replica's supervisor calls ``verify``."""
 
     def mark_damaged(self, reason: str, *, diverged: bool = False) -> None:
         """Stop using the file until it has been replaced.
@@ -440,9 +448,6 @@ class SqliteReplica(SqliteStore):
             self._query_failed(verification_error)
         if not self.damage:
             raise error
-
-    def _connect_readonly(self) -> sqlite3.Connection:
-        return connect(self.path, self.options.cache_bytes // 2, readonly=True)
 
     # --- the threads' side ----------------------------------------------------------------------------------------
 
@@ -501,7 +506,6 @@ class SqliteReplica(SqliteStore):
                 return 0
 
     def _close(self) -> None:
-        self._verifier.cancel()
         self._auditor.cancel()
         super()._close()
 
@@ -515,6 +519,9 @@ class SqliteReplica(SqliteStore):
             self._auditor.cancel()
             while self._connections:
                 self._connections.pop().close()
+            if self.diverged:
+                self._file.set_aside(DIVERGED_SUFFIX)
+                log.warn("the diverged file is kept as {path}", path=self.path + DIVERGED_SUFFIX)
 
             stopping = self.writer.stopping
             self._attach_connection(self._file.replace(op.source))

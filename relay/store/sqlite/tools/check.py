@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import os.path
 import sqlite3
+from contextlib import closing
 from itertools import islice
 from typing import Final
 
@@ -20,7 +21,7 @@ from relay.store.sqlite.checksums import find_mismatches
 from relay.store.sqlite.connection import connect
 from relay.store.sqlite.packing import FRAME_BYTES_SQL, FRAME_COUNT_SQL, read_as_packed
 from relay.store.sqlite.rollback_markers import describe_missing_wal
-from relay.store.sqlite.schema import APPLICATION_ID, VERSION
+from relay.store.sqlite.schema import APPLICATION_ID, SCHEMA, TABLES, VERSION
 
 CACHE_BYTES: Final = 16_777_216
 LOG_BYTES_MAX: Final = 1 << 30
@@ -172,6 +173,7 @@ def check_database(connection: sqlite3.Connection) -> CheckReport:
     execute = connection.execute
     version = execute("PRAGMA user_version").fetchone()[0]
     problems = [row[0] for row in execute(f"PRAGMA integrity_check({SHOWN_MAX})") if row[0] != "ok"]
+    problems += find_schema_damage(connection, version)
     read_as_packed(connection)
     if not problems and version >= COUNTERS_VERSION:
         problems = find_inconsistencies(connection)
@@ -197,6 +199,25 @@ def check_database(connection: sqlite3.Connection) -> CheckReport:
         free_bytes=execute("PRAGMA freelist_count").fetchone()[0] * page_bytes,
         problems=[" ".join(problem.split()) for problem in problems],
     )
+
+
+def find_schema_damage(connection: sqlite3.Connection, version: int) -> list[str]:
+    """Compare the definitions of the file's tables and indexes with those of a new file."""
+    columns = "SELECT name, upper(type), pk FROM pragma_table_info(?, 'main')"
+    if version != VERSION:
+        has_packed_rows = any(name == "more" for name, *_ in connection.execute(columns, ("publications",)))
+        return [f"the tables do not match schema version {version}"] if has_packed_rows else []
+
+    tables = {name for (name,) in connection.execute("SELECT name FROM sqlite_master WHERE type = 'table'")}
+    problems = [f"table {table} is missing" for table in TABLES if table not in tables]
+    indexes = "SELECT name FROM pragma_index_list(?, 'main') WHERE origin = 'c'"
+    with closing(sqlite3.connect(":memory:")) as reference:
+        reference.executescript(SCHEMA)
+        for table in TABLES:
+            for query in (columns, indexes):
+                missing = set(reference.execute(query, (table,))) - set(connection.execute(query, (table,)))
+                problems += [f"table {table} has a wrong definition of {name}" for name, *_ in sorted(missing)]
+    return problems
 
 
 def damaged_messages(connection: sqlite3.Connection) -> list[str]:

@@ -21,6 +21,7 @@ import attrs
 
 from relay.errors import ConfigError
 from relay.store.quota import OVERHEAD_BYTES
+from relay.store.sqlite import metadata
 from relay.store.sqlite.checksums import find_mismatches
 from relay.store.sqlite.connection import connect
 from relay.store.sqlite.errors import is_full
@@ -28,7 +29,7 @@ from relay.store.sqlite.file import prepare_schema
 from relay.store.sqlite.packing import FRAME_BYTES_SQL, FRAME_COUNT_SQL
 from relay.store.sqlite.rollback_markers import NUMBERS_SKIPPED, reset_epochs
 from relay.store.sqlite.schema import PURGE_COUNTER
-from relay.store.sqlite.tools.check import CACHE_BYTES, check_database, open_store
+from relay.store.sqlite.tools.check import CACHE_BYTES, SHOWN_MAX, check_database, open_store
 from relay.store.sqlite.tools.replace import StoreLock, put_in_place, remove_database
 
 NEW_SUFFIX: Final = ".repaired"
@@ -67,6 +68,8 @@ _LARGE_TABLES: Final = {
 
 The second pass uses a different index, which may reach rows that corruption hides from the first.
 """
+_DISPENSABLE_TABLES: Final = ("sessions", "session_messages", "last_values", "keys", "garbage")
+"""The tables in which a doubtful row can be deleted without losing a whole realm, channel or queue."""
 
 RECOUNT: Final = f"""
 INSERT OR IGNORE INTO realms SELECT realm, 'recovered.' || realm FROM (
@@ -182,7 +185,7 @@ def _repair_in_place(path: str) -> list[str]:
         if not report.problems:
             return []
 
-        integrity = connection.execute("PRAGMA quick_check(1)").fetchone()[0]
+        integrity = connection.execute("PRAGMA integrity_check(1)").fetchone()[0]
         if integrity != "ok":
             raise sqlite3.DatabaseError(integrity)
 
@@ -223,6 +226,7 @@ def _repair_by_copying(path: str, problem: str) -> RepairReport:
         version = old.execute("PRAGMA user_version").fetchone()[0]
         tables = [table for table in _PRIMARY_KEYS if version >= _ADDED_IN_VERSION.get(table, 0)]
         unread = [table for table in tables if not _copy_table(old, new, table)]
+        conflicts = _resolve_conflicts(old, new)
         _drop_damaged(new)
         _recount(new)
 
@@ -240,7 +244,33 @@ def _repair_by_copying(path: str, problem: str) -> RepairReport:
     finally:
         old.close()
         new.close()
-    return RepairReport(put_in_place(path, new_path, DAMAGED_SUFFIX), [problem], rows, unread)
+    return RepairReport(put_in_place(path, new_path, DAMAGED_SUFFIX), [problem, *conflicts], rows, unread)
+
+
+def _resolve_conflicts(old: sqlite3.Connection, new: sqlite3.Connection) -> list[str]:
+    """Describe the metadata whose two copies differ in ``old``, and delete it from ``new`` if it is dispensable.
+
+    There is no way to tell which copy is right.
+    """
+    problems = []
+    for index in (*metadata.INDEXES, *metadata.NAME_INDEXES):
+        try:
+            rows = metadata.find_conflicting_rows(old, index)
+        except sqlite3.Error as error:
+            problems.append(f"table {index.table} could not be verified: {error}")
+            continue
+        if not rows:
+            continue
+
+        action = "kept one version of"
+        if index.table in _DISPENSABLE_TABLES:
+            action = "deleted"
+            placeholders = ",".join("?" * len(rows[0]))
+            new.executemany(f"DELETE FROM {index.table} WHERE ({index.columns}) = ({placeholders})", rows)
+        if index.table == "session_messages":
+            new.executemany("DELETE FROM sessions WHERE id = ?", [(session,) for session, *_ in rows])
+        problems.append(f"{action} these rows of {index.table} ({index.columns}): {rows[:SHOWN_MAX]}")
+    return problems
 
 
 def _drop_damaged(connection: sqlite3.Connection) -> None:
@@ -250,8 +280,12 @@ def _drop_damaged(connection: sqlite3.Connection) -> None:
         key_matches = " AND ".join(f"{column} = ?" for column in table.key)
         connection.execute(f"DELETE FROM {table.name} WHERE {key_matches}", key)
         if table.name == "session_parts":
-            connection.execute("DELETE FROM session_parts WHERE session = ?", key[:1])
             connection.execute("DELETE FROM sessions WHERE id = ?", key[:1])
+        elif table.name == "session_frames":
+            connection.execute(
+                "DELETE FROM sessions WHERE id IN (SELECT session FROM session_messages WHERE frame = ?)", key
+            )
+    connection.execute("DELETE FROM session_parts WHERE session NOT IN (SELECT id FROM sessions)")
     connection.execute("COMMIT")
 
 

@@ -231,6 +231,8 @@ class StoreCommandTests(TestCase):
 
     def test_compact_frees_pages_and_keeps_data(self) -> None:
         store = self.open_store()
+        # Add enough data to outweigh the first page of every table and index.
+        store.history.append([HistoryAppend("r", "c0", bytes(100_000), 1, Retention())], lambda _: None)
         for n in range(CHANNELS - 1):
             store.history.purge("r", f"c{n}", lambda _: None)
         store.tick()

@@ -8,7 +8,7 @@ from pathlib import Path
 from twisted.trial.unittest import SynchronousTestCase
 
 from relay.config.store import Store
-from relay.errors import ConfigError, InternalError
+from relay.errors import ConfigError
 from relay.interfaces.records import (
     DEAD,
     RETRY,
@@ -93,26 +93,61 @@ class ChecksumTests(SynchronousTestCase):
         tables = {problem.split("of table ")[1].split()[0] for problem in check_file(self.path).problems}
         self.assertEqual(tables, {table.name for table in checksums.TABLES})
 
-    def test_a_damaged_message_fails_its_read_and_names_the_file(self):
-        self.flip_bit_in(b"PUBLICATION")
+    def test_a_damaged_job_is_skipped_without_shortening_the_page(self):
         self.flip_bit_in(b"WAITING")
         store = self.open()
-        self.assertIsInstance(self.read(store).error, InternalError)
+        self.assertEqual([message.frame for message in store.reader.load("r", "q", 0, 1, dead=False)], [b"revived"])
+        self.assertIn(f"{self.path} is damaged (message 1 of", store.damage)
+
+    def test_a_job_with_invalid_text_is_skipped(self):
+        self.sql("UPDATE messages SET ordering_key = CAST(x'ff' AS TEXT) WHERE number = 1")
+        self.assertEqual([message.frame for message in self.load(self.open())], [b"revived"])
+
+    def test_a_damaged_publication_is_skipped_and_ends_the_recoverable_range(self):
+        self.flip_bit_in(b"PUBLICATION")
+        store = self.open()
+        page = self.read(store)
+        self.assertEqual([publication.frame for publication in page.publications], [b"first", b"third"])
+        self.assertEqual(page.first, 3)
         self.assertIn(f"{self.path} is damaged (publication 2 of", store.damage)
-        self.assertIsInstance(self.load(store), InternalError)
-        self.assertEqual(self.read(store, "d").retained.frame, b"RETAINED")
 
     def test_a_changed_timestamp_is_damage(self):
         self.sql("UPDATE publications SET at_ms = at_ms - (1 << 40) WHERE offset = 3")
-        self.assertIsInstance(self.read(self.open()).error, InternalError)
+        self.assertEqual([publication.offset for publication in self.read(self.open()).publications], [1, 2])
 
-    def test_damaged_values_and_sessions_stop_the_start(self):
-        for needle in (b"RETAINED", b"VALUE", b"STATE", b"UNDELIVERED"):
-            intact = Path(self.path).read_bytes()
-            self.flip_bit_in(needle)
-            self.assertIn(f"{self.path} is damaged", str(self.assertRaises(ConfigError, self.open)))
-            Path(self.path).write_bytes(intact)
-            self.open().stop()
+    def test_a_damaged_last_value_is_skipped(self):
+        self.flip_bit_in(b"RETAINED")
+        store = self.open()
+        self.assertEqual([value.channel for value in store.last_values.take()], ["v"])
+        self.assertIn("the last value of channel 'd'", store.damage)
+        self.assertIsNone(self.read(store, "d").retained)
+
+    def assert_session_is_skipped(self):
+        store = self.open()
+        self.assertEqual(store.sessions.take(), [])
+        self.assertIn("stored session", store.damage)
+
+    def test_a_session_with_damaged_state_is_skipped(self):
+        self.flip_bit_in(b"STATE")
+        self.assert_session_is_skipped()
+
+    def test_a_session_with_a_damaged_message_is_skipped(self):
+        self.flip_bit_in(b"UNDELIVERED")
+        self.assert_session_is_skipped()
+
+    def test_verification_finds_damage_that_nobody_reads(self):
+        self.flip_bit_in(b"BURIED")
+        store = self.open()
+        store.verify()
+        store.run_once()
+        self.assertIn("of table dead", store.damage)
+
+    def test_a_session_is_never_given_to_another_user(self):
+        path = Path(self.path)
+        path.write_bytes(path.read_bytes().replace(b"mqttrud", b"mqttrtd", 1))
+        self.assertIn("is damaged", str(self.assertRaises(ConfigError, self.open)))
+        repair(self.path)
+        self.assertEqual(self.open().sessions.take(), [])
 
     def test_repair_drops_damaged_messages(self):
         self.flip_bit_in(b"PUBLICATION")

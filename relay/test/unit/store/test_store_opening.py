@@ -150,7 +150,9 @@ class OpenTests(FileCase):
         store.stop()
 
         connection = sqlite3.connect(self.path)
-        connection.executescript("ALTER TABLE keys DROP COLUMN digest; PRAGMA user_version = 2;")
+        connection.executescript(
+            "DROP INDEX keys_by_age; ALTER TABLE keys DROP COLUMN digest; PRAGMA user_version = 2;"
+        )
         connection.close()
         _repair_by_copying(self.path, "a test")
 

@@ -10,7 +10,7 @@ from unittest import mock
 from twisted.trial.unittest import SynchronousTestCase
 
 from relay.config.store import Store
-from relay.errors import Full, InternalError
+from relay.errors import Full
 from relay.interfaces.records import HistoryAppend, HistoryQuery, Retention
 from relay.store.quota import OVERHEAD_BYTES
 from relay.store.sqlite.history_writer import ChannelWriter
@@ -175,7 +175,8 @@ class PackingTests(SynchronousTestCase):
         store.tick()
         store.run_once()
         self.assertEqual(check_file(store.path).publications, 17)
-        self.assertIsInstance(self.read(store, "few", limit=1).error, InternalError)
+        self.assertEqual(self.read(store, "few", limit=1).publications, ())
+        self.assertIn("fails its checksum", store.damage)
 
         store.stop()
         self.assertEqual(repair(store.path).rows["publications"], 10)
@@ -188,7 +189,8 @@ class PackingTests(SynchronousTestCase):
         store = self.open()
         self.append(store, self.run_of(FRAMES))
         store.writer.connection.execute("UPDATE publications SET more = more - 1")
-        self.assertIsInstance(self.read(store, limit=99).error, InternalError)
+        self.assertEqual(self.read(store, limit=99).publications, ())
+        self.assertIn("fails its checksum", store.damage)
 
     def older_file(self, version):
         store = self.open()

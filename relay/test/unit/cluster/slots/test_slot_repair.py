@@ -161,7 +161,7 @@ class RepairTests(SynchronousTestCase):
         self.cluster.publish(self.leader, "c", b"ours")
         self.assert_rebuilt(self.victim, "divergence")
 
-    def test_a_log_that_forked_below_the_commit_index_is_replaced(self):
+    def fork_and_rebuild(self):
         cluster = self.cluster
         other = self.victim % 3 + 1
         cluster.groups.run(3)
@@ -186,6 +186,22 @@ class RepairTests(SynchronousTestCase):
         for node in (self.leader, other):
             cluster.groups.restore_link(self.victim, node)
         self.assert_rebuilt(self.victim, "divergence")
+
+    def test_a_fork_starts_a_new_epoch_on_every_node(self):
+        before = self.cluster.read(self.leader, "c")
+        self.fork_and_rebuild()
+        pages = [self.cluster.read(node, "c") for node in self.cluster.nodes]
+        ((epoch, purge_count),) = {(page.epoch, page.forgotten) for page in pages}
+        self.assertNotEqual(epoch, before.epoch)
+        self.assertNotEqual(purge_count, before.forgotten)
+
+    def test_a_forked_file_is_kept(self):
+        self.fork_and_rebuild()
+        self.assertIn(b"lost", Path(f"{self.path}.diverged").read_bytes())
+
+    def test_a_log_that_forked_below_the_commit_index_is_replaced(self):
+        cluster = self.cluster
+        self.fork_and_rebuild()
         self.assertEqual(self.frames(self.victim)[len(PAYMENTS) :], [b"kept", b"after"])
 
         cluster.kill(self.victim)
