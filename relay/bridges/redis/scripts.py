@@ -13,7 +13,7 @@ The scripts use these keys, in which NUL stands for a zero byte:
 - The channel's key followed by ``NUL EPOCH NUL KEY`` holds the offset, digest and expiry for an idempotency key.
 - ``PREFIX:DATABASE:forgotten`` is a hash of 256 counters. Deleting a channel increments one of them, so that readers
   can detect the deletion. On a single server, its field ``primary`` holds the run ID, replication ID and epoch suffix
-  that the latest script saw.
+  that the latest script saw. Its field ``base`` is added to every counter, and changes with the epoch suffix.
 - ``PREFIX:DATABASE:lineage`` holds the replication ID that the Redis server had when these scripts first ran. A
   server gets a new replication ID whenever it restarts or is promoted to primary, so a mismatch reveals either event.
 
@@ -263,7 +263,14 @@ local low, high, since, limit, bytes_left = ARGV[5], ARGV[6], tonumber(ARGV[7]),
 local backwards = ARGV[10] == '1'
 local slot = ARGV[11]
 local state = find(name, now, idle, slot)
-local forgotten = number(redis.call('HGET', deletions, slot))
+-- The epoch of an empty channel is derived from this count, so it must also change when Redis may have lost writes.
+local base_run, base = string.match(redis.call('HGET', deletions, 'base') or '', '(%S+) (%d+)')
+if base_run ~= run then
+  local time = redis.call('TIME')
+  base = text(time[1] * 1000000 + time[2])
+  redis.pcall('HSET', deletions, 'base', run .. ' ' .. base)
+end
+local forgotten = number(base) + number(redis.call('HGET', deletions, slot))
 if not state then return {'', 1, 0, {}, {}, forgotten} end
 local rows = {}
 while #rows < limit and bytes_left > 0 do

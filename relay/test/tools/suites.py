@@ -36,6 +36,7 @@ EXTENDED_MODULES = frozenset(
         "test_production",
         "test_queue_node",
         "test_raft_processes",
+        "test_recovery_model",
         "test_reload_settings",
         "test_renamed_names",
         "test_runner",

@@ -18,6 +18,7 @@ from zope.interface import implementer
 
 from relay.bridges.redis.client import RedisClient
 from relay.bridges.redis.connection import Word
+from relay.bridges.redis.state.damage import decode_or_skip
 from relay.bridges.redis.state.keyspace import OUT_OF_MEMORY, PRELUDE, Keyspace, report_to
 from relay.bridges.redis.state.poller import Poller
 from relay.errors import Full, RelayError
@@ -197,11 +198,16 @@ class RedisLastValues:
     def _track(self, key: ChannelKey, packed: bytes | None) -> LastValue:
         """Decode a stored value or deletion, and record that it is being reported."""
         self._unverified.discard(key)
-        if not packed:
+        value = decode_or_skip(f"the last value of {key}", _decode, key, packed) if packed else None
+        if value is None:
             return LastValue(*key, b"", 0, epoch=self._epochs.pop(key, ""))
-        epoch, offset, expires_ms, at_ms, frame = msgpack.decode(_ARRAY_OF_FIVE + packed)
-        self._epochs[key] = epoch
-        return LastValue(*key, frame, at_ms, expires_ms, offset, epoch)
+        self._epochs[key] = value.epoch
+        return value
+
+
+def _decode(key: ChannelKey, packed: bytes) -> LastValue:
+    epoch, offset, expires_ms, at_ms, frame = msgpack.decode(_ARRAY_OF_FIVE + packed)
+    return LastValue(*key, frame, at_ms, expires_ms, offset, epoch)
 
 
 def _encode(value: LastValue) -> bytes:

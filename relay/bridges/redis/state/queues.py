@@ -13,6 +13,7 @@ from zope.interface import implementer
 from relay.bridges.redis.client import RedisClient
 from relay.bridges.redis.history import REALM_LIMIT_REACHED
 from relay.bridges.redis.state import queue_scripts as scripts
+from relay.bridges.redis.state.damage import decode_or_skip
 from relay.bridges.redis.state.keyspace import OUT_OF_MEMORY, partition_of, report_to
 from relay.bridges.redis.state.queue_partition import QueuePartition
 from relay.config.store import Store
@@ -183,9 +184,11 @@ class RedisQueues:
                 scripts.LOAD, _name(realm, queue), _list_name(dead), after, count, LOAD_BYTES_MIN
             )
             now_ms = self._now_ms()
-            for row in rows:
-                item = _decode_item(*row)
-                after = item.number
+            for number, body, status in rows:
+                after = number
+                item = decode_or_skip(f"message {number} of queue {queue}", _decode_item, number, body, status)
+                if item is None:
+                    continue
                 if dead or not 0 < item.expires_ms <= now_ms:
                     items.append(item)
                     size += len(item.frame)

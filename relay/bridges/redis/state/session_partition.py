@@ -14,6 +14,7 @@ from msgspec import msgpack
 from relay.bridges.redis.client import RedisClient
 from relay.bridges.redis.connection import Word
 from relay.bridges.redis.state import session_scripts as scripts
+from relay.bridges.redis.state.damage import decode_or_skip
 from relay.bridges.redis.state.keyspace import OUT_OF_MEMORY, Keyspace
 from relay.errors import Full, RelayError
 from relay.interfaces.records import OwnedSession, SessionChange, StoredSession
@@ -116,7 +117,9 @@ class SessionPartition:
         self._interrupted_adoptions -= wanted
 
         for row in rows:
-            session = _decode_session(*row)
+            session = decode_or_skip("a stored session", _decode_session, *row)
+            if session is None:
+                continue
             self.held.add(session.number)
             self._observer.session_adopted(session)
 

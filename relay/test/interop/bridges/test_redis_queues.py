@@ -85,6 +85,15 @@ class RedisQueueTests(QueueContract, RedisTestCase):
         await measure()
         self.assertIsNone(await self.put_error(store))
 
+    async def test_damaged_job_is_skipped(self):
+        store = self.store()
+        job = self.message()
+        await self.put(store, job, self.message())
+        (key,) = self.redis.call("KEYS", "*waiting-messages:*")
+        self.redis.call("HSET", key, job.number, "damaged")
+        items = await self.ask(store, store.queues.load, job.realm, job.queue, 0, 1, False)
+        self.assertEqual([item.number for item in items], [job.number + 1])
+
     async def test_former_owner_cannot_write(self):
         former = self.store()
         current = self.store()

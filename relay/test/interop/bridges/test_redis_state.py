@@ -142,6 +142,12 @@ class LastValueTests(StateTestCase):
         await self.store.read_changes()
         return {channel: frame for channel, frame in self.cache.items() if frame}
 
+    async def test_damaged_value_is_skipped(self):
+        await self.write(a=b"1", b=b"2")
+        (key,) = self.redis.call("KEYS", "*:values")
+        self.redis.call("HSET", key, "r\0a", "damaged")
+        self.assertEqual(await self.cached(), {"b": b"2"})
+
     async def test_reader_that_missed_tombstones_reloads(self):
         self.patch(last_values, "TOMBSTONES_MAX", 1)
         self.patch(last_values, "ROWS_MAX", 1)
@@ -197,6 +203,14 @@ class SessionTests(StateTestCase):
         await super().setUp()
         self.first = Holder(self.client, "first")
         self.second = Holder(self.client, "second")
+
+    async def test_damaged_session_is_skipped(self):
+        await self.first.write(1, OWNER)
+        await self.first.write(2, ("mqtt", "r", "bob", "phone"))
+        (key,) = self.redis.call("KEYS", "*:session:1")
+        self.redis.call("HSET", key, "owner", "damaged")
+        await self.second.partition.adopt_some("first")
+        self.assertEqual([session.number for session in self.second.adopted], [2])
 
     async def test_adopted_session_has_all_changes(self):
         number = 2**62 + 1

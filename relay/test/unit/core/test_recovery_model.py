@@ -3,121 +3,20 @@
 import os
 from tempfile import TemporaryDirectory
 
-from hypothesis import HealthCheck, Phase, settings
+from hypothesis import settings
 from hypothesis import strategies as st
-from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule, run_state_machine_as_test
+from hypothesis.stateful import rule, run_state_machine_as_test
 from twisted.trial.unittest import SynchronousTestCase
 
-from relay.config import ChannelRule, Config
-from relay.config.history import ChannelHistory
 from relay.config.store import Store
 from relay.interfaces.records import HistoryAppend, Retention
 from relay.store.memory.store import MemoryStore
 from relay.store.sqlite.store import SqliteStore
 from relay.store.sqlite.tools.backup import backup, restore
-from relay.test.support.fixtures.core import Core
+from relay.test.support.clusters.whole_cluster import WholeCluster
+from relay.test.support.fixtures.core import FakeClient
+from relay.test.support.models.recovery_model import SETTINGS, RecoveryMachine, config_for
 from relay.wire import kinds
-from relay.wire.handshake import Subscribed, read
-
-MESSAGES_MAX = 4
-SETTINGS = settings(
-    max_examples=15,
-    phases=[Phase.generate],
-    report_multiple_bugs=False,
-    stateful_step_count=12,
-    deadline=None,
-    derandomize=True,
-    suppress_health_check=list(HealthCheck),
-)
-
-
-class RecoveryMachine(RuleBasedStateMachine):
-    """Changes one channel's history. After each step, recovers from every position that a client could have.
-
-    Attributes:
-        bodies: The publications of the current epoch, of which the first ``trimmed`` are no longer stored.
-        epochs: The epochs that clients have been given for the current history.
-        lost_epochs: Those of earlier histories.
-    """
-
-    def __init__(self):
-        super().__init__()
-        self.published = 0
-        self.bodies = []
-        self.trimmed = 0
-        self.epochs = []
-        self.lost_epochs = []
-
-    def now_ms(self):
-        return int(self.core.hub.unix_time() * 1000)
-
-    def start_core(self, kind):
-        history = ChannelHistory(kind=kind, messages_max=MESSAGES_MAX)
-        self.core = Core(Config(channels=(ChannelRule(pattern="room", history=history),)))
-        self.client = self.core.connect("ann")
-
-    def flush(self):
-        self.core.clock.advance(0)
-
-    def trim(self):
-        """Enforce the retention limit, if the store does not do so by itself."""
-
-    def request(self, kind, body):
-        self.client.send(kind, "room", body)
-        self.flush()
-        return self.client.receive(kinds.REPLY, kinds.EVENT)
-
-    def subscribe(self, **options):
-        reply, *events = self.request(kinds.SUBSCRIBE, options)
-        self.request(kinds.UNSUBSCRIBE, None)
-        return read(reply, Subscribed), [event.body for event in events]
-
-    def replace_history(self, bodies, trimmed):
-        self.bodies = list(bodies)
-        self.trimmed = trimmed
-        self.lost_epochs += self.epochs
-        self.epochs = []
-
-    @rule(count=st.integers(1, 3))
-    def publish(self, count):
-        for _ in range(count):
-            self.published += 1
-            self.bodies.append(b"%d" % self.published)
-            self.request(kinds.PUBLISH, self.bodies[-1])
-        self.trim()
-        self.trimmed = max(self.trimmed, len(self.bodies) - MESSAGES_MAX)
-
-    @precondition(lambda self: self.bodies)
-    @rule()
-    def purge(self):
-        self.store.history.purge("default", "room", lambda error: None)
-        self.flush()
-        self.replace_history([], 0)
-
-    def check_recovery(self, offset, epoch, is_complete):
-        reply, bodies = self.subscribe(since={"offset": offset, "epoch": epoch})
-        assert reply.recovered is is_complete, (offset, epoch, reply)
-        assert bodies == (self.bodies[offset:] if is_complete else [])
-
-    @invariant()
-    def recovered_means_that_nothing_was_missed(self):
-        reply, _ = self.subscribe()
-        if reply.epoch not in self.epochs:
-            self.epochs.append(reply.epoch)
-
-        self.check_recovery(0, "", is_complete=not self.trimmed)
-        for epoch in self.lost_epochs:
-            self.check_recovery(len(self.bodies), epoch, is_complete=False)
-        for epoch in self.epochs:
-            for offset in range(len(self.bodies) + 2):
-                self.check_recovery(offset, epoch, is_complete=self.trimmed <= offset <= len(self.bodies))
-
-    @invariant()
-    def history_requests_accept_the_same_epochs(self):
-        stored = self.bodies[max(1, self.trimmed) :]
-        for epoch in self.epochs + self.lost_epochs:
-            *replies, _ = self.request(kinds.HISTORY, {"after": 1, "epoch": epoch})
-            assert [reply.body for reply in replies] == (stored if epoch in self.epochs else [])
 
 
 class MemoryMachine(RecoveryMachine):
@@ -125,7 +24,8 @@ class MemoryMachine(RecoveryMachine):
         super().__init__()
         self.start_core("memory")
         self.store = MemoryStore(Store(memory_bytes_max=100_000), self.now_ms, os.urandom)
-        self.core.memory = self.store.history
+        self.history = self.store.history
+        self.core.memory = self.history
 
     @rule()
     def evict(self):
@@ -147,7 +47,8 @@ class SqliteMachine(RecoveryMachine):
         self.start_core("durable")
         self.store = SqliteStore(self.path, Store(), self.now_ms, os.urandom)
         self.store.open()
-        self.core.durable = self.store.history
+        self.history = self.store.history
+        self.core.durable = self.history
 
     def flush(self):
         super().flush()
@@ -180,9 +81,90 @@ class SqliteMachine(RecoveryMachine):
         self.replace_history(*self.backed_up)
 
 
+class ClusterMachine(RecoveryMachine):
+    """Three nodes, of which the client may use any."""
+
+    def __init__(self, kind):
+        super().__init__()
+        self.directory = TemporaryDirectory()
+        self.cluster = WholeCluster(self.directory.name, config_for(kind))
+        for node in self.cluster.cores:
+            self.cluster.share_histories(node)
+        self.connect_to(1)
+
+    def slot(self, node):
+        return self.cluster.slots.nodes[node].slots.group_for("default", "room")
+
+    def flush(self):
+        self.cluster.run(0.05)
+
+    def request(self, kind, body):
+        self.client.send(kind, "room", body)
+        self.cluster.until(lambda: self.client.inbox)
+        return self.client.receive(kinds.REPLY, kinds.EVENT)
+
+    def teardown(self):
+        self.cluster.close()
+        self.directory.cleanup()
+
+    @rule(node=st.integers(1, 3))
+    def connect_to(self, node):
+        self.node = node
+        self.core = self.cluster.cores[node]
+        self.client = FakeClient(self.core)
+        self.client.send(kinds.HELLO, "", {}, seq=0)
+        self.cluster.until(lambda: self.client.inbox)
+        self.client.inbox.clear()
+
+
+class DurableClusterMachine(ClusterMachine):
+    def __init__(self):
+        super().__init__("durable")
+        self.history = self.core.durable
+
+    def trim(self):
+        self.flush()
+        for node in self.cluster.cores:
+            self.slot(node).store.tick()
+        self.flush()
+
+    @rule()
+    def restore_from_another_node(self):
+        store = self.slot(self.node).store
+        store.mark_damaged("is damaged")
+        self.cluster.until(lambda: not store.damage)
+        self.flush()
+
+    @rule()
+    def report_lost_entries(self):
+        slot = self.slot(self.node)
+        index = slot.group.status().committed
+        self.cluster.until(lambda: slot.supervisor.record_fork(self.node, index))
+        self.flush()
+        self.replace_history(self.bodies, self.trimmed)
+
+
+class MemoryClusterMachine(ClusterMachine):
+    def __init__(self):
+        super().__init__("memory")
+        self.history = self.cluster.memories[self.node].history
+
+    @rule()
+    def hand_over_leadership(self):
+        (leader,) = [node for node in self.cluster.cores if self.slot(node).group.leading]
+        self.slot(leader).group.transfer(leader % 3 + 1, lambda *result: None)
+        self.cluster.run(1)
+
+
 class RecoveryModelTests(SynchronousTestCase):
     def test_memory_store(self):
         run_state_machine_as_test(MemoryMachine, settings=SETTINGS)
 
     def test_sqlite_store(self):
         run_state_machine_as_test(SqliteMachine, settings=SETTINGS)
+
+    def test_durable_history_in_a_cluster(self):
+        run_state_machine_as_test(DurableClusterMachine, settings=settings(SETTINGS, max_examples=5))
+
+    def test_memory_history_in_a_cluster(self):
+        run_state_machine_as_test(MemoryClusterMachine, settings=settings(SETTINGS, max_examples=5))

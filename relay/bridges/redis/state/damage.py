@@ -1,0 +1,26 @@
+"""Keeps one damaged record in Redis from failing the whole page that it is read with."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any, TypeVar
+
+from msgspec import DecodeError
+from twisted.logger import Logger
+
+log = Logger(namespace="relay.bridges.redis_store")
+
+T = TypeVar("T")
+
+
+def decode_or_skip(description: str, decode: Callable[..., T], *fields: Any) -> T | None:
+    """Return ``decode(*fields)``. If the record is malformed, log its ``description`` and return None."""
+    try:
+        return decode(*fields)
+    except (DecodeError, TypeError, ValueError) as error:
+        log.error(
+            "{record} is damaged in Redis ({error}) and was skipped; check Redis's disk and memory",
+            record=description,
+            error=str(error),
+        )
+        return None
