@@ -24,6 +24,8 @@ from relay.store.sqlite.bulk_statements import BulkStatement
 
 MODULUS: Final = (1 << 31) - 1
 MISSING: Final = -1
+INVALID: Final = -2
+"""Stands in for the checksum of a row whose message is no longer a blob."""
 PAGE_ROWS: Final = 2000
 """The maximum number of rows that ``scan_page`` reads at a time."""
 PAGE_BYTES: Final = 4 << 20
@@ -122,8 +124,9 @@ def scan_page(connection: sqlite3.Connection, table: CheckedTable, after: Sequen
     key = ", ".join(table.key)
     message = table.message
     where = f"WHERE ({key}) > ({', '.join('?' * len(after))})" if after else ""
+    stored_sql = f"iif(typeof({message}) = 'blob', checksum, {INVALID})"
     columns_json, messages = connection.execute(
-        f"SELECT json_group_array(json_array(json_array({key}), checksum, length(CAST({message} AS BLOB)),"
+        f"SELECT json_group_array(json_array(json_array({key}), {stored_sql}, length(CAST({message} AS BLOB)),"
         f" {table.text}, {table.numbers})), CAST(group_concat({message}, '') AS BLOB) FROM (SELECT t.* FROM (SELECT *,"
         f" sum(size) OVER (ORDER BY {key} ROWS UNBOUNDED PRECEDING) - size AS before FROM (SELECT {key},"
         f" length({message}) AS size FROM {table.name} {where} ORDER BY {key} LIMIT {PAGE_ROWS})) w"

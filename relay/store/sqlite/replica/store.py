@@ -509,11 +509,22 @@ class SqliteReplica(SqliteStore):
         self._auditor.cancel()
         super()._close()
 
+    def _complete_diverged_file(self) -> None:
+        """Write the buffered entries, which may be acknowledged publications that no other node has."""
+        self.writer.trimmer.cancel_tasks()
+        try:
+            self.writer.run(())
+        except StoreFailed as error:
+            log.warn("the diverged file lacks its latest entries: {error}", error=str(error))
+
     def _replace_file(self, op: RestoreOp) -> None:
         """Replace the database file with a copy from another node.
 
         The copy is renamed into place, which needs no additional disk space and works however damaged the old file is.
         """
+        if self.diverged:
+            self._complete_diverged_file()
+
         with self._read_lock, self._checkpoint_lock, self._copy_lock:
             self._verifier.cancel()
             self._auditor.cancel()

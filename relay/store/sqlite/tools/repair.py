@@ -68,6 +68,7 @@ _LARGE_TABLES: Final = {
 
 The second pass uses a different index, which may reach rows that corruption hides from the first.
 """
+_COLUMN_TYPES: Final = {"INTEGER": int, "TEXT": str, "BLOB": bytes}
 _DISPENSABLE_TABLES: Final = ("sessions", "session_messages", "last_values", "keys", "garbage")
 """The tables in which a doubtful row can be deleted without losing a whole realm, channel or queue."""
 
@@ -296,9 +297,10 @@ def _copy_table(old: sqlite3.Connection, new: sqlite3.Connection, table: str) ->
     columns = new.execute(f"PRAGMA table_info({table})").fetchall()
     # Rows from an older schema lack the trailing columns, which have defaults.
     required_columns = sum(default is None for _, _, _, _, default, _ in columns)
+    types = [_COLUMN_TYPES[declared_type] for _, _, declared_type, *_ in columns]
 
     for row in salvager.rows(new):
-        if required_columns <= len(row) <= len(columns) and not any(value is None for value in row):
+        if required_columns <= len(row) <= len(columns) and all(map(isinstance, row, types)):
             names = ",".join(name for _, name, *_ in columns[: len(row)])
             new.execute(f"INSERT OR IGNORE INTO {table} ({names}) VALUES ({','.join('?' * len(row))})", row)
     new.execute("COMMIT")

@@ -158,6 +158,15 @@ class ChecksumTests(SynchronousTestCase):
         self.assertEqual([publication.offset for publication in self.read(store).publications], [1, 3])
         self.assertEqual(store.sessions.take(), [])
 
+    def test_check_finds_a_message_that_has_turned_into_text(self):
+        self.sql("UPDATE messages SET frame = CAST(frame AS TEXT) WHERE number = 1")
+        self.assertEqual(check_file(self.path).problems, ["row 1 of table messages fails its checksum"])
+
+    def test_repair_drops_a_row_with_a_wrong_type(self):
+        self.sql("UPDATE messages SET priority = x'01' WHERE number = 1")
+        repair(self.path)
+        self.assertEqual([message.frame for message in self.load(self.open())], [b"revived"])
+
     def test_older_rows_get_checksums_after_the_start(self):
         def rows_without_checksum():
             queries = (f"SELECT count(*) FROM {table.name} WHERE checksum < 0" for table in checksums.TABLES)
