@@ -59,8 +59,7 @@ class VerificationTests(SynchronousTestCase):
                 verify(connection)
                 if digest_of(connection) == digest:
                     unnoticed.append(before[page])
-        # The page with the file's change counter holds nothing that is replicated.
-        self.assertEqual([b"moment" in page for page in unnoticed], [True])
+        self.assertEqual(unnoticed, [])
 
     def test_dead_letters_do_not_depend_on_when_a_replica_trims(self):
         """A consumer rejects two messages, one of which expired while it was being processed."""
