@@ -241,7 +241,7 @@ class RedisHistory:
                     tuple(Publication(*row) for row in publications),
                     Publication(*retained) if retained else None,
                     None,
-                    0 if query.after else period + evicted,
+                    period + evicted,
                 )
             )
 
