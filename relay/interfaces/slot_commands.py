@@ -302,7 +302,8 @@ class ReportDigest(msgspec.Struct, array_like=True, tag="digest"):
 class ResetEpochs(msgspec.Struct, array_like=True, tag="epochs"):
     """Give every channel a new epoch, because the group has lost entries that ``node`` had committed.
 
-    ``index`` is the first index after that node's log. The command needs feature level 3.
+    ``index`` is the first index after that node's log, or that of the audit that revealed the difference.
+    The command needs feature level 3.
     """
 
     node: Whole

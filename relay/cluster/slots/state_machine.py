@@ -14,7 +14,7 @@ from relay.cluster.raft.types import Entry
 from relay.cluster.slots.interfaces import AppliedEntry, IncomingCopy, ReplicaStore
 from relay.interfaces import IFileReplicaMachine
 from relay.interfaces.records import LastValue, Publication
-from relay.interfaces.slot_commands import Appends, Operation, SetLastValues, values_of
+from relay.interfaces.slot_commands import Appends, Operation, ReportDigest, SetLastValues, values_of
 
 OnPublication = Callable[[str, str, str, Publication], object]
 """A callback that receives the realm, channel, epoch and publication for each stored publication.
@@ -40,7 +40,7 @@ class SlotMachine:
         self.on_values: Callable[[Sequence[LastValue]], object] | None = None
         """Called with the replicated last values of channels without history."""
         self.on_executed: Callable[[Operation], object] | None = None
-        """Called with each operation that was executed."""
+        """Called with each operation that was executed, and with every digest report."""
         self._snapshot = b""
         self._on_drained: Callable[[], object] | None = None
         self._on_publication = on_publication
@@ -89,6 +89,11 @@ class SlotMachine:
             return  # ``on_restored`` reports the gap
 
         operation = entry.command.operation if entry.was_executed and entry.command else None
+        if entry.command is not None and type(entry.command.operation) is ReportDigest:
+            # A diverged replica may have missed a node's earlier commands, and so skips all its later ones. It must
+            # still see that node's digests, or it would never notice.
+            operation = entry.command.operation
+
         if type(operation) is Appends:
             unsubscribed: set[tuple[str, str]] = set()
             for append in entry.batch:

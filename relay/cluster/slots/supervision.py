@@ -66,6 +66,7 @@ class ReplicaSupervisor:
         self._is_proposing = False  # one of this object's commands is in flight
         self._reported_index = 0  # the index of the audit for which this node last reported
         self._reports: dict[int, dict[int, bytes]] = {}  # by audit and node
+        self._is_reporting_divergence = False
         self._recorded_forks: dict[int, int] = {}  # the index in the last ``ResetEpochs`` for each node
         self._lacks_majority_digest = False
 
@@ -170,10 +171,23 @@ class ReplicaSupervisor:
 
         if majority_digest is not None or len(votes) > 1:
             self._lacks_majority_digest = majority_digest is None
-        if majority_digest is not None and majority_digest != own_digest:
+        if majority_digest is not None and majority_digest != own_digest and not self._is_reporting_divergence:
+            self._report_divergence(index)
+
+    def _report_divergence(self, index: int) -> None:
+        """Start new epochs, because this replica's clients may have seen other publications, and stop using it."""
+
+        def mark_diverged(entry: AppliedEntry | None = None, error: RelayError | None = None) -> None:
+            self._is_reporting_divergence = False
             self._store.mark_damaged(
                 f"has diverged: it differs from a majority at entry {index} of the log", diverged=True
             )
+
+        if self._level.allows(LEVEL_3):
+            self._is_reporting_divergence = True
+            self._proposer.send(ResetEpochs(self._group.node, index), mark_diverged)
+        else:
+            mark_diverged()
 
     def _propose(self, operation: AdvanceTime | Audit | ReportDigest | ResetEpochs) -> None:
         def done(entry: AppliedEntry | None, error: RelayError | None) -> None:

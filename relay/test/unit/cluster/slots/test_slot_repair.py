@@ -161,6 +161,19 @@ class RepairTests(SynchronousTestCase):
         self.cluster.publish(self.leader, "c", b"ours")
         self.assert_rebuilt(self.victim, "divergence")
 
+    def test_a_replica_that_skips_the_others_commands_is_outvoted_and_ends_the_epoch(self):
+        cluster = self.cluster
+        cluster.groups.run(3)
+        epoch = cluster.read(self.leader, "c").epoch
+        cluster.kill(self.victim)
+        with closing(sqlite3.connect(self.path)) as connection, connection:
+            connection.execute("UPDATE log_place SET lives = NULL")  # as if it had missed their first commands
+        cluster.publish(self.leader, "c", b"skipped")
+
+        cluster.restart(self.victim)
+        self.assert_rebuilt(self.victim, "divergence")
+        self.assertNotEqual(cluster.read(self.leader, "c").epoch, epoch)
+
     def fork_and_rebuild(self):
         cluster = self.cluster
         other = self.victim % 3 + 1
