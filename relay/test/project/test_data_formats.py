@@ -240,7 +240,10 @@ class FixtureCase(SynchronousTestCase):
         self.assertEqual(now["pairs"], [pair for pair in recorded["pairs"] if not is_internal(pair["key"])])
         # The only writes since the recording created internal keys, such as the one for the revoked token.
         status = await ask("status")
-        self.assertEqual(status["revision"] - recorded["revision"], status["keys"] - was["status"]["keys"])
+        created_keys = status["keys"] - was["status"]["keys"]
+        other_writes = status["revision"] - recorded["revision"] - created_keys
+        # Format 3 already has a key for the feature level, which the leader raises once, at any time after the start.
+        self.assertIn(other_writes, (0, 1) if isinstance(self, Format3ClusterTests) else (0,))
         self.assertEqual((await ask("lease_keep", leases=[was["lease"]]))["lost"], [])
         duty = await ask("election", election="chief", candidate="c1")
         self.assertEqual({key: duty[key] for key in was["duty"]}, was["duty"])
