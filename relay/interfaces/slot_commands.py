@@ -299,7 +299,7 @@ class ReportDigest(msgspec.Struct, array_like=True, tag="digest"):
     digest: bytes
 
 
-class ResetEpochs(msgspec.Struct, array_like=True, tag="epochs"):
+class _ResetEpochs(msgspec.Struct, array_like=True, tag="epochs"):
     """Give every channel a new epoch, because the group has lost entries that ``node`` had committed.
 
     ``index`` is the first index after that node's log, or that of the audit that revealed the difference.
@@ -318,7 +318,7 @@ Operation = (
     | AdvanceTime
     | Audit
     | ReportDigest
-    | ResetEpochs
+    | _ResetEpochs
     | Import
     | ImportRecords
     | Puts

@@ -46,7 +46,7 @@ from relay.cluster.slots.state_machine import OnPublication, SlotMachine
 from relay.cluster.slots.supervision import REBUILDING, ReplicaSupervisor
 from relay.errors import ConfigError, Full, RelayError, Unavailable
 from relay.interfaces.records import LastValue
-from relay.interfaces.slot_commands import DropIdleChannels, ImportRecords, ResetEpochs
+from relay.interfaces.slot_commands import DropIdleChannels, ImportRecords, _ResetEpochs
 
 if TYPE_CHECKING:
     from relay.cluster.coordination.kv_client import KeyValueClient
@@ -494,7 +494,7 @@ class SlotManager:
             for callback in self.on_foreign_entry:
                 callback(slot, entry)
         ends_import = type(operation) is ImportRecords and operation.end is not None
-        if self._by_slot and (ends_import or type(operation) is ResetEpochs):
+        if self._by_slot and (ends_import or type(operation) is _ResetEpochs):
             self._report_skipped_publications(slot)
             for imported in slot.on_imported:
                 imported()

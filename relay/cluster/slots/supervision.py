@@ -25,7 +25,7 @@ from relay.cluster.slots.interfaces import AppliedEntry, ReplicaStore
 from relay.cluster.slots.proposer import OrderedProposer
 from relay.errors import RelayError
 from relay.interfaces.problems import Problem
-from relay.interfaces.slot_commands import AdvanceTime, Audit, Operation, ReportDigest, ResetEpochs
+from relay.interfaces.slot_commands import AdvanceTime, Audit, Operation, ReportDigest, _ResetEpochs
 
 AUDIT_S: Final = 30.0
 VERIFY_S: Final = 86_400.0
@@ -67,7 +67,7 @@ class ReplicaSupervisor:
         self._reported_index = 0  # the index of the audit for which this node last reported
         self._reports: dict[int, dict[int, bytes]] = {}  # by audit and node
         self._is_reporting_divergence = False
-        self._recorded_forks: dict[int, int] = {}  # the index in the last ``ResetEpochs`` for each node
+        self._recorded_forks: dict[int, int] = {}  # the index in the last ``_ResetEpochs`` for each node
         self._lacks_majority_digest = False
 
     def write_refusal(self) -> str:
@@ -101,7 +101,7 @@ class ReplicaSupervisor:
             if len(self._reports) > AUDITS_KEPT:
                 del self._reports[min(self._reports)]
             self._compare_digests()
-        elif type(operation) is ResetEpochs:
+        elif type(operation) is _ResetEpochs:
             self._recorded_forks[operation.node] = operation.index
             self._has_changed = True
         elif type(operation) is Audit:
@@ -120,7 +120,7 @@ class ReplicaSupervisor:
         if self._recorded_forks.get(node) == index or not self._level.allows(LEVEL_3):
             return True
         if not self._is_proposing:
-            self._propose(ResetEpochs(node, index))
+            self._propose(_ResetEpochs(node, index))
         return False
 
     def poll(self) -> None:
@@ -185,11 +185,11 @@ class ReplicaSupervisor:
 
         if self._level.allows(LEVEL_3):
             self._is_reporting_divergence = True
-            self._proposer.send(ResetEpochs(self._group.node, index), mark_diverged)
+            self._proposer.send(_ResetEpochs(self._group.node, index), mark_diverged)
         else:
             mark_diverged()
 
-    def _propose(self, operation: AdvanceTime | Audit | ReportDigest | ResetEpochs) -> None:
+    def _propose(self, operation: AdvanceTime | Audit | ReportDigest | _ResetEpochs) -> None:
         def done(entry: AppliedEntry | None, error: RelayError | None) -> None:
             self._is_proposing = False
             if error is not None and type(operation) is not AdvanceTime:

@@ -43,10 +43,10 @@ from relay.interfaces.slot_commands import (
     PurgeChannel,
     PurgeQueue,
     Puts,
-    ResetEpochs,
     SetLastValues,
     Settles,
     UpdateSessions,
+    _ResetEpochs,
     batch_of,
     decode,
     values_of,
@@ -312,7 +312,7 @@ class ReplicaWriter(SqliteWriter):
         elif type(operation) is Audit:
             self._advance_time(operation.now_ms)
             self._running_checksum = max(self._running_checksum, 0)
-        elif type(operation) is ResetEpochs:
+        elif type(operation) is _ResetEpochs:
             self.row_cache.reset_epochs()
         elif type(operation) is PurgeChannel:
             self.channels.purge(operation.realm, operation.channel)
