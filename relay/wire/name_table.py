@@ -126,7 +126,7 @@ class NameTable(Generic[T]):
             node, prefix, depth = unvisited.pop()
             segment = segments[depth]
             is_last = depth == len(segments) - 1
-            matching: list[str] = []
+            matching: list[str | None] = []
             if segment == "**":
                 matching += node.values
                 unvisited += [(child, prefix, depth) for child in reversed(node.children.values())]
