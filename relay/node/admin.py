@@ -67,7 +67,7 @@ class AdminService(NodeService):
         has_workers = node.worker is not None
         first_worker_node = 0
         if node.worker is not None:
-            first_worker_node = node.worker.node or 1
+            first_worker_node = node.worker.primary_process
         self._fanout = FanoutCoordinator(
             hub,
             config.api,

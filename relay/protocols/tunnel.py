@@ -29,7 +29,7 @@ log = Logger(namespace="relay.protocols.carriers")
 class MuxTarget(Protocol):
     """The interface of a mux session (``relay.nat.tunnels.mux_session``), which can outlive its connections."""
 
-    def attach(self, line: MuxProtocol, received: int) -> None:
+    def attach(self, connection: MuxProtocol, received: int) -> None:
         """Attach a connection that presented this session's ticket.
 
         ``received`` is the number of bytes that the client has received from the session so far.
@@ -88,10 +88,21 @@ class MuxProtocol(protocol.Protocol):
         self._mux_session: MuxTarget | None = mux_session
         self._at_turn_end = iteration_end_scheduler(pending.listener_context.clock)
         self._gathered: list[bytes] = []
+        self._is_reading = True
 
     def write(self, data: bytes) -> None:
         """Send ``data``."""
         self.transport.write(data)
+
+    def set_reading(self, is_reading: bool) -> None:
+        """Resume or pause reading from the client."""
+        if is_reading == self._is_reading:
+            return
+        self._is_reading = is_reading
+        if is_reading:
+            self.transport.resumeProducing()
+        else:
+            self.transport.pauseProducing()
 
     def cut(self, graceful: bool) -> None:
         """Close the connection. If ``graceful`` is true, first send the buffered data, within the handshake timeout."""

@@ -106,6 +106,7 @@ class Tunnels:
         await self._reconcile()
         self._cleanups = [
             self._client.on_push(f"{PREFIX}.closed", self._closed_by_node).stop,
+            self._client.on_push(f"{PREFIX}.draining", self._node_draining).stop,
             self._client.on_call(f"{PREFIX}.asked", self._handle_open_command),
         ]
         self._tasks.spawn(self._maintain())
@@ -293,6 +294,11 @@ class Tunnels:
         notice = _decode_body(event, TunnelClosedNotice)
         if notice.number in self.tunnels:
             self._end(self.tunnels[notice.number], errors.Gone(notice.why))
+
+    def _node_draining(self, event: Event) -> None:
+        """Ask for a new lease, because the node that has the tunnels is stopping."""
+        if not event.sender_session:
+            self._lease_owner = None
 
     async def _handle_open_command(self, event: Event) -> str:
         request = _decode_body(event, OpenTunnelCommand)

@@ -49,8 +49,10 @@ class PeerRpc:
         linked = self._peers.in_mask(node_mask & self._peers.usable_mask)
         return [peer.node for peer in linked if peer.info is not None and PEER_REQUESTS in peer.info.knows]
 
-    def call(self, node: NodeId, method: str, content: object, result_type: Any) -> Deferred[Any]:
-        """Send one request, and wait for up to ``messages.answer_timeout_s``."""
+    def call(
+        self, node: NodeId, method: str, content: object, result_type: Any, timeout_s: float | None = None
+    ) -> Deferred[Any]:
+        """Send one request, and wait for up to ``timeout_s``, which defaults to ``messages.answer_timeout_s``."""
         response: Deferred[Any] = Deferred()
 
         def done(result: Any, error: RelayError | None) -> None:
@@ -60,7 +62,7 @@ class PeerRpc:
             else:
                 response.errback(error)
 
-        timeout = self._wheel.call_later(self._peers.options.answer_s, lambda: self._rpc.abandon(number))
+        timeout = self._wheel.call_later(timeout_s or self._peers.options.answer_s, lambda: self._rpc.abandon(number))
         number = self._rpc.request(node, method, content, result_type, done)
         return response
 

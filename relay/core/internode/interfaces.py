@@ -22,7 +22,9 @@ class PeerRequests(Protocol):
     def peers(self, node_mask: NodeMask = -1) -> list[NodeId]:
         """Return the linked processes that accept requests. Those that run version 0.3 or earlier do not."""
 
-    def call(self, node: NodeId, method: str, content: object, result_type: Any) -> Deferred[Any]:
+    def call(
+        self, node: NodeId, method: str, content: object, result_type: Any, timeout_s: float | None = None
+    ) -> Deferred[Any]:
         """Send one request. It fails with ``Unavailable`` if the process is lost or does not respond in time."""
 
     def call_each(self, nodes: Iterable[NodeId], method: str, content: object, result_type: Any) -> Deferred[list[Any]]:

@@ -7,4 +7,7 @@
 A client manages its tunnels by calling ``procedures`` in its authenticated session. The tunnels' data bypasses the
 message router. It travels over a separate multiplexed connection, called the carrier, which ``mux_session`` implements.
 ``registry`` tracks open tunnels, ``quotas`` limits them, and ``http_ingress`` connects them to the reverse proxy.
+
+With several processes, the session, the carrier's connection and a visitor can each arrive at a different one. They
+reach the carrier through ``remote_carriers``, ``carrier_forwarding`` and ``forwarding`` respectively.
 """

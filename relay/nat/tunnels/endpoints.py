@@ -6,12 +6,14 @@ external connections across one or more tunnels of the same user.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+import time
+from collections.abc import Callable, Hashable
 from hashlib import blake2b
 from math import log
-from typing import Protocol
+from typing import Final, Protocol
 
 from relay.errors import Denied, Full, RelayError, Unavailable
+from relay.nat.tunnels.forwarding import RemoteTunnel
 from relay.nat.tunnels.metered_stream import MeteredStream
 from relay.nat.tunnels.mux_session import ServerMuxSession
 from relay.nat.tunnels.quotas import Account, create_buckets
@@ -21,12 +23,39 @@ from relay.wire.tunnels.frames import StreamOpenInfo
 from relay.wire.tunnels.messages import TunnelRequest
 from relay.wire.tunnels.stream import Sink
 
+CLOCK_STEP_S: Final = 0.001
 
-class Ingress(Protocol):
-    """The public entry point of a tunnel endpoint: a port or a proxy route."""
 
-    port: int
-    url: str
+class ByteStream(Protocol):
+    """A multiplexed stream with flow control."""
+
+    def write(self, data: bytes) -> object:
+        """Queue ``data`` for sending."""
+
+    def pause(self) -> None:
+        """Stop delivering data."""
+
+    def resume(self) -> None:
+        """Resume delivering data."""
+
+    def end(self) -> None:
+        """Stop writing, but continue reading."""
+
+    def close(self) -> None:
+        """Close once all data has been sent."""
+
+    def reset(self, reason: str, /) -> None:
+        """Close immediately."""
+
+
+class Ingress:
+    """The public entry point of a tunnel endpoint: a port or a proxy route. By default, the methods do nothing."""
+
+    port = 0
+    url = ""
+
+    def listen(self) -> None:
+        """Open the port, unless it is open already. Raises ``OSError``."""
 
     def changed(self) -> None:
         """Handle a change in the endpoint's tunnels or their availability."""
@@ -36,9 +65,15 @@ class Ingress(Protocol):
 
         Return b'' if this ingress does not support that.
         """
+        return b""
 
-    def send_datagram(self, tunnel: Tunnel, flow: int, data: bytes) -> None:
+    def send_datagram(self, tunnel: AnyTunnel, flow: int, data: bytes) -> None:
         """Send a datagram from the tunnel client to the external client that ``flow`` identifies."""
+
+    def receive_forwarded(
+        self, tunnel: AnyTunnel, source: Hashable, data: bytes, reply: Callable[[bytes], None]
+    ) -> None:
+        """Handle a datagram that another node has received from the external client ``source``."""
 
     def close(self) -> None:
         """Stop accepting connections, leaving existing ones open."""
@@ -69,6 +104,9 @@ class Tunnel:
         self.request = request
         self.account = account
         self.wheel = wheel
+        # A takeover must count as later than the tunnel that it replaces, even if the other node's clock is ahead.
+        earlier_times = [tunnel.description.opened_at_s + CLOCK_STEP_S for tunnel in endpoint.remote_tunnels]
+        self.opened_at_s = max([time.time(), *earlier_times])
         self.healthy = True
         self.bytes = [0, 0]
         self.streams = self.opened = self.refused = self.credit = 0
@@ -78,6 +116,11 @@ class Tunnel:
     def label(self) -> str:
         """Identifies the tunnel among those of all nodes."""
         return f"{self.mux_session.label}-{self.number}"
+
+    @property
+    def is_attached(self) -> bool:
+        """Whether the tunnel's client is connected."""
+        return self.mux_session.attached
 
     def open(self, sink: Sink, host: str = "", port: int = 0, to_host: str = "", to_port: int = 0) -> MeteredStream:
         """Open a stream to the tunnel client for an external connection. Raises ``Full``."""
@@ -116,30 +159,53 @@ class Tunnel:
         return True
 
 
+AnyTunnel = Tunnel | RemoteTunnel
+
+
 class TunnelEndpoint:
     """A public tunnel name, with its port or proxy route (the ingress) and the tunnels that serve it.
 
     Args:
         request: The first tunnel's request, with the name and host filled in.
         make_ingress: Creates the ingress. It may raise ``RelayError``.
+        on_change: Called when a local tunnel opens or its availability changes.
     """
 
     def __init__(
-        self, request: TunnelRequest, owner: tuple[str, str], make_ingress: Callable[[TunnelEndpoint], Ingress]
+        self,
+        request: TunnelRequest,
+        owner: tuple[str, str],
+        make_ingress: Callable[[TunnelEndpoint], Ingress],
+        on_change: Callable[[], None],
     ) -> None:
         self.request = request
         self.owner = owner
         self.tunnels: list[Tunnel] = []
+        self.remote_tunnels: list[RemoteTunnel] = []
         self.refused = 0
+        self._on_change = on_change
         self._networks = NetworkFilter(request.allow, request.deny)
         self.ingress = make_ingress(self)
 
-    def usable_tunnels(self) -> list[Tunnel]:
-        """Return the healthy tunnels whose client is connected. If there are none, return all healthy tunnels."""
-        healthy = [tunnel for tunnel in self.tunnels if tunnel.healthy]
-        return [tunnel for tunnel in healthy if tunnel.mux_session.attached] or healthy
+    def local_tunnels_changed(self) -> None:
+        """Notify the ingress and the other nodes."""
+        self.ingress.changed()
+        self._on_change()
 
-    def choose_tunnel(self, host: str) -> Tunnel:
+    def all_tunnels(self) -> list[AnyTunnel]:
+        """Return the tunnels on this node and on others."""
+        return [*self.tunnels, *self.remote_tunnels]
+
+    def find_tunnel(self, label: str) -> AnyTunnel | None:
+        """Return the tunnel that has ``label``, or None."""
+        return next((tunnel for tunnel in self.all_tunnels() if tunnel.label == label), None)
+
+    def usable_tunnels(self) -> list[AnyTunnel]:
+        """Return the healthy tunnels whose client is connected. If there are none, return all healthy tunnels."""
+        healthy = [tunnel for tunnel in self.all_tunnels() if tunnel.healthy]
+        return [tunnel for tunnel in healthy if tunnel.is_attached] or healthy
+
+    def choose_tunnel(self, host: str) -> AnyTunnel:
         """Choose the tunnel for a new connection from ``host``. Raises ``Denied`` or ``Unavailable``."""
         try:
             if not self._networks.admits(host):
@@ -165,10 +231,10 @@ class TunnelEndpoint:
         return chosen
 
 
-def _affinity(tunnel: Tunnel, host: str) -> float:
+def _affinity(tunnel: AnyTunnel, host: str) -> float:
     """Score a tunnel by weighted rendezvous hashing.
 
     With this method, removing a tunnel reassigns only the clients that were using it.
     """
-    digest = blake2b(f"{host} {tunnel.mux_session.lease.ticket} {tunnel.number}".encode(), digest_size=6).digest()
+    digest = blake2b(f"{host} {tunnel.label}".encode(), digest_size=6).digest()
     return -tunnel.request.weight / log((int.from_bytes(digest) + 1) / (2**48 + 1))

@@ -1,100 +1,176 @@
-"""Connects the reverse proxy of one node to an HTTP tunnel on another.
+"""Forwards visitors' connections and datagrams to a tunnel on another node.
 
-visitor ─▶ proxy ─▶ ``RemoteConnector`` ══ ``PeerStream`` ══▶ ``accept_stream`` ─▶ tunnel
+visitor ─▶ port or proxy ─▶ ``RemoteTunnel`` ══▶ the other node's ``VisitorForwarder`` ─▶ ``Tunnel``
 """
 
 from __future__ import annotations
 
-import os
+from collections import Counter
 from functools import partial
-from typing import Any, Final
+from typing import TYPE_CHECKING, Final
 
-import attrs
 import msgspec
-from twisted.internet.defer import Deferred
-from twisted.internet.error import ConnectionRefusedError
-from twisted.internet.interfaces import IProtocol
 
-from relay.errors import NotFound, RelayError
-from relay.http.message import HttpPeer
-from relay.nat.tunnels.http_ingress import ByteStream, StreamTransport
-from relay.nat.tunnels.peer_streams import PeerStream, PeerStreams
-from relay.nat.tunnels.registry import TunnelRegistry
+from relay.errors import NotFound
+from relay.nat.tunnels.ownership import TunnelDescription
+from relay.nat.tunnels.peer_streams import PeerStream, PeerStreams, StreamAddress
 from relay.util.node_ids import NodeId
+from relay.wire.tunnels.messages import TunnelRequest
 from relay.wire.tunnels.resumable_pipe import Soon
+from relay.wire.tunnels.stream import Sink
+
+if TYPE_CHECKING:
+    from relay.nat.tunnels.endpoints import ByteStream, Tunnel
+    from relay.nat.tunnels.registry import TunnelRegistry
 
 CONNECT: Final = "tunnels.connect"
-STREAM_ID_BYTES: Final = 12
+DATAGRAMS: Final = "tunnels.datagrams"
+EVICT: Final = "tunnels.evict"
+DATAGRAM_BYTES_IN_FLIGHT_MAX: Final = 1_048_576
+"""Datagrams for a node are dropped while it has not confirmed this many bytes."""
+DATAGRAM_OVERHEAD_BYTES: Final = 256
 
 
 class ConnectRequest(msgspec.Struct, frozen=True):
-    """Asks for a stream from ``node`` to a tunnel, for the visitor at ``host`` and ``port``."""
+    """Asks for a stream to a tunnel, for a visitor's connection from ``source`` to ``destination``."""
 
-    node: NodeId
-    stream: bytes
     name: str
     label: str
-    host: str
-    port: int
+    source: tuple[str, int]
+    destination: tuple[str, int]
 
 
-@attrs.frozen
-class RemoteConnector:
-    """Opens the proxy's connections to one tunnel on ``node``."""
+class Datagram(msgspec.Struct, frozen=True, array_like=True):
+    """A datagram from or to a visitor. ``flow`` identifies the visitor on the node that the visitor uses."""
 
-    streams: PeerStreams
-    node: NodeId
     name: str
     label: str
-    soon: Soon
+    flow: int
+    data: bytes
+    is_reply: bool = False
 
-    def open(self, protocol: IProtocol, client: HttpPeer) -> Deferred[Any]:
-        """Connect ``protocol`` to the tunnel."""
-        return Deferred.fromCoroutine(self._connect(protocol, client))
 
-    async def _connect(self, protocol: IProtocol, client: HttpPeer) -> IProtocol:
+class RemoteTunnel:
+    """Takes the place of another node's ``Tunnel`` in an endpoint. That node applies the quotas."""
+
+    def __init__(self, description: TunnelDescription, forwarder: VisitorForwarder) -> None:
+        self.description = description
+        self.label = description.label
+        self.credit = 0
+        self._node = description.node
+        self._forwarder = forwarder
+
+    @property
+    def request(self) -> TunnelRequest:
+        """The request with which the tunnel was opened."""
+        return self.description.request
+
+    @property
+    def healthy(self) -> bool:
+        """Whether the service behind the tunnel responds."""
+        return self.description.is_healthy
+
+    @property
+    def is_attached(self) -> bool:
+        """Whether the tunnel's client is connected."""
+        return self.description.is_attached
+
+    def open(self, sink: Sink, host: str = "", port: int = 0, to_host: str = "", to_port: int = 0) -> PeerStream:
+        """Open a stream for a visitor. If the other node rejects it, ``sink`` is closed later."""
+        request = ConnectRequest(self.request.name, self.label, (host, port), (to_host, to_port))
+        return self._forwarder.streams.open(self._node, CONNECT, request, sink)
+
+    def forward_datagram(self, flow: int, data: bytes) -> None:
+        """Send a visitor's datagram to the tunnel."""
+        self._forwarder.send_datagram(self._node, Datagram(self.request.name, self.label, flow, data))
+
+    def evict(self, reason: str) -> None:
+        """Ask the other node to close the tunnel."""
+        self._forwarder.streams.requests.call_each([self._node], EVICT, (self.request.name, self.label, reason), None)
+
+
+class VisitorForwarder:
+    """Connects the visitors of other nodes to local tunnels, and exchanges datagrams in batches."""
+
+    def __init__(self, registry: TunnelRegistry, streams: PeerStreams, soon: Soon) -> None:
+        self.streams = streams
+        self._registry = registry
+        self._soon = soon
+        self._batches: dict[NodeId, list[Datagram]] = {}
+        self._bytes_in_flight: Counter[NodeId] = Counter()
+        streams.requests.register(CONNECT, tuple[StreamAddress, ConnectRequest], self._accept_stream)
+        streams.requests.register(DATAGRAMS, tuple[NodeId, list[Datagram]], self._datagrams_received)
+        streams.requests.register(EVICT, tuple[str, str, str], self._evict)
+
+    def send_datagram(self, node: NodeId, datagram: Datagram) -> None:
+        """Send a datagram at the end of this reactor iteration, or drop it if the link is congested."""
+        if self._bytes_in_flight[node] >= DATAGRAM_BYTES_IN_FLIGHT_MAX:
+            return
+        self._bytes_in_flight[node] += _size_of(datagram)
+        batch = self._batches.setdefault(node, [])
+        batch.append(datagram)
+        if len(batch) == 1:
+            self._soon(partial(self._send_batch, node))
+
+    def _send_batch(self, node: NodeId) -> None:
+        batch = self._batches.pop(node)
+
+        def release(responses: object) -> None:
+            self._bytes_in_flight -= Counter({node: sum(map(_size_of, batch))})
+
         requests = self.streams.requests
-        stream_id = os.urandom(STREAM_ID_BYTES)
-        port = getattr(client.address, "port", 0)
-        request = ConnectRequest(requests.node, stream_id, self.name, self.label, client.host, port)
-        try:
-            await requests.call(self.node, CONNECT, request, None)
-        except RelayError as error:
-            raise ConnectionRefusedError(string=str(error)) from None
+        requests.call_each([node], DATAGRAMS, (requests.node, batch), None).addCallback(release)
 
-        transport = StreamTransport(partial(PeerStream, self.streams, self.node, stream_id), protocol, self.soon)
-        protocol.makeConnection(transport)  # type: ignore[arg-type]  # it has the methods that ``Connector`` requires
-        return protocol
+    def _datagrams_received(self, content: tuple[NodeId, list[Datagram]]) -> None:
+        node, datagrams = content
+        for datagram in datagrams:
+            endpoint = self._registry.endpoints.get(datagram.name)
+            tunnel = None if endpoint is None else endpoint.find_tunnel(datagram.label)
+            if endpoint is None or tunnel is None:
+                continue
+            if datagram.is_reply:
+                endpoint.ingress.send_datagram(tunnel, datagram.flow, datagram.data)
+            else:
+                reply = partial(self._send_reply, node, datagram.name, datagram.label, datagram.flow)
+                endpoint.ingress.receive_forwarded(tunnel, (node, datagram.flow, datagram.label), datagram.data, reply)
+
+    def _send_reply(self, node: NodeId, name: str, label: str, flow: int, data: bytes) -> None:
+        self.send_datagram(node, Datagram(name, label, flow, data, is_reply=True))
+
+    def _find_local_tunnel(self, name: str, label: str) -> Tunnel:
+        endpoint = self._registry.endpoints.get(name)
+        tunnel = None if endpoint is None else endpoint.find_tunnel(label)
+        if tunnel is None or isinstance(tunnel, RemoteTunnel):
+            raise NotFound(f"the tunnel {name} has closed")
+        return tunnel
+
+    def _evict(self, content: tuple[str, str, str]) -> None:
+        name, label, reason = content
+        self._registry.close(self._find_local_tunnel(name, label), reason)
+
+    def _accept_stream(self, content: tuple[StreamAddress, ConnectRequest]) -> None:
+        address, request = content
+        tunnel = self._find_local_tunnel(request.name, request.label)
+        to_peer = _Splice()
+        to_tunnel = _Splice()
+        to_tunnel.destination = tunnel.open(to_peer, *request.source, *request.destination)
+        to_peer.destination = self.streams.accept(address, to_tunnel)
 
 
-def accept_stream(registry: TunnelRegistry, streams: PeerStreams, request: ConnectRequest) -> None:
-    """Join another node's stream to a new stream of a local tunnel. Raises ``Full`` or ``NotFound``."""
-    endpoint = registry.endpoints.get(request.name)
-    tunnels = [] if endpoint is None else endpoint.tunnels
-    tunnel = next((tunnel for tunnel in tunnels if tunnel.label == request.label), None)
-    if tunnel is None:
-        raise NotFound(f"the tunnel {request.name} has closed")
-
-    to_peer = _Splice()
-    to_tunnel = _Splice()
-    unspecified_host = "::" if ":" in request.host else "0.0.0.0"
-    to_tunnel.destination = to_peer.source = tunnel.open(to_peer, request.host, request.port, unspecified_host)
-    to_peer.destination = to_tunnel.source = PeerStream(streams, request.node, request.stream, to_tunnel)
+def _size_of(datagram: Datagram) -> int:
+    return len(datagram.data) + DATAGRAM_OVERHEAD_BYTES
 
 
 class _Splice:
-    """The sink of ``source``, which passes everything on to ``destination``."""
+    """The sink of one stream, which passes everything on to another."""
 
-    source: ByteStream
     destination: ByteStream
 
     def data(self, data: bytes) -> None:
         self.destination.write(data)
 
     def ended(self) -> None:
-        """Close both streams, since HTTP does not use half-close."""
-        self.destination.close()
-        self.source.close()
+        self.destination.end()
 
     def closed(self, reason: str) -> None:
         if reason:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any, Final, Protocol
+from typing import Any, Final
 
 from twisted.internet.address import UNIXAddress
 from twisted.internet.defer import Deferred, fail, succeed
@@ -17,8 +17,8 @@ from relay.errors import Full
 from relay.http.message import HttpPeer
 from relay.nat.proxy.connectors import TUNNEL, DynamicBackend
 from relay.nat.proxy.proxy import Proxy
-from relay.nat.tunnels.endpoints import Tunnel, TunnelEndpoint
-from relay.wire.tunnels.messages import Balance, TunnelRequest
+from relay.nat.tunnels.endpoints import AnyTunnel, ByteStream, Ingress, TunnelEndpoint
+from relay.wire.tunnels.messages import Balance
 from relay.wire.tunnels.resumable_pipe import Soon
 
 POLICIES: Final[dict[Balance, Policy]] = {
@@ -29,14 +29,12 @@ POLICIES: Final[dict[Balance, Policy]] = {
 }
 
 
-class HttpIngress:
+class HttpIngress(Ingress):
     """The public entry point (``Ingress``) of an HTTP tunnel, which is a route in the reverse proxy.
 
     ``url_template`` is formatted with the host, as in ``https://{}:8443``. The constructor raises the same errors as
     ``Proxy.add_dynamic_route``.
     """
-
-    port = 0
 
     def __init__(self, endpoint: TunnelEndpoint, proxy: Proxy, url_template: str, soon: Soon, config: Tunnels) -> None:
         request = endpoint.request
@@ -45,7 +43,7 @@ class HttpIngress:
         self._proxy = proxy
         self._soon = soon
         self._config = config
-        self._backends: dict[Tunnel, DynamicBackend] = {}
+        self._backends: dict[AnyTunnel, DynamicBackend] = {}
         self._update_route()
 
     def changed(self) -> None:
@@ -55,18 +53,11 @@ class HttpIngress:
             self._backends = {tunnel: self._backends.get(tunnel) or self._backend_for(tunnel) for tunnel in usable}
             self._update_route()
 
-    def secret_for(self, tunnel: Tunnel) -> bytes:
-        """Return b'', since HTTP tunnels carry no datagrams."""
-        return b""
-
-    def send_datagram(self, tunnel: Tunnel, flow: int, data: bytes) -> None:
-        """Ignore the datagram, since HTTP tunnels carry none."""
-
     def close(self) -> None:
         """Remove the route from the proxy."""
         self._proxy.remove_dynamic_route(self._endpoint.request.name)
 
-    def _backend_for(self, tunnel: Tunnel) -> DynamicBackend:
+    def _backend_for(self, tunnel: AnyTunnel) -> DynamicBackend:
         connector = _TunnelConnector(tunnel, self._soon)
         return DynamicBackend(
             tunnel.label, connector, tunnel.request.weight, reuses_connections=not tunnel.request.announced
@@ -74,21 +65,20 @@ class HttpIngress:
 
     def _update_route(self) -> None:
         request = self._endpoint.request
-        offer_route(self._proxy, request.name, request, list(self._backends.values()), self._config)
-
-
-def offer_route(
-    proxy: Proxy, name: str, request: TunnelRequest, backends: list[DynamicBackend], config: Tunnels
-) -> None:
-    """Add or update the proxy's route for a tunnel. Raises the same errors as ``Proxy.add_dynamic_route``."""
-    pool = TUNNEL + name
-    route = Route(host=request.host, path=request.path or "/", pool=pool, allow=request.allow, deny=request.deny)
-    limits = Pool(name=pool, body_bytes_max=config.body_bytes_max, answer_s=config.answer_s, silence_s=config.silence_s)
-    proxy.add_dynamic_route(name, backends, route, POLICIES[request.balance], limits, request.host_header)
+        config = self._config
+        pool = TUNNEL + request.name
+        route = Route(host=request.host, path=request.path or "/", pool=pool, allow=request.allow, deny=request.deny)
+        limits = Pool(
+            name=pool, body_bytes_max=config.body_bytes_max, answer_s=config.answer_s, silence_s=config.silence_s
+        )
+        backends = list(self._backends.values())
+        self._proxy.add_dynamic_route(
+            request.name, backends, route, POLICIES[request.balance], limits, request.host_header
+        )
 
 
 class _TunnelConnector:
-    def __init__(self, tunnel: Tunnel, soon: Soon) -> None:
+    def __init__(self, tunnel: AnyTunnel, soon: Soon) -> None:
         self._tunnel = tunnel
         self._soon = soon
 
@@ -101,30 +91,11 @@ class _TunnelConnector:
         return succeed(protocol)
 
 
-def tunnel_transport(tunnel: Tunnel, protocol: IProtocol, client: HttpPeer, soon: Soon) -> StreamTransport:
+def tunnel_transport(tunnel: AnyTunnel, protocol: IProtocol, client: HttpPeer, soon: Soon) -> StreamTransport:
     """Open a tunnel stream for ``client`` and return it as a transport for ``protocol``. Raises ``Full``."""
     port = getattr(client.address, "port", 0)
     unspecified_host = "::" if ":" in client.host else "0.0.0.0"
     return StreamTransport(lambda sink: tunnel.open(sink, client.host, port, unspecified_host), protocol, soon)
-
-
-class ByteStream(Protocol):
-    """A multiplexed stream with flow control."""
-
-    def write(self, data: bytes) -> object:
-        """Queue ``data`` for sending."""
-
-    def pause(self) -> None:
-        """Stop delivering data."""
-
-    def resume(self) -> None:
-        """Resume delivering data."""
-
-    def close(self) -> None:
-        """Close once all data has been sent."""
-
-    def reset(self, reason: str, /) -> None:
-        """Close immediately."""
 
 
 class StreamTransport:

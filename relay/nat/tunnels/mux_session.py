@@ -28,8 +28,8 @@ from relay.wire.tunnels.resumable_pipe import Soon
 from relay.wire.tunnels.stream import Stream
 
 if TYPE_CHECKING:
-    from relay.core.sessions.session import Session
     from relay.nat.tunnels.endpoints import Tunnel
+    from relay.nat.tunnels.remote_sessions import CarrierSession
 
 
 class MuxConnection(Protocol):
@@ -56,16 +56,16 @@ class ServerMuxSession:
     def __init__(
         self,
         lease: Lease,
-        session: Session,
+        session: CarrierSession,
         now: Callable[[], float],
         soon: Soon,
         ended: Callable[[ServerMuxSession], None],
     ) -> None:
         self.lease = lease
-        self.session: Session | None = session
+        self.session: CarrierSession | None = session
         self.identity = session.identity
         self.label = blake2b(lease.ticket.encode(), digest_size=6).hexdigest()
-        self.owner = (session.realm.name, session.user or f"\0{self.label}")
+        self.owner = (session.identity.realm, session.user or f"\0{self.label}")
         self.tunnels: dict[int, Tunnel] = {}
         self.mux = Mux(self, lease.windows, now, soon)
         self._now = now
@@ -129,7 +129,7 @@ class ServerMuxSession:
 
     def _notify_ingresses(self) -> None:
         for tunnel in self.tunnels.values():
-            tunnel.endpoint.ingress.changed()
+            tunnel.endpoint.local_tunnels_changed()
 
     # --- StreamAcceptor ---------------------------------------------------------------------------------------------
 

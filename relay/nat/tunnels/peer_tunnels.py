@@ -1,13 +1,13 @@
-"""Shares HTTP tunnels between nodes: a host has one owner, and every node's proxy has a route to it.
+"""Gives every node an endpoint for the tunnels of all nodes that have the same ``tunnels.domain``.
 
-A node fetches the tunnels of its peers every second, and at once when a peer opens one. It prefers its own tunnels.
+A node fetches a peer's list of tunnels when the peer reports a change, and checks it every second.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from functools import partial
+import ipaddress
 from hashlib import sha256
+from itertools import chain
 from typing import TYPE_CHECKING, Final
 
 import msgspec
@@ -15,181 +15,236 @@ from twisted.internet.defer import Deferred, gatherResults
 from twisted.logger import Logger
 
 from relay import errors
-from relay.nat.proxy.connectors import DynamicBackend
-from relay.nat.proxy.proxy import Proxy
-from relay.nat.tunnels.forwarding import CONNECT, ConnectRequest, RemoteConnector, accept_stream
-from relay.nat.tunnels.http_ingress import offer_route
+from relay.nat.tunnels.endpoints import Tunnel, TunnelEndpoint
+from relay.nat.tunnels.forwarding import RemoteTunnel, VisitorForwarder
+from relay.nat.tunnels.ownership import Ownership, TunnelDescription, shared_settings
 from relay.nat.tunnels.peer_streams import PeerStreams
-from relay.nat.tunnels.registry import TunnelRegistry, shared_settings
+from relay.nat.tunnels.registry import TunnelRegistry
 from relay.util.node_ids import NodeId
+from relay.wire.internode import worker_of
 from relay.wire.tunnels.messages import TunnelGrant, TunnelRequest
 from relay.wire.tunnels.resumable_pipe import Soon
 
 if TYPE_CHECKING:
-    from relay.core.sessions.session import Session
+    from relay.nat.tunnels.remote_sessions import CarrierSession
 
 log = Logger(namespace="relay.tunnels")
 
-CHECK_HOST: Final = "tunnels.check_host"
 LIST: Final = "tunnels.list"
-OPENED: Final = "tunnels.opened"
-
-Owner = tuple[str, str]
-Claim = tuple[str, Owner]
-"""A host, and the realm and user that want it."""
+CHANGED: Final = "tunnels.changed"
+PAGE_BYTES: Final = 262_144
 
 
-class RemoteTunnel(msgspec.Struct, frozen=True):
-    """Describes a usable HTTP tunnel to other nodes."""
+class ListRequest(msgspec.Struct, frozen=True):
+    """Asks for the encoded list of tunnels from ``offset`` on, unless it still has ``known_digest``."""
 
-    node: NodeId
-    label: str
-    owner: Owner
-    request: TunnelRequest
-    is_attached: bool
+    domain: str
+    known_digest: bytes
+    offset: int
+
+
+class ListPage(msgspec.Struct, frozen=True):
+    """Part of an encoded list, with the digest of the whole. A page shorter than ``PAGE_BYTES`` is the last."""
+
+    digest: bytes
+    data: bytes
 
 
 class PeerTunnels:
-    """Exchanges HTTP tunnels with the other nodes. ``get_proxy`` returns None if this node serves no visitors."""
+    """Exchanges tunnels with the other nodes. With workers, only the primary worker has this object."""
 
-    def __init__(
-        self, registry: TunnelRegistry, streams: PeerStreams, get_proxy: Callable[[], Proxy | None], soon: Soon
-    ) -> None:
+    def __init__(self, registry: TunnelRegistry, streams: PeerStreams, soon: Soon) -> None:
         self._registry = registry
-        self._streams = streams
         self._requests = streams.requests
-        self._get_proxy = get_proxy
+        self._forwarder = VisitorForwarder(registry, streams, soon)
         self._soon = soon
-        self._pending_claims: list[Claim] = []
-        self._tunnels_by_node: dict[NodeId, list[RemoteTunnel]] = {}
-        self._routes: dict[str, list[RemoteTunnel]] = {}
-        self._withdraw_by_route: dict[str, Callable[[], None]] = {}
+        self._is_enabled = True
+        self._is_announcement_due = False
+        self._encoded_list: ListPage | None = None
+        self._tunnels_by_node: dict[NodeId, list[TunnelDescription]] = {}
+        self._digests_by_node: dict[NodeId, bytes] = {}
+        self._opening: dict[Tunnel, errors.Conflict | None] = {}
+        """The tunnels whose clients are waiting for the reply, each with the conflict that has closed it, if any."""
+        self._unserved_names: set[str] = set()
+        """The remote tunnels for which this node has failed to open a port or route."""
 
-        self._requests.register(CHECK_HOST, Claim, self._check_host)
-        self._requests.register(LIST, tuple[str, bytes], self._list_tunnels)
-        self._requests.register(
-            OPENED, int, lambda node: self._fetch(node).addCallback(lambda _: self._update_routes())
-        )
-        self._requests.register(CONNECT, ConnectRequest, partial(accept_stream, registry, streams))
+        self._requests.register(LIST, ListRequest, self._list_tunnels)
+        self._requests.register(CHANGED, int, self._fetch)
 
-    async def open(self, session: Session, number: int, request: TunnelRequest) -> TunnelGrant:
-        """Open a tunnel like ``TunnelRegistry.open``, unless another user has its host on another node."""
-        registry = self._registry
-        if request.kind != "http":
-            return registry.open(session, number, request)
+    def nodes(self) -> list[NodeId]:
+        """Return the other processes that can have tunnels."""
+        return [node for node in self._requests.peers() if not worker_of(node)]
 
-        request = registry.authorize_request(session, request)
-        claim = request.host, registry.mux_session_of(session).owner
-        self._pending_claims.append(claim)
-        try:
-            for error in await self._requests.call_each(self._requests.peers(), CHECK_HOST, claim, None):
-                if error is not None and not isinstance(error, errors.NotFound):  # That node has no tunnels.
-                    raise error
-            self._withdraw(_route_name(request))
-            grant = registry.open(session, number, request)
-        finally:
-            self._pending_claims.remove(claim)
-            self._update_routes()
+    async def open(self, session: CarrierSession, number: int, request: TunnelRequest) -> TunnelGrant:
+        """Open an authorized tunnel, and wait until the other nodes serve it. Raises ``RelayError``."""
+        await self._fetch_all()
+        grant = self._registry.open_authorized(session, number, request)
+        tunnel = self._registry.mux_session_of(session).tunnels[number]
 
-        await self._requests.call_each(self._requests.peers(), OPENED, self._requests.node, None)
+        self._opening[tunnel] = None
+        self._update_endpoints()
+        await self._announce()
+        await self._fetch_all()  # Another node may have opened the same name meanwhile.
+        conflict = self._opening.pop(tunnel, None)
+        if conflict is not None:
+            raise conflict
         return grant
 
+    def local_tunnels_changed(self) -> None:
+        """Notify the other nodes at the end of this reactor iteration."""
+        self._encoded_list = None
+        if not self._is_announcement_due:
+            self._is_announcement_due = True
+            self._soon(self._announce_if_due)
+
     def poll(self) -> None:
-        """Forget the tunnels of lost nodes, and fetch those of the others. Call this every second."""
-        peers = self._requests.peers()
-        for node in self._tunnels_by_node.keys() - peers:
-            del self._tunnels_by_node[node]
-        gatherResults([self._fetch(node) for node in peers]).addCallback(lambda _: self._update_routes())
+        """Catch up with the other nodes, and retry the ports that were in use. Call this every second."""
+        self._fetch_all()
+        if self._unserved_names:
+            self._update_endpoints()
 
-    def has_unsent_data(self) -> bool:
-        """Return whether a stream has data that it has not yet passed to another node."""
-        return any(stream.has_unsent_data() for stream in self._streams.by_id.values())
+    def set_enabled(self, is_enabled: bool) -> None:
+        """Start or stop accepting visitors for the tunnels of other nodes."""
+        self._is_enabled = is_enabled
+        self._update_endpoints()
 
-    def _check_host(self, claim: Claim) -> None:
-        host, owner = claim
-        held = [(endpoint.request.host, endpoint.owner) for endpoint in self._registry.endpoints.values()]
-        if any(other_host == host and other != owner for other_host, other in held + self._pending_claims):
-            raise errors.Conflict(f"the host {host} belongs to another user's tunnel; choose another")
+    # --- exchanging lists -------------------------------------------------------------------------------------------
 
-    def _list_tunnels(self, query: tuple[str, bytes]) -> list[RemoteTunnel] | None:
-        """Return the tunnels for a node with the same domain, or None if it already has this list."""
-        domain, known_digest = query
-        if domain != self._registry.accounts.config.domain:
-            return []
-        tunnels = [
-            RemoteTunnel(self._requests.node, tunnel.label, endpoint.owner, tunnel.request, tunnel.mux_session.attached)
-            for endpoint in self._registry.endpoints.values()
-            if endpoint.request.kind == "http"
-            for tunnel in endpoint.usable_tunnels()
-        ]
-        return None if _digest(tunnels) == known_digest else tunnels
+    def _announce_if_due(self) -> None:
+        if self._is_announcement_due:
+            self._update_endpoints()
+            self._announce()
 
-    def _fetch(self, node: NodeId) -> Deferred[None]:
-        def received(responses: list[object]) -> None:
-            (tunnels,) = responses
-            if isinstance(tunnels, list):  # After an error, the next poll tries again.
-                self._tunnels_by_node[node] = tunnels
+    def _announce(self) -> Deferred[list[object]]:
+        self._is_announcement_due = False
+        return self._requests.call_each(self.nodes(), CHANGED, self._requests.node, None)
 
-        query = self._registry.accounts.config.domain, _digest(self._tunnels_by_node.get(node, []))
-        return self._requests.call_each([node], LIST, query, list[RemoteTunnel] | None).addCallback(received)
+    def _has_loopback_interface(self) -> bool:
+        return ipaddress.ip_address(self._registry.accounts.config.interface).is_loopback
 
-    def _update_routes(self) -> None:
-        wanted = self._choose_routes()
-        proxy = self._get_proxy() if wanted else None
-        for name in list(self._routes):
-            if proxy is None or name not in wanted:
-                self._withdraw(name)
-        for name, tunnels in wanted.items():
-            if proxy is not None and tunnels != self._routes.get(name):
-                self._offer(proxy, name, tunnels)
-
-    def _choose_routes(self) -> dict[str, list[RemoteTunnel]]:
-        """Group the remote tunnels by route. After a partition, tunnels may conflict, and then the first one wins."""
-        endpoints = self._registry.endpoints.values()
-        local_routes = {_route_name(endpoint.request) for endpoint in endpoints}
-        owner_by_host = {endpoint.request.host: endpoint.owner for endpoint in endpoints}
-        tunnels = [tunnel for node_tunnels in self._tunnels_by_node.values() for tunnel in node_tunnels]
-        tunnels.sort(key=lambda tunnel: (not tunnel.is_attached, tunnel.node))
-
-        routes: dict[str, list[RemoteTunnel]] = {}
-        for tunnel in tunnels:
-            name = _route_name(tunnel.request)
-            if name in local_routes or owner_by_host.setdefault(tunnel.request.host, tunnel.owner) != tunnel.owner:
-                continue
-            chosen = routes.setdefault(name, [])
-            if not chosen or _can_share_route(chosen[0], tunnel):
-                chosen.append(tunnel)
-        return routes
-
-    def _offer(self, proxy: Proxy, name: str, tunnels: list[RemoteTunnel]) -> None:
-        backends = []
-        for tunnel in tunnels:
-            request = tunnel.request
-            connector = RemoteConnector(self._streams, tunnel.node, request.name, tunnel.label, self._soon)
-            backends.append(
-                DynamicBackend(tunnel.label, connector, request.weight, reuses_connections=not request.announced)
+    def _describe_local_tunnels(self) -> list[TunnelDescription]:
+        is_loopback = self._has_loopback_interface()
+        return [
+            TunnelDescription(
+                node=self._requests.node,
+                label=tunnel.label,
+                owner=endpoint.owner,
+                account=tunnel.account.key,
+                request=tunnel.request,
+                port=endpoint.ingress.port,
+                opened_at_s=tunnel.opened_at_s,
+                is_healthy=tunnel.healthy,
+                is_attached=tunnel.is_attached,
+                is_loopback=is_loopback,
             )
+            for endpoint in self._registry.endpoints.values()
+            for tunnel in endpoint.tunnels
+        ]
 
-        self._routes[name] = tunnels
-        self._withdraw_by_route[name] = partial(proxy.remove_dynamic_route, name)
-        try:
-            offer_route(proxy, name, tunnels[0].request, backends, self._registry.accounts.config)
-        except errors.RelayError as error:
-            log.warn("this node cannot serve another node's tunnel {name}: {error}", name=name, error=str(error))
+    def _list_tunnels(self, request: ListRequest) -> ListPage | None:
+        if request.domain != self._registry.accounts.config.domain:
+            raise errors.NotFound("this node has another tunnels.domain")
+        if self._encoded_list is None:
+            data = msgspec.msgpack.encode(self._describe_local_tunnels())
+            self._encoded_list = ListPage(sha256(data).digest(), data)
 
-    def _withdraw(self, name: str) -> None:
-        if self._routes.pop(name, None) is not None:
-            self._withdraw_by_route.pop(name)()
+        encoded = self._encoded_list
+        if encoded.digest == request.known_digest:
+            return None
+        return ListPage(encoded.digest, encoded.data[request.offset : request.offset + PAGE_BYTES])
+
+    def _fetch_all(self) -> Deferred[list[None]]:
+        nodes = self.nodes()
+        for lost_node in self._tunnels_by_node.keys() - nodes:
+            self._forget(lost_node)
+        return gatherResults([Deferred.fromCoroutine(self._fetch(node)) for node in nodes])
+
+    async def _fetch(self, node: NodeId) -> None:
+        data = b""
+        while True:
+            request = ListRequest(
+                self._registry.accounts.config.domain, self._digests_by_node.get(node, b""), len(data)
+            )
+            try:
+                page = await self._requests.call(node, LIST, request, ListPage | None)
+            except errors.NotFound:
+                self._forget(node)
+                return
+            except errors.Unavailable:
+                return  # The next poll tries again.
+            if page is None:
+                return
+            data += page.data
+            if len(page.data) < PAGE_BYTES:
+                break
+
+        # If the list changed between two pages, the node announces that, and it is fetched again.
+        if sha256(data).digest() == page.digest:
+            self._digests_by_node[node] = page.digest
+            self._tunnels_by_node[node] = msgspec.msgpack.decode(data, type=list[TunnelDescription])
+            self._update_endpoints()
+
+    def _forget(self, node: NodeId) -> None:
+        self._digests_by_node.pop(node, None)
+        if self._tunnels_by_node.pop(node, None):
+            self._update_endpoints()
+
+    # --- updating endpoints -----------------------------------------------------------------------------------------
+
+    def _update_endpoints(self) -> None:
+        remote_tunnels = chain(*self._tunnels_by_node.values()) if self._is_enabled else ()
+        ownership = Ownership([*self._describe_local_tunnels(), *remote_tunnels])
+
+        for name, endpoint in list(self._registry.endpoints.items()):
+            # Add the remote tunnels first, so that the port stays open during a takeover.
+            self._set_remote_tunnels(endpoint, ownership.tunnels_by_name.get(name, []))
+            for tunnel in list(endpoint.tunnels):
+                if tunnel.label in ownership.errors_by_label:
+                    self._close_for_conflict(tunnel, ownership.errors_by_label[tunnel.label])
+
+        self._unserved_names.intersection_update(ownership.tunnels_by_name)
+        for name, tunnels in ownership.tunnels_by_name.items():
+            try:
+                self._serve(tunnels)
+            except (errors.RelayError, OSError) as error:
+                if name not in self._unserved_names:
+                    log.warn("visitors cannot reach the tunnel {name} here: {error}", name=name, error=str(error))
+                self._unserved_names.add(name)
+            else:
+                self._unserved_names.discard(name)
+
+    def _serve(self, tunnels: list[TunnelDescription]) -> None:
+        """Ensure that the tunnels of one name have an endpoint that listens. Raises ``RelayError`` or ``OSError``."""
+        first = tunnels[0]
+        endpoint = self._registry.endpoints.get(first.request.name)
+        if endpoint is None:
+            endpoint = self._registry.add_endpoint(first.request, first.owner, first.port)
+            self._set_remote_tunnels(endpoint, tunnels)
+        if first.port and first.is_loopback and not self._has_loopback_interface():
+            raise errors.Denied("its own node keeps the port private (tunnels.interface)")
+        endpoint.ingress.listen()
+
+    def _set_remote_tunnels(self, endpoint: TunnelEndpoint, tunnels: list[TunnelDescription]) -> None:
+        existing = {tunnel.label: tunnel for tunnel in endpoint.remote_tunnels}
+        descriptions = [tunnel for tunnel in tunnels if tunnel.node != self._requests.node and _fits(tunnel, endpoint)]
+        if descriptions == [tunnel.description for tunnel in existing.values()]:
+            return
+
+        endpoint.remote_tunnels = []
+        for description in descriptions:
+            tunnel = existing.get(description.label) or RemoteTunnel(description, self._forwarder)
+            tunnel.description = description
+            endpoint.remote_tunnels.append(tunnel)
+        self._registry.update_or_remove(endpoint)
+
+    def _close_for_conflict(self, tunnel: Tunnel, conflict: errors.Conflict) -> None:
+        if tunnel in self._opening:
+            self._opening[tunnel] = conflict
+            self._registry.close(tunnel)
+        else:
+            self._registry.close(tunnel, str(conflict))
 
 
-def _can_share_route(first: RemoteTunnel, second: RemoteTunnel) -> bool:
-    return first.is_attached == second.is_attached and shared_settings(first.request) == shared_settings(second.request)
-
-
-def _route_name(request: TunnelRequest) -> str:
-    """Return a name for the proxy that no local tunnel can have."""
-    return f"@{request.host}{request.path}"
-
-
-def _digest(tunnels: list[RemoteTunnel]) -> bytes:
-    return sha256(msgspec.msgpack.encode(tunnels)).digest()
+def _fits(tunnel: TunnelDescription, endpoint: TunnelEndpoint) -> bool:
+    has_same_settings = shared_settings(tunnel.request) == shared_settings(endpoint.request)
+    return has_same_settings and tunnel.owner == endpoint.owner and tunnel.port == endpoint.ingress.port

@@ -10,23 +10,27 @@ from relay.nat.tunnels.registry import TunnelRegistry
 from relay.wire.tunnels.messages import PREFIX, Lease, Number, Short, TunnelGrant, TunnelRequest
 
 if TYPE_CHECKING:
-    from relay.nat.tunnels.peer_tunnels import PeerTunnels
+    from relay.nat.tunnels.carrier_host import OpenTunnel
+    from relay.nat.tunnels.remote_carriers import RemoteCarriers
 
 
 @app.route(PREFIX)
 class TunnelProcedures:
     """Manages the tunnels on the calling session's multiplexed connection (carrier)."""
 
-    def __init__(self, registry: TunnelRegistry, peers: PeerTunnels | None = None) -> None:
-        self._peers = peers
+    def __init__(self, registry: TunnelRegistry, open_tunnel: OpenTunnel, remote: RemoteCarriers | None) -> None:
+        self._open_tunnel = open_tunnel
+        self._remote = remote
         self._registry = registry
 
     @app.pull
-    def carrier(self, ctx: app.Context, ticket: Short = "") -> Lease:
+    async def carrier(self, ctx: app.Context, ticket: Short = "") -> Lease:
         """Resume the multiplexed connection (carrier) that the ticket identifies.
 
         If there is no such carrier, create an empty one.
         """
+        if self._remote is not None:
+            return await self._remote.lease(ctx.session, ticket)
         return self._registry.lease(ctx.session, ticket)
 
     @app.pull
@@ -38,21 +42,24 @@ class TunnelProcedures:
             subdomain = self._registry.subdomain(ctx.session, wanted.host)
             if subdomain and subdomain != wanted.name:
                 await authorize_async(ctx.session, "expose", "tunnel", subdomain)
-        if self._peers is not None:
-            return await self._peers.open(ctx.session, number, wanted)
-        return self._registry.open(ctx.session, number, wanted)
+
+        request = self._registry.authorize_request(ctx.session, wanted)
+        if self._remote is not None and ctx.session in self._remote:
+            return await self._remote.open(ctx.session, number, request)
+        return await self._open_tunnel(ctx.session, number, request)
 
     @app.pull
-    def close(self, ctx: app.Context, number: Number) -> None:
+    async def close(self, ctx: app.Context, number: Number) -> None:
         """Stop accepting connections for a tunnel. Its open streams continue."""
-        tunnel = self._registry.mux_session_of(ctx.session).tunnels.get(number)
-        if tunnel is not None:
-            self._registry.close(tunnel)
+        if self._remote is not None and ctx.session in self._remote:
+            await self._remote.withdraw(ctx.session, number)
+        else:
+            self._registry.withdraw(ctx.session, number)
 
     @app.pull
-    def health(self, ctx: app.Context, number: Number, healthy: bool) -> None:
+    async def health(self, ctx: app.Context, number: Number, healthy: bool) -> None:
         """Report whether the service behind a tunnel is responding."""
-        tunnel = self._registry.mux_session_of(ctx.session).tunnels.get(number)
-        if tunnel is not None and tunnel.healthy != healthy:
-            tunnel.healthy = healthy
-            tunnel.endpoint.ingress.changed()
+        if self._remote is not None and ctx.session in self._remote:
+            await self._remote.set_health(ctx.session, number, healthy)
+        else:
+            self._registry.set_health(ctx.session, number, healthy)

@@ -28,10 +28,11 @@ def create_buckets(bytes_per_s: int, now: float) -> tuple[TokenBucket, TokenBuck
 class Account:
     """The usage of one user or token.
 
-    ``bytes_today`` counts bytes in both directions. ``create_buckets`` limits the rate to and from the tunnel client.
+    ``bytes_today`` counts bytes in both directions. ``buckets`` limits the rate to and from the tunnel client.
     """
 
-    def __init__(self, quota: Quota, now: float) -> None:
+    def __init__(self, key: Key, quota: Quota, now: float) -> None:
+        self.key = key
         self.quota = quota
         self.buckets = create_buckets(quota.bytes_per_s_max, now)
         self.tunnels = self.streams = self.bytes_today = 0
@@ -67,7 +68,7 @@ class Accounts:
         key, quota = self._find_quota(identity.realm, identity.user, identity.token_id)
         account = self._accounts.get(key)
         if account is None:
-            account = self._accounts[key] = Account(quota, now)
+            account = self._accounts[key] = Account(key, quota, now)
         return account
 
     def reconfigure(self, config: Tunnels, now: float) -> None:

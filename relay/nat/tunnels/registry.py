@@ -16,12 +16,15 @@ import msgspec
 from relay import errors
 from relay.config.tunnels import Tunnels
 from relay.core.authorization import allows_anything, authorize, session_may
-from relay.nat.tunnels.endpoints import Ingress, Tunnel, TunnelEndpoint
+from relay.nat.tunnels.endpoints import AnyTunnel, Ingress, Tunnel, TunnelEndpoint
 from relay.nat.tunnels.mux_session import ServerMuxSession
+from relay.nat.tunnels.ownership import TAKEN_OVER, shared_settings
 from relay.nat.tunnels.quotas import Account, Accounts
+from relay.nat.tunnels.remote_sessions import CarrierSession, RemoteSession
+from relay.nat.tunnels.tickets import create_ticket
+from relay.util.node_ids import NodeId
 from relay.wire import kinds
 from relay.wire.message import Message
-from relay.wire.tunnels.frames import TICKET_BYTES
 from relay.wire.tunnels.messages import PREFIX, FlowWindows, Lease, TunnelClosedNotice, TunnelGrant, TunnelRequest
 from relay.wire.tunnels.resumable_pipe import Soon
 
@@ -33,10 +36,11 @@ if TYPE_CHECKING:
 NAME_BYTES: Final = 5
 """The number of random bytes in a generated tunnel name, which is enough to make the name unguessable."""
 
-MakeIngress = Callable[[TunnelEndpoint, Iterable[int]], Ingress]
+MakeIngress = Callable[[TunnelEndpoint, Iterable[int] | int], Ingress]
 """Creates an ingress: the port or proxy route at which external clients reach a tunnel. Raises ``RelayError``.
 
-An ingress that needs a port listens on the first of the given ports that is free.
+An ingress that needs a port listens on the first of the given ports that is free. Given a single number, which
+another node has chosen, it takes that port and does not listen yet.
 """
 
 
@@ -44,7 +48,8 @@ class TunnelRegistry:
     """Manages a node's tunnels and their multiplexed connections (carriers).
 
     It is registered as a plugin so that it is notified when a session ends. ``stopping()`` returns whether the node is
-    draining.
+    draining, ``process`` is the number by which other processes address this one, and ``on_change()`` is called when
+    a tunnel opens, closes or changes its availability.
     """
 
     name = "tunnels"
@@ -58,6 +63,8 @@ class TunnelRegistry:
         make_ingress: MakeIngress,
         random_bytes: Callable[[int], bytes],
         stopping: Callable[[], bool],
+        process: NodeId = 0,
+        on_change: Callable[[], None] = lambda: None,
     ) -> None:
         self.accounts = Accounts(config)
         self.endpoints: dict[str, TunnelEndpoint] = {}
@@ -68,19 +75,24 @@ class TunnelRegistry:
         self._make_ingress = make_ingress
         self._random_bytes = random_bytes
         self._stopping = stopping
-        self._by_session: dict[Session, ServerMuxSession] = {}
+        self._process = process
+        self._on_change = on_change
+        self._by_session: dict[CarrierSession, ServerMuxSession] = {}
 
-    def lease(self, session: Session, ticket: str) -> Lease:
-        """Resume the user's carrier that ``ticket`` identifies, or create a new one. Raises ``RelayError``."""
-        if not allows_anything(session.identity.permissions, "expose"):
+    def check_may_lease(self, session: CarrierSession) -> None:
+        """Raise ``Denied`` or ``Unavailable`` if the session cannot have a carrier."""
+        if not isinstance(session, RemoteSession) and not allows_anything(session.identity.permissions, "expose"):
             raise errors.Denied("no permission `expose`")
         if self._stopping():
             raise errors.Unavailable("the node is draining and accepts no new tunnels")
 
+    def lease(self, session: CarrierSession, ticket: str) -> Lease:
+        """Resume the user's carrier that ``ticket`` identifies, or create a new one. Raises ``RelayError``."""
+        self.check_may_lease(session)
         mux_session = self.mux_sessions.get(ticket)
         if mux_session is not None:
             realm, _ = mux_session.owner
-            if realm != session.realm.name or mux_session.identity.user != session.user:
+            if realm != session.identity.realm or mux_session.identity.user != session.user:
                 mux_session = None
         previous = self._by_session.get(session)
         if previous is not None and previous is not mux_session:
@@ -90,7 +102,7 @@ class TunnelRegistry:
             self._check_quota(session)
             config = self.accounts.config
             windows = FlowWindows(config.streams_max, config.window_bytes_max, config.windows_bytes_max)
-            lease = Lease(self._random_bytes(TICKET_BYTES // 2).hex(), config.away_s, windows)
+            lease = Lease(create_ticket(self._process, self._random_bytes), config.away_s, windows)
             mux_session = self.mux_sessions[lease.ticket] = ServerMuxSession(
                 lease, session, self._wheel.clock.seconds, self._soon, self._mux_session_ended
             )
@@ -107,31 +119,30 @@ class TunnelRegistry:
         mux_session = self.mux_sessions.get(ticket.decode("latin-1"))
         return mux_session if mux_session is not None and mux_session.session is not None else None
 
-    def mux_session_of(self, session: Session) -> ServerMuxSession:
+    def mux_session_of(self, session: CarrierSession) -> ServerMuxSession:
         """Return the session's carrier. Raises ``NotFound``."""
         mux_session = self._by_session.get(session)
         if mux_session is None:
             raise errors.NotFound(f"this session has no carrier: call {PREFIX}.carrier first", temporary=True)
         return mux_session
 
-    def open(self, session: Session, number: int, request: TunnelRequest) -> TunnelGrant:
-        """Open tunnel ``number`` on the session's carrier. Raises ``RelayError``.
+    def open_authorized(self, session: CarrierSession, number: int, request: TunnelRequest) -> TunnelGrant:
+        """Open tunnel ``number`` on the session's carrier, with a result of ``authorize_request``.
 
-        Repeating the request for a tunnel that is already open is not an error.
+        Raises ``RelayError``. Repeating the request for a tunnel that is already open is not an error.
         """
         mux_session = self.mux_session_of(session)
         tunnel = mux_session.tunnels.get(number)
         if tunnel is None:
             account = self.accounts.account_for(session.identity, self._wheel.clock.seconds())
-            request = self.authorize_request(session, request)
             endpoint = self._endpoint_for(mux_session, account, request)
             replaced = list(endpoint.tunnels) if request.balance == "alone" else []
             tunnel = mux_session.tunnels[number] = Tunnel(endpoint, mux_session, number, request, account, self._wheel)
             account.tunnels += 1
             endpoint.tunnels.append(tunnel)
             for old_tunnel in replaced:
-                self.close(old_tunnel, "another client of this user has taken the name")
-            endpoint.ingress.changed()
+                self.close(old_tunnel, TAKEN_OVER)
+            endpoint.local_tunnels_changed()
 
         ingress = tunnel.endpoint.ingress
         return TunnelGrant(tunnel.request.name, ingress.url, ingress.port, ingress.secret_for(tunnel))
@@ -155,15 +166,54 @@ class TunnelRegistry:
         del tunnel.mux_session.tunnels[tunnel.number]
         tunnel.account.tunnels -= 1
         endpoint.tunnels.remove(tunnel)
-        if endpoint.tunnels:
+        self.update_or_remove(endpoint)
+        self._on_change()
+
+        if reason and session is not None:
+            self.push(session, f"{PREFIX}.closed", msgspec.json.encode(TunnelClosedNotice(tunnel.number, reason)))
+
+    def withdraw(self, session: CarrierSession, number: int, reason: str = "") -> None:
+        """Close one of the session's tunnels, if it is open. Raises ``NotFound`` if the session has no carrier."""
+        tunnel = self.mux_session_of(session).tunnels.get(number)
+        if tunnel is not None:
+            self.close(tunnel, reason)
+
+    def set_health(self, session: CarrierSession, number: int, is_healthy: bool) -> None:
+        """Record whether a tunnel's service responds. Raises ``NotFound`` if the session has no carrier."""
+        tunnel = self.mux_session_of(session).tunnels.get(number)
+        if tunnel is not None and tunnel.healthy != is_healthy:
+            tunnel.healthy = is_healthy
+            tunnel.endpoint.local_tunnels_changed()
+
+    def add_endpoint(
+        self, request: TunnelRequest, owner: tuple[str, str], ports: Iterable[int] | int
+    ) -> TunnelEndpoint:
+        """Create an endpoint without tunnels. ``MakeIngress`` explains ``ports``. Raises ``RelayError``."""
+        endpoint = TunnelEndpoint(request, owner, lambda endpoint: self._make_ingress(endpoint, ports), self._on_change)
+        self.endpoints[request.name] = endpoint
+        return endpoint
+
+    def update_or_remove(self, endpoint: TunnelEndpoint) -> None:
+        """Apply a change in an endpoint's tunnels to its ingress, or remove the endpoint if it has none left."""
+        if endpoint.all_tunnels():
             endpoint.ingress.changed()
         else:
             del self.endpoints[endpoint.request.name]
             endpoint.ingress.close()
 
-        if reason and session is not None and not session.ended:
-            body = msgspec.json.encode(TunnelClosedNotice(tunnel.number, reason))
-            self._node.push_session(session, Message(kinds.PUSH, f"{PREFIX}.closed", body, kinds.JSON))
+    def push(self, session: CarrierSession, name: str, body: bytes) -> None:
+        """Send a notice in JSON to a tunnel client, unless its session has ended."""
+        if isinstance(session, RemoteSession):
+            session.push(name, body)
+        elif not session.ended:
+            self._node.push_session(session, Message(kinds.PUSH, name, body, kinds.JSON))
+
+    async def call(self, session: CarrierSession, name: str, body: bytes) -> None:
+        """Call a tunnel client with a JSON body. Raises ``RelayError``."""
+        if isinstance(session, RemoteSession):
+            await session.call(name, body)
+        else:
+            await self._node.pull_session(session, Message(kinds.PULL, name, body, kinds.JSON), None)
 
     def sweep(self, unix_s: float) -> None:
         """Enforce timeouts and recheck permissions. Call this every second."""
@@ -178,7 +228,7 @@ class TunnelRegistry:
                 mux_session.close("its session has ended")
             mux_session.tick()
 
-    def session_ended(self, session: Session, text: str) -> None:
+    def session_ended(self, session: CarrierSession, text: str) -> None:
         """Disconnect the carrier of a session that has ended. This is a plugin hook.
 
         If the node is draining, the carrier's tunnels are closed instead, and its open streams are allowed to finish.
@@ -193,7 +243,7 @@ class TunnelRegistry:
         else:
             mux_session.cut()
 
-    def _check_quota(self, session: Session) -> None:
+    def _check_quota(self, session: CarrierSession) -> None:
         """Raise ``LimitExceeded`` if the node or the user has too many carriers."""
         if len(self.mux_sessions) >= self.accounts.config.clients_max:
             text = f"the node has {len(self.mux_sessions)} clients with tunnels, its limit (tunnels.clients_max)"
@@ -220,17 +270,25 @@ class TunnelRegistry:
         for tunnel in list(mux_session.tunnels.values()):
             self.close(tunnel)
 
-    def _recheck_permissions(self, mux_session: ServerMuxSession, session: Session) -> None:
+    def _recheck_permissions(self, mux_session: ServerMuxSession, session: CarrierSession) -> None:
         """Close whatever the session is no longer allowed to use, because its user or permissions have changed."""
         if session.user != mux_session.identity.user:
             mux_session.close("the session now belongs to another user")
             return
         mux_session.identity = session.identity
+        if isinstance(session, RemoteSession):
+            return  # Its own process checks the permissions.
         for tunnel in list(mux_session.tunnels.values()):
-            for name in filter(None, (tunnel.request.name, self.subdomain(session, tunnel.request.host))):
-                if not session_may(session, "expose", "tunnel", name):
-                    self.close(tunnel, f"no permission `expose` for {name} any more")
-                    break
+            reason = self.missing_permission(session, tunnel.request)
+            if reason:
+                self.close(tunnel, reason)
+
+    def missing_permission(self, session: Session, request: TunnelRequest) -> str:
+        """Return the reason why the session may no longer have a tunnel, or "" if it may."""
+        for name in filter(None, (request.name, self.subdomain(session, request.host))):
+            if not session_may(session, "expose", "tunnel", name):
+                return f"no permission `expose` for {name} any more"
+        return ""
 
     def authorize_request(self, session: Session, request: TunnelRequest) -> TunnelRequest:
         """Authorize a request and return it with its name and host filled in. Raises ``Denied`` or ``BadBody``."""
@@ -270,12 +328,12 @@ class TunnelRegistry:
             and request.port in (0, endpoint.ingress.port)
         )
         # Existing tunnels are replaced by an "alone" request, or by an incompatible one if all are disconnected.
-        replaced = [] if endpoint is None else endpoint.tunnels
-        if request.balance != "alone" and (is_compatible or any(tunnel.mux_session.attached for tunnel in replaced)):
+        replaced = [] if endpoint is None else endpoint.all_tunnels()
+        if request.balance != "alone" and (is_compatible or any(tunnel.is_attached for tunnel in replaced)):
             if not is_compatible:
                 raise errors.Conflict(f"the tunnels of {request.name} differ in kind, address, balance or networks")
             replaced = []
-        if account.tunnels - sum(tunnel.account is account for tunnel in replaced) >= account.quota.tunnels_max:
+        if self._count_tunnels(account, excluded=replaced) >= account.quota.tunnels_max:
             raise errors.LimitExceeded(f"at most {account.quota.tunnels_max} tunnels (tunnels_max of the quota)")
         if endpoint is not None and is_compatible:
             return endpoint
@@ -286,16 +344,23 @@ class TunnelRegistry:
         if endpoint is not None:
             # The new tunnel may need the same port, which is not free until the next reactor iteration.
             for tunnel in list(endpoint.tunnels):
-                self.close(tunnel, "another client of this user has taken the name")
+                self.close(tunnel, TAKEN_OVER)
+            for remote_tunnel in endpoint.remote_tunnels:
+                remote_tunnel.evict(TAKEN_OVER)
             raise errors.Unavailable(f"the former tunnel {request.name} is being closed; try again", temporary=True)
 
         # Start at a random port. The lowest free one may still get traffic meant for its previous user.
         start = int.from_bytes(self._random_bytes(4)) % (len(ports) or 1)
         ports = ports[start:] + ports[:start]
-        endpoint = self.endpoints[request.name] = TunnelEndpoint(
-            request, mux_session.owner, lambda endpoint: self._make_ingress(endpoint, ports)
-        )
-        return endpoint
+        return self.add_endpoint(request, mux_session.owner, ports)
+
+    def _count_tunnels(self, account: Account, excluded: list[AnyTunnel]) -> int:
+        """Count an account's tunnels on all nodes."""
+        keys = []
+        for endpoint in self.endpoints.values():
+            keys += [tunnel.account.key for tunnel in endpoint.tunnels if tunnel not in excluded]
+            keys += [tunnel.description.account for tunnel in endpoint.remote_tunnels if tunnel not in excluded]
+        return keys.count(account.key)
 
     def _check_ownership(self, request: TunnelRequest, owner: tuple[str, str]) -> None:
         """Raise ``Conflict`` if the requested name or host belongs to another user."""
@@ -305,8 +370,3 @@ class TunnelRegistry:
         foreign_hosts = (other.request.host for other in self.endpoints.values() if other.owner != owner)
         if request.host and request.host in foreign_hosts:
             raise errors.Conflict(f"the host {request.host} belongs to another user's tunnel; choose another")
-
-
-def shared_settings(request: TunnelRequest) -> object:
-    """Return the settings on which all tunnels of an endpoint must agree."""
-    return request.kind, request.host, request.path, request.balance, request.allow, request.deny

@@ -114,7 +114,7 @@ def _check_tunnels(config: Config) -> Iterator[str]:
     if config.tunnels is not None:
         from relay.node.nat.tunnels import check
 
-        yield from check.problems(config, config.tunnels)
+        yield from check.problems(config.tunnels)
 
 
 def _check_miscellaneous(config: Config) -> Iterator[str]:

@@ -60,8 +60,13 @@ def _other_features(config: Config) -> dict[str, str]:
     if config.files is not None and not config.files.directory:
         features["stored files"] = "other nodes cannot serve them; set files.directory to a volume that all nodes share"
     if config.tunnels is not None:
-        features["tunnel clients and ports"] = (
-            "a TCP or UDP tunnel listens only on its own node, and a tunnel client needs both of its connections on "
-            "one node; give `relay expose` the address of a node, not of a load balancer"
+        quotas = (config.tunnels.quota, *config.tunnels.quotas)
+        if any(quota.bytes_per_s_max or quota.bytes_per_day_max for quota in quotas):
+            features["byte quotas of tunnels"] = (
+                "a user whose clients connect to several nodes gets the quota on each; divide it by the number of nodes"
+            )
+    if config.proxy.routes or config.proxy.pools:
+        features["proxy tables"] = (
+            "`relay proxy` changes one node's table; repeat the command with --node, or change every configuration"
         )
     return features

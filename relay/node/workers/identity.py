@@ -37,6 +37,11 @@ class WorkerIdentity:
     complete: bool = True
     node: int = 0
 
+    @property
+    def primary_process(self) -> int:
+        """The number by which other processes address the primary worker."""
+        return self.node or 1
+
 
 def primary_identity(config: Config, path: str | None, logfile: str) -> WorkerIdentity | None:
     """Return the identity of worker 0, or None if the node has a single process."""

@@ -5,17 +5,14 @@ from __future__ import annotations
 import ipaddress
 from collections.abc import Iterator
 
-from relay.config import Config
 from relay.config.addresses import PORT_MAX
 from relay.config.tunnels import Tunnels, port_range
 from relay.errors import BadName
 from relay.wire.names import check_pattern
 
 
-def problems(config: Config, tunnels: Tunnels) -> Iterator[str]:
+def problems(tunnels: Tunnels) -> Iterator[str]:
     """Yield a message for each problem."""
-    if config.workers != 1:
-        yield "tunnels: tunnels need a single process; use workers: 1, or a separate node for tunnels"
     try:
         ipaddress.ip_address(tunnels.interface)
     except ValueError:

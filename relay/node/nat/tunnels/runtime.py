@@ -8,6 +8,7 @@ from __future__ import annotations
 import errno
 import os
 from collections.abc import Iterable
+from contextlib import suppress
 from typing import TYPE_CHECKING, Final, Literal
 
 import msgspec
@@ -23,25 +24,26 @@ from relay.nat.tunnels.endpoints import Ingress, Tunnel, TunnelEndpoint
 from relay.nat.tunnels.metered_stream import INBOUND, OUTBOUND
 from relay.nat.tunnels.procedures import TunnelProcedures
 from relay.nat.tunnels.registry import TunnelRegistry
+from relay.nat.tunnels.remote_sessions import REQUEST_TIMEOUT_S, CarrierSession
 from relay.node.admission import AdmissionService
 from relay.node.core import CoreService
 from relay.node.endpoints import parse_endpoint as parse_endpoint
 from relay.node.nat.proxy.service import ProxyService
+from relay.node.nat.tunnels.sharing import TunnelSharing
 from relay.node.nat.tunnels.tcp import IngressConnection, TcpIngress
 from relay.node.nat.tunnels.udp import UdpIngress
 from relay.node.service import NodeServices
 from relay.protocols.listener import describe_bind_error
 from relay.util.iteration_end import iteration_end_scheduler
-from relay.wire import kinds
-from relay.wire.message import Message
-from relay.wire.tunnels.messages import PREFIX, OpenTunnelCommand, TunnelRequest
+from relay.wire.tunnels.messages import PREFIX, OpenTunnelCommand, TunnelGrant, TunnelRequest
 
 if TYPE_CHECKING:
-    from relay.nat.proxy.proxy import Proxy
     from relay.nat.tunnels.peer_tunnels import PeerTunnels
+    from relay.protocols.tunnel import MuxTarget
 
 log = Logger(namespace="relay.tunnels")
 
+ASK_CLIENT: Final = "tunnels.ask_client"
 POLL_S: Final = 0.05
 """How often a draining node checks whether any streams remain."""
 
@@ -53,6 +55,7 @@ class TunnelRuntime:
         core = self._core = node[CoreService]
         self._node = node
         self._connections: set[IngressConnection] = set()
+        requests = node.collaborators().peer_requests
         self.registry = TunnelRegistry(
             config,
             core.node_api,
@@ -61,29 +64,48 @@ class TunnelRuntime:
             self._open_ingress,
             os.urandom,
             lambda: node.is_draining or node[AdmissionService].admission.draining.is_active,
+            process=0 if requests is None else requests.node,
+            on_change=self._tunnels_changed,
         )
         core.hooks.add(self.registry)
-        self.peers = self._connect_to_peers()
-        core.provide(TunnelProcedures(self.registry, self.peers))
 
-    def _connect_to_peers(self) -> PeerTunnels | None:
-        requests = self._node.collaborators().peer_requests
-        if requests is None:
-            return None
-        from relay.nat.tunnels.peer_streams import PeerStreams
-        from relay.nat.tunnels.peer_tunnels import PeerTunnels  # loads the proxy
+        self._sharing: TunnelSharing | None = None
+        self._peers: PeerTunnels | None = None
+        remote_carriers = None
+        if requests is not None:
+            self._sharing = TunnelSharing(node, self.registry, requests, self._open_tunnel)
+            self._peers = self._sharing.peers
+            remote_carriers = self._sharing.carriers
+            requests.register(ASK_CLIENT, tuple[OpenTunnel, str], lambda content: self._ask_client(*content))
+        core.provide(TunnelProcedures(self.registry, self._open_tunnel, remote_carriers))
 
-        streams = PeerStreams(requests, self._core.hub.wheel)
-        return PeerTunnels(
-            self.registry, streams, self._proxy_for_visitors, iteration_end_scheduler(self._node.reactor)
-        )
+    async def _open_tunnel(self, session: CarrierSession, number: int, request: TunnelRequest) -> TunnelGrant:
+        if self._peers is None:
+            return self.registry.open_authorized(session, number, request)
+        return await self._peers.open(session, number, request)
 
-    def _proxy_for_visitors(self) -> Proxy | None:
-        config = self._node.config
-        has_listener = any(PROXY in listener.protocols for listener in config.listeners)
-        if config.tunnels is None or (config.proxy.driver == "builtin" and not has_listener):
-            return None
-        return self._node[ProxyService].proxy
+    def _tunnels_changed(self) -> None:
+        if self._peers is not None:
+            self._peers.local_tunnels_changed()
+
+    def reconfigure(self, config: Tunnels) -> None:
+        """Apply new settings, possibly after ``close_all``."""
+        self.registry.accounts.reconfigure(config, self._node.reactor.seconds())
+        if self._peers is not None:
+            self._peers.set_enabled(not self._node.is_draining)
+
+    def tick(self) -> None:
+        """Run the periodic checks."""
+        self.registry.sweep(self._core.hub.unix_time())
+        if self._sharing is not None:
+            self._sharing.tick()
+
+    def find_carrier(self, ticket: bytes) -> MuxTarget | None:
+        """Return the carrier that ``ticket`` identifies, a proxy for it if it is in another process, or None."""
+        carrier = self.registry.find_by_ticket(ticket)
+        if carrier is None and self._sharing is not None:
+            return self._sharing.forward_carrier(ticket)
+        return carrier
 
     def describe(self, realm: str) -> list[TunnelShown]:
         """Describe the tunnels of ``realm``, or of all realms if it is empty."""
@@ -95,20 +117,35 @@ class TunnelRuntime:
     async def request_tunnel(self, request: OpenTunnel, realm: str) -> str:
         """Ask the most recently connected client of ``request.user`` to open a tunnel.
 
-        Return the tunnel's URL. May raise ``RelayError``.
+        Clients with a carrier on this node are preferred. Return the tunnel's URL. May raise ``RelayError``.
         """
+        url = await self._ask_client(request, realm)
+        if url is not None:
+            return url
+
+        if self._sharing is not None and self._peers is not None and not request.node:
+            for node in self._peers.nodes():
+                with suppress(errors.NotFound):  # That node has no tunnels section.
+                    url = await self._sharing.requests.call(
+                        node, ASK_CLIENT, (request, realm), str | None, REQUEST_TIMEOUT_S
+                    )
+                if url is not None:
+                    return url
+        raise errors.NotFound(f"no client of {request.user} waits for tunnels here (relay expose --allow TARGET)")
+
+    async def _ask_client(self, request: OpenTunnel, realm: str) -> str | None:
+        """Return the URL of the new tunnel, or None if no suitable client has a carrier in this process."""
         sessions = [
             carrier.session for carrier in self.registry.mux_sessions.values() if carrier.owner == (realm, request.user)
         ]
         candidates = [session for session in sessions if session is not None and request.device in ("", session.device)]
         if not candidates:
-            raise errors.NotFound(f"no client of {request.user} waits for tunnels here (relay expose --allow TARGET)")
+            return None
 
         command = OpenTunnelCommand(
             TunnelRequest(kind=request.kind, name=request.tunnel, port=request.port), request.target
         )
-        message = Message(kinds.PULL, f"{PREFIX}.asked", msgspec.json.encode(command), kinds.JSON)
-        await self._core.node_api.pull_session(candidates[-1], message, None)
+        await self.registry.call(candidates[-1], f"{PREFIX}.asked", msgspec.json.encode(command))
 
         endpoint = self.registry.endpoints.get(request.tunnel)
         if endpoint is None:
@@ -122,6 +159,10 @@ class TunnelRuntime:
         sessions = [carrier.session for carrier in carriers.values() if carrier.session is not None]
         for session in sessions:
             self.registry.session_ended(session, "")
+            # A client whose session is on another node has not been disconnected.
+            self.registry.push(session, f"{PREFIX}.draining", b"{}")
+        if self._peers is not None:
+            self._peers.set_enabled(False)
 
         deadline = reactor.seconds() + self._config().drain_s
         while reactor.seconds() < deadline and self._has_open_streams():
@@ -131,41 +172,50 @@ class TunnelRuntime:
             await deferLater(reactor, POLL_S)
 
     def close_all(self, reason: str) -> None:
-        """Close all multiplexed tunnel connections."""
+        """Close all multiplexed tunnel connections, and the endpoints for other nodes' tunnels."""
+        if self._peers is not None:
+            self._peers.set_enabled(False)
         for carrier in list(self.registry.mux_sessions.values()):
             carrier.close(reason)
 
     def _has_open_streams(self) -> bool:
         if any(carrier.mux.streams and carrier.attached for carrier in self.registry.mux_sessions.values()):
             return True
-        if self.peers is not None and self.peers.has_unsent_data():
+        if self._sharing is not None and self._sharing.has_open_streams():
             return True
         return any(_has_timeout(connection) for connection in self._connections)
 
     def _config(self) -> Tunnels:
         return self.registry.accounts.config
 
-    def _open_ingress(self, endpoint: TunnelEndpoint, ports: Iterable[int]) -> Ingress:
+    def _open_ingress(self, endpoint: TunnelEndpoint, ports: Iterable[int] | int) -> Ingress:
         if endpoint.request.kind == "http":
             ingress = self._http_ingress(endpoint)
-        else:
+        elif isinstance(ports, int):
             ingress = self._port_ingress(endpoint, ports)
+        else:
+            ingress = self._listen_on_free_port(endpoint, ports)
         user = endpoint.owner[1].partition("\0")[0] or "a client without a user"
         log.info("{user} has the tunnel {name} at {url}", user=user, name=endpoint.request.name, url=ingress.url)
         return ingress
 
-    def _port_ingress(self, endpoint: TunnelEndpoint, ports: Iterable[int]) -> Ingress:
-        kind = endpoint.request.kind
+    def _port_ingress(self, endpoint: TunnelEndpoint, port: int) -> Ingress:
         reactor = self._node.reactor
         wheel = self._core.hub.wheel
+        if endpoint.request.kind == "udp":
+            return UdpIngress(endpoint, port, reactor, wheel, self._config)
+        return TcpIngress(endpoint, port, reactor, wheel, self._config, self._connections)
+
+    def _listen_on_free_port(self, endpoint: TunnelEndpoint, ports: Iterable[int]) -> Ingress:
+        kind = endpoint.request.kind
         used_ports = {other.ingress.port for other in self.registry.endpoints.values() if other.request.kind == kind}
         for port in ports:
             if port in used_ports:
                 continue
+            ingress = self._port_ingress(endpoint, port)
             try:
-                if kind == "udp":
-                    return UdpIngress(endpoint, port, reactor, wheel, self._config)
-                return TcpIngress(endpoint, port, reactor, wheel, self._config, self._connections)
+                ingress.listen()
+                return ingress
             except OSError as error:
                 if error.errno != errno.EADDRINUSE:
                     raise errors.Refused(

@@ -63,14 +63,12 @@ class TunnelService(NodeService):
 
             self.runtime = TunnelRuntime(self._node, config.tunnels)
         else:
-            self.runtime.registry.accounts.reconfigure(config.tunnels, self._node.reactor.seconds())
+            self.runtime.reconfigure(config.tunnels)
 
     def tick(self, now_s: float) -> None:
         """Send heartbeats, and drop tunnel connections that have been disconnected for too long."""
         if self.runtime is not None:
-            self.runtime.registry.sweep(self._node[CoreService].hub.unix_time())
-            if self.runtime.peers is not None:
-                self.runtime.peers.poll()
+            self.runtime.tick()
 
     def drain(self) -> Deferred[None] | None:
         """Give open streams up to ``drain_s`` seconds to finish.
@@ -95,7 +93,7 @@ class TunnelService(NodeService):
             raise errors.Unsupported(DISABLED_MESSAGE)
 
     def _find_by_ticket(self, ticket: bytes) -> MuxTarget | None:
-        return None if self.runtime is None else self.runtime.registry.find_by_ticket(ticket)
+        return None if self.runtime is None else self.runtime.find_carrier(ticket)
 
     def _list(self, request: schema.ListTunnels, caller: Caller) -> schema.TunnelsShown:
         return schema.TunnelsShown(tunnels=() if self.runtime is None else tuple(self.runtime.describe(caller.realm)))

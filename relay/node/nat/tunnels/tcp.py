@@ -8,14 +8,13 @@ from typing import Any, Final
 
 from twisted.internet import protocol
 from twisted.internet.error import CannotListenError
-from twisted.internet.interfaces import IAddress, IHalfCloseableProtocol, IPushProducer
+from twisted.internet.interfaces import IAddress, IHalfCloseableProtocol, IListeningPort, IPushProducer
 from twisted.python.failure import Failure
 from zope.interface import implementer
 
 from relay.config.tunnels import Tunnels
 from relay.errors import RelayError, RemoteProtocolError
-from relay.nat.tunnels.endpoints import Tunnel, TunnelEndpoint
-from relay.nat.tunnels.metered_stream import MeteredStream
+from relay.nat.tunnels.endpoints import ByteStream, Ingress, TunnelEndpoint
 from relay.protocols import proxy_protocol
 from relay.protocols.listener_context import host_of
 from relay.util.addresses import AddressCounter
@@ -29,8 +28,8 @@ CLOSE_S: Final = 30.0
 """How long an external client may take to read the remaining data after its tunnel stream has closed."""
 
 
-class TcpIngress(protocol.ServerFactory):
-    """Listens on a tunnel's TCP port. The constructor raises ``OSError`` if the port is unavailable.
+class TcpIngress(Ingress, protocol.ServerFactory):
+    """Listens on a tunnel's TCP port.
 
     Args:
         connections: The open connections of all TCP ingresses.
@@ -54,27 +53,25 @@ class TcpIngress(protocol.ServerFactory):
         self.wheel = wheel
         self.config = config
         self.addresses = AddressCounter()
+        self._reactor = reactor
+        self._listening_port: IListeningPort | None = None
+
+    def listen(self) -> None:
+        """Open the port, unless it is open already. Raises ``OSError``."""
+        if self._listening_port is not None:
+            return
         try:
-            self._listening_port = reactor.listenTCP(port, self, BACKLOG, config().interface)
+            self._listening_port = self._reactor.listenTCP(self.port, self, BACKLOG, self.config().interface)
         except CannotListenError as error:
             raise error.socketError from None
         # Connections inherit keepalive, so a client that vanishes does not hold its stream forever.
         listening_socket = self._listening_port.socket  # type: ignore[attr-defined]  # every TCP port has one
         listening_socket.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
 
-    def changed(self) -> None:
-        """Do nothing when the set of tunnels changes, because each new connection chooses its tunnel afresh."""
-
-    def secret_for(self, tunnel: Tunnel) -> bytes:
-        """Return no secret, because TCP tunnels have no datagram path."""
-        return b""
-
-    def send_datagram(self, tunnel: Tunnel, flow: int, data: bytes) -> None:
-        """Do nothing, because TCP tunnels carry no datagrams."""
-
     def close(self) -> None:
         """Stop listening."""
-        self._listening_port.stopListening()
+        if self._listening_port is not None:
+            self._listening_port.stopListening()
 
     def buildProtocol(self, addr: IAddress | None) -> IngressConnection:
         return IngressConnection(self, host_of(addr), getattr(addr, "port", 0))
@@ -90,7 +87,7 @@ class IngressConnection(TimerEntry, protocol.Protocol):
         TimerEntry.__init__(self)
         self._ingress = ingress
         self._source = host, port
-        self._stream: MeteredStream | None = None
+        self._stream: ByteStream | None = None
         self._header: bytes | None = None
         """The partial PROXY header, or None if no header is expected."""
         self._counted = self._is_half_closing = self._eof = self._write_closed = False

@@ -446,8 +446,8 @@ class Settings(SynchronousTestCase):
 
     def test_of_the_node(self) -> None:
         tunnels = {"interface": "here", "quota": {"ports": ["9-1"]}, "quotas": [{"ports": [22]}]}
-        messages = "\n".join(problems(msgspec.convert({"tunnels": tunnels, "workers": 2}, Config)))
-        expected = "use workers: 1", "tunnels.interface", "tunnels.quota.ports", "tunnels.quotas[0]: matches no client"
+        messages = "\n".join(problems(msgspec.convert({"tunnels": tunnels}, Config)))
+        expected = "tunnels.interface", "tunnels.quota.ports", "tunnels.quotas[0]: matches no client"
         for words in expected:
             self.assertIn(words, messages)
 

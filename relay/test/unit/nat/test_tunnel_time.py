@@ -63,7 +63,7 @@ class Timed(SynchronousTestCase):
         self.mux_session = self.registry.mux_sessions[self.ticket]
         self.client = MuxEnd(FlowWindows(), self.clock.seconds)
         self.connect()
-        self.registry.open(self.session, 1, TunnelRequest(kind="tcp", name="demo", **options))
+        self.registry.open_authorized(self.session, 1, TunnelRequest(kind="tcp", name="demo", **options))
         self.tunnel = self.mux_session.tunnels[1]
 
     def connect(self) -> None:
@@ -131,7 +131,7 @@ class Timed(SynchronousTestCase):
 
     def test_host_needs_its_permission_for_as_long_as_it_is_used(self) -> None:
         self.open_tunnel()
-        self.registry.open(self.session, 2, TunnelRequest(kind="http", name="web", host="shop.example.org"))
+        self.registry.open_authorized(self.session, 2, TunnelRequest(kind="http", name="web", host="shop.example.org"))
         for allowed, still_open in ((("demo", "web", "shop"), [1, 2]), (("demo", "web"), [1])):
             self.session.identity = attrs.evolve(self.session.identity, permissions=Permissions(Permit(expose=allowed)))
             self.run_for(STEP_S)
