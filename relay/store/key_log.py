@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import os.path
 import sqlite3
 from collections.abc import Iterable
 from typing import Final
 
+FILE: Final = "keys.db"
 SCHEMA: Final = """
 PRAGMA journal_mode = WAL;
 PRAGMA synchronous = FULL;
@@ -17,6 +19,11 @@ Row = tuple[int, bytes]
 """A position in the log, and the command or snapshot at that position."""
 
 
+def keys_path_for(store_path: str) -> str:
+    """Return the path of the keys that belong to a node's SQLite store."""
+    return os.path.join(os.path.dirname(store_path), FILE)
+
+
 class KeyLogFile:
     """Reads and writes the file. The methods block, must not run concurrently, and raise ``sqlite3.Error``."""
 
@@ -26,8 +33,10 @@ class KeyLogFile:
 
     def read(self) -> tuple[Row | None, list[Row]]:
         """Return the snapshot, if there is one, and the later commands."""
-        snapshot = self._connection.execute("SELECT position, data FROM snapshot").fetchone()
-        commands = self._connection.execute("SELECT position, data FROM commands ORDER BY position").fetchall()
+        with self._connection:
+            self._connection.execute("BEGIN")  # A backup must not see a new snapshot replace the commands.
+            snapshot = self._connection.execute("SELECT position, data FROM snapshot").fetchone()
+            commands = self._connection.execute("SELECT position, data FROM commands ORDER BY position").fetchall()
         return snapshot, commands
 
     def append(self, commands: Iterable[Row], snapshot: Row | None = None) -> None:

@@ -34,19 +34,15 @@ class LocalCommandLog:
     leading = True
 
     def __init__(self, machine: KeyValueMachine, file: KeyLogFile, reactor: IReactor) -> None:
-        self.applied = 0
         self._machine = machine
         self._file = file
         self._reactor = reactor
         self._file_lock = DeferredLock()
         self._proposals: list[tuple[bytes, Done]] = []
-        self._bytes_since_snapshot = 0
 
         snapshot, commands = file.read()
-        if snapshot is not None:
-            self.applied, data = snapshot
-            machine.restore([data])
-        self._apply(commands)
+        self.applied = restore_machine(machine, snapshot, commands)
+        self._bytes_since_snapshot = sum(len(data) for _, data in commands)
 
     def close(self) -> Deferred[None]:
         """Close the file after the pending writes."""
@@ -113,4 +109,18 @@ class LocalCommandLog:
     def _apply(self, commands: list[Row]) -> list[Any]:
         self.applied += len(commands)
         self._bytes_since_snapshot += sum(len(data) for _, data in commands)
-        return self._machine.apply([Entry(term=TERM, index=position, data=data) for position, data in commands])
+        return self._machine.apply(_entries_of(commands))
+
+
+def restore_machine(machine: KeyValueMachine, snapshot: Row | None, commands: list[Row]) -> int:
+    """Load the contents of a ``KeyLogFile`` into ``machine``, and return the last position."""
+    position = 0
+    if snapshot is not None:
+        position, data = snapshot
+        machine.restore([data])
+    machine.apply(_entries_of(commands))
+    return position + len(commands)
+
+
+def _entries_of(commands: list[Row]) -> list[Entry]:
+    return [Entry(term=TERM, index=position, data=data) for position, data in commands]

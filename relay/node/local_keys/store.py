@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import sqlite3
 from pathlib import Path
-from typing import Final
 
 from twisted.internet.defer import Deferred
 
@@ -17,9 +16,7 @@ from relay.errors import Unavailable
 from relay.node.core import CoreService
 from relay.node.local_keys.command_log import TERM, LocalCommandLog
 from relay.node.service import NodeServices
-from relay.store.key_log import KeyLogFile
-
-FILE: Final = "keys.db"
+from relay.store.key_log import FILE, KeyLogFile, keys_path_for
 
 
 class LocalKeyValueStore:
@@ -27,7 +24,9 @@ class LocalKeyValueStore:
 
     def __init__(self, node: NodeServices) -> None:
         machine = KeyValueMachine()
-        path = ":memory:" if node.config.store.kind == "memory" else str(Path(node.config.data, FILE))
+        path = ":memory:"
+        if node.config.store.kind != "memory":
+            path = keys_path_for(str(Path(node.config.data, node.config.store.file)))
         try:
             self._log = LocalCommandLog(machine, KeyLogFile(path), node.reactor)
         except sqlite3.Error as error:

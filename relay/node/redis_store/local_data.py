@@ -15,12 +15,16 @@ from typing import Final
 
 from twisted.internet.defer import maybeDeferred
 
+from relay.cluster.kv.machine import KeyValueMachine
 from relay.core.auth.revocations import Revocation, Revocations
 from relay.errors import ConfigError
 from relay.interfaces import backup_records as records
 from relay.interfaces.records import POSITIONS_PART, HistoryAppend, LastValue, Retention, SessionChange
+from relay.node.cluster.backup import key_records
 from relay.node.core import node_id
 from relay.node.data_layout import CLUSTER_DIRECTORY
+from relay.node.local_keys.command_log import restore_machine
+from relay.store.key_log import KeyLogFile, keys_path_for
 from relay.store.sqlite.file import StoreFile
 from relay.store.sqlite.tools.records import CACHE_BYTES, StoreRecords
 from relay.wire import kinds
@@ -49,6 +53,7 @@ class LocalData:
         self.last_values: dict[Name, LastValue] = {}
         self.sessions: list[SessionChange] = []
         self.revocations: list[Revocation] = []
+        self.keys: list[records.KeyRecord] = []
         self._paths: list[Path] = []
         self._open_files = ExitStack()
 
@@ -67,6 +72,7 @@ class LocalData:
         for record in _read_records(path):
             self._add(node, record)
         self.revocations += Revocations(directory, time.time, maybeDeferred, writes=False)
+        self.keys += _read_keys(keys_path_for(str(path)))
         self._paths.append(path)
 
     def close(self) -> None:
@@ -140,6 +146,19 @@ def identify(frames: Iterable[bytes]) -> Iterator[Identity]:
         content = event.get(kinds.FROM_SESSION, ""), event.body
         yield *content, counts[content]
         counts[content] += 1
+
+
+def _read_keys(path: str) -> list[records.KeyRecord]:
+    """Return a single node's keys, except for those of leases and elections."""
+    if not Path(path).exists():
+        return []
+    machine = KeyValueMachine()
+    try:
+        with closing(KeyLogFile(path)) as file:
+            restore_machine(machine, *file.read())
+    except sqlite3.Error as error:
+        raise ConfigError(f"{path}: {error}; restore a backup, or move the file away") from None
+    return key_records(machine.state)
 
 
 def _read_records(path: Path) -> Iterator[records.SlotRecord]:

@@ -84,7 +84,7 @@ class DataMove:
         self._roster.poller.start()
         try:
             await self._wait_until_alone()
-            await self._move_revocations()
+            await self._move_keys_and_revocations()
             await self._move_last_values()
             for name in self._data.histories:
                 await self._move_history(name)
@@ -107,7 +107,7 @@ class DataMove:
             else:
                 raise ConfigError("nodes with `store.kind: redis` are using this Redis; stop them first")
 
-    async def _move_revocations(self) -> None:
+    async def _move_keys_and_revocations(self) -> None:
         machine = KeyValueMachine()
         log = RedisCommandLog(self._client, self._names, machine, self._roster, self._reactor)
         keys = KeyValueClient(machine, log, self._reactor)
@@ -115,6 +115,10 @@ class DataMove:
         try:
             await keys.read_barrier()
             await keys.execute(SetLimits(self._limits))
+            for record in self._data.keys:
+                if keys.state.keys.get(record.key) is None:
+                    await keys.execute(Txn((Put(record.key, record.value),)))
+                    self._counts["keys"] += 1
             for revocation in self._data.revocations:
                 key = row_key(REVOKED, revocation.row_name)
                 stored = keys.state.keys.get(key)

@@ -24,12 +24,14 @@ from typing import Final
 
 from relay.errors import ConfigError
 from relay.store.filesystem import OsFileSystem
+from relay.store.key_log import keys_path_for
 from relay.store.sqlite.checkpoint import wal_size
 from relay.store.sqlite.connection import connect
 from relay.store.sqlite.errors import is_full
 from relay.store.sqlite.file import prepare_schema
 from relay.store.sqlite.rollback_markers import advance_counter, generation_of
 from relay.store.sqlite.tools.check import CACHE_BYTES, CheckReport, check_database, check_file, open_store
+from relay.store.sqlite.tools.key_backup import add_keys, extract_keys
 from relay.store.sqlite.tools.replace import StoreLock, put_in_place, remove_database
 
 PART_SUFFIX: Final = ".part"
@@ -64,6 +66,13 @@ def backup(path: str, target: str, log_bytes_max: int) -> tuple[str, CheckReport
         copy_database(source, temporary_path, lambda: _check_wal_size(path, log_bytes_max))
     finally:
         source.close()
+
+    keys_path = keys_path_for(path)
+    try:
+        add_keys(keys_path, temporary_path)
+    except sqlite3.Error as error:
+        remove_database(temporary_path)
+        raise ConfigError(f"{keys_path} cannot be copied to {target}: {error}") from None
 
     connection = connect(temporary_path, CACHE_BYTES)
     try:
@@ -100,6 +109,10 @@ def restore(source_path: str, path: str, *, even_if_damaged: bool = False) -> tu
         finally:
             source.close()
         _reset_epochs_in(new_path)
+
+        keys_path = keys_path_for(path)
+        if extract_keys(new_path, keys_path + RESTORED_SUFFIX):
+            put_in_place(keys_path, keys_path + RESTORED_SUFFIX, REPLACED_SUFFIX)
         return put_in_place(path, new_path, REPLACED_SUFFIX), report
     finally:
         lock.release()
