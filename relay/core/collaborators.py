@@ -11,6 +11,7 @@ from relay.core.realm import LocalDirectory
 if TYPE_CHECKING:
     from relay.core.internode.interfaces import HistoryGaps, ISynchronizedTables, PeerRequests
     from relay.core.sessions.migration.manager import MigrationManager
+    from relay.core.sessions.remote_counts import RemoteSessionCounts
     from relay.interfaces import IDirectory, IRemoteAdmin, IRemoteNodes, IRooms, ISignaling
 
 
@@ -24,6 +25,7 @@ class HubCollaborators:
         migrations: Moves sessions to and from the other nodes.
         shared_tables: The tables that all nodes share, such as token revocations.
         peer_requests: Sends internal requests to the other processes.
+        session_counts: Counts a user's sessions in the other processes.
         history_gaps: Is set if each node keeps its own copy of the histories.
         features: Feature names to add to every welcome frame.
         remote_admin: Handles admin operations that other nodes forward.
@@ -37,6 +39,7 @@ class HubCollaborators:
     migrations: MigrationManager | None = None
     shared_tables: ISynchronizedTables | None = None
     peer_requests: PeerRequests | None = None
+    session_counts: RemoteSessionCounts | None = None
     history_gaps: HistoryGaps | None = None
     features: tuple[str, ...] = ()
     remote_admin: IRemoteAdmin | None = None

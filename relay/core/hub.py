@@ -153,6 +153,7 @@ class Hub:
         "rooms",
         "sample_gap",
         "scheduler",
+        "session_counts",
         "sessions",
         "shared_tables",
         "signaling",
@@ -246,6 +247,7 @@ class Hub:
         self.migrations = collaborators.migrations
         self.shared_tables = collaborators.shared_tables
         self.peer_requests = collaborators.peer_requests
+        self.session_counts = collaborators.session_counts
         self.history_gaps = collaborators.history_gaps
         self.features = collaborators.features
         self.remote_admin = collaborators.remote_admin

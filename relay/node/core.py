@@ -15,6 +15,8 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
+from twisted.internet.defer import Deferred
+
 from relay.admin.dispatcher import AdminDispatcher
 from relay.app import Application
 from relay.cluster.clock import ClusterClock
@@ -176,6 +178,11 @@ class CoreService(NodeService):
         if self._storage.sessions is not None and self.sessions.persistence.replicated is None:
             self.sessions.persistence.load(self._storage.sessions)
 
+    def drain(self) -> Deferred[None] | None:
+        """Tell the nodes that keep their own histories not to expect further publications."""
+        gaps = self.hub.history_gaps
+        return None if gaps is None else gaps.announce_departure()
+
     def stopService(self) -> None:
         """Stop the timers, and flush the final writes of sessions and plugins to the stores."""
         super().stopService()
@@ -308,6 +315,12 @@ def _last_seen_store(node: NodeServices) -> IPresence | None:
     from relay.node.bridges.redis_stores import RedisStorageService
 
     return node[RedisStorageService].presence
+
+
+def node_id_of_prefix(prefix: str) -> str:
+    """Return the ID of the node whose session IDs have this prefix."""
+    worker_bytes = 1
+    return base64.urlsafe_b64decode(prefix)[: -(worker_bytes + INCARNATION_BYTES)].hex()
 
 
 def node_id(data: Path) -> str:

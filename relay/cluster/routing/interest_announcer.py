@@ -96,12 +96,14 @@ class InterestAnnouncer:
         ``function(release)`` is called once the peers have acknowledged the announcement, or the wait times out.
         ``release`` is a function that the caller must call when it no longer needs the announcement.
         """
+        release = self.hold_user(realm, user)
+        self.when_acked(lambda: function(release))
+
+    def hold_user(self, realm: str, user: str) -> Callable[[], None]:
+        """Keep ``user`` announced, even without a session, until the returned function is called."""
         key = (USER, realm, user)
         self._expected_users[key] += 1
         self.set(key, HERE, True)
-
-        def acknowledged() -> None:
-            function(release)
 
         def release() -> None:
             self._expected_users[key] -= 1
@@ -109,7 +111,7 @@ class InterestAnnouncer:
                 del self._expected_users[key]
                 self.set(key, HERE, key in self._users_with_sessions)
 
-        self.when_acked(acknowledged)
+        return release
 
     def check_acks(self) -> None:
         """Run each waiting callback once all reachable peers have acknowledged its version."""

@@ -200,7 +200,19 @@ class Recovery:
         """
         self._subscription.recovery = self
         update_selective(self._session, self._subscription)
-        after(lambda: self._read_slots.acquire_for(self._session, self._read_first_page, FIRST_BYTES))
+        after(self._check_links_and_read)
+
+    def _check_links_and_read(self) -> None:
+        def read() -> None:
+            self._read_slots.acquire_for(self._session, self._read_first_page, FIRST_BYTES)
+
+        options = self._subscription.options
+        has_position = options.since is not None or options.since_time
+        gaps = self._hub.history_gaps
+        if has_position and gaps is not None and not self._policy.is_in_redis:
+            gaps.check_links(read)
+        else:
+            read()
 
     def offer(self, event: Message, offset: int) -> None:
         """Buffer a live event, or stop buffering if that exceeds the limits."""

@@ -37,6 +37,12 @@ class HistoryGaps(Protocol):
     def complete_since_ms(self) -> int:
         """Return the Unix time after which no publication is known to have been missed."""
 
+    def check_links(self, done: Callable[[], object]) -> None:
+        """Call ``done`` when all earlier publications of the peers have either arrived or been recorded as a gap."""
+
+    def announce_departure(self) -> Deferred[None]:
+        """Tell the peers that this node is stopping, and will publish nothing more."""
+
 
 class ISynchronizedTables(ISharedTables):
     """Shared tables whose changes a process can wait for."""

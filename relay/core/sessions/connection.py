@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import math
 import sys
+from collections.abc import Callable
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
@@ -29,7 +30,6 @@ from relay.core.sessions.manager import hash_secret
 from relay.core.sessions.migration.messages import TakeoverRequest
 from relay.core.sessions.outbox import CONTROL, BufferedPeer
 from relay.core.sessions.rate_limit import ConnectionRateLimiter
-from relay.core.sessions.remote_counts import count_remote_sessions
 from relay.core.sessions.session import NO_RESUME_BUFFER, Session
 from relay.interfaces import IConnection, IPeer
 from relay.util.timer_wheel import TimerEntry
@@ -381,7 +381,7 @@ class Connection(TimerEntry):
         is_announced: bool = False,
         error: errors.RelayError | None = None,
         has_tried_fetch: bool = False,
-        remote_sessions: int | None = None,
+        remote_sessions: int = 0,
     ) -> None:
         """Start the authenticated client's session, coordinating with other nodes first if necessary.
 
@@ -389,7 +389,7 @@ class Connection(TimerEntry):
             is_announced: Whether the other nodes have already been told that this user is logging in.
             error: The error with which another node objected to the login, or None.
             has_tried_fetch: Whether this node has tried to fetch the client's earlier session from another node.
-            remote_sessions: The number of the user's sessions on other nodes, if they have been counted.
+            remote_sessions: The number of the user's sessions on other nodes, and of earlier pending logins.
         """
         if self._admission.draining.reject_false_operator(self, identity):
             return
@@ -401,18 +401,11 @@ class Connection(TimerEntry):
         if remote_nodes is not None and not is_announced:
             if not has_tried_fetch and _fetch_device_session(self, identity, hello):
                 return
-            if remote_sessions is None and self._count_sessions_first(identity, hello):
-                return
 
             has_unique_device = isinstance(hello, Login) and hello.device  # it is unique even without a user
             if identity.user or has_unique_device:
                 # The user must be reachable from every node by the time the client gets its welcome.
-                self.peer.pause("cluster")
-                device = identity.device or hello.device
-                refuses_duplicates = self._admission.hub.config.auth.duplicate_device == "refuse"
-                must_not_replace = refuses_duplicates or bool(device and self.peer.hung_up())
-                on_announced = partial(self._start_session, identity, hello, True, remote_sessions=remote_sessions)
-                remote_nodes.expect(identity.realm, identity.user, device, must_not_replace, on_announced)
+                self._announce_login(identity, hello)
                 return
 
         if is_announced:
@@ -424,27 +417,34 @@ class Connection(TimerEntry):
                 return
 
         try:
-            session = self._admission.sessions.begin(identity, self, hello, remote_sessions or 0)
+            session = self._admission.sessions.begin(identity, self, hello, remote_sessions)
         except errors.RelayError as error:
             self.refuse(error)
             return
         self._finish_handshake(session, hello)
 
-    def _count_sessions_first(self, identity: Identity, hello: Hello) -> bool:
-        """Return True if the login continues later, when other nodes have counted the user's sessions."""
-        counting = count_remote_sessions(
-            self._admission.hub, identity.realm, identity.user, identity.device or hello.device
-        )
-        if counting is None:
-            return False
+    def _announce_login(self, identity: Identity, hello: Hello) -> None:
+        """Claim the device and count the user's sessions on the other nodes, and then start the session."""
+        hub = self._admission.hub
+        device = identity.device or hello.device
 
-        def counted(count: int) -> None:
-            if self.state == AUTHENTICATING:
-                self._start_session(identity, hello, has_tried_fetch=True, remote_sessions=count)
+        def announce(done: Callable[[errors.RelayError | None], None]) -> None:
+            if self.state != AUTHENTICATING:
+                done(errors.ConnectionClosed("the client left while its sessions were counted"))
+                return
+            refuses_duplicates = hub.config.auth.duplicate_device == "refuse"
+            must_not_replace = refuses_duplicates or bool(device and self.peer.hung_up())
+            assert hub.remote_nodes is not None
+            hub.remote_nodes.expect(identity.realm, identity.user, device, must_not_replace, done)
+
+        def start(error: errors.RelayError | None, remote_sessions: int = 0) -> None:
+            self._start_session(identity, hello, is_announced=True, error=error, remote_sessions=remote_sessions)
 
         self.peer.pause("cluster")
-        counting.addCallback(counted)
-        return True
+        if identity.user and hub.session_counts is not None:
+            hub.session_counts.count(identity.realm, identity.user, device, announce, start)
+        else:
+            announce(start)
 
     def _finish_handshake(self, session: Session, hello: Hello) -> None:
         """Start rate limits and heartbeats after the welcome, then process buffered frames."""

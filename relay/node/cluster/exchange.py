@@ -14,9 +14,9 @@ from relay.core.collaborators import HubCollaborators
 from relay.core.internode.inbound import LocalNode
 from relay.core.internode.interfaces import ISynchronizedTables
 from relay.core.lifecycle_subjects import SubjectFinder
-from relay.core.sessions.remote_counts import serve_session_counts
+from relay.core.sessions.remote_counts import RemoteSessionCounts
 from relay.interfaces import INodeTransport
-from relay.node.core import CoreService
+from relay.node.core import CoreService, node_id_of_prefix
 from relay.node.data_layout import has_separate_stores
 from relay.node.service import NodeServices
 
@@ -62,13 +62,15 @@ class NodeConnector:
         )
         self._shared_tables = shared_tables
         self._features = features
-        self._history_gaps = LinkGaps(self.exchange, hub.unix_time) if has_separate_stores(node.config) else None
 
         self._requests = PeerRpc(self.exchange, hub.wheel)
         core.sessions.memberships.serve(self._requests)
         core.router.channels.journal.filters.serve(self._requests)
         SubjectFinder(hub, core.router.presence).serve(self._requests)
-        serve_session_counts(hub, self._requests)
+        self._session_counts = RemoteSessionCounts(hub, self._requests, self.exchange.announcer.hold_user)
+        self._history_gaps = None
+        if has_separate_stores(node.config):
+            self._history_gaps = LinkGaps(self.exchange, self._requests, hub.unix_time, node_id_of_prefix)
 
     def extend(self, collaborators: HubCollaborators) -> HubCollaborators:
         """Return ``collaborators``, the core's dependencies, extended with the objects that reach the other nodes."""
@@ -79,6 +81,7 @@ class NodeConnector:
             migrations=self.migrations,
             shared_tables=self._shared_tables,
             peer_requests=self._requests,
+            session_counts=self._session_counts,
             history_gaps=self._history_gaps,
             features=self._features,
         )
