@@ -538,4 +538,7 @@ def _fail(error: RelayError, session: Session, answer: IResponder) -> None:
 def _is_congested(session: Session) -> bool:
     """Return whether the caller is disconnected or has too much data waiting to be sent to it."""
     peer = session.peer
-    return peer is None or peer.queued_bytes() > QUEUED_BYTES_MAX
+    if peer is None:
+        # The caller of a forwarded call is connected to another worker, which limits what waits for it.
+        return session.identity.method != "worker"
+    return peer.queued_bytes() > QUEUED_BYTES_MAX
