@@ -38,14 +38,18 @@ class ByteStream(Protocol):
     def resume(self) -> None:
         """Resume delivering data."""
 
-    def end(self) -> None:
-        """Stop writing, but continue reading."""
-
     def close(self) -> None:
         """Close once all data has been sent."""
 
     def reset(self, reason: str, /) -> None:
         """Close immediately."""
+
+
+class HalfCloseableStream(ByteStream, Protocol):
+    """A stream whose two directions can end separately."""
+
+    def end(self) -> None:
+        """Stop writing, but continue reading."""
 
 
 class Ingress:

@@ -20,7 +20,7 @@ from relay.wire.tunnels.resumable_pipe import Soon
 from relay.wire.tunnels.stream import Sink
 
 if TYPE_CHECKING:
-    from relay.nat.tunnels.endpoints import ByteStream, Tunnel
+    from relay.nat.tunnels.endpoints import HalfCloseableStream, Tunnel
     from relay.nat.tunnels.registry import TunnelRegistry
 
 CONNECT: Final = "tunnels.connect"
@@ -164,7 +164,7 @@ def _size_of(datagram: Datagram) -> int:
 class _Splice:
     """The sink of one stream, which passes everything on to another."""
 
-    destination: ByteStream
+    destination: HalfCloseableStream
 
     def data(self, data: bytes) -> None:
         self.destination.write(data)

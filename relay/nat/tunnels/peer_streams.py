@@ -56,9 +56,8 @@ class PeerStreams:
         stream = self.by_id[stream_id] = PeerStream(self, node, stream_id, sink)
         address = self.requests.node, stream_id
         # The delay lets the caller finish its set-up before the sink can be closed.
-        stream.start(
-            deferLater(self.wheel.clock, 0, self.requests.call, node, method, (address, content), None, TIMEOUT_S)
-        )
+        delay = deferLater(self.wheel.clock, 0, lambda: None)
+        stream.start(delay.addCallback(lambda _: self.requests.call(node, method, (address, content), None, TIMEOUT_S)))
         return stream
 
     def accept(self, address: StreamAddress, sink: Sink) -> PeerStream:
@@ -76,7 +75,7 @@ class PeerStreams:
 
 
 class PeerStream:
-    """One end of a stream to ``node``. It implements ``ByteStream``, and reports to ``sink``."""
+    """One end of a stream to ``node``. It implements ``HalfCloseableStream``, and reports to ``sink``."""
 
     def __init__(self, streams: PeerStreams, node: NodeId, stream_id: bytes, sink: Sink) -> None:
         self.node = node

@@ -49,7 +49,8 @@ class TunnelRegistry:
 
     It is registered as a plugin so that it is notified when a session ends. ``stopping()`` returns whether the node is
     draining, ``process`` is the number by which other processes address this one, and ``on_change()`` is called when
-    a tunnel opens, closes or changes its availability.
+    a tunnel opens, closes or changes its availability. ``has_migrated(session)`` returns whether a session has moved to
+    another process.
     """
 
     name = "tunnels"
@@ -65,6 +66,7 @@ class TunnelRegistry:
         stopping: Callable[[], bool],
         process: NodeId = 0,
         on_change: Callable[[], None] = lambda: None,
+        has_migrated: Callable[[Session], bool] = lambda session: False,
     ) -> None:
         self.accounts = Accounts(config)
         self.endpoints: dict[str, TunnelEndpoint] = {}
@@ -76,6 +78,7 @@ class TunnelRegistry:
         self._random_bytes = random_bytes
         self._stopping = stopping
         self._process = process
+        self._has_migrated = has_migrated
         self._on_change = on_change
         self._by_session: dict[CarrierSession, ServerMuxSession] = {}
 
@@ -201,11 +204,18 @@ class TunnelRegistry:
             del self.endpoints[endpoint.request.name]
             endpoint.ingress.close()
 
+    def has_left(self, session: CarrierSession) -> bool:
+        """Return whether a session has ended or migrated.
+
+        A migrated session still forwards notices for a while, which would close the tunnels that its client reopens.
+        """
+        return session.ended or (not isinstance(session, RemoteSession) and self._has_migrated(session))
+
     def push(self, session: CarrierSession, name: str, body: bytes) -> None:
         """Send a notice in JSON to a tunnel client, unless its session has ended."""
         if isinstance(session, RemoteSession):
             session.push(name, body)
-        elif not session.ended:
+        elif not self.has_left(session):
             self._node.push_session(session, Message(kinds.PUSH, name, body, kinds.JSON))
 
     async def call(self, session: CarrierSession, name: str, body: bytes) -> None:
@@ -220,7 +230,7 @@ class TunnelRegistry:
         self.accounts.tick(unix_s)
         for mux_session in list(self.mux_sessions.values()):
             session = mux_session.session
-            if session is not None and session.ended:
+            if session is not None and self.has_left(session):
                 self.session_ended(session, "")
             elif session is not None and session.identity is not mux_session.identity:
                 self._recheck_permissions(mux_session, session)

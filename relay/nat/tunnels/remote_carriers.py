@@ -107,7 +107,7 @@ class RemoteCarriers:
         """Release the carriers of sessions that have migrated, and recheck permissions. Call this every second."""
         for carrier in list(self._carriers.values()):
             session = carrier.session
-            if session.ended or session.user != carrier.user:
+            if self._registry.has_left(session) or session.user != carrier.user:
                 self._release(session)
             elif session.identity is not carrier.checked_identity:
                 self._recheck_permissions(carrier)

@@ -66,6 +66,7 @@ class TunnelRuntime:
             lambda: node.is_draining or node[AdmissionService].admission.draining.is_active,
             process=0 if requests is None else requests.node,
             on_change=self._tunnels_changed,
+            has_migrated=lambda session: core.hub.sessions.get(session.id) is not session,
         )
         core.hooks.add(self.registry)
 
@@ -126,11 +127,11 @@ class TunnelRuntime:
         if self._sharing is not None and self._peers is not None and not request.node:
             for node in self._peers.nodes():
                 with suppress(errors.NotFound):  # That node has no tunnels section.
-                    url = await self._sharing.requests.call(
+                    remote_url: str | None = await self._sharing.requests.call(
                         node, ASK_CLIENT, (request, realm), str | None, REQUEST_TIMEOUT_S
                     )
-                if url is not None:
-                    return url
+                    if remote_url is not None:
+                        return remote_url
         raise errors.NotFound(f"no client of {request.user} waits for tunnels here (relay expose --allow TARGET)")
 
     async def _ask_client(self, request: OpenTunnel, realm: str) -> str | None:

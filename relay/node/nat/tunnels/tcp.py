@@ -14,7 +14,7 @@ from zope.interface import implementer
 
 from relay.config.tunnels import Tunnels
 from relay.errors import RelayError, RemoteProtocolError
-from relay.nat.tunnels.endpoints import ByteStream, Ingress, TunnelEndpoint
+from relay.nat.tunnels.endpoints import HalfCloseableStream, Ingress, TunnelEndpoint
 from relay.protocols import proxy_protocol
 from relay.protocols.listener_context import host_of
 from relay.util.addresses import AddressCounter
@@ -87,7 +87,7 @@ class IngressConnection(TimerEntry, protocol.Protocol):
         TimerEntry.__init__(self)
         self._ingress = ingress
         self._source = host, port
-        self._stream: ByteStream | None = None
+        self._stream: HalfCloseableStream | None = None
         self._header: bytes | None = None
         """The partial PROXY header, or None if no header is expected."""
         self._counted = self._is_half_closing = self._eof = self._write_closed = False

@@ -186,6 +186,7 @@ class Timed(SynchronousTestCase):
         wheel = TimerWheel(self.clock)
         wheel.start()
         ingress = udp.UdpIngress(self.tunnel.endpoint, 1, None, wheel, lambda: Tunnels(flow_idle_s=5))
+        ingress.listen()
 
         for visitor_sends, answer in ((True, b"a"), (True, b"b"), (False, b"c"), (False, b"d")):
             if visitor_sends:
