@@ -6,18 +6,24 @@ The change happens at ``yield``, and ``fleet.changed`` is the process concerned.
 
 import asyncio
 
+from relay.client.files.sending import send
+from relay.errors import ProviderLost
+from relay.node.data_layout import has_separate_stores
 from relay.test.interop.topologies.behaviour import (
     SETTLE_S,
     assert_becomes,
+    assert_equal,
     assert_mqtt_session_continues,
     assert_receives,
     behaviour,
+    fails_with,
     is_revoked,
     leave_mqtt_session,
     recover,
     subscribe_through_balancer,
 )
 from relay.test.interop.topologies.endpoints import new_user
+from relay.test.interop.topologies.fleet import config_of
 from relay.test.support.polling import until, until_response
 from relay.test.support.scenarios.workers import Values
 
@@ -149,6 +155,80 @@ async def recovery_hides_no_gap(fleet):
     await fleet.a.publish("durable.gap", 2)
     recovered, values = await recover(fleet.changed, "durable.gap", position)
     await assert_receives(values, [1, 2] if recovered else [])
+
+
+@behaviour("resuming sessions", "freeze")
+async def recovery_is_refused_while_a_publisher_is_unreachable(fleet):
+    yield
+    position = await fleet.a.publish("durable.divided", 0)
+    recovered, _ = await recover(fleet.a, "durable.divided", position)
+    assert_equal(recovered, not has_separate_stores(config_of(fleet.topology)))
+    yield
+
+
+@behaviour("keys and elections", "join")
+async def new_node_has_keys(fleet):
+    writer = await fleet.a.client()
+    await writer.call("$raft.put", {"key": "early", "value": "1"})
+    yield
+    reader = await fleet.changed.client()
+    assert_equal((await reader.call("$raft.get", {"key": "early"})).value["value"], "1")
+
+
+@behaviour("stored files", "leave")
+async def stored_file_outlives_its_node(fleet):
+    user = new_user()
+    path = fleet.directory / "left.txt"
+    path.write_bytes(b"hello")
+    await send(await fleet.changed.client(), path, user, store="always", direct=False)
+    yield
+    recipient = await fleet.a.client(user)
+    assert_equal([file["name"] for file in (await recipient.call("$files.waiting")).value], [path.name])
+
+
+@behaviour("messages and calls", "crash")
+async def call_to_a_crashed_process_fails(fleet):
+    is_called = asyncio.Event()
+
+    async def hang(call):
+        is_called.set()
+        await asyncio.Future()
+
+    provider = await fleet.changed.client()
+    await provider.register("hang", hang)
+    caller = await fleet.a.client()
+    call = asyncio.create_task(caller.call("hang", timeout_s=600))
+    await is_called.wait()
+    yield
+    assert await fails_with(ProviderLost, call)
+
+
+@behaviour("queues and inboxes", "crash")
+async def job_of_a_crashed_process_is_redelivered(fleet):
+    client = await fleet.changed.client()
+    await client.enqueue("jobs.crashed", 1)
+    jobs = aiter(client.consume("jobs.crashed"))
+    await anext(jobs)
+    yield
+    await assert_receives(await fleet.a.consume("jobs.crashed"), [1])
+
+
+@behaviour("session limits", "crash")
+async def sessions_of_a_crashed_process_do_not_count(fleet):
+    user = new_user()
+    await fleet.changed.client(user)
+    await fleet.changed.client(user)
+    yield
+    await fleet.a.client(user)
+
+
+@behaviour("webhooks", "crash")
+async def user_of_a_crashed_process_goes_offline_once(fleet):
+    user = new_user()
+    await fleet.changed.client(user)
+    await until(lambda: "user_online" in fleet.webhook.events_of(user))
+    yield
+    await assert_becomes(lambda: fleet.webhook.events_of(user).count("user_offline"), 1)
 
 
 async def _wait_for_last_value(endpoint, channel, expected):

@@ -96,6 +96,26 @@ class Endpoint:
         assert status == expected_status, (operation, status, body)
         return json.loads(body)
 
+    async def open_connection(self):
+        return await asyncio.open_connection(HOST, self.port)
+
+    @contextlib.asynccontextmanager
+    async def events(self, method, path, bearer, body=""):
+        """Request server-sent events, and provide an iterator over their data lines."""
+        reader, writer = await self.open_connection()
+        with contextlib.closing(writer):
+            headers = f"Host: {HOST}\r\nAuthorization: Bearer {bearer}\r\nContent-Length: {len(body)}"
+            writer.write(f"{method} {path} HTTP/1.0\r\n{headers}\r\n\r\n{body}".encode())
+            response = await reader.readuntil(b"\r\n\r\n")
+            assert b" 200 " in response, response
+            yield (line.removeprefix(b"data:") async for line in reader if line.startswith(b"data:"))
+
+    @contextlib.asynccontextmanager
+    async def stream(self, operation, **request):
+        """Start a streaming admin operation, and provide an iterator over its replies."""
+        async with self.events("POST", f"/api/v1/{operation}", SECRET, json.dumps(request)) as lines:
+            yield (json.loads(line) async for line in lines)
+
 
 class Balancer(Endpoint):
     """Forwards each new connection to ``target``, which a test may change."""
@@ -117,13 +137,13 @@ class Balancer(Endpoint):
             if not writer.is_closing():
                 writer.transport.abort()
 
-    async def connect_upstream(self):
+    async def open_connection(self):
         return await asyncio.open_connection(HOST, self.target.port)
 
     async def _forward(self, reader, writer):
         # The client learns of a refused connection when its own is closed.
         with contextlib.closing(writer), contextlib.suppress(OSError, asyncio.CancelledError):
-            upstream_reader, upstream_writer = await self.connect_upstream()
+            upstream_reader, upstream_writer = await self.open_connection()
             self._writers += [writer, upstream_writer]
             await asyncio.gather(_copy(reader, upstream_writer), _copy(upstream_reader, writer))
 
@@ -135,12 +155,12 @@ class WorkerEndpoint(Balancer):
         super().__init__(target)
         self.pid = pid
 
-    async def connect_upstream(self):
+    async def open_connection(self):
         return await until(self._try_connection, "the worker to accept a connection", interval_s=0)
 
     async def _try_connection(self):
         os.kill(self.pid, 0)
-        reader, writer = await super().connect_upstream()
+        reader, writer = await super().open_connection()
         client_port = writer.get_extra_info("sockname")[1]
         inode = await until(lambda: _accepted_inode(self.target.port, client_port))
         if _has_socket(self.pid, inode):

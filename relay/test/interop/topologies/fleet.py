@@ -4,6 +4,7 @@ import asyncio
 import contextlib
 import json
 import re
+import shutil
 import tempfile
 import time
 from pathlib import Path
@@ -14,6 +15,7 @@ from relay.admin.auth import hash_of
 from relay.bench.ports import free_port
 from relay.config import Config
 from relay.test.interop.topologies.endpoints import HOST, SECRET, Endpoint, WorkerEndpoint
+from relay.test.support.paths import DOCS
 from relay.test.support.polling import until, until_response, when_available
 from relay.test.support.servers.broker_process import NatsProcess
 from relay.test.support.servers.node_process import NodeProcess, merged
@@ -37,41 +39,41 @@ TOPOLOGIES = {
 """The settings that distinguish each topology. ``Fleet`` adds the addresses."""
 SINGLE_NODE = ("one", "workers")
 FOUNDERS = 3
-GAME = """
-from relay.rooms import Room
-
-class Table(Room):
-    pattern = "table.*"
-    rate = 2
-
-    def created(self):
-        self.state = {}
-
-    def joined(self, player):
-        self.state[player.user] = 1
-"""
+APPLICATION = "relay.test.interop.topologies.application"
 
 
 def settings_of(topology):
     """Return the settings of a topology, without addresses."""
     this_minute = time.strftime("%M %H * * *", time.gmtime())
-    settings = {
+    return {
         "auth": {"jwt": [{"algorithms": ["HS256"], "secret": SECRET}]},
         "api": {"keys": [{"name": "test", "role": "admin", "hash": hash_of(SECRET)}]},
         "channels": [{"pattern": f"{kind}.**", "history": {"kind": kind}} for kind in ("memory", "durable")],
         "limits": {"sessions_per_user_max": 2},
         "schedules": [{"name": "due", "cron": this_minute, "queue": "jobs.due", "value": "due", "missed_s": 1800}],
-        "rooms": {"classes": ["game:Table"]},
+        "rooms": {"classes": [f"{APPLICATION}:Table"]},
+        "handlers": {"plugins": [f"{APPLICATION}:ShopPlugin"]},
+        "proxy": {"pools": [{"name": "spare", "backends": [{"address": "tunnel:spare"}]}]},
+        "tunnels": {
+            "quotas": [{"users": ["one-tunnel"], "tunnels_max": 1}, {"users": ["one-byte"], "bytes_per_day_max": 1}],
+            "drain_s": 2,
+        },
         "files": {"directory": "files", "free_bytes_min": 0},
         **TOPOLOGIES[topology],
     }
-    if "workers" not in settings:
-        settings["tunnels"] = {}
-    return settings
 
 
 def config_of(topology):
     return msgspec.convert(settings_of(topology), Config)
+
+
+def install_line_protocol(directory):
+    """Make the manual's example protocol available to a node that has ``directory`` on its Python path."""
+    shutil.copy(DOCS / "examples/line-protocol/relay_line.py", directory)
+    metadata = directory / "relay_line-1.dist-info"
+    metadata.mkdir()
+    (metadata / "METADATA").write_text("Name: relay-line\nVersion: 1\n")
+    (metadata / "entry_points.txt").write_text("[relay.protocols]\nline = relay_line:SPEC\n")
 
 
 class WebhookReceiver:
@@ -106,7 +108,7 @@ class Fleet:
         self.nodes = []
         self.webhook = WebhookReceiver()
         self.directory = Path(cleanup.enter_context(tempfile.TemporaryDirectory(prefix="relay-fleet-")))
-        self._cleanup = cleanup
+        self.cleanup = cleanup
         self._settings = settings_of(topology)
         self._link_ports = [free_port() for _ in range(FOUNDERS)]
 
@@ -116,7 +118,7 @@ class Fleet:
 
     async def start(self):
         server = await asyncio.start_server(self.webhook.serve, HOST, self.webhook.port)
-        self._cleanup.callback(server.close)
+        self.cleanup.callback(server.close)
         webhook = {
             "name": "test",
             "url": f"http://{HOST}:{self.webhook.port}/",
@@ -140,22 +142,31 @@ class Fleet:
             self.c = await self.worker(self.c.node, self.c.node.pid)
 
     async def worker(self, node, pid):
-        return await WorkerEndpoint(Endpoint(node, self._cleanup), pid).start()
+        return await WorkerEndpoint(Endpoint(node, self.cleanup), pid).start()
 
-    async def add_node(self):
-        """Start a node with an empty data directory, and return as soon as it reports that it is ready."""
+    async def number_of(self, endpoint):
+        """Return the value of ``node`` with which admin requests address the endpoint's node."""
+        if self.topology in SINGLE_NODE:
+            return ""
+        return next(node["node"] for node in (await endpoint.api("cluster.show"))["nodes"] if node["here"])
+
+    async def add_node(self, learner=0):
+        """Start a node with an empty data directory, and return as soon as it reports that it is ready.
+
+        ``learner`` is the number of a cluster node that waits for an operator to add it.
+        """
         index = len(self.nodes)
-        node = NodeProcess(merged(self._settings, {"node_name": f"node-{index}", **self._link_settings(index)}))
+        own_settings = {"node_name": f"node-{index}", "tunnels": {"interface": f"127.0.0.{index + 1}"}}
+        node = NodeProcess(merged(self._settings, own_settings | self._link_settings(index, learner)))
         self.nodes.append(node)
-        self._cleanup.push_async_callback(asyncio.to_thread, node.close)
+        self.cleanup.push_async_callback(asyncio.to_thread, node.close)
         web, visitors = node.config["listeners"]
-        web["protocols"] = ["relay", "mqtt", "http"]
-        if "tunnels" in node.config:
-            visitors["protocols"] = ["proxy"]
-        (node.folder / "game.py").write_text(GAME)
+        web["protocols"] = ["relay", "mqtt", "http", "websocket", "line"]
+        visitors["protocols"] = ["proxy"]
+        install_line_protocol(node.folder)
 
         await asyncio.to_thread(node.start)
-        return Endpoint(node, self._cleanup)
+        return Endpoint(node, self.cleanup)
 
     async def wait_for_links(self):
         async def are_linked():
@@ -175,11 +186,11 @@ class Fleet:
         return {}
 
     def _start_server(self, server):
-        self._cleanup.callback(server.close)
+        self.cleanup.callback(server.close)
         server.start()
         return server
 
-    def _link_settings(self, index):
+    def _link_settings(self, index, learner):
         port = self._link_ports[index] if index < FOUNDERS else free_port()
         listen = f"tcp:{port}:interface={HOST}"
         seeds = [f"{HOST}:{seed_port}" for seed_port in self._link_ports]
@@ -187,7 +198,9 @@ class Fleet:
             return {"mesh": {"listen": listen, "find": seeds}}
         if "cluster" not in self._settings:
             return {}
-        if index >= FOUNDERS:
+        if index >= FOUNDERS and not learner:
             return {"cluster": {"listen": listen, "find": seeds}}
         peers = [{"node": number, "address": f"tcp:{seed}"} for number, seed in enumerate(seeds, 1)]
-        return {"cluster": {"listen": listen, "node": index + 1, "peers": peers}}
+        if learner:
+            peers.append({"node": learner, "address": f"tcp:{HOST}:{port}", "voter": False})
+        return {"cluster": {"listen": listen, "node": learner or index + 1, "peers": peers}}

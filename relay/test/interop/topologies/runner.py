@@ -8,16 +8,19 @@ import traceback
 
 from relay.node.checks.per_node import per_node_features
 from relay.node.data_layout import has_separate_stores
-from relay.test.interop.topologies import changes, steady
+from relay.test.interop.topologies import admin, changes, features, steady, tunnels
 from relay.test.interop.topologies.behaviour import SETTLE_S, Behaviour
-from relay.test.interop.topologies.fleet import Fleet, config_of
+from relay.test.interop.topologies.fleet import SINGLE_NODE, Fleet, config_of
 from relay.test.support.polling import until
 
-BEHAVIOURS = {
-    name: value for module in (steady, changes) for name, value in vars(module).items() if isinstance(value, Behaviour)
-}
-PARALLEL_MAX = 4
-STEP_TIMEOUT_S = 90
+
+def behaviours_in(*modules):
+    return {name: value for module in modules for name, value in vars(module).items() if isinstance(value, Behaviour)}
+
+
+BEHAVIOURS = behaviours_in(steady, features, admin, tunnels, changes)
+PARALLEL_MAX = 6
+STEP_TIMEOUT_S = 60
 FREEZE_S = 20
 """Long enough for the other nodes to forget the frozen one."""
 SHARED = "shared"
@@ -28,41 +31,51 @@ def support_for(topology, feature):
     config = config_of(topology)
     if feature == "keys and elections" and has_separate_stores(config):
         return "no"
-    if "tunnel" in feature and config.tunnels is None:
-        return "no"
     return "per node" if feature in per_node_features(config) else SHARED
 
 
-def run_topology(topology, *, freeze):
-    """Check every feature that is claimed to be shared. Return each behaviour's failure, or "" if it passed."""
+def run_topology(topology, behaviours, *, freeze):
+    """Check the behaviours that are claimed to be shared. Return each behaviour's failure, or "" if it passed."""
 
     async def run():
         async with contextlib.AsyncExitStack() as cleanup:
             fleet = Fleet(topology, cleanup)
             await fleet.start()
-            return await Runner(fleet).run(freeze)
+            return await Runner(fleet, behaviours).run(freeze)
 
     return asyncio.run(run())
 
 
 class Runner:
-    def __init__(self, fleet):
+    def __init__(self, fleet, behaviours):
         self._fleet = fleet
+        self._behaviours = behaviours
         self._results = {}
         self._slots = asyncio.Semaphore(PARALLEL_MAX)
 
     async def run(self, freeze):
+        await self._run_in_sequence("first")
         await self._run_steps(self._create_checks("steady"))
-        if self._fleet.topology == "workers":
-            await self._replace_worker()
-        elif self._fleet.topology != "one":
-            await self._add_and_remove_nodes()
-            if freeze:
-                await self._freeze_node()
+        await self._run_in_sequence("exclusive")
+
+        phases = {behaviour.phase for behaviour in self._behaviours.values()}
+        # A crashed node stays missing, which would mask what the frozen one causes.
+        if freeze and "freeze" in phases and self._fleet.topology not in SINGLE_NODE:
+            await self._freeze_node()
+        if phases & {"join", "leave", "crash"}:
+            if self._fleet.topology == "workers":
+                await self._replace_worker()
+            elif self._fleet.topology != "one":
+                await self._add_and_remove_nodes()
+        await self._run_in_sequence("last")
 
         logs = [node.log for node in self._fleet.nodes if "Traceback" in node.log]
         self._results["no_exception_is_logged"] = "".join(log[log.index("Traceback") :][:3000] for log in logs)
         return self._results
+
+    async def _run_in_sequence(self, phase):
+        for name, check in self._create_checks(phase).items():
+            await self._run_step(name, check)
 
     async def _replace_worker(self):
         fleet = self._fleet
@@ -108,7 +121,7 @@ class Runner:
     def _create_checks(self, phase):
         return {
             name: behaviour.check(self._fleet)
-            for name, behaviour in BEHAVIOURS.items()
+            for name, behaviour in self._behaviours.items()
             if behaviour.phase == phase and support_for(self._fleet.topology, behaviour.feature) == SHARED
         }
 

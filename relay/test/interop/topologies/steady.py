@@ -2,13 +2,9 @@
 
 import asyncio
 import base64
-import contextlib
-import os
 
 from relay.client import ClientOptions, DirectSettings
 from relay.client.files.sending import send
-from relay.client.tunnels.options import Exposure
-from relay.client.tunnels.tunnels import Tunnels
 from relay.errors import Conflict, RelayError
 from relay.test.interop.topologies.behaviour import (
     SETTLE_S,
@@ -23,8 +19,7 @@ from relay.test.interop.topologies.behaviour import (
     recover,
     subscribe_through_balancer,
 )
-from relay.test.interop.topologies.endpoints import HOST, http_request, new_user, token_for
-from relay.test.support.polling import until_response
+from relay.test.interop.topologies.endpoints import http_request, new_user, token_for
 from relay.test.support.scenarios.workers import Values
 
 
@@ -145,6 +140,18 @@ async def sessions_per_user_are_limited(fleet):
     await second.close()
     await asyncio.sleep(SETTLE_S)
     await fleet.a.client(user)
+
+
+@behaviour("session limits")
+async def simultaneous_logins_respect_the_limit(fleet):
+    for _ in range(3):
+        user = new_user()
+        connections = [await endpoint.open_connection() for endpoint in fleet.endpoints * 2]
+        for _, writer in connections:
+            fleet.cleanup.callback(writer.close)
+            writer.write(f"HELLO {token_for(user)}\n".encode())
+        replies = [await reader.readline() for reader, _ in connections]
+        assert_equal(replies.count(b"OK\n"), 2)
 
 
 @behaviour("histories")
@@ -316,55 +323,3 @@ async def http_upload_alternates_between_nodes(fleet):
     for endpoint in fleet.endpoints:
         _, _, body = await http_request(endpoint.port, path, headers=headers)
         assert_equal(body, b"0123")
-
-
-@behaviour("http tunnels")
-async def tunnel_has_one_owner_and_is_reachable_anywhere(fleet):
-    exposure = Exposure(kind="http", target=fleet.webhook.port, name="shop")
-    async with Tunnels(await fleet.a.client()) as owner, Tunnels(await fleet.b.client()) as rival:
-        await owner.expose(exposure)
-        assert await fails_with(Conflict, rival.expose(exposure))
-        for endpoint in fleet.endpoints:
-            status, _, _ = await http_request(endpoint.node.stream, "/", headers={"Host": "shop.localhost"})
-            assert_equal(status, 200)
-
-    def visit():
-        return http_request(fleet.b.node.stream, "/", headers={"Host": "shop.localhost"})
-
-    await until_response(visit, lambda response: response[0] == 404)
-
-
-@behaviour("http tunnels")
-async def tunnel_carries_large_bodies_between_slow_readers(fleet):
-    body = os.urandom(8 << 20)
-
-    async def echo(reader, writer):
-        with contextlib.closing(writer), contextlib.suppress(EOFError):  # Health checks send nothing.
-            await reader.readuntil(b"\r\n\r\n")
-            await asyncio.sleep(1)
-            writer.write(b"HTTP/1.0 200 OK\r\n\r\n" + await reader.readexactly(len(body)))
-
-    async with await asyncio.start_server(echo, HOST, 0) as service, Tunnels(await fleet.a.client()) as tunnels:
-        await tunnels.expose(Exposure(kind="http", target=service.sockets[0].getsockname()[1], name="echo"))
-        reader, writer = await asyncio.open_connection(HOST, fleet.b.node.stream)
-        with contextlib.closing(writer):
-            writer.write(b"POST / HTTP/1.0\r\nHost: echo.localhost\r\nContent-Length: %d\r\n\r\n%b" % (len(body), body))
-            headers = await reader.readuntil(b"\r\n\r\n")
-            await asyncio.sleep(1)
-            assert await reader.read() == body, headers
-
-
-@behaviour("http tunnels")
-async def tunnel_denies_networks_everywhere(fleet):
-    async with Tunnels(await fleet.a.client()) as tunnels:
-        await tunnels.expose(Exposure(kind="http", target=fleet.webhook.port, name="closed", deny=("127.0.0.0/8",)))
-        status, _, _ = await http_request(fleet.b.node.stream, "/", headers={"Host": "closed.localhost"})
-        assert_equal(status, 403)
-
-
-@behaviour("tunnel clients and ports")
-async def port_tunnel_has_one_owner(fleet):
-    exposure = Exposure(kind="tcp", target=fleet.webhook.port, name="database")
-    async with Tunnels(await fleet.a.client()) as owner, Tunnels(await fleet.b.client()) as rival:
-        await owner.expose(exposure)
-        assert await fails_with(Conflict, rival.expose(exposure))

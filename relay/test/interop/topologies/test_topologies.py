@@ -1,15 +1,17 @@
-"""Runs the conformance suite on the main topologies. The ``topologies`` campaign adds the others, and frozen nodes."""
+"""Runs a sample of the conformance suite. The ``topologies`` campaign runs all of it, on every topology."""
 
 from twisted.trial.unittest import SynchronousTestCase
 
-from relay.test.interop.topologies.runner import run_topology
+from relay.test.interop.topologies import admin, changes, features, steady, tunnels
+from relay.test.interop.topologies.runner import behaviours_in, run_topology
 from relay.test.support.requirements import require
 
 
 class ConformanceTests(SynchronousTestCase):
-    def assert_conforms(self, topology):
+    def assert_conforms(self, topology, *extra_modules):
         require("procfs")
-        results = run_topology(topology, freeze=False)
+        require("checkout")
+        results = run_topology(topology, behaviours_in(steady, changes, *extra_modules), freeze=False)
         failures = [f"{name}:\n{failure}" for name, failure in results.items() if failure]
         if failures:
             self.fail("\n".join(failures))
@@ -18,13 +20,13 @@ class ConformanceTests(SynchronousTestCase):
         self.assert_conforms("one")
 
     def test_workers(self):
-        self.assert_conforms("workers")
+        self.assert_conforms("workers", features, tunnels)
 
     def test_cluster(self):
         self.assert_conforms("cluster")
 
     def test_redis(self):
-        self.assert_conforms("redis")
+        self.assert_conforms("redis", admin, tunnels)
 
     def test_mesh(self):
         self.assert_conforms("mesh")

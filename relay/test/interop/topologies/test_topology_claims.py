@@ -20,8 +20,8 @@ from relay.test.support.requirements import require
 
 COLUMNS = {
     "Workers": ["workers"],
-    "Redis store": ["redis", "redis-cluster"],
-    "Cluster": ["cluster"],
+    "Redis store": ["redis", "redis-cluster", "redis-workers"],
+    "Cluster": ["cluster", "cluster-workers"],
     "Messages only": ["mesh", "bus", "redis-messages"],
 }
 

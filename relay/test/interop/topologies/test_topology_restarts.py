@@ -1,6 +1,8 @@
 """Tests the behaviours that concern a single topology when a node starts or restarts."""
 
 import asyncio
+import subprocess
+import sys
 from functools import partial
 
 from twisted.trial.unittest import SynchronousTestCase
@@ -11,7 +13,7 @@ from relay.node.local_keys.command_log import SNAPSHOT_LOG_BYTES
 from relay.store.key_log import KeyLogFile
 from relay.test.support.polling import wait_until
 from relay.test.support.servers.node_process import NodeProcess, running
-from relay.test.support.servers.redis_process import sharing
+from relay.test.support.servers.redis_process import RedisProcess, sharing
 
 
 def request(node, method, *arguments, **options):
@@ -26,6 +28,11 @@ def request(node, method, *arguments, **options):
 
 def call_keys(node, procedure, **body):
     return request(node, "call", f"$raft.{procedure}", body).value
+
+
+def run_store_command(*arguments):
+    result = subprocess.run([sys.executable, "-m", "relay", "store", *arguments], capture_output=True, timeout=60)
+    assert result.returncode == 0, result.stderr
 
 
 class SingleNodeKeyTests(SynchronousTestCase):
@@ -49,6 +56,33 @@ class SingleNodeKeyTests(SynchronousTestCase):
             self.assertEqual([call("get", key=key)["value"] for key in ("leased", "late", "early")], ["3", "2", "1"])
             wait_until(lambda: call("status")["keys"] == 3, "the lease to expire", interval_s=0.2)
             self.assertGreater(call("lease_grant", ttl_s=3)["lease"], lease)
+
+    def test_backup_has_the_keys(self):
+        with running() as node:
+            data = str(node.folder / "data")
+            backup = str(node.folder / "backup.db")
+            call_keys(node, "put", key="colour", value="blue")
+            run_store_command("backup", data, backup)
+            call_keys(node, "put", key="colour", value="red")
+            node.kill()
+
+            run_store_command("restore", backup, data)
+            node.start()
+            self.assertEqual(call_keys(node, "get", key="colour")["value"], "blue")
+
+    def test_keys_move_to_redis(self):
+        redis = RedisProcess()
+        self.addCleanup(redis.close)
+        redis.start()
+        with running() as node:
+            call_keys(node, "put", key="colour", value="blue")
+            node.stop()
+            node.config |= {"redis": {"address": redis.address}, "store": {"kind": "redis"}}
+            node.write_config()
+
+            run_store_command("move-to-redis", "--config", str(node.file))
+            node.start()
+            self.assertEqual(call_keys(node, "get", key="colour")["value"], "blue")
 
     def test_denied_call_does_not_open_the_store(self):
         with running({"store": {"keys_api": "permitted"}}) as node:

@@ -1,0 +1,300 @@
+"""The admin operations, each sent to a process other than the one that has its subject."""
+
+import asyncio
+
+from relay.bench.ports import free_port
+from relay.client.aio import connect
+from relay.test.interop.topologies.behaviour import SETTLE_S, assert_becomes, assert_equal, assert_receives, behaviour
+from relay.test.interop.topologies.endpoints import HOST, http_request, new_user, token_for
+from relay.test.interop.topologies.fleet import FOUNDERS
+from relay.test.support.polling import until_response
+from relay.test.support.scenarios.workers import Values
+
+
+def column(rows, name):
+    return [row[name] for row in rows]
+
+
+@behaviour("admin api")
+async def api_pushes_to_a_user(fleet):
+    user = new_user()
+    values = Values()
+    await fleet.b.client(user, on_unclaimed=values)
+    assert_equal((await fleet.a.api("push", name="note", user=user, body=1))["reached"], 1)
+    await assert_receives(values, [1])
+
+
+@behaviour("admin api")
+async def api_finds_and_calls_a_procedure(fleet):
+    provider = await fleet.b.client()
+    await provider.register("double", lambda call: call.value * 2)
+    assert_equal(column((await fleet.a.api("procedure.list", pattern="double"))["procedures"], "provided"), [1])
+    providers = (await fleet.c.api("procedure.show", procedure="double"))["providers"]
+    assert_equal(column(providers, "session"), [provider.welcome.session])
+    assert_equal((await fleet.a.api("call", name="double", body=2))["body"], 4)
+
+
+@behaviour("admin api")
+async def api_publishes_in_bulk(fleet):
+    values = await fleet.b.subscribe("bulk.*")
+    assert_equal((await fleet.a.api("broadcast", channels=["bulk.1", "bulk.2"], body=1))["reached"], 2)
+    await fleet.a.api("batch", steps=[{"publish": {"channel": "bulk.1", "body": body}} for body in (2, 3)])
+    await assert_receives(values, [1, 1, 2, 3])
+
+
+@behaviour("admin api")
+async def channel_views_count_all_members(fleet):
+    channel = "plain.counted"
+    for endpoint in (fleet.b, fleet.c):
+        await endpoint.subscribe(channel)
+    assert_equal(column((await fleet.a.api("channel.list", pattern=channel))["channels"], "members"), [2])
+    assert_equal((await fleet.a.api("channel.show", channel=channel))["members"], 2)
+    assert_equal((await fleet.a.api("channel.presence", channel=channel))["count"], 2)
+
+
+@behaviour("admin api")
+async def removed_member_receives_nothing(fleet):
+    user = new_user()
+    await fleet.b.subscribe("plain.removed", user)
+    assert_equal((await fleet.a.api("channel.remove", channel="plain.removed", user=user))["sessions"], 1)
+    assert_equal((await fleet.c.publish("plain.removed", 1)).reached, 0)
+
+
+@behaviour("histories")
+async def api_finds_and_reads_a_history(fleet):
+    await fleet.b.publish("durable.read", 1, 2)
+    assert_equal(column((await fleet.a.api("channel.history", channel="durable.read"))["messages"], "body"), [1, 2])
+    channels = (await fleet.c.api("channel.list", pattern="durable.read", stored=True))["channels"]
+    assert_equal(column(channels, "channel"), ["durable.read"])
+
+
+@behaviour("queues and inboxes")
+async def queue_is_counted_and_purged_once(fleet):
+    for endpoint in fleet.endpoints:
+        await endpoint.api("enqueue", queue="jobs.purged", body=1)
+    assert_equal(column((await fleet.a.api("queue.list", pattern="jobs.purged"))["queues"], "waiting"), [3])
+    assert_equal((await fleet.b.api("queue.purge", queue="jobs.purged"))["messages"], 3)
+    assert_equal((await fleet.c.api("queue.peek", queue="jobs.purged"))["messages"], [])
+
+
+@behaviour("queues and inboxes")
+async def queue_is_paused_everywhere(fleet):
+    values = await fleet.b.consume("jobs.paused")
+    await fleet.a.api("queue.pause", queue="jobs.paused")
+    await fleet.c.api("enqueue", queue="jobs.paused", body=1)
+    await assert_receives(values, [])
+    await fleet.c.api("queue.resume", queue="jobs.paused")
+    await assert_receives(values, [1])
+
+
+@behaviour("queues and inboxes")
+async def dead_letters_are_managed_anywhere(fleet):
+    async with await fleet.b.client() as client:
+        jobs = aiter(client.consume("jobs.dead"))
+        for value in ("removed", "requeued"):
+            await client.enqueue("jobs.dead", value)
+            job = await anext(jobs)
+            await job.nack(dead=True)
+
+    first, second = column((await fleet.a.api("queue.peek", queue="jobs.dead", dead=True))["messages"], "offset")
+    assert_equal((await fleet.a.api("queue.remove", queue="jobs.dead", offsets=[first]))["messages"], 1)
+    assert_equal((await fleet.c.api("queue.requeue", queue="jobs.dead", offsets=[second]))["messages"], 1)
+    await assert_receives(await fleet.a.consume("jobs.dead"), ["requeued"])
+
+
+@behaviour("queues and inboxes")
+async def inbox_is_counted_once(fleet):
+    user = new_user()
+    await fleet.b.api("push", name="note", user=user, level=1, body=1)
+    assert_equal(column([await endpoint.api("user.show", user=user) for endpoint in fleet.endpoints], "inbox"), [1] * 3)
+
+
+@behaviour("admin api")
+async def user_and_session_are_found_anywhere(fleet):
+    user = new_user()
+    client = await fleet.b.client(user)
+    await fleet.c.client(user)
+    assert_equal((await fleet.a.api("session.show", session=client.welcome.session))["session"]["user"], user)
+    assert_equal(column((await fleet.a.api("user.list", search=user))["users"], "sessions"), [2])
+    assert_equal((await fleet.a.api("user.show", user=user))["sessions"], 2)
+
+
+@behaviour("admin api")
+async def client_is_asked_for_a_new_token(fleet):
+    user = new_user()
+    tokens = []
+
+    def create_token():
+        tokens.append(token_for(user, jti=f"{user}-{len(tokens)}"))
+        return tokens[-1]
+
+    async with await connect(f"tcp://{HOST}:{fleet.b.port}", token=create_token):
+        assert_equal((await fleet.a.api("session.refresh", user=user, within_s=5))["sessions"], 1)
+        await assert_becomes(lambda: len(tokens), 2)
+
+
+@behaviour("admin api")
+async def issued_token_is_valid_until_revoked(fleet):
+    issued = await fleet.a.api("token.issue", user=new_user())
+    assert (await fleet.b.api("token.check", token=issued["token"]))["valid"]
+    await fleet.c.api("token.revoke", token=issued["id"])
+    assert not (await fleet.b.api("token.check", token=issued["token"]))["valid"]
+
+
+@behaviour("webhooks", "exclusive")
+async def waiting_webhooks_are_seen_anywhere(fleet):
+    user = new_user()
+    fleet.webhook.rejected_users.add(user)
+    await fleet.b.client(user)
+    await until_response(lambda: fleet.a.api("webhook.list"), lambda reply: reply["webhooks"][0]["waiting"] >= 2)
+    assert (await fleet.c.api("webhook.retry", webhook="test"))["waiting"] >= 2
+    fleet.webhook.rejected_users.remove(user)
+    await assert_becomes(lambda: fleet.webhook.events_of(user), ["session_started", "user_online"])
+
+
+@behaviour("admin api")
+async def another_node_is_inspected(fleet):
+    node = await fleet.number_of(fleet.b)
+    welcome = (await fleet.b.client()).welcome
+    assert_equal((await fleet.a.api("node.show", node=node))["node"], welcome.node)
+    assert_equal((await fleet.a.api("node.config", node=node))["file"], str(fleet.b.node.file))
+    assert (await fleet.a.api("node.log", node=node, search=f"{fleet.b.node.web}"))["lines"]
+
+
+@behaviour("admin api")
+async def statistics_cover_all_nodes(fleet):
+    nodes = (await fleet.a.api("cluster.show"))["nodes"]
+    figures = await fleet.b.api("node.figures", node="all")
+    assert_equal((figures["answered"], figures["missing"]), (len(nodes) or 1, []))
+
+
+@behaviour("admin api")
+async def rejections_are_listed_anywhere(fleet):
+    user = new_user()
+    client = await fleet.b.client(user, claims={"permissions": {}})
+    await client.publish("plain.forbidden", 1, ack=False)
+    await until_response(lambda: fleet.a.api("node.refusals", search=user), lambda reply: reply["refusals"])
+
+
+@behaviour("admin api")
+async def message_is_traced_from_anywhere(fleet):
+    user = new_user()
+    client = await fleet.b.client(user)
+    async with fleet.a.stream("trace", channel="plain.traced") as events:
+        await asyncio.sleep(SETTLE_S)
+        await client.publish("plain.traced", 1)
+        event = await anext(event async for event in events if event.get("name") == "plain.traced")
+    assert_equal(event["user"], user)
+
+
+@behaviour("admin api")
+async def log_level_of_another_node_changes(fleet):
+    node = await fleet.number_of(fleet.b)
+    await fleet.a.api("logger.set", node=node, logger="relay.proxy", level="error")
+    assert "relay.proxy" in column((await fleet.b.api("logger.list"))["loggers"], "logger")
+    await fleet.c.api("logger.reset", node=node, logger="relay.proxy")
+    assert "relay.proxy" not in column((await fleet.b.api("logger.list"))["loggers"], "logger")
+
+
+@behaviour("admin api", "exclusive")
+async def another_node_reloads_its_configuration(fleet):
+    node = await fleet.number_of(fleet.b)
+    config = fleet.b.node.config
+    config["limits"] = config["limits"] | {"subscriptions_max": 77}
+    fleet.b.node.write_config()
+    assert (await fleet.a.api("node.check", node=node))["live"]
+    await fleet.a.api("node.reload", node=node)
+    assert_equal((await fleet.b.api("node.check"))["live"], [])
+
+
+@behaviour("admin api", "exclusive")
+async def listener_of_another_node_starts_and_stops(fleet):
+    node = await fleet.number_of(fleet.b)
+    port = free_port()
+    settings = {"address": f"tcp:{port}:interface={HOST}", "protocols": ["http"]}
+    await fleet.a.api("listener.start", node=node, listener="extra", settings=settings)
+    assert port in column((await fleet.b.api("listener.list"))["listeners"], "port")
+    status, _, _ = await http_request(port, "/readyz")
+    assert_equal(status, 200)
+
+    await fleet.c.api("listener.stop", node=node, listener="extra", over_s=0)
+    await until_response(
+        lambda: fleet.b.api("listener.list"), lambda reply: column(reply["listeners"], "state").count("listening") == 2
+    )
+
+
+def proxy_table(fleet):
+    return {
+        "routes": [{"host": "site.test", "pool": "site"}],
+        "pools": [{"name": "site", "backends": [{"address": f"{HOST}:{fleet.webhook.port}"}]}],
+    }
+
+
+async def proxy_status(endpoint):
+    status, _, _ = await http_request(endpoint.node.stream, "/", headers={"Host": "site.test"})
+    return status
+
+
+@behaviour("admin api", "exclusive")
+async def proxy_of_another_node_is_managed(fleet):
+    node = await fleet.number_of(fleet.b)
+    backend = {"node": node, "pool": "site", "backend": "tunnel:spare"}
+    empty = await fleet.a.api("proxy.set", node=node, table={})
+    await fleet.a.api("proxy.set", node=node, table=proxy_table(fleet))
+    assert_equal(await proxy_status(fleet.b), 200)
+    assert "site" in column((await fleet.c.api("proxy.show", node=node))["backends"], "pool")
+
+    await fleet.a.api("proxy.add", **backend)
+    assert "tunnel:spare" in str(await fleet.b.api("proxy.get"))
+    await fleet.c.api("proxy.drain", **backend)
+    removed = await fleet.a.api("proxy.remove", **backend)
+    assert_equal(removed["version"], empty["version"] + 4)
+    assert removed in (await fleet.b.api("proxy.versions"))["versions"]
+
+    await fleet.c.api("proxy.rollback", node=node, version=empty["version"])
+    assert_equal(await proxy_status(fleet.b), 404)
+
+
+@behaviour("proxy tables", "exclusive")
+async def proxy_table_applies_everywhere(fleet):
+    await fleet.a.api("proxy.set", table=proxy_table(fleet))
+    assert_equal([await proxy_status(endpoint) for endpoint in fleet.endpoints], [200] * 3)
+
+
+@behaviour("admin api", "first")
+async def another_node_is_drained(fleet):
+    node = await fleet.number_of(fleet.b)
+    client = await fleet.b.client()
+    await fleet.a.api("drain.start", node=node, over_s=0)
+    try:
+        async with fleet.b.stream("drain.follow") as events:
+            await anext(event async for event in events if event["state"] == "drained")
+        await until_response(lambda: fleet.c.api("drain.show", node=node), lambda reply: reply["state"] == "drained")
+        await assert_becomes(lambda: client.state == "ready", False)
+    finally:
+        await fleet.c.api("drain.cancel", node=node)
+    await assert_becomes(lambda: client.state, "ready")
+
+
+@behaviour("admin api", "last")
+async def only_a_cluster_changes_leaders_and_members(fleet):
+    number = FOUNDERS + 1
+    if "cluster" not in fleet.a.node.config:
+        for operation in ("transfer", "add", "promote", "remove"):
+            await fleet.a.api(f"cluster.{operation}", node=number, expected_status=409)
+        return
+
+    assert_equal((await fleet.a.api("cluster.transfer", node=3))["leader"], "3")
+    await asyncio.gather(fleet.add_node(learner=number), fleet.a.api("cluster.add", node=number))
+    assert str(number) in (await fleet.b.api("cluster.promote", node=number))["voters"]
+    assert_equal((await fleet.a.api("cluster.remove", node=number))["voters"], ["1", "2", "3"])
+
+
+@behaviour("admin api", "freeze")
+async def lists_are_answered_without_a_frozen_node(fleet):
+    user = new_user()
+    await fleet.b.client(user)
+    yield
+    assert_equal(len((await fleet.a.api("session.list", user=user))["sessions"]), 1)
+    yield
+    await until_response(lambda: fleet.changed.api("session.list", user=user), lambda reply: reply["sessions"])

@@ -1,0 +1,52 @@
+"""The room class and the plugin that every node of a fleet loads."""
+
+from zope.interface import implementer
+
+from relay.app import Context
+from relay.errors import Denied
+from relay.interfaces import IRelayPlugin
+from relay.rooms import Room
+from relay.wire import kinds
+from relay.wire.message import Message
+
+
+class Table(Room):
+    pattern = "table.*"
+    rate = 2
+
+    def created(self):
+        self.state = {}
+
+    def joined(self, player):
+        self.state[player.user] = 1
+
+
+class Shop:
+    """Provides the procedures ``shop.…``, which use the node API."""
+
+    def __init__(self, plugin):
+        self._plugin = plugin
+
+    async def announce(self, ctx: Context, channel: str) -> None:
+        await self._plugin.node.publish(channel, "sale")
+
+    def notify(self, ctx: Context, user: str) -> None:
+        self._plugin.node.push_user("default", user, "", Message(kinds.PUSH, "note", b"shipped", kinds.TEXT))
+
+    def enrol(self, ctx: Context, user: str) -> None:
+        self._plugin.node.subscribe_user("default", user, "plain.customers")
+
+
+@implementer(IRelayPlugin)
+class ShopPlugin:
+    name = "shop"
+
+    def routes(self):
+        return [Shop(self)]
+
+    def start(self, node):
+        self.node = node
+
+    def before_publish(self, session, message):
+        if message.name == "plain.moderated" and message.body == b"spam":
+            raise Denied("no spam")

@@ -1,0 +1,52 @@
+"""Checks that the conformance suite covers every admin operation and every guide."""
+
+import inspect
+import re
+
+from twisted.trial.unittest import SynchronousTestCase
+
+from relay.admin.schema.catalog import OPERATIONS
+from relay.test.interop.topologies import admin, changes, features, steady, tunnels
+from relay.test.interop.topologies.runner import BEHAVIOURS
+from relay.test.support.paths import DOCS
+from relay.test.support.requirements import require
+
+BEHAVIOURS_BY_GUIDE = {
+    "authentication": [admin.issued_token_is_valid_until_revoked, changes.new_node_knows_revocations],
+    "backend": [features.back_end_reaches_a_websocket],
+    "backpressure": [features.throttled_subscriber_gets_the_newest_state],
+    "custom-protocols": [features.custom_protocol_gets_publications],
+    "direct-messages": [steady.push_reaches_all_sessions, steady.inbox_reaches_its_user],
+    "files": [features.live_file_reaches_its_recipient, steady.stored_file_is_read_and_removed_elsewhere],
+    "games": [steady.players_share_a_room],
+    "history": [steady.histories_are_identical, features.last_value_is_deleted_everywhere],
+    "http-api": [admin.api_publishes_in_bulk, steady.login_is_valid_everywhere],
+    "key-value": [steady.keys_are_shared, steady.election_has_one_winner, features.watcher_sees_a_lease_expire],
+    "node-api": [features.plugin_reaches_all_processes],
+    "peer-to-peer": [steady.peers_exchange_signals],
+    "permissions": [features.private_channel_ends_with_its_token],
+    "plugins": [features.hook_rejects_before_anything_is_forwarded],
+    "presence": [steady.presence_covers_all_members, features.changed_info_reaches_watchers],
+    "publish-subscribe": [steady.patterns_match, features.tags_select_publications],
+    "queues": [steady.job_is_stored_once, admin.dead_letters_are_managed_anywhere, changes.schedule_fires_once],
+    "reconnection": [steady.session_resumes_elsewhere, changes.recovery_hides_no_gap],
+    "rpc": [steady.calls_are_balanced, features.replies_are_streamed, features.cancellation_reaches_the_provider],
+    "server-sent-events": [features.event_stream_gets_publications, steady.ticket_is_valid_once_anywhere],
+    "tunnels": [tunnels.tunnel_has_one_owner_and_is_reachable_anywhere, tunnels.udp_tunnel_is_reachable_anywhere],
+    "webhooks": [steady.webhook_reports_a_user_once, changes.pending_webhooks_survive_scale_in],
+}
+"""The main behaviours of each guide."""
+GUIDES_WITHOUT_SERVER_FEATURES = {"clients", "embedding", "react", "testing"}
+"""These describe a client library, or another way to start a node."""
+
+
+class CoverageTests(SynchronousTestCase):
+    def test_every_admin_operation_is_called(self):
+        source = "".join(inspect.getsource(behaviour.check) for behaviour in BEHAVIOURS.values())
+        called = set(re.findall(r'\.(?:api|stream)\(\s*"([\w.]+)"', source))
+        self.assertEqual(OPERATIONS.keys() - called, set(), "add a behaviour to topologies/admin.py")
+
+    def test_every_guide_has_a_behaviour(self):
+        require("checkout")
+        guides = {path.stem for path in (DOCS / "guides").glob("*.md")}
+        self.assertEqual(guides - GUIDES_WITHOUT_SERVER_FEATURES, set(BEHAVIOURS_BY_GUIDE))
