@@ -24,6 +24,12 @@ def per_node_warnings(config: Config) -> list[str]:
     if warnings:
         warnings.append(f"to share these, and to use keys and elections, {_store_remedy(config)}; see {MANUAL}")
     warnings += [f"{name} are per node: {effect}" for name, effect in _other_features(config).items()]
+    has_sinks = any(bridge.sinks for bridge in config.bridges)
+    if has_sinks and has_other_nodes(config) and config.store.kind != "redis":
+        warnings.append(
+            "pending messages of broker sinks are per node: no other node sends them; remove a node only when its "
+            "sinks have caught up, or use store.kind: redis"
+        )
     return warnings
 
 

@@ -48,6 +48,12 @@ class ClaimTests(SynchronousTestCase):
     def test_single_node_has_no_warnings(self):
         self.assertEqual(per_node_warnings(config_of("one")), [])
 
+    def test_sinks_need_the_redis_store(self):
+        sink = {"name": "out", "channel": "news"}
+        bridge = {"kind": "nats", "servers": ["127.0.0.1:4222"], "sinks": [sink]}
+        config = msgspec.convert({"redis": {}, "bridges": [bridge]}, Config)
+        self.assertIn("broker sinks are per node", per_node_warnings(config)[-1])
+
     def test_files_need_a_shared_directory(self):
         config = msgspec.convert({"redis": {}, "store": {"kind": "redis"}, "files": {}}, Config)
         (warning,) = per_node_warnings(config)
