@@ -86,6 +86,9 @@ class Runner:
             os.kill(fleet.changed.pid, signal.SIGKILL)
             (replacement,) = await until(lambda: set(node.child_pids()) - set(workers))
             fleet.changed = await fleet.worker(node, replacement)
+            # Until the replacement has started, the connections that the kernel assigns to it get no response.
+            _, writer = await fleet.changed.open_connection()
+            writer.close()
 
     async def _add_and_remove_nodes(self):
         fleet = self._fleet
