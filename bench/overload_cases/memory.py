@@ -91,24 +91,34 @@ def offline(
 ) -> Iterator[Figure]:
     """A node restarts with messages for offline MQTT devices: broadcasts, and individual ones for each device."""
     if nodes > 1:
-        node = testbed.start_cluster(nodes, has_tokens=False, memory_cap_mib=cap_mib)[0]
+        servers = testbed.start_cluster(nodes, has_tokens=False, memory_cap_mib=cap_mib)
     else:
-        node = testbed.start_server(has_tokens=False, memory_cap_mib=cap_mib)
+        servers = [testbed.start_server(has_tokens=False, memory_cap_mib=cap_mib)]
+
+    # In a cluster, other nodes take over sessions, so all figures are totals.
+    def memory_mib(field: str = "VmRSS") -> float:
+        return sum(server.memory_mib(field) for server in servers)
+
+    def count_sessions() -> float:
+        return sum(server.metric("relay_stored_sessions") for server in servers)
+
+    node = servers[0]
     create_offline_devices(node, count)
-    yield Figure("memory without messages, MiB", node.memory_mib())
+    yield Figure("memory without messages, MiB", memory_mib())
 
     publisher = MqttClient(node, "backend")
     publisher.publish_all(itertools.repeat("all", broadcasts), BODY_BYTES)
     for _ in range(individual):
         publisher.publish_all((f"device/{number}" for number in range(count)), BODY_BYTES, window=200)
-    before_mib = node.memory_mib()
+    before_mib = memory_mib()
+    peak_before_mib = memory_mib("VmHWM")
     yield Figure("memory before the restart, MiB", before_mib)
 
     node.restart()
-    poll(lambda: node.metric("relay_stored_sessions") == count, timeout_s=30, interval_s=0.5)
-    yield Figure("sessions restored", node.metric("relay_stored_sessions"), least=count)
-    yield Figure("memory after / before", node.memory_mib() / before_mib, most=1.2)
-    yield Figure("peak after / before", node.memory_mib("VmHWM") / before_mib)
+    poll(lambda: count_sessions() >= count, timeout_s=60, interval_s=0.5)
+    yield Figure("sessions restored", count_sessions(), least=count)
+    yield Figure("memory after / before", memory_mib() / before_mib, most=1.2)
+    yield Figure("peak after / peak before", memory_mib("VmHWM") / peak_before_mib)
 
     device = MqttClient(node, "d0", clean=False)
     for _ in range(broadcasts + individual):

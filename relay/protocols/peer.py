@@ -54,6 +54,8 @@ SECURE: Final = frozenset(("tls", "wss", "https"))
 
 QUEUE_ENTRY_BYTES: Final = 250
 """The memory that a protocol adapter needs to track one message in its own queue."""
+TLS_BUFFER_BYTES: Final = 32_768
+"""The approximate size to which OpenSSL's buffers grow on a connection with a backlog."""
 NOT_PAUSED: Final[frozenset[str]] = frozenset()
 
 
@@ -176,6 +178,8 @@ class Peer(BufferedPeer):
     def memory_bytes(self) -> int:
         """Estimate the memory of the output that has not left the process."""
         total = self.outbox.memory_bytes() + transport_backlog(self._io)
+        if total and self.transport in SECURE:
+            total += TLS_BUFFER_BYTES
         adapter = self.machine
         if adapter is not None and adapter.own_queue_bytes:
             total += proportional_bytes(adapter._queued_messages(), _encoding_memory_bytes)

@@ -30,9 +30,11 @@ GROWTH_SHARE: Final = 1 / 16
 INTERVAL_S: Final = 10.0
 """They are also measured this often, because they may fill memory that the process has freed earlier."""
 TIGHT_INTERVAL_S: Final = 1.0
-"""The interval while more than half of the budget is in use."""
+"""The interval while more than a quarter of the budget is in use."""
 TARGET_SHARE: Final = 3 / 4
-"""Shedding continues until only this fraction of the budget is in use."""
+"""Once the budget is exceeded, shedding continues until only this fraction of it is in use."""
+STALLED_SHARE: Final = 1 / 2
+"""Closing and stalled connections are shed once send queues take this fraction, as thousands can fill up at once."""
 STALLED_S: Final = 0.5
 """A client that has read none of its backlog for this long is shed before those that are reading."""
 OUT_OF_MEMORY: Final = "the node is short of memory for undelivered messages (limits.buffer_bytes_max)"
@@ -112,18 +114,23 @@ class MemoryBudget:
 
         budget = hub.buffer_bytes_max
         used = hub.metrics.buffer_bytes = sum(holding.size for holding in holdings)
-        interval_s = TIGHT_INTERVAL_S if used > budget / 2 else INTERVAL_S
+        interval_s = TIGHT_INTERVAL_S if used > budget / 4 else INTERVAL_S
         self._due_s = hub.clock.seconds() + interval_s
-        if used <= budget:
+        is_exceeded = used > budget
+        queued = sum(holding.size for holding in holdings if not isinstance(holding.holder, Session))
+        if not is_exceeded and queued <= budget * STALLED_SHARE:
             return
 
         for holding in sorted(holdings, key=Holding.shedding_order):
-            if used <= budget * TARGET_SHARE:
+            is_over_target = is_exceeded and used > budget * TARGET_SHARE
+            is_shed_early = holding.tier <= Tier.STALLED_CONNECTION and queued > budget * STALLED_SHARE
+            if not is_over_target and not is_shed_early:
                 break
             if isinstance(holding.holder, Session):
                 self._shed_session(holding.holder, holding.tier)
             else:
-                self._shed_connection(holding.holder, holding.tier)
+                self._shed_connection(holding.holder, holding.tier, holding.size)
+                queued -= holding.size
             used -= holding.size
             yield
 
@@ -153,7 +160,7 @@ class MemoryBudget:
         if size:
             yield Holding(tier, size, connection, stalled_s)
 
-    def _shed_connection(self, connection: Connection, tier: Tier) -> None:
+    def _shed_connection(self, connection: Connection, tier: Tier, size: int) -> None:
         peer = connection.peer
         assert isinstance(peer, BufferedPeer)
         if peer.ended:
@@ -166,7 +173,9 @@ class MemoryBudget:
         self._hub.overload.record(OverloadAction.DISCONNECTED)
         peer.outbox.discard_backlog()
         connection.close(kinds.SLOW_CONSUMER, OUT_OF_MEMORY)
-        self._due_s = 0.0  # The transport keeps its buffer until the next measurement shows whether to abort it.
+        if self._hub.metrics.buffer_bytes > self._hub.buffer_bytes_max and peer.memory_bytes() > size / 2:
+            peer.abort()  # Most of the memory is in the transport, and cannot wait for the client.
+        self._due_s = 0.0  # The next measurement shows whether closing has freed enough.
         if session is not None:
             self._shed_session(session, _detached_tier(session))
 

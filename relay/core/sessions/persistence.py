@@ -635,16 +635,19 @@ class SessionPersistence:
             self.restore(stored)
         self._forget_restored_messages()
 
+    def restored_messages(self) -> RestoredMessages:
+        """Return the messages of the sessions that were restored, or that migrated to this node, recently."""
+        if self._restored_messages is None:
+            self._restored_messages = RestoredMessages()
+            self._hub.wheel.call_later(SHARING_S, self._forget_restored_messages)
+        return self._restored_messages
+
     def _forget_restored_messages(self) -> None:
         self._restored_messages = None
 
     def restore(self, record: StoredSession) -> Session | None:
         """Restore one session. If it is expired, revoked or unreadable, delete it from the store and return None."""
-        if self._restored_messages is None:
-            self._restored_messages = RestoredMessages()
-            self._hub.wheel.call_later(SHARING_S, self._forget_restored_messages)
-        decoded = self._restored_messages
-
+        decoded = self.restored_messages()
         assert self._store is not None
         session = None
         try:
@@ -671,7 +674,8 @@ class SessionPersistence:
 
         protocol_state = dialect.restored({name: value for name, value in record.parts.items() if name != CORE_PART})
         received = protocol_state.received
-        messages = decoded.decode(record.messages)
+        frames = dict(record.messages)
+        messages = dict(zip(frames, decoded.share(map(decode_frame, frames.values())), strict=True))
         sent = max([protocol_state.seen, *messages])
         unacked = deque(messages.get(index, FILLER) for index in range(received + 1, sent + 1))
         session = self._sessions.restore(identity, record.device, protocol_state, sent, unacked, remaining_s)

@@ -1,4 +1,4 @@
-"""Lets restored sessions share their common messages in memory, as they did before they were stored."""
+"""Lets restored and migrated sessions share their common messages in memory, as they did before."""
 
 from __future__ import annotations
 
@@ -7,14 +7,13 @@ from collections.abc import Iterable
 from typing import Final
 
 from relay.core.sessions.session import message_memory_bytes
-from relay.wire.binary import decode_frame
 from relay.wire.message import Message
 
-CACHE_BYTES_MAX: Final = 32 << 20
+CACHE_BYTES_MAX: Final = 16 << 20
 
 
 class RestoredMessages:
-    """Decodes the frames of a series of stored sessions. Equal frames in different sessions become one message.
+    """Remembers the messages of a series of sessions, so that equal ones become one object.
 
     Attributes:
         total_bytes: The memory of all distinct messages so far.
@@ -25,24 +24,23 @@ class RestoredMessages:
         self._cached_bytes = 0
         self._cache: dict[tuple[int, int], Message] = {}
 
-    def decode(self, frames: Iterable[tuple[int, bytes]]) -> dict[int, Message]:
-        """Return one session's messages by position."""
+    def share(self, decoded: Iterable[Message]) -> list[Message]:
+        """Return one session's messages, replacing those that an earlier session has too."""
         if self._cached_bytes > CACHE_BYTES_MAX:
             self._cache.clear()
             self._cached_bytes = 0
 
-        messages = {}
+        messages = []
         # Equal messages within a session stay distinct, because stores count one reference per session and message.
         occurrences: Counter[int] = Counter()
-        for position, frame in frames:
-            frame_hash = hash(frame)  # With the frame itself as the key, each message would be in memory twice.
-            occurrences[frame_hash] += 1
-            key = frame_hash, occurrences[frame_hash]
-            message = decode_frame(frame)
+        for message in decoded:
+            digest = hash((message.name, message.body, str(message.fields)))
+            occurrences[digest] += 1
+            key = digest, occurrences[digest]
             if self._cache.get(key) != message:
                 self._cache[key] = message
                 size = message_memory_bytes(message)
                 self._cached_bytes += size
                 self.total_bytes += size
-            messages[position] = self._cache[key]
+            messages.append(self._cache[key])
         return messages

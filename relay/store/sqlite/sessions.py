@@ -102,6 +102,7 @@ class SqliteSessions:
         if not sessions:
             return
         with closing(self._store.connect_reader()) as connection:
+            connection.execute("PRAGMA cache_size = -2048")  # in KiB; the operating system has just cached the file
             for session in sessions:
                 messages = connection.execute(_READ_MESSAGES, (session.number,)).fetchall()
                 yield structs.replace(session, messages=messages)

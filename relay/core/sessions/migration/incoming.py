@@ -394,6 +394,8 @@ class IncomingMigration:
         session.sent = final_state.sent + len(kept)
         session.possibly_sent = final_state.handed
         session.received = final_state.received
+        if self._dialect:  # Persistent sessions may hold the same broadcasts for days.
+            self._transferred = self._migrations.sessions.persistence.restored_messages().share(self._transferred)
         session.unacked = deque([*self._transferred, *kept])
         session.unacked_bytes = sum(map(buffered_bytes, session.unacked))
 

@@ -69,7 +69,7 @@ class SheddingTests(BudgetTestCase):
 
     def test_stalled_client_is_shed_before_a_larger_backlog(self):
         stalled = self.subscribe("a")
-        self.publish("a", 5)
+        self.publish("a", 4)
         self.grow_process()
         self.core.pass_time(1)
 
@@ -77,6 +77,14 @@ class SheddingTests(BudgetTestCase):
         self.publish("b", 7)
         self.grow_process()
         self.assertEqual((stalled.ended, lagging.ended), ("half", ""))
+
+    def test_stalled_client_is_shed_at_half_the_budget(self):
+        client = self.subscribe("a")
+        self.publish("a", 6)
+        self.grow_process()
+        self.assertEqual(client.ended, "")
+        self.core.pass_time(1)
+        self.assertEqual(client.ended, "half")
 
     def test_broadcast_is_counted_once(self):
         for _ in range(20):

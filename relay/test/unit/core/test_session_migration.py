@@ -580,6 +580,19 @@ class MqttTests(MessageTestCase):
         self.all.settle(0.1)
         return client.receive()
 
+    def test_migrated_sessions_share_a_broadcast(self):
+        for name in ("ann", "eve"):
+            client = self.connected(1, name, clean=False)
+            self.exchange(client, subscribe(1, "t", options=1))
+            client.lose()
+        self.exchange(self.bob, publish("t", b"news", 1, 1))
+
+        for name in ("ann", "eve"):
+            self.connected(3, name, clean=False)
+        ann, eve = self.all.cores[3].hub.sessions.values()
+        self.assertEqual(ann.unacked[-1].body, b"news")
+        self.assertIs(ann.unacked[-1], eve.unacked[-1])
+
     def test_session_migrates_with_in_flight_state(self):
         receiver = self.connected(3, "r")
         self.exchange(receiver, subscribe(1, "in"))
